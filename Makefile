@@ -91,6 +91,7 @@ simulate: ## Simulate whole clusters. SEEDS=5000 runs that many new seeds; SEED=
 	$(if $(SEEDS),$(OPTIMIZED)) $(TEST) --test simulation -- --nocapture
 	$(if $(SEED)$(SEEDS),,INJECTED_BUG=few-co-owners SEEDS=20 UNTIL_FAILURE=1 $(TEST) --test simulation promises -- --nocapture)
 	$(if $(SEED)$(SEEDS),,INJECTED_BUG=full-request-lane SEEDS=20 UNTIL_FAILURE=1 $(TEST) --test simulation promises -- --nocapture)
+	$(if $(SEED)$(SEEDS),,INJECTED_BUG=late-evictions FIRST=7 STEP=8 SEEDS=20 UNTIL_FAILURE=1 $(TEST) --test simulation promises -- --nocapture)
 
 simulate-large: ## Simulate gossip and lease scheduling with 300 and 1000 members; takes a few minutes
 	$(OPTIMIZED) $(CARGO) test --locked --package shoal-gossip --lib large -- --ignored --nocapture
@@ -203,7 +204,8 @@ soak-kubernetes: ## Install ten times and delete all pods ten times, checking th
 BUGS := 5:16:merge-keeps-keys 0:4:hasty-bootstrap 5:16:silent-is-dead 7:16:unshared-reads \
   15:16:transfer-is-use 1:3:gap-is-ignored 1:3:message-twice 14:32:zones-are-ignored
 SCENARIOS := grants_each_lock_once:script-writes-blindly keeps_its_tag:entry-before-tag \
-  only_peer_of_a_paused:idle-after-renewal after_many_expirations:chunk-keeps-keys two_nodes_that_receives:tie-without-suspect
+  only_peer_of_a_paused:idle-after-renewal after_many_expirations:chunk-keeps-keys two_nodes_that_receives:tie-without-suspect \
+  ran_on_its_own_side:late-write-runs
 
 # The `dist` profile, because these searches spend their time in small functions of several crates.
 model: ## Model-check replication in over five million schedules, and simulate it with up to 200 nodes; takes about an hour. SCHEDULES=1000 RESTARTS=4 is quicker

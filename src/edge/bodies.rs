@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use crate::node::NodeError;
 use crate::runtime::{Account, MemoryPermit, SMALL_VALUE_BYTES};
+use crate::store::MEASURED_BYTES_MIN;
 use crate::telemetry::{Limit, Metrics};
 
 /// Up to this size, a partially received request is not charged to a memory budget. The threshold applies
@@ -22,12 +23,16 @@ pub(crate) const UNCOUNTED_BYTES: usize = 4 << 10;
 /// Maximum size of a buffer that counts as small.
 pub(crate) const BUFFER_BYTES_MAX: usize = 64 << 10;
 
+/// Calls [`Store::make_room`](crate::store::Store::make_room).
+pub(crate) type MakeRoom = Arc<dyn Fn(usize) + Send + Sync>;
+
 /// Enforces the memory and time limits for request bodies, across all connections of one tenant.
 pub(crate) struct BodyLimiter {
     timeout: Duration,
     /// Small buffers, such as a partial body, a request head or the commands of a pipeline.
     pub(crate) buffers: Account,
     requests: Account,
+    make_room: MakeRoom,
     metrics: Arc<Metrics>,
 }
 
@@ -36,6 +41,8 @@ pub(crate) struct BodyLimiter {
 pub(crate) struct BodyPermit {
     small: MemoryPermit,
     large: MemoryPermit,
+    /// The size of the body at the last check of the container.
+    measured_bytes: usize,
 }
 
 impl BodyLimiter {
@@ -44,9 +51,10 @@ impl BodyLimiter {
         timeout: Duration,
         buffers: Account,
         requests: Account,
+        make_room: MakeRoom,
         metrics: Arc<Metrics>,
     ) -> BodyLimiter {
-        BodyLimiter { timeout, buffers, requests, metrics }
+        BodyLimiter { timeout, buffers, requests, make_room, metrics }
     }
 
     /// Creates a limiter with a budget of its own, of which small buffers may use `buffer_bytes_max`.
@@ -60,7 +68,7 @@ impl BodyLimiter {
         };
         let (buffers, requests) =
             (account(buffer_bytes_max, None), account(bytes_max, Some(Overdraft::default())));
-        BodyLimiter::new(Duration::from_secs(10), buffers, requests, metrics)
+        BodyLimiter::new(Duration::from_secs(10), buffers, requests, Arc::new(drop), metrics)
     }
 
     /// The memory reserved for buffers and bodies, in bytes.
@@ -102,6 +110,10 @@ impl BodyLimiter {
         if bytes > SMALL_VALUE_BYTES {
             requests.charge(&mut permit.large, bytes).await?;
             permit.small = MemoryPermit::default();
+            if bytes.abs_diff(permit.measured_bytes) >= MEASURED_BYTES_MIN {
+                permit.measured_bytes = bytes;
+                (self.make_room)(MEASURED_BYTES_MIN);
+            }
         } else if !is_complete && bytes > UNCOUNTED_BYTES && !buffers.try_charge(&mut permit.small, bytes) {
             requests.charge(&mut permit.large, bytes).await?;
         }

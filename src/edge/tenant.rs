@@ -12,7 +12,7 @@ use parking_lot::RwLock;
 use tokio::sync::{Mutex, MutexGuard, Semaphore, SemaphorePermit};
 use tokio::time::{timeout, timeout_at};
 
-use super::bodies::BodyLimiter;
+use super::bodies::{BodyLimiter, MakeRoom};
 use super::cpu::{CpuMeter, CpuShare};
 use super::limits::Limits;
 use super::principal::Principal;
@@ -49,6 +49,7 @@ struct Resources {
     budget: MemoryBudget,
     /// A request can need both, so requests and responses have one each.
     overdrafts: [Overdraft; 2],
+    make_room: MakeRoom,
     metrics: Arc<Metrics>,
 }
 
@@ -81,9 +82,10 @@ pub(crate) struct Tenant {
 }
 
 impl Tenants {
-    pub(crate) fn new(limits: &Limits, metrics: Arc<Metrics>) -> Tenants {
+    pub(crate) fn new(limits: &Limits, make_room: MakeRoom, metrics: Arc<Metrics>) -> Tenants {
         let budget = MemoryBudget::new(limits.body_memory_bytes, metrics.clone());
-        let resources = Resources { limits: limits.clone(), budget, overdrafts: Default::default(), metrics };
+        let resources =
+            Resources { limits: limits.clone(), budget, overdrafts: Default::default(), make_room, metrics };
         Tenants {
             unauthenticated: resources.tenant("", limits.body_memory_bytes / 32),
             operators: resources.client(""),
@@ -137,7 +139,7 @@ impl Resources {
 
     /// Creates a tenant whose connections may use `buffer_bytes_max` for small buffers.
     fn tenant(&self, name: &str, buffer_bytes_max: usize) -> Arc<Tenant> {
-        let Resources { limits, budget, overdrafts, metrics } = self;
+        let Resources { limits, budget, overdrafts, make_room, metrics } = self;
         let budget = budget.for_holder();
         let account = |bytes_max, overdraft| {
             budget.account(AccountRules {
@@ -161,7 +163,13 @@ impl Resources {
             requests: metrics.requests_of(name),
             degraded_writes: AtomicU64::default(),
             slow_log: parking_lot::Mutex::default(),
-            bodies: BodyLimiter::new(limits.body_timeout, buffers, requests, metrics.clone()),
+            bodies: BodyLimiter::new(
+                limits.body_timeout,
+                buffers,
+                requests,
+                make_room.clone(),
+                metrics.clone(),
+            ),
             responses,
             subscriptions: account(usize::MAX, None),
             operations: budget.account(operations),
@@ -241,7 +249,7 @@ mod tests {
     async fn operations_in_flight_are_limited_for_each_tenant() {
         let limits = Limits { requests: 10, body_memory_bytes: 1 << 20, ..Limits::FOR_TESTS };
         let metrics = Metrics::new(&NodeId::parse("test").unwrap());
-        let Tenants { anonymous, operators, .. } = Tenants::new(&limits, metrics.clone());
+        let Tenants { anonymous, operators, .. } = Tenants::new(&limits, Arc::new(drop), metrics.clone());
         let batch = anonymous.begin(1000).await.expect("a batch over the limit should run alone");
         let error = anonymous.begin(1).await.unwrap_err().to_string();
         assert!(error.contains("--max-requests") && metrics.refused(Limit::Requests) == 1, "{error}");
@@ -254,7 +262,7 @@ mod tests {
     async fn tenant_that_fills_all_of_its_accounts_leaves_a_quarter_free() {
         let limits = Limits { requests: 100_000, body_memory_bytes: 64 << 20, ..Limits::FOR_TESTS };
         let Tenants { anonymous: greedy, operators: other, .. } =
-            Tenants::new(&limits, Metrics::new(&NodeId::parse("test").unwrap()));
+            Tenants::new(&limits, Arc::new(drop), Metrics::new(&NodeId::parse("test").unwrap()));
         let exhaust =
             |account: &Account| Vec::from_iter(std::iter::from_fn(|| account.try_reserve(32 << 10)));
         let _held = [&greedy.subscriptions, &greedy.responses, &greedy.bodies.buffers, &greedy.operations]

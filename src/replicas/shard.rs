@@ -1,7 +1,7 @@
 //! One shard of the store together with its [`Streams`]: reads, writes, and what the state machine asks for.
 //!
-//! Invariant: between two calls on a [`Shard`], the store has every record. `Streams` knows of a slot's evictions before
-//! the slot's next step, and before a read finds a key missing.
+//! Invariant: between two calls on a [`Shard`], the store has every record. `Streams` knows of an eviction before a
+//! request, a scan or a learner finds the key missing.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -208,8 +208,9 @@ impl Shard<'_> {
     /// # Errors
     /// [`Retry::NotServing`].
     pub fn read(&mut self, key: &Key) -> Result<Option<Entry>, Retry> {
-        if self.store.deferred_slot().is_some() && self.version(key).is_none() {
-            self.report_evictions(key.slot());
+        // The lookup reports the key's eviction, on which `can_read` depends.
+        if self.store.has_deferred() {
+            self.version(key);
         }
         if self.state.streams.can_read(self.now, &self.shards.context.routes.read(), key.slot(), key) {
             Ok(self.get(key))
@@ -317,6 +318,9 @@ impl Shard<'_> {
         if let Err(retry) = self.validate(slot, since) {
             return answer.send(Err(retry));
         }
+        if self.store.has_deferred() && self.state.streams.backlog_bytes() > 2 * self.delete_bytes_max() {
+            return answer.send(Err(Retry::Busy));
+        }
         self.report_evictions(slot);
         let state = &mut *self.state;
         state.last_barrier += 1;
@@ -391,7 +395,6 @@ impl Shard<'_> {
 
     fn order(&mut self, permit: Permit, write: streams::Write<Cache>, answer: Answer) {
         let Request { id, slot, .. } = *permit.request();
-        self.report_evictions(slot);
         let State { streams, outputs, answers, .. } = &mut *self.state;
         let ordered =
             streams.write(self.now, &self.shards.context.routes.read(), permit.clone(), write, outputs);
@@ -433,6 +436,9 @@ impl Shard<'_> {
     /// Also frees the slots that have moved away. An owner keeps its entries to shorten its next transfer, unless
     /// it is short of memory that it cannot evict.
     pub(crate) fn tick(&mut self) {
+        // A backlog that clients keep long must not defer evictions forever.
+        self.store.recall_some();
+        self.settle();
         if !self.state.streams.is_idle() {
             self.step(Input::Tick);
         }
@@ -476,7 +482,6 @@ impl Shard<'_> {
         {
             return;
         }
-        self.report_evictions(message.slot);
         self.is_eviction = match &message.body {
             Body::Append(record, _) => matches!(record.change, Change::Remove(_)),
             body => matches!(body, Body::Evict(_)),
@@ -485,7 +490,6 @@ impl Shard<'_> {
     }
 
     fn obey(&mut self, slot: Slot, command: Command) {
-        self.report_evictions(slot);
         if let Command::Activate = command {
             let index = slot.index() - self.state.first_slot;
             self.state.activated[index] = self.shards.activations.fetch_add(1, Relaxed) + 1;
@@ -495,15 +499,18 @@ impl Shard<'_> {
     }
 
     /// Each delete is a record, and clients need room for theirs.
+    fn delete_bytes_max(&self) -> usize {
+        self.shards.context.config.backlog_bytes_max / 8
+    }
+
     fn has_room_for_deletes(&self) -> bool {
-        self.state.streams.backlog_bytes() <= self.shards.context.config.backlog_bytes_max / 8
+        self.state.streams.backlog_bytes() <= self.delete_bytes_max()
     }
 
     /// Reports the evictions that the store has deferred in a slot.
     fn report_evictions(&mut self, slot: Slot) {
-        if self.store.recall_dropped(slot) {
-            self.settle();
-        }
+        self.store.recall_slot(slot);
+        self.settle();
     }
 
     fn step(&mut self, input: Input<Cache>) {
@@ -525,8 +532,8 @@ impl Shard<'_> {
                 outputs.append(&mut self.state.outputs);
                 self.state.outputs = outputs;
             }
-            if let Some(slot) = self.store.deferred_slot().filter(|_| self.has_room_for_deletes()) {
-                self.store.recall_dropped(slot);
+            if self.store.has_deferred() && self.has_room_for_deletes() && !is_injected("late-evictions") {
+                self.store.recall_some();
             }
             let State { streams, outputs, dropped, .. } = &mut *self.state;
             self.store.take_dropped(dropped);

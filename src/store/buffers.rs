@@ -23,16 +23,12 @@ const UNCOUNTED_COPY_BYTES: usize = 64 << 10;
 /// Buffers leave `1 / KEPT_SHARE` of the budget to entries, so that a burst cannot empty the cache.
 const KEPT_SHARE: usize = 4;
 /// Smaller values are processed without a check of the resident memory, which takes system calls.
-const MEASURED_BYTES_MIN: usize = 1 << 20;
+pub const MEASURED_BYTES_MIN: usize = 1 << 20;
 /// How many copies of a value may appear before the next check: two for a command, and one for a concurrent request.
 const COPIES_MAX: usize = 3;
 /// `1 / MARGIN_SHARE` of a container, up to a maximum, stays free for what is allocated between two checks.
 const MARGIN_SHARE: usize = 10;
 const MARGIN_BYTES_MAX: usize = 32 << 20;
-/// Until it is replicated, the eviction of a smaller entry takes more memory than it frees.
-const SMALL_ENTRY_BYTES: usize = 512;
-/// How many small entries one check evicts. Without a limit, each check would find a greater shortage.
-const SMALL_EVICTIONS_MAX: usize = 4096;
 /// An allowance for the page tables and other kernel memory that count against a container's limit.
 const KERNEL_BYTES: usize = 4 << 20;
 
@@ -126,19 +122,18 @@ impl Store {
         {
             let recoverable = heap.fragmented_bytes().saturating_sub(self.tolerated_fragmentation());
             let others = resident.saturating_sub(self.bytes() + recoverable) + KERNEL_BYTES;
-            let needed =
-                self.bytes_max() + others + bytes.max((container_bytes / MARGIN_SHARE).min(MARGIN_BYTES_MAX));
-            let before = self.buffers.shortage_bytes.load(Relaxed);
-            let unused = self.bytes_max().saturating_sub(self.bytes());
-            let mean_bytes = self.bytes() / self.len().max(1);
-            let step = if mean_bytes < SMALL_ENTRY_BYTES { SMALL_EVICTIONS_MAX * mean_bytes } else { needed };
-            let shortage = needed.saturating_sub(container_bytes).min(unused.max(before) + step);
-            self.buffers.shortage_bytes.store(shortage, Relaxed);
+            let bytes = bytes.max((container_bytes / MARGIN_SHARE).min(MARGIN_BYTES_MAX));
+            let shortage = (self.bytes_max() + others + bytes).saturating_sub(container_bytes);
+            let before = self.buffers.shortage_bytes.swap(shortage, Relaxed);
             self.displace_entries(shortage.saturating_sub(before), now);
-            // A write is acknowledged before its defragmentation, so the next value must wait for that memory.
-            if resident + KERNEL_BYTES + bytes > container_bytes {
-                self.defrag.record_growth(bytes);
-                self.defragment();
+            // Small entries return their memory only once it is defragmented, which can take a second.
+            let is_short = |resident| resident + KERNEL_BYTES + bytes > container_bytes;
+            let can_help = || {
+                heap.resident_bytes().is_some_and(is_short)
+                    && heap.fragmented_bytes() > self.tolerated_fragmentation()
+            };
+            if is_short(resident) && can_help() {
+                self.move_while(*heap, self.bytes(), can_help);
             }
         }
     }

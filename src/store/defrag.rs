@@ -78,14 +78,18 @@ impl Store {
         let defrag = &*self.defrag;
         let Some(heap) = self.heap.get().filter(|_| defrag.is_due()) else { return };
         let allocated = defrag.allocated_bytes.swap(0, Relaxed);
-        let mut due = (allocated.min(self.measure_excess(*heap)) * MOVES_PER_BYTE).min(self.bytes());
-        if due == 0 {
-            return;
+        let due = (allocated.min(self.measure_excess(*heap)) * MOVES_PER_BYTE).min(self.bytes());
+        if due > 0 {
+            self.move_while(*heap, due, || self.measure_excess(*heap) > 0);
         }
+    }
+
+    /// Moves up to `due` bytes of items. Stops after the first step at which `is_needed` returns `false`.
+    pub(super) fn move_while(&self, heap: &dyn Heap, mut due: usize, is_needed: impl Fn() -> bool) {
         heap.pack(due, &mut || {
             loop {
                 due -= self.move_items(due);
-                if due == 0 || self.is_empty() || self.measure_excess(*heap) == 0 {
+                if due == 0 || self.is_empty() || !is_needed() {
                     return;
                 }
             }

@@ -1,19 +1,24 @@
 //! The entries that a shard has dropped by itself. The caller replicates them as deletes.
 //!
 //! One large value can displace 100,000 small entries, and their deletes would take several times the memory that they
-//! free. Most of such a burst is therefore *deferred*: packed by slot, until the caller recalls it.
+//! free. Most of such a burst is therefore *deferred*: packed until the caller has room for it, or looks for the key.
+//! To the other replicas, that is the same as a later eviction.
 //!
 //! Invariant: a key is not reported if it has been put since it was dropped.
 
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::{Buf, BufMut};
-use shoal_types::{Key, Slot, Version};
+use shoal_types::{Key, Position, Slot, Version, is_injected};
 
 /// The capacity that an empty queue keeps, so that steady eviction does not allocate.
 const KEPT_CAPACITY: usize = 64;
 /// While the queue is this long, further reports are deferred.
-const QUEUED_MAX: usize = 1024;
+const QUEUED_MAX: usize = 256;
+/// A page of deferred reports is split at this size. Each miss searches one page.
+const PAGE_BYTES: usize = 4 << 10;
+/// The size of a packed report before its key.
+const HEADER_BYTES: usize = 22;
 
 /// An entry that the store has evicted, freed after its expiration, or not been able to keep.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +36,8 @@ pub(super) struct DroppedQueue {
     queue: Vec<Dropped>,
     /// For each canceled key, the index in `queue` from which its reports count.
     canceled: HashMap<Key, usize>,
-    deferred: BTreeMap<Slot, Vec<u8>>,
+    /// Each page has the reports from its position up to that of the next page, in no order.
+    deferred: BTreeMap<Position, Vec<u8>>,
 }
 
 impl Dropped {
@@ -43,12 +49,10 @@ impl Dropped {
         out.put_slice(self.key.as_bytes());
     }
 
-    fn unpack(packed: &mut &[u8]) -> Dropped {
+    fn unpack(mut packed: &[u8]) -> Dropped {
         let version = Version::new(packed.get_u64(), packed.get_u32());
         let idle_ms = packed.get_u64();
-        let length = usize::from(packed.get_u16());
-        let key = Key::from_bytes(&packed[..length]).expect("a stored key should be valid");
-        packed.advance(length);
+        let key = Key::from_bytes(&packed[size_of::<u16>()..]).expect("a stored key should be valid");
         Dropped { key, version, idle_ms }
     }
 }
@@ -56,31 +60,61 @@ impl Dropped {
 impl DroppedQueue {
     pub(super) fn push(&mut self, key: Key, version: Version, idle_ms: u64) {
         let dropped = Dropped { key, version, idle_ms };
-        if self.queue.len() < QUEUED_MAX {
-            self.queue.push(dropped);
-        } else {
-            dropped.pack(self.deferred.entry(dropped.key.slot()).or_default());
+        if self.queue.len() < QUEUED_MAX && !is_injected("late-evictions") {
+            return self.queue.push(dropped);
+        }
+        let page = self.deferred.entry(self.page_of(dropped.key.position())).or_default();
+        dropped.pack(page);
+        if page.len() >= PAGE_BYTES {
+            let upper = split(page);
+            self.deferred.extend(upper);
         }
     }
 
     #[inline]
-    pub(super) fn first_deferred(&self) -> Option<Slot> {
-        self.deferred.keys().next().copied()
+    pub(super) fn has_deferred(&self) -> bool {
+        !self.deferred.is_empty()
     }
 
-    /// Queues the deferred reports of a slot, and returns whether there were any.
-    pub(super) fn recall(&mut self, slot: Slot) -> bool {
-        let Some(packed) = self.deferred.remove(&slot) else { return false };
-        let mut unread = &packed[..];
-        while !unread.is_empty() {
-            self.queue.push(Dropped::unpack(&mut unread));
+    /// Queues one page of deferred reports.
+    pub(super) fn recall_some(&mut self) {
+        if let Some((_, page)) = self.deferred.pop_first() {
+            self.queue.extend(reports(&page).map(Dropped::unpack));
         }
-        true
     }
 
-    /// Withdraws any report of `key`, in amortized O(1).
+    /// Queues the pages that may have deferred reports of a slot.
+    pub(super) fn recall_slot(&mut self, slot: Slot) {
+        let first =
+            self.page_of(Position::first_of(slot.index()).expect("a slot should have a first position"));
+        while let Some((&start, page)) = self.deferred.range(first..).next()
+            && start.slot() <= slot.index()
+        {
+            self.queue.extend(reports(page).map(Dropped::unpack));
+            self.deferred.remove(&start);
+        }
+    }
+
+    /// Queues the deferred report of `key`, if there is one.
+    pub(super) fn recall_key(&mut self, key: &Key) {
+        let report = self.take_deferred(key);
+        self.queue.extend(report);
+    }
+
+    pub(super) fn take_deferred(&mut self, key: &Key) -> Option<Dropped> {
+        let (_, page) = self.deferred.range_mut(..=key.position()).next_back()?;
+        let mut end = 0;
+        let report = reports(page).find(|report| {
+            end += report.len();
+            report[HEADER_BYTES..] == *key.as_bytes()
+        })?;
+        let start = end - report.len();
+        Some(Dropped::unpack(page.drain(start..end).as_slice()))
+    }
+
+    /// Withdraws any report of `key`.
     pub(super) fn cancel(&mut self, key: &Key) {
-        self.recall(key.slot());
+        self.take_deferred(key);
         if !self.queue.is_empty() {
             self.canceled.insert(key.clone(), self.queue.len());
         }
@@ -100,4 +134,28 @@ impl DroppedQueue {
         self.canceled.clear();
         self.canceled.shrink_to(KEPT_CAPACITY);
     }
+
+    fn page_of(&self, position: Position) -> Position {
+        self.deferred.range(..=position).next_back().map_or(Position::START, |(start, _)| *start)
+    }
+}
+
+/// Iterates over the packed reports of a page.
+fn reports(mut page: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let key_bytes = u16::from_be_bytes(*page.get(..HEADER_BYTES)?.last_chunk()?);
+        page.split_off(..HEADER_BYTES + usize::from(key_bytes))
+    })
+}
+
+/// Moves the upper half of a page to a new one, unless that would split a position.
+fn split(page: &mut Vec<u8>) -> Option<(Position, Vec<u8>)> {
+    let mut sorted =
+        Vec::from_iter(reports(page).map(|report| (Dropped::unpack(report).key.position(), report)));
+    sorted.sort_unstable();
+    let (positions, sorted): (Vec<_>, Vec<_>) = sorted.into_iter().unzip();
+    let middle = (sorted.len().div_ceil(2)..sorted.len()).find(|at| positions[at - 1] < positions[*at])?;
+    let upper = sorted[middle..].concat();
+    *page = sorted[..middle].concat();
+    Some((positions[middle], upper))
 }

@@ -40,8 +40,8 @@ use std::sync::{Arc, OnceLock};
 
 use shoal_types::{Entry, Key, Slot, UptimeMs, shard_of, splitmix};
 
-pub use self::buffers::BufferLimits;
 use self::buffers::Buffers;
+pub use self::buffers::{BufferLimits, MEASURED_BYTES_MIN};
 use self::defrag::Defrag;
 pub use self::dropped::Dropped;
 pub use self::heap::Heap;

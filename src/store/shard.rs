@@ -49,6 +49,8 @@ pub struct Shard {
     dropped: DroppedQueue,
     buffers: Arc<Buffers>,
     defrag: Arc<Defrag>,
+    /// How much closer the heap has come to its limit since the shard was locked.
+    grown_bytes: usize,
     policy: EvictionPolicy,
     budget: usize,
     value_bytes_max: usize,
@@ -73,6 +75,7 @@ impl Shard {
             dropped: DroppedQueue::default(),
             buffers,
             defrag,
+            grown_bytes: 0,
             policy: config.policy,
             budget: config.memory_bytes_max,
             value_bytes_max: config.value_bytes_max,
@@ -178,7 +181,7 @@ impl Shard {
             self.finish_flushes(key.slot());
         }
         let older = self.take(key);
-        self.defrag.record_growth(item.allocated_beside(older.as_ref()));
+        self.grown_bytes += item.allocated_beside(older.as_ref());
         match older {
             Some(older) => item.set_used_at(item.used_at().max(older.used_at())),
             None => self.dropped.cancel(key),
@@ -197,31 +200,38 @@ impl Shard {
         }
     }
 
-    /// Like [`Shard::remove`], but a live entry counts as an eviction.
+    /// Like [`Shard::remove`], but a live entry counts as an eviction, and a deferred report of the key is withdrawn.
     pub fn evict(&mut self, key: &Key, now: UptimeMs) {
-        if let Some(item) = self.take(key).filter(|item| !self.flushes.hides(item)) {
-            self.statistics.count(&item, now);
+        match self.take(key) {
+            Some(item) if self.flushes.hides(&item) => {}
+            Some(item) => self.statistics.count(&item, now),
+            None => _ = self.dropped.take_deferred(key),
         }
     }
 
     /// Appends the entries that the shard has dropped by itself since the last call, except those whose key has
     /// been put again. Buffers and resizing drop entries too, so call this regularly even for an idle shard.
     ///
-    /// Most of a burst is *deferred*, and comes only after [`Shard::recall_dropped`].
+    /// Most of a burst is *deferred*, until it is recalled, or [`Shard::peek`] or [`Shard::version`] misses its key.
     #[inline]
     pub fn take_dropped(&mut self, out: &mut Vec<Dropped>) {
         self.dropped.drain_into(out);
     }
 
-    /// Returns a slot whose dropped entries are deferred, if there is one.
+    /// Returns whether any reports of dropped entries are deferred.
     #[inline]
-    pub fn deferred_slot(&self) -> Option<Slot> {
-        self.dropped.first_deferred()
+    pub fn has_deferred(&self) -> bool {
+        self.dropped.has_deferred()
     }
 
-    /// Passes a slot's deferred entries to [`Shard::take_dropped`]. Returns whether it had any.
-    pub fn recall_dropped(&mut self, slot: Slot) -> bool {
-        self.dropped.recall(slot)
+    /// Passes about a hundred deferred reports to [`Shard::take_dropped`].
+    pub fn recall_some(&mut self) {
+        self.dropped.recall_some();
+    }
+
+    /// Passes at least the deferred reports of `slot` to [`Shard::take_dropped`].
+    pub fn recall_slot(&mut self, slot: Slot) {
+        self.dropped.recall_slot(slot);
     }
 
     /// Drops the expired entries of one LRU list; see [`Shard::set_primary`]. Returns the number of entries visited,
@@ -254,6 +264,13 @@ impl Shard {
         (self.client_bytes_max() + self.headroom_bytes() / 4).checked_sub(self.tables[PROTECTED].bytes())
     }
 
+    /// Runs when the lock is released. Any earlier, a small request on another thread would defragment for a large one.
+    pub(super) fn record_growth(&mut self) {
+        if self.grown_bytes > 0 {
+            self.defrag.record_growth(std::mem::take(&mut self.grown_bytes));
+        }
+    }
+
     pub(super) fn len(&self) -> usize {
         self.tables.iter().map(Table::len).sum()
     }
@@ -273,7 +290,7 @@ impl Shard {
             return false;
         }
         self.budget = budget.max(before.saturating_sub(SHRINK_STEP_BYTES));
-        self.defrag.record_growth(before.saturating_sub(self.budget));
+        self.grown_bytes += before.saturating_sub(self.budget);
         self.trim(now);
         true
     }
@@ -309,11 +326,13 @@ impl Shard {
     }
 
     fn read_live<R>(&mut self, key: &Key, now: UptimeMs, read: impl Fn(&Item) -> R) -> Option<R> {
-        let live = self.read(key, |item| (!item.is_expired(now)).then(|| read(item)))?;
-        if live.is_none() {
-            self.expire(key, now);
+        match self.read(key, |item| (!item.is_expired(now)).then(|| read(item))) {
+            Some(Some(live)) => return Some(live),
+            Some(None) => self.expire(key, now),
+            None => {}
         }
-        live
+        self.dropped.recall_key(key);
+        None
     }
 
     /// Drops an entry that a lookup has found expired, if this node is its primary.

@@ -95,8 +95,8 @@ fn sweep(store: &Store, sweep: Sweep, now: UptimeMs) -> usize {
 fn dropped(store: &Store) -> Vec<(Key, u64)> {
     let mut dropped = Vec::new();
     for mut shard in (0..store.shards()).map(|shard| store.lock(shard)) {
-        while let Some(slot) = shard.deferred_slot() {
-            shard.recall_dropped(slot);
+        while shard.has_deferred() {
+            shard.recall_some();
         }
         shard.take_dropped(&mut dropped);
     }

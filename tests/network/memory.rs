@@ -124,6 +124,11 @@ impl Workload<'_> {
         let formed = poll(WAIT_TIMEOUT, || nodes.iter().all(|node| has_all(node) && node.is_ready()));
         assert!(formed, "cluster should form");
         let refused = self.fill(&addresses);
+        if self.value_bytes < OVERHEAD_BYTES {
+            // Each of these values displaces about 28,000 entries at once.
+            Workload { value_bytes: 3 * MIB, sent_mib: 0, ..*self }.fill(&addresses);
+            Workload { sent_mib: 20, ..*self }.fill(&addresses);
+        }
         let estimate_mib = memory_limit_mib(&nodes[0].log().text());
         let mut outcome = Outcome { refused, estimate_mib, ..Outcome::default() };
         let mut held = Vec::new();

@@ -77,16 +77,3 @@ fn large_value_evicts_only_if_the_container_is_short_of_memory() {
     fill(2000);
     assert_eq!(store.bytes() / MIB, 31);
 }
-
-#[test]
-fn shortage_in_a_container_evicts_small_entries_a_few_thousand_at_a_time() {
-    let store = Store::new(config(8 * MIB, 8 * MIB));
-    (0..100_000).for_each(|number| put(&store, number, &entry(1, 1)));
-    store.set_heap(&Fragmented(0));
-    store.set_buffer_limits(BufferLimits { container_bytes: Some(100 * MIB), ..BufferLimits::default() });
-    for _ in 0..3 {
-        let before = store.len();
-        store.tick(NOW);
-        assert!((2000..8000).contains(&(before - store.len())), "{before} to {}", store.len());
-    }
-}

@@ -136,6 +136,32 @@ fn burst_of_evictions_is_deferred_but_reported_once() {
 }
 
 #[test]
+fn deferred_eviction_is_reported_when_its_key_or_slot_is_needed() {
+    let (store, written) = full();
+    let earlier = dropped(&store).len();
+    let now = NOW + written as u64;
+    put_at(&store, written, &entry(1, 1 << 20), now);
+    let mut shard = store.lock(0);
+    let mut reported_after = |step: &dyn Fn(&mut Shard)| {
+        let mut reported = Vec::new();
+        step(&mut shard);
+        shard.take_dropped(&mut reported);
+        Vec::from_iter(reported.into_iter().map(|dropped| dropped.key))
+    };
+    reported_after(&|_| ());
+    for key in (earlier + 2000..earlier + 2500).map(key) {
+        assert_eq!(reported_after(&|shard| assert!(shard.peek(&key, now).is_none())), [key.clone()]);
+    }
+    let mut recalled = Vec::new();
+    for key in (earlier + 2500..earlier + 2600).map(key) {
+        let reported = reported_after(&|shard| shard.recall_slot(key.slot()));
+        assert!(reported.len() < 300);
+        recalled.extend(reported);
+        assert!(recalled.contains(&key));
+    }
+}
+
+#[test]
 fn read_at_another_replica_renews_an_entry() {
     let (store, written) = full();
     let now = NOW + written as u64;
