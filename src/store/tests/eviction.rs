@@ -150,7 +150,8 @@ fn deferred_eviction_is_reported_when_its_key_or_slot_is_needed() {
     };
     reported_after(&|_| ());
     for key in (earlier + 2000..earlier + 2500).map(key) {
-        assert_eq!(reported_after(&|shard| assert!(shard.peek(&key, now).is_none())), [key.clone()]);
+        let reported = reported_after(&|shard| assert!(shard.peek(&key, now).is_none()));
+        assert_eq!(reported, [key]);
     }
     let mut recalled = Vec::new();
     for key in (earlier + 2500..earlier + 2600).map(key) {
