@@ -2,7 +2,7 @@
 //!
 //! Invariant: the backlog holds consecutive records, and ends at the position.
 
-use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use smallvec::SmallVec;
@@ -12,25 +12,26 @@ use crate::{Position, WriteSet};
 
 /// A larger record travels on the bulk lane.
 const SMALL_RECORD_BYTES_MAX: usize = 64 << 10;
-/// The capacity, in records, that an empty backlog may keep.
-const SPARE_RECORDS_MAX: usize = 32;
+/// The capacities, in records, that an empty backlog keeps. A slot with fewer writes in flight is not busy enough to
+/// keep an allocation in the CPU's cache.
+const SPARE_RECORDS: RangeInclusive<usize> = 8..=32;
 
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Log<P: Payload> {
     /// The position just before the backlog.
     trimmed: Position,
-    backlog: VecDeque<Arc<Record<P>>>,
+    backlog: SmallVec<[Arc<Record<P>>; 2]>,
     /// The sequence number of the last large record.
     last_large: u64,
 }
 
 impl<P: Payload> Log<P> {
     pub(super) fn at(position: Position) -> Self {
-        Log { trimmed: position, backlog: VecDeque::new(), last_large: 0 }
+        Log { trimmed: position, backlog: SmallVec::new(), last_large: 0 }
     }
 
     pub(super) fn position(&self) -> Position {
-        self.backlog.back().map_or(self.trimmed, |record| record.position)
+        self.backlog.last().map_or(self.trimmed, |record| record.position)
     }
 
     pub(super) fn end(&self) -> u64 {
@@ -51,20 +52,20 @@ impl<P: Payload> Log<P> {
         if bytes > SMALL_RECORD_BYTES_MAX {
             self.last_large = record.position.sequence;
         }
-        self.backlog.push_back(record);
+        self.backlog.push(record);
         bytes
     }
 
     /// Drops the records up to a sequence number, and returns the memory that they took.
     pub(super) fn trim(&mut self, sequence: u64) -> usize {
         let mut freed = 0;
-        while let Some(oldest) = self.backlog.front().filter(|oldest| oldest.position.sequence <= sequence) {
-            freed += bytes(oldest);
-            self.trimmed = oldest.position;
-            self.backlog.pop_front();
+        let count = self.backlog.iter().take_while(|record| record.position.sequence <= sequence).count();
+        for record in self.backlog.drain(..count) {
+            freed += bytes(&record);
+            self.trimmed = record.position;
         }
-        if self.is_empty() && self.backlog.capacity() > SPARE_RECORDS_MAX {
-            self.backlog = VecDeque::new();
+        if self.is_empty() && !SPARE_RECORDS.contains(&self.backlog.capacity()) {
+            self.backlog = SmallVec::new();
         }
         freed
     }
