@@ -19,7 +19,7 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 
 /// The CPU time that a tenant may use on each worker before it yields, in nanoseconds.
-const QUANTUM_NS: u64 = 1_000_000;
+const QUANTUM_NS: u64 = 2_000_000;
 
 /// A tenant's claim on the CPU.
 pub(super) struct CpuShare {

@@ -8,8 +8,8 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -29,8 +29,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// The state that the workers of one runtime share.
 pub struct Standby {
     running: AtomicUsize,
-    /// Whether all workers have been out of work at once since the load was measured.
-    has_idled: AtomicBool,
     /// The worker that stands by holds this lock.
     load: Mutex<Load>,
 }
@@ -38,15 +36,15 @@ pub struct Standby {
 struct Load {
     measured_at: Instant,
     cpu_time: Duration,
+    /// The workers' own count, which they update only between tasks.
+    busy_time: Duration,
     is_moderate: bool,
 }
 
 impl Standby {
     /// Gives a multi-threaded runtime `workers` workers, and replaces its park and unpark hooks.
     pub fn install(builder: &mut Builder, workers: usize) {
-        let load = Load { measured_at: Instant::now(), cpu_time: Duration::ZERO, is_moderate: false };
-        let standby =
-            Arc::new(Standby { running: workers.into(), has_idled: false.into(), load: Mutex::new(load) });
+        let standby = Arc::new(Standby { running: workers.into(), load: Mutex::new(Load::new()) });
         let shared = standby.clone();
         builder
             .worker_threads(workers)
@@ -56,10 +54,10 @@ impl Standby {
 
     fn before_park(&self) {
         if self.running.fetch_sub(1, SeqCst) == 1 {
-            return self.has_idled.store(true, SeqCst);
+            return;
         }
         let Some(mut load) = self.load.try_lock() else { return };
-        while self.is_moderate(&mut load) {
+        while load.is_moderate() {
             thread::sleep(CHECK_INTERVAL);
             // Scripts and elections wake tasks from outside, and one such task is usually followed by more.
             if self.running.load(SeqCst) == 0 && Handle::current().metrics().global_queue_depth() > 0 {
@@ -68,17 +66,31 @@ impl Standby {
             }
         }
     }
+}
 
-    fn is_moderate(&self, load: &mut Load) -> bool {
-        let elapsed = load.measured_at.elapsed();
+impl Load {
+    fn new() -> Load {
+        Load {
+            measured_at: Instant::now(),
+            cpu_time: Duration::ZERO,
+            busy_time: Duration::ZERO,
+            is_moderate: false,
+        }
+    }
+
+    fn is_moderate(&mut self) -> bool {
+        let elapsed = self.measured_at.elapsed();
         if elapsed >= PERIOD {
             let cpu_time = clock::read(ClockId::ProcessCPUTime);
-            let cpus = cpu_time.saturating_sub(load.cpu_time).div_duration_f64(elapsed);
-            // On a busy machine, a worker can be overloaded although it gets little CPU time.
-            let is_moderate = self.has_idled.swap(false, SeqCst) && MODERATE_LOAD.contains(&cpus);
-            *load = Load { measured_at: load.measured_at + elapsed, cpu_time, is_moderate };
+            let cpus = cpu_time.saturating_sub(self.cpu_time).div_duration_f64(elapsed);
+            let metrics = Handle::current().metrics();
+            let workers = 0..metrics.num_workers();
+            let busy_time = workers.map(|worker| metrics.worker_total_busy_duration(worker)).sum();
+            // On a busy machine, one long task can block a worker although it gets little CPU time.
+            let is_moderate = busy_time > self.busy_time && MODERATE_LOAD.contains(&cpus);
+            *self = Load { measured_at: self.measured_at + elapsed, cpu_time, busy_time, is_moderate };
         }
-        load.is_moderate
+        self.is_moderate
     }
 }
 
@@ -89,8 +101,8 @@ mod tests {
     /// Returns the state of two workers, under a moderate load that is not measured again for a minute.
     fn moderate(running: usize) -> Standby {
         let measured_at = Instant::now() + Duration::from_secs(60);
-        let load = Load { measured_at, cpu_time: Duration::ZERO, is_moderate: true };
-        Standby { running: running.into(), has_idled: false.into(), load: Mutex::new(load) }
+        let load = Load { measured_at, is_moderate: true, ..Load::new() };
+        Standby { running: running.into(), load: Mutex::new(load) }
     }
 
     #[test]
