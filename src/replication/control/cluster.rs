@@ -12,8 +12,8 @@ use super::message::{Lease, Message, NodeState, Output, Step};
 use super::peer::Peer;
 use super::table::Table;
 use crate::local::{Command, Notice};
-use crate::timing::{COMPARED_ROWS_PER_MS, FORGET_MS, HEARTBEAT_MS, LEASE_MS, RING_SETTLE_MS};
-use crate::{Condition, Config, Epoch, Instance, Update, View};
+use crate::timing::{COMPARED_ROWS_PER_MS, FORGET_MS, HEARTBEAT_MS, LEASE_MS, RING_SETTLE_MS, SILENCE_MS};
+use crate::{Condition, Config, Epoch, Instance, Status, Update, View};
 
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Cluster {
@@ -136,6 +136,17 @@ impl Cluster {
 
     pub(super) fn is_silent(&self, node: Instance) -> bool {
         self.peers.get(&node).is_some_and(Peer::is_silent)
+    }
+
+    /// Returns whether a silent node should get the chance to remove this one first, because only this one is leaving.
+    /// If it sends probes, it has had that chance.
+    pub(super) fn yields_to(&self, node: Instance) -> bool {
+        let may_not_know = |peer: &Peer| {
+            !peer.is_probing(self.now) && peer.due_since().is_some_and(|due| self.now < due + 2 * SILENCE_MS)
+        };
+        self.view.is_leaving(self.me())
+            && self.view.status(node) == Some(Status::Alive)
+            && self.peers.get(&node).is_some_and(may_not_know)
     }
 
     /// Returns whether a node has echoed a lease that was sent at `time` or later. An earlier request without an answer

@@ -175,8 +175,8 @@ impl Election {
         let may_skip = self.may_skip && self.has_quorum(cluster);
         let is_witness =
             |node| !(self.involved.contains(&node) && cluster.config.has(Condition::SkipOnlyWitnesses));
-        self.is_overdue(cluster)
-            || waiting.all(|node| (may_skip && is_witness(node)) || cluster.is_silent(node))
+        let gives_up = |node| cluster.is_silent(node) && (is_witness(node) || !cluster.yields_to(node));
+        self.is_overdue(cluster) || waiting.all(|node| (may_skip && is_witness(node)) || gives_up(node))
     }
 
     fn has_quorum(&self, cluster: &Cluster) -> bool {

@@ -1,5 +1,6 @@
 //! Links break, and the network is partitioned.
 
+use shoal_replication::control::{Input, Memory};
 use shoal_types::Slot;
 
 use super::failures::assert_failover;
@@ -9,7 +10,7 @@ use crate::harness::simulate;
 use crate::network::Fault;
 use crate::run::Run;
 use crate::store::{Increment, Key};
-use crate::{GOSSIP_FAILOVER_MS_MAX, Host, Ms};
+use crate::{FAILOVER_MS_MAX, GOSSIP_FAILOVER_MS_MAX, Host, Ms};
 
 at_every_size! {
     broken_link: quick [n10], soak [n2, n3, n200];
@@ -40,6 +41,29 @@ fn broken_link(setup: Setup) {
         run.cluster.impair(Fault::Relay, &[near], &[far]);
         assert_failover(run, &[far]);
         run.cluster.heal();
+    });
+}
+
+/// A leaving node may have to exit before it has replaced a member that it removes.
+#[test]
+fn broken_link_leaves_no_slot_to_the_leaving_node_alone() {
+    simulate(Setup::of(3), |run| {
+        for host in 0..3 {
+            run.cluster.tell(host, Input::Memory(Memory::Exhausted));
+        }
+        run.cluster.leave(1);
+        run.wait(FAILOVER_MS_MAX);
+        run.cluster.impair(Fault::Drop, &[1], &[0]);
+        run.cluster.tell(1, Input::Resign);
+        run.wait(RELAY_MS);
+        assert_eq!(run.slots_where(2, |isr| isr == [1]).len(), 0);
+
+        run.cluster.heal();
+        run.wait_until(|run| run.cluster.node(1).control.is_drained());
+        run.cluster.exit(1);
+        for host in [0, 2] {
+            run.cluster.tell(host, Input::Memory(Memory::Free));
+        }
     });
 }
 
