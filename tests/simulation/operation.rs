@@ -129,11 +129,11 @@ impl Operation {
         matches!(self.outcome(), Some(Outcome::Unknown(text)) if text.contains("no quorum"))
     }
 
-    /// Whether every node must order this write before `other`. This is the case if this write has a lower
-    /// version or was acknowledged before `other` started.
+    /// Whether every node must order this write before `other`. This is the case if it was acknowledged before
+    /// `other` started, or if they are concurrent and it has the lower version.
     pub(crate) fn is_before(&self, other: &Operation) -> bool {
         let by_version = || Some(self.written_version()? < other.written_version()?);
-        self.precedes(other) || by_version().unwrap_or(false)
+        self.precedes(other) || !other.precedes(self) && by_version().unwrap_or(false)
     }
 
     /// Whether this write was acknowledged before `other` started. A write with an unknown outcome never

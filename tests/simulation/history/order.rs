@@ -58,10 +58,7 @@ pub(super) fn check(
 /// Returns `true` if `read` must see `write` or a newer write, ignoring allowed anomalies. `read` may also be
 /// a conditional write, which reads the current value to evaluate its condition.
 pub(super) fn should_see(read: &Operation, write: &Operation) -> bool {
-    // A read cannot see a write that started after the read ended. `is_before` does not rule this out: it
-    // also compares versions, and clock skew can give the later write a lower version.
-    let is_later = || read.end.as_ref().is_some_and(|(end, _)| *end < write.start);
-    write.acknowledged().is_some() && write.is_before(read) && !is_later()
+    write.acknowledged().is_some() && write.is_before(read)
 }
 
 /// Checks that each version has one value, and each value one version. Every write uses a unique value, so a
