@@ -26,8 +26,9 @@ use super::{Membership, MembershipError};
 use crate::link::Message;
 use crate::types::is_injected;
 
-/// How long a node without seeds waits before it starts a new cluster. If the node has just restarted, its
-/// former cluster should find it within this time, because a cluster contacts its dead members once a second.
+/// How long a node waits before it starts a new cluster, if it has no seeds or all of them are starting too. If they
+/// have just restarted, their former cluster should find them within this time, because a cluster contacts its dead
+/// members once a second.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node that is ready to start a new cluster waits for its peers to become ready too.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -181,11 +182,7 @@ impl Bootstrapper {
         let all_are_peers = round.unresolved.is_empty() && missing.count() == 0;
         // Ignore seeds that point to this node itself, because they cannot lead to an existing cluster.
         let has_other_seeds = self.has_seeds && others.count() > 0;
-        let timeout = match (all_are_peers, has_other_seeds) {
-            (true, true) => Duration::ZERO,
-            (true, false) => DISCOVERY_TIMEOUT,
-            (false, _) => self.join_timeout,
-        };
+        let timeout = if all_are_peers { DISCOVERY_TIMEOUT } else { self.join_timeout };
         if alone_for < timeout {
             self.ready_at = None;
             let reason = round.failure().unwrap_or("no member found yet");

@@ -147,20 +147,28 @@ fn accepted_node_waits_for_gossip_from_its_seed() {
 fn mutually_seeded_nodes_bootstrap_once_all_agree() {
     let mut node = StartingNode::new(true).attempts(&[(1, accepted(1)), (2, absent()), (ME, None)]);
     node.peers(&[(1, Some(Admission::Joining))]);
-    assert!(matches!(node.at(100), Verdict::Join(_)), "the second seed is not a peer yet");
+    assert!(matches!(node.at(1100), Verdict::Join(_)), "the second seed is not a peer yet");
     node.peers(&[(1, Some(Admission::Joining)), (2, Some(Admission::Joining))]);
-    assert_eq!(node.at(200), Verdict::AwaitPeers);
+    assert_eq!(node.at(1200), Verdict::AwaitPeers);
     node.peers(&[(1, Some(Admission::Bootstrapping)), (2, Some(Admission::Bootstrapping))]);
-    assert_eq!(node.at(300), Verdict::Bootstrap);
+    assert_eq!(node.at(1300), Verdict::Bootstrap);
 }
 
 #[test]
 fn undecided_peer_delays_bootstrap_by_five_seconds() {
     let mut node = StartingNode::new(true).attempts(&[(1, accepted(1))]);
     node.peers(&[(1, Some(Admission::Joining))]);
-    assert_eq!(node.at(0), Verdict::AwaitPeers);
-    assert_eq!(node.at(4999), Verdict::AwaitPeers);
-    assert_eq!(node.at(5000), Verdict::Bootstrap);
+    assert_eq!(node.at(1000), Verdict::AwaitPeers);
+    assert_eq!(node.at(5999), Verdict::AwaitPeers);
+    assert_eq!(node.at(6000), Verdict::Bootstrap);
+}
+
+#[test]
+fn seeds_that_start_together_wait_one_second_to_be_discovered() {
+    let mut node = StartingNode::new(true).attempts(&[(1, accepted(1)), (ME, None)]);
+    node.peers(&[(1, Some(Admission::Bootstrapping))]);
+    node.joins_until(1000);
+    assert_eq!(node.at(1000), Verdict::Bootstrap);
 }
 
 #[test]

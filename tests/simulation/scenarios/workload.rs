@@ -123,6 +123,13 @@ fn node_that_restarts_in_a_partition_waits_for_returning_members() {
     check(Schedule { target_key: None, ..schedule }, faults);
 }
 
+#[test]
+fn seeds_that_restart_together_rejoin_the_remaining_node() {
+    let (schedule, _) = cluster(2, 2);
+    let restarts = [0, 1].map(|node| (Fault::Leave { node }, 3_200..3_200 + LEAVE_MS));
+    check(schedule, [(Fault::Join { node: 2 }, 900..2_500)].into_iter().chain(restarts));
+}
+
 /// The resumed node learns of its own death from a peer that no longer exists.
 #[test]
 fn only_peer_of_a_paused_node_can_move_to_another_address() {

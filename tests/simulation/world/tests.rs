@@ -6,15 +6,15 @@ use super::*;
 use crate::client::Client;
 use crate::operation::{Action, Outcome};
 
-/// Runs two nodes with a fault that starts at 1 s and ends at 2 s. `set_fault` turns the fault on and off.
+/// Runs two nodes with a fault that starts at 2 s and ends at 3 s. `set_fault` turns the fault on and off.
 ///
-/// Sends a request to each node during the fault (at 1.1 s) and after it (at 2.1 s). Returns each request's
+/// Sends a request to each node during the fault (at 2.1 s) and after it (at 3.1 s). Returns each request's
 /// outcome and latency in milliseconds.
 fn outcomes(set_fault: fn(&mut World, bool)) -> [[(Outcome, u64); 2]; 2] {
     let mut world = World::new(1, 2, 2);
     (0..2).for_each(|node| world.start(node, 2));
     let (results, nodes) = (Rc::new(RefCell::new(Vec::new())), world.addresses());
-    for start_ms in [1_100, 2_100] {
+    for start_ms in [2_100, 3_100] {
         for (node, &address) in nodes.iter().enumerate() {
             let results = results.clone();
             let request = async move {
@@ -28,12 +28,12 @@ fn outcomes(set_fault: fn(&mut World, bool)) -> [[(Outcome, u64); 2]; 2] {
         }
     }
     let clients: Vec<_> =
-        [1_100, 2_100].iter().flat_map(|ms| (0..2).map(move |n| format!("client-{ms}-{n}"))).collect();
+        [2_100, 3_100].iter().flat_map(|ms| (0..2).map(move |n| format!("client-{ms}-{n}"))).collect();
     world.clients = world.sim.lookup(clients[0].as_str());
     for now in 1.. {
         match now {
-            1_000 => set_fault(&mut world, true),
-            2_000 => set_fault(&mut world, false),
+            2_000 => set_fault(&mut world, true),
+            3_000 => set_fault(&mut world, false),
             _ => {}
         }
         if world.step().unwrap() {
