@@ -19,6 +19,8 @@ use crate::schedule::{Anomaly, Schedule};
 const ENTRY_OVERHEAD_BYTES: usize = 170;
 /// The time allowed for restoring a missing replica after a read finds the key on another owner.
 const RESTORE_MS: u64 = 500;
+/// The time for a follower's report of a read to reach the primary, and for the primary's eviction to come back.
+const EVICTION_MS: u64 = 50;
 
 /// The running total of the bytes that all clients have written, with the time of each write.
 #[derive(Debug, Default)]
@@ -30,6 +32,10 @@ impl WrittenBytes {
     pub(crate) fn record(&mut self, ms: u64, entries: usize, value_bytes: usize) {
         let total = self.before(u64::MAX) + entries * (ENTRY_OVERHEAD_BYTES + value_bytes);
         self.0.push((ms, total));
+    }
+
+    fn between(&self, first_ms: u64, last_ms: u64) -> usize {
+        self.before(last_ms.saturating_add(1)).saturating_sub(self.before(first_ms))
     }
 
     fn before(&self, ms: u64) -> usize {
@@ -60,6 +66,7 @@ impl<'a> Recency<'a> {
         let mut ended: Vec<_> =
             operations.iter().filter_map(|op| Some((op.end.as_ref()?, op.start))).collect();
         ended.sort_by_key(|((end, _), _)| *end);
+        let mut hits: Vec<(u64, u64)> = Vec::new();
         for ((end, outcome), start) in ended {
             let last_ms = recency.uses.last().map_or(0, |(_, start_ms)| *start_ms);
             let is_use = match outcome {
@@ -68,7 +75,12 @@ impl<'a> Recency<'a> {
                 // because it was recently used, or the primary restores it. That is reliable only when no
                 // fault is starting or ending.
                 Outcome::Found { .. } => {
-                    recency.is_recent(last_ms, end.ms) || schedule.is_steady(start.ms, end.ms + RESTORE_MS)
+                    let reported = hits.iter().rfind(|(_, end_ms)| end_ms + EVICTION_MS < start.ms);
+                    let known_ms = last_ms.max(reported.map_or(0, |(start_ms, _)| *start_ms));
+                    hits.push((start.ms, end.ms));
+                    recency.is_recent(last_ms, end.ms)
+                        || schedule.is_steady(start.ms, end.ms + RESTORE_MS)
+                            && !recency.may_be_evicting(known_ms, end.ms)
                 }
                 _ => false,
             };
@@ -87,8 +99,12 @@ impl<'a> Recency<'a> {
     }
 
     fn is_recent(&self, used_ms: u64, now_ms: u64) -> bool {
-        let since =
-            || self.written.before(now_ms.saturating_add(1)).saturating_sub(self.written.before(used_ms));
-        self.recent_bytes.is_none_or(|recent_bytes| since() <= recent_bytes)
+        self.recent_bytes.is_none_or(|recent_bytes| self.written.between(used_ms, now_ms) <= recent_bytes)
+    }
+
+    /// Returns whether a follower's hit can race with the primary's eviction ("Eviction" in `docs/guarantees.md`). That
+    /// takes a key that has been idle for half of a turnover.
+    fn may_be_evicting(&self, used_ms: u64, now_ms: u64) -> bool {
+        self.recent_bytes.is_some_and(|recent_bytes| self.written.between(used_ms, now_ms) > 2 * recent_bytes)
     }
 }

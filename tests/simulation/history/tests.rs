@@ -125,6 +125,20 @@ fn full_cache_may_evict_only_keys_that_were_not_recently_used() {
 }
 
 #[test]
+fn only_the_first_hit_on_an_idle_key_may_race_with_its_eviction() {
+    let second_hit_at = |ms| [put(1, 2, "a"), get(5, 6, "a"), get(ms, ms + 1, "a"), get(99, 100, "")];
+    assert!(check_full(&second_hit_at(7), &[], &[3, 4]).is_empty());
+    assert_eq!(check_full(&second_hit_at(60), &[], &[3, 4]), ["lost write"]);
+}
+
+#[test]
+fn higher_version_does_not_make_an_earlier_write_remove_a_later_one() {
+    let expired = (1, 2, Action::PutWithTtl("z".into(), 1), Outcome::Stored { version: "z".into() });
+    let rejected = (2003, 2004, Action::Create("b".into()), Outcome::ConditionFailed);
+    assert_eq!(check(&[expired, put(2001, 2002, "a"), rejected], &[]), ["version regression"]);
+}
+
+#[test]
 fn deleted_value_must_not_reappear() {
     assert!(check(&[put(1, 4, "a"), delete(2, 3), get(5, 6, "a")], &[]).is_empty());
     assert_eq!(check(&[put(1, 2, "a"), delete(3, 4), get(5, 6, "a")], &[]), ["deleted value reappeared"]);
