@@ -19,8 +19,13 @@ use tokio::runtime::{Builder, Handle};
 
 use crate::clock;
 
-/// The load, in CPUs, at which a worker stands by. Below it, the checks would cost more than they save.
-const MODERATE_LOAD: Range<f64> = 0.1..0.85;
+/// The load, in CPUs, at which a worker stands by. Below it, the checks would cost more than they save. It ends
+/// above one CPU, because several workers need more CPU time than one for the same requests.
+const MODERATE_LOAD: Range<f64> = 0.1..1.25;
+/// From this load on, one worker may not be enough. A *trial*, which is one period with all workers, shows that.
+const SATURATED_LOAD: f64 = 0.85;
+/// The shortest time between two trials.
+const TRIAL_INTERVAL: Duration = Duration::from_millis(200);
 /// The period over which the load is measured. Other tasks wait at most two periods behind a long one.
 const PERIOD: Duration = Duration::from_millis(20);
 /// The longest that an idle runtime overlooks a task that another thread has woken.
@@ -35,6 +40,7 @@ pub struct Standby {
 
 struct Load {
     measured_at: Instant,
+    next_trial: Instant,
     cpu_time: Duration,
     /// The workers' own count, which they update only between tasks.
     busy_time: Duration,
@@ -72,6 +78,7 @@ impl Load {
     fn new() -> Load {
         Load {
             measured_at: Instant::now(),
+            next_trial: Instant::now(),
             cpu_time: Duration::ZERO,
             busy_time: Duration::ZERO,
             is_moderate: false,
@@ -79,18 +86,24 @@ impl Load {
     }
 
     fn is_moderate(&mut self) -> bool {
-        let elapsed = self.measured_at.elapsed();
-        if elapsed >= PERIOD {
-            let cpu_time = clock::read(ClockId::ProcessCPUTime);
-            let cpus = cpu_time.saturating_sub(self.cpu_time).div_duration_f64(elapsed);
+        let now = Instant::now();
+        if now >= self.measured_at + PERIOD {
             let metrics = Handle::current().metrics();
             let workers = 0..metrics.num_workers();
             let busy_time = workers.map(|worker| metrics.worker_total_busy_duration(worker)).sum();
-            // On a busy machine, one long task can block a worker although it gets little CPU time.
-            let is_moderate = busy_time > self.busy_time && MODERATE_LOAD.contains(&cpus);
-            *self = Load { measured_at: self.measured_at + elapsed, cpu_time, busy_time, is_moderate };
+            self.record(now, clock::read(ClockId::ProcessCPUTime), busy_time);
         }
         self.is_moderate
+    }
+
+    fn record(&mut self, now: Instant, cpu_time: Duration, busy_time: Duration) {
+        let cpus = cpu_time.saturating_sub(self.cpu_time).div_duration_f64(now - self.measured_at);
+        let next_trial = if self.is_moderate { self.next_trial } else { now + TRIAL_INTERVAL };
+        let is_trial_due = cpus >= SATURATED_LOAD && now >= next_trial;
+        // On a busy machine, one long task can block a worker although it gets little CPU time.
+        let is_blocked = busy_time == self.busy_time;
+        let is_moderate = MODERATE_LOAD.contains(&cpus) && !is_trial_due && !is_blocked;
+        *self = Load { measured_at: now, next_trial, cpu_time, busy_time, is_moderate };
     }
 }
 
@@ -123,6 +136,25 @@ mod tests {
             runtime.spawn(async {});
         });
         assert!(started.elapsed() < Duration::from_secs(30));
+    }
+
+    /// Returns in how many of 22 periods a worker stands by, given the load while it does and while it does not.
+    fn periods_on_standby(alone: f64, together: f64, finished: Duration) -> usize {
+        let mut load = Load::new();
+        let stands_by = |_: &u8| {
+            let used = PERIOD.mul_f64(if load.is_moderate { alone } else { together });
+            load.record(load.measured_at + PERIOD, load.cpu_time + used, load.busy_time + finished);
+            load.is_moderate
+        };
+        (0..22).filter(stands_by).count()
+    }
+
+    #[test]
+    fn other_workers_run_only_if_they_add_throughput_or_one_is_blocked() {
+        assert_eq!(periods_on_standby(0.5, 0.6, PERIOD), 22);
+        assert_eq!(periods_on_standby(1.0, 1.1, PERIOD), 20);
+        assert_eq!(periods_on_standby(1.0, 1.9, PERIOD), 0);
+        assert_eq!(periods_on_standby(0.5, 0.6, Duration::ZERO), 0);
     }
 
     #[test]
