@@ -116,7 +116,9 @@ fn check_value(
         return Err(format!("read of a value that was never written: {read}"));
     };
     if !origin.may_be_applied() {
-        return Err(format!("read of a rejected write: {read}\n  {origin}"));
+        let anomaly = anomalies.rejected_retry(origin.context(), read.context());
+        let anomaly = anomaly.filter(|_| origin.outcome() == Some(&Outcome::ConditionFailed));
+        return anomaly.map(Some).ok_or_else(|| format!("read of a rejected write: {read}\n  {origin}"));
     }
     if read.end.as_ref().is_some_and(|(end, _)| *end < origin.start) {
         return Err(format!("read from the future: {read}\n  {origin}"));

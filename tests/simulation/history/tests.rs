@@ -97,6 +97,20 @@ fn unwritten_value_is_a_violation_even_in_a_partition() {
 }
 
 #[test]
+fn rejected_write_is_visible_only_across_a_partition_that_interrupted_it() {
+    let is_allowed = |start_ms, reader, fault| {
+        let rejected = (start_ms, 12, Action::Create("x".into()), Outcome::ConditionFailed);
+        let mut history = history(&[rejected, put(11, 12, "a"), get(13, 14, "x")]);
+        history.operations[2].node = reader;
+        violations(&history, &schedule(&[fault]), &mut AnomalyCounts::default()).is_empty()
+    };
+    assert!(is_allowed(9, 2, PARTITION));
+    assert!(!is_allowed(9, 0, PARTITION));
+    assert!(!is_allowed(11, 2, PARTITION));
+    assert!(!is_allowed(9, 2, CRASH_1));
+}
+
+#[test]
 fn miss_requires_a_concurrent_or_later_delete() {
     assert!(check(&[put(1, 5, "a"), delete(2, 3), get(6, 7, "")], &[]).is_empty());
     let ambiguous = [put(1, 2, "a"), unknown(3, 4, Action::Delete), get(6, 7, "")];

@@ -175,6 +175,17 @@ impl AllowedAnomalies<'_> {
         self.missing_value(write, write).or_else(|| self.partitioned(write, read))
     }
 
+    /// Like `discarded_attempt`, but the retry of `write` has failed its condition. That takes a partition that begins
+    /// during `write`, with `read` on the other side. To each side, it looks like a crash of the other.
+    pub(crate) fn rejected_retry(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
+        let separates = |event: &Event| {
+            (write.start_ms..=write.end_ms).contains(&event.start_ms)
+                && event.fault.side(write.node) != event.fault.side(read.node)
+                && event.is_unmerged_during(read)
+        };
+        self.partitioned(write, read).filter(|_| self.schedule.events.iter().any(separates))
+    }
+
     /// Returns the anomaly, if any, that allows `other` to miss or overwrite the acknowledged `append`.
     /// `other` is another append, or the final read.
     pub(crate) fn lost_append(&self, append: OpContext, other: OpContext) -> Option<Anomaly> {
