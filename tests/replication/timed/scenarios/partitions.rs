@@ -47,24 +47,27 @@ fn broken_link(setup: Setup) {
 /// A leaving node may have to exit before it has replaced a member that it removes.
 #[test]
 fn broken_link_leaves_no_slot_to_the_leaving_node_alone() {
-    simulate(Setup::of(3), |run| {
-        for host in 0..3 {
-            run.cluster.tell(host, Input::Memory(Memory::Exhausted));
-        }
-        run.cluster.leave(1);
-        run.wait(FAILOVER_MS_MAX);
-        run.cluster.impair(Fault::Drop, &[1], &[0]);
-        run.cluster.tell(1, Input::Resign);
-        run.wait(RELAY_MS);
-        assert_eq!(run.slots_where(2, |isr| isr == [1]).len(), 0);
+    // Which of the two would win depends on their instances and on the phases of their heartbeats.
+    for (leaving, staying) in [(0, 1), (1, 0)] {
+        simulate(Setup::of(3), |run| {
+            for host in 0..3 {
+                run.cluster.tell(host, Input::Memory(Memory::Exhausted));
+            }
+            run.cluster.leave(leaving);
+            run.wait(FAILOVER_MS_MAX);
+            run.cluster.impair(Fault::Drop, &[leaving], &[staying]);
+            run.cluster.tell(leaving, Input::Resign);
+            run.wait(RELAY_MS);
+            assert_eq!(run.slots_where(2, |isr| isr == [leaving]).len(), 0);
 
-        run.cluster.heal();
-        run.wait_until(|run| run.cluster.node(1).control.is_drained());
-        run.cluster.exit(1);
-        for host in [0, 2] {
-            run.cluster.tell(host, Input::Memory(Memory::Free));
-        }
-    });
+            run.cluster.heal();
+            run.wait_until(|run| run.cluster.node(leaving).control.is_drained());
+            run.cluster.exit(leaving);
+            for host in [staying, 2] {
+                run.cluster.tell(host, Input::Memory(Memory::Free));
+            }
+        });
+    }
 }
 
 /// The node that is cut off has clients too, so a second primary would lose their writes.
