@@ -4,6 +4,7 @@ use shoal_replication::control::{Input, Memory};
 use shoal_types::Slot;
 
 use super::failures::assert_failover;
+use super::repair::tell_all;
 use crate::cluster::Setup;
 use crate::coordinator::Operation;
 use crate::harness::simulate;
@@ -50,9 +51,7 @@ fn broken_link_leaves_no_slot_to_the_leaving_node_alone() {
     // Which of the two would win depends on their instances and on the phases of their heartbeats.
     for (leaving, staying) in [(0, 1), (1, 0)] {
         simulate(Setup::of(3), |run| {
-            for host in 0..3 {
-                run.cluster.tell(host, Input::Memory(Memory::Exhausted));
-            }
+            tell_all(run, &Input::Memory(Memory::Exhausted));
             run.cluster.leave(leaving);
             run.wait(FAILOVER_MS_MAX);
             run.cluster.impair(Fault::Drop, &[leaving], &[staying]);
@@ -63,9 +62,7 @@ fn broken_link_leaves_no_slot_to_the_leaving_node_alone() {
             run.cluster.heal();
             run.wait_until(|run| run.cluster.node(leaving).control.is_drained());
             run.cluster.exit(leaving);
-            for host in [staying, 2] {
-                run.cluster.tell(host, Input::Memory(Memory::Free));
-            }
+            tell_all(run, &Input::Memory(Memory::Free));
         });
     }
 }

@@ -83,7 +83,7 @@ fn primary_keeps_no_backlog_for_learner_that_gave_up() {
     });
 }
 
-fn tell_all(run: &mut Run, input: &Input) {
+pub(super) fn tell_all(run: &mut Run, input: &Input) {
     run.cluster.hosts_except(&[]).into_iter().for_each(|host| run.cluster.tell(host, input.clone()));
 }
 
