@@ -115,10 +115,12 @@ fn check_value(
     let Some(origin) = writes.iter().find(|write| write.action.value() == Some(value)) else {
         return Err(format!("read of a value that was never written: {read}"));
     };
-    if !origin.may_be_applied() {
-        let anomaly = anomalies.rejected_retry(origin.context(), read.context());
-        let anomaly = anomaly.filter(|_| origin.outcome() == Some(&Outcome::ConditionFailed));
-        return anomaly.map(Some).ok_or_else(|| format!("read of a rejected write: {read}\n  {origin}"));
+    let rejected_retry = match origin.outcome() {
+        Some(Outcome::ConditionFailed) => anomalies.rejected_retry(origin.context(), read.context()),
+        _ => None,
+    };
+    if !origin.may_be_applied() && rejected_retry.is_none() {
+        return Err(format!("read of a rejected write: {read}\n  {origin}"));
     }
     if read.end.as_ref().is_some_and(|(end, _)| *end < origin.start) {
         return Err(format!("read from the future: {read}\n  {origin}"));
@@ -132,7 +134,7 @@ fn check_value(
     };
     let newer = writes.iter().filter(|write| should_see(read, write) && is_newer(write));
     match allow_all(newer, |write| anomalies.stale_value(write.context(), read.context())) {
-        Ok(stale) => Ok(stale),
+        Ok(stale) => Ok(stale.or(rejected_retry)),
         Err(newer) if newer.action == Action::Delete => {
             Err(format!("deleted value reappeared: {read}\n  {origin}\n  {newer}"))
         }
