@@ -6,7 +6,7 @@
 //! - `--not-full`: gives the servers more memory than the rows use. `--cluster` always does.
 //! - `--base BINARY`: compares with another build of shoal instead of with Redis.
 //! - `--cluster SERVER`: compares the cluster port with a cluster of six `redis-server` or `valkey-server`
-//!   processes. Select rows other than `MGET` and `EVAL`.
+//!   processes. Select rows on one key, other than `EVAL`.
 //! - `--rows TEXT`: measures only the rows whose name contains `TEXT`, or is in the list `NAME;NAME`.
 //! - `--rounds N`: the number of rounds per row.
 
@@ -75,6 +75,8 @@ struct Row {
     /// The commands that count as one, separated by commas.
     commands: &'static str,
     keys: usize,
+    /// For how many consecutive keys a command repeats its arguments, or a `MULTI` its commands.
+    width: usize,
     /// Whether each command needs a key that no earlier one has used. A round ends early if it runs out of keys.
     has_new_keys: bool,
     memory: Memory,
@@ -91,6 +93,7 @@ const fn row(name: &'static str, setup: &'static str, commands: &'static str) ->
         setup,
         commands,
         keys: 20_000,
+        width: 1,
         has_new_keys: false,
         memory: SMALL,
         depth: 1,
@@ -123,8 +126,12 @@ const OTHER_ROWS: &[Row] = &[
     Row { keys: 1000, ..row("ZADD, 1000 members", "", "ZADD {HOT}zset INCR 1 member:#") },
     Row { keys: 1000, ..row("HSET, 1000 fields", "", "HSET {HOT}hash field:# *20") },
     Row { keys: 1000, ..row("HGET, 1000 fields", "HSET {HOT}hash field:# *20", "HGET {HOT}hash field:#") },
-    row("MGET 100, hits", STORE, "MGET key:#"),
-    row("MGET 100, misses", "", "MGET none:#"),
+    Row { width: 100, ..row("MGET 100, hits", STORE, "MGET key:#") },
+    Row { width: 100, ..row("MGET 100, misses", "", "MGET none:#") },
+    Row { width: 100, ..row("MSET 100", "", "MSET key:# *100") },
+    Row { width: 100, ..row("MULTI of 100 SETs", "", "MULTI,SET key:# *100,EXEC") },
+    Row { width: 100, ..row("MULTI of 100 GETs", STORE, "MULTI,GET key:#,EXEC") },
+    Row { width: 2, ..row("MULTI of 2 SETs", "", "MULTI,SET key:# *100,EXEC") },
     Row { depth: 16, ..row("GET × 16", STORE, "GET key:#") },
     Row { depth: 16, ..row("GET miss × 16", "", "GET none:#") },
     Row { depth: 16, ..row("SET × 16", "", STORE) },
@@ -231,7 +238,7 @@ fn compare_with_redis(rows: &[Row]) -> bool {
             Some(at_redis()),
             (has_all_columns && !row.commands.contains("GET")).then(|| Target { waits: true, ..at_redis() }),
             Some(Target::plain_port(&cluster)),
-            (has_all_columns && !row.commands.contains("MGET") && !row.commands.contains("EVAL"))
+            (has_all_columns && row.width == 1 && !row.commands.contains("EVAL"))
                 .then(|| Target::cluster_port(&cluster)),
         ];
         let mut results: [Results; 4] = Default::default();
@@ -332,7 +339,7 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
     let servers = pipelines.keys().enumerate().cycle().take(row.clients);
     let mut clients: Vec<_> =
         servers.map(|(server, address)| (server, Client::connect(*address), None)).collect();
-    let replies = row.depth * row.commands.split(',').count() + usize::from(target.waits);
+    let replies = row.depth * unit(row, hot, 0).len() + usize::from(target.waits);
     let (started, before, mut commands) = (Instant::now(), cpu_seconds(&target.pids), 0.0);
     for turn in 0.. {
         let is_running = turn < turns_max && started.elapsed() < duration;
@@ -364,15 +371,10 @@ fn pipelines(
     hot: &str,
     target: &Target,
 ) -> BTreeMap<SocketAddr, Vec<Vec<u8>>> {
-    // An `MGET` repeats its argument for 100 consecutive keys.
-    let width = if row.commands.starts_with("MGET") { 100 } else { 1 };
-    let command = |text: &str, first: usize| {
-        let more = (first + 1..first + width).map(|number| expand(&text["MGET".len()..], hot, number));
-        encode(&(expand(text, hot, first) + &more.collect::<String>()).split(' ').collect::<Vec<_>>())
-    };
     let mut units: BTreeMap<_, Vec<Vec<u8>>> = BTreeMap::new();
-    for first in numbers.step_by(width) {
-        let unit = row.commands.split(',').flat_map(|text| command(text, first)).collect();
+    for first in numbers.step_by(row.width) {
+        let unit =
+            unit(row, hot, first).iter().flat_map(|text| encode(&Vec::from_iter(text.split(' ')))).collect();
         units.entry(target.address_for(&first_key(row.commands, hot, first))).or_default().push(unit);
     }
     let wait = if target.waits { encode(&["WAIT", "1", "0"]) } else { Vec::new() };
@@ -381,6 +383,17 @@ fn pipelines(
         .into_iter()
         .map(|(address, units)| (address, units.chunks_exact(row.depth).map(join).collect()))
         .collect()
+}
+
+/// Returns the commands that count as one, from the key number `first` on.
+fn unit(row: &Row, hot: &str, first: usize) -> Vec<String> {
+    let repeat = |text| Vec::from_iter((first..first + row.width).map(|number| expand(text, hot, number)));
+    let commands = row.commands.split(',').flat_map(|text| match text.split_once(' ') {
+        None => vec![text.into()],
+        Some(_) if row.commands.starts_with("MULTI") => repeat(text),
+        Some((name, arguments)) => vec![format!("{name} {}", repeat(arguments).join(" "))],
+    });
+    commands.collect()
 }
 
 fn first_key(commands: &str, hot: &str, number: usize) -> String {

@@ -1,6 +1,6 @@
 //! Benchmarks the Redis API: CPU usage compared with Redis, a large flush, and the impact of abusive clients.
 //!
-//! To select benchmarks, pass one or more of `cpu`, `commands`, `collections`, `publish`, `flush` and `abuse`. The run fails if a benchmark misses
+//! To select benchmarks, pass one or more of `cpu`, `commands`, `collections`, `publish`, `transactions`, `flush` and `abuse`. The run fails if a benchmark misses
 //! its performance target.
 
 mod abuse;
@@ -9,6 +9,7 @@ mod commands;
 mod cpu;
 mod flush;
 mod publish;
+mod transactions;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -19,11 +20,12 @@ use shoal_kit::resp::{connect, encode};
 /// Runs one benchmark, and returns whether it met its performance targets.
 type Benchmark = fn() -> bool;
 
-const BENCHMARKS: [(&str, Benchmark); 6] = [
+const BENCHMARKS: [(&str, Benchmark); 7] = [
     ("cpu", cpu::run),
     ("commands", commands::run),
     ("collections", collections::run),
     ("publish", publish::run),
+    ("transactions", transactions::run),
     ("flush", flush::run),
     ("abuse", abuse::run),
 ];

@@ -3,16 +3,16 @@
 //! Invariant: a call has as many arguments and keys as its row of the command table requires, and at least
 //! one key. Commands can therefore index them without checks.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use shoal_types::{Database, Key, Kind, Value, integer, wire};
+use shoal_types::{Database, Key, integer, wire};
 use smallvec::SmallVec;
 
+use crate::key::CopyOptions;
 use crate::table::UNKNOWN;
-use crate::{CopyOptions, Error, Flags, Invocation, Spec, accepts_arity, excerpt, expiry, string};
+use crate::{Error, Flags, Invocation, Spec, accepts_arity, excerpt, string};
 
 /// A command with its keys and other arguments.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -26,28 +26,6 @@ pub struct Call {
     pub(crate) is_dependent: bool,
     /// The script that runs in place of the command.
     pub(crate) script: Option<Arc<Invocation>>,
-    /// The copies that stand in for keys of other slots, by index into `keys`.
-    operands: Option<Arc<BTreeMap<usize, Operand>>>,
-}
-
-/// A copy of a key's value, or `None` if the key does not exist.
-pub type Operand = Option<(Kind, Value)>;
-
-/// What a script learns about a key by a command, and so may base a later write on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Usage {
-    /// The command only changes the TTL.
-    Ttl,
-    /// It adds to a counter, and returns the sum.
-    Increment,
-    /// It sets the members that it names, and returns no value.
-    Update,
-    /// It removes the members that it names, or a range of them.
-    Removal,
-    /// It returns a page of members, which is no snapshot in Redis either.
-    Scan,
-    /// Anything else.
-    Inspection,
 }
 
 /// An argument of a command. Between nodes, it is sent without a copy.
@@ -62,7 +40,6 @@ struct Unchecked {
     arguments: Vec<Argument>,
     is_dependent: bool,
     script: Option<Arc<Invocation>>,
-    operands: Option<Arc<BTreeMap<usize, Operand>>>,
 }
 
 impl Call {
@@ -76,14 +53,7 @@ impl Call {
         arguments: impl Iterator<Item = Bytes>,
     ) -> Result<Call, Error> {
         let arguments = arguments.map(Argument).collect();
-        let mut call = Call {
-            spec,
-            keys: SmallVec::new(),
-            arguments,
-            is_dependent: false,
-            script: None,
-            operands: None,
-        };
+        let mut call = Call { spec, keys: SmallVec::new(), arguments, is_dependent: false, script: None };
         for index in spec.keys.indexes(call.len(), |index| call.get(index)) {
             let database = match (spec.name, index) {
                 ("copy", 2) => CopyOptions::of(&call)?.database.unwrap_or(database),
@@ -101,15 +71,14 @@ impl Call {
     pub fn new(name: &str, key: Key, arguments: impl IntoIterator<Item = Bytes>) -> Call {
         let spec = Spec::find(name).expect("command should exist");
         let arguments = std::iter::once(Bytes::new()).chain(arguments).map(Argument).collect();
-        let call =
-            Call { spec, keys: [key].into(), arguments, is_dependent: false, script: None, operands: None };
+        let call = Call { spec, keys: [key].into(), arguments, is_dependent: false, script: None };
         call.checked().expect("arguments should match the command")
     }
 
     /// Creates the call of a script whose first command is on `key`.
     #[must_use]
     pub fn script(key: Key, invocation: Arc<Invocation>) -> Call {
-        let name = if invocation.is_read_only || !invocation.rights.may_write { "eval_ro" } else { "eval" };
+        let name = if invocation.may_write() { "eval" } else { "eval_ro" };
         Call { script: Some(invocation), ..Call::new(name, key, []) }
     }
 
@@ -120,34 +89,20 @@ impl Call {
         Call { is_dependent: true, ..self }
     }
 
-    /// An upper bound on the encoded size without the arguments' data, or `None` with a script or operands.
+    /// An upper bound on the encoded size without the arguments' data, or `None` with a script.
     #[must_use]
     pub fn head_bytes_max(&self) -> Option<usize> {
         // No length or flag takes more.
         const FIELD_BYTES: usize = 5;
         let fields = 6 + self.keys.len() + self.arguments.len();
         let key_bytes: usize = self.keys.iter().map(|key| key.as_bytes().len()).sum();
-        (self.script.is_none() && self.operands.is_none())
-            .then_some(FIELD_BYTES * fields + self.spec.name.len() + key_bytes)
+        self.script.is_none().then_some(FIELD_BYTES * fields + self.spec.name.len() + key_bytes)
     }
 
-    /// The keys that are not in the slot of the first one.
-    pub fn foreign_keys(&self) -> impl Iterator<Item = &Key> {
-        self.keys.iter().filter(|key| key.slot() != self.key().slot())
-    }
-
-    /// Makes a command with [`Flags::COMBINES`] fit in one slot. `operands` has a copy of each of its
-    /// [`Call::foreign_keys`].
+    /// Whether the keys are in more than one slot.
     #[must_use]
-    pub fn with_operands(mut self, operands: impl IntoIterator<Item = Operand>) -> Call {
-        let first = self.key().clone();
-        let foreign = self.keys.iter_mut().enumerate().filter(|(_, key)| key.slot() != first.slot());
-        let indexes = foreign.map(|(index, key)| {
-            *key = first.clone();
-            index
-        });
-        self.operands = Some(Arc::new(indexes.zip(operands).collect()));
-        self
+    pub fn spans_slots(&self) -> bool {
+        self.keys[1..].iter().any(|key| key.slot() != self.key().slot())
     }
 
     fn checked(self) -> Result<Call, Error> {
@@ -189,23 +144,15 @@ impl Call {
         }
     }
 
-    /// How the command uses its keys.
+    /// The keys whose values the command needs. Of the others, it needs at most the type and the TTL.
     #[must_use]
-    pub fn usage(&self) -> Usage {
-        let step = || string::float(self.get(if self.spec.name == "zincrby" { 2 } else { self.len() - 1 }));
-        match self.spec.name {
-            _ if expiry::COMMANDS.contains(self.spec) && self.flags().contains(Flags::WRITE) => Usage::Ttl,
-            "hscan" | "sscan" | "zscan" => Usage::Scan,
-            "hdel" | "srem" | "zrem" | "zremrangebyscore" | "ltrim" => Usage::Removal,
-            "hset" | "hmset" | "sadd" | "lpush" | "rpush" => Usage::Update,
-            "zadd" if !self.from(2).take(4).any(|option| option.eq_ignore_ascii_case(b"incr")) => {
-                Usage::Update
-            }
-            // Adding zero is a way to read a counter.
-            name if (name.contains("incr") || name.contains("decr")) && step() != Some(0.0) => {
-                Usage::Increment
-            }
-            _ => Usage::Inspection,
+    pub fn read_keys(&self) -> &[Key] {
+        match (self.spec.name, self.flags()) {
+            (_, flags) if !flags.contains(Flags::READ) => &[],
+            ("exists" | "touch" | "type" | "ttl" | "pttl", _) => &[],
+            ("rename" | "renamenx" | "copy", _) => &self.keys[..1],
+            (_, flags) if flags.contains(Flags::WRITE.with(Flags::COMBINES)) => &self.keys[1..],
+            _ => &self.keys,
         }
     }
 
@@ -215,28 +162,10 @@ impl Call {
         matches!(self.spec.name, "del" | "unlink")
     }
 
-    /// Whether the command lists the members of its keys.
-    #[must_use]
-    pub fn is_listing(&self) -> bool {
-        matches!(
-            self.spec.name,
-            "smembers"
-                | "sunion"
-                | "sinter"
-                | "sscan"
-                | "zrange"
-                | "zrangebyscore"
-                | "zscan"
-                | "hkeys"
-                | "lrange"
-        )
-    }
-
-    /// A hash of the member, if the call adds just one to a set or a sorted set, or removes just one.
-    #[must_use]
-    pub fn sole_member(&self) -> Option<u64> {
-        matches!((self.spec.name, self.len()), ("sadd" | "srem" | "zrem", 3) | ("zadd", 4))
-            .then(|| shoal_types::splitmix::hash(0, self.get(self.len() - 1)))
+    /// Returns a command with [`KeyPositions::COUNTED`](crate::KeyPositions::COUNTED) for just one of its keys.
+    pub(crate) fn narrowed_to(&self, key: &Key) -> Call {
+        let arguments = [&[Argument("1".into())], &self.arguments[self.keys.len()..]].concat();
+        Call { keys: [key.clone()].into(), arguments, script: None, ..*self }
     }
 
     /// The first key.
@@ -290,11 +219,6 @@ impl Call {
         Ok(position.ok_or(Error::SYNTAX)? == 1)
     }
 
-    /// The copy that stands in for key number `index`, if there is one.
-    pub(crate) fn operand(&self, index: usize) -> Option<&Operand> {
-        self.operands.as_ref()?.get(&index)
-    }
-
     fn invalid_key_count(&self, index: usize) -> Error {
         match (self.spec.name, integer(self.get(index))) {
             ("sintercard", Some(1..)) => Error::new("Number of keys can't be greater than number of args"),
@@ -317,10 +241,8 @@ impl Call {
 impl TryFrom<Unchecked> for Call {
     type Error = Error;
 
-    fn try_from(
-        Unchecked { spec, keys, arguments, is_dependent, script, operands }: Unchecked,
-    ) -> Result<Call, Error> {
-        Call { spec, keys, arguments, is_dependent, script, operands }.checked()
+    fn try_from(Unchecked { spec, keys, arguments, is_dependent, script }: Unchecked) -> Result<Call, Error> {
+        Call { spec, keys, arguments, is_dependent, script }.checked()
     }
 }
 

@@ -65,9 +65,8 @@ impl Collection {
         kinds: &[Kind],
     ) -> Result<Collection, Error> {
         txn.check_time()?;
-        let stored = || txn.get(&call.keys()[index]).map(|entry| (entry.kind, entry.value.clone()));
-        let (kind, value) =
-            call.operand(index).cloned().unwrap_or_else(stored).unwrap_or((kinds[0], Value::default()));
+        let stored = txn.get(&call.keys()[index]).map(|entry| (entry.kind, entry.value.clone()));
+        let (kind, value) = stored.unwrap_or((kinds[0], Value::default()));
         if !kinds.contains(&kind) {
             return Err(Error::WRONG_TYPE);
         }

@@ -19,7 +19,6 @@ commands! {
     "metadata"   2 [READ INTERNAL] FIRST  metadata;
     "page"       3 [READ DATA INTERNAL]       FIRST page;
     "export"     2 [READ DATA INTERNAL]       FIRST export;
-    "take"       2 [READ WRITE DATA INTERNAL] FIRST |txn, call| export(txn, call).inspect(|_| _ = txn.delete(call.key()));
 }
 
 /// The memory that the store needs for an entry besides its key and value, before the allocator rounds it up.
@@ -49,25 +48,13 @@ fn rename(txn: &mut Txn, call: &Call, replaces: bool) -> Result<bool, Error> {
     Ok(txn.delete(source))
 }
 
-/// Returns the metadata and the encoded value of a key of any type; see [`Reply::into_entry`].
+/// Returns the encoded value of a key of any type.
 fn export(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
     let value = txn.get(call.key()).map(|entry| entry.value.clone());
     if let Some(Value::Tree(tree)) = &value {
         txn.spend(tree.packed_bytes())?;
     }
-    Ok(Reply::Array(vec![metadata(txn, call)?, value.map(Value::into_bytes).into()]))
-}
-
-impl Reply {
-    /// Returns the entry in the reply to `export` or `take`, or `None` if the key did not exist.
-    #[must_use]
-    pub fn into_entry(self) -> Option<Entry> {
-        let Reply::Array(parts) = self else { return None };
-        let Ok([Reply::Metadata(entry), Reply::Bulk(value)]) = <[Reply; 2]>::try_from(parts) else {
-            return None;
-        };
-        Some(Entry { value: value.into(), ..*entry })
-    }
+    Ok(value.map(Value::into_bytes).into())
 }
 
 /// `page key cursor`: returns an encoded [`Page`] of a collection, other than the first.
@@ -82,19 +69,16 @@ fn page(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
 
 /// The options of `COPY source destination [DB number] [REPLACE]`.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct CopyOptions {
+pub(crate) struct CopyOptions {
     /// The destination's database, if it is not the client's.
-    pub database: Option<Database>,
+    pub(crate) database: Option<Database>,
     /// Whether an existing destination is overwritten.
-    pub replaces: bool,
+    replaces: bool,
 }
 
 impl CopyOptions {
     /// Parses the options of a call of `COPY`.
-    ///
-    /// # Errors
-    /// Fails if an option is invalid.
-    pub fn of(call: &Call) -> Result<CopyOptions, Error> {
+    pub(crate) fn of(call: &Call) -> Result<CopyOptions, Error> {
         let (mut options, mut indexes) = (CopyOptions::default(), 3..call.len());
         while let Some(index) = indexes.next() {
             match &*call.keyword(index) {

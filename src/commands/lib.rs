@@ -1,4 +1,4 @@
-//! The data commands. A command is a pure function over the keys of one slot:
+//! The data commands. A command is a pure function over its keys:
 //!
 //! ```text
 //! fn strlen(txn: &mut Txn, call: &Call) -> Result<Reply, Error>
@@ -6,6 +6,8 @@
 //!
 //! A [`Call`] is a command with its arguments, and a [`Program`] is a list of calls that run atomically. The
 //! primary of the slot loads the keys into a [`Txn`], runs the program on it, and replicates the [`Write`]s.
+//!
+//! A transaction across slots runs the same functions at its coordinator, in a [`Workspace`].
 //!
 //! Each data type is one file with its functions, its rows of the command table, and its tests. Replies and
 //! error messages are those of Redis 7.
@@ -16,6 +18,7 @@
 
 mod call;
 mod collection;
+mod edit;
 mod expiry;
 mod hash;
 mod key;
@@ -31,10 +34,11 @@ mod tally;
 #[cfg(test)]
 mod testing;
 mod txn;
+mod workspace;
 mod zset;
 
-pub use self::call::{Argument, Call, Operand, Usage};
-pub use self::key::CopyOptions;
+pub use self::call::{Argument, Call};
+pub use self::edit::Edit;
 pub use self::page::Page;
 pub use self::program::{Abort, Program, Replies, RunScript};
 pub use self::reply::{Error, Layout, Reply, ReplySize, excerpt, format_double};
@@ -42,3 +46,4 @@ pub use self::script::{Invocation, Rights};
 pub use self::table::{Flags, KeyPositions, Spec, accepts_arity};
 pub use self::tally::{Lookups, Tally, TallyRow};
 pub use self::txn::{Allowance, Context, Txn, Write};
+pub use self::workspace::{Access, BULK_DELETES, Move, Snapshot, Uncommitted, Workspace};

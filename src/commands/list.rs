@@ -27,7 +27,7 @@ commands! {
     "rpoplpush"  3 [READ WRITE DATA] TWO     |txn, call| lmove(txn, call, RIGHT, LEFT);
 }
 
-const ENDS: [&str; 2] = ["left", "right"];
+pub(crate) const ENDS: [&str; 2] = ["left", "right"];
 const LEFT: bool = false;
 const RIGHT: bool = true;
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use shoal_types::{Condition, Key, UnixMs, Version};
 use smallvec::SmallVec;
 
-use crate::{Allowance, Call, Error, Flags, Invocation, Reply, Txn};
+use crate::{Allowance, Call, Edit, Error, Flags, Invocation, Reply, Txn};
 
 /// The replies to a program's calls, in order.
 pub type Replies = SmallVec<[Reply; 1]>;
@@ -30,6 +30,14 @@ pub struct Program {
     pub reserved_bytes: usize,
     /// If the program has waited for its turn at that node, and may therefore be expensive, a hash of its tenant's name.
     pub turn: Option<u64>,
+    pub(crate) dry_run: Option<Box<DryRun>>,
+}
+
+/// Makes a program on one key return its changes as a last reply, so that nothing is written.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct DryRun {
+    /// The changes to start from.
+    pub(crate) earlier: Option<Edit>,
 }
 
 /// A program from another node, before its invariant is checked.
@@ -40,6 +48,7 @@ struct Unchecked {
     wall: UnixMs,
     reserved_bytes: usize,
     turn: Option<u64>,
+    dry_run: Option<Box<DryRun>>,
 }
 
 /// The reason a program did not complete.
@@ -61,10 +70,8 @@ pub enum Abort {
 
 impl Program {
     /// The error for keys that must be in one slot, but are not.
-    pub const CROSS_SLOT: Error = Error::from_static(
-        "CROSSSLOT",
-        "Keys in request don't hash to the same slot. Give them a common hash tag, as in {user:1}:name and {user:1}:visits",
-    );
+    pub const CROSS_SLOT: Error =
+        Error::from_static("ERR", "internal error: a program must stay in one slot");
 
     /// Creates a program of one call. `wall` is the current time.
     ///
@@ -85,6 +92,7 @@ impl Program {
             wall,
             reserved_bytes: 0,
             turn: None,
+            dry_run: None,
         }
         .try_into()
     }
@@ -142,6 +150,12 @@ impl Program {
         !self.watched.is_empty()
     }
 
+    /// Whether the program belongs to a transaction across slots, and only returns what it would write.
+    #[must_use]
+    pub fn is_dry_run(&self) -> bool {
+        self.dry_run.is_some()
+    }
+
     /// Whether any call has `flags`.
     #[must_use]
     pub fn has(&self, flags: Flags) -> bool {
@@ -165,6 +179,19 @@ impl Program {
         }
         txn.begin(id, self.wall);
         txn.allow(allowance);
+        if let Some(dry_run) = &self.dry_run {
+            let expiry = txn.get(self.key()).and_then(|entry| entry.expiry);
+            dry_run.earlier.iter().try_for_each(|edit| txn.redo(self.key(), edit.clone()))?;
+            let mut replies = self.run_calls(txn, run_script)?;
+            replies
+                .push(txn.edit_of(self.key(), expiry).map_or(Reply::Null, |edit| Reply::Edit(edit.into())));
+            return Ok(replies);
+        }
+        self.run_calls(txn, run_script)
+    }
+
+    #[inline]
+    fn run_calls(&self, txn: &mut Txn, run_script: RunScript<'_>) -> Result<Replies, Abort> {
         let mut replies = Replies::with_capacity(self.calls.len());
         for call in &self.calls {
             let stored_bytes = txn.stored_bytes(call);
@@ -190,9 +217,9 @@ impl TryFrom<Unchecked> for Program {
     type Error = Error;
 
     fn try_from(
-        Unchecked { calls, watched, wall, reserved_bytes, turn }: Unchecked,
+        Unchecked { calls, watched, wall, reserved_bytes, turn, dry_run }: Unchecked,
     ) -> Result<Program, Error> {
-        let program = Program { calls, watched, wall, reserved_bytes, turn };
+        let program = Program { calls, watched, wall, reserved_bytes, turn, dry_run };
         let is_valid =
             !program.calls.is_empty() && program.keys().all(|key| key.slot() == program.key().slot());
         if is_valid { Ok(program) } else { Err(Program::CROSS_SLOT) }

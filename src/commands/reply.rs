@@ -8,6 +8,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, de};
 use shoal_types::{Entry, KeyError, wire};
 
+use crate::Edit;
+
 /// The reply to a command.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
@@ -27,8 +29,8 @@ pub enum Reply {
     NullArray,
     /// An array.
     Array(#[serde(deserialize_with = "nested")] Vec<Reply>),
-    /// The header of an array whose elements are sent as separate replies.
-    ArrayHeader(usize),
+    /// What a dry run has made of its key. No client gets this.
+    Edit(Box<Edit>),
     /// Interleaved keys and values: a flat array in RESP2.
     Map(#[serde(deserialize_with = "nested")] Vec<Reply>),
     /// A [`packed`](shoal_types::packed) list of bulk strings. It takes a fraction of the memory of an array, and
@@ -165,6 +167,10 @@ impl ReplySize {
                 self.heap_bytes += text.len();
             }
             Reply::Error(error) => self.overhead_bytes += error.code.len() + error.message.len() + 8,
+            Reply::Edit(edit) => {
+                self.overhead_bytes += edit.overhead_bytes();
+                self.value_bytes += edit.value_bytes();
+            }
             Reply::Metadata(_) => self.overhead_bytes += ReplySize::METADATA_BYTES,
             Reply::Bulk(value) | Reply::Encoded(value) | Reply::Packed(_, value) => {
                 self.value_bytes += value.len();
@@ -173,8 +179,7 @@ impl ReplySize {
                 self.heap_bytes += size_of_val(&all[..]);
                 all.iter().for_each(|one| self.add(one));
             }
-            Reply::Integer(_) | Reply::Double(_) | Reply::ArrayHeader(_) | Reply::Null | Reply::NullArray => {
-            }
+            Reply::Integer(_) | Reply::Double(_) | Reply::Null | Reply::NullArray => {}
         }
     }
 }

@@ -31,6 +31,9 @@ pub struct Invocation {
     pub is_resp3: bool,
     /// Whether the command was `EVAL_RO` or `EVALSHA_RO`.
     pub is_read_only: bool,
+    /// The seed of `math.random`. Each run gets the same one, or running again would favor the choices that need no
+    /// further run.
+    pub seed: u32,
     /// What the client may do.
     pub rights: Rights,
 }
@@ -46,6 +49,14 @@ pub struct Rights {
     pub may_write: bool,
     /// The prefixes of the keys that the client may use in any database. Empty for all keys.
     pub prefixes: Vec<String>,
+}
+
+impl Invocation {
+    /// Whether the script may change a key.
+    #[must_use]
+    pub fn may_write(&self) -> bool {
+        !self.is_read_only && self.rights.may_write
+    }
 }
 
 impl Rights {

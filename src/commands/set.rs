@@ -59,12 +59,7 @@ impl Sources {
         // Without scores, repeating one of the further keys changes nothing. The copy of another slot's key does not
         // have that key's name.
         let mut seen = HashSet::new();
-        let is_needed = |&index: &usize| {
-            index == first
-                || kinds != [Set]
-                || call.operand(index).is_some()
-                || seen.insert(&call.keys()[index])
-        };
+        let is_needed = |&index: &usize| index == first || kinds != [Set] || seen.insert(&call.keys()[index]);
         let open = |index| Ok((Collection::open_nth(txn, call, index, kinds)?, 1.0));
         Ok(Sources {
             weighted: (first..call.keys().len()).filter(is_needed).map(open).collect::<Result<_, Error>>()?,
@@ -222,12 +217,7 @@ fn smove(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use shoal_types::{Database, Value};
-
-    use super::*;
-    use crate::testing::{Keyspace, WALL, expect};
-    use crate::{Program, Spec};
+    use crate::testing::expect;
 
     #[test]
     fn members_are_distinct() {
@@ -243,16 +233,6 @@ mod tests {
             SREM s 10 11 => 1
             EXISTS s t => 0"#,
         );
-    }
-
-    #[test]
-    fn each_copy_from_another_slot_counts() {
-        let spec = Spec::find("sunion").unwrap();
-        let call =
-            Call::parse(spec, Database::default(), ["a", "b", "c"].map(Bytes::from).into_iter()).unwrap();
-        let call = call.with_operands([None, Some((Kind::String, Value::default()))]);
-        let replies = Keyspace::default().run(&Program::new(call, WALL).unwrap()).unwrap();
-        assert_eq!(replies[0], Reply::Error(Error::WRONG_TYPE));
     }
 
     #[test]

@@ -83,7 +83,7 @@ impl Flags {
     pub const DATA: Flags = Flags(8);
     /// The command is only for shoal's own use. Clients cannot call it.
     pub const INTERNAL: Flags = Flags(16);
-    /// The command only reads its keys after the first, so it can run on copies; see [`Call::with_operands`].
+    /// The command only reads its keys after the first.
     pub const COMBINES: Flags = Flags(32);
 
     /// Returns the union of two sets of flags.

@@ -109,10 +109,7 @@ pub(crate) fn count_lookups(txn: &mut Txn, call: &Call) {
         "getset" | "getdel" | "copy" => 0..1,
         _ => return,
     };
-    let exists = |index: &usize| match call.operand(*index) {
-        Some(copy) => copy.is_some(),
-        None => txn.get(&call.keys()[*index]).is_some(),
-    };
+    let exists = |index: &usize| txn.get(&call.keys()[*index]).is_some();
     let lookups = Lookups::of(keys.len(), keys.filter(exists).count());
     txn.tally.add(TallyRow { command: call.spec.name.into(), lookups, ..TallyRow::default() });
 }

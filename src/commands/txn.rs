@@ -13,7 +13,7 @@ use shoal_types::{
 };
 use smallvec::SmallVec;
 
-use crate::{Abort, Call, Error, Flags, Reply, ReplySize, Tally, tally};
+use crate::{Abort, Call, Edit, Error, Flags, Reply, ReplySize, Tally, tally};
 
 /// A value of at most this size is replicated whole, because a delta would save little.
 const WHOLE_BYTES_MAX: usize = 512;
@@ -33,8 +33,8 @@ const ELEMENT_WORK_BYTES: usize = 512;
 /// Moving rows within a warm buffer is about this many times faster than copying a value.
 const MOVE_DISCOUNT: usize = 8;
 /// Upper bounds on what a write and a splice add to a frame, apart from key, content type and value.
-const WRITE_BYTES: usize = 128;
-const SPLICE_BYTES: usize = 16;
+pub(crate) const WRITE_BYTES: usize = 128;
+pub(crate) const SPLICE_BYTES: usize = 16;
 
 /// What commands need to know about the node that runs them.
 #[derive(Clone, Copy, Debug)]
@@ -97,13 +97,13 @@ pub struct Txn {
 }
 
 #[derive(Debug)]
-struct Row {
-    key: Key,
-    entry: Option<Entry>,
+pub(crate) struct Row {
+    pub(crate) key: Key,
+    pub(crate) entry: Option<Entry>,
     /// The key's new version, or `None` if the key is unchanged.
-    version: Option<Version>,
+    pub(crate) version: Option<Version>,
     /// The changes to the value so far, or `None` if they are not worth tracking.
-    delta: Option<Delta>,
+    pub(crate) delta: Option<Delta>,
 }
 
 /// The new state of a key.
@@ -120,12 +120,9 @@ pub struct Write {
 impl Txn {
     /// Loads the entries of some keys. An expired entry must be passed as `None`. A key may be repeated.
     pub fn new(entries: impl IntoIterator<Item = (Key, Option<Entry>)>, context: Context) -> Txn {
-        let mut rows: SmallVec<[Row; 1]> = entries.into_iter().map(Row::new).collect();
-        rows.sort_unstable_by(|left, right| order(&left.key, &right.key));
-        rows.dedup_by(|left, right| left.key == right.key);
         let (written, returned, work_bytes) = Default::default();
         Txn {
-            rows,
+            rows: sorted(entries.into_iter().map(Row::new).collect()),
             context,
             id: Version::new(0, 0),
             wall: UnixMs(0),
@@ -231,11 +228,7 @@ impl Txn {
                 unchanged.push(key);
                 continue;
             }
-            let value_bytes = entry.as_ref().map_or(0, |entry| entry.value.len());
-            let is_shorter = |delta: &Delta| {
-                delta.value_bytes() + SPLICE_BYTES * delta.splices.len() + WHOLE_BYTES_MAX < value_bytes
-            };
-            writes.push(Write { key, entry, delta: delta.filter(is_shorter) });
+            writes.push(Write { key, delta: delta.filter(|delta| is_shorter(delta, entry.as_ref())), entry });
         }
         (writes, unchanged)
     }
@@ -243,6 +236,36 @@ impl Txn {
     pub(crate) fn execute(&mut self, call: &Call) -> Result<Reply, Error> {
         tally::count_lookups(self, call);
         (call.spec.run)(self, call)
+    }
+
+    /// Replaces the loaded keys, and returns the old ones.
+    pub(crate) fn swap_rows(&mut self, rows: SmallVec<[Row; 1]>) -> SmallVec<[Row; 1]> {
+        self.written = ReplySize::default();
+        std::mem::replace(&mut self.rows, sorted(rows))
+    }
+
+    /// Repeats the changes that a key has undergone in another `Txn`.
+    pub(crate) fn redo(&mut self, key: &Key, edit: Edit) -> Result<(), Abort> {
+        self.work_bytes += edit.work_bytes(self.get(key));
+        self.check_work()?;
+        let write = edit.apply(key.clone(), self.get(key).cloned(), self.context.value_bytes_max);
+        let Write { entry, delta, .. } =
+            write.ok_or_else(|| Abort::ConditionFailed("the key has changed".into()))?;
+        self.change(key, |row| (row.entry, row.delta) = (entry, delta));
+        Ok(())
+    }
+
+    /// Returns the changes to a key that was loaded with `expiry`, if there are any.
+    pub(crate) fn edit_of(&self, key: &Key, expiry: Option<Expiry>) -> Option<Edit> {
+        let Row { entry, version, delta, .. } = &self.rows[self.index(key)];
+        let delta = delta.as_ref().filter(|delta| is_shorter(delta, entry.as_ref()));
+        version.map(|_| Edit::new(entry.as_ref(), delta, expiry))
+    }
+
+    /// Like `allow`, and forgets the work so far.
+    pub(crate) fn renew(&mut self, allowance: Allowance) {
+        self.work_bytes = 0;
+        self.allow(allowance);
     }
 
     /// Limits the further work of the request.
@@ -270,7 +293,7 @@ impl Txn {
         self.spend(elements * ELEMENT_WORK_BYTES)
     }
 
-    fn check_work(&self) -> Result<(), Abort> {
+    pub(crate) fn check_work(&self) -> Result<(), Abort> {
         let bytes_max = WORK_BYTES_MAX.max(self.context.value_bytes_max.saturating_mul(8));
         if self.work_bytes > bytes_max {
             return Err(Abort::TooLarge(format!(
@@ -441,7 +464,7 @@ impl Timer {
 }
 
 impl Row {
-    fn new((key, entry): (Key, Option<Entry>)) -> Row {
+    pub(crate) fn new((key, entry): (Key, Option<Entry>)) -> Row {
         let delta = Some(Delta { base: entry.as_ref().map(|entry| entry.version), splices: Vec::new() });
         Row { key, entry, version: None, delta }
     }
@@ -473,6 +496,19 @@ impl Row {
             heap_bytes: 0,
         }
     }
+}
+
+/// Returns whether `delta` is a shorter way to send the value of `entry`.
+pub(crate) fn is_shorter(delta: &Delta, entry: Option<&Entry>) -> bool {
+    let value_bytes = entry.map_or(0, |entry| entry.value.len());
+    delta.value_bytes() + SPLICE_BYTES * delta.splices.len() + WHOLE_BYTES_MAX < value_bytes
+}
+
+#[inline]
+fn sorted(mut rows: SmallVec<[Row; 1]>) -> SmallVec<[Row; 1]> {
+    rows.sort_unstable_by(|left, right| order(&left.key, &right.key));
+    rows.dedup_by(|left, right| left.key == right.key);
+    rows
 }
 
 fn order(left: &Key, right: &Key) -> Ordering {

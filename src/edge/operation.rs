@@ -12,8 +12,9 @@ use tracing::info;
 
 use super::state::{Edge, LogKind};
 use super::{Caller, Principal, Tenant};
-use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget};
+use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget, Transaction, TransactionLimits};
 use crate::runtime::{MemoryPermit, Now, SMALL_VALUE_BYTES};
+use crate::security::Right;
 use crate::telemetry::{Route, traces};
 use crate::types::{Entry, Key, Kind, Scope};
 
@@ -111,6 +112,21 @@ impl Edge {
         Ok(results)
     }
 
+    /// Begins a transaction across slots. The caller must admit it with [`Tenant::begin`].
+    pub(crate) fn begin_transaction(&self, tenant: &Tenant, principal: &Principal) -> Transaction {
+        // It must be able to read the largest value, and to write it under another key.
+        let largest_bytes = 2 * (self.node.store().value_bytes_max() + SMALL_VALUE_BYTES);
+        self.node.begin_transaction(TransactionLimits {
+            memory: tenant.responses.clone(),
+            turn: tenant.expensive.clone(),
+            bytes_max: largest_bytes
+                .max(self.node.batch_read_bytes_max())
+                .max(self.tenants.connection_bytes_max()),
+            timeout: self.limits.body_timeout,
+            may_write: principal.check_any(Right::Write).is_ok(),
+        })
+    }
+
     /// Removes all keys in `scopes` and logs which client requested the flush. The caller must first check
     /// that the client has write permission for every scope.
     ///
@@ -189,7 +205,7 @@ pub(crate) fn is_degraded(outcome: &Outcome) -> bool {
         Outcome::Stored { degraded, .. }
         | Outcome::Deleted { degraded, .. }
         | Outcome::Ran { degraded, .. } => *degraded,
-        Outcome::Hit(_) | Outcome::Miss => false,
+        Outcome::Hit(_) | Outcome::Miss | Outcome::Verdict(_) => false,
     }
 }
 

@@ -8,8 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use super::hot_keys::{HotKey, HotKeys};
-use crate::node::{Operation, Outcome};
-use crate::types::{UptimeMs, splitmix};
+use crate::types::{Key, UptimeMs, splitmix};
 
 /// Under load, only one in this many requests is recorded. Each recorded request then counts as this many
 /// requests.
@@ -33,12 +32,7 @@ struct SamplerState {
 }
 
 impl HotKeySampler {
-    pub(super) fn record(
-        &self,
-        operation: &Operation,
-        outcome: Option<&Outcome>,
-        now: impl Fn() -> UptimeMs,
-    ) {
+    pub(super) fn record(&self, key: &Key, value_bytes: usize, now: impl Fn() -> UptimeMs) {
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
         let interval = if self.is_sampling.load(Ordering::Relaxed) { SAMPLE_INTERVAL } else { 1 };
         // Hash the request number to pick samples pseudorandomly. Sampling every nth request could miss some
@@ -46,15 +40,9 @@ impl HotKeySampler {
         if !splitmix::mix(number).is_multiple_of(interval) {
             return;
         }
-        let value_bytes = match (operation, outcome) {
-            (_, Some(Outcome::Hit(entry))) => entry.value.len(),
-            (_, Some(Outcome::Ran { tally, .. })) => tally.value_bytes,
-            (Operation::Put(_, new, _), _) => new.value.len(),
-            _ => 0,
-        };
         if let Some(mut state) = self.state.try_lock() {
             let now = now();
-            state.keys.record(operation.key(), value_bytes, interval as f64, now);
+            state.keys.record(key, value_bytes, interval as f64, now);
             self.update_sampling(&mut state, now);
         }
     }
@@ -87,7 +75,7 @@ mod tests {
     fn low_rates_are_exact_and_sampled_rates_are_close() {
         let sampler = HotKeySampler::default();
         let get = |name: &str, at| {
-            sampler.record(&Operation::Get(Key::parse(name).unwrap()), None, || UptimeMs(at));
+            sampler.record(&Key::parse(name).unwrap(), 0, || UptimeMs(at));
         };
         let rate = |name: &str, now| {
             let top = sampler.top(10, UptimeMs(now));

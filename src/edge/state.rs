@@ -17,6 +17,7 @@ use super::principal::Authorizer;
 use super::problems::Problems;
 use super::sampler::HotKeySampler;
 use super::tenant::{Tenant, Tenants};
+use crate::commands::Workspace;
 use crate::membership::Readiness;
 use crate::node::{Node, NodeError, Operation, Outcome};
 use crate::security::{Security, Session, Tls, TlsFailure};
@@ -137,7 +138,10 @@ impl Edge {
             NodeError::Joining(_) => "joining",
             NodeError::Undecided(_) => "undecided",
             NodeError::OutOfMemory => "out_of_memory",
-            NodeError::Overloaded(_) | NodeError::NeedsMemory(_) | NodeError::NeedsTurn => {
+            NodeError::Overloaded(_)
+            | NodeError::NeedsMemory(_)
+            | NodeError::NeedsTurn
+            | NodeError::Locked(_) => {
                 self.count_unavailable();
                 "overloaded"
             }
@@ -153,7 +157,20 @@ impl Edge {
 
     /// Reports a key access to the hot-key tracker.
     pub(super) fn record_key_access(&self, operation: &Operation, outcome: Option<&Outcome>) {
-        self.hot_key_sampler.record(operation, outcome, || self.node.clock.uptime_ms());
+        let value_bytes = match (operation, outcome) {
+            (_, Some(Outcome::Hit(entry))) => entry.value.len(),
+            (_, Some(Outcome::Ran { tally, .. })) => tally.value_bytes,
+            (Operation::Put(_, new, _), _) => new.value.len(),
+            _ => 0,
+        };
+        self.hot_key_sampler.record(operation.key(), value_bytes, || self.node.clock.uptime_ms());
+    }
+
+    /// Records an access to each key of a transaction.
+    pub(crate) fn record_transaction(&self, workspace: &Workspace) {
+        for (key, value_bytes, _) in workspace.keys() {
+            self.hot_key_sampler.record(key, value_bytes, || self.node.clock.uptime_ms());
+        }
     }
 
     /// Returns the current values of the node's gauges, including buffer usage and certificate expiry.

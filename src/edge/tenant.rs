@@ -75,7 +75,7 @@ pub(crate) struct Tenant {
     /// Held while one page of a scan is read.
     scanning: Mutex<()>,
     scan_timeout: Duration,
-    expensive: Turn,
+    pub(super) expensive: Turn,
     scripts: Semaphore,
     messages: Window,
     pub(super) cpu: CpuShare,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mlua::{IntoLuaMulti, MultiValue, Table, Thread, Value};
 use shoal_commands::{Call, Error, Flags, Invocation, Reply, Spec, Tally, accepts_arity, excerpt};
-use shoal_types::{Database, integer, splitmix};
+use shoal_types::{Database, integer};
 
 use crate::budget::Limit;
 use crate::convert::{self, Encoder};
@@ -69,6 +69,12 @@ pub struct Request {
 }
 
 impl Request {
+    /// Whether the command is `SCAN` or `KEYS`.
+    #[must_use]
+    pub fn is_scan(&self) -> bool {
+        [b"scan", b"keys"].iter().any(|name| self.arguments[0].eq_ignore_ascii_case(*name))
+    }
+
     /// Whether the command is `PUBLISH` or `SPUBLISH`, with a channel and a payload.
     #[must_use]
     pub fn is_publish(&self) -> bool {
@@ -95,7 +101,7 @@ impl Execution {
     }
 
     /// Lets the script use `cpu_time` of the calling thread from now on. `time_us` is the Unix time that `TIME`
-    /// returns, in microseconds. Its first value also seeds `math.random`, so that a run can be repeated.
+    /// returns, in microseconds.
     pub fn grant(&mut self, cpu_time: Duration, time_us: u64) {
         self.vm.budget.grant(cpu_time);
         (self.time_us, self.command_bytes) = (time_us, 0);
@@ -145,7 +151,7 @@ impl Execution {
                     Ok(script) => {
                         self.is_read_only |= script.is_read_only;
                         self.set_arguments()?;
-                        let (lua, seed) = (&self.vm.lua, splitmix::mix(self.time_us) as i32);
+                        let (lua, seed) = (&self.vm.lua, self.invocation.seed as i32);
                         (
                             lua.create_thread(self.vm.run.clone())?,
                             (script.function, seed).into_lua_multi(lua)?,

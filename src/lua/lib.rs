@@ -6,7 +6,6 @@
 //!
 //! Invariant: a script cannot catch an exceeded [`Limit`], and leaves nothing behind for the next script.
 
-mod analysis;
 mod budget;
 mod cjson;
 mod cmsgpack;
@@ -19,7 +18,6 @@ mod structs;
 mod tests;
 mod vm;
 
-pub use self::analysis::ignores_delete_replies;
 pub use self::budget::{Limit, TIME_MAX};
 pub use self::execution::{Execution, Request, Step};
 pub use self::vm::{SOURCE_BYTES_MAX, Vm, sha1};

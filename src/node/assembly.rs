@@ -25,6 +25,7 @@ use super::moves::Moves;
 use super::operation::{Done, Operation, first_page};
 use super::scan::Scanner;
 use super::throttle::{SHORT_TIME, Throttle, Turn};
+use super::transaction::{Transaction, TransactionLimits, recover_orphans};
 use crate::gossip::{Gossip, Members};
 use crate::link::LinkError;
 use crate::membership::{Dependents, Endpoints, Lifecycle, Membership, MembershipConfig, Peers};
@@ -206,6 +207,7 @@ impl Node {
         self.links.threads().on_control(|| tasks.spawn(task(heartbeats)));
         tasks.spawn(task(critical_forever("joining", membership().join())));
         tasks.spawn(task(critical_forever("sync", self.moves.clone().announce())));
+        tasks.spawn(task(critical_forever("transactions", recover_orphans(self.coordinator.clone()))));
         // This task returns once the channels for keyring and certificate updates have both closed.
         let links = self.links.clone();
         tasks.spawn(task(critical("links", async move { links.watch_credentials().await })));
@@ -265,6 +267,11 @@ impl Node {
         budget: &ReadBudget,
     ) -> Result<Done, NodeError> {
         budget.retry_refused(&self.coordinator, operation, error).await
+    }
+
+    /// Begins a transaction across slots.
+    pub(crate) fn begin_transaction(&self, limits: TransactionLimits) -> Transaction {
+        Transaction::new(self.coordinator.clone(), limits)
     }
 
     /// Runs an operation of `/internal/cache`. At an owner of the key, a write is an ordinary one, and a read returns
@@ -364,6 +371,8 @@ impl Dependents for Node {
 
     fn before_heartbeat(&self) {
         self.replicas.heartbeat();
+        let offset_ms = |member| self.membership.clock_offset_ms(member);
+        self.scripts.clock().adjust(self.ring().members().iter().filter_map(offset_ms).collect());
     }
 
     fn next_message(&self, member: &NodeId) -> u64 {

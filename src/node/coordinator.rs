@@ -17,12 +17,13 @@ use super::executor::Executor;
 use super::memory::ReadBudget;
 use super::message::{Attempts, Execute, Item, Links, Origin, Reply, Request};
 use super::operation::{Done, Operation};
+use super::transaction::Locks;
 use crate::link::{BATCH_BYTES_MAX, BatchLimits, into_batches};
 use crate::membership::Membership;
 use crate::replicas::{Attempt, Outcome, Replicas, Reservation, Retry};
 use crate::replication::{Instance, Row};
 use crate::telemetry::Metrics;
-use crate::types::NodeId;
+use crate::types::{NodeId, SlotSet};
 
 /// The range of the delay between two attempts.
 const DELAY_MIN: Duration = Duration::from_millis(1);
@@ -67,6 +68,20 @@ impl Coordinator {
     /// Runs operations in any order, and returns their results in the given one. The values that they read are
     /// reserved from `budget`, if any.
     pub(super) async fn run(
+        &self,
+        operations: &[&Operation],
+        budget: Option<&ReadBudget>,
+        deadline: Instant,
+    ) -> Results {
+        let mut results = self.try_run(operations, budget, deadline).await;
+        if results.iter().any(|result| matches!(result, Err(NodeError::Locked(_)))) {
+            Box::pin(self.run_locked(operations, &mut results, budget, deadline)).await;
+        }
+        results
+    }
+
+    /// Like `run`, but an operation on a key that a transaction has locked fails with [`NodeError::Locked`].
+    pub(super) async fn try_run(
         &self,
         operations: &[&Operation],
         budget: Option<&ReadBudget>,
@@ -119,6 +134,43 @@ impl Coordinator {
         Origin { coordinator: self.replicas.me(), watermark: self.replicas.numbers().watermark() }
     }
 
+    /// Repeats the operations that have found a key locked, once they have its lock. They get new request numbers, so
+    /// their wait does not hold back the watermark.
+    async fn run_locked(
+        &self,
+        operations: &[&Operation],
+        results: &mut Results,
+        budget: Option<&ReadBudget>,
+        deadline: Instant,
+    ) {
+        let mut locks = Locks::begin(self);
+        let mut backoff = Backoff::until(deadline);
+        loop {
+            let mut blocked = Vec::new();
+            let mut indexes = Vec::new();
+            let mut slots = SlotSet::empty();
+            for (index, (operation, result)) in operations.iter().zip(&*results).enumerate() {
+                if let Err(NodeError::Locked(key)) = result {
+                    blocked.push((*operation, key));
+                    slots.insert(key.slot());
+                    indexes.push(index);
+                } else if !operation.is_write() && slots.contains(operation.key().slot()) {
+                    // See `keep_reads_in_order`.
+                    indexes.push(index);
+                }
+            }
+            if blocked.is_empty()
+                || !backoff.wait().await
+                || locks.wait_for(self, &blocked, deadline).await.is_err()
+            {
+                return;
+            }
+            let repeated = Vec::from_iter(indexes.iter().map(|index| operations[*index]));
+            let repeated = self.try_run(&repeated, budget, deadline).await;
+            indexes.into_iter().zip(repeated).for_each(|(index, result)| results[index] = result);
+        }
+    }
+
     /// Chooses the node for the next attempt.
     fn route(&self, pending: &mut Pending<'_>, attempt: usize) -> Option<Instance> {
         let operation = pending.operation;
@@ -130,7 +182,7 @@ impl Coordinator {
         }
         let rows = self.replicas.row(operation.key().slot()).into_iter().chain(pending.row.take());
         let row = pending.row.insert(rows.max_by_key(|row| row.epoch)?);
-        if operation.is_write() || operation.has_script() {
+        if operation.needs_primary() {
             return Some(row.primary());
         }
         let first = self.replicas.first_reader(row);

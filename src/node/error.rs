@@ -12,7 +12,7 @@ use crate::membership::MembershipError;
 use crate::pubsub::{self, PublishError};
 use crate::replicas::{Refusal, Retry};
 use crate::runtime::BudgetExhausted;
-use crate::types::NodeId;
+use crate::types::{Key, NodeId};
 
 /// The reason an operation failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -42,6 +42,9 @@ pub enum NodeError {
     /// A script used more than its slot. Nothing changed.
     #[error("the script uses several slots")]
     CrossSlot,
+    /// A transaction has locked this key. Nothing changed.
+    #[error("timed out waiting for a transaction that has locked the key {0:?} (--request-timeout)")]
+    Locked(Key),
     /// A write cannot run right now, for example because the cluster has no quorum. Nothing changed.
     #[error("{0}")]
     Undecided(String),
@@ -121,6 +124,7 @@ impl From<Refusal> for NodeError {
             Refusal::NeedsMemory(bytes) => NodeError::NeedsMemory(bytes),
             Refusal::NeedsTurn => NodeError::NeedsTurn,
             Refusal::CrossSlot => NodeError::CrossSlot,
+            Refusal::Locked(key) => NodeError::Locked(key),
             Refusal::Overloaded => NodeError::Overloaded(refusal.to_string()),
             Refusal::Invalid(reason) => NodeError::DecodeFailed(reason),
         }

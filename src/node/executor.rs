@@ -62,8 +62,7 @@ impl Executor {
         reply: impl FnOnce(Attempts) + Send + 'static,
     ) {
         self.prefetch(&items);
-        let results = smallvec![Err(Retry::Interrupted); items.len()];
-        let sink = Arc::new(Collector(Mutex::new(Some((results, reply)))));
+        let sink = collector(items.len(), reply);
         for (index, item) in items.into_iter().enumerate() {
             let request = origin.request(item.operation.key().slot(), item.epoch, item.number);
             let answer = Answer::new(sink.clone(), index);
@@ -82,12 +81,20 @@ impl Executor {
     pub(super) fn read(&self, operation: &Operation) -> Attempt {
         let mut shard = self.replicas.lock(operation.key().slot(), 0);
         let Some(program) = operation.program() else {
-            let entry = shard.read(operation.key())?;
+            let entry = match shard.read(operation.key()) {
+                Ok(entry) => entry,
+                Err(retry) => return refuse_read(&shard, operation, retry),
+            };
             drop(shard);
             return Ok(Ok(first_page(entry)));
         };
-        let entries = distinct_keys(program).map(|key| Ok((key.clone(), shard.read(key)?)));
-        let entries: SmallVec<[_; 1]> = entries.collect::<Result<_, Retry>>()?;
+        // A dry run names the version that it needs, so any copy of that will do.
+        let mut read = |key| if program.is_dry_run() { Ok(shard.peek(key)) } else { shard.read(key) };
+        let entries: SmallVec<[_; 1]> =
+            match distinct_keys(program).map(|key| Ok((key.clone(), read(key)?))).collect() {
+                Ok(entries) => entries,
+                Err(retry) => return refuse_read(&shard, operation, retry),
+            };
         let txn = Txn::new(entries, self.context(shard.now()));
         drop(shard);
         Ok(
@@ -127,6 +134,9 @@ impl Executor {
             Ok(admitted) => admitted,
             Err(retry) => return job.answer.send(Err(retry)),
         };
+        if let Err(locked) = shard.check_unlocked(job.operation.keys(), true) {
+            return shard.commit(permit, locked.into(), job.answer);
+        }
         let evaluated = match job.operation {
             Operation::Put(key, new, condition) => {
                 let entry = new.into_entry(version, shard.now());
@@ -176,16 +186,23 @@ impl Executor {
             Ok(admitted) => admitted,
             Err(retry) => return job.answer.send(Err(retry)),
         };
-        let txn = self.load(&mut shard, program);
+        let txn =
+            shard.check_unlocked(program.keys(), admitted.is_some()).map(|()| self.load(&mut shard, program));
         let started = shard.now();
         drop(shard);
 
         let read = &|key: &Key| self.replicas.lock(slot, 0).peek(key);
         let mut scripts = self.scripts.begin(program, read);
         let version = admitted.as_ref().map_or(UNUSED_VERSION, |(_, version)| *version);
-        let evaluated = self.run(program, txn, version, &mut |txn, script| scripts.run(txn, script));
+        let run = |txn| self.run(program, txn, version, &mut |txn, script| scripts.run(txn, script));
+        let mut evaluated = txn.map_or_else(Evaluated::from, run);
 
         let mut shard = self.replicas.lock(slot, bytes);
+        // Only now are the keys of a script known.
+        let used = evaluated.writes.iter().map(|write| &write.key).chain(&evaluated.unchanged);
+        if let Err(locked) = shard.check_unlocked(used, admitted.is_some()) {
+            evaluated = locked.into();
+        }
         if shard.has_waiters(slot) {
             self.throttle.charge(program, Duration::from_millis(shard.now().since(started)));
         }
@@ -209,7 +226,7 @@ impl Executor {
             Err(refusal) => return refusal.into(),
         };
         // Once a write is committed, its coordinator can no longer refuse it for lack of memory.
-        if program.has(Flags::DATA) && program.has(Flags::WRITE) {
+        if program.has(Flags::DATA) && program.has(Flags::WRITE) && !program.is_dry_run() {
             let bytes = ReplySize::of(&replies).memory_bytes();
             if bytes > program.reserved_bytes.max(SMALL_VALUE_BYTES) {
                 return Refusal::NeedsMemory(bytes).into();
@@ -221,7 +238,7 @@ impl Executor {
         Evaluated { result: Ok(outcome), writes, unchanged }
     }
 
-    fn context(&self, now: UptimeMs) -> Context {
+    pub(super) fn context(&self, now: UptimeMs) -> Context {
         let value_bytes_max = self.replicas.store().value_bytes_max();
         Context {
             now,
@@ -231,6 +248,16 @@ impl Executor {
             clock: self.clock.work_clock(),
         }
     }
+}
+
+/// Returns a sink for `count` results, which passes them to `reply` once it is dropped.
+pub(super) fn collector(count: usize, reply: impl FnOnce(Attempts) + Send + 'static) -> Arc<dyn Sink> {
+    Arc::new(Collector(Mutex::new(Some((smallvec![Err(Retry::Interrupted); count], reply)))))
+}
+
+/// Returns the result of a read that `shard` has refused.
+fn refuse_read(shard: &Shard<'_>, operation: &Operation, retry: Retry) -> Attempt {
+    shard.check_unlocked(operation.keys(), false).map_or_else(|locked| Ok(Err(locked)), |()| Err(retry))
 }
 
 /// Evaluates a `Put`, or a `Delete` if there is no `entry`.

@@ -11,10 +11,11 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::coordinator::Coordinator;
+use super::coordinator::{Backoff, Coordinator};
 use super::error::NodeError;
 use super::operation::{Done, Operation};
 use super::throttle::Turn;
+use super::transaction::Locks;
 use crate::link::BATCH_BYTES_MAX;
 use crate::runtime::{Account, MemoryPermit, SMALL_VALUE_BYTES};
 use crate::store::StoreConfig;
@@ -217,6 +218,8 @@ impl ReadBudget {
         let Operation::Run(mut program) = operation.clone() else { return Err(error) };
         // The value may grow in the meantime, so the later attempts reserve more than the last one needed.
         let mut factors = [1, 2, 4].into_iter();
+        let mut waiting = None;
+        let mut has_retried = false;
         loop {
             match error {
                 NodeError::NeedsMemory(bytes) => {
@@ -227,13 +230,23 @@ impl ReadBudget {
                 NodeError::NeedsTurn if program.turn.is_none() => {
                     Arc::make_mut(&mut program).turn = Some(self.turn.tenant);
                 }
+                // The holder of the lock may need the turn.
+                NodeError::Locked(ref key) if has_retried => {
+                    let (locks, backoff) = waiting
+                        .get_or_insert_with(|| (Locks::begin(coordinator), Backoff::until(deadline())));
+                    if !backoff.wait().await {
+                        return Err(error);
+                    }
+                    locks.wait_for(coordinator, &[(operation, key)], deadline()).await?;
+                }
                 _ => return Err(error),
             }
             let _turn = match program.turn {
                 Some(_) => Some((self.queued.lock().await, self.turn.take(deadline()).await?)),
                 None => None,
             };
-            match coordinator.run_one(&Operation::Run(program.clone()), deadline()).await {
+            has_retried = true;
+            match coordinator.try_run(&[&Operation::Run(program.clone())], None, deadline()).await.remove(0) {
                 Err(next) => error = next,
                 done => return done,
             }

@@ -15,11 +15,13 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use super::operation::Operation;
+pub use super::transaction::message::{CommitRequest, LockReply, LockRequest, Part};
 use crate::link::{Carries, Lane, LinkReply, Message, Pool};
 pub use crate::membership::{Admission, Echo, Heartbeat, JoinResult, Unreachable};
 pub use crate::pubsub::{Batch, Census};
 pub use crate::replicas::{Attempt, Envelope, Refusal};
 use crate::replication::streams::{self, RequestId};
+use crate::replication::transaction::Step;
 use crate::replication::{Epoch, Instance};
 pub use crate::scripts::{Script, ScriptRequest};
 use crate::types::{Filter, Key, NodeId, Position, Scope, Slot, SlotSet, UnixMs, UptimeMs, wire};
@@ -84,12 +86,16 @@ pub enum Request {
     Publish(Batch),
     /// Counts the receiver's subscribers.
     Subscriptions(Census),
+    /// Locks keys for a transaction.
+    Lock(LockRequest),
+    /// Confirms, prepares or ends a transaction.
+    Commit(CommitRequest),
 }
 
 /// The reply to a request. Large, rarely used variants are boxed to keep the enum cheap to move.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Reply to `Request::Execute`.
+    /// Reply to `Request::Execute` and `Request::Commit`.
     Executed(Attempts),
     /// Reply to `Request::Slots`.
     Slots(SlotsReply),
@@ -141,6 +147,8 @@ pub enum Reply {
     Delivered(Vec<u32>),
     /// Reply to `Request::Subscriptions`: a packed list of names, and the number of subscribers of each.
     Subscriptions(#[serde(with = "wire::value")] Bytes, Vec<u32>),
+    /// Reply to `Request::Lock`.
+    Locked(LockReply),
 }
 
 /// One attempt of some operations, which are either all reads or all writes.
@@ -280,6 +288,7 @@ impl Message for Request {
     fn is_idempotent(&self) -> bool {
         match self {
             Request::Execute(execute) => !execute.items.iter().any(|item| item.operation.is_write()),
+            Request::Commit(request) => request.step != Step::Prepare,
             Request::Relay { route, .. } => route.is_repeatable,
             _ => true,
         }

@@ -8,6 +8,7 @@
 //! | `coordinator` | routes operations, and retries them |
 //! | `batch`, `memory` | the order of a batch's operations, and the memory of their replies |
 //! | `executor`, `throttle` | turns operations into replies and effects, within limits on their work |
+//! | `transaction` | locks, runs and commits work across slots |
 //! | `keyspace`, `scan` | listing, counting and flushing keys |
 //! | `local` | the values that `/internal/cache` keeps at a node that does not own them |
 //! | `moves` | reports and awaits the movement of slots: sync events, rebalancing, leaving |
@@ -33,6 +34,7 @@ mod service;
 #[cfg(test)]
 mod tests;
 mod throttle;
+mod transaction;
 
 pub use self::admin::{Location, Routes};
 pub use self::assembly::{Components, Node, NodeConfig, PeerAdminRequest};
@@ -42,4 +44,6 @@ pub use self::memory::ReadBudget;
 pub use self::moves::Moves;
 pub use self::operation::{Done, Operation};
 pub use self::throttle::Turn;
-pub use crate::replicas::{BATCH_OPERATIONS_MAX, Outcome};
+pub(crate) use self::transaction::{Stop, Transaction, TransactionLimits};
+pub use crate::replicas::{BATCH_OPERATIONS_MAX, Claim, Outcome};
+pub use crate::replication::transaction::Mode;

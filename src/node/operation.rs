@@ -95,11 +95,16 @@ impl Operation {
         match self {
             Operation::Get(_) => false,
             Operation::Put(..) | Operation::Delete(..) => true,
-            Operation::Run(program) => program.has(Flags::WRITE),
+            Operation::Run(program) => program.has(Flags::WRITE) && !program.is_dry_run(),
         }
     }
 
-    pub(super) fn has_script(&self) -> bool {
+    /// Whether only the slot's primary can run the operation.
+    pub(super) fn needs_primary(&self) -> bool {
+        self.is_write() || self.has_script() || self.program().is_some_and(Program::is_dry_run)
+    }
+
+    fn has_script(&self) -> bool {
         self.program().is_some_and(|program| program.scripts().next().is_some())
     }
 
@@ -119,7 +124,8 @@ impl Operation {
 
     /// Whether the outcome contains stored data, and can therefore be much larger than the operation.
     pub(crate) fn returns_data(&self) -> bool {
-        matches!(self, Operation::Get(_)) || self.program().is_some_and(|program| program.has(Flags::DATA))
+        matches!(self, Operation::Get(_))
+            || self.program().is_some_and(|program| program.has(Flags::DATA) || program.is_dry_run())
     }
 }
 

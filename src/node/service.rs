@@ -27,6 +27,15 @@ impl Service for Node {
             Request::Slots(query) => {
                 self.defer(async |node| Reply::Slots(node.keyspace.handle(*query).await))
             }
+            Request::Lock(request) => ServiceReply::Ready(
+                request.serve(&self.coordinator.executor).map_or_else(Reply::Refused, Reply::Locked),
+            ),
+            Request::Commit(request) => {
+                let executor = self.coordinator.executor.clone();
+                ServiceReply::Later(Box::new(move |reply| {
+                    request.serve(&executor, |attempts| reply.send(Reply::Executed(attempts)));
+                }))
+            }
             Request::Holds(key) => ServiceReply::Ready(Reply::Holds(self.holds(&key))),
             Request::Scripts(request) => ServiceReply::Ready(Reply::Scripts(self.scripts.handle(request))),
             Request::Publish(batch) => {

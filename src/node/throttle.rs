@@ -83,34 +83,44 @@ impl Throttle {
         run_script: RunScript<'_>,
     ) -> Result<Replies, Refusal> {
         if program.turn.is_some() {
-            return self.run_expensive(program, txn, id, run_script);
+            return self.expensive(|allowance| program.run(txn, id, allowance, run_script));
         }
-        let free_bytes = FREE_BYTES + FREE_BYTES_PER_CALL * program.calls().len();
-        let (started, before) = (self.clock.uptime(), txn.work_bytes());
+        self.cheap(program.calls().len(), |allowance| {
+            (program.run(txn, id, allowance, run_script), txn.work_bytes())
+        })
+    }
+
+    /// Gives `run` the allowance of that many `calls` that have not waited for their turn. It also returns its work.
+    pub(super) fn cheap<T>(
+        &self,
+        calls: usize,
+        run: impl FnOnce(Allowance) -> (Result<T, Abort>, usize),
+    ) -> Result<T, Refusal> {
+        let free_bytes = FREE_BYTES + FREE_BYTES_PER_CALL * calls;
+        let started = self.clock.uptime();
         let has_capacity = self.spare.has_capacity(started);
         let bytes = free_bytes + if has_capacity { SPARE_BYTES } else { 0 };
-        let time = Elapsed { cpu: SHORT_TIME, ..Elapsed::MAX };
-        let result = program.run(txn, id, Allowance { bytes, time }, run_script);
-        if has_capacity && txn.work_bytes() - before > free_bytes {
+        let (result, work_bytes) =
+            run(Allowance { bytes, time: Elapsed { cpu: SHORT_TIME, ..Elapsed::MAX } });
+        if has_capacity && work_bytes > free_bytes {
             self.spare.charge(started, self.clock.uptime());
         }
         Ok(result?)
     }
 
-    fn run_expensive(
-        &self,
-        program: &Program,
-        txn: &mut Txn,
-        id: Version,
-        run_script: RunScript<'_>,
-    ) -> Result<Replies, Refusal> {
-        let allowance = Allowance { time: self.time_max, ..Allowance::UNLIMITED };
+    /// The allowance of commands that have a thread of their own.
+    pub(super) fn allowance_max(&self) -> Allowance {
+        Allowance { time: self.time_max, ..Allowance::UNLIMITED }
+    }
+
+    /// Gives `run` that allowance.
+    pub(super) fn expensive<T>(&self, run: impl FnOnce(Allowance) -> Result<T, Abort>) -> Result<T, Refusal> {
         let clock = self.clock.work_clock();
         let started = clock();
-        program.run(txn, id, allowance, run_script).map_err(|abort| match abort {
+        run(self.allowance_max()).map_err(|abort| match abort {
             Abort::OverAllowance if clock().since(started).cpu <= self.time_max.cpu => Refusal::Overloaded,
             Abort::OverAllowance => Refusal::TooLarge(format!(
-                "the commands on one slot exceed {} ms of CPU time (a quarter of --request-timeout); send smaller ones",
+                "the commands exceed {} ms of CPU time (a quarter of --request-timeout); send smaller ones",
                 self.time_max.cpu.as_millis()
             )),
             other => other.into(),

@@ -3,12 +3,14 @@
 //! Invariant: no thread runs a client's command while it holds one of these locks, so the control thread never waits
 //! for one.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use shoal_replication::control::{Input, Memory};
 use shoal_replication::local::{Command, Notice};
+use shoal_replication::transaction::CommitId;
 use shoal_replication::{Config, Routes, View};
 use shoal_runtime::NodeClock;
 use shoal_store::Store;
@@ -18,6 +20,7 @@ use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::numbers::Numbers;
+use crate::open::OpenTransactions;
 use crate::outbox::Outbox;
 
 pub(crate) struct Context {
@@ -30,6 +33,10 @@ pub(crate) struct Context {
     pub(crate) changed: Notify,
     pub(crate) outbox: Outbox,
     pub(crate) numbers: Numbers,
+    pub(crate) open: OpenTransactions,
+    /// See [`Replicas::orphans`](crate::Replicas::orphans).
+    pub(crate) orphans: Mutex<BTreeMap<CommitId, Vec<Slot>>>,
+    pub(crate) has_orphans: Notify,
     /// It must lose nothing. Its length is bounded by a few events for each slot.
     pub(crate) to_control: UnboundedSender<Input>,
     pub(crate) clock: NodeClock,

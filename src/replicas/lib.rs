@@ -11,6 +11,7 @@
 //! | `outbox` | one ordered stream of packets for each peer and lane |
 //! | `transfer` | digests and chunks, and their rate limit |
 //! | `maintenance` | ticks, expiration, and freeing what is flushed or has moved |
+//! | `numbers`, `open` | this node's unfinished requests and transactions |
 //! | `payload`, `outcome` | what records contain |
 
 #![forbid(unsafe_code)]
@@ -19,6 +20,7 @@ mod context;
 mod control;
 mod maintenance;
 mod numbers;
+mod open;
 mod outbox;
 mod outcome;
 mod payload;
@@ -35,6 +37,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use shoal_link::Lane;
 use shoal_replication::control::Input;
+use shoal_replication::transaction::{CommitId, TransactionId};
 use shoal_replication::{Config, Instance, Routes, Row, Status, View};
 use shoal_ring::Ring;
 use shoal_runtime::{NodeClock, Threads, critical_forever, task};
@@ -49,12 +52,13 @@ use tracing::debug;
 use self::context::Context;
 use self::control::ControlPlane;
 pub use self::numbers::{Numbers, Reservation};
+pub use self::open::OpenTransaction;
 use self::outbox::Outbox;
 pub use self::outbox::{Envelope, Peer, Transport};
 pub use self::outcome::{Answer, Attempt, Outcome, Refusal, Retry, Sink};
 pub use self::payload::{ControlMessage, DataMessage};
 use self::shard::Shards;
-pub use self::shard::{Evaluated, Shard};
+pub use self::shard::{Claim, Evaluated, Shard};
 
 /// A shard's backlog may take `1 / BACKLOG_SHARE` of its memory, within this range.
 const BACKLOG_BYTES: [usize; 2] = [1 << 20, 2 << 20];
@@ -133,6 +137,9 @@ impl Replicas {
             changed: Notify::new(),
             outbox: Outbox::new(me, transport, clock.clone()),
             numbers: Numbers::default(),
+            open: <_>::default(),
+            orphans: <_>::default(),
+            has_orphans: Notify::new(),
             to_control,
             clock,
             metrics,
@@ -252,6 +259,33 @@ impl Replicas {
             let answer = Answer::new(sink.clone(), slot.index());
             self.when_free(slot, move |shard| shard.barrier(slot, since, answer));
         }
+    }
+
+    /// Begins an attempt of a transaction that this node coordinates. Its locks end after a few heartbeats, unless it
+    /// `is_renewed`.
+    pub fn open_transaction(&self, began_us: u64, is_renewed: bool) -> OpenTransaction {
+        self.context.open.open(self.me(), began_us, is_renewed)
+    }
+
+    /// Tells a slot's `primary` to release the locks of a transaction. If the message is lost, they expire.
+    pub fn unlock(&self, primary: Instance, slot: Slot, id: TransactionId) {
+        if primary == self.me() {
+            self.shards.receive(primary, vec![DataMessage::Unlock(slot, id)], 0);
+        } else {
+            self.context.outbox.send(primary, Lane::Requests, &DataMessage::Unlock(slot, id));
+        }
+    }
+
+    /// Waits for transactions whose coordinators are silent, and returns the slots at this primary that have their
+    /// intents. Only one task may use this.
+    pub async fn orphans(&self) -> BTreeMap<CommitId, Vec<Slot>> {
+        self.context.has_orphans.notified().await;
+        std::mem::take(&mut self.context.orphans.lock())
+    }
+
+    /// The settings of the protocol.
+    pub fn config(&self) -> Config {
+        self.context.config
     }
 
     /// Deletes the expired entries among about `visits_max`.

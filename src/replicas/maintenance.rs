@@ -5,11 +5,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_link::Lane;
 use shoal_replication::timing::HEARTBEAT_MS;
 use shoal_store::{Statistics, Sweep};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::context::Context;
+use crate::payload::DataMessage;
 use crate::shard::Shards;
 
 const PERIOD: Duration = Duration::from_millis(HEARTBEAT_MS);
@@ -23,10 +25,20 @@ const FEW_ENTRIES: usize = 100;
 pub(crate) async fn run(shards: Arc<Shards>) {
     let Context { store, clock, .. } = &*shards.context;
     let mut next_shard = 0;
+    let mut lock_bytes = 0;
     loop {
         let next_tick = Instant::now() + PERIOD;
         store.tick(clock.uptime_ms());
-        shards.iter().for_each(|mut shard| shard.tick());
+        renew_transactions(&shards);
+        let old_bytes = std::mem::take(&mut lock_bytes);
+        for mut shard in shards.iter() {
+            shard.tick();
+            lock_bytes += shard.lock_bytes();
+        }
+        store.resize_buffer(old_bytes, lock_bytes, clock.uptime_ms());
+        if !shards.context.orphans.lock().is_empty() {
+            shards.context.has_orphans.notify_one();
+        }
         shards.memory.measure();
         repeat(next_tick, || store.resize(clock.uptime_ms()).then_some(1)).await;
         repeat(next_tick, || sweep(&shards, &mut next_shard, Sweep::Dense, STEP_VISITS).then_some(1)).await;
@@ -35,6 +47,14 @@ pub(crate) async fn run(shards: Arc<Shards>) {
         repeat(next_tick, || store.free_flushed().map(|freed| if freed < FEW_ENTRIES { 9 } else { 1 })).await;
         record_statistics(&shards.context);
         sleep_until(next_tick).await;
+    }
+}
+
+fn renew_transactions(shards: &Shards) {
+    let open = shards.context.open.heartbeat();
+    if !open.is_empty() {
+        shards.renew(&open);
+        shards.context.outbox.broadcast(Lane::Requests, &DataMessage::Open(open));
     }
 }
 

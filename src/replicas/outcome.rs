@@ -10,8 +10,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use shoal_commands::{Abort, Replies, Reply, ReplySize, Tally};
 use shoal_replication::Row;
+use shoal_replication::transaction::Verdict;
 use shoal_store::StoreError;
-use shoal_types::{Entry, Value, Version};
+use shoal_types::{Entry, Key, Value, Version};
 
 /// The result of one attempt of an operation.
 pub type Attempt = Result<Result<Outcome, Refusal>, Retry>;
@@ -49,6 +50,8 @@ pub enum Outcome {
         /// What the program adds to the statistics.
         tally: Tally,
     },
+    /// A slot has answered a step of a transaction.
+    Verdict(Verdict),
 }
 
 impl Outcome {
@@ -82,7 +85,7 @@ impl Outcome {
                 Some(Reply::Metadata(entry)) => Some(entry.version),
                 _ => None,
             },
-            Outcome::Miss | Outcome::Deleted { .. } => None,
+            Outcome::Miss | Outcome::Deleted { .. } | Outcome::Verdict(_) => None,
         }
     }
 
@@ -126,6 +129,9 @@ pub enum Refusal {
     /// A script used more than its slot.
     #[error("the script uses several slots")]
     CrossSlot,
+    /// A transaction has locked this key. The operation must wait in its queue.
+    #[error("key {0:?} is locked")]
+    Locked(Key),
 }
 
 impl From<StoreError> for Refusal {

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use shoal_commands::Write;
 use shoal_link::BULK_BYTES;
-use shoal_replication::streams::Wire;
+use shoal_replication::streams::{Change, Wire};
+use shoal_replication::transaction::{Signal, TransactionId, Verdict};
 use shoal_replication::{Payload, control, streams};
 use shoal_types::{Delta, Entry, Key, Kind, Position, Scope, Slot, Splice, Version, splitmix};
 use smallvec::SmallVec;
@@ -37,6 +38,12 @@ pub enum DataMessage {
     Protocol(streams::Message<Cache>),
     /// A client has read this key at the sender, so the receiver should not evict it.
     Used(Key),
+    /// For a transaction that the receiver coordinates.
+    Signal(Slot, TransactionId, Signal),
+    /// See [`streams::Input::Unlock`].
+    Unlock(Slot, TransactionId),
+    /// See [`streams::Input::Open`]. It is for all shards.
+    Open(Arc<[TransactionId]>),
 }
 
 impl DataMessage {
@@ -44,6 +51,8 @@ impl DataMessage {
         match self {
             DataMessage::Protocol(message) => message.slot,
             DataMessage::Used(key) => key.slot(),
+            DataMessage::Signal(slot, ..) | DataMessage::Unlock(slot, _) => *slot,
+            DataMessage::Open(_) => Slot::of(b""),
         }
     }
 
@@ -51,11 +60,13 @@ impl DataMessage {
     pub(crate) fn key(&self) -> Option<&Key> {
         match self {
             DataMessage::Used(key) => Some(key),
+            DataMessage::Signal(..) | DataMessage::Unlock(..) | DataMessage::Open(_) => None,
             DataMessage::Protocol(message) => match &message.body {
                 streams::Body::Evict(victim) => Some(&victim.key),
                 streams::Body::Append(record, _) => match &record.change {
-                    streams::Change::Effects(Effects::Writes(effects)) => Some(&effects.first()?.key),
-                    streams::Change::Remove(victim) => Some(&victim.key),
+                    Change::Effects(Effects::Writes(effects)) => Some(&effects.first()?.key),
+                    Change::Remove(victim) => Some(&victim.key),
+                    Change::Prepare(intent) => Some(&intent.locks.first()?.0),
                     _ => None,
                 },
                 _ => None,
@@ -121,6 +132,7 @@ pub struct Entries {
 }
 
 impl Payload for Cache {
+    type Name = Key;
     type Key = Victim;
     type Effects = Effects;
     type Reply = Recorded;
@@ -130,6 +142,21 @@ impl Payload for Cache {
     fn replaced_keys(effects: &Effects) -> impl Iterator<Item = Victim> {
         let whole = effects.writes().iter().filter(|effect| effect.delta.is_none());
         whole.map(|effect| Victim { key: effect.key.clone(), version: Version::new(0, 0), idle_ms: 0 })
+    }
+
+    fn trim(effects: &mut Effects, deletion: &Change<Cache>) {
+        let Effects::Writes(writes) = effects else { return };
+        writes.retain(|Effect { key, .. }| match deletion {
+            Change::Effects(Effects::Flush(scopes, _)) => {
+                !scopes.iter().any(|scope| scope.covers(key.as_bytes()))
+            }
+            Change::Purge(keys) => !keys.contains(key_hash(key.position())),
+            _ => true,
+        });
+    }
+
+    fn reply_of(verdict: Verdict) -> Recorded {
+        Recorded(Ok(Outcome::Verdict(verdict)))
     }
 
     fn key_bytes(victim: &Victim) -> usize {

@@ -10,12 +10,16 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::{Mutex, MutexGuard};
-use shoal_commands::Write;
+use serde::{Deserialize, Serialize};
+use shoal_commands::{Access, Snapshot, Write};
 use shoal_link::{BATCH_BYTES_MAX, Lane};
 use shoal_replication::local::Command;
 use shoal_replication::streams::{self, Body, Change, Input, Output, Permit, Request, RequestId};
+use shoal_replication::transaction::{
+    CommitId, Evidence, Grant, Intent, Mode, Token, TransactionId, Verdict,
+};
 use shoal_replication::{Instance, Keys, Streams, WriteSet, control};
-use shoal_store::{Dropped, ShardGuard, Store, Sweep};
+use shoal_store::{Dropped, ShardGuard, Store, Sweep, cost_of};
 use shoal_types::{Entry, Key, Scope, Slot, SlotSet, UptimeMs, Value, Version, is_injected, splitmix};
 use smallvec::{SmallVec, smallvec};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
@@ -31,6 +35,8 @@ const COMMANDS_PER_TURN: usize = 256;
 const MESSAGES_PER_LOCK: usize = 16;
 /// The capacity that a shard keeps for outputs after a burst.
 const SPARE_OUTPUTS: usize = 32;
+/// An intent has a delta only to an entry that lives this much longer, so that the entry outlasts a failover.
+const DELTA_BASE_TTL_MS: u64 = 2000;
 
 /// All shards of a node.
 pub(crate) struct Shards {
@@ -86,6 +92,17 @@ pub struct Evaluated {
     pub writes: SmallVec<[Write; 1]>,
     /// The other keys that it could have changed.
     pub unchanged: SmallVec<[Key; 1]>,
+}
+
+/// A request for the lock on one key.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Claim {
+    /// The key.
+    pub key: Key,
+    /// What the lock is for.
+    pub mode: Mode,
+    /// Whether the transaction needs the value.
+    pub is_read: bool,
 }
 
 impl Shards {
@@ -159,6 +176,7 @@ impl Shards {
         // Only the order within a shard matters.
         messages.sort_by_key(shard_of);
         let mut messages = messages.into_iter();
+        let mut renewals = Vec::new();
         while let Some(number) = messages.as_slice().first().map(shard_of) {
             let next = messages.as_slice().iter().take(MESSAGES_PER_LOCK);
             let count = next.take_while(|message| shard_of(message) == number).count();
@@ -172,9 +190,18 @@ impl Shards {
                 match message {
                     DataMessage::Protocol(message) => shard.receive(from, message),
                     DataMessage::Used(key) => shard.store.touch(&key, now),
+                    DataMessage::Signal(slot, id, signal) => self.context.open.signal(slot, id, signal),
+                    DataMessage::Unlock(slot, id) => shard.step(Input::Unlock(slot, id)),
+                    DataMessage::Open(ids) => renewals.push(ids),
                 }
             }
         }
+        renewals.iter().for_each(|ids| self.renew(ids));
+    }
+
+    /// See [`Input::Open`].
+    pub(crate) fn renew(&self, ids: &Arc<[TransactionId]>) {
+        self.iter().for_each(|mut shard| shard.step(Input::Open(ids.clone())));
     }
 
     /// Passes the commands of the control thread to the shards.
@@ -380,7 +407,7 @@ impl Shard<'_> {
     fn check(&mut self, slot: Slot, writes: &[Write]) -> Result<bool, Refusal> {
         let entries = writes.iter().filter_map(|write| Some((&write.key, write.entry.as_ref()?)));
         let bytes = entries.clone().map(|(_, entry)| entry.value.len()).max().unwrap_or(0);
-        let adds_data = self.store.check(entries)?;
+        let adds_data = self.store.check(entries, self.state.streams.reserved_bytes())?;
         let Context { routes, outbox, .. } = &*self.shards.context;
         if bytes > BATCH_BYTES_MAX
             && let Some(row) = { routes.read().row(slot).cloned() }
@@ -417,6 +444,176 @@ impl Shard<'_> {
 
     fn not_serving(&self, slot: Slot) -> Retry {
         Retry::NotServing(self.shards.context.routes.read().row(slot).cloned())
+    }
+}
+
+/// Transactions.
+impl Shard<'_> {
+    /// Checks that no transaction blocks an operation on `keys`.
+    ///
+    /// # Errors
+    /// [`Refusal::Locked`].
+    pub fn check_unlocked<'k>(
+        &self,
+        mut keys: impl Iterator<Item = &'k Key>,
+        is_write: bool,
+    ) -> Result<(), Refusal> {
+        let streams = &self.state.streams;
+        let locked =
+            keys.find(|key| if is_write { streams.blocks_write(key) } else { streams.blocks_read(key) });
+        locked.map_or(Ok(()), |key| Err(Refusal::Locked(key.clone())))
+    }
+
+    /// Checks that locks and intents take less than half of the shard's memory.
+    ///
+    /// # Errors
+    /// [`Refusal::Overloaded`].
+    pub fn check_lock_memory(&self) -> Result<(), Refusal> {
+        let store = &self.shards.context.store;
+        if 2 * self.lock_bytes() * store.shards() < store.bytes_max() {
+            Ok(())
+        } else {
+            Err(Refusal::Overloaded)
+        }
+    }
+
+    /// Locks at least one key, all in one slot. If the locks are granted, appends the keys' `snapshots`.
+    ///
+    /// # Errors
+    /// [`Retry::NotServing`].
+    pub fn lock(
+        &mut self,
+        id: TransactionId,
+        claims: &[Claim],
+        snapshots: &mut Vec<Snapshot>,
+    ) -> Result<Grant<Key>, Retry> {
+        let slot = claims[0].key.slot();
+        let state = &mut *self.state;
+        let grant = state.streams.lock(
+            slot,
+            id,
+            claims.iter().map(|claim| (&claim.key, claim.mode)),
+            &mut state.outputs,
+        );
+        self.settle();
+        if let Ok(Grant::Held(_)) = grant {
+            for Claim { key, mode, is_read } in claims {
+                if self.store.has_deferred() {
+                    self.version(key);
+                }
+                let is_use = *is_read || *mode == Mode::Shared;
+                snapshots.push(Snapshot::new(if is_use { self.get(key) } else { self.peek(key) }, *is_read));
+            }
+        }
+        grant.map_err(|refusal| self.retry(slot, refusal))
+    }
+
+    /// See [`Streams::confirm`].
+    pub fn confirm(&mut self, slot: Slot, id: TransactionId, token: Option<Token>, answer: Answer) {
+        let state = &mut *self.state;
+        let has_lasted = state.streams.confirm(slot, id, token, &mut state.outputs);
+        self.settle();
+        let verdict = Ok(Outcome::Verdict(if has_lasted { Verdict::Committed } else { Verdict::Aborted }));
+        if has_lasted && !self.state.streams.is_settled(self.now, &self.shards.context.routes.read(), slot) {
+            self.barrier(slot, u64::MAX, answer.holding(verdict));
+        } else {
+            answer.send(Ok(verdict));
+        }
+    }
+
+    /// See [`Streams::prepare`]. After a refusal, the transaction must abort.
+    pub fn prepare(
+        &mut self,
+        request: Request,
+        commit: CommitId,
+        token: Option<Token>,
+        accesses: Vec<Access>,
+        answer: Answer,
+    ) {
+        if accesses.iter().any(|access| access.key.slot() != request.slot) {
+            return answer.send(Ok(Err(Refusal::Invalid("an intent has a key of another slot".into()))));
+        }
+        let (permit, version) = match self.admit(request) {
+            Ok(admitted) => admitted,
+            Err(retry) => return answer.send(Err(retry)),
+        };
+        let has_same_versions = accesses.iter().all(|access| self.version(&access.key) == access.version);
+        let intent = match self.intent(request.slot, commit, accesses, version) {
+            Ok(Some(intent)) => intent,
+            failed => return answer.send(Ok(failed.map(|_| Outcome::Verdict(Verdict::Aborted)))),
+        };
+        let State { streams, outputs, .. } = &mut *self.state;
+        let evidence = Evidence { token, has_same_versions };
+        let ordered =
+            streams.prepare(self.now, &self.shards.context.routes.read(), permit, intent, evidence, outputs);
+        self.await_verdict(request, ordered, answer);
+    }
+
+    /// See [`Streams::end`].
+    pub fn end(&mut self, request: Request, commit: &CommitId, verdict: Verdict, answer: Answer) {
+        let State { streams, outputs, .. } = &mut *self.state;
+        let ordered =
+            streams.end(self.now, &self.shards.context.routes.read(), request, commit, verdict, outputs);
+        self.await_verdict(request, ordered, answer);
+    }
+
+    pub(crate) fn lock_bytes(&self) -> usize {
+        self.state.streams.lock_bytes()
+    }
+
+    /// Returns `None` if the base of a delta is gone.
+    fn intent(
+        &mut self,
+        slot: Slot,
+        commit: CommitId,
+        accesses: Vec<Access>,
+        version: Version,
+    ) -> Result<Option<Intent<Cache>>, Refusal> {
+        let mut locks = SmallVec::with_capacity(accesses.len());
+        let mut hashes = SmallVec::new();
+        let mut writes = SmallVec::<[Write; 1]>::new();
+        for (index, Access { key, is_written, edit, .. }) in (0..).zip(accesses) {
+            locks.push((key.clone(), if is_written { Mode::Exclusive } else { Mode::Shared }));
+            hashes.extend(is_written.then(|| key_hash(key.position())));
+            let Some(edit) = edit else { continue };
+            let stored = if edit.needs_stored() { self.peek(&key) } else { None };
+            let expires_soon =
+                stored.as_ref().is_some_and(|entry| entry.is_expired(self.now + DELTA_BASE_TTL_MS));
+            let Some(mut write) = edit.apply(key, stored, self.shards.context.store.value_bytes_max()) else {
+                return Ok(None);
+            };
+            write.delta.take_if(|_| expires_soon);
+            if let Some(entry) = &mut write.entry {
+                entry.version = Version::new(version.time(), version.tiebreaker().wrapping_add(index));
+            }
+            writes.push(write);
+        }
+        let adds_data = self.check(slot, &writes)?;
+        let effects: SmallVec<_> = writes.into_iter().map(Effect::from).collect();
+        let cost = |Effect { key, entry, delta }: &Effect| {
+            Some(cost_of(key, entry.as_ref()?) + delta.as_ref().map_or(0, |delta| delta.value_bytes()))
+        };
+        Ok(Some(Intent {
+            commit,
+            locks,
+            written: Keys::Hashes(hashes),
+            added_bytes: if adds_data { effects.iter().filter_map(cost).sum() } else { 0 },
+            effects: (!effects.is_empty()).then_some(Effects::Writes(effects)),
+        }))
+    }
+
+    fn await_verdict(
+        &mut self,
+        Request { id, slot, .. }: Request,
+        ordered: Result<(), streams::Refusal>,
+        answer: Answer,
+    ) {
+        match ordered {
+            Ok(()) => _ = self.state.answers.insert((id, slot), answer),
+            Err(streams::Refusal::Full) => answer.send(Ok(Err(Refusal::OutOfMemory))),
+            Err(refusal) => answer.send(Err(self.retry(slot, refusal))),
+        }
+        self.settle();
     }
 }
 
@@ -577,6 +774,13 @@ impl Shard<'_> {
                 self.shards.memory.check_full(&self.store);
             }
             Output::Release(slot) => self.state.released.insert(slot),
+            Output::Signal(slot, id, signal) if id.coordinator == context.config.me => {
+                context.open.signal(slot, id, signal)
+            }
+            Output::Signal(slot, id, signal) => {
+                context.outbox.send(id.coordinator, Lane::Requests, &DataMessage::Signal(slot, id, signal));
+            }
+            Output::Recover(slot, commit) => context.orphans.lock().entry(commit).or_default().push(slot),
         }
     }
 
@@ -601,7 +805,7 @@ impl Shard<'_> {
 
     fn apply(&mut self, slot: Slot, change: &Change<Cache>) {
         match change {
-            Change::None => {}
+            Change::None | Change::Prepare(_) | Change::End(..) => {}
             Change::Effects(Effects::Writes(effects)) => {
                 effects.iter().for_each(|effect| self.apply_effect(effect));
                 self.shards.memory.check_full(&self.store);

@@ -102,4 +102,34 @@ conditions! {
     ElectForQuorum,
     /// Trigger: the ISR can get closer to the ring's owners.
     ElectToMove,
+    /// Transactions, rule 1: a write within one slot waits for the locks on its keys.
+    WriteWaits,
+    /// Transactions, rule 2: a transaction that waits wounds the younger holders.
+    OlderWounds,
+    /// Transactions, rule 3: without its token, a transaction prepares only if its keys are unchanged.
+    PrepareValidates,
+    /// Transactions, rule 3: it prepares only if no other has locked its keys.
+    PrepareLocks,
+    /// Transactions, rule 3: it commits only once every slot has prepared.
+    AllPrepare,
+    /// Transactions, rule 3: the other slots follow the verdict of the home slot.
+    HomeDecides,
+    /// Transactions, rule 3: it does not prepare in a slot in which it has ended.
+    EndIsFinal,
+    /// Transactions, rule 4: a read waits for an intent that writes its key.
+    ReadWaits,
+    /// Transactions, rule 4: one that only reads confirms its locks.
+    ReaderConfirms,
+    /// Transactions, rule 5: an election keeps the intents.
+    IntentsSurvive,
+    /// Transactions, rule 5: a learner gets the intents.
+    IntentsMove,
+    /// Transactions, rule 5: a primary ends the transactions of a silent coordinator.
+    SilenceAborts,
+    /// Transactions, rule 5: if the decision may be lost, the keys of an intent are deleted.
+    LostDecisionDeletes,
+    /// Transactions, rule 6: a flush revokes the tokens of its slot.
+    FlushRevokes,
+    /// Transactions, rule 6: a flush or a merge also deletes from intents.
+    FlushTrimsIntents,
 }

@@ -10,6 +10,7 @@ pub mod local;
 mod routes;
 pub mod streams;
 pub mod timing;
+pub mod transaction;
 mod view;
 
 pub use self::condition::Condition;

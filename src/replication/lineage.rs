@@ -41,10 +41,12 @@ impl Lineage {
     #[inline]
     pub(crate) fn record(&mut self, keys: &Keys) {
         self.tail = 1;
-        match keys {
-            Keys::Hashes(hashes) => hashes.iter().for_each(|hash| self.written.insert(*hash)),
-            Keys::All => self.written = WriteSet::ALL,
-        }
+        self.written.add_keys(keys);
+    }
+
+    /// Returns whether the replica descends from `epoch`, and has not been emptied for a later one.
+    pub(crate) fn is_whole_since(&self, epoch: Epoch) -> bool {
+        self.history.contains(epoch) && self.emptied_for.is_none_or(|gap| gap < epoch)
     }
 
     /// Returns the keys that this replica must delete to account for the writes of `others`.
@@ -153,6 +155,11 @@ pub enum Keys {
 }
 
 impl Keys {
+    /// Returns no key.
+    pub fn none() -> Keys {
+        Keys::Hashes(SmallVec::new())
+    }
+
     /// Returns the key with the given hash.
     pub fn one(hash: u16) -> Keys {
         Keys::Hashes(SmallVec::from_slice(&[hash]))
@@ -176,6 +183,14 @@ impl WriteSet {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.0.iter().all(|word| *word == 0)
+    }
+
+    #[inline]
+    pub(crate) fn add_keys(&mut self, keys: &Keys) {
+        match keys {
+            Keys::Hashes(hashes) => hashes.iter().for_each(|hash| self.insert(*hash)),
+            Keys::All => *self = WriteSet::ALL,
+        }
     }
 
     fn bits_set(&self) -> u32 {

@@ -50,6 +50,9 @@ pub const REPEAT_TICKS_MAX: u32 = 14;
 /// The ticks without an acknowledgment after which a primary drops a learner even if the backlog has room.
 pub const LEARNER_TICKS: u32 = 15;
 
+/// The ticks for which a primary keeps the locks of a transaction without hearing of it.
+pub const LOCK_TICKS: u32 = (SILENCE_MS / HEARTBEAT_MS) as u32;
+
 /// The default of [`Config::repair_delay_ms`](crate::Config::repair_delay_ms).
 pub const REPAIR_DELAY_MS: u64 = 60_000;
 

@@ -3,7 +3,6 @@
 //!
 //! Invariant: each command gets the replies that it would get if its operations ran alone, in the same order.
 
-use std::collections::BTreeMap;
 use std::mem::replace;
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,7 +19,7 @@ use crate::commands::{Call, Error, Flags, Program, Replies, Reply, ReplySize};
 use crate::edge::{Edge, Routing, Tenant, is_degraded};
 use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget};
 use crate::runtime::SMALL_VALUE_BYTES;
-use crate::types::{Condition, Entry, Kind, Slot, UnixMs};
+use crate::types::{Condition, Entry, Kind, UnixMs};
 
 #[derive(Default)]
 pub(super) struct Batch {
@@ -68,23 +67,6 @@ impl Batch {
         self.places.push(Place { operation: index, replies });
     }
 
-    /// Adds `operation` so that each slot has one operation, and returns the index of that. `slots` has those
-    /// indexes so far.
-    pub(super) fn push_by_slot(
-        &mut self,
-        slots: &mut BTreeMap<Slot, usize>,
-        operation: Operation,
-        wall: UnixMs,
-    ) -> usize {
-        let index = *slots.entry(operation.key().slot()).or_insert(self.operations.len());
-        if index == self.operations.len() {
-            self.push(operation);
-        } else {
-            self.merge(index, operation, wall);
-        }
-        index
-    }
-
     /// Replaces the plain `Put` at `index` with a later one of the same key. Both get the later one's reply.
     pub(super) fn supersede(&mut self, index: usize, operation: Operation) {
         self.operations[index] = operation;
@@ -92,7 +74,7 @@ impl Batch {
     }
 
     /// Turns the operation at `index` into a program, if it is not one yet.
-    pub(super) fn program_mut(&mut self, index: usize, wall: UnixMs) -> &mut Program {
+    fn program_mut(&mut self, index: usize, wall: UnixMs) -> &mut Program {
         let operation = &mut self.operations[index];
         if operation.program().is_none() {
             *operation = into_program(operation.clone(), wall).into();
@@ -104,13 +86,8 @@ impl Batch {
     }
 
     /// The indexes of the operations that a command's `places` went to.
-    pub(super) fn indexes(&self, places: Range<usize>) -> impl Iterator<Item = usize> + Clone {
+    fn indexes(&self, places: Range<usize>) -> impl Iterator<Item = usize> + Clone {
         self.places[places].iter().map(|place| place.operation)
-    }
-
-    /// The number of replies that a command's `places` have.
-    pub(super) fn reply_count(&self, places: Range<usize>) -> usize {
-        self.places[places].iter().map(|place| place.replies.len()).sum()
     }
 
     /// Returns a command's operations if they are reads of data that can be repeated by themselves.
@@ -156,7 +133,7 @@ impl Batch {
 }
 
 /// The number of replies that an operation has.
-pub(super) fn reply_count(operation: &Operation) -> usize {
+fn reply_count(operation: &Operation) -> usize {
     operation.program().map_or(1, |program| program.calls().len())
 }
 
@@ -219,7 +196,7 @@ impl Executed {
     }
 
     /// Executes operations that already count as in flight, and reserves their values in `memory`.
-    pub(super) async fn admitted(
+    async fn admitted(
         edge: &Edge,
         tenant: &Tenant,
         operations: &[Operation],
@@ -264,12 +241,12 @@ pub(super) fn check_results<'a>(
     })
 }
 
-pub(super) fn may_have_written(operation: &Operation, result: &Result<Replies, NodeError>) -> bool {
+fn may_have_written(operation: &Operation, result: &Result<Replies, NodeError>) -> bool {
     operation.is_write() && result.as_ref().err().is_none_or(NodeError::may_be_applied)
 }
 
 /// Counts a degraded write, so that `WAIT` reports it.
-pub(super) fn count_if_degraded(tenant: &Tenant, outcome: &Outcome) {
+fn count_if_degraded(tenant: &Tenant, outcome: &Outcome) {
     if is_degraded(outcome) {
         tenant.degraded_writes.fetch_add(1, Ordering::Relaxed);
     }
@@ -290,7 +267,7 @@ fn replies(
         }
         Ok(Outcome::Hit(Entry { value, kind: Kind::String, .. })) => Reply::Bulk(value.into_bytes()),
         Ok(Outcome::Hit(_)) => Reply::Error(Error::WRONG_TYPE),
-        Ok(Outcome::Miss) => Reply::Null,
+        Ok(Outcome::Miss | Outcome::Verdict(_)) => Reply::Null,
         Ok(Outcome::Stored { .. }) => Reply::OK,
         Ok(Outcome::Deleted { found, .. }) => found.into(),
         Err(NodeError::PreconditionFailed(_)) if operation.program().is_none() => Reply::Null,

@@ -6,7 +6,6 @@
 
 mod client;
 pub(super) mod cluster;
-mod cross_slot;
 mod data;
 pub(super) mod info;
 mod keyspace;
@@ -37,7 +36,7 @@ use crate::membership::Readiness;
 use crate::node::Operation;
 use crate::pubsub::Message;
 use crate::security::Right;
-use crate::types::{Key, UnixMs, integer};
+use crate::types::{Key, Scope, UnixMs, integer};
 
 /// The memory that a command, and each of its keys, takes for its operation, result and reply.
 pub(super) const OPERATION_OVERHEAD_BYTES: usize = 224;
@@ -52,7 +51,9 @@ pub(super) enum Plan {
     Sequential(Job),
     /// Record the current versions of these keys (`WATCH`).
     Watch(Vec<Key>),
-    /// Execute a transaction that is more than one operation.
+    /// Delete these keys after all earlier commands have completed.
+    Flush(Vec<Scope>),
+    /// Execute these commands atomically: those of `MULTI`, or one on several slots.
     Exec(Box<Exec>),
     /// Run this script after all earlier commands have completed.
     Eval(Box<Eval>),

@@ -16,10 +16,12 @@ use super::clients::Activity;
 use super::commands::transaction::{Transaction, Watched};
 use super::commands::{self, Job, OPERATION_OVERHEAD_BYTES, Plan, Spec, cluster, names};
 use super::error::{CANCELED, CommandResult};
-use super::exec::Exec;
+use super::eval::Eval;
+use super::exec::{Exec, Finished};
 use super::parser::{ARGUMENT_OVERHEAD_BYTES, Command, ParseError};
 use super::pipeline::{Pipeline, ReplyMode};
 use super::record::{Received, record_get};
+use super::requester::Requester;
 use super::session::Session;
 use super::shed::Shed;
 use super::subscriptions::Change;
@@ -30,7 +32,7 @@ use crate::node::{NodeError, Operation};
 use crate::runtime::{Now, SMALL_VALUE_BYTES, run_to_completion};
 use crate::security::Right;
 use crate::telemetry::{CommandName, Limit};
-use crate::types::Key;
+use crate::types::{Database, Key};
 
 /// The number of pipelined commands that a connection starts in one turn.
 const COMMANDS_PER_TURN: usize = 32;
@@ -385,11 +387,12 @@ impl<'a> Connection<'a> {
                 Ok(())
             }
             Ok(Plan::Exec(exec)) => {
-                if !Box::pin(self.exec(*exec, mode)).await? {
+                if !Box::pin(self.exec(*exec, name == "exec", mode)).await? {
                     self.session.database = database;
                 }
                 Ok(())
             }
+            Ok(Plan::Eval(eval)) => Box::pin(self.eval(eval, mode)).await,
             Ok(Plan::Subscribe(change)) => Box::pin(self.subscribe(*change, mode)).await,
             Ok(Plan::Sequential(job)) if spec.is_some_and(Spec::is_read) => {
                 Box::pin(self.read_unless_gone(job, mode)).await
@@ -548,49 +551,73 @@ impl<'a> Connection<'a> {
     async fn execute_sequential(&mut self, plan: Plan) -> CommandResult {
         match plan {
             Plan::Sequential(job) => job.await,
-            Plan::Eval(eval) => run_to_completion(eval.run()).await,
+            Plan::Flush(scopes) => {
+                let Requester { edge, principal, .. } = self.session.requester()?;
+                edge.flush(scopes, principal, self.session.caller)
+                    .await
+                    .inspect_err(|error| edge.count_failure(error))?;
+                Ok(Reply::OK)
+            }
             Plan::Watch(keys) => {
                 let watched = Watched::read(self.session.requester()?, keys).await?;
                 self.session.transaction.watch(watched);
                 Ok(Reply::OK)
             }
-            Plan::Reply(_) | Plan::Keys(..) | Plan::Exec(_) | Plan::Publish(_) | Plan::Subscribe(_) => {
-                Err(Error::new("internal error: unexpected plan"))
-            }
+            Plan::Reply(_)
+            | Plan::Keys(..)
+            | Plan::Exec(_)
+            | Plan::Eval(_)
+            | Plan::Publish(_)
+            | Plan::Subscribe(_) => Err(Error::new("internal error: unexpected plan")),
         }
     }
 
-    /// Executes a transaction that has several steps. Returns whether it ran.
-    async fn exec(&mut self, exec: Exec, mut mode: ReplyMode) -> io::Result<bool> {
+    async fn eval(&mut self, mut eval: Box<Eval>, mut mode: ReplyMode) -> io::Result<()> {
+        self.flush_pipeline().await?;
+        let started = self.update_client();
+        let ran = run_to_completion(async move {
+            match eval.try_in_one_slot().await.transpose() {
+                Some(result) => Ok(result),
+                None => Err(Box::pin(Exec::run_script(eval)).await),
+            }
+        });
+        let ran = ran.await;
+        mode.add_time(self.now().since(started));
+        match ran {
+            Ok(result) => self.reply(result, mode).await,
+            Err(finished) => self.finish(finished, false, mode).await,
+        }
+    }
+
+    /// Executes the commands of `MULTI`, or one command on several slots. Returns whether they ran.
+    async fn exec(&mut self, exec: Exec, is_multi: bool, mut mode: ReplyMode) -> io::Result<bool> {
         self.flush_pipeline().await?;
         let started = self.update_client();
         let gone = CancellationToken::new();
         let (mut running, cancel) = (pin!(run_to_completion(exec.run(gone.clone()))), gone.drop_guard());
-        let result = tokio::select! {
+        let finished = tokio::select! {
             biased;
-            result = &mut running => result,
+            finished = &mut running => finished,
             () = self.wire.until_gone() => {
                 drop(cancel);
                 running.await
             }
         };
-        let elapsed = self.now().since(started);
-        mode.add_time(elapsed);
-        let mut finished = match result {
-            Ok(Some(finished)) => finished,
-            aborted => return self.reply(aborted.map(|_| Reply::NullArray), mode).await.map(|()| false),
-        };
-        let ReplyMode { resp_version, is_muted, .. } = mode;
-        let mut queued =
-            mode.received.as_mut().map(|exec| std::mem::take(&mut exec.queued)).into_iter().flatten();
-        self.reply(Ok(Reply::ArrayHeader(finished.replies.len())), mode).await?;
-        for plan in finished.replies.drain(..) {
-            let mut mode =
-                ReplyMode { resp_version, is_muted, is_in_transaction: true, received: queued.next() };
-            mode.add_time(elapsed);
-            self.dispatch(plan, mode).await?;
+        mode.add_time(self.now().since(started));
+        let has_run = matches!(finished.result, Ok(Some(_)));
+        self.finish(finished, is_multi, mode).await.map(|()| has_run)
+    }
+
+    async fn finish(&mut self, finished: Finished, is_multi: bool, mut mode: ReplyMode) -> io::Result<()> {
+        if let (Some(received), Some(key)) = (&mut mode.received, &finished.waited_for) {
+            received.key = Database::strip(key.as_bytes()).to_vec().into();
         }
-        self.flush_pipeline().await.map(|()| true)
+        let reply = finished.result.map(|replies| match replies {
+            Some(replies) if is_multi => Reply::Array(replies),
+            Some(mut only) => only.remove(0),
+            None => Reply::NullArray,
+        });
+        self.reply(reply, mode).await
     }
 }
 

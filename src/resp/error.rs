@@ -4,7 +4,7 @@
 //! `TRYAGAIN`, which could apply an increment twice, and phpredis hides `ERR` from the application.
 
 use super::parser::ParseError;
-use crate::commands::{Error, Program, Reply};
+use crate::commands::{Error, Reply};
 use crate::edge::{Denial, Rejection};
 use crate::node::NodeError;
 
@@ -46,15 +46,13 @@ impl From<NodeError> for Error {
             | NodeError::Overloaded(reason)
             | NodeError::Undecided(reason)
             | NodeError::NodeNotFound(reason) => Error::with_code(TRY_AGAIN, reason),
-            NodeError::NeedsMemory(_) | NodeError::NeedsTurn => {
+            NodeError::NeedsMemory(_) | NodeError::NeedsTurn | NodeError::Locked(_) => {
                 Error::with_code(TRY_AGAIN, error.to_string())
             }
             NodeError::TooLarge(_) => Error::too_large(error.to_string()),
-            NodeError::CrossSlot => Program::CROSS_SLOT,
-            NodeError::PreconditionFailed(_) => Error::with_code(
-                "CROSSSLOT",
-                "a watched key was modified between the parts of the transaction",
-            ),
+            NodeError::CrossSlot | NodeError::PreconditionFailed(_) => {
+                Error::new(format!("internal error: {error}"))
+            }
             NodeError::ForwardFailed(_) | NodeError::DecodeFailed(_) => {
                 Error::with_code(AMBIGUOUS, error.to_string())
             }

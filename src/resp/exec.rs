@@ -1,538 +1,462 @@
-//! Executes a transaction. The commands of one slot form one program, which is atomic and isolated.
+//! Executes commands atomically: those of `MULTI`, a script, or one command on several slots. If they stay in one slot,
+//! they are a program at its primary. Otherwise, they are a [`Transaction`].
 //!
-//! There is no two-phase commit across slots. Instead, the slots run in four phases:
-//!
-//! 1. The slot whose watched keys the transaction writes. If they have changed, nothing else runs.
-//! 2. The other slots, concurrently.
-//! 3. The slots whose writes end with a delete, so that a lock is released after the data is written.
-//! 4. The slot of the last write, so that a pointer never becomes visible before its value.
-//!
-//! A command that takes several steps, such as `FLUSHDB`, divides a transaction into *parts*, which run in
-//! turn. Each part that writes watched keys checks them again. A script is such a command, unless the whole
-//! transaction stays in one slot. Messages are published after the writes of their part.
-//!
-//! Invariant: a transaction runs to its end before its first reply is sent, even if the client has gone.
+//! Invariant: the commands can run any number of times, and only the last run has an effect. The exceptions are flushes
+//! and the deletes of a bulk script.
 
-use std::collections::BTreeMap;
+use std::mem;
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
+use futures_util::FutureExt;
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use super::batch::{
-    Batch, Executed, Write, check_results, is_data_read, may_have_written, reply_count, writes,
-};
+use super::batch::{Executed, check_results};
 use super::commands::transaction::Watched;
-use super::commands::{Finish, Job, Operations, Plan, first};
+use super::commands::{Job, Plan};
 use super::error::{CANCELED, CommandResult, ErrorExt};
-use super::eval::{Route, finish_atomic};
+use super::eval::{Eval, Route};
+use super::parser::Command;
+use super::record::record_tally;
 use super::requester::{OPERATIONS_MAX, Requester, receivers};
-use crate::commands::{Call, Error, Program, Replies, Reply, ReplySize};
-use crate::node::{NodeError, Operation};
+use super::session::Detached;
+use crate::commands::{Call, Error, Program, Reply};
+use crate::lua::{Request, Step};
+use crate::node::{Claim, Mode, NodeError, Stop, Transaction};
 use crate::pubsub::Message;
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
-use crate::types::{Key, Slot, UnixMs};
+use crate::types::{Database, Key};
 
-/// The memory that a multi-step command may hold while it waits for its turn.
-const JOB_BYTES: usize = 4 << 10;
+/// The memory that a command without keys may hold while it waits for its turn.
+const ITEM_BYTES: usize = 4 << 10;
+/// A transaction counts as this many operations in flight, besides one for each key that it names.
+const OPERATIONS_MIN: usize = 8;
 
-/// A transaction whose commands have been planned.
+/// Commands that have been planned and authorized.
 pub(super) struct Exec {
     requester: Requester,
     watched: Watched,
-    wall: UnixMs,
-    parts: Vec<Part>,
-    /// The commands of a transaction with scripts, until the slots of those are known.
-    deferred: Option<Vec<(Result<Plan, Error>, Effects)>>,
-    /// The slot in which the transaction writes watched keys.
-    guarded: Option<Slot>,
-    room: Room,
-}
-
-/// The memory of a transaction's jobs, and of its replies that do not come from keys.
-struct Room {
+    items: Vec<Item>,
+    /// The data commands of all items.
+    calls: Vec<Call>,
+    /// The memory of the other items.
     bytes: usize,
-    bytes_max: usize,
-    permit: MemoryPermit,
+    memory: MemoryPermit,
 }
 
-/// Commands that run together, and the multi-step command after them.
-#[derive(Default)]
-struct Part {
-    batch: Batch,
-    /// The index of each slot's operation.
-    slots: BTreeMap<Slot, usize>,
-    last_write: Option<usize>,
-    commands: Vec<Command>,
-    messages: Vec<Message>,
-    job: Option<(Job, Effects)>,
+enum Item {
+    /// Consecutive data commands.
+    Calls(Range<usize>),
+    Script(Box<Eval>),
+    Publish(Box<Message>),
+    /// A command on the whole keyspace. It is planned in each run, because it must see the earlier writes.
+    Keyspace(Box<(Detached, Database, Command)>),
+    /// A command that does not use keys. It runs once.
+    Job(Job),
+    Ready(Reply),
 }
 
-/// What a multi-step command may write.
-#[derive(PartialEq)]
-pub(super) enum Effects {
-    None,
-    /// It may create these watched keys with these values, and write keys that are not watched.
-    Creates(Vec<(Key, Bytes)>),
-    /// It may delete any key.
-    Flush,
-}
-
-enum Command {
-    Ready(CommandResult),
-    Keys(Range<usize>, Finish),
-    /// The next of the part's messages.
-    Message,
-}
-
-/// The result of a transaction that was not aborted.
+/// How an [`Exec`] has ended.
 pub(super) struct Finished {
-    /// Each command's reply, or a read that did not fit in memory and runs when its reply is due.
-    pub(super) replies: Vec<Result<Plan, Error>>,
-    /// The memory reserved for the replies.
-    #[expect(dead_code, reason = "guard that releases the memory when dropped")]
+    /// The reply to each command, or `None` if a watched key has changed.
+    pub(super) result: Result<Option<Vec<Reply>>, Error>,
+    /// The last key for which it has waited.
+    pub(super) waited_for: Option<Key>,
+    #[expect(dead_code, reason = "guard that releases the memory of the replies when dropped")]
     memory: [MemoryPermit; 2],
 }
 
+/// The state of an [`Exec`] across slots.
+struct Run<'a> {
+    transaction: Transaction,
+    /// How scripts lock their keys.
+    mode: Mode,
+    gone: &'a CancellationToken,
+    replies: Vec<Reply>,
+    /// What waits for the commit, each with the place of its reply unless a script has published it.
+    messages: Vec<(Message, Option<usize>)>,
+    /// For a script without keys, which publishes at once, the replies to its messages so far.
+    published: Option<Vec<Reply>>,
+    /// Whether a script has called a command without keys.
+    has_left_slot: bool,
+}
+
 impl Exec {
-    pub(super) fn new(requester: Requester, watched: Watched, has_scripts: bool) -> Exec {
-        let (wall, bytes_max) =
-            (requester.edge.node.clock.wall(), requester.edge.node.batch_read_bytes_max());
-        let room = Room { bytes: 0, bytes_max, permit: MemoryPermit::default() };
+    pub(super) fn new(requester: Requester, watched: Watched) -> Exec {
         Exec {
             requester,
             watched,
-            wall,
-            parts: vec![Part::default()],
-            deferred: has_scripts.then(Vec::new),
-            guarded: None,
-            room,
-        }
-    }
-
-    /// Adds a command. `effects` matters only if its plan is a job.
-    ///
-    /// # Errors
-    /// `CROSSSLOT` if the transaction could lose an update to a watched key. Also fails if there is no memory
-    /// for the plan.
-    pub(super) fn push(&mut self, plan: Result<Plan, Error>, effects: Effects) -> Result<(), Error> {
-        match &plan {
-            Ok(Plan::Sequential(_) | Plan::Eval(_)) => self.room.reserve(&self.requester, JOB_BYTES)?,
-            Ok(Plan::Reply(reply)) => self.room.reserve(&self.requester, reply.size().memory_bytes())?,
-            _ => {}
-        }
-        match &mut self.deferred {
-            Some(deferred) => deferred.push((plan, effects)),
-            None => self.place(plan, effects)?,
-        }
-        Ok(())
-    }
-
-    /// Adds a command to the last part.
-    fn place(&mut self, plan: Result<Plan, Error>, effects: Effects) -> Result<(), Error> {
-        let command = match plan {
-            Ok(Plan::Eval(_)) if !self.watched.is_empty() => return Err(Program::CROSS_SLOT),
-            Ok(Plan::Eval(eval)) => {
-                return self.place(Ok(Plan::Sequential(Box::pin(eval.run()))), Effects::Creates(Vec::new()));
-            }
-            Ok(Plan::Keys(operations, finish)) => {
-                let first = self.part().batch.pushed();
-                operations.into_iter().try_for_each(|operation| self.push_operation(operation))?;
-                Command::Keys(first..self.part().batch.pushed(), finish)
-            }
-            Ok(Plan::Sequential(job)) => {
-                if let Effects::Creates(created) = &effects {
-                    created.iter().try_for_each(|(key, _)| self.note_write(key))?;
-                }
-                self.part().job = Some((job, effects));
-                self.parts.push(Part::default());
-                return Ok(());
-            }
-            Ok(Plan::Reply(reply)) => Command::Ready(Ok(reply)),
-            Ok(Plan::Publish(message)) => {
-                self.part().messages.push(*message);
-                Command::Message
-            }
-            Ok(Plan::Watch(_) | Plan::Exec(_) | Plan::Subscribe(_)) => {
-                Command::Ready(Err(Error::new("command not allowed in a transaction")))
-            }
-            Err(error) => Command::Ready(Err(error)),
-        };
-        self.part().commands.push(command);
-        Ok(())
-    }
-
-    pub(super) fn is_watching(&self, key: &Key) -> bool {
-        self.watched.contains(key)
-    }
-
-    fn part(&mut self) -> &mut Part {
-        self.parts.last_mut().expect("a transaction should have a part")
-    }
-
-    fn push_operation(&mut self, operation: Operation) -> Result<(), Error> {
-        match operation.program() {
-            _ if self.watched.is_empty() || !operation.is_write() => {}
-            None => self.note_write(operation.key())?,
-            Some(program) => {
-                program
-                    .calls()
-                    .iter()
-                    .flat_map(Call::written_keys)
-                    .try_for_each(|key| self.note_write(key))?;
-            }
-        }
-        let (wall, is_write, part) = (self.wall, operation.is_write(), self.part());
-        let index = part.batch.push_by_slot(&mut part.slots, operation, wall);
-        part.last_write = is_write.then_some(index).or(part.last_write);
-        Ok(())
-    }
-
-    fn note_write(&mut self, key: &Key) -> Result<(), Error> {
-        match self.watched.contains(key) && *self.guarded.get_or_insert(key.slot()) != key.slot() {
-            true => Err(Program::CROSS_SLOT),
-            false => Ok(()),
-        }
-    }
-
-    /// Returns how to execute the transaction.
-    ///
-    /// # Errors
-    /// Fails if a part of the transaction needs a quorum that the cluster does not have.
-    pub(super) fn into_plan(mut self) -> Result<Plan, Error> {
-        if let ([part], true) = (&self.parts[..], self.watched.is_empty())
-            && part.slots.len() == 1
-            && part.messages.is_empty()
-            && self.room.bytes == 0
-        {
-            return Ok(self.parts.remove(0).into_plan());
-        }
-        self.check_quorum()?;
-        Ok(Plan::Exec(Box::new(self)))
-    }
-
-    /// Below the quorum, rejects a transaction that writes before any of its parts runs.
-    fn check_quorum(&self) -> Result<(), Error> {
-        let needs_quorum = |part: &Part| {
-            part.batch.operations.iter().any(Operation::is_write)
-                || part.job.as_ref().is_some_and(|(_, effects)| *effects != Effects::None)
-        };
-        if self.parts.iter().any(needs_quorum) {
-            self.requester.check_quorum()?;
-        }
-        Ok(())
-    }
-
-    /// Runs a transaction with scripts as one program, and replaces each plan with its reply. Does nothing if the
-    /// transaction uses several slots. Returns `false` if a watched key has changed.
-    async fn try_in_one_slot(&mut self, plans: &mut [(Result<Plan, Error>, Effects)]) -> Result<bool, Error> {
-        let Requester { edge, tenant, .. } = self.requester.clone();
-        let _admitted = tenant.begin_script(&edge.node).await?;
-        let (mut batch, mut slots, mut places) = (Batch::default(), BTreeMap::new(), Vec::new());
-        for (plan, _) in &mut *plans {
-            let operations = match plan {
-                Ok(Plan::Keys(operations, _)) => operations.clone(),
-                Ok(Plan::Eval(eval)) => {
-                    match eval.route().await.unwrap_or_else(|error| Route::Done(Reply::Error(error))) {
-                        Route::Slot(operation) => [operation].into(),
-                        Route::Stepwise => return Ok(true),
-                        Route::Done(reply) => {
-                            self.room.reserve(
-                                &self.requester,
-                                reply.size().memory_bytes().min(SMALL_VALUE_BYTES),
-                            )?;
-                            *plan = Ok(Plan::Reply(reply));
-                            Operations::new()
-                        }
-                    }
-                }
-                Ok(Plan::Sequential(_)) => return Ok(true),
-                _ => Operations::new(),
-            };
-            places.push(batch.pushed()..batch.pushed() + operations.len());
-            operations
-                .into_iter()
-                .for_each(|operation| _ = batch.push_by_slot(&mut slots, operation, self.wall));
-            if slots.len() > 1 {
-                return Ok(true);
-            }
-        }
-        let Some(&slot) = slots.keys().next() else { return Ok(true) };
-        if !self.watched.is_unchanged(&self.requester, |key| key.slot() != slot).await? {
-            return Ok(false);
-        }
-        self.watched.guard(slot, batch.program_mut(0, self.wall));
-        let Executed { mut results, .. } = Executed::execute(&edge, &tenant, &batch.operations).await;
-        match results[0] {
-            Err(NodeError::CrossSlot) => return Ok(true),
-            Err(NodeError::PreconditionFailed(_)) => return Ok(false),
-            _ => check_results(&edge, batch.operations.iter().zip(&results))?,
-        }
-        for ((plan, _), places) in plans.iter_mut().zip(places) {
-            *plan = match std::mem::replace(plan, Err(CANCELED)) {
-                Ok(Plan::Keys(_, finish)) => {
-                    batch.reply(&edge, &mut results, places, finish).map(Plan::Reply)
-                }
-                Ok(Plan::Eval(_)) => {
-                    finish_atomic(&self.requester, batch.reply(&edge, &mut results, places, Box::new(first)))
-                        .await
-                        .map(Plan::Reply)
-                }
-                Ok(Plan::Publish(message)) => self.requester.publish(*message).await.map(Plan::Reply),
-                other => other,
-            };
-        }
-        self.watched = Watched::default();
-        Ok(true)
-    }
-
-    /// Runs the transaction. Returns `None` if a watched key has changed. Scans stop once `gone` is canceled.
-    ///
-    /// # Errors
-    /// Fails only if nothing was written, or if the outcome of its only program is unknown.
-    pub(super) async fn run(mut self, gone: CancellationToken) -> Result<Option<Finished>, Error> {
-        if let Some(mut plans) = self.deferred.take() {
-            if !Box::pin(self.try_in_one_slot(&mut plans)).await? {
-                return Ok(None);
-            }
-            plans.into_iter().try_for_each(|(plan, effects)| self.place(plan, effects))?;
-            self.check_quorum()?;
-        }
-        let Exec { requester, mut watched, wall, parts, guarded, room, .. } = self;
-        let guarded =
-            guarded.or_else(|| watched.slots().iter().find(|slot| parts[0].slots.contains_key(slot)));
-        // The first part's program checks the keys of the guarded slot itself.
-        let in_program = guarded.filter(|slot| parts[0].slots.contains_key(slot));
-        if !watched.is_unchanged(&requester, |key| Some(key.slot()) != in_program).await? {
-            return Ok(None);
-        }
-        let mut run = Run {
-            requester,
-            has_written: false,
-            failure: None,
-            replies: Vec::new(),
+            items: Vec::new(),
+            calls: Vec::new(),
+            bytes: 0,
             memory: MemoryPermit::default(),
-            value_bytes: 0,
-            gone,
-            room,
-        };
-        for mut part in parts {
-            let guard = guarded.and_then(|slot| Some((slot, *part.slots.get(&slot)?)));
-            // Once the transaction has written, it can no longer abort, so a conflict matters only to writes.
-            let guard =
-                guard.filter(|(_, index)| !run.has_written || part.batch.operations[*index].is_write());
-            let tracked =
-                guard.filter(|(_, index)| part.job.is_some() && part.batch.operations[*index].is_write());
-            if let Some((slot, index)) = guard {
-                watched.guard(slot, part.batch.program_mut(index, wall));
-            }
-            if let Some((slot, index)) = tracked {
-                watched.track(slot, part.batch.program_mut(index, wall), wall);
-            }
-            let results =
-                run.execute(&part.batch.operations, part.last_write, guard.map(|(_, index)| index)).await;
-            // The transaction's own writes are not a conflict for its later parts.
-            if let Some((slot, index)) = tracked
-                && let Some(Ok(replies)) = &results[index]
-            {
-                watched.advance(slot, replies);
-            }
-            match &run.failure {
-                Some(NodeError::PreconditionFailed(_)) if !run.has_written => return Ok(None),
-                Some(error) if !run.has_written => {
-                    run.requester.edge.count_failure(error);
-                    return Err(error.clone().into());
-                }
-                _ => {}
-            }
-            let own: Vec<_> = match run.finish(part, results).await {
-                Effects::None => Vec::new(),
-                Effects::Creates(created) => {
-                    created.into_iter().map(|(key, value)| (key, Some(value))).collect()
-                }
-                Effects::Flush => {
-                    guarded.iter().flat_map(|slot| watched.keys_in(*slot)).map(|key| (key, None)).collect()
-                }
-            };
-            for (key, value) in own {
-                watched.adopt(&run.requester, &key, value.as_ref()).await;
-            }
         }
-        Ok(Some(Finished { replies: run.replies, memory: [run.memory, run.room.permit] }))
-    }
-}
-
-impl Part {
-    /// Plans a part that has one operation, so that it can join a pipeline like any command.
-    fn into_plan(mut self) -> Plan {
-        let counts: Vec<usize> = self.commands.iter().map(|command| self.reply_count(command)).collect();
-        let operation = self.batch.operations.remove(0);
-        let finish = move |replies: &mut dyn Iterator<Item = Reply>| {
-            let reply = |(command, count)| match command {
-                Command::Ready(result) => result,
-                Command::Message => unreachable!("a part with messages is never one operation"),
-                Command::Keys(_, finish) => {
-                    let mut own = Iterator::take(&mut *replies, count);
-                    let result = finish(&mut own);
-                    own.for_each(drop);
-                    result
-                }
-            };
-            let replies = self.commands.into_iter().zip(counts).map(reply);
-            Ok(Reply::Array(replies.map(|result| result.unwrap_or_else(Reply::Error)).collect()))
-        };
-        Plan::Keys([operation].into(), Box::new(finish))
     }
 
-    fn reply_count(&self, command: &Command) -> usize {
-        if let Command::Keys(places, _) = command { self.batch.reply_count(places.clone()) } else { 0 }
+    /// Runs a script that needs a transaction.
+    pub(super) async fn run_script(eval: Box<Eval>) -> Finished {
+        let mut exec = Exec::new(eval.client.requester.clone(), Watched::default());
+        exec.items.push(Item::Script(eval));
+        exec.run_across_slots(&CancellationToken::new()).await
     }
-}
 
-/// A transaction in progress.
-struct Run {
-    requester: Requester,
-    /// Whether any write may have been applied.
-    has_written: bool,
-    /// The error of the first write that failed. Later phases do not run, and report this error.
-    failure: Option<NodeError>,
-    replies: Vec<Result<Plan, Error>>,
-    /// The reservation for all replies so far. The phases share it, so that none waits for an earlier one's memory.
-    memory: MemoryPermit,
-    /// The total size of the values in those replies.
-    value_bytes: usize,
-    gone: CancellationToken,
-    room: Room,
-}
+    pub(super) fn push_call(&mut self, call: Call) {
+        match self.items.last_mut() {
+            Some(Item::Calls(range)) => range.end += 1,
+            _ => self.items.push(Item::Calls(self.calls.len()..self.calls.len() + 1)),
+        }
+        self.calls.push(call);
+    }
 
-/// The result of each operation of a part. `None` stands for a read that did not fit in memory.
-type Results = Vec<Option<Result<Replies, NodeError>>>;
-
-impl Run {
-    /// Executes the operations of a part, starting with the one at `guarded`.
-    async fn execute(
+    /// Adds a command on the whole keyspace. Fails if there is no memory for it.
+    pub(super) fn push_keyspace(
         &mut self,
-        operations: &[Operation],
-        last_write: Option<usize>,
-        guarded: Option<usize>,
-    ) -> Results {
-        let has_other_writes =
-            |last: &usize| (0..operations.len()).any(|index| index != *last && operations[index].is_write());
-        let last = last_write.filter(|last| Some(*last) != guarded && has_other_writes(last));
-        let (deletes, mut others): (Vec<usize>, Vec<usize>) = (0..operations.len())
-            .filter(|index| ![guarded, last].contains(&Some(*index)))
-            .partition(|index| writes(&operations[*index]).next_back() == Some(Write::Delete));
-        // A read of one command can be repeated if it does not fit in memory, so the others go first.
-        let is_repeatable = |index: usize| {
-            is_data_read(&operations[index]) && reply_count(&operations[index]) == 1 && Some(index) != guarded
+        client: Detached,
+        database: Database,
+        command: Command,
+    ) -> Result<(), Error> {
+        self.items.push(Item::Keyspace(Box::new((client, database, command))));
+        self.reserve(ITEM_BYTES)
+    }
+
+    /// Adds any other command. Fails if there is no memory for it.
+    pub(super) fn push(&mut self, plan: Result<Plan, Error>) -> Result<(), Error> {
+        let (bytes, item) = match plan {
+            Ok(Plan::Eval(eval)) => (ITEM_BYTES, Item::Script(eval)),
+            Ok(Plan::Sequential(job)) => (ITEM_BYTES, Item::Job(job)),
+            Ok(Plan::Publish(message)) => (0, Item::Publish(message)),
+            Ok(Plan::Reply(reply)) => (reply.size().memory_bytes(), Item::Ready(reply)),
+            Ok(_) => (0, Item::Ready(Reply::Error(Error::new("command not allowed in a transaction")))),
+            Err(error) => (0, Item::Ready(Reply::Error(error))),
         };
-        others.sort_by_key(|index| is_repeatable(*index));
-        let mut results: Results = vec![None; operations.len()];
-        if operations.is_empty() {
-            return results;
-        }
-        // Admit all phases at once, so that overload does not stop a transaction halfway.
-        let Requester { edge, tenant, .. } = self.requester.clone();
-        let in_flight = tenant.begin(operations.len().min(OPERATIONS_MAX)).await;
-        self.failure = self.failure.take().or(in_flight.as_ref().err().cloned());
-        for phase in [guarded.as_slice(), &others, &deletes, last.as_slice()]
-            .into_iter()
-            .filter(|phase| !phase.is_empty())
+        self.items.push(item);
+        self.reserve(bytes)
+    }
+
+    /// Returns how to execute the commands of `MULTI`. Data commands of one slot can join a pipeline.
+    pub(super) fn into_plan(self) -> Result<Plan, Error> {
+        if !matches!(self.items[..], [Item::Calls(_)])
+            || !self.watched.is_empty()
+            || !self.is_in_one_slot(&self.calls)
         {
-            if let Some(failure) = &self.failure {
-                phase.iter().for_each(|index| results[*index] = Some(Err(skipped(failure))));
-                continue;
-            }
-            let chosen: Vec<_> = phase.iter().map(|index| operations[*index].clone()).collect();
-            let memory = tenant.read_budget(&edge.node).starting_with(std::mem::take(&mut self.memory));
-            let executed = Executed::admitted(&edge, &tenant, &chosen, memory).await;
-            let fits = executed.fits_in_memory();
-            for (&index, result) in phase.iter().zip(executed.results) {
-                self.has_written |= may_have_written(&operations[index], &result);
-                if self.failure.is_none() && (operations[index].is_write() || Some(index) == guarded) {
-                    self.failure = result.as_ref().err().cloned();
-                }
-                results[index] = Some(result).filter(|_| fits || !is_repeatable(index));
-                let kept = results[index].iter().flatten();
-                self.value_bytes += kept.map(|replies| ReplySize::of(replies).memory_bytes()).sum::<usize>();
-            }
-            self.memory = executed.memory.map(|memory| memory.keep(self.value_bytes)).unwrap_or_default();
+            return Ok(Plan::Exec(Box::new(self)));
         }
-        results
+        let program = Program::of(self.calls, self.requester.edge.node.clock.wall())?;
+        Ok(Plan::Keys([program.into()].into(), Box::new(|replies| Ok(Reply::Array(replies.collect())))))
     }
 
-    /// Collects the replies of a part, and runs its job. Returns the job's effects.
-    async fn finish(&mut self, part: Part, results: Results) -> Effects {
-        let is_dropped: Vec<bool> = results.iter().map(Option::is_none).collect();
-        let too_large = || Err(NodeError::TooLarge("the transaction's replies do not fit in memory".into()));
-        let mut results: Vec<_> =
-            results.into_iter().map(|result| result.unwrap_or_else(too_large)).collect();
-        let mut published = match &self.failure {
-            Some(failure) => vec![Err(skipped(failure)); part.messages.len()].into_iter(),
-            None => {
-                self.requester.tenant.publish(&self.requester.edge.node, &part.messages).await.into_iter()
+    /// Runs the commands. Scans stop once `gone` is canceled.
+    pub(super) async fn run(mut self, gone: CancellationToken) -> Finished {
+        match self.try_in_one_slot().await {
+            Some(result) => {
+                Finished { result, waited_for: None, memory: [self.memory, MemoryPermit::default()] }
             }
-        };
-        self.has_written |= !part.messages.is_empty();
-        for command in part.commands {
-            self.replies.push(match command {
-                Command::Ready(result) => result.map(Plan::Reply),
-                Command::Message => receivers(&mut published).map(Plan::Reply),
-                Command::Keys(places, finish) => {
-                    let was_dropped = part.job.is_none()
-                        && part.batch.indexes(places.clone()).any(|index| is_dropped[index]);
-                    match was_dropped.then(|| part.batch.repeatable(places.clone())).flatten() {
-                        Some(operations) => Ok(Plan::Keys(operations, finish)),
-                        None => part
-                            .batch
-                            .reply(&self.requester.edge, &mut results, places, finish)
-                            .map(Plan::Reply),
-                    }
-                }
-            });
+            None => Box::pin(self.run_across_slots(&gone)).await,
         }
-        let Some((job, effects)) = part.job else { return Effects::None };
-        let result = match &self.failure {
-            Some(failure) => Err(skipped(failure).into()),
-            None if effects == Effects::None => {
-                self.gone.run_until_cancelled(job).await.unwrap_or(Err(CANCELED))
-            }
-            None => job.await,
-        };
-        let result = result.and_then(|reply| {
-            // `JOB_BYTES` covers a small reply, such as that of a write. A scan has reserved its own memory.
-            let bytes = reply.size().memory_bytes().saturating_sub(JOB_BYTES);
-            self.room.count(bytes).map(|()| reply)
-        });
-        self.has_written |= effects != Effects::None;
-        self.replies.push(result.map(Plan::Reply).map_err(Error::non_retryable));
-        effects
     }
-}
 
-/// The error for a command that did not run, because an earlier write of its transaction failed.
-fn skipped(failure: &NodeError) -> NodeError {
-    NodeError::Undecided(format!(
-        "not executed, because an earlier write of the transaction failed: {failure}"
-    ))
-}
-
-impl Room {
-    /// Counts `bytes` more toward the limit.
-    fn count(&mut self, bytes: usize) -> Result<(), Error> {
-        if self.bytes + bytes > self.bytes_max {
-            let reason = format!("the transaction's replies exceed {} bytes (--max-memory)", self.bytes_max);
-            return Err(Error::too_large(reason));
-        }
+    /// Never waits, because the memory is already allocated.
+    fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
+        let Requester { edge, tenant, .. } = &self.requester;
+        let bytes_max = edge.node.batch_read_bytes_max();
         self.bytes += bytes;
-        Ok(())
-    }
-
-    /// Counts and reserves `bytes` more. Never waits, because they are already allocated.
-    fn reserve(&mut self, requester: &Requester, bytes: usize) -> Result<(), Error> {
-        self.count(bytes)?;
-        let fits = self.bytes <= SMALL_VALUE_BYTES
-            || requester.tenant.responses.try_charge(&mut self.permit, self.bytes);
+        if self.bytes > bytes_max {
+            return Err(Error::too_large(format!(
+                "the transaction's replies exceed {bytes_max} bytes (--max-memory)"
+            )));
+        }
+        let fits =
+            self.bytes <= SMALL_VALUE_BYTES || tenant.responses.try_charge(&mut self.memory, self.bytes);
         if fits { Ok(()) } else { Err(NodeError::NeedsMemory(self.bytes).into()) }
     }
+
+    fn is_in_one_slot(&self, calls: &[Call]) -> bool {
+        let mut slots = calls.iter().flat_map(Call::keys).chain(self.watched.keys()).map(Key::slot);
+        slots.next().is_none_or(|first| slots.all(|slot| slot == first))
+    }
+
+    /// Returns `None` if the commands need a transaction. They have then written nothing.
+    async fn try_in_one_slot(&mut self) -> Option<Result<Option<Vec<Reply>>, Error>> {
+        let Requester { edge, tenant, .. } = self.requester.clone();
+        let has_scripts = self.items.iter().any(|item| matches!(item, Item::Script(_)));
+        let admitted = if has_scripts { Some(tenant.begin_script(&edge.node).await) } else { None };
+        if let Some(Err(error)) = admitted {
+            return Some(Err(error.into()));
+        }
+        let wall = if has_scripts { edge.node.scripts.clock().wall() } else { edge.node.clock.wall() };
+        let mut program = Program::of(self.route().await?, wall).ok()?;
+        self.watched.guard(&mut program);
+        let operations = [program.into()];
+        let Executed { results, .. } = Executed::execute(&edge, &tenant, &operations).await;
+        match results[0] {
+            Err(NodeError::CrossSlot) => return None,
+            Err(NodeError::PreconditionFailed(_)) => return Some(Ok(None)),
+            _ => {}
+        }
+        if let Err(error) = check_results(&edge, operations.iter().zip(&results)) {
+            return Some(Err(error));
+        }
+        let mut ran = results.into_iter().flatten().flatten();
+        let mut replies = Vec::new();
+        for item in self.items.drain(..) {
+            match item {
+                Item::Ready(reply) => replies.push(reply),
+                Item::Calls(range) => replies.extend(ran.by_ref().take(range.len())),
+                _ => replies.extend(ran.next()),
+            }
+        }
+        Some(Ok(Some(replies)))
+    }
+
+    /// Returns the calls of a program, if all commands start in one slot. Caches the new scripts in any case.
+    async fn route(&mut self) -> Option<Vec<Call>> {
+        let is_simple = |item: &Item| matches!(item, Item::Calls(_) | Item::Script(_) | Item::Ready(_));
+        let mut calls = (self.items.iter().all(is_simple) && self.is_in_one_slot(&self.calls)).then(Vec::new);
+        for index in 0..self.items.len() {
+            let route = match &mut self.items[index] {
+                Item::Script(eval) => match eval.find_cached() {
+                    Some(script) if script.spans_slots || calls.is_none() => Ok(Route::Transaction),
+                    _ => eval.route().await,
+                },
+                Item::Calls(range) => {
+                    calls.iter_mut().for_each(|calls| calls.extend_from_slice(&self.calls[range.clone()]));
+                    continue;
+                }
+                _ => continue,
+            };
+            match route {
+                Ok(Route::Slot(call)) => calls.iter_mut().for_each(|calls| calls.push(call.clone())),
+                Ok(Route::Done(reply)) => {
+                    // A larger reply has its own reservation.
+                    self.reserve(reply.size().memory_bytes().min(SMALL_VALUE_BYTES)).ok()?;
+                    self.items[index] = Item::Ready(reply);
+                }
+                Ok(Route::Transaction) | Err(_) => calls = None,
+            }
+        }
+        calls.filter(|calls| self.is_in_one_slot(calls))
+    }
+
+    async fn run_across_slots(mut self, gone: &CancellationToken) -> Finished {
+        let Requester { edge, tenant, principal } = self.requester.clone();
+        let may_write = |item: &Item| matches!(item, Item::Script(eval) if eval.invocation.may_write());
+        let mut run = Run {
+            transaction: edge.begin_transaction(&tenant, &principal),
+            mode: if self.items.iter().any(may_write) { Mode::Exclusive } else { Mode::Shared },
+            gone,
+            replies: Vec::new(),
+            messages: Vec::new(),
+            published: None,
+            has_left_slot: false,
+        };
+        let result = self.run_attempts(&mut run).await.inspect_err(|error| edge.count_failure(error));
+        let result = result.map(|has_run| has_run.then_some(run.replies)).map_err(Error::from);
+        let (memory, waited_for) = run.transaction.finish();
+        Finished { result, waited_for, memory: [self.memory, memory] }
+    }
+
+    /// Returns `false` if a watched key has changed.
+    async fn run_attempts(&mut self, run: &mut Run<'_>) -> Result<bool, NodeError> {
+        let Requester { edge, tenant, .. } = self.requester.clone();
+        let keys: usize = self.calls.iter().map(|call| call.keys().len()).sum();
+        let _in_flight = tenant.begin(OPERATIONS_MAX.min(OPERATIONS_MIN + keys)).await?;
+        edge.node.membership.check_admitted(edge.node.deadline()).await?;
+        loop {
+            match self.attempt(run).await {
+                Ok(has_run) => return Ok(has_run),
+                Err(Stop::Failed(error)) => return Err(error),
+                Err(Stop::Restart) => run.restart().await?,
+            }
+        }
+    }
+
+    async fn attempt(&mut self, run: &mut Run<'_>) -> Result<bool, Stop> {
+        run.transaction.begin_run(self.claims(run.mode)).await?;
+        if !self.watched.is_unchanged(&run.transaction.workspace) {
+            return Ok(false);
+        }
+        loop {
+            for item in &mut self.items {
+                run.execute(item, &self.calls).await?;
+            }
+            let workspace = &mut run.transaction.workspace;
+            // Without keys, there is no commit to wait for, so the script can learn the number of receivers.
+            if matches!(self.items[..], [Item::Script(_)])
+                && workspace.keys().next().is_none()
+                && !run.messages.is_empty()
+            {
+                run.published = Some(Vec::new());
+            } else if !workspace.is_trial() {
+                break;
+            }
+            let assumed =
+                workspace.rewind().into_iter().map(|key| Claim { key, mode: run.mode, is_read: true });
+            let assumed = assumed.collect();
+            run.replies.clear();
+            run.messages.clear();
+            run.transaction.begin_run(assumed).await?;
+        }
+        if let [Item::Script(eval)] = &self.items[..] {
+            eval.set_spans_slots(
+                run.has_left_slot || !run.messages.is_empty() || run.transaction.workspace.spans_slots(),
+            );
+        }
+        run.commit(&self.requester).await.map(|()| true)
+    }
+
+    /// The keys that are known in advance. `mode` is the least that each needs.
+    fn claims(&self, mode: Mode) -> Vec<Claim> {
+        let claim = |key: &Key, mode, is_read| Claim { key: key.clone(), mode, is_read };
+        let mut claims = Vec::with_capacity(self.calls.len());
+        claims.extend(self.watched.keys().map(|key| claim(key, mode, false)));
+        for call in &self.calls {
+            let read = call.read_keys().iter().map(|key| claim(key, mode, true));
+            let written = call.written_keys().iter().map(|key| claim(key, Mode::Exclusive, false));
+            let others = if read.len() + written.len() == 0 { call.keys() } else { &[] };
+            claims.extend(read.chain(written).chain(others.iter().map(|key| claim(key, mode, false))));
+        }
+        claims
+    }
+}
+
+impl Run<'_> {
+    async fn restart(&mut self) -> Result<(), NodeError> {
+        self.replies.clear();
+        self.messages.clear();
+        self.transaction.restart().await
+    }
+
+    async fn execute(&mut self, item: &mut Item, calls: &[Call]) -> Result<(), Stop> {
+        let reply = match item {
+            Item::Script(eval) => match eval.load().await {
+                Ok(()) => Box::pin(self.run_script(eval)).await?,
+                Err(error) => Reply::Error(error),
+            },
+            _ if self.transaction.workspace.is_trial() => return Ok(()),
+            Item::Calls(range) => {
+                return self.transaction.run(&calls[range.clone()], &mut self.replies).await;
+            }
+            Item::Publish(message) => {
+                self.messages.push((Message::clone(message), Some(self.replies.len())));
+                Reply::Null
+            }
+            Item::Keyspace(command) => Box::pin(self.run_keyspace(&command.0, command.1, &command.2)).await?,
+            Item::Job(job) => {
+                let reply = as_reply(job.await);
+                *item = Item::Ready(reply.clone());
+                reply
+            }
+            Item::Ready(reply) => reply.clone(),
+        };
+        if !self.transaction.workspace.is_trial() {
+            self.transaction.count_output(reply.size().memory_bytes())?;
+            self.replies.push(reply);
+        }
+        Ok(())
+    }
+
+    async fn run_script(&mut self, Eval { client, invocation, .. }: &Eval) -> Result<Reply, Stop> {
+        let mut script = self.transaction.begin_script(invocation.clone(), self.published.is_none());
+        let mut reply = Reply::Null;
+        let mut sent = 0;
+        let reply = loop {
+            let request = match self.transaction.resume(&mut script, self.mode, reply).await? {
+                Step::Request(request) => request,
+                Step::Done(reply) => break reply,
+            };
+            self.has_left_slot = true;
+            reply = match self.published.as_mut().filter(|_| request.is_publish()) {
+                Some(published) => {
+                    if sent == published.len() {
+                        published
+                            .push(as_reply(client.requester.publish(message_of(client, &request)?).await));
+                    }
+                    sent += 1;
+                    published[sent - 1].clone()
+                }
+                None => self.run_keyspace(client, request.database, &Command::of(&request.arguments)).await?,
+            };
+        };
+        for request in script.messages.iter().flatten().filter(|_| !self.transaction.workspace.is_trial()) {
+            self.messages.push((message_of(client, request)?, None));
+        }
+        Ok(reply)
+    }
+
+    /// Runs a command without keys as if the client had sent it. If the cluster fails it, the transaction fails.
+    async fn run_keyspace(
+        &mut self,
+        client: &Detached,
+        database: Database,
+        command: &Command,
+    ) -> Result<Reply, Stop> {
+        let workspace = &mut self.transaction.workspace;
+        workspace.end_trials();
+        let result = match client.plan(database, Arc::new(workspace.uncommitted()), command) {
+            Ok(Plan::Flush(scopes)) => {
+                let Requester { edge, principal, .. } = &client.requester;
+                workspace.flush(&scopes);
+                edge.flush(scopes, principal, &client.caller).await?;
+                Ok(Reply::OK)
+            }
+            Ok(Plan::Sequential(job)) => self.gone.run_until_cancelled(job).await.unwrap_or(Err(CANCELED)),
+            Ok(Plan::Reply(reply)) => Ok(reply),
+            Ok(_) => Err(Error::new("internal error: unexpected plan")),
+            Err(error) => return Ok(Reply::Error(error)),
+        };
+        match result {
+            Err(error) if error.code == Error::TOO_LARGE => {
+                Err(NodeError::TooLarge(error.message.into()).into())
+            }
+            Err(error) if error != CANCELED => Err(NodeError::Undecided(error.message.into()).into()),
+            result => Ok(as_reply(result)),
+        }
+    }
+
+    async fn commit(&mut self, requester: &Requester) -> Result<(), Stop> {
+        let Requester { edge, tenant, .. } = requester;
+        let (messages, places): (Vec<_>, Vec<_>) = mem::take(&mut self.messages).into_iter().unzip();
+        let (sender, mut counts) = oneshot::channel();
+        let publish = (!messages.is_empty()).then(|| {
+            let Requester { edge, tenant, .. } = requester.clone();
+            async move { _ = sender.send(tenant.publish(&edge.node, &messages).await) }.boxed()
+        });
+        let is_degraded = self.transaction.commit(publish).await?;
+        tenant.degraded_writes.fetch_add(is_degraded.into(), Ordering::Relaxed);
+        record_tally(edge, tenant, self.transaction.workspace.tally());
+        edge.record_transaction(&self.transaction.workspace);
+        let mut counts = counts.try_recv().unwrap_or_default().into_iter();
+        for place in places {
+            match (place, receivers(&mut counts)) {
+                (Some(place), result) => self.replies[place] = as_reply(result),
+                (None, Ok(_)) => {}
+                (None, Err(error)) => {
+                    let reason = format!(
+                        "the script's writes were applied, but a message was not published: {}",
+                        error.message
+                    );
+                    return Err(NodeError::ForwardFailed(reason).into());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A client must not retry a transaction for the error of one command.
+fn as_reply(result: CommandResult) -> Reply {
+    result.unwrap_or_else(|error| Reply::Error(error.non_retryable()))
+}
+
+/// Returns the message of a script's `PUBLISH`, which has been authorized, if it is within the limits.
+fn message_of(
+    Detached { requester, .. }: &Detached,
+    Request { arguments, .. }: &Request,
+) -> Result<Message, NodeError> {
+    let is_sharded = arguments[0].eq_ignore_ascii_case(b"spublish");
+    let message = Message { is_sharded, channel: arguments[1].clone(), payload: arguments[2].clone() };
+    let checked = requester.edge.check_message::<Error>(&requester.principal, message);
+    checked.map_err(|error| NodeError::TooLarge(error.message.into()))
 }

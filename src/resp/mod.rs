@@ -6,8 +6,8 @@
 //!   does not fit in memory.
 //! - `connection` processes commands in order.
 //! - `commands` turns each command into a *plan* that describes what to execute. This step does no I/O.
-//! - `pipeline` and `exec` collect the operations of pipelined commands and of a transaction in a `batch`.
-//! - `eval` routes a Lua script, and runs one that uses several slots.
+//! - `pipeline` collects the operations of pipelined commands in a `batch`.
+//! - `exec` runs commands atomically, and `eval` finds the slot of a Lua script.
 //! - `subscriptions` sends published messages.
 //! - `requester` checks permissions.
 //! - `record` counts and logs each command, and `clients` lists the connections.

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use super::batch::{Batch, Executed, Write, is_data_read, writes};
 use super::commands::{self, Finish, Operations};
-use super::error::{CommandResult, ErrorExt};
+use super::error::CommandResult;
 use super::record::Received;
 use super::reply::RespVersion;
 use super::requester::{OPERATIONS_MAX, receivers};
@@ -40,9 +40,6 @@ pub(super) struct ReplyMode {
     pub(super) resp_version: RespVersion,
     /// Whether the client has disabled replies with `CLIENT REPLY`.
     pub(super) is_muted: bool,
-    /// Whether the command is part of a transaction. If so, its errors are reported as non-retryable, because
-    /// other commands in the transaction may already have been applied.
-    pub(super) is_in_transaction: bool,
     /// The command to record. `None` if the reply completes none, as `QUEUED` does not.
     pub(super) received: Option<Received>,
 }
@@ -62,9 +59,7 @@ impl ReplyMode {
         tenant: &Tenant,
         result: CommandResult,
     ) -> Option<Reply> {
-        let reply = result.and_then(Reply::into_result).unwrap_or_else(|error| {
-            Reply::Error(if self.is_in_transaction { error.non_retryable() } else { error })
-        });
+        let reply = result.unwrap_or_else(Reply::Error);
         if let Some(received) = &self.received {
             received.record(session, tenant, &reply);
         }

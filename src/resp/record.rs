@@ -17,7 +17,7 @@ use crate::edge::{Answered, Cause, Edge, Failure, Sender, Tenant};
 use crate::telemetry::{Access, CommandName, Protocol};
 
 /// shoal's error codes. A script can return any other, which counts as `OTHER`.
-const CODES: [(&str, Option<Cause>); 18] = [
+const CODES: [(&str, Option<Cause>); 17] = [
     ("ERR", None),
     ("EXECABORT", None),
     ("LOADING", None),
@@ -27,7 +27,6 @@ const CODES: [(&str, Option<Cause>); 18] = [
     ("NOSCRIPT", None),
     ("NOTBUSY", None),
     ("WRONGTYPE", None),
-    ("CROSSSLOT", Some(Cause::Refused)),
     (Error::TOO_LARGE, Some(Cause::Refused)),
     (Error::UNSUPPORTED, Some(Cause::Refused)),
     ("NOAUTH", Some(Cause::Denied)),
@@ -42,8 +41,8 @@ const CODES: [(&str, Option<Cause>); 18] = [
 #[derive(Debug)]
 pub(super) struct Received {
     pub(super) command: &'static CommandName,
-    /// The first key. Empty if there is none.
-    key: Bytes,
+    /// The first key, or the one for which a transaction has waited. Empty if there is none.
+    pub(super) key: Bytes,
     /// The number of arguments after the name.
     arguments: u32,
     /// Whether the command was refused before it was planned.

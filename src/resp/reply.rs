@@ -102,7 +102,6 @@ impl Output {
             (Reply::Null | Reply::NullArray, RespVersion::Resp3) => self.line(b'_', b""),
             (Reply::Null, RespVersion::Resp2) => self.number(b'$', -1),
             (Reply::NullArray, RespVersion::Resp2) => self.number(b'*', -1),
-            (Reply::ArrayHeader(length), _) => self.number(b'*', *length),
             (Reply::Map(elements), RespVersion::Resp3) => self.number(b'%', elements.len() / 2),
             (Reply::Array(all) | Reply::Map(all), _) => self.number(b'*', all.len()),
             (Reply::Packed(layout, strings), _) => {
@@ -114,7 +113,7 @@ impl Output {
                 }
                 return Some(Elements::Packed(*layout, strings, strings));
             }
-            (Reply::Metadata(_), _) => return self.begin(&Reply::Null, resp_version),
+            (Reply::Metadata(_) | Reply::Edit(_), _) => return self.begin(&Reply::Null, resp_version),
         }
         if let Reply::Array(all) | Reply::Map(all) = reply { Some(Elements::Replies(all)) } else { None }
     }

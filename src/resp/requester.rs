@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::batch::{Executed, check_results, count_if_degraded};
+use super::batch::{Executed, check_results};
 use crate::commands::{Call, Error, Flags, Reply};
-use crate::edge::{Denial, Edge, Principal, Routing, Tenant};
-use crate::node::{NodeError, Operation, Outcome, ReadBudget};
+use crate::edge::{Denial, Edge, Principal, Tenant};
+use crate::node::{NodeError, Operation};
 use crate::pubsub::Message;
 use crate::security::Right;
 use crate::telemetry::Limit;
@@ -55,50 +55,18 @@ impl Requester {
         denial.into()
     }
 
-    /// Fails if the cluster has fewer members than `--quorum`. Call this before the first of several writes.
-    pub(super) fn check_quorum(&self) -> Result<(), Error> {
-        let checked = self.edge.node.lifecycle().quorum().check(&self.edge.node.ring());
-        Ok(checked.map_err(NodeError::from).inspect_err(|error| self.edge.count_failure(error))?)
-    }
-
     /// Checks the client's permissions for `operations`, then executes them and returns their replies. Fails if
     /// any operation fails.
     pub(super) async fn execute(&self, operations: Vec<Operation>) -> Result<Vec<Reply>, Error> {
-        Ok(self.execute_reserved(operations).await?.0)
-    }
-
-    /// Like `execute`, for an operation with one reply, which carries its own memory reservation.
-    pub(super) async fn execute_one(&self, operation: Operation) -> Result<Reply, Error> {
-        Ok(self.execute(vec![operation]).await?.pop().unwrap_or(Reply::Null))
-    }
-
-    /// Like `execute`, but also returns the memory reservation that the replies share.
-    pub(super) async fn execute_reserved(
-        &self,
-        operations: Vec<Operation>,
-    ) -> Result<(Vec<Reply>, Option<Box<ReadBudget>>), Error> {
         operations.iter().try_for_each(|operation| self.check(operation))?;
-        let Executed { results, memory } = Executed::execute(&self.edge, &self.tenant, &operations).await;
+        let Executed { results, .. } = Executed::execute(&self.edge, &self.tenant, &operations).await;
         check_results(&self.edge, operations.iter().zip(&results))?;
-        Ok((
-            results.into_iter().flatten().flatten().map(Reply::into_result).collect::<Result<_, _>>()?,
-            memory,
-        ))
+        results.into_iter().flatten().flatten().map(Reply::into_result).collect()
     }
 
     /// Publishes a message that has already been authorized.
     pub(super) async fn publish(&self, message: Message) -> Result<Reply, Error> {
         receivers(&mut self.tenant.publish(&self.edge.node, &[message]).await.into_iter())
-    }
-
-    /// Executes an operation that has already been authorized.
-    pub(super) async fn perform(&self, operation: &Operation) -> Result<Outcome, NodeError> {
-        let performed = self
-            .edge
-            .perform(&self.tenant, operation, Routing::Cluster, |_| true)
-            .await
-            .inspect(|performed| count_if_degraded(&self.tenant, &performed.done.outcome));
-        performed.map(|performed| performed.done.outcome).inspect_err(|error| self.edge.count_failure(error))
     }
 }
 

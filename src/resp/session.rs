@@ -10,6 +10,8 @@ use tracing::warn;
 use super::clients::Client;
 use super::commands::cluster::Redirects;
 use super::commands::transaction::Transaction;
+use super::commands::{self, Plan, Spec};
+use super::parser::Command;
 use super::parser::CommandLimits;
 use super::pipeline::ReplyMode;
 use super::record::Received;
@@ -17,7 +19,7 @@ use super::reply::RespVersion;
 use super::requester::Requester;
 use super::subscriptions::Subscriptions;
 use super::{Port, Resp, Shared};
-use crate::commands::Error;
+use crate::commands::{Error, Uncommitted};
 use crate::edge::{Caller, Denial, Principal, Tenant};
 use crate::security::Right;
 use crate::telemetry::Limit;
@@ -42,8 +44,35 @@ pub(super) struct Session<'a> {
     pub(super) redirects: Redirects,
     /// The tenant's degraded writes before the first write that no `WAIT` has covered.
     degraded_before: Option<u64>,
+    /// For a command in a transaction, the writes before it.
+    pub(super) uncommitted: Option<Arc<Uncommitted>>,
     /// Whether to close the connection after this command.
     pub(super) is_closing: bool,
+}
+
+/// A client apart from its connection, for whom a script or a transaction runs commands.
+pub(super) struct Detached {
+    shared: Arc<Shared>,
+    port: Port,
+    pub(super) caller: Caller,
+    pub(super) requester: Requester,
+}
+
+impl Detached {
+    /// Plans a command as if the client had sent it after the `uncommitted` writes.
+    pub(super) fn plan(
+        &self,
+        database: Database,
+        uncommitted: Arc<Uncommitted>,
+        command: &Command,
+    ) -> Result<Plan, Error> {
+        let mut session =
+            Session::unlisted(&self.shared, self.port, &self.caller, Ok(self.requester.clone()));
+        session.database = database;
+        session.uncommitted = Some(uncommitted);
+        let spec = commands::validate(&mut session, Spec::find(command.get(0)), command)?;
+        commands::plan(&mut session, spec, command)
+    }
 }
 
 /// Which commands get a reply (`CLIENT REPLY`).
@@ -64,7 +93,7 @@ impl<'a> Session<'a> {
     }
 
     /// Creates a session that `CLIENT LIST` does not show, as for the commands of a script.
-    pub(super) fn unlisted(
+    fn unlisted(
         shared: &'a Arc<Shared>,
         port: Port,
         caller: &'a Caller,
@@ -85,8 +114,15 @@ impl<'a> Session<'a> {
             master_name: None,
             redirects: Redirects::default(),
             degraded_before: None,
+            uncommitted: None,
             is_closing: false,
         }
+    }
+
+    /// Returns the authenticated client, or an error if access is denied.
+    pub(super) fn detach(&self) -> Result<Detached, Error> {
+        let requester = self.requester()?.clone();
+        Ok(Detached { shared: self.shared.clone(), port: self.port, caller: self.caller.clone(), requester })
     }
 
     /// The authenticated client, or an error if access is denied.
@@ -202,7 +238,7 @@ impl<'a> Session<'a> {
         if let Replies::Skip(left) = self.replies {
             self.replies = left.checked_sub(1).map_or(Replies::All, Replies::Skip);
         }
-        ReplyMode { resp_version: self.resp_version, is_muted, is_in_transaction: false, received }
+        ReplyMode { resp_version: self.resp_version, is_muted, received }
     }
 }
 

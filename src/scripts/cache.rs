@@ -43,6 +43,15 @@ pub struct Script {
     pub(crate) is_loaded: bool,
     #[serde(with = "wire::value")]
     pub(crate) source: Bytes,
+    /// Whether its last call at this node has needed a transaction.
+    #[serde(skip)]
+    pub(crate) spans_slots: bool,
+}
+
+impl Script {
+    pub(crate) fn new(tenant: String, is_loaded: bool, source: Bytes) -> Script {
+        Script { tenant, is_loaded, source, spans_slots: false }
+    }
 }
 
 /// The scripts of one node, partitioned by tenant and by [`Script::is_loaded`].
@@ -105,6 +114,12 @@ impl Cache {
             .find_map(|partition| partition.scripts.get(sha).cloned())
     }
 
+    pub(crate) fn set_spans_slots(&self, tenant: &str, sha: &str, spans_slots: bool) {
+        for partition in self.0.lock().get_mut(tenant).into_iter().flatten() {
+            partition.scripts.peek_mut(sha).into_iter().for_each(|script| script.spans_slots = spans_slots);
+        }
+    }
+
     /// The number of scripts of all tenants, or only of `tenant`.
     pub(crate) fn len(&self, tenant: Option<&str>) -> usize {
         let tenants = self.0.lock();
@@ -121,7 +136,7 @@ mod tests {
     fn flood_of_scripts_evicts_only_its_own_partition() {
         let cache = Cache::default();
         let insert = |tenant: &str, is_loaded, source: String| {
-            cache.insert(Script { tenant: tenant.into(), is_loaded, source: source.into() });
+            cache.insert(Script::new(tenant.into(), is_loaded, source.into()));
         };
         insert("a", true, "kept".into());
         for number in 0..100 {

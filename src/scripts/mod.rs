@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-pub(crate) use self::atomic::{AtomicRun, PRESUMED_RECEIVERS};
+pub(crate) use self::atomic::AtomicRun;
 use self::cache::Cache;
 pub use self::cache::{Script, ScriptRequest};
 pub use self::engine::script_memory_bytes;
@@ -33,18 +33,21 @@ const SOURCES: usize = 2;
 pub(crate) struct Scripts<M: Message> {
     engine: Engine,
     cache: Cache,
-    times: ScriptClock,
-    clock: NodeClock,
+    clock: ScriptClock,
     peers: Peers<M>,
 }
 
 impl<M: Carries<ScriptRequest, Vec<Script>>> Scripts<M> {
     pub(crate) fn new(engine: Engine, clock: NodeClock, peers: Peers<M>) -> Scripts<M> {
-        Scripts { engine, cache: Cache::default(), times: ScriptClock::default(), clock, peers }
+        Scripts { engine, cache: Cache::default(), clock: ScriptClock::new(clock), peers }
     }
 
     pub(crate) fn engine(&self) -> &Engine {
         &self.engine
+    }
+
+    pub(crate) fn clock(&self) -> &ScriptClock {
+        &self.clock
     }
 
     /// The scripts on this node.
@@ -73,7 +76,7 @@ impl<M: Carries<ScriptRequest, Vec<Script>>> Scripts<M> {
         let view = self.peers.view();
         let members = view.ring.members();
         let index = members.iter().position(|member| member == self.peers.id()).unwrap_or_default();
-        self.times.reserve(self.clock.wall_us(), index, members.len(), count)
+        self.clock.reserve(index, members.len(), count)
     }
 
     /// Applies a `Store` or a `Flush` on all members that respond.

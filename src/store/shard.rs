@@ -139,14 +139,19 @@ impl Shard {
 
     /// Checks the writes of one client request before the primary orders them. Returns whether they add data.
     /// Under `allkeys-lru`, every write does. Otherwise, one that fits in place of the key's entry does not.
+    /// `reserved_bytes` is the memory of the writes that were accepted earlier, but have not been put yet.
     ///
     /// # Errors
     /// - [`StoreError::TooLarge`] if an entry exceeds a size limit.
     /// - [`StoreError::OutOfMemory`] if eviction cannot free enough space.
-    pub fn check<'a>(&self, writes: impl Iterator<Item = (&'a Key, &'a Entry)>) -> Result<bool, StoreError> {
+    pub fn check<'a>(
+        &self,
+        writes: impl Iterator<Item = (&'a Key, &'a Entry)>,
+        reserved_bytes: usize,
+    ) -> Result<bool, StoreError> {
         let mut adds_data = false;
         let mut has_space = true;
-        let mut total_bytes = self.tables[PROTECTED].bytes();
+        let mut total_bytes = self.tables[PROTECTED].bytes() + reserved_bytes;
         for (key, entry) in writes {
             let cost = Item::cost_of(key, entry);
             self.check_size(entry, cost)?;

@@ -67,7 +67,7 @@ fn put_key(store: &Store, key: &Key, entry: &Entry, now: UptimeMs) {
 
 /// Checks and puts a client's write. Returns whether it adds data.
 fn write(store: &Store, number: usize, entry: &Entry) -> Result<bool, StoreError> {
-    let adds_data = shard(store, &key(number)).check([(&key(number), entry)].into_iter())?;
+    let adds_data = shard(store, &key(number)).check([(&key(number), entry)].into_iter(), 0)?;
     put(store, number, entry);
     Ok(adds_data)
 }

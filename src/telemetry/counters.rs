@@ -42,7 +42,9 @@ counters! {
     elections: "shoal_elections_total", "Elections that this node has committed. Each sets the primary and the in-sync replicas of one slot.";
     sync_keys: "shoal_sync_keys_total", "Entries sent to other members in slot transfers.";
     sync_bytes: "shoal_sync_bytes_total", "Total size of the entries sent in slot transfers, in bytes.";
-    cross_slot_scripts: "shoal_redis_cross_slot_scripts_total", "Lua scripts that ran without isolation, because they used several slots.";
+    transactions: "shoal_transactions_total", "Scripts, MULTI blocks and commands that this node has coordinated as transactions across slots.";
+    transaction_restarts: "shoal_transaction_restarts_total", "Attempts of transactions that were repeated, after a conflict or an election, or to obtain more memory or CPU time.";
+    lock_waits: "shoal_lock_waits_total", "Times that a request has waited for a key that a transaction had locked.";
     subscriber_gaps: "shoal_subscriber_gaps_total", "Subscribers disconnected because this node missed a message from another node.";
     slow_subscribers: "shoal_slow_subscribers_total", "Subscribers disconnected because their unread messages or their patterns exceeded a limit.";
     link_relayed: "shoal_link_relayed_total", "Requests relayed through another member.";

@@ -89,6 +89,14 @@ pub struct Filter {
 }
 
 impl Filter {
+    /// Returns whether a key of the given type is listed; see also [`Filter::matches_pattern`].
+    pub fn matches(&self, key: &crate::Key, kind: Kind) -> bool {
+        self.slots.contains(key.slot())
+            && self.kind.is_none_or(|wanted| wanted == kind)
+            && self.scopes.iter().any(|scope| scope.covers(key.as_bytes()))
+            && self.matches_pattern(key.as_bytes())
+    }
+
     /// Returns whether a stored key matches the pattern. A malicious pattern can take milliseconds per key,
     /// so do not call this while holding a lock.
     pub fn matches_pattern(&self, key: &[u8]) -> bool {

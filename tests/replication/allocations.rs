@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use shoal_replication::streams::{Request, RequestId, Write};
 use shoal_replication::timing::HEARTBEAT_MS;
+use shoal_replication::transaction::Verdict;
 use shoal_replication::{
     Config, Control, Instance, Keys, Payload, Routes, Status, Streams, View, control, streams,
 };
@@ -159,6 +160,7 @@ impl Cluster {
 struct Empty;
 
 impl Payload for Empty {
+    type Name = ();
     type Key = ();
     type Effects = ();
     type Reply = ();
@@ -168,6 +170,10 @@ impl Payload for Empty {
     fn replaced_keys((): &()) -> impl Iterator<Item = ()> {
         std::iter::empty()
     }
+
+    fn trim((): &mut (), _: &streams::Change<Empty>) {}
+
+    fn reply_of(_: Verdict) {}
 
     fn key_bytes((): &()) -> usize {
         0

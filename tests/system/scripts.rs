@@ -13,16 +13,11 @@ use crate::node::Node;
 use crate::process::{WAIT_TIMEOUT, poll};
 use crate::redis::Redis;
 
-const CROSS_SLOT_METRIC: &str = "shoal_redis_cross_slot_scripts_total";
+const CROSS_SLOT_METRIC: &str = "shoal_transactions_total";
 
 fn load(client: &mut Client, script: &str) -> String {
     client.send(&encode(&["SCRIPT", "LOAD", script]));
     client.reply().text().into()
-}
-
-fn eval(client: &mut Client, script: &str) -> Reply {
-    client.send(&encode(&["EVAL", script, "0"]));
-    client.reply()
 }
 
 fn is_error(reply: &Reply, code: &str) -> bool {
@@ -88,7 +83,7 @@ fn script_that_derives_a_key_from_a_random_member_finds_it() {
     let mut client = Client::connect(cluster[1].address);
     client.add_all("SADD {t}ids", (0..50_000).map(|id| id.to_string()));
     let script = "return redis.call('incr', '{t}' .. redis.call('spop', '{t}ids'))";
-    (0..20).for_each(|_| assert_eq!(eval(&mut client, script), Reply::Integer(1)));
+    (0..20).for_each(|_| assert_eq!(client.eval(script), Reply::Integer(1)));
 }
 
 #[test]
@@ -104,13 +99,12 @@ fn script_that_leaves_its_slot_runs_once_and_is_counted() {
           for _, key in ipairs(page[2]) do deleted = deleted + redis.call('del', key) end
         until cursor == 0
         return deleted";
-    assert_eq!(eval(&mut client, flush).integer(), 1200);
+    assert_eq!(client.eval(flush).integer(), 1200);
     assert_eq!((client.query("GET flushes").text(), client.query("DBSIZE").integer()), ("1", 1));
     assert_eq!(cluster[1].metric(CROSS_SLOT_METRIC), 1);
-    // Such a script could overwrite a watched key unchecked.
     let run = format!("EVALSHA {} 0", load(&mut client, flush));
     let replies = client.pipeline(&["WATCH flushes", "MULTI", &run, "EXEC", "GET flushes"]);
-    assert!(is_error(&replies[3], "CROSSSLOT") && replies[4].text() == "1", "{replies:?}");
+    assert!(replies[3].array() == [Reply::Integer(0)] && replies[4].text() == "2", "{replies:?}");
 }
 
 #[test]
@@ -144,16 +138,16 @@ fn script_has_only_the_rights_and_the_cache_of_its_api_key() {
     // The three stages of a script: finding its slot, at the primary, and across slots.
     for start in ["", "redis.call('get', 'own/{t}')", "redis.call('dbsize')"] {
         assert!(is_error(
-            &eval(&mut narrow, &format!("{start} return redis.call('get', '{{t}}secret')")),
+            &narrow.eval(&format!("{start} return redis.call('get', '{{t}}secret')")),
             "NOPERM"
         ));
         assert!(is_error(
-            &eval(&mut reader, &format!("{start} return redis.call('del', '{{t}}secret')")),
+            &reader.eval(&format!("{start} return redis.call('del', '{{t}}secret')")),
             "NOPERM"
         ));
     }
-    assert!(is_error(&eval(&mut reader, "redis.call('flushall')"), "NOPERM"));
-    assert_eq!(eval(&mut narrow, "redis.call('flushall') return redis.call('keys', '*')").array(), []);
+    assert!(is_error(&reader.eval("redis.call('flushall')"), "NOPERM"));
+    assert_eq!(narrow.eval("redis.call('flushall') return redis.call('keys', '*')").array(), []);
     let run = format!("EVALSHA {} 0", load(&mut reader, "return redis.call('get', '{t}secret')"));
     assert!(is_error(&all.query(&run), "NOSCRIPT") && all.query("SCRIPT FLUSH").text() == "OK");
     assert_eq!(reader.query(&run).text(), "kept");
@@ -172,7 +166,7 @@ fn hostile_script_ends_quickly_and_writes_nothing() {
         "string.find(('a'):rep(99), ('a*'):rep(30) .. 'b')",
     ] {
         let started = Instant::now();
-        let reply = eval(&mut client, &format!("local key = '{key}' redis.call('set', key, 1) {body}"));
+        let reply = client.eval(&format!("local key = '{key}' redis.call('set', key, 1) {body}"));
         let elapsed = started.elapsed();
         assert!(
             is_error(&reply, "TOOLARGE") && elapsed < Duration::from_millis(200),
@@ -188,7 +182,7 @@ fn cached_script_behaves_like_a_new_one_if_it_ignores_its_declared_key() {
     let mut redis = Redis::connect(cluster[1].address);
     redis.expect(&[("EVAL return(redis.call('publish',KEYS[1],1)) 1 a", ":0"); 2]);
     redis.expect(&[("EVAL return(redis.call('set','b',1)) 1 a", "OK"); 2]);
-    assert_eq!(cluster[1].metric(CROSS_SLOT_METRIC), 2, "only publishing is stepwise");
+    assert_eq!(cluster[1].metric(CROSS_SLOT_METRIC), 2, "only publishing needs a transaction");
     cluster.terminate(2);
     cluster.wait_until("n1 is alone", WAIT_TIMEOUT, || cluster[1].metric("shoal_below_quorum") == 1);
     redis.expect(&[("EVAL return(7) 1 a", ":7"); 2]);
@@ -203,7 +197,7 @@ fn ring_change_while_a_script_runs_fails_no_script() {
     let (running, stopped) = mpsc::channel::<()>();
     let load = thread::spawn(move || {
         for count in (1..).take_while(|_| stopped.try_recv() == Err(TryRecvError::Empty)) {
-            assert_eq!(eval(&mut client, &script), Reply::Integer(count));
+            assert_eq!(client.eval(&script), Reply::Integer(count));
         }
     });
     for _ in 0..3 {

@@ -103,9 +103,11 @@ pub(crate) fn not_modified(entry: &Entry, now: UptimeMs) -> Response<Bytes> {
 pub(crate) fn status(outcome: &Outcome) -> StatusCode {
     match outcome {
         Outcome::Miss => StatusCode::NOT_FOUND,
-        Outcome::Hit(_) | Outcome::Stored { .. } | Outcome::Deleted { .. } | Outcome::Ran { .. } => {
-            StatusCode::OK
-        }
+        Outcome::Hit(_)
+        | Outcome::Stored { .. }
+        | Outcome::Deleted { .. }
+        | Outcome::Ran { .. }
+        | Outcome::Verdict(_) => StatusCode::OK,
     }
 }
 

@@ -180,9 +180,10 @@ impl From<NodeError> for ApiError {
             NodeError::OutOfMemory => {
                 ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "out_of_memory", message)
             }
-            NodeError::Overloaded(_) | NodeError::NeedsMemory(_) | NodeError::NeedsTurn => {
-                ApiError::overloaded(message)
-            }
+            NodeError::Overloaded(_)
+            | NodeError::NeedsMemory(_)
+            | NodeError::NeedsTurn
+            | NodeError::Locked(_) => ApiError::overloaded(message),
             NodeError::Joining(_) => ApiError::joining(message),
             NodeError::Undecided(_) => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "undecided", message),
             NodeError::NodeNotFound(_) => ApiError::internal("node_not_found", message),

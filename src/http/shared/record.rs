@@ -94,7 +94,9 @@ pub(crate) fn effect(operation: &Operation, outcome: &Outcome) -> Effect {
         Outcome::Miss => (Lookups::of(is_lookup.into(), 0), "miss"),
         Outcome::Deleted { .. } => (Lookups::default(), "deleted"),
         Outcome::Ran { is_written: false, .. } => (Lookups::default(), "unchanged"),
-        Outcome::Hit(_) | Outcome::Stored { .. } | Outcome::Ran { .. } => (Lookups::default(), "stored"),
+        Outcome::Hit(_) | Outcome::Stored { .. } | Outcome::Ran { .. } | Outcome::Verdict(_) => {
+            (Lookups::default(), "stored")
+        }
     }
 }
 

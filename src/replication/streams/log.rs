@@ -93,7 +93,12 @@ impl<P: Payload> Log<P> {
 
 fn bytes<P: Payload>(record: &Record<P>) -> usize {
     let change = match &record.change {
-        Change::None => 0,
+        Change::None | Change::End(..) => 0,
+        Change::Prepare(intent) => {
+            size_of_val(&**intent)
+                + size_of_val(&intent.locks[..])
+                + intent.effects.as_ref().map_or(0, P::effects_bytes)
+        }
         Change::Effects(effects) => P::effects_bytes(effects),
         Change::Remove(key) => P::key_bytes(key),
         Change::Purge(_) => size_of::<WriteSet>(),

@@ -1,5 +1,6 @@
 //! The inputs and outputs of [`Streams`](super::Streams), and its messages to other nodes.
 
+use std::borrow::Borrow;
 use std::fmt::Debug;
 use std::hash::Hash;
 use std::sync::Arc;
@@ -9,12 +10,15 @@ use serde::{Deserialize, Serialize};
 use shoal_types::Slot;
 
 use crate::local::{Command, Event, Notice, Plan};
+use crate::transaction::{CommitId, Intent, Signal, TransactionId, Verdict};
 use crate::{Epoch, Instance, Keys, Position, WriteSet};
 
 /// The data that the protocol carries without looking into it.
 pub trait Payload: Clone + Debug + Hash {
     /// The key of an entry.
-    type Key: Clone + Debug + Hash + Ord;
+    type Name: Clone + Debug + Hash + Ord;
+    /// The same, with what the driver needs to know about the entry's eviction.
+    type Key: Clone + Debug + Hash + Ord + Borrow<Self::Name>;
     /// What one request changes in one slot: whole entries, deltas, deletes or a flush.
     type Effects: Clone + Debug + Hash;
     /// The result of a request. It is cloned twice for each write.
@@ -27,6 +31,10 @@ pub trait Payload: Clone + Debug + Hash {
 
     /// Returns the keys that `effects` set or delete as a whole. A delta does not count.
     fn replaced_keys(effects: &Self::Effects) -> impl Iterator<Item = Self::Key>;
+    /// Takes out of an intent's `effects` the keys that a flush or a purge deletes.
+    fn trim(effects: &mut Self::Effects, deletion: &Change<Self>);
+    /// Returns the reply to a step of a transaction.
+    fn reply_of(verdict: Verdict) -> Self::Reply;
     /// Returns the memory that a key takes.
     fn key_bytes(key: &Self::Key) -> usize;
     /// Returns the memory that effects take.
@@ -38,6 +46,7 @@ pub trait Payload: Clone + Debug + Hash {
 /// A payload whose [`Message`]s can be serialized.
 pub trait Wire:
     Payload<
+        Name: Serialize + DeserializeOwned,
         Key: Serialize + DeserializeOwned,
         Effects: Serialize + DeserializeOwned,
         Reply: Serialize + DeserializeOwned,
@@ -69,6 +78,10 @@ pub enum Input<P: Payload> {
     Digest(Slot, Cursor, P::Digest),
     /// The answer to [`Output::ReadChunk`], read under the same lock as this step.
     Chunk(Slot, Instance, Chunk<P>),
+    /// A transaction releases its locks, unless it has prepared.
+    Unlock(Slot, TransactionId),
+    /// A coordinator is still at work on these transactions, which are sorted. It says so in each heartbeat.
+    Open(Arc<[TransactionId]>),
 }
 
 /// What the driver must do, in this order, before it releases the shard's lock.
@@ -96,6 +109,11 @@ pub enum Output<P: Payload> {
     Install(Slot, Chunk<P>),
     /// The slot's entries are no longer a replica. They are only good for shortening a later transfer.
     Release(Slot),
+    /// Send a signal to a transaction's coordinator.
+    Signal(Slot, TransactionId, Signal),
+    /// The coordinator of an intent is silent. Run a [`Commit`](crate::transaction::Commit) in its place. Each tick
+    /// repeats this.
+    Recover(Slot, CommitId),
 }
 
 /// The connection for a message. A slot's messages follow its large ones, so that they arrive in order.
@@ -196,6 +214,10 @@ pub enum Change<P: Payload> {
     Remove(P::Key),
     /// Delete every entry of the slot whose key is in the set.
     Purge(Box<WriteSet>),
+    /// Nothing yet.
+    Prepare(Arc<Intent<P>>),
+    /// Ends an intent. [`Output::Apply`] has what that does to the store instead.
+    End(TransactionId, Verdict),
 }
 
 /// Where a transfer continues.
@@ -250,8 +272,8 @@ pub enum Body<P: Payload> {
     Start(Arc<Plan>, Position, Vec<Arc<Record<P>>>),
     /// A learner begins the transfer with this ID.
     Subscribe(u64),
-    /// The answer: that ID, the position after which records follow, and the slot's results.
-    Subscribed(u64, Position, Vec<Completion<P>>),
+    /// The answer: that ID, the position after which records follow, and the slot's results and intents.
+    Subscribed(u64, Position, Vec<Completion<P>>, Vec<Arc<Intent<P>>>),
     /// The sender has given up its transfer, so the primary need not keep records for it.
     Unsubscribe,
     /// The primary does not have the records that the learner needs, so the transfer must begin again.

@@ -1,22 +1,24 @@
-//! The data plane of one shard of the store: the logs of its slots, their results, and transfers.
+//! The data plane of one shard of the store: the logs of its slots, their results, locks and transfers.
 //!
 //! This file admits requests, and passes each input to the replica of its slot. Invariant: the entries of a
 //! replica change only by the outputs of this machine, or by an eviction that it is told about.
 
 mod learner;
+mod locks;
 mod log;
 mod message;
+mod participant;
 mod primary;
 mod replica;
 mod results;
 mod shard;
 
-use std::borrow::Borrow;
 use std::ops::Range;
 use std::sync::Arc;
 
 use shoal_types::{Slot, UptimeMs};
 
+use self::locks::Locks;
 pub use self::message::{
     Body, Change, Chunk, Completion, Cursor, Input, Lane, Message, Output, Payload, Record, Refusal, Request,
     RequestId, Wire, Write,
@@ -64,6 +66,7 @@ impl<P: Payload> Streams<P> {
             shard: Shard {
                 config,
                 results: Results::new(),
+                locks: Locks::new(config),
                 backlog_bytes: 0,
                 last_transfer: 0,
                 progress: Progress::default(),
@@ -76,11 +79,8 @@ impl<P: Payload> Streams<P> {
     }
 
     /// Returns whether the store's answer for `key`, a hit or a miss, may go to a client (rules 1, 2 and 9). If not,
-    /// another member may be able to answer.
-    pub fn can_read<K: Ord>(&self, now: UptimeMs, routes: &Routes, slot: Slot, key: &K) -> bool
-    where
-        P::Key: Borrow<K>,
-    {
+    /// another member may be able to answer, unless a transaction [blocks](Streams::blocks_read) the key.
+    pub fn can_read(&self, now: UptimeMs, routes: &Routes, slot: Slot, key: &P::Name) -> bool {
         let config = &self.shard.config;
         let is_in_doubt = |replica: &Replica<P>| {
             (replica.is_dirty() && config.has(Condition::NoDirtyRead))
@@ -89,6 +89,7 @@ impl<P: Payload> Streams<P> {
         let is_busy = self.activity[slot.index() - self.first_slot].is_busy;
         routes.is_current(now, slot)
             && self.replica(slot).is_some_and(|replica| !(is_busy && is_in_doubt(replica)))
+            && !self.blocks_read(key)
     }
 
     /// Checks that this node may run a write now. The caller then runs it without changing the store, and passes
@@ -130,16 +131,16 @@ impl<P: Payload> Streams<P> {
     ) -> Result<(), Refusal> {
         self.check_request(now, routes, &request)?;
         let Request { slot, id, watermark, .. } = request;
-        let recorded = self.shard.results.get(slot, id).filter(|_| self.shard.config.has(Condition::Results));
-        let (change, completion) = match recorded {
-            Some(completion) => (Change::None, completion.clone()),
-            None if write.adds_data && routes.has_full_member(slot) => return Err(Refusal::Full),
-            None => {
-                let change = write.effects.map_or(Change::None, Change::Effects);
-                (change, Completion { id, watermark, keys: write.keys, reply: write.reply })
-            }
-        };
-        self.with_replica(slot, outputs, |replica, turn| replica.order(turn, change, Some(completion)));
+        if write.adds_data && routes.has_full_member(slot) && self.shard.results.get(slot, id).is_none() {
+            return Err(Refusal::Full);
+        }
+        let change = write.effects.map_or(Change::None, Change::Effects);
+        self.append(
+            slot,
+            change,
+            Completion { id, watermark, keys: write.keys, reply: write.reply },
+            outputs,
+        );
         Ok(())
     }
 
@@ -164,6 +165,11 @@ impl<P: Payload> Streams<P> {
         Ok(())
     }
 
+    /// Returns whether a [barrier](Streams::barrier) at the slot's primary would pass at once.
+    pub fn is_settled(&self, now: UptimeMs, routes: &Routes, slot: Slot) -> bool {
+        !self.activity[slot.index() - self.first_slot].is_busy && routes.is_current(now, slot)
+    }
+
     /// Handles one input, and appends what the driver must do to `outputs`.
     pub fn step(&mut self, input: Input<P>, outputs: &mut Vec<Output<P>>) {
         match input {
@@ -185,6 +191,8 @@ impl<P: Payload> Streams<P> {
             Input::Chunk(slot, to, chunk) => {
                 self.with_replica(slot, outputs, |replica, turn| replica.send_chunk(turn, to, chunk));
             }
+            Input::Unlock(slot, id) => self.shard.locks.unlock(slot, id, outputs),
+            Input::Open(ids) => self.shard.locks.renew(&ids),
         }
     }
 
@@ -205,7 +213,7 @@ impl<P: Payload> Streams<P> {
 
     /// Returns whether a tick has nothing to do.
     pub fn is_idle(&self) -> bool {
-        self.watched.is_empty()
+        self.watched.is_empty() && self.shard.locks.is_empty()
     }
 
     /// Returns the memory that counts against [`Config::backlog_bytes_max`].
@@ -213,9 +221,9 @@ impl<P: Payload> Streams<P> {
         self.shard.backlog_bytes
     }
 
-    /// Returns the memory of all backlogs, results and keys pending eviction.
+    /// Returns the memory of all backlogs, results, locks and keys pending eviction.
     pub fn bytes(&self) -> usize {
-        self.shard.backlog_bytes + self.shard.results.bytes()
+        self.shard.backlog_bytes + self.shard.results.bytes() + self.lock_bytes()
     }
 
     fn check_request(
@@ -229,13 +237,32 @@ impl<P: Payload> Streams<P> {
         if request.id.number < watermark && config.has(Condition::Watermark) {
             return Err(Refusal::Finished);
         }
-        let replica =
-            self.replica(request.slot).filter(|replica| replica.is_primary()).ok_or(Refusal::NotPrimary)?;
+        let replica = self.primary(request.slot)?;
         if request.epoch != replica.row().epoch && config.has(Condition::RequestEpoch) {
             return Err(Refusal::NotPrimary);
         }
         routes.check_write(now, request.slot)?;
         Ok(replica)
+    }
+
+    fn primary(&self, slot: Slot) -> Result<&Replica<P>, Refusal> {
+        self.replica(slot).filter(|replica| replica.is_primary()).ok_or(Refusal::NotPrimary)
+    }
+
+    /// Orders the record of a request. If the request is in the log already, the record only repeats its result.
+    #[inline]
+    fn append(
+        &mut self,
+        slot: Slot,
+        change: Change<P>,
+        completion: Completion<P>,
+        outputs: &mut Vec<Output<P>>,
+    ) {
+        let (change, completion) = match self.shard.results.get(slot, completion.id) {
+            Some(recorded) if self.shard.config.has(Condition::Results) => (Change::None, recorded.clone()),
+            _ => (change, completion),
+        };
+        self.with_replica(slot, outputs, |replica, turn| replica.order(turn, change, Some(completion)));
     }
 
     fn maintain(&mut self, slot: Slot, change: Change<P>, outputs: &mut Vec<Output<P>>) {
@@ -252,6 +279,10 @@ impl<P: Payload> Streams<P> {
             }
         }
         self.watched.drain(..due);
+        let is_primary = |slot: Slot| {
+            self.replicas[slot.index() - self.first_slot].as_deref().is_some_and(Replica::is_primary)
+        };
+        self.shard.locks.tick(is_primary, outputs);
     }
 
     fn receive(

@@ -87,7 +87,8 @@ impl Primary {
                     self.followers.push(Follower::new(from, false, log.end()));
                 }
                 let results = turn.shard.results.of_slot(turn.slot).cloned().collect();
-                turn.send_on(Lane::Bulk, from, Body::Subscribed(transfer, log.position(), results));
+                let intents = turn.shard.locks.intents(turn.slot).cloned().collect();
+                turn.send_on(Lane::Bulk, from, Body::Subscribed(transfer, log.position(), results, intents));
             }
             (Body::Unsubscribe, _) => {
                 self.followers.retain(|follower| follower.is_member || follower.node != from);

@@ -2,7 +2,6 @@
 //!
 //! Invariant: the entries of a complete replica are the result of its log, except for the keys pending eviction.
 
-use std::borrow::Borrow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -13,7 +12,8 @@ use super::primary::Primary;
 use super::shard::Turn;
 use crate::lineage::Lineage;
 use crate::local::{Event, Plan, Summary};
-use crate::{Condition, Epoch, Instance, Position, Row};
+use crate::transaction::{TransactionId, Verdict};
+use crate::{Condition, Epoch, Instance, Keys, Position, Row, WriteSet};
 
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Replica<P: Payload> {
@@ -80,15 +80,16 @@ impl<P: Payload> Replica<P> {
         matches!(self.role, Role::Learner(_))
     }
 
-    pub(super) fn is_pending<K: Ord>(&self, key: &K) -> bool
-    where
-        P::Key: Borrow<K>,
-    {
+    pub(super) fn is_pending(&self, key: &P::Name) -> bool {
         self.pending.contains(key)
     }
 
     pub(super) fn is_dirty(&self) -> bool {
         matches!(&self.role, Role::Primary(primary) if primary.has_uncommitted_write(&self.log))
+    }
+
+    pub(super) fn has_history_since(&self, epoch: Epoch) -> bool {
+        self.lineage.is_whole_since(epoch)
     }
 
     pub(super) fn has_backlog(&self) -> bool {
@@ -149,13 +150,16 @@ impl<P: Payload> Replica<P> {
             |sequence| sequence == end || (sequence > end && !turn.shard.config.has(Condition::InOrder));
         match (&mut self.role, body) {
             (Role::Primary(primary), body) => primary.receive(turn, &mut self.log, from, body),
-            (Role::Learner(learner), Body::Subscribed(transfer, position, results))
+            (Role::Learner(learner), Body::Subscribed(transfer, position, results, intents))
                 if learner.awaits(transfer) =>
             {
                 learner.fetch_first(turn);
                 self.clear(turn);
                 self.log = Log::at(position);
                 results.iter().for_each(|completion| turn.shard.results.insert(turn.slot, completion));
+                if turn.shard.config.has(Condition::IntentsMove) {
+                    intents.into_iter().for_each(|intent| turn.shard.locks.prepare(turn.slot, intent));
+                }
             }
             _ if !is_following => {}
             (Role::Learner(learner), Body::Unsubscribed) => *learner = Learner::begin(turn, from),
@@ -196,6 +200,7 @@ impl<P: Payload> Replica<P> {
             && epoch > self.row.epoch
         {
             primary.step_down(turn.slot, &self.log, turn.outputs);
+            turn.shard.locks.clear(turn.slot, turn.shard.config.has(Condition::IntentsSurvive), turn.outputs);
             self.role = Role::Member;
         }
     }
@@ -258,6 +263,7 @@ impl<P: Payload> Replica<P> {
         turn.shard.backlog_bytes -= self.pending.iter().map(P::key_bytes).sum::<usize>();
         self.pending.clear();
         turn.shard.results.remove_slot(turn.slot);
+        turn.shard.locks.clear(turn.slot, false, turn.outputs);
     }
 
     fn adopt(&mut self, turn: &mut Turn<P>, plan: Arc<Plan>) {
@@ -284,6 +290,26 @@ impl<P: Payload> Replica<P> {
                 self.lineage.record(&completion.keys);
             }
         }
+        turn.shard.backlog_bytes += self.log.push(record.clone());
+        match &record.change {
+            Change::Prepare(intent) => turn.shard.locks.prepare(turn.slot, intent.clone()),
+            Change::End(id, verdict) => {
+                let change = end_intent(turn, *id, *verdict);
+                self.change_store(
+                    turn,
+                    Arc::new(Record { position: record.position, change, completion: None }),
+                );
+            }
+            _ => self.change_store(turn, record),
+        }
+    }
+
+    fn change_store(&mut self, turn: &mut Turn<P>, record: Arc<Record<P>>) {
+        if let (Change::Purge(_), _) | (Change::Effects(_), Some(Completion { keys: Keys::All, .. })) =
+            (&record.change, &record.completion)
+        {
+            turn.shard.locks.override_by(turn.slot, &record.change);
+        }
         match &record.change {
             Change::Remove(key) => self.resolve(turn, key),
             Change::Effects(effects) if !self.pending.is_empty() => {
@@ -291,13 +317,12 @@ impl<P: Payload> Replica<P> {
             }
             _ => {}
         }
-        turn.shard.backlog_bytes += self.log.push(record.clone());
         turn.outputs.push(Output::Apply(turn.slot, record));
     }
 
     /// Notes that the entry of `key` agrees with the log again.
     fn resolve(&mut self, turn: &mut Turn<P>, key: &P::Key) {
-        if self.pending.remove(key) {
+        if self.pending.remove::<P::Key>(key) {
             turn.shard.backlog_bytes -= P::key_bytes(key);
             // An emptied tree keeps a node, which is larger than the replica.
             if self.pending.is_empty() {
@@ -328,5 +353,20 @@ impl<P: Payload> Replica<P> {
 
     fn is_complete(&self) -> bool {
         !matches!(&self.role, Role::Learner(learner) if !learner.is_complete())
+    }
+}
+
+/// Releases the locks of a transaction, and returns what its verdict does to the store.
+fn end_intent<P: Payload>(turn: &mut Turn<P>, id: TransactionId, verdict: Verdict) -> Change<P> {
+    match (turn.shard.locks.end(turn.slot, id, turn.outputs), verdict) {
+        (Some(intent), Verdict::Committed) => {
+            Arc::unwrap_or_clone(intent).effects.map_or(Change::None, Change::Effects)
+        }
+        (Some(intent), Verdict::Unknown) => {
+            let mut keys = Box::<WriteSet>::default();
+            keys.add_keys(&intent.written);
+            Change::Purge(keys)
+        }
+        _ => Change::None,
     }
 }

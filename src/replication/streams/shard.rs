@@ -1,8 +1,9 @@
-//! What the replicas of one shard share: the results, the memory bound, and the outputs of a step.
+//! What the replicas of one shard share: the results, the locks, the memory bound, and the outputs of a step.
 
 use shoal_types::Slot;
 use smallvec::SmallVec;
 
+use super::locks::Locks;
 use super::message::{Body, Lane, Message, Output, Payload};
 use super::results::Results;
 use crate::local::Event;
@@ -13,6 +14,7 @@ use crate::{Config, Epoch, Instance};
 pub(super) struct Shard<P: Payload> {
     pub(super) config: Config,
     pub(super) results: Results<P>,
+    pub(super) locks: Locks<P>,
     /// The memory of all backlogs and keys pending eviction.
     pub(super) backlog_bytes: usize,
     /// The ID of the last transfer that a learner has begun.

@@ -1,17 +1,16 @@
 //! Plans the data commands of [`crate::commands`]. By default, a command runs as a program at an owner of its
-//! keys. The functions here are the exceptions:
+//! keys, or as a transaction if they are in several slots. The functions here are the exceptions:
 //!
 //! - `GET`, a plain `SET` and `DEL` are plain operations, which cost less than a program.
-//! - Some commands also work on keys in several slots, but are not atomic then; see also [`cross_slot`].
+//! - `MGET`, `EXISTS` and a bulk `DEL` are one operation for each key, so they are not isolated.
 
-use std::collections::BTreeMap;
-
-use super::{Call, Operations, Plan, Planned, cross_slot, first};
-use crate::commands::{self, Error, Program, Reply, Spec};
+use super::transaction::Watched;
+use super::{Call, Plan, Planned, first};
+use crate::commands::{self, BULK_DELETES, Error, Program, Reply, Spec};
 use crate::node::Operation;
-use crate::resp::error::{CommandResult, ErrorExt};
+use crate::resp::error::CommandResult;
+use crate::resp::exec::Exec;
 use crate::resp::parser::ParseError;
-use crate::resp::requester::Requester;
 use crate::resp::session::Session;
 use crate::telemetry::Limit;
 use crate::types::{Condition, Key, NewValue, UnixMs};
@@ -26,9 +25,10 @@ pub(super) fn planner(spec: &Spec) -> fn(&mut Call<'_, '_>) -> Planned {
         "set" | "setex" | "psetex" => set,
         "setnx" => |call| Ok(Plan::Keys([put(call, 1, Condition::Absent)?].into(), Box::new(was_set))),
         "mget" => mget,
-        "mset" => mset,
-        "msetnx" => msetnx,
-        "del" | "unlink" => |call| Plan::sum(call.each(|key| Operation::Delete(key, Condition::Always))?),
+        "mset" => {
+            |call| if call.len() == 3 { Plan::single(put(call, 1, Condition::Always)?) } else { run(call) }
+        }
+        "del" | "unlink" => del,
         "exists" | "touch" => exists,
         _ => run,
     }
@@ -40,15 +40,19 @@ pub(super) fn on_key(name: &str, key: Key, arguments: &[bytes::Bytes], wall: Uni
     Program::new(call, wall).expect("a call with one key should have one slot").into()
 }
 
-fn parse(call: &Call<'_, '_>) -> Result<commands::Call, Error> {
+pub(super) fn parse(call: &Call<'_, '_>) -> Result<commands::Call, Error> {
     let spec = call.spec.data.expect("a data command should have a row in `commands`");
     commands::Call::parse(spec, call.session.database, (1..call.len()).map(|index| call.value(index)))
 }
 
 fn run(call: &mut Call<'_, '_>) -> Planned {
     let parsed = parse(call)?;
-    if parsed.foreign_keys().next().is_some() {
-        return cross_slot::plan(call, parsed);
+    if parsed.spans_slots() {
+        let requester = call.requester()?;
+        requester.check_call(&parsed)?;
+        let mut exec = Exec::new(requester, Watched::default());
+        exec.push_call(parsed);
+        return Ok(Plan::Exec(Box::new(exec)));
     }
     Plan::single(Program::new(parsed, call.wall())?.into())
 }
@@ -114,56 +118,10 @@ fn exists(call: &mut Call<'_, '_>) -> Planned {
     Plan::sum(call.each(|key| on_key("exists", key, &[], wall))?)
 }
 
-/// Builds a write for each pair of arguments. If a key is repeated, its last value wins.
-fn puts(call: &Call<'_, '_>, condition: &Condition) -> Result<Operations, Error> {
-    if call.len().is_multiple_of(2) {
-        return Err(call.wrong_arity());
-    }
-    let last: BTreeMap<&[u8], usize> =
-        (1..call.len()).step_by(2).map(|index| (call.get(index), index)).collect();
-    let mut indexes: Vec<usize> = last.into_values().collect();
-    indexes.sort_unstable();
-    indexes.into_iter().map(|index| put(call, index, condition.clone())).collect()
-}
-
-fn mset(call: &mut Call<'_, '_>) -> Planned {
-    let puts = puts(call, &Condition::Always)?;
-    if share_a_slot(&puts) {
+/// Invalidating a large tag must not fail for the size of a transaction.
+fn del(call: &mut Call<'_, '_>) -> Planned {
+    if (2..=BULK_DELETES).contains(&(call.len() - 1)) {
         return run(call);
     }
-    Ok(Plan::Keys(
-        puts,
-        Box::new(|replies| replies.map(Reply::into_result).try_fold(Reply::OK, |_, reply| reply)),
-    ))
-}
-
-fn msetnx(call: &mut Call<'_, '_>) -> Planned {
-    let creates = puts(call, &Condition::Absent)?;
-    if creates.len() == 1 || share_a_slot(&creates) {
-        return run(call);
-    }
-    let requester = call.requester()?;
-    Plan::sequential(async move { create_all(&requester, creates.into_vec()).await.map(Reply::from) })
-}
-
-/// Executes all of the given conditional `Put`s, or none if any key exists. Returns whether it created them.
-///
-/// This is not atomic, because the keys may be on different nodes. If another client creates one of the keys
-/// first, this call deletes the keys that it created. Readers may see them before that. If two concurrent
-/// calls share a key, at most one succeeds.
-async fn create_all(requester: &Requester, creates: Vec<Operation>) -> Result<bool, Error> {
-    let wall = requester.edge.node.clock.wall();
-    let checks = creates.iter().map(|create| on_key("exists", create.key().clone(), &[], wall));
-    if requester.execute(checks.collect()).await?.contains(&true.into()) {
-        return Ok(false);
-    }
-    let created = requester.execute(creates.clone()).await?;
-    if created.iter().all(|reply| *reply == Reply::OK) {
-        return Ok(true);
-    }
-    let deletes = creates.into_iter().zip(created).filter_map(|pair| match pair {
-        (Operation::Put(key, new, _), Reply::Status(_)) => Some(on_key("delifeq", key, &[new.value], wall)),
-        _ => None,
-    });
-    requester.execute(deletes.collect()).await.map(|_| false).map_err(Error::non_retryable)
+    Plan::sum(call.each(|key| Operation::Delete(key, Condition::Always))?)
 }

@@ -4,10 +4,12 @@
 //! authorized to read or write. On the Redis Cluster port, commands that list or count keys cover only the
 //! slots that this node advertises, because cluster clients combine the replies from all nodes.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::{Call, Plan, Planned, reply};
-use crate::commands::{Error, Reply};
+use crate::commands::{Error, Reply, Uncommitted};
 use crate::node::NodeError;
 use crate::resp::Port;
 use crate::resp::error::ErrorExt;
@@ -31,6 +33,11 @@ pub(super) fn dbsize(call: &mut Call<'_, '_>) -> Planned {
 pub(super) fn count(call: &Call<'_, '_>, slots: SlotSet) -> Planned {
     let requester = call.requester()?;
     let scopes = scopes(&requester, Right::Read, call.session.database)?;
+    let is_counted =
+        |key: &Key| slots.contains(key.slot()) && scopes.iter().any(|scope| scope.covers(key.as_bytes()));
+    let own = call.session.uncommitted.iter().flat_map(|own| own.iter()).filter(|(key, _)| is_counted(key));
+    let added: i64 =
+        own.map(|(_, [before, after])| i64::from(after.is_some()) - i64::from(before.is_some())).sum();
     Plan::sequential(async move {
         let (_in_flight, mut keys) = (requester.tenant.begin(1).await?, 0);
         for scope in scopes {
@@ -42,7 +49,7 @@ pub(super) fn count(call: &Call<'_, '_>, slots: SlotSet) -> Planned {
             keys +=
                 requester.edge.node.keyspace.count(scope, slots.clone()).await.map_err(Error::for_read)?;
         }
-        Ok(Reply::Integer(keys as i64))
+        Ok(Reply::Integer(keys.saturating_add_signed(added) as i64))
     })
 }
 
@@ -164,11 +171,7 @@ fn flush(call: &Call<'_, '_>, scopes: Vec<Scope>) -> Planned {
     if !matches!((call.len(), &*call.keyword(1)), (1, _) | (2, "async" | "sync")) {
         return Err(Error::SYNTAX);
     }
-    let (Requester { edge, principal, .. }, caller) = (call.requester()?, call.session.caller.clone());
-    Plan::sequential(async move {
-        edge.flush(scopes, &principal, &caller).await.inspect_err(|error| edge.count_failure(error))?;
-        Ok(Reply::OK)
-    })
+    Ok(Plan::Flush(scopes))
 }
 
 /// Returns the key prefixes in `database` for which the client has the permission `right`. The prefixes do
@@ -194,6 +197,7 @@ struct Search {
     requester: Requester,
     database: Database,
     filter: Filter,
+    uncommitted: Arc<Uncommitted>,
     found: Vec<Bytes>,
     bytes: usize,
     /// The memory reservation for `found`.
@@ -222,7 +226,16 @@ impl Search {
             kind: None,
             pattern: (pattern != b"*").then(|| pattern.into()),
         };
-        Ok(Search { requester, database, filter, found: Vec::new(), bytes: 0, held: MemoryPermit::default() })
+        let uncommitted = call.session.uncommitted.clone().unwrap_or_default();
+        Ok(Search {
+            requester,
+            database,
+            filter,
+            uncommitted,
+            found: Vec::new(),
+            bytes: 0,
+            held: MemoryPermit::default(),
+        })
     }
 
     /// Fetches one page of keys and appends them to `found`. Returns the position of the next page, if any.
@@ -234,7 +247,19 @@ impl Search {
         let capacity = self.bytes + 2 * Listing::BYTES_MAX.min(keys_max * Key::STORED_BYTES_MAX);
         tenant.responses.grow(&mut self.held, capacity).await.map_err(NodeError::from)?;
         let page = edge.node.keyspace.scan(&self.filter, first, keys_max).await.map_err(Error::for_read)?;
-        for name in page.keys().filter_map(|key| key.strip_prefix(self.database.prefix())) {
+        let own = &self.uncommitted;
+        let is_own =
+            |key: &&[u8]| !own.is_empty() && Key::from_bytes(key).is_ok_and(|key| own.contains_key(&key));
+        let is_on_page =
+            |key: &Key| key.position() >= first && page.end().is_none_or(|end| key.position() < end);
+        let mut created = Vec::new();
+        for (key, [_, kind]) in own.iter().filter(|(key, _)| is_on_page(key)) {
+            created.extend(kind.filter(|kind| self.filter.matches(key, *kind)).map(|_| key.as_bytes()));
+            // A pattern can take milliseconds for each key.
+            tokio::task::yield_now().await;
+        }
+        let keys = page.keys().filter(|key| !is_own(key)).chain(created);
+        for name in keys.filter_map(|key| key.strip_prefix(self.database.prefix())) {
             self.bytes += name.len() + KEY_OVERHEAD_BYTES;
             self.found.push(Bytes::copy_from_slice(name));
         }

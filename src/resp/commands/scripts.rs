@@ -11,6 +11,7 @@ use crate::resp::eval::{Eval, on_script_thread};
 use crate::resp::reply::RespVersion;
 use crate::scripts::{Script, ScriptRequest};
 use crate::security::Right;
+use crate::types::splitmix;
 
 /// The maximum number of hashes in `SCRIPT EXISTS`. Each unknown one is a request to all members.
 const HASHES_MAX: usize = 1024;
@@ -30,13 +31,12 @@ pub(super) fn eval(call: &mut Call<'_, '_>) -> Planned {
         database: call.session.database,
         is_resp3: call.session.resp_version == RespVersion::Resp3,
         is_read_only: call.spec.name.ends_with("_ro"),
+        seed: splitmix::mix(call.session.shared.edge.node.scripts.reserve_times(1).take_us()) as u32,
         rights: rights(call)?,
     };
     Ok(Plan::Eval(Box::new(Eval {
-        shared: call.session.shared.clone(),
-        port: call.session.port,
-        caller: call.session.caller.clone(),
-        requester: call.requester()?,
+        client: call.session.detach()?,
+        has_source: !call.spec.name.starts_with("evalsha"),
         sha: call.spec.name.starts_with("evalsha").then(|| call.keyword(1)),
         invocation: Arc::new(invocation),
     })))
@@ -47,7 +47,7 @@ pub(super) fn script(call: &mut Call<'_, '_>) -> Planned {
     let node = requester.edge.node.clone();
     match (&*call.keyword(1), call.len(), &*call.keyword(2)) {
         ("load", 3, _) => {
-            let script = Script { tenant, is_loaded: true, source: call.value(2) };
+            let script = Script::new(tenant, true, call.value(2));
             Plan::sequential(async move {
                 let (_admitted, source) =
                     (requester.tenant.begin_script(&node).await?, script.source.clone());

@@ -1,24 +1,22 @@
 //! `MULTI`, `EXEC` and `WATCH`: the state of a connection's transaction. [`Exec`] executes it.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::mem::take;
 
-use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::data::on_key;
-use super::{Call, Class, Plan, Planned, Spec, plan, reply};
-use crate::commands::{self, Error, Program, Reply};
-use crate::node::{Operation, Outcome};
-use crate::resp::exec::{Effects, Exec};
+use super::data::{on_key, parse};
+use super::{Call, Plan, Planned, Spec, plan, reply};
+use crate::commands::{Error, Program, Reply, Workspace};
+use crate::resp::exec::Exec;
 use crate::resp::parser::Command;
 use crate::resp::record::Received;
 use crate::resp::requester::Requester;
 use crate::runtime::SMALL_VALUE_BYTES;
-use crate::types::{Condition, Key, Slot, SlotSet, UnixMs, Version};
+use crate::types::{Condition, Key, Version};
 
-/// The memory overhead of each watched key. A hash table that has just grown is 7/16 full.
-pub(crate) const WATCH_OVERHEAD_BYTES: usize = size_of::<(Key, Option<Version>)>() * 16 / 7;
+/// The memory overhead of each watched key. The nodes of a tree can be half empty.
+const WATCH_OVERHEAD_BYTES: usize = size_of::<(Key, Option<Version>)>() * 2;
 
 /// The memory overhead of each queued command, in a vector that may have just doubled.
 const QUEUE_OVERHEAD_BYTES: usize = 3 * size_of::<(&Spec, Command)>() / 2;
@@ -41,7 +39,7 @@ pub(crate) struct Transaction {
 /// The watched keys, each with its version at the time of `WATCH`.
 #[derive(Default)]
 pub(crate) struct Watched {
-    pub(crate) versions: HashMap<Key, Option<Version>>,
+    versions: BTreeMap<Key, Option<Version>>,
     bytes: usize,
 }
 
@@ -125,77 +123,28 @@ impl Watched {
         self.versions.is_empty()
     }
 
-    pub(crate) fn contains(&self, key: &Key) -> bool {
-        self.versions.contains_key(key)
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.versions.keys()
     }
 
-    pub(crate) fn slots(&self) -> SlotSet {
-        self.versions.keys().map(Key::slot).collect()
+    /// Returns whether the keys, which `workspace` has locked, still have the versions that `WATCH` read.
+    pub(crate) fn is_unchanged(&self, workspace: &Workspace) -> bool {
+        self.versions.iter().all(|(key, version)| workspace.stored_version(key) == *version)
     }
 
-    /// Returns whether the selected keys still have the versions that `WATCH` read.
-    pub(crate) async fn is_unchanged(
-        &self,
-        requester: &Requester,
-        is_selected: impl Fn(&Key) -> bool,
-    ) -> Result<bool, Error> {
-        let keys = self.keys(is_selected);
-        let current =
-            if keys.is_empty() { Watched::default() } else { Watched::read(requester, keys).await? };
-        Ok(current.versions.iter().all(|(key, version)| self.versions[key] == *version))
-    }
-
-    /// Takes the current version of `key` if its value is `own`, which the transaction itself has written.
-    pub(crate) async fn adopt(&mut self, requester: &Requester, key: &Key, own: Option<&Bytes>) {
-        let Some(version) = self.versions.get_mut(key) else { return };
-        match (requester.perform(&Operation::Get(key.clone())).await, own) {
-            (Ok(Outcome::Hit(entry)), Some(own)) if entry.string() == Some(own) => {
-                *version = Some(entry.version);
-            }
-            (Ok(Outcome::Miss), None) => *version = None,
-            _ => {}
+    /// Makes `program` depend on the keys, which must be in its slot.
+    pub(crate) fn guard(&self, program: &mut Program) {
+        for (key, version) in &self.versions {
+            program.watch(
+                key.clone(),
+                version.map_or(Condition::Absent, |version| Condition::Versions(vec![version])),
+            );
         }
     }
-
-    /// Makes `program` end with the versions of the watched keys in `slot`, for [`Watched::advance`].
-    pub(crate) fn track(&self, slot: Slot, program: &mut Program, wall: UnixMs) {
-        let calls = self.keys_in(slot).into_iter().map(|key| commands::Call::new("metadata", key, []));
-        program.append(Program::of(calls, wall).expect("a guarded slot should have a watched key"));
-    }
-
-    /// Takes the versions that a tracked program left behind from its replies.
-    pub(crate) fn advance(&mut self, slot: Slot, replies: &[Reply]) {
-        let keys = self.keys_in(slot).into_iter().rev();
-        self.versions.extend(keys.zip(replies.iter().rev().map(version)));
-    }
-
-    /// Makes `program` depend on the watched keys in `slot`.
-    pub(crate) fn guard(&self, slot: Slot, program: &mut Program) {
-        for key in self.keys_in(slot) {
-            let condition = unchanged_since(self.versions[&key]);
-            program.watch(key, condition);
-        }
-    }
-
-    pub(crate) fn keys_in(&self, slot: Slot) -> Vec<Key> {
-        self.keys(|key| key.slot() == slot)
-    }
-
-    /// Returns the selected keys, sorted so that a simulation is repeatable.
-    fn keys(&self, is_selected: impl Fn(&Key) -> bool) -> Vec<Key> {
-        let mut keys: Vec<Key> = self.versions.keys().filter(|key| is_selected(key)).cloned().collect();
-        keys.sort_unstable_by_key(Key::position);
-        keys
-    }
-}
-
-/// Returns the condition that holds while a key has `version`, or stays absent.
-pub(crate) fn unchanged_since(version: Option<Version>) -> Condition {
-    version.map_or(Condition::Absent, |version| Condition::Versions(vec![version]))
 }
 
 /// Returns the version in the reply to `metadata`.
-pub(crate) fn version(reply: &Reply) -> Option<Version> {
+fn version(reply: &Reply) -> Option<Version> {
     if let Reply::Metadata(entry) = reply { Some(entry.version) } else { None }
 }
 
@@ -217,29 +166,20 @@ pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
 }
 
 fn plan_all(exec: &mut Call<'_, '_>, queued: Vec<(&'static Spec, Command)>, watched: Watched) -> Planned {
-    let has_scripts = queued.iter().any(|(spec, _)| spec.name.starts_with("eval"));
-    let mut transaction = Exec::new(exec.requester()?, watched, has_scripts);
+    let mut transaction = Exec::new(exec.requester()?, watched);
+    let session = &mut *exec.session;
     for (spec, command) in queued {
-        let plan = plan(exec.session, spec, &command);
-        let is_writing_job = spec.class == Class::Write && matches!(plan, Ok(Plan::Sequential(_)));
-        let key = |index| exec.session.database.key(command.get(index)).ok();
-        if !is_writing_job {
-            transaction.push(plan, Effects::None)?;
-            continue;
-        }
-        let mut watched = spec.key_indexes(&command).filter_map(|index| {
-            key(index).filter(|key| transaction.is_watching(key)).map(|key| (key, index))
-        });
-        // A job cannot check watched keys. `MSETNX` need not, because it overwrites nothing.
-        let effects = match spec.name {
-            "msetnx" => {
-                Effects::Creates(watched.map(|(key, index)| (key, command.value(index + 1))).collect())
+        if spec.data.is_some() {
+            let parsed = parse(&Call { spec, command: &command, session });
+            match parsed.and_then(|call| session.requester()?.check_call(&call).map(|()| call)) {
+                Ok(call) => transaction.push_call(call),
+                Err(error) => transaction.push(Err(error))?,
             }
-            _ if watched.next().is_some() => return Err(Program::CROSS_SLOT),
-            "flushdb" | "flushall" => Effects::Flush,
-            _ => Effects::Creates(Vec::new()),
-        };
-        transaction.push(plan, effects)?;
+        } else if matches!(spec.name, "scan" | "keys" | "dbsize" | "randomkey" | "flushdb" | "flushall") {
+            transaction.push_keyspace(session.detach()?, session.database, command)?;
+        } else {
+            transaction.push(plan(session, spec, &command))?;
+        }
     }
     transaction.into_plan()
 }

@@ -248,7 +248,7 @@ fn full_volatile_store_rejects_growth_and_never_evicts_protected_entries() {
 #[test]
 fn writes_of_one_request_must_fit_together() {
     let large = entry(1, 600_000);
-    let check = |keys: &[Key]| volatile().lock(0).check(keys.iter().map(|key| (key, &large)));
+    let check = |keys: &[Key]| volatile().lock(0).check(keys.iter().map(|key| (key, &large)), 0);
     assert_eq!(check(&[key(1)]), Ok(true));
     assert_eq!(check(&[key(1), key(2)]), Err(StoreError::OutOfMemory));
 }

@@ -68,6 +68,12 @@ impl Client {
         self.pipeline(&[command]).remove(0)
     }
 
+    /// Runs a script without keys or arguments.
+    pub fn eval(&mut self, script: &str) -> Reply {
+        self.send(&encode(&["EVAL", script, "0"]));
+        self.reply()
+    }
+
     /// Sends each command once and returns the replies in order.
     pub fn pipeline(&mut self, commands: &[impl AsRef<str>]) -> Vec<Reply> {
         let mut replies = Vec::with_capacity(commands.len());

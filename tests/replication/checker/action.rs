@@ -38,6 +38,10 @@ pub(crate) enum Action {
         op: u8,
         node: u8,
     },
+    /// The coordinator of a transaction stops waiting for its slots to prepare.
+    TimeOut(u8),
+    /// It crashes.
+    Abandon(u8),
     /// A node calls an election for all slots, without a reason.
     Elect(u8),
     /// Moves a node to the front of the ring. Nodes learn that by gossip.
@@ -129,6 +133,8 @@ impl Action {
             (is_random, 20, each_with(ops, |node, op| Action::Call { op, node })),
             (budget.delays > 0, 3, each_with(ops, |node, op| Action::Delay { op, node })),
             (is_random, 2, each_with(ops, |node, op| Action::Admit { op, node })),
+            (scenario.has_transactions(), 1, (0..ops).map(Action::TimeOut).collect()),
+            (scenario.has_transactions(), 1, (0..ops).map(Action::Abandon).collect()),
             (budget.elections > 0, 6, each(Action::Elect)),
             (budget.rings > 0, 4, each(Action::Prefer)),
             (true, 8, vec![Action::Gossip(scenario.all())]),
@@ -169,7 +175,7 @@ impl Action {
         let operation = |number: u8| {
             let op = scenario.ops[usize::from(number)];
             let command = format!("{op:?}").to_uppercase();
-            format!("#{number} {} {}", &command[..command.len() - 3], key_name(op.key()))
+            format!("#{number} {} {}", command.split('(').next().unwrap_or_default(), key_name(op.key()))
         };
         match self {
             Action::Deliver(label) => label.text(),
@@ -184,6 +190,8 @@ impl Action {
             Action::News { node, about } => format!("gossip tells {} about {}", name(node), name(about)),
             Action::Reconnect(from, to) => format!("link {}-{} heals", name(from), name(to)),
             Action::Admit { op, node } => format!("{} admits {}", name(node), operation(op)),
+            Action::TimeOut(op) => format!("#{op} times out"),
+            Action::Abandon(op) => format!("coordinator of #{op} crashes"),
             Action::Elect(node) => format!("{} calls an election", name(node)),
             Action::Prefer(node) => format!("the ring prefers {}", name(node)),
             Action::Gossip(nodes) => format!("gossip reaches {nodes}"),

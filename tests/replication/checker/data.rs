@@ -3,10 +3,12 @@
 //! Beside its value, each key carries the evidence that the invariants need. The protocol never sees it.
 
 use shoal_replication::streams::{Change, Chunk, Cursor, Record, Write};
+use shoal_replication::transaction::{CommitId, Intent, Mode, Verdict};
 use shoal_replication::{Keys, Payload, Position};
 use shoal_types::Slot;
 
 use crate::set::Set;
+use crate::transaction::op_of;
 
 pub(crate) const KEYS_PER_SLOT: u8 = 2;
 pub(crate) const KEYS: usize = 4;
@@ -37,17 +39,31 @@ pub(crate) enum Op {
     Flush(u8),
     /// Reports whether the key exists, as a page of `SCAN` does.
     Scan(u8),
+    /// A transaction that increments two keys in two slots.
+    Transfer(u8, u8),
+    /// A transaction that reads them.
+    Audit(u8, u8),
 }
 
 impl Op {
     pub(crate) fn key(self) -> u8 {
-        let (Op::Set(key) | Op::Del(key) | Op::Incr(key) | Op::Lock(key) | Op::Flush(key) | Op::Scan(key)) =
-            self;
+        let (Op::Set(key)
+        | Op::Del(key)
+        | Op::Incr(key)
+        | Op::Lock(key)
+        | Op::Flush(key)
+        | Op::Scan(key)
+        | Op::Transfer(key, _)
+        | Op::Audit(key, _)) = self;
         key
     }
 
     pub(crate) fn keys(self) -> Set {
-        if let Op::Flush(key) = self { keys_of(slot_of(key)) } else { Set::of(self.key()) }
+        match self {
+            Op::Flush(key) => keys_of(slot_of(key)),
+            Op::Transfer(one, other) | Op::Audit(one, other) => Set::of(one).union(Set::of(other)),
+            _ => Set::of(self.key()),
+        }
     }
 }
 
@@ -80,6 +96,14 @@ pub(crate) struct Entry {
     /// The writes that have changed the key.
     pub(crate) writes: Set,
     pub(crate) has_repeat: bool,
+    /// Whether a transaction has overwritten a change that it had not read.
+    pub(crate) has_lost_update: bool,
+}
+
+impl Entry {
+    pub(crate) fn digest(self) -> Digest {
+        (self.value.count() > 0).then_some(self.version)
+    }
 }
 
 /// The version of the one key in a range, if it exists.
@@ -92,6 +116,8 @@ pub(crate) struct Effects {
     keys: Set,
     /// For a delta, the value to which it applies.
     base: Option<Value>,
+    /// For a transaction, the entry that it has read.
+    read: Option<Entry>,
     value: Value,
 }
 
@@ -101,12 +127,14 @@ pub(crate) struct Reply {
     pub(crate) count: u8,
     /// Whether the operation has read a value that was superseded by then.
     pub(crate) is_stale: bool,
+    pub(crate) verdict: Option<Verdict>,
 }
 
 #[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct Store([Entry; KEYS]);
 
 impl Payload for Store {
+    type Name = u8;
     type Key = u8;
     type Effects = Effects;
     type Reply = Reply;
@@ -116,6 +144,20 @@ impl Payload for Store {
 
     fn replaced_keys(effects: &Effects) -> impl Iterator<Item = u8> {
         effects.keys.iter().filter(|_| effects.base.is_none())
+    }
+
+    fn trim(effects: &mut Effects, deletion: &Change<Store>) {
+        match deletion {
+            Change::Purge(set) => {
+                effects.keys = effects.keys.iter().filter(|key| !set.contains((*key).into())).collect()
+            }
+            // The transaction still counts among the key's writes.
+            _ => *effects = Effects { read: None, value: Value::Absent, ..*effects },
+        }
+    }
+
+    fn reply_of(verdict: Verdict) -> Reply {
+        Reply { verdict: Some(verdict), ..Reply::default() }
     }
 
     fn key_bytes(_: &u8) -> usize {
@@ -146,12 +188,23 @@ impl Store {
             Op::Del(_) if exists => (None, Some(Value::Absent)),
             Op::Flush(_) => (None, Some(Value::Absent)),
             Op::Del(_) | Op::Scan(_) => (None, None),
+            Op::Transfer(..) | Op::Audit(..) => unreachable!("a transaction runs at its coordinator"),
         };
         Write {
             keys: if let Op::Flush(_) = op { Keys::All } else { Keys::one(op.key().into()) },
-            effects: new.map(|value| Effects { writer: Some(writer), keys: op.keys(), base, value }),
+            effects: new.map(|value| Effects {
+                writer: Some(writer),
+                keys: op.keys(),
+                base,
+                read: None,
+                value,
+            }),
             adds_data: new.is_some_and(|value| value.count() > 0),
-            reply: Reply { has_changed: new.is_some(), count: new.unwrap_or(old).count(), is_stale: false },
+            reply: Reply {
+                has_changed: new.is_some(),
+                count: new.unwrap_or(old).count(),
+                ..Reply::default()
+            },
         }
     }
 
@@ -160,6 +213,9 @@ impl Store {
             let entry = &mut self.0[usize::from(key)];
             match &record.change {
                 Change::Effects(effects) if effects.keys.has(key) => {
+                    let is_absent = |read: Entry| read.value.count() + entry.expected.count() == 0;
+                    entry.has_lost_update |=
+                        effects.read.is_some_and(|read| read.writes != entry.writes && !is_absent(read));
                     let has_base = effects.base.is_none_or(|base| base == entry.value);
                     entry.value = if has_base { effects.value } else { Value::Absent };
                     entry.expected = effects.value;
@@ -187,12 +243,11 @@ impl Store {
     pub(crate) fn restore(&self, key: u8) -> Option<Effects> {
         let value = self.entry(key).value;
         let is_used = matches!(value, Value::Present { writer, .. } if writer != INITIAL);
-        is_used.then_some(Effects { writer: None, keys: Set::of(key), base: None, value })
+        is_used.then_some(Effects { writer: None, keys: Set::of(key), base: None, read: None, value })
     }
 
     pub(crate) fn digest(&self, slot: Slot, cursor: Cursor) -> Digest {
-        let entry = self.0[place(slot, cursor)];
-        (entry.value.count() > 0).then_some(entry.version)
+        self.0[place(slot, cursor)].digest()
     }
 
     pub(crate) fn chunk(&self, slot: Slot, cursor: Cursor, digest: Digest) -> Chunk<Store> {
@@ -205,6 +260,25 @@ impl Store {
         let (entry, is_omitted) = chunk.entries;
         let own = &mut self.0[place(slot, chunk.cursor)];
         *own = if is_omitted { Entry { value: own.value, ..entry } } else { entry };
+    }
+}
+
+/// Returns one slot's part of an [`Op::Transfer`].
+pub(crate) fn intent(commit: CommitId, key: u8, read: Entry) -> Intent<Store> {
+    let writer = op_of(commit.id);
+    let value = Value::Present { writer, count: read.value.count() + 1 };
+    Intent {
+        commit,
+        locks: [(key, Mode::Exclusive)].into(),
+        written: Keys::one(key.into()),
+        effects: Some(Effects {
+            writer: Some(writer),
+            keys: Set::of(key),
+            base: None,
+            read: Some(read),
+            value,
+        }),
+        added_bytes: 1,
     }
 }
 

@@ -20,6 +20,7 @@ mod schedule;
 mod search;
 mod set;
 mod topology;
+mod transaction;
 mod world;
 
 use std::path::{Path, PathBuf};
@@ -71,13 +72,18 @@ fn each_condition_has_a_counterexample() {
         let weakened =
             scenario::random().into_iter().map(|scenario| Scenario { without: Some(*condition), ..scenario });
         // A trigger is there for progress. Any other condition must show harm to a client.
-        let is_trigger = format!("{condition:?}").starts_with("Elect");
+        let is_trigger = format!("{condition:?}").starts_with("Elect")
+            || matches!(condition, Condition::OlderWounds | Condition::SilenceAborts);
         let needs_quorum =
             matches!(condition, Condition::Quorum | Condition::ElectForQuorum | Condition::SilenceIsMutual);
         let weakened = weakened.filter(|scenario| scenario.quorum == 0 || needs_quorum);
         // With one slot and the real length of a history, a counterexample is easier to read and to believe.
+        let is_transactional = *condition as usize >= Condition::WriteWaits as usize;
+        let is_plain = |scenario: &Scenario| {
+            if is_transactional { scenario.has_transactions() } else { scenario.slots == 1 }
+        };
         let weakened =
-            weakened.filter(|scenario| scenario.slots == 1 && scenario.history_epochs == History::EPOCHS_MAX);
+            weakened.filter(|scenario| is_plain(scenario) && scenario.history_epochs == History::EPOCHS_MAX);
         find_if_stale(&path, is_trigger, &weakened.collect::<Vec<_>>());
         let (scenario, actions) = check_file(&path, false);
         assert_eq!(scenario.without, Some(*condition));

@@ -1,14 +1,16 @@
 //! One node: the real machines, a store, and the smallest driver that keeps their contract. It has no rule.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use shoal_replication::streams::{self, Permit, Request, Write};
+use shoal_replication::streams::{self, Permit, Request, RequestId, Write};
+use shoal_replication::transaction::{Commit, CommitId, Evidence, Step, TransactionId, Verdict};
 use shoal_replication::{Config, Control, Instance, Routes, Streams, View, control};
 use shoal_types::{Slot, UptimeMs};
 
-use crate::data::{INITIAL, Reply, Store, slot_of};
+use crate::data::{self, INITIAL, Reply, Store, slot_of};
 use crate::packet::{Content, Packet};
+use crate::transaction::{Ask, Sender, StepRequest, Tell};
 
 #[derive(Clone, Hash)]
 pub(crate) struct Node {
@@ -22,6 +24,9 @@ pub(crate) struct Node {
     scans: Vec<(u64, Reply)>,
     /// The accepted attempts that have neither a reply nor a retry yet.
     unanswered: usize,
+    /// The steps of transactions among those, each with its sender.
+    steps: BTreeMap<(RequestId, Slot), VecDeque<(Instance, StepRequest)>>,
+    config: Config,
 }
 
 /// The clock of a step, and what the step sends. The other buffers only save allocations.
@@ -47,6 +52,8 @@ impl Node {
             store: Store::default(),
             scans: Vec::new(),
             unanswered: 0,
+            steps: BTreeMap::new(),
+            config,
         };
         node.step_control(io, control::Input::Tick);
         node
@@ -54,6 +61,10 @@ impl Node {
 
     pub(crate) fn can_read(&self, now: UptimeMs, key: u8) -> bool {
         self.shards[self.shard_of(slot_of(key))].can_read(now, &self.routes, slot_of(key), &key)
+    }
+
+    pub(crate) fn blocks_write(&self, key: u8) -> bool {
+        self.shards[self.shard_of(slot_of(key))].blocks_write(&key)
     }
 
     pub(crate) fn is_primary(&self, slot: Slot) -> bool {
@@ -95,7 +106,11 @@ impl Node {
                     streams::Input::Chunk(slot, to, self.store.chunk(slot, cursor, digest)),
                 );
             }
-            Content::Request(..) | Content::Script(..) | Content::Reply(..) => {
+            Content::Ask(ask) => self.serve(io, from, ask),
+            Content::Decision(commit, slot, verdict) => {
+                io.sent.extend(self.recover(commit, slot, Some(verdict)))
+            }
+            Content::Request(..) | Content::Script(..) | Content::Reply(..) | Content::Tell(..) => {
                 unreachable!("the world handles clients")
             }
         }
@@ -155,6 +170,102 @@ impl Node {
         }
     }
 
+    pub(crate) fn renew(&mut self, io: &mut Io, open: &Arc<[TransactionId]>) {
+        (0..self.shards.len())
+            .for_each(|shard| self.step_shard(io, shard, streams::Input::Open(open.clone())));
+    }
+
+    fn serve(&mut self, io: &mut Io, from: Instance, ask: Ask) {
+        match ask {
+            Ask::Unlock(id, slot) => self.step_slot(io, slot, streams::Input::Unlock(slot, id)),
+            Ask::Lock(id, key, mode) => {
+                let shard = self.shard_of(slot_of(key));
+                if let Ok(grant) =
+                    self.shards[shard].lock(slot_of(key), id, [(&key, mode)].into_iter(), &mut io.streams)
+                {
+                    let content = Content::Tell(id, Tell::Grant(key, grant, self.store.entry(key)));
+                    io.sent.push_back(Packet { from: self.me, to: from, content });
+                }
+                self.drain_shard(io, shard);
+            }
+            Ask::Step(asked) => {
+                if let Some(id) = self.take_step(io, asked) {
+                    self.unanswered += 1;
+                    self.steps.entry((id, asked.slot)).or_default().push_back((from, asked));
+                }
+                self.drain_shard(io, self.shard_of(asked.slot));
+            }
+        }
+    }
+
+    /// Returns the ID of the answer, if one is to follow.
+    fn take_step(
+        &mut self,
+        io: &mut Io,
+        StepRequest { commit, step, slot, epoch, sender }: StepRequest,
+    ) -> Option<RequestId> {
+        let watermark = if let Sender::Primary(_) = sender { 0 } else { commit.number };
+        let request = commit.request(step, slot, epoch, watermark);
+        let shard = self.shard_of(slot);
+        let Node { shards, routes, store, me, .. } = self;
+        let shard = &mut shards[shard];
+        let accepted = match (step, sender) {
+            (Step::Decide(verdict) | Step::End(verdict), _) => {
+                shard.end(io.now, routes, request, &commit, verdict, &mut io.streams)
+            }
+            (Step::Prepare, Sender::Coordinator(key, read, token)) => {
+                let evidence =
+                    Evidence { token, has_same_versions: store.entry(key).digest() == read.digest() };
+                let permit = shard.admit(io.now, routes, request).ok()?;
+                shard.prepare(
+                    io.now,
+                    routes,
+                    permit,
+                    data::intent(commit, key, read),
+                    evidence,
+                    &mut io.streams,
+                )
+            }
+            (_, Sender::Coordinator(.., token)) if shard.confirm(slot, commit.id, token, &mut io.streams) => {
+                shard.barrier(io.now, routes, slot, request.id, &mut io.streams)
+            }
+            _ => {
+                let content = Content::Tell(commit.id, Tell::Verdict(step, slot, Verdict::Aborted));
+                io.sent.push_back(Packet { from: *me, to: *me, content });
+                return None;
+            }
+        };
+        accepted.ok().map(|()| request.id)
+    }
+
+    /// Returns the next request for the intent of a silent coordinator in `orphan`.
+    fn recover(&self, id: CommitId, orphan: Slot, decision: Option<Verdict>) -> Option<Packet> {
+        let mut commit = Commit::new(self.config, Step::Decide(Verdict::Aborted), id.home, [orphan]);
+        decision.into_iter().for_each(|verdict| commit.record(commit.step(), id.home, verdict));
+        let slot = commit.unanswered().next()?;
+        let row = self.routes.row(slot)?;
+        let request = StepRequest {
+            commit: id,
+            step: commit.step(),
+            slot,
+            epoch: row.epoch,
+            sender: Sender::Primary(orphan),
+        };
+        Some(Packet { from: self.me, to: row.primary(), content: Content::Ask(Ask::Step(request)) })
+    }
+
+    /// Returns the answer to the oldest waiting step with this ID, if its sender needs one.
+    fn answer_step(&mut self, slot: Slot, id: RequestId, verdict: Option<Verdict>) -> Option<Packet> {
+        let (to, StepRequest { commit, step, sender, .. }) = self.steps.get_mut(&(id, slot))?.pop_front()?;
+        self.steps.retain(|_, waiting| !waiting.is_empty());
+        let content = match (sender, step) {
+            (Sender::Coordinator(..), _) => Content::Tell(commit.id, Tell::Verdict(step, slot, verdict?)),
+            (Sender::Primary(orphan), Step::Decide(_)) => Content::Decision(commit, orphan, verdict?),
+            (Sender::Primary(_), _) => return None,
+        };
+        Some(Packet { from: self.me, to, content })
+    }
+
     fn step_slot(&mut self, io: &mut Io, slot: Slot, input: streams::Input<Store>) {
         self.step_shard(io, self.shard_of(slot), input);
     }
@@ -176,6 +287,17 @@ impl Node {
                 Output::Send(to, _, message) => send(to, Content::Stream(message)),
                 Output::Event(slot, event) => send(me, Content::Event(slot, event)),
                 Output::Apply(slot, record) => self.store.apply(slot, &record),
+                Output::Signal(slot, id, signal) => send(me, Content::Tell(id, Tell::Signal(slot, signal))),
+                Output::Recover(slot, commit) => io.sent.extend(self.recover(commit, slot, None)),
+                Output::Reply(slot, id, reply) if reply.verdict.is_some() => {
+                    io.sent.extend(self.answer_step(slot, id, reply.verdict))
+                }
+                Output::Passed(slot, id) if self.steps.contains_key(&(id, slot)) => {
+                    io.sent.extend(self.answer_step(slot, id, Some(Verdict::Committed)))
+                }
+                Output::Retry(slot, id) if self.steps.contains_key(&(id, slot)) => {
+                    _ = self.answer_step(slot, id, None)
+                }
                 Output::Reply(_, id, _) if id.number >= INITIAL.into() => {}
                 Output::Reply(_, id, reply) => send(me, Content::Reply(id.number as u8, reply)),
                 Output::Passed(_, id) => {

@@ -5,7 +5,7 @@ use std::fmt;
 use shoal_replication::Row;
 use shoal_types::UptimeMs;
 
-use crate::data::{INITIAL, KEYS, Op, Reply, Value, slot_of};
+use crate::data::{Entry, INITIAL, KEYS, Op, Reply, Value, slot_of};
 use crate::node::Node;
 use crate::scenario::Scenario;
 use crate::set::Set;
@@ -19,6 +19,8 @@ pub(crate) enum Violation {
     Lost,
     Diverged,
     Granted,
+    Partial,
+    Overwritten,
     Stuck,
     Restless,
     Unavailable,
@@ -40,6 +42,8 @@ impl fmt::Display for Violation {
             Violation::Lost => "a key is lost",
             Violation::Diverged => "a replica differs from its primary",
             Violation::Granted => "a lock or a count is given out twice",
+            Violation::Partial => "a part of a transaction is visible",
+            Violation::Overwritten => "a transaction overwrites a change that it has not read",
             Violation::Restless => "elections continue for as long as the fault lasts",
             Violation::Unavailable => "no primary serves for as long as the fault lasts",
             Violation::Stuck => "the cluster does not recover",
@@ -53,6 +57,8 @@ pub(crate) type Verdict = Result<(), Violation>;
 pub(crate) struct Oracle {
     pub(crate) begun: Set,
     pub(crate) done: Set,
+    /// The transactions that have ended without a reply.
+    pub(crate) abandoned: Set,
     /// For each operation, those that were done when it began.
     predecessors: [Set; INITIAL as usize],
     replies: [Reply; INITIAL as usize],
@@ -109,6 +115,28 @@ impl Oracle {
         Ok(())
     }
 
+    /// Checks what a read-only transaction has read. A lost key has no record of its writes.
+    pub(crate) fn check_snapshot(&self, scenario: &Scenario, number: u8, seen: [Entry; 2]) -> Verdict {
+        let keys = scenario.ops[usize::from(number)].keys();
+        for other in scenario.transfers().filter(|other| scenario.ops[usize::from(*other)].keys() == keys) {
+            let is_missed = seen.iter().any(|entry| !entry.writes.has(other));
+            if is_missed && !self.may_lose(scenario) && !self.was_split {
+                if seen.iter().any(|entry| entry.writes.has(other)) {
+                    return Err(Violation::Partial);
+                } else if self.predecessors[usize::from(number)].has(other) {
+                    return Err(Violation::Invisible);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes a transaction whose client gets `AMBIGUOUS`.
+    pub(crate) fn lose(&mut self, scenario: &Scenario, number: u8) -> Verdict {
+        self.abandoned.insert(number);
+        if scenario.may_lose || self.was_split { Ok(()) } else { Err(Violation::Lost) }
+    }
+
     /// Notes the writes that a node would show to a reader. A follower among three members does not count, because
     /// it can be ahead of the other follower.
     pub(crate) fn observe(&mut self, scenario: &Scenario, now: UptimeMs, node: &Node) {
@@ -150,6 +178,8 @@ impl Oracle {
             Value::Present { writer, .. } if self.superseded[usize::from(key)].has(writer) => {
                 Err(Violation::Stale)
             }
+            _ if !self.was_split && self.is_partial(scenario, key, entry) => Err(Violation::Partial),
+            _ if entry.has_lost_update && !may_lose => Err(Violation::Overwritten),
             Value::Lost if !may_lose_key => Err(Violation::Lost),
             _ if !may_lose && entry.writes.union(self.acknowledged[usize::from(key)]) != entry.writes => {
                 Err(Violation::Invisible)
@@ -161,6 +191,18 @@ impl Oracle {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Returns whether an entry lacks a transaction that a client may have seen in another key. Where keys can be lost,
+    /// that is certain only for a value from before the transaction.
+    fn is_partial(&self, scenario: &Scenario, key: u8, entry: Entry) -> bool {
+        scenario.transfers().any(|number| {
+            let is_older = matches!(entry.value, Value::Present { writer, .. } if self.predecessors[usize::from(number)].has(writer));
+            scenario.ops[usize::from(number)].keys().has(key)
+                && self.observed.iter().any(|writes| writes.has(number))
+                && !entry.writes.has(number)
+                && (is_older || !scenario.may_lose)
+        })
     }
 
     fn may_lose(&self, scenario: &Scenario) -> bool {

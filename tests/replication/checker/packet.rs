@@ -4,9 +4,11 @@ use shoal_replication::Instance;
 use shoal_replication::control::{self, Step};
 use shoal_replication::local::{Command, Event, Notice};
 use shoal_replication::streams::{self, Body, Cursor, Permit, Request};
+use shoal_replication::transaction::{self, CommitId, TransactionId, Verdict};
 use shoal_types::Slot;
 
 use crate::data::{Digest, Reply, Store};
+use crate::transaction::{Ask, Tell};
 
 /// Returns a node's instance. Its last hex digit is the node's name, so epochs read like `3.b`.
 pub(crate) fn instance(node: u8, boot: u8) -> Instance {
@@ -37,6 +39,10 @@ pub(crate) enum Content {
     /// A write that was admitted, and runs without the lock, as a script does.
     Script(u8, Permit),
     Reply(u8, Reply),
+    Ask(Ask),
+    Tell(TransactionId, Tell),
+    /// The home's answer to a primary that recovers its intent in this slot.
+    Decision(CommitId, Slot, Verdict),
 }
 
 impl Content {
@@ -104,6 +110,18 @@ impl Content {
             Content::Request(..) => "Request",
             Content::Script(..) => "Script",
             Content::Reply(..) => "Reply",
+            Content::Ask(Ask::Lock(..)) => "Lock",
+            Content::Ask(Ask::Unlock(..)) => "Unlock",
+            Content::Ask(Ask::Step(request)) => match request.step {
+                transaction::Step::Confirm => "Confirm",
+                transaction::Step::Prepare => "Intent",
+                transaction::Step::Decide(_) => "Decide",
+                transaction::Step::End(_) => "End",
+            },
+            Content::Tell(_, Tell::Grant(..)) => "Grant",
+            Content::Tell(_, Tell::Signal(..)) => "Signal",
+            Content::Tell(_, Tell::Verdict(..)) => "Verdict",
+            Content::Decision(..) => "Decision",
         }
     }
 }

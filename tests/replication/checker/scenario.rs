@@ -8,7 +8,7 @@ use shoal_types::Slot;
 
 use self::Fault::{Crash, Link, Memory, Partition, Pause, Resignation, Rumor, Stranding, Suspicion};
 use crate::action::Action;
-use crate::data::Op::{self, Del, Flush, Incr, Lock, Scan, Set};
+use crate::data::Op::{self, Audit, Del, Flush, Incr, Lock, Scan, Set, Transfer};
 use crate::data::{EFFECTS_BYTES, KEYS_PER_SLOT};
 use crate::set;
 
@@ -105,6 +105,9 @@ const DELETES: &[Op] = &[Del(0), Set(1), Set(0), Del(1), Del(0), Set(1)];
 const SCANS: &[Op] = &[Scan(0), Incr(1), Set(0), Scan(1), Scan(0), Del(1)];
 const FLUSHES: &[Op] = &[Set(0), Flush(0), Incr(1), Set(0), Flush(0), Incr(1)];
 const TWO_SLOTS: &[Op] = &[Incr(0), Set(2), Incr(0), Del(2), Incr(3), Incr(3)];
+const TRANSFERS: &[Op] = &[Transfer(0, 2), Transfer(2, 0), Audit(0, 2), Incr(2), Transfer(0, 2), Audit(2, 0)];
+const AUDITS: &[Op] = &[Audit(0, 2), Transfer(2, 0), Del(0), Transfer(0, 2), Set(2), Transfer(2, 0)];
+const FLUSHED: &[Op] = &[Transfer(0, 2), Flush(2), Transfer(2, 0), Flush(0), Audit(0, 2), Incr(0)];
 const ANY: &[Fault] = &[Crash, Pause, Link];
 const STOPS: &[Fault] = &[Crash, Pause];
 
@@ -173,6 +176,16 @@ pub(crate) fn random() -> Vec<Scenario> {
         new("quorum-mixed",            3, 2, MIXED,     &[Partition], 1).quorum(2),
         new("lasting-partition",       3, 2, GUARDED,   &[Partition], 1).enduring().quorum(2),
         new("quorum-of-all",           3, 2, GUARDED,   &[Pause, Link], 1).quorum(3),
+        new("transactions",            3, 2, TRANSFERS, ANY, 1).across_slots(2),
+        new("transactions-move",       4, 2, AUDITS,    STOPS, 1).across_slots(1).changing(3),
+        new("transactions-suspicion",  3, 2, AUDITS,    &[Suspicion], 0).across_slots(2),
+        new("transactions-3-copies",   4, 3, TRANSFERS, ANY, 2).across_slots(2),
+        new("transactions-flush",      3, 2, FLUSHED,   ANY, 1).across_slots(1).evicting(),
+        new("transactions-no-backlog", 3, 2, TRANSFERS, &[Memory, Crash], 1).across_slots(1).backlog(1),
+        new("transactions-one-copy",   3, 1, TRANSFERS, ANY, 1).across_slots(2).lossy(),
+        new("transactions-two-faults", 3, 2, AUDITS,    STOPS, 2).across_slots(2).lossy(),
+        new("transactions-partition",  3, 2, AUDITS,    &[Partition], 1).across_slots(2),
+        new("transactions-quorum",     3, 2, TRANSFERS, &[Partition], 1).across_slots(2).quorum(2),
     ]
 }
 
@@ -254,6 +267,15 @@ impl Scenario {
         self.slots as u8 * KEYS_PER_SLOT
     }
 
+    /// Returns the numbers of the transactions that write.
+    pub(crate) fn transfers(&self) -> impl Iterator<Item = u8> {
+        (0..).zip(self.ops).filter(|(_, op)| matches!(op, Transfer(..))).map(|(number, _)| number)
+    }
+
+    pub(crate) fn has_transactions(&self) -> bool {
+        self.transfers().next().is_some()
+    }
+
     /// Returns whether `op` is a lock or an increment on a key that nothing else changes.
     pub(crate) fn only_counts_up(&self, op: Op) -> bool {
         let is_alone = self.ops.iter().all(|other| *other == op || !other.keys().has(op.key()));
@@ -327,6 +349,11 @@ impl Scenario {
 
     fn two_slots(self, shards: usize) -> Scenario {
         Scenario { slots: 2, shards, ..self }
+    }
+
+    /// A transaction takes at least six requests.
+    fn across_slots(self, shards: usize) -> Scenario {
+        Scenario { budget: Budget { attempts: 120, delays: 8, ..self.budget }, ..self.two_slots(shards) }
     }
 
     fn backlog(self, backlog_bytes_max: usize) -> Scenario {

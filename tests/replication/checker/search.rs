@@ -139,9 +139,13 @@ impl<'a> Walk<'a> {
     /// Saves most operations for new epochs and for elections, or all would be done before anything goes wrong.
     fn is_timely(&mut self, world: &World, action: Action) -> bool {
         let (Action::Submit { op, node } | Action::Call { op, node }) = action else { return true };
+        if world.is_running(op) {
+            return true;
+        }
         let slot = slot_of(world.scenario.ops[usize::from(op)].key());
         let epoch = world.awake().map(|node| node.control.promised(slot)).max().unwrap_or_default();
-        let has_room = world.oracle.begun.has(op) || world.oracle.begun.len() < world.oracle.done.len() + 2;
+        let has_room = world.oracle.begun.has(op)
+            || world.oracle.begun.len() < world.oracle.done.union(world.oracle.abandoned).len() + 2;
         let is_timely = has_room
             && !self.used_epochs.contains(&(epoch, node))
             && world.node(node).routes.is_current(world.now(), slot);

@@ -185,7 +185,10 @@ impl Node {
                 Output::Install(slot, chunk) => self.store.install(slot, &chunk),
                 // The entries stay, so that a read of an obsolete replica returns a stale value.
                 Output::Release(_) => {}
-                Output::Passed(..) | Output::EvictionRequested(..) => unreachable!("no scans or evictions"),
+                Output::Passed(..)
+                | Output::Signal(..)
+                | Output::Recover(..)
+                | Output::EvictionRequested(..) => unreachable!("no scans or evictions"),
             }
         }
         self.shard_outputs = outputs;

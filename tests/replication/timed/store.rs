@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use shoal_replication::streams::{Change, Chunk, Cursor, Write};
+use shoal_replication::transaction::Verdict;
 use shoal_replication::{Keys, Payload};
 use shoal_types::Slot;
 
@@ -47,7 +48,7 @@ impl Store {
 
     pub(crate) fn apply(&mut self, slot: Slot, change: &Change<Store>) {
         match change {
-            Change::None => {}
+            Change::None | Change::Prepare(_) | Change::End(..) => {}
             Change::Effects(increment) => *self.0.entry(increment.key).or_default() += increment.amount,
             Change::Remove(key) => _ = self.0.remove(key),
             Change::Purge(keys) => self.remove(slot, |hash| keys.contains(hash)),
@@ -75,6 +76,7 @@ impl Store {
 }
 
 impl Payload for Store {
+    type Name = Key;
     type Key = Key;
     type Effects = Increment;
     type Reply = u64;
@@ -83,6 +85,12 @@ impl Payload for Store {
 
     fn replaced_keys(_: &Increment) -> impl Iterator<Item = Key> {
         std::iter::empty()
+    }
+
+    fn trim(_: &mut Increment, _: &Change<Store>) {}
+
+    fn reply_of(_: Verdict) -> u64 {
+        unreachable!("no client runs a transaction")
     }
 
     fn key_bytes(_: &Key) -> usize {

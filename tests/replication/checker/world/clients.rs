@@ -2,18 +2,70 @@
 //! the primary.
 
 use shoal_replication::streams::{Request, RequestId, Write};
+use shoal_replication::transaction::{self, TransactionId};
 
 use super::{CLIENT, World};
-use crate::data::{Op, Store, slot_of};
+use crate::data::{Op, Reply, Store, slot_of};
 use crate::oracle::{Verdict, Violation};
 use crate::packet::{Content, Packet};
+use crate::transaction::{Ask, Tell, op_of};
 
 impl World<'_> {
     pub(super) fn may_submit(&self, op: u8, node: u8) -> bool {
-        let is_open = !self.oracle.done.has(op) && (op == 0 || self.oracle.begun.has(op - 1));
+        let is_open = !self.oracle.done.union(self.oracle.abandoned).has(op)
+            && (op == 0 || self.oracle.begun.has(op - 1));
         is_open
             && self.topology.awake.has(node)
-            && self.node(node).is_primary(slot_of(self.scenario.ops[usize::from(op)].key()))
+            && match self.attempts.get(&op) {
+                Some(attempt) => attempt.due(|slot| self.node(node).is_primary(slot)).is_some(),
+                None => self.node(node).is_primary(slot_of(self.scenario.ops[usize::from(op)].key())),
+            }
+    }
+
+    /// Returns whether an operation is a transaction that has begun and not ended.
+    pub(crate) fn is_running(&self, op: u8) -> bool {
+        self.attempts.contains_key(&op) && self.oracle.begun.has(op)
+    }
+
+    /// Returns whether a lock refuses a write within one slot.
+    pub(super) fn is_blocked(&self, op: u8, node: u8) -> bool {
+        let op = self.scenario.ops[usize::from(op)];
+        !matches!(op, Op::Flush(_) | Op::Scan(_)) && self.node(node).blocks_write(op.key())
+    }
+
+    /// Passes a message to the coordinator of a transaction.
+    pub(super) fn tell(&mut self, id: TransactionId, tell: Tell) -> Verdict {
+        let op = op_of(id);
+        let Some(attempt) = self.attempts.get_mut(&op).filter(|attempt| attempt.id == id) else {
+            return Ok(());
+        };
+        let Some(outcome) = attempt.receive(self.scenario.config(id.coordinator), tell) else {
+            return Ok(());
+        };
+        if outcome == transaction::Verdict::Aborted {
+            attempt.restart();
+            for slot in attempt.keys.map(slot_of) {
+                let primaries = self.nodes.iter().flatten().filter(|node| node.is_primary(slot));
+                let content = || Content::Ask(Ask::Unlock(id, slot));
+                self.network.extend(primaries.map(|node| Packet {
+                    from: node.me,
+                    to: node.me,
+                    content: content(),
+                }));
+            }
+            return Ok(());
+        }
+        let seen = attempt.seen.map(Option::unwrap_or_default);
+        self.attempts.remove(&op);
+        if outcome != transaction::Verdict::Committed {
+            return self.oracle.lose(self.scenario, op);
+        }
+        let has_changed = self.scenario.transfers().any(|transfer| transfer == op);
+        if !has_changed {
+            self.oracle.check_snapshot(self.scenario, op, seen)?;
+        }
+        self.oracle.finish(self.scenario, op, Reply { has_changed, count: 1, ..Reply::default() })?;
+        self.check_all()
     }
 
     pub(super) fn call(&mut self, op: u8, node: u8) -> Verdict {
@@ -22,12 +74,16 @@ impl World<'_> {
     }
 
     pub(super) fn submit(&mut self, op: u8, node: u8) {
-        let content = Content::Request(op, self.request(op, node));
+        let content =
+            self.ask(op, node).map_or_else(|| Content::Request(op, self.request(op, node)), Content::Ask);
         let me = self.node(node).me;
         self.network.push(Packet { from: me, to: me, content });
     }
 
     pub(super) fn admit(&mut self, op: u8, node: u8) -> Verdict {
+        if self.attempts.contains_key(&op) {
+            return Ok(());
+        }
         let request = self.request(op, node);
         let is_write = !matches!(self.scenario.ops[usize::from(op)], Op::Scan(_));
         self.with_node(node, |node, io| {
@@ -49,6 +105,15 @@ impl World<'_> {
         (op, write)
     }
 
+    /// Returns the next request of a transaction to `node`.
+    fn ask(&mut self, op: u8, node: u8) -> Option<Ask> {
+        let attempt = self.attempts.get(&op)?;
+        let place = attempt.due(|slot| self.node(node).is_primary(slot))?;
+        let epoch = self.node(node).routes.row(slot_of(attempt.keys[place]))?.epoch;
+        self.oracle.begin(op, self.scenario.ops[usize::from(op)]);
+        Some(self.attempts.get_mut(&op)?.ask(place, epoch))
+    }
+
     fn request(&mut self, number: u8, node: u8) -> Request {
         let op = self.scenario.ops[usize::from(number)];
         self.oracle.begin(number, op);
@@ -58,7 +123,8 @@ impl World<'_> {
             slot,
             epoch: node.routes.row(slot).expect("it is the primary").epoch,
             id: RequestId { coordinator: CLIENT, number: number.into() },
-            watermark: (0..).take_while(|op| self.oracle.done.has(*op)).count() as u64,
+            watermark: (0..).take_while(|op| self.oracle.done.union(self.oracle.abandoned).has(*op)).count()
+                as u64,
         }
     }
 }

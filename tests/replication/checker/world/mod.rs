@@ -7,6 +7,7 @@ mod clients;
 mod faults;
 mod phases;
 
+use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::rc::Rc;
 
@@ -23,6 +24,7 @@ use crate::packet::{Content, Packet, node_of};
 use crate::scenario::{Budget, NODES_MAX, Scenario};
 use crate::set::Set;
 use crate::topology::Topology;
+use crate::transaction::Attempt;
 
 /// The coordinator of all operations, and that of the initial writes. They never fail.
 const CLIENT: Instance = Instance(1);
@@ -38,6 +40,8 @@ pub(crate) struct World<'a> {
     pub(crate) oracle: Oracle,
     /// In the order of sending.
     pub(crate) network: Vec<Packet>,
+    /// The transactions that have not ended, by their operation.
+    attempts: BTreeMap<u8, Attempt>,
     topology: Topology,
     nodes: [Option<Rc<Node>>; NODES_MAX],
     /// The nodes whose threads do not get each other's messages at once.
@@ -53,6 +57,10 @@ impl<'a> World<'a> {
             scenario,
             oracle: Oracle::default(),
             network: Vec::new(),
+            attempts: (0..)
+                .zip(scenario.ops)
+                .filter_map(|(number, op)| Some((number, Attempt::first(number, *op)?)))
+                .collect(),
             topology: Topology::new(),
             nodes: Default::default(),
             slow: Set::default(),
@@ -116,6 +124,8 @@ impl<'a> World<'a> {
             | Action::Call { op, node }
             | Action::Admit { op, node }
             | Action::Delay { op, node } => self.may_submit(op, node),
+            Action::TimeOut(op) => self.attempts.get(&op).is_some_and(Attempt::is_preparing),
+            Action::Abandon(op) => self.is_running(op) && self.oracle.abandoned.len() == 0,
             Action::Elect(node) | Action::Memory(node, _) | Action::Pause(node) => awake.has(node),
             Action::Prefer(node) => node != self.topology.preferred(),
             Action::Rumor { node, about } | Action::News { node, about } => awake.has(node) && node != about,
@@ -174,6 +184,11 @@ impl<'a> World<'a> {
             Action::Admit { op, node } => self.admit(op, node)?,
             Action::Call { op, node } => self.call(op, node)?,
             Action::Delay { op, node } => self.submit(op, node),
+            Action::TimeOut(op) => self.attempts.get_mut(&op).expect("it is allowed").time_out(),
+            Action::Abandon(op) => {
+                self.attempts.remove(&op);
+                self.oracle.abandoned.insert(op);
+            }
             Action::Elect(node) => self
                 .scenario
                 .all_slots()
@@ -256,6 +271,8 @@ impl<'a> World<'a> {
             Content::Reply(op, reply) => {
                 self.oracle.finish(self.scenario, op, reply).and_then(|()| self.check_all())
             }
+            Content::Tell(id, tell) => self.tell(id, tell),
+            Content::Request(op, _) | Content::Script(op, _) if self.is_blocked(op, node_of(to)) => Ok(()),
             Content::Request(op, request) => match self.run(op, node_of(to)) {
                 (Op::Scan(_), seen) => {
                     self.with_node(node_of(to), |node, io| node.scan(io, request, seen.reply))
@@ -343,7 +360,16 @@ impl<'a> World<'a> {
 
 impl Hash for World<'_> {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        (&self.oracle, &self.network, &self.topology, &self.nodes, self.slow, self.budget, self.now())
+        (
+            &self.oracle,
+            &self.attempts,
+            &self.network,
+            &self.topology,
+            &self.nodes,
+            self.slow,
+            self.budget,
+            self.now(),
+        )
             .hash(hasher);
     }
 }

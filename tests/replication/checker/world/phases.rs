@@ -1,5 +1,7 @@
 //! The fixed parts of a schedule: how a cluster forms, and what it must achieve at the end.
 
+use std::sync::Arc;
+
 use shoal_replication::Instance;
 use shoal_replication::control::Memory;
 use shoal_replication::local::Notice;
@@ -15,6 +17,10 @@ use crate::oracle::{Verdict, Violation};
 use crate::packet::{Content, node_of};
 use crate::scenario::Fault;
 use crate::set::Set;
+use crate::transaction::coordinator;
+
+/// The requests of a transaction that meets no conflict.
+const TRANSACTION_REQUESTS: usize = 6;
 
 impl World<'_> {
     pub(super) fn form(&mut self) -> Verdict {
@@ -103,6 +109,15 @@ impl World<'_> {
         self.network = late;
         self.settle(0, |_| true)?;
         self.free_results(CLIENT)?;
+        if self.scenario.has_transactions() {
+            // The watermark of a coordinator that has crashed stays where it is, for much longer than its intents.
+            let done = self.oracle.done;
+            done.iter().try_for_each(|op| self.free_results(coordinator(op)))?;
+            self.run_until(|world| {
+                Ok(world.awake().flat_map(|node| &node.shards).all(|shard| shard.lock_bytes() == 0))
+            })?;
+            self.oracle.abandoned.iter().try_for_each(|op| self.free_results(coordinator(op)))?;
+        }
         self.run_until(|world| Ok(world.is_in_place() && world.awake().all(Node::is_idle)))?;
         self.check_replicas()
     }
@@ -138,12 +153,18 @@ impl World<'_> {
 
     /// Sends the remaining operations, and returns whether all are done.
     fn finish_operations(&mut self) -> Result<bool, Violation> {
+        let open: Arc<[_]> = self.attempts.values().map(|attempt| attempt.id).collect();
+        for node in self.topology.awake.iter().filter(|_| !open.is_empty()) {
+            self.with_node(node, |node, io| node.renew(io, &open))?;
+        }
         for op in 0..self.scenario.ops.len() as u8 {
-            if let Some(node) = self.topology.awake.iter().find(|node| self.may_submit(op, *node)) {
-                self.call(op, node)?;
+            for _ in 0..if self.attempts.contains_key(&op) { TRANSACTION_REQUESTS } else { 1 } {
+                if let Some(node) = self.topology.awake.iter().find(|node| self.may_submit(op, *node)) {
+                    self.call(op, node)?;
+                }
             }
         }
-        Ok(usize::from(self.oracle.done.len()) == self.scenario.ops.len())
+        Ok(usize::from(self.oracle.done.union(self.oracle.abandoned).len()) == self.scenario.ops.len())
     }
 
     fn free_results(&mut self, coordinator: Instance) -> Verdict {

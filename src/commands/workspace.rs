@@ -1,0 +1,596 @@
+//! The keys of a transaction across slots, as its commands see them at the coordinator.
+//!
+//! A lock brings a [`Snapshot`] of its key, and commands run on those. A large value is *omitted*, and its commands run
+//! at its primary as a *dry run*, until they have cost as much as fetching it would (ski rental).
+//!
+//! A script does not say which keys it needs. In a *trial run*, it therefore goes on as if each key without a lock were
+//! absent. Those keys are then locked in one round trip, and the script runs again (reconnaissance; Thomson et al. 2012,
+//! "Calvin").
+//!
+//! Invariant: only a run that has assumed nothing is committed, or deletes in bulk.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::mem;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use shoal_types::{Condition, Delta, Entry, Key, Kind, Scope, UnixMs, Value, Version};
+use smallvec::SmallVec;
+
+use crate::list::ENDS;
+use crate::program::DryRun;
+use crate::txn::{self, is_shorter};
+use crate::{Abort, Allowance, Call, Context, Edit, Program, Replies, Reply, Tally, Txn};
+
+/// A script that deletes more keys than this is a *bulk* script, whose deletes are applied in batches of this size.
+pub const BULK_DELETES: usize = 1000;
+/// A larger value is omitted from its snapshot.
+const COPIED_BYTES_MAX: usize = 4 << 10;
+/// A dry run costs about as much as fetching this many bytes.
+const DRY_RUN_BYTES: usize = 16 << 10;
+/// After this many trial runs, a script waits for each further key.
+const TRIALS_MAX: u32 = 4;
+/// The commands after which the first trial run ends, because an assumption can make a loop endless. Each further one
+/// gets twice as many.
+const TRIAL_CALLS: usize = 4096;
+/// The memory of a key at the coordinator, apart from its name and its values.
+const ROW_BYTES: usize = 512;
+
+/// The keys that a transaction has locked, and what it has made of them so far.
+pub struct Workspace {
+    /// The locked keys, and then those that a trial run has assumed.
+    rows: Vec<Row>,
+    indexes: HashMap<Key, usize>,
+    locked: usize,
+    /// Runs one command at a time.
+    txn: Txn,
+    bytes: usize,
+    bytes_max: usize,
+    trials: u32,
+    /// The number of commands since the run has become a trial.
+    trial_calls: usize,
+    /// The number of keys that the run's scripts have deleted.
+    deletes: usize,
+    /// For a bulk script, the keys that it has deleted without a lock, and that still exist.
+    queued: Option<BTreeSet<Key>>,
+}
+
+struct Row {
+    key: Key,
+    stored: Snapshot,
+    changed: Option<Box<Changed>>,
+    /// Whether a command could have changed the key.
+    is_written: bool,
+    /// What its dry runs have cost.
+    rent_bytes: usize,
+}
+
+struct Changed {
+    entry: Option<Entry>,
+    delta: Option<Delta>,
+}
+
+/// The state of a key when it was locked.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Snapshot {
+    entry: Option<Entry>,
+    /// The length of the value if the entry lacks it, and otherwise 0.
+    omitted_bytes: usize,
+}
+
+/// What a transaction has done with one key.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Access {
+    /// The key.
+    pub key: Key,
+    /// The version that it has read.
+    pub version: Option<Version>,
+    /// Whether a command could have changed the key.
+    pub is_written: bool,
+    /// The changes, if there are any.
+    pub edit: Option<Edit>,
+}
+
+/// The keys whose existence or type a transaction has changed, each with its type before and after.
+pub type Uncommitted = BTreeMap<Key, [Option<Kind>; 2]>;
+
+/// A command that takes members out of one of its keys, as commands on one key each.
+pub struct Move {
+    /// Takes the member. Its reply is that of the whole command.
+    pub take: Call,
+    /// The command that adds the member to another key, and that key.
+    put: Option<(&'static str, Key)>,
+}
+
+impl Workspace {
+    /// Creates an empty workspace that may grow to `bytes_max`. `wall` is the current time.
+    #[must_use]
+    pub fn new(context: Context, wall: UnixMs, bytes_max: usize) -> Workspace {
+        Workspace {
+            rows: Vec::new(),
+            indexes: HashMap::new(),
+            locked: 0,
+            txn: begin(context, wall),
+            bytes: 0,
+            bytes_max,
+            trials: 0,
+            trial_calls: 0,
+            deletes: 0,
+            queued: None,
+        }
+    }
+
+    /// Adds keys that have just been locked.
+    pub fn load(&mut self, snapshots: Vec<(Key, Snapshot)>) {
+        assert!(!self.is_trial(), "a trial run should be rewound first");
+        self.rows.reserve(snapshots.len());
+        self.indexes.reserve(snapshots.len());
+        for (key, stored) in snapshots {
+            let is_deleted = self.queued.as_mut().is_some_and(|queued| queued.remove(&key));
+            self.push(key, stored);
+            if is_deleted {
+                let row = &mut self.rows[self.locked];
+                row.is_written = true;
+                row.changed = row.stored.entry.is_some().then(Changed::deleted);
+            }
+            self.locked += 1;
+        }
+    }
+
+    /// Undoes all commands, and returns the keys that a trial run has assumed.
+    pub fn rewind(&mut self) -> Vec<Key> {
+        let assumed = self.rows.drain(self.locked..).map(|row| row.key);
+        let assumed = assumed.inspect(|key| _ = self.indexes.remove(key)).collect();
+        for row in &mut self.rows {
+            row.changed = None;
+            row.is_written = false;
+        }
+        self.bytes = self.rows.iter().map(Row::bytes).sum();
+        self.trials += 1;
+        self.trial_calls = 0;
+        self.queued.iter_mut().for_each(BTreeSet::clear);
+        // A bulk script locks only the keys that it does not just delete.
+        if mem::take(&mut self.deletes) > BULK_DELETES { Vec::new() } else { assumed }
+    }
+
+    /// Sets the clocks, which stand still during a run.
+    pub fn set_time(&mut self, context: Context, wall: UnixMs) {
+        self.txn = begin(context, wall);
+    }
+
+    /// Limits the work of the next commands.
+    pub fn allow(&mut self, allowance: Allowance) {
+        self.txn.renew(allowance);
+    }
+
+    /// See [`Txn::work_bytes`]. It counts from the last [`Workspace::allow`].
+    #[must_use]
+    pub fn work_bytes(&self) -> usize {
+        self.txn.work_bytes()
+    }
+
+    /// The memory of the keys and values.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Checks that `more` bytes fit beside the keys and values.
+    ///
+    /// # Errors
+    /// [`Abort::TooLarge`].
+    pub fn check_size(&self, more: usize) -> Result<(), Abort> {
+        if self.bytes + more <= self.bytes_max {
+            return Ok(());
+        }
+        Err(Abort::TooLarge(format!(
+            "the keys, values and replies of a transaction across slots exceed {} bytes (--max-body-memory); send smaller ones",
+            self.bytes_max
+        )))
+    }
+
+    /// The statistics of the run.
+    pub fn tally(&mut self) -> &mut Tally {
+        &mut self.txn.tally
+    }
+
+    /// Whether `key` is loaded.
+    #[must_use]
+    pub fn contains(&self, key: &Key) -> bool {
+        self.indexes.contains_key(key)
+    }
+
+    /// The version that a loaded key had when it was locked.
+    #[must_use]
+    pub fn stored_version(&self, key: &Key) -> Option<Version> {
+        self.row(key).stored.version()
+    }
+
+    /// Runs a command, and returns its reply. Returns `None` if it needs a lock or an omitted value.
+    ///
+    /// # Errors
+    /// [`Abort::TooLarge`] or [`Abort::OverAllowance`]. The run cannot go on then.
+    pub fn run(&mut self, call: &Call) -> Result<Option<Reply>, Abort> {
+        let indexes = call.keys().iter().map(|key| self.indexes.get(key).copied());
+        let Some(mut indexes) = indexes.collect::<Option<SmallVec<[usize; 2]>>>() else { return Ok(None) };
+        if indexes.iter().any(|index| self.rows[*index].stored.omitted_bytes > 0)
+            && call.read_keys().iter().any(|key| self.is_omitted(key))
+        {
+            return Ok(None);
+        }
+        indexes.sort_unstable_by_key(|index| &self.rows[*index].key);
+        indexes.dedup();
+        self.bytes -= indexes.iter().map(|index| self.rows[*index].bytes()).sum::<usize>();
+        let lent = indexes.iter().map(|index| self.rows[*index].lend(&self.txn)).collect();
+        self.txn.swap_rows(lent);
+        let mut reply = self.txn.execute(call).unwrap_or_else(Reply::Error);
+        let written = call.written_keys();
+        for (index, lent) in indexes.into_iter().zip(self.txn.swap_rows(SmallVec::new())) {
+            let row = &mut self.rows[index];
+            row.is_written |= written.len() == call.keys().len() || written.contains(&row.key);
+            row.take_back(lent);
+            self.bytes += row.bytes();
+            // A small slice must not keep a large value in memory after its next change.
+            if let (Reply::Bulk(part), Some(changed)) = (&mut reply, &row.changed)
+                && part.len() < changed.bytes() / 2
+            {
+                *part = Bytes::copy_from_slice(part);
+            }
+        }
+        self.txn.check_work()?;
+        self.check_size(0).map(|()| Some(reply))
+    }
+
+    /// Notes that the transaction has flushed these scopes, which takes effect at once.
+    pub fn flush(&mut self, scopes: &[Scope]) {
+        for row in
+            self.rows.iter_mut().filter(|row| scopes.iter().any(|scope| scope.covers(row.key.as_bytes())))
+        {
+            self.bytes -= row.bytes();
+            *row = Row { is_written: true, ..Row::new(row.key.clone(), Snapshot::default()) };
+            self.bytes += row.bytes();
+        }
+    }
+
+    /// Returns what a scan of the cluster does not show yet.
+    #[must_use]
+    pub fn uncommitted(&self) -> Uncommitted {
+        let change = |row: &Row| {
+            let kinds =
+                [&row.stored.entry, &row.changed.as_ref()?.entry].map(|entry| Some(entry.as_ref()?.kind));
+            (kinds[0] != kinds[1]).then(|| (row.key.clone(), kinds))
+        };
+        self.rows.iter().filter_map(change).collect()
+    }
+
+    /// Whether the run could not have been a program in one slot.
+    #[must_use]
+    pub fn spans_slots(&self) -> bool {
+        self.queued.is_some() || self.rows.iter().any(|row| row.key.slot() != self.rows[0].key.slot())
+    }
+
+    /// Whether any command could have changed a key.
+    #[must_use]
+    pub fn has_writes(&self) -> bool {
+        self.rows.iter().any(|row| row.is_written)
+    }
+
+    /// The locked keys, each with the length of its stored value, and whether a command could have changed it.
+    pub fn keys(&self) -> impl Iterator<Item = (&Key, usize, bool)> {
+        self.rows.iter().map(|row| (&row.key, row.stored.bytes() + row.stored.omitted_bytes, row.is_written))
+    }
+
+    /// Returns what is to be committed, sorted by key and therefore by slot.
+    #[must_use]
+    pub fn accesses(&self) -> Vec<Access> {
+        assert!(!self.is_trial(), "a trial run should not be committed");
+        let mut rows = Vec::from_iter(&self.rows);
+        rows.sort_unstable_by_key(|row| &row.key);
+        let access = |row: &Row| Access {
+            key: row.key.clone(),
+            version: row.stored.version(),
+            is_written: row.is_written,
+            edit: row.edit(),
+        };
+        rows.into_iter().map(access).collect()
+    }
+
+    fn push(&mut self, key: Key, stored: Snapshot) {
+        self.indexes.insert(key.clone(), self.rows.len());
+        let row = Row::new(key, stored);
+        self.bytes += row.bytes();
+        self.rows.push(row);
+    }
+
+    fn row(&self, key: &Key) -> &Row {
+        &self.rows[self.indexes[key]]
+    }
+
+    fn update(&mut self, key: &Key, change: impl FnOnce(&mut Row)) {
+        let row = &mut self.rows[self.indexes[key]];
+        self.bytes -= row.bytes();
+        change(row);
+        self.bytes += row.bytes();
+    }
+}
+
+/// Scripts.
+impl Workspace {
+    /// Whether the run has assumed anything, so that it must be repeated.
+    #[must_use]
+    pub fn is_trial(&self) -> bool {
+        self.rows.len() > self.locked
+    }
+
+    /// Makes the later runs assume nothing, because the script does something that should not be repeated.
+    pub fn end_trials(&mut self) {
+        self.trials = TRIALS_MAX;
+    }
+
+    /// Makes the script a bulk script.
+    pub fn begin_bulk(&mut self) {
+        self.end_trials();
+        self.queued.get_or_insert_default();
+    }
+
+    /// The keys that a bulk script has deleted without a lock, or `None` for another script. The caller must either
+    /// delete each and take it out, or lock it, which makes its delete a part of the transaction.
+    pub fn queued_deletes(&mut self) -> Option<&mut BTreeSet<Key>> {
+        self.queued.as_mut()
+    }
+
+    /// Like [`Workspace::run`], but may assume keys or queue deletes. In a trial run, `None` means that it should end.
+    /// Otherwise, it can also mean that a batch of deletes is due.
+    ///
+    /// # Errors
+    /// Like [`Workspace::run`].
+    pub fn run_for_script(&mut self, call: &Call) -> Result<Option<Reply>, Abort> {
+        if call.is_delete() && self.deletes + call.keys().len() > BULK_DELETES {
+            self.deletes += call.keys().len();
+            self.begin_bulk();
+        }
+        if self.queued.as_ref().is_some_and(|queued| queued.len() >= BULK_DELETES || self.is_trial()) {
+            return Ok(None);
+        }
+        if self.queued.is_some() && call.is_delete() {
+            return self.delete_in_bulk(call).map(Some);
+        }
+        if self.trials < TRIALS_MAX && self.trial_calls < TRIAL_CALLS << self.trials {
+            self.assume(call);
+        } else if self.is_trial() {
+            return Ok(None);
+        }
+        let reply = self.run(call)?;
+        if reply.is_some() && call.is_delete() {
+            self.deletes += call.keys().len();
+        }
+        Ok(reply)
+    }
+
+    fn assume(&mut self, call: &Call) {
+        for key in call.keys() {
+            if !self.contains(key) {
+                self.push(key.clone(), Snapshot::default());
+            }
+        }
+        if self.is_trial() {
+            self.trial_calls += 1;
+            for key in call.read_keys() {
+                if self.is_omitted(key) {
+                    self.update(key, |row| row.changed = Some(Changed::deleted()));
+                }
+            }
+        }
+    }
+
+    /// A key without a lock counts as existing.
+    fn delete_in_bulk(&mut self, call: &Call) -> Result<Reply, Abort> {
+        let mut count = 0;
+        for key in call.keys() {
+            count += usize::from(if self.contains(key) {
+                self.run(&Call::new("del", key.clone(), []))? == Some(true.into())
+            } else {
+                self.queued.get_or_insert_default().insert(key.clone())
+            });
+        }
+        Ok(Reply::count(count))
+    }
+}
+
+/// Omitted values. Their keys must be loaded.
+impl Workspace {
+    /// Whether the present value of `key` is only at its primary.
+    #[must_use]
+    pub fn is_omitted(&self, key: &Key) -> bool {
+        let row = self.row(key);
+        row.is_omitted() && row.entry(&self.txn).is_some()
+    }
+
+    /// Whether the dry runs of `key` have cost as much as its value would.
+    #[must_use]
+    pub fn is_worth_fetching(&self, key: &Key) -> bool {
+        let row = self.row(key);
+        row.rent_bytes >= row.stored.omitted_bytes
+    }
+
+    /// Returns the program that runs `calls`, which all have the same single key, at its primary.
+    #[must_use]
+    pub fn dry_run(&self, calls: Vec<Call>) -> Program {
+        let row = self.row(calls[0].key());
+        self.program(row, calls, row.edit())
+    }
+
+    /// Takes the changes from the `replies` to a [`Workspace::dry_run`], and leaves those of its calls.
+    pub fn finish_dry_run(&mut self, program: &Program, replies: &mut Replies) {
+        self.update(program.key(), |row| {
+            row.is_written |= program.has(crate::Flags::WRITE);
+            row.rent_bytes += DRY_RUN_BYTES;
+            let Some(Reply::Edit(edit)) = replies.pop() else { return };
+            row.rent_bytes += 2 * (edit.value_bytes() + edit.overhead_bytes());
+            let Edit { mut entry, delta, keeps_expiry } = *edit;
+            entry.iter_mut().filter(|_| keeps_expiry).for_each(|entry| entry.expiry = row.stored.expiry());
+            row.changed = Some(Box::new(Changed { entry, delta: delta.map(|delta| *delta) }));
+        });
+    }
+
+    /// Returns the program that reads the omitted value of `key`.
+    #[must_use]
+    pub fn fetch(&self, key: &Key) -> Program {
+        self.program(self.row(key), vec![Call::new("export", key.clone(), [])], None)
+    }
+
+    /// Takes the value from the `replies` to a [`Workspace::fetch`].
+    ///
+    /// # Errors
+    /// Like [`Workspace::run`].
+    pub fn finish_fetch(&mut self, key: &Key, replies: Replies) -> Result<(), Abort> {
+        let Some(Reply::Bulk(bytes)) = replies.into_iter().next() else { return Ok(()) };
+        _ = self.txn.spend(bytes.len());
+        self.txn.check_work()?;
+        let mut value = Value::Flat(bytes);
+        self.update(key, |row| {
+            let Some(stored) = &mut row.stored.entry else { return };
+            if stored.kind != Kind::String {
+                value = value.to_sequence().into();
+            }
+            if let Some(Changed { entry: Some(entry), delta: Some(delta) }) = row.changed.as_deref_mut() {
+                entry.value = delta.apply(entry.kind, value.clone(), usize::MAX).unwrap_or_default();
+            }
+            stored.value = value;
+            row.stored.omitted_bytes = 0;
+        });
+        self.check_size(0)
+    }
+
+    /// Returns how to run `LMOVE` or one of its relatives without fetching a collection. Returns `None` for any other
+    /// command, and for one that fails for the type of its destination.
+    #[must_use]
+    pub fn as_move(&self, call: &Call) -> Option<Move> {
+        let kind_of = |key| self.row(key).entry(&self.txn).map(|entry| entry.kind);
+        let by_end =
+            |index, names: [&'static str; 2]| Some(names[usize::from(call.choice(index, ENDS).ok()?)]);
+        let (kind, take, put) = match call.spec.name {
+            "lmpop" | "zmpop" => {
+                let first = call.keys().iter().find(|key| kind_of(key).is_some())?;
+                return Some(Move { take: call.narrowed_to(first), put: None });
+            }
+            "lmove" => (Kind::List, by_end(3, ["lpop", "rpop"])?, by_end(4, ["lpush", "rpush"])?),
+            "rpoplpush" => (Kind::List, "rpop", "lpush"),
+            "smove" => (Kind::Set, "srem", "sadd"),
+            _ => return None,
+        };
+        let take = Call::new(take, call.key().clone(), (kind == Kind::Set).then(|| call.get(3).clone()));
+        let destination = &call.keys()[1];
+        kind_of(destination)
+            .is_none_or(|other| other == kind)
+            .then(|| Move { take, put: Some((put, destination.clone())) })
+    }
+
+    fn program(&self, row: &Row, calls: Vec<Call>, earlier: Option<Edit>) -> Program {
+        let mut program = Program::of(calls, self.txn.wall()).expect("a dry run should have one key");
+        program.watch(row.key.clone(), Condition::Versions(row.stored.version().into_iter().collect()));
+        program.dry_run = Some(Box::new(DryRun { earlier }));
+        program
+    }
+}
+
+impl Move {
+    /// Returns the command that adds what [`Move::take`] has taken, given its `reply`.
+    #[must_use]
+    pub fn put(self, reply: &Reply) -> Option<Call> {
+        let member = match reply {
+            Reply::Bulk(item) => item,
+            Reply::Integer(1) => self.take.get(2),
+            _ => return None,
+        };
+        self.put.map(|(name, key)| Call::new(name, key, [member.clone()]))
+    }
+}
+
+impl Snapshot {
+    /// Takes a snapshot of a stored entry. It has the value only if that `is_read` and small.
+    #[must_use]
+    pub fn new(mut entry: Option<Entry>, is_read: bool) -> Snapshot {
+        let omitted = entry.as_mut().filter(|entry| !is_read || entry.value.len() > COPIED_BYTES_MAX);
+        let omitted_bytes = omitted.map_or(0, |entry| mem::take(&mut entry.value).len());
+        Snapshot { entry, omitted_bytes }
+    }
+
+    fn version(&self) -> Option<Version> {
+        self.entry.as_ref().map(|entry| entry.version)
+    }
+
+    fn expiry(&self) -> Option<shoal_types::Expiry> {
+        self.entry.as_ref()?.expiry
+    }
+
+    fn bytes(&self) -> usize {
+        self.entry.as_ref().map_or(0, |entry| entry.value.len())
+    }
+}
+
+impl Row {
+    fn new(key: Key, stored: Snapshot) -> Row {
+        Row { key, stored, changed: None, is_written: false, rent_bytes: 0 }
+    }
+
+    fn entry(&self, txn: &Txn) -> Option<&Entry> {
+        match &self.changed {
+            Some(changed) => changed.entry.as_ref(),
+            None => self.stored.entry.as_ref().filter(|entry| !entry.is_expired(txn.now())),
+        }
+    }
+
+    fn is_omitted(&self) -> bool {
+        let has_base = |changed: &Changed| changed.delta.as_ref().is_some_and(|delta| delta.base.is_some());
+        self.stored.omitted_bytes > 0 && self.changed.as_deref().is_none_or(has_base)
+    }
+
+    /// Moves a changed value out, so that a command can change it in place.
+    fn lend(&mut self, txn: &Txn) -> txn::Row {
+        let key = self.key.clone();
+        match &mut self.changed {
+            Some(changed) => {
+                txn::Row { key, entry: changed.entry.take(), version: None, delta: changed.delta.take() }
+            }
+            None => txn::Row::new((key, self.entry(txn).cloned())),
+        }
+    }
+
+    fn take_back(&mut self, txn::Row { entry, version, delta, .. }: txn::Row) {
+        if version.is_some() || self.changed.is_some() {
+            **self.changed.get_or_insert_with(Changed::deleted) = Changed { entry, delta };
+        }
+    }
+
+    fn edit(&self) -> Option<Edit> {
+        let Changed { entry, delta } = self.changed.as_deref()?;
+        let delta = delta.as_ref().filter(|delta| self.is_omitted() || is_shorter(delta, entry.as_ref()));
+        Some(Edit::new(entry.as_ref(), delta, self.stored.expiry()))
+    }
+
+    fn bytes(&self) -> usize {
+        let changed = self.changed.as_deref().map_or(0, |changed| match &changed.delta {
+            Some(delta) if self.is_omitted() => delta.value_bytes(),
+            _ => changed.bytes(),
+        });
+        ROW_BYTES + self.key.as_bytes().len() + self.stored.bytes() + changed
+    }
+}
+
+impl Changed {
+    fn deleted() -> Box<Changed> {
+        Box::new(Changed { entry: None, delta: None })
+    }
+
+    fn bytes(&self) -> usize {
+        self.entry.as_ref().map_or(0, |entry| entry.value.len())
+    }
+}
+
+/// The primary assigns the versions, so any will do here.
+fn begin(context: Context, wall: UnixMs) -> Txn {
+    let mut txn = Txn::new([], context);
+    txn.begin(Version::new(0, 0), wall);
+    txn
+}

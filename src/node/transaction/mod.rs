@@ -1,0 +1,403 @@
+//! Coordinates a transaction across slots: locks its keys, runs its commands in a [`Workspace`], and commits. The rules
+//! are in [`crate::replication::transaction`].
+//!
+//! Invariant: a transaction that lacks memory releases its locks before it waits for more, because those that have the
+//! memory may be waiting for the locks.
+
+mod commit;
+mod locks;
+pub(super) mod message;
+mod script;
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use self::commit::Proposal;
+pub(super) use self::commit::recover_orphans;
+pub(super) use self::locks::Locks;
+use super::batch::Batch;
+use super::coordinator::Coordinator;
+use super::error::NodeError;
+use super::memory::ReadBudget;
+use super::operation::Operation;
+use super::throttle::Turn;
+use crate::commands::{Abort, Access, Call, Program, Replies, Reply, ReplySize, Workspace};
+use crate::link::BATCH_BYTES_MAX;
+use crate::replicas::{Claim, Outcome, Refusal};
+use crate::replication::transaction::Verdict;
+use crate::runtime::{Account, MemoryPermit, SMALL_VALUE_BYTES, block_in_place};
+use crate::types::{Key, Slot};
+
+/// A transaction up to this size is never refused for the memory of other transactions at a primary.
+const SMALL_BYTES: usize = 64 << 10;
+/// The number of commands that run without a pause.
+const CALLS_PER_TURN: usize = 256;
+/// A command with more keys than this counts as expensive.
+const CHEAP_KEYS_MAX: usize = 4096;
+/// The limit on everything but values in one slot's intent, which must fit in a frame.
+const INTENT_HEAD_BYTES_MAX: usize = 2 << 20;
+
+/// A transaction across slots, with all of its attempts.
+pub(crate) struct Transaction {
+    /// The keys of the current attempt.
+    pub(crate) workspace: Workspace,
+    coordinator: Arc<Coordinator>,
+    limits: TransactionLimits,
+    /// `None` once the attempt has committed or aborted.
+    locks: Option<Locks>,
+    began_us: u64,
+    deadline: Instant,
+    /// The time that the attempt's scripts have run.
+    script_time: Duration,
+    memory: MemoryPermit,
+    /// The memory of the run's replies and messages.
+    output_bytes: usize,
+    /// The memory of a suspended script.
+    heap_bytes: usize,
+    /// The memory to reserve before the next attempt.
+    wanted_bytes: usize,
+    /// Whether the commands need the tenant's turn.
+    is_expensive: bool,
+    /// Whether an attempt has lost its locks.
+    was_aborted: bool,
+    waited_for: Option<Key>,
+}
+
+/// What a client's transaction may use.
+pub(crate) struct TransactionLimits {
+    pub(crate) memory: Account,
+    pub(crate) turn: Turn,
+    /// The limit on its keys, values and replies.
+    pub(crate) bytes_max: usize,
+    /// The time for all attempts. Each wait has a request timeout.
+    pub(crate) timeout: Duration,
+    /// The locks of a client that may only read are not renewed, so that it cannot hold up writers.
+    pub(crate) may_write: bool,
+}
+
+/// Why an attempt has ended early.
+#[derive(Debug)]
+pub(crate) enum Stop {
+    /// Nothing was written. Call [`Transaction::restart`].
+    Restart,
+    Failed(NodeError),
+}
+
+impl Transaction {
+    pub(super) fn new(coordinator: Arc<Coordinator>, limits: TransactionLimits) -> Transaction {
+        coordinator.metrics.transactions.inc();
+        let began_us = coordinator.executor.scripts.clock().now_us();
+        Transaction {
+            workspace: empty_workspace(&coordinator, &limits),
+            locks: Some(Locks::new(&coordinator, began_us, limits.may_write)),
+            began_us,
+            deadline: Instant::now() + limits.timeout,
+            script_time: Duration::ZERO,
+            memory: MemoryPermit::default(),
+            output_bytes: 0,
+            heap_bytes: 0,
+            wanted_bytes: 0,
+            is_expensive: false,
+            was_aborted: false,
+            waited_for: None,
+            coordinator,
+            limits,
+        }
+    }
+
+    /// Releases the locks, and begins another attempt with the same priority.
+    pub(crate) async fn restart(&mut self) -> Result<(), NodeError> {
+        self.coordinator.metrics.transaction_restarts.inc();
+        self.locks = None;
+        self.workspace = empty_workspace(&self.coordinator, &self.limits);
+        self.script_time = Duration::ZERO;
+        self.heap_bytes = 0;
+        self.output_bytes = 0;
+        if Instant::now() >= self.deadline {
+            return Err(NodeError::Overloaded(
+                "transaction timed out after conflicts with others (--body-timeout)".into(),
+            ));
+        }
+        self.memory = MemoryPermit::default();
+        self.limits.memory.grow(&mut self.memory, self.wanted_bytes).await?;
+        tokio::task::yield_now().await;
+        self.locks = Some(Locks::new(&self.coordinator, self.began_us, self.limits.may_write));
+        Ok(())
+    }
+
+    /// Locks keys that the attempt has not locked yet, and begins a run of its commands at the present time.
+    pub(crate) async fn begin_run(&mut self, claims: Vec<Claim>) -> Result<(), Stop> {
+        self.output_bytes = 0;
+        self.lock(claims).await?;
+        let executor = &self.coordinator.executor;
+        let mut context = executor.context(executor.clock.uptime_ms());
+        context.seed = self.began_us;
+        self.workspace.set_time(context, executor.scripts.clock().wall());
+        Ok(())
+    }
+
+    /// Runs commands whose keys are locked, and appends their replies.
+    pub(crate) async fn run(&mut self, calls: &[Call], replies: &mut Vec<Reply>) -> Result<(), Stop> {
+        let alike = calls.chunk_by(|one, next| one.keys().len() == 1 && next.keys().len() == 1);
+        for calls in Vec::from_iter(alike.flat_map(|calls| calls.chunks(CALLS_PER_TURN))) {
+            let before = replies.len();
+            match calls {
+                [call] => replies.push(self.run_one(call).await?),
+                _ => replies.extend(self.run_by_key(calls).await?),
+            }
+            self.count_output(ReplySize::of(&replies[before..]).memory_bytes())?;
+            if before / CALLS_PER_TURN < replies.len() / CALLS_PER_TURN {
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reserves `bytes` more for the run's replies and messages.
+    pub(crate) fn count_output(&mut self, bytes: usize) -> Result<(), Stop> {
+        self.output_bytes += bytes;
+        self.reserve()
+    }
+
+    /// Commits the run, and returns whether the write is degraded. `publish` runs before any key is unlocked.
+    pub(crate) async fn commit(&mut self, publish: Option<BoxFuture<'static, ()>>) -> Result<bool, Stop> {
+        let mut slots = Vec::from_iter(self.workspace.keys().map(|(key, ..)| key.slot()));
+        slots.sort_unstable();
+        slots.dedup();
+        if slots.is_empty() {
+            futures_util::future::OptionFuture::from(publish).await;
+            return Ok(false);
+        }
+        let has_quorum = self.coordinator.membership.check_quorum().map_err(NodeError::from);
+        let prepares = if self.workspace.has_writes() || publish.is_some() {
+            has_quorum.map(|()| true)?
+        } else {
+            // While slots move, a large reader would lose some lock in every attempt. Preparing outlasts that.
+            self.was_aborted && has_quorum.is_ok()
+        };
+        let accesses = prepares.then(|| self.workspace.accesses());
+        accesses.iter().try_for_each(|accesses| check_intents(accesses))?;
+        let locks = self.locks.take().expect("an attempt should commit once");
+        match (Proposal { locks, slots, accesses, publish }).commit(self.coordinator.clone()).await? {
+            Verdict::Committed => Ok(self.count_if_degraded()),
+            Verdict::Aborted => {
+                self.was_aborted = true;
+                Err(Stop::Restart)
+            }
+            Verdict::Prepared | Verdict::Unknown => Err(Stop::Failed(NodeError::ForwardFailed(
+                "the transaction may have been applied, but one of its slots has lost all replicas".into(),
+            ))),
+        }
+    }
+
+    /// Returns the memory of the replies, and the last key for which the transaction has waited.
+    pub(crate) fn finish(self) -> (MemoryPermit, Option<Key>) {
+        (self.memory, self.waited_for)
+    }
+
+    async fn lock(&mut self, mut claims: Vec<Claim>) -> Result<(), Stop> {
+        locks::merge(&mut claims);
+        for claims in claims.chunks(locks::CLAIMS_AT_ONCE) {
+            let locks = self.locks.as_mut().expect("an attempt should lock before it commits");
+            let acquired =
+                locks.acquire(&self.coordinator, claims, self.coordinator.membership.deadline()).await;
+            self.waited_for = locks.waited_for.take().or(self.waited_for.take());
+            self.workspace.load(acquired?);
+            self.reserve()?;
+            if claims.len() == locks::CLAIMS_AT_ONCE {
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn run_one(&mut self, call: &Call) -> Result<Reply, Stop> {
+        let omitted = call.read_keys().iter().filter(|key| self.workspace.is_omitted(key));
+        let omitted = Vec::from_iter(omitted.cloned());
+        if call.keys().len() == 1 || omitted.is_empty() {
+            self.is_expensive |= call.keys().len() > CHEAP_KEYS_MAX;
+            return self.run_alone(call).await;
+        }
+        let Some(steps) = self.workspace.as_move(call).filter(|_| call.keys()[0] != call.keys()[1]) else {
+            self.fetch(omitted).await?;
+            return self.run_alone(call).await;
+        };
+        let reply = self.run_alone(&steps.take).await?;
+        if let Some(put) = steps.put(&reply) {
+            self.run_alone(&put)
+                .await?
+                .into_result()
+                .map_err(|error| NodeError::TooLarge(error.message.into()))?;
+        }
+        Ok(reply)
+    }
+
+    async fn run_alone(&mut self, call: &Call) -> Result<Reply, Stop> {
+        Ok(self.run_by_key(std::slice::from_ref(call)).await?.remove(0))
+    }
+
+    /// Runs commands that each have one key, or need no omitted value. All dry runs share one round trip.
+    async fn run_by_key(&mut self, calls: &[Call]) -> Result<Vec<Reply>, Stop> {
+        let mut remote = BTreeMap::<&Key, Vec<usize>>::new();
+        let mut replies = Vec::with_capacity(calls.len());
+        let run_local = |workspace: &mut Workspace| {
+            for (index, call) in calls.iter().enumerate() {
+                let key = &call.keys()[0];
+                let reply = if remote.contains_key(key) { None } else { workspace.run(call)? };
+                if reply.is_none() {
+                    remote.entry(key).or_default().push(index);
+                }
+                replies.push(reply.unwrap_or(Reply::Null));
+            }
+            Ok(())
+        };
+        self.compute(calls.len(), run_local).await?;
+        if !remote.is_empty() {
+            // Boxed to keep the common future small.
+            Box::pin(self.dry_run(calls, remote, &mut replies)).await?;
+        }
+        Ok(replies)
+    }
+
+    /// Runs the `calls` that `remote` lists for each key, and fills in their `replies`.
+    async fn dry_run(
+        &mut self,
+        calls: &[Call],
+        remote: BTreeMap<&Key, Vec<usize>>,
+        replies: &mut [Reply],
+    ) -> Result<(), Stop> {
+        let due = Vec::from_iter(
+            remote.keys().copied().filter(|key| self.workspace.is_worth_fetching(key)).cloned(),
+        );
+        let own_calls = |indexes: &Vec<usize>| indexes.iter().map(|index| calls[*index].clone()).collect();
+        let programs = remote.values().map(|indexes| self.workspace.dry_run(own_calls(indexes)).into());
+        let programs: Vec<Arc<Program>> = programs.collect();
+        for ((program, indexes), mut own) in
+            programs.iter().zip(remote.values()).zip(self.read(&programs).await?)
+        {
+            self.workspace.finish_dry_run(program, &mut own);
+            indexes.iter().zip(own).for_each(|(index, reply)| replies[*index] = reply);
+        }
+        self.fetch(due).await
+    }
+
+    /// Fetches the values of those `keys` that are omitted.
+    async fn fetch(&mut self, mut keys: Vec<Key>) -> Result<(), Stop> {
+        keys.retain(|key| self.workspace.is_omitted(key));
+        keys.sort_unstable();
+        keys.dedup();
+        for keys in keys.chunks(CALLS_PER_TURN) {
+            let programs = Vec::from_iter(keys.iter().map(|key| Arc::new(self.workspace.fetch(key))));
+            let mut values = keys.iter().zip(Box::pin(self.read(&programs)).await?);
+            self.compute(keys.len(), |workspace| {
+                values.try_for_each(|(key, value)| workspace.finish_fetch(key, value))
+            })
+            .await?;
+            self.reserve()?;
+        }
+        Ok(())
+    }
+
+    /// Sends dry runs to their primaries.
+    async fn read(&mut self, programs: &[Arc<Program>]) -> Result<Vec<Replies>, Stop> {
+        let TransactionLimits { memory, turn, bytes_max, .. } = &self.limits;
+        let budget = &ReadBudget::new(memory.clone(), turn.clone(), *bytes_max)
+            .starting_with(mem::take(&mut self.memory));
+        let operations = &Vec::from_iter(programs.iter().cloned().map(Operation::Run));
+        let deadline = self.coordinator.membership.deadline();
+        let results = Batch { coordinator: &self.coordinator, operations, budget, deadline }.run().await;
+        self.memory = budget.keep(*bytes_max.max(&self.wanted_bytes));
+        let replies = results.into_iter().map(|result| match result.map(|done| done.outcome) {
+            Ok(Outcome::Ran { replies, tally, .. }) => {
+                self.workspace.tally().append(tally);
+                Ok(replies)
+            }
+            Ok(_) | Err(NodeError::PreconditionFailed(_)) => Err(Stop::Restart),
+            Err(error) if error.may_be_applied() => Err(NodeError::Undecided(error.to_string()).into()),
+            Err(error) => Err(error.into()),
+        });
+        replies.collect()
+    }
+
+    /// Runs that many `calls` at this node, within the allowance of a program.
+    async fn compute(
+        &mut self,
+        calls: usize,
+        work: impl FnOnce(&mut Workspace) -> Result<(), Abort>,
+    ) -> Result<(), Stop> {
+        let throttle = &self.coordinator.executor.throttle;
+        let run = |allowance| {
+            self.workspace.allow(allowance);
+            (work(&mut self.workspace), self.workspace.work_bytes())
+        };
+        let result = if self.is_expensive {
+            let _turn = self.limits.turn.take(self.coordinator.membership.deadline()).await?;
+            block_in_place(|| throttle.expensive(|allowance| run(allowance).0))
+        } else {
+            throttle.cheap(calls, run)
+        };
+        if result == Err(Refusal::NeedsTurn) {
+            self.is_expensive = true;
+            return Err(Stop::Restart);
+        }
+        Ok(result.map_err(NodeError::from)?)
+    }
+
+    /// Adjusts the reservation to the present size.
+    fn reserve(&mut self) -> Result<(), Stop> {
+        self.workspace.check_size(self.output_bytes)?;
+        self.locks.iter_mut().for_each(|locks| locks.is_large = self.workspace.bytes() > SMALL_BYTES);
+        let bytes = self.workspace.bytes() + self.output_bytes + self.heap_bytes;
+        if bytes > SMALL_VALUE_BYTES && !self.limits.memory.try_charge(&mut self.memory, bytes) {
+            self.wanted_bytes = 2 * bytes;
+            return Err(Stop::Restart);
+        }
+        self.memory = mem::take(&mut self.memory).shrink_to(bytes.max(self.wanted_bytes));
+        Ok(())
+    }
+
+    fn count_if_degraded(&self) -> bool {
+        let Coordinator { replicas, metrics, .. } = &*self.coordinator;
+        let is_degraded = |slot: Slot| replicas.row(slot).is_some_and(|row| replicas.is_degraded(slot, &row));
+        let is_degraded =
+            self.workspace.keys().any(|(key, _, is_written)| is_written && is_degraded(key.slot()));
+        metrics.degraded_writes.inc_by(is_degraded.into());
+        is_degraded
+    }
+}
+
+impl From<NodeError> for Stop {
+    fn from(error: NodeError) -> Stop {
+        Stop::Failed(error)
+    }
+}
+
+impl From<Abort> for Stop {
+    fn from(abort: Abort) -> Stop {
+        Stop::Failed(Refusal::from(abort).into())
+    }
+}
+
+fn empty_workspace(Coordinator { executor, .. }: &Coordinator, limits: &TransactionLimits) -> Workspace {
+    Workspace::new(executor.context(executor.clock.uptime_ms()), executor.clock.wall(), limits.bytes_max)
+}
+
+/// Checks that each slot's part of `accesses` fits in a frame. One value can be of any size that its replicas accept.
+fn check_intents(accesses: &[Access]) -> Result<(), NodeError> {
+    for intent in
+        accesses.chunk_by(|one, next| one.key.slot() == next.key.slot()).filter(|intent| intent.len() > 1)
+    {
+        let [head_bytes, value_bytes] = message::sizes(intent);
+        if head_bytes > INTENT_HEAD_BYTES_MAX || value_bytes > BATCH_BYTES_MAX {
+            return Err(NodeError::TooLarge(format!(
+                "too much written in one slot: the fixed limits are {INTENT_HEAD_BYTES_MAX} bytes of keys and metadata, and {BATCH_BYTES_MAX} bytes of values"
+            )));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,236 @@
+//! Runs a script in a transaction. It stays on its script thread for as long as the workspace has what it needs.
+//!
+//! Invariant: a script never has a thread while it waits for another node.
+
+use std::mem;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::{Stop, Transaction, empty_workspace};
+use crate::commands::{Abort, BULK_DELETES, Call, Invocation, Reply, Workspace};
+use crate::lua::{Execution, Limit, Request, Step, TIME_MAX};
+use crate::node::error::NodeError;
+use crate::node::executor::Executor;
+use crate::node::operation::Operation;
+use crate::node::throttle::SHORT_TIME;
+use crate::replicas::Claim;
+use crate::replication::transaction::Mode;
+use crate::scripts::JobError;
+use crate::types::{Condition, Key, is_injected};
+
+/// The reply to a `PUBLISH` that has yet to happen. Zero would make some scripts skip their further messages.
+const PRESUMED_RECEIVERS: Reply = Reply::Integer(1);
+
+/// One run of one script.
+#[derive(Default)]
+pub(crate) struct ScriptRun {
+    invocation: Arc<Invocation>,
+    /// `None` before the start and after the end.
+    execution: Option<Execution>,
+    time_us: u64,
+    /// The `PUBLISH` commands that wait for the commit, or `None` if the caller gets each at once.
+    pub(crate) messages: Option<Vec<Request>>,
+    /// The memory of the messages that is not reserved yet.
+    message_bytes: usize,
+}
+
+/// Why a script has left its thread.
+enum Pause {
+    Step(Step),
+    /// Other scripts get their turn before it gets this reply.
+    Preempted(Reply),
+}
+
+impl Transaction {
+    /// Prepares to run a script. Its messages wait for the commit if it `defers_messages`.
+    pub(crate) fn begin_script(&self, invocation: Arc<Invocation>, defers_messages: bool) -> ScriptRun {
+        let time_us = self.coordinator.executor.scripts.reserve_times(1).take_us();
+        ScriptRun {
+            invocation,
+            execution: None,
+            time_us,
+            messages: defers_messages.then(Vec::new),
+            message_bytes: 0,
+        }
+    }
+
+    /// Gives a script `reply`, and runs it until it ends or calls a command without keys. It locks further keys in
+    /// `mode`. A trial run ends early instead of waiting, with any reply.
+    pub(crate) async fn resume(
+        &mut self,
+        script: &mut ScriptRun,
+        mode: Mode,
+        mut reply: Reply,
+    ) -> Result<Step, Stop> {
+        loop {
+            let pause = self.run_on_thread(script, reply).await?;
+            self.output_bytes += mem::take(&mut script.message_bytes);
+            self.heap_bytes = script.execution.as_ref().map_or(0, Execution::memory_bytes);
+            if script.execution.is_some() {
+                self.reserve()?;
+            }
+            reply = match pause {
+                Pause::Preempted(reply) => reply,
+                Pause::Step(Step::Request(Request { call: Some(call), .. })) => {
+                    Box::pin(self.serve(&call, mode)).await?
+                }
+                Pause::Step(step @ Step::Request(_)) => return self.delete_queued().await.map(|()| step),
+                Pause::Step(done) => return self.lock_queued().await.map(|()| done),
+            };
+        }
+    }
+
+    async fn run_on_thread(&mut self, script: &mut ScriptRun, reply: Reply) -> Result<Pause, Stop> {
+        let deadline = self.coordinator.membership.deadline();
+        let now = Instant::now();
+        if now >= self.deadline
+            || (now + self.script_time >= deadline && self.workspace.queued_deletes().is_none())
+        {
+            let flag = if now >= self.deadline { "--body-timeout" } else { "--request-timeout" };
+            return Err(
+                NodeError::TooLarge(format!("script exceeded its time limit across slots ({flag})")).into()
+            );
+        }
+        let invocation = script.invocation.clone();
+        let executor = self.coordinator.executor.clone();
+        let mut workspace =
+            mem::replace(&mut self.workspace, empty_workspace(&self.coordinator, &self.limits));
+        let mut own = mem::take(script);
+        let job = move || {
+            let started = executor.clock.uptime();
+            let pause = own.advance(&executor, &mut workspace, reply);
+            Box::new((own, workspace, pause, executor.clock.uptime() - started))
+        };
+        let ran =
+            self.coordinator.executor.scripts.engine().run(&invocation.rights.tenant, deadline, job).await;
+        let (own, workspace, pause, time) = *ran.map_err(|error| match error {
+            JobError::Expired => NodeError::behind("scripts"),
+            JobError::Panicked => {
+                NodeError::Undecided("internal error while running the script; see the node's log".into())
+            }
+        })?;
+        *script = own;
+        self.workspace = workspace;
+        self.script_time += time;
+        Ok(pause?)
+    }
+
+    /// Runs a command for which the workspace lacks something.
+    async fn serve(&mut self, call: &Call, mode: Mode) -> Result<Reply, Stop> {
+        if self.workspace.queued_deletes().is_some_and(|queued| queued.len() >= BULK_DELETES) {
+            self.delete_queued().await?;
+            if call.is_delete()
+                && let Some(reply) = self.workspace.run_for_script(call)?
+            {
+                return Ok(reply);
+            }
+        }
+        let unlocked = call.keys().iter().filter(|key| !self.workspace.contains(key));
+        self.lock(unlocked.map(|key| Claim { key: key.clone(), mode, is_read: true }).collect()).await?;
+        self.run_one(call).await
+    }
+
+    /// Applies the deletes of a bulk script at once. A key that another transaction has locked joins this one instead,
+    /// so that the script waits and wounds with its own age.
+    async fn delete_queued(&mut self) -> Result<(), Stop> {
+        let keys = self.workspace.queued_deletes().map(mem::take).unwrap_or_default();
+        let deletes = Vec::from_iter(keys.into_iter().map(|key| Operation::Delete(key, Condition::Always)));
+        for batch in Vec::from_iter(&deletes).chunks(BULK_DELETES) {
+            for result in
+                Box::pin(self.coordinator.try_run(batch, None, self.coordinator.membership.deadline())).await
+            {
+                match result {
+                    Ok(_) => {}
+                    Err(NodeError::Locked(_)) if is_injected("bulk-skips-locked") => {}
+                    Err(NodeError::Locked(key)) => {
+                        _ = self.workspace.queued_deletes().map(|queued| queued.insert(key))
+                    }
+                    Err(error) => return Err(error.into()),
+                }
+            }
+        }
+        self.lock_queued().await
+    }
+
+    /// Makes the queued deletes a part of the transaction.
+    async fn lock_queued(&mut self) -> Result<(), Stop> {
+        let claim = |key: &Key| Claim { key: key.clone(), mode: Mode::Exclusive, is_read: false };
+        let claims =
+            self.workspace.queued_deletes().iter().flat_map(|queued| queued.iter()).map(claim).collect();
+        self.lock(claims).await
+    }
+}
+
+impl ScriptRun {
+    /// Call this on a script thread.
+    fn advance(
+        &mut self,
+        executor: &Executor,
+        workspace: &mut Workspace,
+        reply: Reply,
+    ) -> Result<Pause, Abort> {
+        let engine = executor.scripts.engine();
+        let invocation = self.invocation.clone();
+        let tenant = &invocation.rights.tenant;
+        let mut execution =
+            self.execution.take().unwrap_or_else(|| Execution::new(engine.vm(tenant), invocation.clone()));
+        let pause = match self.run(executor, &mut execution, workspace, reply) {
+            // The error may be due to an assumption.
+            Ok(Pause::Step(_)) | Err(_) if workspace.is_trial() => Ok(Pause::Step(Step::Done(Reply::Null))),
+            Err(Abort::OverAllowance) => Err(Abort::TooLarge(Limit::Time.to_string())),
+            pause => pause,
+        };
+        if let Ok(Pause::Step(Step::Done(_))) | Err(_) = pause {
+            workspace.tally().append(mem::take(&mut execution.tally));
+            let mut vm = execution.into_vm();
+            if workspace.is_trial() {
+                vm.take_log();
+            }
+            engine.release(tenant, vm);
+        } else {
+            self.execution = Some(execution);
+        }
+        pause
+    }
+
+    fn run(
+        &mut self,
+        executor: &Executor,
+        execution: &mut Execution,
+        workspace: &mut Workspace,
+        mut reply: Reply,
+    ) -> Result<Pause, Abort> {
+        let preempt_at = executor.clock.uptime() + SHORT_TIME;
+        execution.grant(TIME_MAX, self.time_us);
+        workspace.allow(executor.throttle.allowance_max());
+        loop {
+            let request = match execution.resume(reply).map_err(|limit| Abort::TooLarge(limit.to_string()))? {
+                Step::Request(request) => request,
+                done => return Ok(Pause::Step(done)),
+            };
+            reply = match (&request.call, &mut self.messages) {
+                (Some(call), _) => match workspace.run_for_script(call)? {
+                    Some(reply) => reply,
+                    None => return Ok(Pause::Step(Step::Request(request))),
+                },
+                (None, Some(messages)) if request.is_publish() => {
+                    self.message_bytes +=
+                        request.arguments.iter().map(|text| text.len() + size_of::<Request>()).sum::<usize>();
+                    messages.push(request);
+                    PRESUMED_RECEIVERS
+                }
+                (None, _) => {
+                    if request.is_scan() {
+                        workspace.begin_bulk();
+                    }
+                    workspace.end_trials();
+                    return Ok(Pause::Step(Step::Request(request)));
+                }
+            };
+            if executor.clock.uptime() >= preempt_at {
+                return Ok(Pause::Preempted(reply));
+            }
+        }
+    }
+}

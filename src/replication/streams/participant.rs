@@ -1,0 +1,156 @@
+//! A primary's side of a [transaction](crate::transaction). `prepare` and `end` are writes, so each runs once, and a
+//! retry gets the recorded verdict.
+//!
+//! Invariant: an intent appears and disappears only by a record.
+
+use std::sync::Arc;
+
+use shoal_types::{Slot, UptimeMs};
+
+use super::replica::Replica;
+use super::{Change, Completion, Output, Payload, Permit, Refusal, Request, Streams};
+use crate::transaction::{CommitId, Evidence, Grant, Intent, Mode, Token, TransactionId, Verdict};
+use crate::{Condition, Keys, Routes};
+
+impl<P: Payload> Streams<P> {
+    /// Returns whether a write within one slot must not use `key` now (rule 1). It can wait with [`Mode::Plain`].
+    pub fn blocks_write(&self, key: &P::Name) -> bool {
+        self.shard.locks.is_locked(key, Mode::Plain, None) && self.shard.config.has(Condition::WriteWaits)
+    }
+
+    /// Returns whether a read outside a transaction must not use `key` now (rule 4). It can wait with [`Mode::Shared`].
+    pub fn blocks_read(&self, key: &P::Name) -> bool {
+        self.shard.locks.is_in_doubt(key) && self.shard.config.has(Condition::ReadWaits)
+    }
+
+    /// Returns the memory that the store must keep free for intents.
+    pub fn reserved_bytes(&self) -> usize {
+        self.shard.locks.added_bytes()
+    }
+
+    /// Returns the memory of all locks and intents.
+    pub fn lock_bytes(&self) -> usize {
+        self.shard.locks.bytes()
+    }
+
+    /// Locks keys of `slot`, or queues for them (rules 1 and 2). Once they are held, the store has their values. This
+    /// can be repeated.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal::NotPrimary`].
+    pub fn lock<'k>(
+        &mut self,
+        slot: Slot,
+        id: TransactionId,
+        keys: impl Iterator<Item = (&'k P::Name, Mode)> + Clone,
+        outputs: &mut Vec<Output<P>>,
+    ) -> Result<Grant<P::Name>, Refusal>
+    where
+        P::Name: 'k,
+    {
+        let epoch = self.primary(slot)?.row().epoch;
+        Ok(self.shard.locks.lock(slot, epoch, id, keys, outputs))
+    }
+
+    /// Releases the locks of a transaction that writes nothing, and returns whether they have lasted (rule 4). If so,
+    /// it has committed in this slot once it has passed a [barrier](Streams::barrier).
+    pub fn confirm(
+        &mut self,
+        slot: Slot,
+        id: TransactionId,
+        token: Option<Token>,
+        outputs: &mut Vec<Output<P>>,
+    ) -> bool {
+        let has_lasted = self.has_token(slot, id, token) || !self.shard.config.has(Condition::ReaderConfirms);
+        self.shard.locks.unlock(slot, id, outputs);
+        has_lasted
+    }
+
+    /// Replicates an intent if what the transaction has read is still current (rule 3). [`Output::Reply`] follows,
+    /// with `Prepared` or `Aborted`, or [`Output::Retry`].
+    ///
+    /// # Errors
+    ///
+    /// Like [`Streams::write`].
+    pub fn prepare(
+        &mut self,
+        now: UptimeMs,
+        routes: &Routes,
+        Permit(request): Permit,
+        intent: Intent<P>,
+        evidence: Evidence,
+        outputs: &mut Vec<Output<P>>,
+    ) -> Result<(), Refusal> {
+        self.check_request(now, routes, &request)?;
+        if intent.added_bytes > 0 && routes.has_full_member(request.slot) {
+            return Err(Refusal::Full);
+        }
+        let id = intent.commit.id;
+        let shard = &self.shard;
+        let is_current = evidence.has_same_versions || self.has_token(request.slot, id, evidence.token);
+        let is_free = !intent.locks.iter().any(|(key, mode)| shard.locks.is_locked(key, *mode, Some(id)));
+        let has_ended = shard.results.get(request.slot, intent.commit.end()).is_some();
+        if (is_current || !shard.config.has(Condition::PrepareValidates))
+            && (is_free || !shard.config.has(Condition::PrepareLocks))
+            && !(has_ended && shard.config.has(Condition::EndIsFinal))
+        {
+            let completion = completion(&request, intent.written.clone(), Verdict::Prepared);
+            self.append(request.slot, Change::Prepare(Arc::new(intent)), completion, outputs);
+        } else {
+            self.append(
+                request.slot,
+                Change::None,
+                completion(&request, Keys::none(), Verdict::Aborted),
+                outputs,
+            );
+        }
+        Ok(())
+    }
+
+    /// Ends a transaction in a slot with `verdict`, unless it has ended there (rules 3 and 5). [`Output::Reply`]
+    /// follows, with the verdict that counts, or [`Output::Retry`]. This needs no permit, because it frees memory.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal::NotPrimary`] or [`Refusal::NoQuorum`].
+    pub fn end(
+        &mut self,
+        now: UptimeMs,
+        routes: &Routes,
+        request: Request,
+        commit: &CommitId,
+        verdict: Verdict,
+        outputs: &mut Vec<Output<P>>,
+    ) -> Result<(), Refusal> {
+        let watermark = self.shard.results.raise_watermark(request.id.coordinator, request.watermark);
+        let replica = self.primary(request.slot)?;
+        routes.check_write(now, request.slot)?;
+        let would_have_result = || {
+            (request.id.number >= watermark && replica.has_history_since(commit.since))
+                || !self.shard.config.has(Condition::LostDecisionDeletes)
+        };
+        let (keys, verdict) = match (self.shard.locks.intent(request.slot, commit.id), verdict) {
+            (Some(_), Verdict::Aborted) => (Keys::none(), verdict),
+            (Some(intent), _) => (intent.written.clone(), verdict),
+            (None, Verdict::Aborted) if would_have_result() => (Keys::none(), verdict),
+            (None, _) => (Keys::none(), Verdict::Unknown),
+        };
+        self.append(
+            request.slot,
+            Change::End(commit.id, verdict),
+            completion(&request, keys, verdict),
+            outputs,
+        );
+        Ok(())
+    }
+
+    fn has_token(&self, slot: Slot, id: TransactionId, token: Option<Token>) -> bool {
+        let current = |replica: &Replica<P>| self.shard.locks.token(slot, replica.row().epoch, id);
+        token.is_some() && token == self.primary(slot).ok().and_then(current)
+    }
+}
+
+fn completion<P: Payload>(request: &Request, keys: Keys, verdict: Verdict) -> Completion<P> {
+    Completion { id: request.id, watermark: request.watermark, keys, reply: P::reply_of(verdict) }
+}
