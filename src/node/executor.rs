@@ -20,7 +20,7 @@ use crate::replicas::{Answer, Attempt, Evaluated, Outcome, Refusal, Replicas, Re
 use crate::replication::streams;
 use crate::runtime::{NodeClock, SMALL_VALUE_BYTES, block_in_place, spawn};
 use crate::scripts::Scripts;
-use crate::types::{Condition, Entry, Key, Slot, UptimeMs, Version};
+use crate::types::{Condition, Entry, Key, Slot, UptimeMs, Version, is_injected};
 
 /// An operation that has waited does not start this close to its deadline, so that its client learns that it has not run.
 const REPLY_TIME: Duration = Duration::from_millis(50);
@@ -134,7 +134,9 @@ impl Executor {
             Ok(admitted) => admitted,
             Err(retry) => return job.answer.send(Err(retry)),
         };
-        if let Err(locked) = shard.check_unlocked(job.operation.keys(), true) {
+        if let Err(locked) = shard.check_unlocked(job.operation.keys(), true)
+            && !is_injected("write-ignores-locks")
+        {
             return shard.commit(permit, locked.into(), job.answer);
         }
         let evaluated = match job.operation {

@@ -128,6 +128,8 @@ conditions! {
     SilenceAborts,
     /// Transactions, rule 5: if the decision may be lost, the keys of an intent are deleted.
     LostDecisionDeletes,
+    /// Transactions, rule 5: one whose request to commit went unanswered does not restart.
+    NoRestartInDoubt,
     /// Transactions, rule 6: a flush revokes the tokens of its slot.
     FlushRevokes,
     /// Transactions, rule 6: a flush or a merge also deletes from intents.

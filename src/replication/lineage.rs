@@ -23,6 +23,8 @@ pub(crate) struct Lineage {
     bases: SmallVec<[Epoch; 2]>,
     /// The last gap for which the slot was emptied.
     emptied_for: Option<Epoch>,
+    /// The last epoch that has started the slot empty.
+    emptied_in: Epoch,
 }
 
 impl Lineage {
@@ -44,9 +46,9 @@ impl Lineage {
         self.written.add_keys(keys);
     }
 
-    /// Returns whether the replica descends from `epoch`, and has not been emptied for a later one.
+    /// Returns whether the replica has not been emptied after `epoch`.
     pub(crate) fn is_whole_since(&self, epoch: Epoch) -> bool {
-        self.history.contains(epoch) && self.emptied_for.is_none_or(|gap| gap < epoch)
+        self.emptied_in <= epoch
     }
 
     /// Returns the keys that this replica must delete to account for the writes of `others`.
@@ -100,6 +102,9 @@ impl Lineage {
             // No history can have them all.
             self.bases.clear();
             self.written = WriteSet::ALL;
+        }
+        if self.history.0.is_empty() || !gaps.is_empty() {
+            self.emptied_in = epoch;
         }
         let history = self.history.merge(epoch, others, config.history_epochs);
         let places = self.tail().filter_map(|epoch| history.0.iter().position(|other| *other == epoch));

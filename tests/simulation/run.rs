@@ -4,6 +4,7 @@
 mod convergence;
 mod counters;
 mod full_cache;
+mod ledger;
 mod load;
 mod locks;
 mod messages;
@@ -254,6 +255,12 @@ impl Workload {
             let random = StdRng::seed_from_u64(seed ^ (1 << 58));
             clients.push(tokio::task::spawn_local(self.clone().increment_counters(random)));
         }
+        // In a full cache, a list could be evicted while a paused node holds up its clients.
+        let has_ledger = (seed % 5 < 3 || self.schedule.quorum > 0) && !self.schedule.is_full_cache();
+        let ledger = Vec::from_iter((0..4).filter(|_| has_ledger).map(|client| {
+            let random = StdRng::seed_from_u64(seed ^ ((client as u64 + 1) << 45));
+            tokio::task::spawn_local(self.clone().use_ledger(client, random))
+        }));
         let messages = (seed % 3 == 1 || self.schedule.is_planned()).then(|| {
             tokio::task::spawn_local(self.clone().exchange_messages(StdRng::seed_from_u64(seed ^ (1 << 59))))
         });
@@ -286,6 +293,11 @@ impl Workload {
             transfers.extend(client.await?);
         }
         self.check_transfers(transfers).await;
+        let mut requests = Vec::new();
+        for client in ledger {
+            requests.extend(client.await?);
+        }
+        self.check_ledger(requests).await;
         self.check_locks(&locks).await;
         let mut client = Client::new(self.access.clone());
         for key in keys {

@@ -4,6 +4,7 @@
 
 mod commits;
 mod full_cache;
+mod transactions;
 mod workload;
 
 use std::collections::BTreeSet;

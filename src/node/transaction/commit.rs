@@ -154,7 +154,12 @@ impl Committer<'_> {
                 match self.send_all(chunk, deadline).await {
                     Ok(()) => deadline = self.coordinator.membership.deadline(),
                     Err(failure) if step == Step::Prepare && !failure.is_transient() => return Err(failure),
-                    failed => result = failed,
+                    Err(failure) => {
+                        if failure.may_be_applied() {
+                            self.commit.record_silence();
+                        }
+                        result = Err(failure);
+                    }
                 }
                 if self.commit.step() != step {
                     return Ok(());

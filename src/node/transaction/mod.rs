@@ -190,7 +190,7 @@ impl Transaction {
                 Err(Stop::Restart)
             }
             Verdict::Prepared | Verdict::Unknown => Err(Stop::Failed(NodeError::ForwardFailed(
-                "the transaction may have been applied, but one of its slots has lost all replicas".into(),
+                "the transaction may have been applied, but its decision was lost in a failure".into(),
             ))),
         }
     }

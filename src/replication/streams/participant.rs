@@ -127,7 +127,7 @@ impl<P: Payload> Streams<P> {
         let replica = self.primary(request.slot)?;
         routes.check_write(now, request.slot)?;
         let would_have_result = || {
-            (request.id.number >= watermark && replica.has_history_since(commit.since))
+            (request.id.number >= watermark && replica.is_whole_since(commit.since))
                 || !self.shard.config.has(Condition::LostDecisionDeletes)
         };
         let (keys, verdict) = match (self.shard.locks.intent(request.slot, commit.id), verdict) {

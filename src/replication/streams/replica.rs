@@ -88,7 +88,7 @@ impl<P: Payload> Replica<P> {
         matches!(&self.role, Role::Primary(primary) if primary.has_uncommitted_write(&self.log))
     }
 
-    pub(super) fn has_history_since(&self, epoch: Epoch) -> bool {
+    pub(super) fn is_whole_since(&self, epoch: Epoch) -> bool {
         self.lineage.is_whole_since(epoch)
     }
 

@@ -30,6 +30,8 @@ pub struct Commit {
     unanswered: usize,
     step: Step,
     outcome: Verdict,
+    /// Whether a request to commit may have run without an answer.
+    is_in_doubt: bool,
 }
 
 /// A request of a [`Commit`].
@@ -93,8 +95,15 @@ impl Commit {
         let mut slots: Vec<_> = slots.into_iter().chain([home]).map(|slot| (slot, false)).collect();
         slots.sort();
         slots.dedup();
-        let mut commit =
-            Commit { config, home, slots, unanswered: 0, step: first, outcome: Verdict::Committed };
+        let mut commit = Commit {
+            config,
+            home,
+            slots,
+            unanswered: 0,
+            step: first,
+            outcome: Verdict::Committed,
+            is_in_doubt: false,
+        };
         commit.begin(first, |slot| slot == home || !matches!(first, Step::Decide(_)));
         commit
     }
@@ -129,7 +138,11 @@ impl Commit {
             (Step::Prepare, Verdict::Prepared) => self.begin(Step::End(Verdict::Committed), |_| true),
             (Step::Prepare, _) => self.abort(),
             (Step::Decide(_), decision) => {
-                self.outcome = decision;
+                self.outcome = if decision == Verdict::Aborted && self.is_in_doubt {
+                    Verdict::Unknown
+                } else {
+                    decision
+                };
                 self.begin(Step::End(decision), |slot| slot != home);
             }
             (_, Verdict::Committed) => {}
@@ -137,6 +150,12 @@ impl Commit {
             (Step::End(Verdict::Committed), _) => self.outcome = Verdict::Unknown,
             (Step::End(_), _) => {}
         }
+    }
+
+    /// Notes that a request of the current step may have run, although it has no answer.
+    pub fn record_silence(&mut self) {
+        self.is_in_doubt |=
+            self.step == Step::Decide(Verdict::Committed) && self.config.has(Condition::NoRestartInDoubt);
     }
 
     /// Gives up on the slots that have not answered, unless the transaction may have committed.

@@ -5,6 +5,8 @@
 
 The commands are those with keys in shoal's COMMAND reply, so a new command is covered without a change here. Their arguments follow
 Redis's COMMAND DOCS. The replies may differ only as the table "Replies that differ" in docs/redis.md says.
+
+Concurrent clients then run scripts and transactions across slots. Redis must give the same replies when it runs them in some order.
 """
 
 import math
@@ -15,6 +17,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 
 from nodes import PORTS, ROOT, WORK, Nodes, in_namespace
 
@@ -115,11 +118,12 @@ class Generator:
         return command
 
     def fill(self):
-        """Adds members, at times enough to make the collection a tree."""
+        """Adds members, at times enough to make the collection a tree, or too large for a transaction to copy."""
         choice, key = self.random.choice, self.random.choice(KEYS + [LEX_KEY] * (self.group == "sorted-set"))
         command = [FILLS[self.group], key]
-        for _ in range(choice([2, 5, 5, 400])):
-            member, score = choice([choice(STRINGS), f"m{self.random.randrange(300)}"]), 0 if key == LEX_KEY else choice(FLOATS[:7])
+        padding = choice(["", "." * 40])
+        for _ in range(choice([2, 5, 5, 400, 400])):
+            member, score = choice([choice(STRINGS), f"m{self.random.randrange(300)}{padding}"]), 0 if key == LEX_KEY else choice(FLOATS[:7])
             command += {"hash": [member, 1], "sorted-set": [score, member]}.get(self.group, [member])
         return command
 
@@ -207,8 +211,6 @@ DIFFERENCES = {
     "Floats": (lambda name, ours, theirs: name.endswith("incrbyfloat") and is_close(ours, theirs, rel_tol=1e-15), True),
     "Scores": (lambda name, ours, theirs: name[0] == "z" and as_numbers(ours) == as_numbers(theirs), False),
     "Limits": (lambda name, ours, theirs: is_refused(ours, "TOOLARGE") and "maximum allowed size" in str(theirs), False),
-    "Watched keys in several slots": (lambda name, ours, theirs: name == "exec" and is_refused(ours, "CROSSSLOT"), True),
-    "Scripts in several slots": (lambda name, ours, theirs: re.search("rename|copy|move|pop|store", name) and is_refused(ours, "CROSSSLOT"), True),
 }
 
 
@@ -240,6 +242,58 @@ def check_refusals(shoal, redis):
     replies = shoal.send([[name] for name in lacking])
     swallowed = [name for name, reply in zip(lacking, replies) if not is_refused(reply, "UNSUPPORTED")]
     assert not swallowed, f"list these commands in UNSUPPORTED, in src/resp/commands.rs: {swallowed}"
+
+
+def atomic_request(choose, name):
+    """Returns the commands of a script, a transaction or a multi-key write. Their replies depend only on the data."""
+    strings, lists = ["s1", "s2", "s3", "s4"], ["l1", "l2", "l3"]
+    (s, t), (l, m) = ([choose(keys), choose(keys)] for keys in (strings, lists))
+    writes = [["mset", s, name, t, name], ["msetnx", s, name, t, name], ["del", s, t], ["rename", s, t], ["lmove", l, m, "left", "right"]]
+    others = [["append", s, name], ["getset", t, name], ["mget", s, t], ["get", t], ["rpush", l, name * 500], ["lpop", m], ["llen", l]]
+    scripts = [
+        "local old = redis.call('get', ARGV[1]) or '' redis.call('set', ARGV[2], old:sub(-9) .. ARGV[5]) return old",
+        "local key = 's' .. redis.call('llen', ARGV[3]) % 4 + 1 return {redis.call('append', key, ARGV[5]), redis.call('rpush', ARGV[4], key)}",
+        "return redis.call('exists', ARGV[1]) == 1 and redis.call('getdel', ARGV[2]) or redis.call('lpop', ARGV[3])",
+    ]
+    script = ["eval", choose(scripts), 0, s, t, l, m, name]
+    transaction = [["multi"], *(choose(writes + others + [script]) for _ in range(choose([2, 3, 5]))), ["exec"]]
+    return choose([[script], transaction, transaction, [choose(writes)]])
+
+
+def run_concurrently(seed, rounds):
+    """In each round, every client sends two requests. A depth-first search looks for their order, with Redis as the model."""
+    choose, redis, clients = random.Random(seed).choice, Connection(PORTS[3], 2), [Connection(port, 2) for port in PORTS[:3] * 2]
+    keys = ["s1", "s2", "s3", "s4", "l1", "l2", "l3"]
+    read_all = [["get", key] if key[0] == "s" else ["lrange", key, 0, -1] for key in keys]
+    copy_all = lambda source, target: [step for key in keys for step in (["del", target + key], ["copy", source + key, target + key])]
+
+    def timed(client, request):
+        return time.monotonic(), request, client.send(request), time.monotonic()
+
+    def finds_order(history, final, visited):
+        state, saved = redis.send(read_all), f"saved{len(history)}:"
+        if not history or (place := repr((state, [start for start, *_ in history]))) in visited:
+            return not history and state == final
+        visited.add(place)
+        redis.send(copy_all("", saved))
+        for index, (start, request, replies, _) in enumerate(history):
+            # The history is sorted by its ends. No request comes before one that had ended when it started.
+            if start <= history[0][-1]:
+                if redis.send(request) == replies and finds_order(history[:index] + history[index + 1 :], final, visited):
+                    return True
+                redis.send(copy_all(saved, ""))
+        return False
+
+    for server in (redis, clients[0]):
+        server.send([["flushall"]])
+    with ThreadPoolExecutor(len(clients)) as threads:
+        for number in range(rounds):
+            plans = [[atomic_request(choose, f"{number}{name}{turn}") for turn in "ab"] for name in "ABCDEF"]
+            runs = threads.map(lambda client, plan: [timed(client, request) for request in plan], clients, plans)
+            history = sorted((call for calls in runs for call in calls), key=lambda call: call[-1])
+            if not finds_order(history, clients[0].send(read_all), set()):
+                sys.exit(f"no order explains round {number} with seed {seed}:\n" + "\n".join(f"  {call!r:.600}" for call in history))
+    print(f"differential: {rounds} rounds of {len(clients)} concurrent clients have an order")
 
 
 def run(seed, steps):
@@ -291,6 +345,7 @@ def main():
             while subprocess.run(["redis-cli", "-p", str(PORTS[3]), "ping"], capture_output=True).returncode:
                 time.sleep(0.05)
             run(seed, steps)
+            run_concurrently(seed, steps // 50)
         finally:
             redis.kill()
 

@@ -132,9 +132,9 @@ impl Oracle {
     }
 
     /// Notes a transaction whose client gets `AMBIGUOUS`.
-    pub(crate) fn lose(&mut self, scenario: &Scenario, number: u8) -> Verdict {
+    pub(crate) fn lose(&mut self, scenario: &Scenario, number: u8, was_cut_off: bool) -> Verdict {
         self.abandoned.insert(number);
-        if scenario.may_lose || self.was_split { Ok(()) } else { Err(Violation::Lost) }
+        if was_cut_off || scenario.may_lose || self.was_split { Ok(()) } else { Err(Violation::Lost) }
     }
 
     /// Notes the writes that a node would show to a reader. A follower among three members does not count, because

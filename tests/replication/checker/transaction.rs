@@ -20,6 +20,8 @@ pub(crate) struct Attempt {
     since: Epoch,
     locking: Locking,
     commit: Option<Commit>,
+    /// How often it has asked its home to commit.
+    decides: u8,
 }
 
 /// A request to a primary.
@@ -82,12 +84,14 @@ impl Attempt {
             since: Epoch::default(),
             locking: Locking::default(),
             commit: None,
+            decides: 0,
         })
     }
 
     pub(crate) fn restart(&mut self) {
         let id = TransactionId { number: self.id.number + CommitId::NUMBERS as u64, ..self.id };
-        *self = Attempt { id, seen: [None; 2], locking: Locking::default(), commit: None, ..*self };
+        *self =
+            Attempt { id, seen: [None; 2], locking: Locking::default(), commit: None, decides: 0, ..*self };
     }
 
     /// Returns the place of the first key whose slot has a request due, and is `reachable`.
@@ -101,10 +105,14 @@ impl Attempt {
     /// Returns the request that is due for a key.
     pub(crate) fn ask(&mut self, place: usize, epoch: Epoch) -> Ask {
         let key = self.keys[place];
-        let (Some(commit), Some(seen)) = (&self.commit, self.seen[place]) else {
+        let (Some(commit), Some(seen)) = (&mut self.commit, self.seen[place]) else {
             self.since = if place == 0 { epoch } else { self.since };
             return Ask::Lock(self.id, key, self.mode);
         };
+        self.decides += u8::from(matches!(commit.step(), Step::Decide(_)));
+        if self.decides > 1 {
+            commit.record_silence();
+        }
         Ask::Step(StepRequest {
             commit: CommitId {
                 id: self.id,
@@ -137,6 +145,13 @@ impl Attempt {
             _ => {}
         }
         self.commit.as_ref().map_or(self.locking.must_restart().then_some(Verdict::Aborted), Commit::outcome)
+    }
+
+    /// Returns whether it was aborted as silent while it repeated its request to commit. To the cluster, this
+    /// coordinator has failed.
+    pub(crate) fn was_cut_off(&self) -> bool {
+        self.decides > 1
+            && self.commit.as_ref().is_some_and(|commit| commit.step() == Step::End(Verdict::Aborted))
     }
 
     pub(crate) fn is_preparing(&self) -> bool {

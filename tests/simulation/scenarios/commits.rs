@@ -231,7 +231,6 @@ fn scripts_across_slots_hand_out_one_permit() {
         "c('zremrangebyscore','k1',0,0) if c('pttl','k1')==-2 then return c('zadd','k1',1,me) end",
         "c('zremrangebyscore','k1',0,0) if c('zcard','k1')==0 then return c('zadd','k1',1,me) end",
         "local free=c('sscan','k2',0)[2][1] if free then c('srem','k2',free) c('zadd','k1',1,me) return 1 end",
-        // These can all back off, because each sees the others' attempts.
         "c('zadd','k1',1,me) if c('zcard','k1')==1 then return 1 end c('zrem','k1',me)",
     ];
     for (seed, body) in seeds().flat_map(|seed| bodies.map(|body| (seed, body))) {
@@ -251,57 +250,8 @@ fn scripts_across_slots_hand_out_one_permit() {
         let [refused, granted] =
             [":0", ":1"].map(|text| replies.iter().flatten().filter(|reply| *reply == text).count());
         assert!(
-            granted <= 1 && refused + granted == 6 && held == format!(":{granted}"),
+            granted == 1 && refused + granted == 6 && held == format!(":{granted}"),
             "seed {seed}, {body}: {replies:?} {held}"
-        );
-    }
-}
-
-/// A client fills an entry again as soon as it is missing. Without its tag, no later invalidation would find it.
-#[test]
-fn entry_that_is_filled_during_an_invalidation_keeps_its_tag() {
-    let scripts = [
-        "redis.call('del','k0') redis.call('srem','other','k0') redis.call('srem','tag','k0')",
-        "for _,key in ipairs(redis.call('sunion','tag')) do redis.call('unlink',key) end redis.call('unlink','tag')",
-    ];
-    for (seed, script) in seeds().flat_map(|seed| scripts.map(|script| (seed, script))) {
-        let (mut cluster, [primary, _, distant]) = (Cluster::new(seed, 3), nodes_by_role());
-        cluster.start(0..3);
-        cluster.world.set_latency(distant, 20);
-        let [near, far] = [primary, distant].map(|node| cluster.world.addresses()[node]);
-        let script =
-            format!("EVAL redis.call('get','k1'){} 0", script.replace(' ', "\t").replace("tag", "{k0}tag"));
-        let is_tagged = cluster.run(async move |_| {
-            let call =
-                async |address, command: &str| redis(address, command).await.expect("node should respond");
-            let fill = async || {
-                while call(near, "EXISTS k0").await == ":1" {}
-                call(near, "SADD {k0}tag k0").await;
-                call(near, "SET k0 value").await
-            };
-            fill().await;
-            tokio::join!(call(far, &script), fill());
-            call(near, "SISMEMBER {k0}tag k0").await
-        });
-        assert!(is_tagged == ":1", "seed {seed}: wrong tag");
-    }
-}
-
-#[test]
-fn scripts_across_slots_share_counters_without_conflicts() {
-    const COUNT: &str = "EVAL redis.call('incr','k0')redis.call('incr','k1')redis.call('incr','k0')\
-        return(redis.call('expire','k0',99)) 0";
-    for seed in seeds() {
-        let mut cluster = Cluster::new(seed, 3);
-        cluster.start(0..3);
-        let addresses = cluster.world.addresses();
-        let clients = addresses.repeat(2).into_iter().map(|address| redis(address, COUNT));
-        let replies =
-            cluster.run(async move |_| [join_all(clients).await, vec![redis(addresses[0], "GET k0").await]]);
-        assert_eq!(
-            Vec::from_iter(replies.concat().into_iter().flatten()).join(" "),
-            ":1 :1 :1 :1 :1 :1 12",
-            "seed {seed}"
         );
     }
 }

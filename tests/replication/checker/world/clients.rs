@@ -56,9 +56,10 @@ impl World<'_> {
             return Ok(());
         }
         let seen = attempt.seen.map(Option::unwrap_or_default);
+        let was_cut_off = attempt.was_cut_off();
         self.attempts.remove(&op);
         if outcome != transaction::Verdict::Committed {
-            return self.oracle.lose(self.scenario, op);
+            return self.oracle.lose(self.scenario, op, was_cut_off);
         }
         let has_changed = self.scenario.transfers().any(|transfer| transfer == op);
         if !has_changed {

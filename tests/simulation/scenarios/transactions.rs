@@ -1,0 +1,184 @@
+//! Scenarios for transactions across slots. `run/ledger.rs` checks their isolation under random faults.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+
+use futures_util::future::join_all;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::task::spawn_local;
+use tokio::time::{Duration, Instant, sleep};
+use turmoil::net::TcpStream;
+
+use super::{Cluster, nodes_by_role, seeds};
+use crate::client::{redis, redis_pipeline};
+
+#[test]
+fn killed_coordinator_leaves_all_or_nothing_and_blocks_no_key_for_long() {
+    let mut outcomes = Vec::new();
+    for (seed, after_ms) in seeds().flat_map(|seed| (2..22).step_by(2).map(move |ms| (seed, ms))) {
+        let (mut cluster, addresses) = start(seed);
+        let write = String::from_iter((0..10).map(|key| format!(" k{key} 1")));
+        cluster.run(async move |_| {
+            drop(spawn_local(async move { redis(addresses[0], &format!("MSET{write}")).await }))
+        });
+        cluster.wait(after_ms);
+        cluster.world.kill(0);
+        let (replies, elapsed) = cluster.run(async move |_| {
+            let started = Instant::now();
+            let increments =
+                (0..10).map(async |key| call(addresses[1 + key % 2], &format!("INCR k{key}")).await);
+            (join_all(increments).await.concat(), started.elapsed())
+        });
+        assert!(
+            replies == ":1".repeat(10) || replies == ":2".repeat(10),
+            "seed {seed}: wrong values: {replies}"
+        );
+        assert!(elapsed < Duration::from_millis(1500), "seed {seed}: blocked for {elapsed:?}");
+        outcomes.push(replies);
+    }
+    assert_ne!(outcomes.first(), outcomes.last(), "the kills should span the commit");
+}
+
+/// The primary learns the second key of the script in one slot only by running it.
+#[test]
+fn writes_in_one_slot_wait_for_the_transactions_on_their_keys() {
+    let commands = [
+        eval("redis.call('incr','k0') return redis.call('incr','k1')"),
+        eval("redis.call('incr','k1') return redis.call('incr','k0')"),
+        eval("redis.call('get','{k0}other') return redis.call('incr','k0')"),
+        "INCR k0".into(),
+    ];
+    for seed in seeds() {
+        let (mut cluster, addresses) = start(seed);
+        let commands = commands.clone();
+        let counts = cluster.run(async move |_| {
+            join_all((0..12).map(|client| repeat(10, addresses[client % 3], &commands[client % 4]))).await;
+            redis_pipeline(addresses[0], &["MGET k0 k1".into()]).await.expect("node should respond").concat()
+        });
+        assert!(counts == ["120", "60"], "seed {seed}: lost updates: {counts:?}");
+    }
+}
+
+#[test]
+fn messages_follow_the_commits_on_a_common_key() {
+    for seed in seeds() {
+        let (mut cluster, addresses) = start(seed);
+        let [primary, _, distant] = nodes_by_role();
+        cluster.world.set_latency(distant, 15);
+        let received = cluster.run(async move |_| {
+            let mut subscriber = TcpStream::connect(addresses[primary]).await.expect("node should accept");
+            subscriber.write_all(b"SUBSCRIBE bus\r\n").await.expect("node should read");
+            sleep(Duration::from_millis(50)).await;
+            let script = eval("return redis.call('publish','bus',redis.call('incr','k0'))");
+            join_all(addresses.repeat(2).into_iter().map(|address| repeat(5, address, &script))).await;
+            let mut lines = BufReader::new(subscriber).lines();
+            let mut received = Vec::new();
+            while received.len() < 30 {
+                received.extend(
+                    lines.next_line().await.ok().flatten().expect("a message should arrive").parse::<u32>(),
+                );
+            }
+            received
+        });
+        assert!(received.is_sorted(), "seed {seed}: wrong order: {received:?}");
+    }
+}
+
+#[test]
+fn scripts_see_one_clock_although_the_nodes_differ() {
+    for (seed, skew_ms) in seeds().flat_map(|seed| [-20_000, 4, 300, 20_000].map(|ms| (seed, ms))) {
+        let (mut cluster, addresses) = start(seed);
+        cluster.world.set_skew(1, skew_ms);
+        cluster.wait(1_000);
+        let steps = cluster.run(async move |_| {
+            let script = eval(
+                "local t=redis.call('time') t=t[1]*1e6+t[2] redis.call('incr','k1') return t-(redis.call('getset','k0',t) or t-1)",
+            );
+            join_all(addresses.map(|address| repeat(10, address, &script))).await.concat()
+        });
+        assert!(
+            steps.iter().all(|us| (1..100_000).contains(us)),
+            "seed {seed}: wrong times at {skew_ms} ms: {steps:?}"
+        );
+    }
+}
+
+/// The TTL of a copy is rounded on its way.
+#[test]
+fn transactions_leave_the_ttl_of_a_busy_key_as_it_is() {
+    for seed in seeds() {
+        let (mut cluster, addresses) = start(seed);
+        let [primary, _, distant] = nodes_by_role();
+        cluster.world.set_latency(distant, 5);
+        let [before, after] = cluster.run(async move |_| {
+            call(addresses[primary], "SET k0 0 EX 60").await;
+            let before = repeat(1, addresses[primary], "PEXPIRETIME k0").await[0];
+            repeat(30, addresses[distant], &eval("redis.call('incr','k0') return redis.call('incr','k1')"))
+                .await;
+            [before, repeat(1, addresses[primary], "PEXPIRETIME k0").await[0]]
+        });
+        assert!((after - before).abs() <= 2, "seed {seed}: wrong TTL by {} ms", after - before);
+    }
+}
+
+/// The refills lock their entries, and then wait for the tag. Without its tag, no later invalidation finds an entry.
+#[test]
+fn invalidation_leaves_no_old_or_untagged_entry() {
+    const FILL: &str = "redis.call('set',ARGV[1],'new','nx') redis.call('sadd','tag',ARGV[1])";
+    for (seed, entries) in seeds().flat_map(|seed| [(seed, 10), (seed, 2_500)]) {
+        let (mut cluster, addresses) = start(seed);
+        let (values, is_tagged) = cluster.run(async move |_| {
+            let keys = String::from_iter((0..entries).map(|key| format!(" e{key}")));
+            call(addresses[0], &format!("MSET{}", String::from_iter((0..entries).map(|key| format!(" e{key} old"))))).await;
+            call(addresses[0], &format!("SADD tag{keys}")).await;
+            let is_done = Cell::new(false);
+            let refill = async |client: usize| {
+                while !is_done.get() {
+                    call(addresses[client % 3], &format!("{} e{client}", eval(FILL))).await;
+                }
+            };
+            let invalidate = async {
+                let script = "for _,key in ipairs(redis.call('smembers','tag')) do redis.call('del',key) end redis.call('del','tag')";
+                call(addresses[0], &eval(script)).await;
+                is_done.set(true);
+            };
+            tokio::join!(join_all((0..6).map(refill)), invalidate);
+            let reads = [format!("MGET{keys}"), format!("SMISMEMBER tag{keys}")];
+            let mut replies = redis_pipeline(addresses[1], &reads).await.expect("node should respond");
+            (replies.remove(0), replies.remove(0))
+        });
+        for (value, is_tagged) in values.iter().zip(is_tagged) {
+            assert!(
+                value != "old" && (value == "new") == (is_tagged == ":1"),
+                "seed {seed}: wrong entry: {value} {is_tagged}"
+            );
+        }
+    }
+}
+
+fn start(seed: u64) -> (Cluster, [SocketAddr; 3]) {
+    let mut cluster = Cluster::new(seed, 3);
+    cluster.start(0..3);
+    let addresses = [0, 1, 2].map(|node| cluster.world.addresses()[node]);
+    (cluster, addresses)
+}
+
+fn eval(script: &str) -> String {
+    format!("EVAL {} 0", script.replace(' ', "\t"))
+}
+
+/// Runs a command that must succeed.
+async fn call(address: SocketAddr, command: &str) -> String {
+    let reply = redis(address, command).await.expect("node should respond");
+    assert!(!reply.starts_with('-'), "{command:.100}: {reply}");
+    reply
+}
+
+/// Runs a command that many `times`, and returns its integer replies.
+async fn repeat(times: usize, address: SocketAddr, command: &str) -> Vec<i64> {
+    let mut replies = Vec::new();
+    for _ in 0..times {
+        replies.push(call(address, command).await[1..].parse().expect("reply should be an integer"));
+    }
+    replies
+}
