@@ -128,10 +128,6 @@ const OTHER_ROWS: &[Row] = &[
     Row { keys: 1000, ..row("HGET, 1000 fields", "HSET {HOT}hash field:# *20", "HGET {HOT}hash field:#") },
     Row { width: 100, ..row("MGET 100, hits", STORE, "MGET key:#") },
     Row { width: 100, ..row("MGET 100, misses", "", "MGET none:#") },
-    Row { width: 100, ..row("MSET 100", "", "MSET key:# *100") },
-    Row { width: 100, ..row("MULTI of 100 SETs", "", "MULTI,SET key:# *100,EXEC") },
-    Row { width: 100, ..row("MULTI of 100 GETs", STORE, "MULTI,GET key:#,EXEC") },
-    Row { width: 2, ..row("MULTI of 2 SETs", "", "MULTI,SET key:# *100,EXEC") },
     Row { depth: 16, ..row("GET × 16", STORE, "GET key:#") },
     Row { depth: 16, ..row("GET miss × 16", "", "GET none:#") },
     Row { depth: 16, ..row("SET × 16", "", STORE) },
@@ -149,6 +145,15 @@ const OTHER_ROWS: &[Row] = &[
         memory: LARGE,
         ..row("APPEND to 100 KB, many keys", "SET log:# *100000", "APPEND log:# *10")
     },
+    Row { width: 100, clients: 16, memory: LARGE, ..row("MSET 100", "", "MSET key:# *100") },
+    Row {
+        width: 100,
+        clients: 16,
+        memory: LARGE,
+        ..row("MULTI of 100 SETs", "", "MULTI,SET key:# *100,EXEC")
+    },
+    Row { width: 100, clients: 16, memory: LARGE, ..row("MULTI of 100 GETs", STORE, "MULTI,GET key:#,EXEC") },
+    Row { width: 2, clients: 16, memory: LARGE, ..row("MULTI of 2 SETs", "", "MULTI,SET key:# *100,EXEC") },
     Row { keys: 1000, memory: LARGE, ..row("GET 10 KB", "SET big:# *10000", "GET big:#") },
     Row { keys: 1000, memory: LARGE, ..row("SET 10 KB", "", "SET big:# *10000") },
     Row { keys: 100, limit: 5.0, memory: LARGE, ..row("SET 100 KB", "", "SET big:# *100000") },

@@ -118,9 +118,6 @@ fn remedy_for_error(problem: &Problem) -> &'static str {
             "keys without a TTL fill the memory (`shoal memory`); give them a TTL, add memory, or use --eviction-policy allkeys-lru"
         }
         (_, "TOOLARGE" | "too_large") => "send less at once, or raise the limit that the error names",
-        (_, "CROSSSLOT") => {
-            "give the keys of this script or transaction a common hash tag; see docs/redis.md"
-        }
         ("refused", _) => {
             "turn off the feature in the application, or keep it on Redis; docs/redis.md lists the commands"
         }

@@ -22,7 +22,7 @@ pub struct SlowCommand {
     pub command: String,
     /// How many calls of the command ran together, in a pipeline, a transaction or a batch.
     pub calls: u64,
-    /// The first key, with `\xNN` for bytes that are not UTF-8. Empty if there is none.
+    /// The first key, or the one for which a transaction has waited, with `\xNN` for bytes that are not UTF-8. Empty if there is none.
     pub key: String,
     /// The client's address.
     pub client: String,

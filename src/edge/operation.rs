@@ -8,6 +8,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 use tracing::info;
 
 use super::state::{Edge, LogKind};
@@ -113,7 +114,13 @@ impl Edge {
     }
 
     /// Begins a transaction across slots. The caller must admit it with [`Tenant::begin`].
-    pub(crate) fn begin_transaction(&self, tenant: &Tenant, principal: &Principal) -> Transaction {
+    pub(crate) fn begin_transaction(
+        &self,
+        tenant: &Tenant,
+        principal: &Principal,
+        deadline: Instant,
+        is_group: bool,
+    ) -> Transaction {
         // It must be able to read the largest value, and to write it under another key.
         let largest_bytes = 2 * (self.node.store().value_bytes_max() + SMALL_VALUE_BYTES);
         self.node.begin_transaction(TransactionLimits {
@@ -122,6 +129,8 @@ impl Edge {
             bytes_max: largest_bytes
                 .max(self.node.batch_read_bytes_max())
                 .max(self.tenants.connection_bytes_max()),
+            deadline,
+            is_group,
             timeout: self.limits.body_timeout,
             may_write: principal.check_any(Right::Write).is_ok(),
         })

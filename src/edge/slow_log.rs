@@ -3,7 +3,7 @@
 //! Half of the log has the latest commands, and half the slowest of the last hour. One slow command delays many
 //! others, which must not displace it.
 //!
-//! Invariant: an entry has no argument but the first key.
+//! Invariant: an entry has no argument but one key.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

@@ -96,11 +96,14 @@ impl Batch<'_> {
 
     async fn run_in_order(&self, indexes: &[usize]) -> Indexed {
         let mut results = Vec::with_capacity(indexes.len());
+        let mut deadline = self.deadline;
         for &index in indexes {
-            results.push((
-                index,
-                self.budget.bounded(self.coordinator, &self.operations[index], self.deadline).await,
-            ));
+            let result = self.budget.bounded(self.coordinator, &self.operations[index], deadline).await;
+            // An operation can succeed late if it has waited for its turn or for a bulk script.
+            if result.is_ok() && Instant::now() >= deadline {
+                deadline = self.coordinator.membership.deadline();
+            }
+            results.push((index, result));
         }
         results
     }

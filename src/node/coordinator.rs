@@ -141,7 +141,7 @@ impl Coordinator {
         operations: &[&Operation],
         results: &mut Results,
         budget: Option<&ReadBudget>,
-        deadline: Instant,
+        mut deadline: Instant,
     ) {
         let mut locks = Locks::begin(self);
         let mut backoff = Backoff::until(deadline);
@@ -161,10 +161,11 @@ impl Coordinator {
             }
             if blocked.is_empty()
                 || !backoff.wait().await
-                || locks.wait_for(self, &blocked, deadline).await.is_err()
+                || locks.wait_for(self, &blocked, &mut deadline).await.is_err()
             {
                 return;
             }
+            backoff.extend(deadline);
             let repeated = Vec::from_iter(indexes.iter().map(|index| operations[*index]));
             let repeated = self.try_run(&repeated, budget, deadline).await;
             indexes.into_iter().zip(repeated).for_each(|(index, result)| results[index] = result);
@@ -348,6 +349,10 @@ pub(super) struct Backoff {
 impl Backoff {
     pub(super) fn until(deadline: Instant) -> Backoff {
         Backoff { first_retry: None, deadline }
+    }
+
+    pub(super) fn extend(&mut self, deadline: Instant) {
+        self.deadline = deadline;
     }
 
     /// Sleeps until the next attempt is due. Returns `false` if its reply might come too late.

@@ -237,7 +237,7 @@ impl ReadBudget {
                     if !backoff.wait().await {
                         return Err(error);
                     }
-                    locks.wait_for(coordinator, &[(operation, key)], deadline()).await?;
+                    locks.wait_for(coordinator, &[(operation, key)], &mut deadline()).await?;
                 }
                 _ => return Err(error),
             }

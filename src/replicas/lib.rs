@@ -220,6 +220,7 @@ impl Replicas {
         }
         let bytes = packet.len();
         let handled = if lane == Lane::Control {
+            self.context.open.note_peer();
             packet
                 .decode()
                 .map(|messages| self.control.receive(from, messages))
@@ -281,6 +282,11 @@ impl Replicas {
     pub async fn orphans(&self) -> BTreeMap<CommitId, Vec<Slot>> {
         self.context.has_orphans.notified().await;
         std::mem::take(&mut self.context.orphans.lock())
+    }
+
+    /// Returns whether any node has just said that it runs a bulk script, which holds its locks for long.
+    pub fn has_bulk_script(&self) -> bool {
+        self.context.clock.uptime_ms().0 < self.shards.bulk_until_ms.load(Relaxed)
     }
 
     /// The settings of the protocol.

@@ -53,8 +53,11 @@ pub(crate) async fn run(shards: Arc<Shards>) {
 fn renew_transactions(shards: &Shards) {
     let open = shards.context.open.heartbeat();
     if !open.is_empty() {
-        shards.renew(&open);
-        shards.context.outbox.broadcast(Lane::Requests, &DataMessage::Open(open));
+        let has_bulk = shards.context.open.has_bulk();
+        shards.renew(&open, has_bulk);
+        if !shards.context.open.is_deaf() {
+            shards.context.outbox.broadcast(Lane::Requests, &DataMessage::Open(open, has_bulk));
+        }
     }
 }
 

@@ -17,12 +17,15 @@ struct State {
     last_number: u64,
     /// The `last_number` of the previous heartbeat.
     old_number: u64,
+    /// The heartbeats since another node was last heard of.
+    deaf_heartbeats: u32,
     open: BTreeMap<TransactionId, Entry>,
 }
 
 struct Entry {
     signals: UnboundedSender<(Slot, Signal)>,
     is_renewed: bool,
+    is_bulk: bool,
 }
 
 /// One attempt of a transaction, which is open until this is dropped.
@@ -40,7 +43,7 @@ impl OpenTransactions {
         let mut state = self.0.lock();
         state.last_number += 1;
         let id = TransactionId { began_us, coordinator, number: state.last_number };
-        state.open.insert(id, Entry { signals: sender, is_renewed });
+        state.open.insert(id, Entry { signals: sender, is_renewed, is_bulk: false });
         OpenTransaction { id, signals, all: self.clone() }
     }
 
@@ -51,9 +54,25 @@ impl OpenTransactions {
         }
     }
 
+    /// Notes that another node's packet has arrived.
+    pub(crate) fn note_peer(&self) {
+        self.0.lock().deaf_heartbeats = 0;
+    }
+
+    /// Returns whether no other node gets through to this one. It then learns of no election, and its transactions are
+    /// stuck, although it can still send.
+    pub(crate) fn is_deaf(&self) -> bool {
+        self.0.lock().deaf_heartbeats > 2
+    }
+
+    pub(crate) fn has_bulk(&self) -> bool {
+        self.0.lock().open.values().any(|entry| entry.is_bulk)
+    }
+
     /// Returns the transactions to renew, sorted. Most end before their second heartbeat, and cost no message.
     pub(crate) fn heartbeat(&self) -> Arc<[TransactionId]> {
         let state = &mut *self.0.lock();
+        state.deaf_heartbeats = state.deaf_heartbeats.saturating_add(1);
         let old_number = std::mem::replace(&mut state.old_number, state.last_number);
         state
             .open
@@ -61,6 +80,13 @@ impl OpenTransactions {
             .filter(|(id, entry)| entry.is_renewed && id.number <= old_number)
             .map(|(id, _)| *id)
             .collect()
+    }
+}
+
+impl OpenTransaction {
+    /// Announces that the transaction is a bulk script; see [`Replicas::has_bulk_script`](crate::Replicas::has_bulk_script).
+    pub fn set_bulk(&self) {
+        self.all.0.lock().open.entry(self.id).and_modify(|entry| entry.is_bulk = entry.is_renewed);
     }
 }
 

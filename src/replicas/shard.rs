@@ -15,6 +15,7 @@ use shoal_commands::{Access, Snapshot, Write};
 use shoal_link::{BATCH_BYTES_MAX, Lane};
 use shoal_replication::local::Command;
 use shoal_replication::streams::{self, Body, Change, Input, Output, Permit, Request, RequestId};
+use shoal_replication::timing::SILENCE_MS;
 use shoal_replication::transaction::{
     CommitId, Evidence, Grant, Intent, Mode, Token, TransactionId, Verdict,
 };
@@ -44,6 +45,8 @@ pub(crate) struct Shards {
     pub(crate) memory: MemoryState,
     /// How often this node has begun to serve a slot.
     pub(crate) activations: AtomicU64,
+    /// The uptime until which some node counts as running a bulk script.
+    pub(crate) bulk_until_ms: AtomicU64,
     states: Box<[Mutex<State>]>,
     to_transfers: UnboundedSender<Fetch>,
 }
@@ -127,6 +130,7 @@ impl Shards {
         Shards {
             memory: MemoryState::new(context.clone()),
             activations: 0.into(),
+            bulk_until_ms: 0.into(),
             context,
             states,
             to_transfers,
@@ -192,15 +196,18 @@ impl Shards {
                     DataMessage::Used(key) => shard.store.touch(&key, now),
                     DataMessage::Signal(slot, id, signal) => self.context.open.signal(slot, id, signal),
                     DataMessage::Unlock(slot, id) => shard.step(Input::Unlock(slot, id)),
-                    DataMessage::Open(ids) => renewals.push(ids),
+                    DataMessage::Open(ids, has_bulk) => renewals.push((ids, has_bulk)),
                 }
             }
         }
-        renewals.iter().for_each(|ids| self.renew(ids));
+        renewals.iter().for_each(|(ids, has_bulk)| self.renew(ids, *has_bulk));
     }
 
     /// See [`Input::Open`].
-    pub(crate) fn renew(&self, ids: &Arc<[TransactionId]>) {
+    pub(crate) fn renew(&self, ids: &Arc<[TransactionId]>, has_bulk: bool) {
+        if has_bulk {
+            self.bulk_until_ms.store(self.context.clock.uptime_ms().0 + SILENCE_MS, Relaxed);
+        }
         self.iter().for_each(|mut shard| shard.step(Input::Open(ids.clone())));
     }
 

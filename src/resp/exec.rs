@@ -11,13 +11,16 @@ use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::Shared;
 use super::batch::{Executed, check_results};
 use super::commands::transaction::Watched;
 use super::commands::{Job, Plan};
 use super::error::{CANCELED, CommandResult, ErrorExt};
 use super::eval::{Eval, Route};
+use super::groups::{self, Busy, Groups, Name};
 use super::parser::Command;
 use super::record::record_tally;
 use super::requester::{OPERATIONS_MAX, Requester, receivers};
@@ -27,7 +30,7 @@ use crate::lua::{Request, Step};
 use crate::node::{Claim, Mode, NodeError, Stop, Transaction};
 use crate::pubsub::Message;
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
-use crate::types::{Database, Key};
+use crate::types::{Database, Key, is_injected};
 
 /// The memory that a command without keys may hold while it waits for its turn.
 const ITEM_BYTES: usize = 4 << 10;
@@ -41,6 +44,11 @@ pub(super) struct Exec {
     items: Vec<Item>,
     /// The data commands of all items.
     calls: Vec<Call>,
+    /// The keys that the first trial run of its scripts has used.
+    likely: Vec<Key>,
+    groups: Groups,
+    /// Set once it runs across slots.
+    deadline: Option<Instant>,
     /// The memory of the other items.
     bytes: usize,
     memory: MemoryPermit,
@@ -64,11 +72,12 @@ pub(super) struct Finished {
     pub(super) result: Result<Option<Vec<Reply>>, Error>,
     /// The last key for which it has waited.
     pub(super) waited_for: Option<Key>,
-    #[expect(dead_code, reason = "guard that releases the memory of the replies when dropped")]
-    memory: [MemoryPermit; 2],
+    /// The memory of the replies: its own, and that of its group.
+    #[expect(dead_code, reason = "held until the replies are sent")]
+    memory: (MemoryPermit, Option<Arc<MemoryPermit>>),
 }
 
-/// The state of an [`Exec`] across slots.
+/// The state of an [`Exec`] across slots, or of a group of them.
 struct Run<'a> {
     transaction: Transaction,
     /// How scripts lock their keys.
@@ -81,15 +90,22 @@ struct Run<'a> {
     published: Option<Vec<Reply>>,
     /// Whether a script has called a command without keys.
     has_left_slot: bool,
+    /// Whether it has yet to check if its keys are busy.
+    may_join: bool,
+    /// What that check has found.
+    busy: Option<Result<Busy, Name>>,
 }
 
 impl Exec {
-    pub(super) fn new(requester: Requester, watched: Watched) -> Exec {
+    pub(super) fn new(shared: &Shared, requester: Requester, watched: Watched) -> Exec {
         Exec {
             requester,
             watched,
             items: Vec::new(),
             calls: Vec::new(),
+            likely: Vec::new(),
+            groups: shared.groups.clone(),
+            deadline: None,
             bytes: 0,
             memory: MemoryPermit::default(),
         }
@@ -97,7 +113,7 @@ impl Exec {
 
     /// Runs a script that needs a transaction.
     pub(super) async fn run_script(eval: Box<Eval>) -> Finished {
-        let mut exec = Exec::new(eval.client.requester.clone(), Watched::default());
+        let mut exec = Exec::new(&eval.client.shared, eval.client.requester.clone(), Watched::default());
         exec.items.push(Item::Script(eval));
         exec.run_across_slots(&CancellationToken::new()).await
     }
@@ -150,9 +166,7 @@ impl Exec {
     /// Runs the commands. Scans stop once `gone` is canceled.
     pub(super) async fn run(mut self, gone: CancellationToken) -> Finished {
         match self.try_in_one_slot().await {
-            Some(result) => {
-                Finished { result, waited_for: None, memory: [self.memory, MemoryPermit::default()] }
-            }
+            Some(result) => Finished::new(result, self.memory),
             None => Box::pin(self.run_across_slots(&gone)).await,
         }
     }
@@ -240,76 +254,55 @@ impl Exec {
     }
 
     async fn run_across_slots(mut self, gone: &CancellationToken) -> Finished {
-        let Requester { edge, tenant, principal } = self.requester.clone();
-        let may_write = |item: &Item| matches!(item, Item::Script(eval) if eval.invocation.may_write());
-        let mut run = Run {
-            transaction: edge.begin_transaction(&tenant, &principal),
-            mode: if self.items.iter().any(may_write) { Mode::Exclusive } else { Mode::Shared },
-            gone,
-            replies: Vec::new(),
-            messages: Vec::new(),
-            published: None,
-            has_left_slot: false,
-        };
-        let result = self.run_attempts(&mut run).await.inspect_err(|error| edge.count_failure(error));
-        let result = result.map(|has_run| has_run.then_some(run.replies)).map_err(Error::from);
-        let (memory, waited_for) = run.transaction.finish();
-        Finished { result, waited_for, memory: [self.memory, memory] }
-    }
-
-    /// Returns `false` if a watched key has changed.
-    async fn run_attempts(&mut self, run: &mut Run<'_>) -> Result<bool, NodeError> {
         let Requester { edge, tenant, .. } = self.requester.clone();
+        edge.node.metrics.transactions.inc();
         let keys: usize = self.calls.iter().map(|call| call.keys().len()).sum();
-        let _in_flight = tenant.begin(OPERATIONS_MAX.min(OPERATIONS_MIN + keys)).await?;
-        edge.node.membership.check_admitted(edge.node.deadline()).await?;
+        let _in_flight = match tenant.begin(OPERATIONS_MAX.min(OPERATIONS_MIN + keys)).await {
+            Ok(in_flight) => in_flight,
+            Err(error) => return Finished::new(Err(error.into()), MemoryPermit::default()),
+        };
+        self.deadline = Some(edge.node.deadline());
+        let is_simple = |item: &Item| !matches!(item, Item::Keyspace(_) | Item::Job(_));
+        let mut may_join = self.watched.is_empty() && self.items.iter().all(is_simple);
         loop {
-            match self.attempt(run).await {
-                Ok(has_run) => return Ok(has_run),
-                Err(Stop::Failed(error)) => return Err(error),
-                Err(Stop::Restart) => run.restart().await?,
+            let alone = std::slice::from_mut(&mut self);
+            let mut run = Run::new(alone, gone);
+            run.may_join = mem::take(&mut may_join);
+            let result = run.complete(alone).await;
+            let Some(Err(name)) = run.busy.take() else { return run.finish(alone, result).remove(0) };
+            drop(run);
+            edge.node.metrics.lock_waits.inc();
+            match self.groups.clone().join(&name, Box::new(self)).await {
+                Ok(finished) => return Finished { waited_for: Some(name.0), ..finished },
+                Err(exec) => self = *exec,
             }
         }
     }
 
-    async fn attempt(&mut self, run: &mut Run<'_>) -> Result<bool, Stop> {
-        run.transaction.begin_run(self.claims(run.mode)).await?;
-        if !self.watched.is_unchanged(&run.transaction.workspace) {
-            return Ok(false);
-        }
-        loop {
-            for item in &mut self.items {
-                run.execute(item, &self.calls).await?;
-            }
-            let workspace = &mut run.transaction.workspace;
-            // Without keys, there is no commit to wait for, so the script can learn the number of receivers.
-            if matches!(self.items[..], [Item::Script(_)])
-                && workspace.keys().next().is_none()
-                && !run.messages.is_empty()
+    /// Runs the commands of several clients in order, as one transaction. Returns nothing if each must run alone,
+    /// because the error of one would fail the others.
+    pub(super) async fn run_group(members: &mut [Exec]) -> Vec<Finished> {
+        let gone = CancellationToken::new();
+        let mut run = Run::new(members, &gone);
+        match run.complete(members).await {
+            Err(NodeError::CrossSlot | NodeError::TooLarge(_) | NodeError::OutOfMemory)
+                if members.len() > 1 && !is_injected("group-shares-errors") =>
             {
-                run.published = Some(Vec::new());
-            } else if !workspace.is_trial() {
-                break;
+                Vec::new()
             }
-            let assumed =
-                workspace.rewind().into_iter().map(|key| Claim { key, mode: run.mode, is_read: true });
-            let assumed = assumed.collect();
-            run.replies.clear();
-            run.messages.clear();
-            run.transaction.begin_run(assumed).await?;
+            result => run.finish(members, result),
         }
-        if let [Item::Script(eval)] = &self.items[..] {
-            eval.set_spans_slots(
-                run.has_left_slot || !run.messages.is_empty() || run.transaction.workspace.spans_slots(),
-            );
-        }
-        run.commit(&self.requester).await.map(|()| true)
     }
 
-    /// The keys that are known in advance. `mode` is the least that each needs.
-    fn claims(&self, mode: Mode) -> Vec<Claim> {
+    fn command_count(&self) -> usize {
+        self.items.iter().map(|item| if let Item::Calls(range) = item { range.len() } else { 1 }).sum()
+    }
+
+    /// Adds the keys that are known in advance. `mode` is the least that each needs.
+    fn claim(&self, mode: Mode, claims: &mut Vec<Claim>) {
         let claim = |key: &Key, mode, is_read| Claim { key: key.clone(), mode, is_read };
-        let mut claims = Vec::with_capacity(self.calls.len());
+        claims.reserve(self.calls.len());
+        claims.extend(self.likely.iter().map(|key| claim(key, mode, true)));
         claims.extend(self.watched.keys().map(|key| claim(key, mode, false)));
         for call in &self.calls {
             let read = call.read_keys().iter().map(|key| claim(key, mode, true));
@@ -317,15 +310,129 @@ impl Exec {
             let others = if read.len() + written.len() == 0 { call.keys() } else { &[] };
             claims.extend(read.chain(written).chain(others.iter().map(|key| claim(key, mode, false))));
         }
-        claims
     }
 }
 
-impl Run<'_> {
-    async fn restart(&mut self) -> Result<(), NodeError> {
-        self.replies.clear();
-        self.messages.clear();
-        self.transaction.restart().await
+impl Finished {
+    fn new(result: Result<Option<Vec<Reply>>, Error>, memory: MemoryPermit) -> Finished {
+        Finished { result, waited_for: None, memory: (memory, None) }
+    }
+
+    pub(super) fn interrupted() -> Finished {
+        let error =
+            NodeError::ForwardFailed("the transaction was interrupted, and may have been applied".into());
+        Finished::new(Err(error.into()), MemoryPermit::default())
+    }
+}
+
+impl<'a> Run<'a> {
+    fn new(members: &[Exec], gone: &'a CancellationToken) -> Run<'a> {
+        let Requester { edge, tenant, principal } = &members[0].requester;
+        let may_write = |item: &Item| matches!(item, Item::Script(eval) if eval.invocation.may_write());
+        let deadline = members[0].deadline.unwrap_or_else(|| edge.node.deadline());
+        Run {
+            transaction: edge.begin_transaction(tenant, principal, deadline, members.len() > 1),
+            mode: if members.iter().flat_map(|exec| &exec.items).any(may_write) {
+                Mode::Exclusive
+            } else {
+                Mode::Shared
+            },
+            gone,
+            replies: Vec::new(),
+            messages: Vec::new(),
+            published: None,
+            has_left_slot: false,
+            may_join: false,
+            busy: None,
+        }
+    }
+
+    /// Returns `false` if a watched key has changed, or if a key is busy.
+    async fn complete(&mut self, members: &mut [Exec]) -> Result<bool, NodeError> {
+        let node = &members[0].requester.edge.node;
+        node.membership.check_admitted(node.deadline()).await?;
+        loop {
+            match self.attempt(members).await {
+                Ok(has_run) => return Ok(has_run),
+                Err(Stop::Failed(error)) => return Err(error),
+                Err(Stop::Restart) => self.transaction.restart().await?,
+            }
+        }
+    }
+
+    async fn attempt(&mut self, members: &mut [Exec]) -> Result<bool, Stop> {
+        let mut claims = Vec::new();
+        members.iter().for_each(|exec| exec.claim(self.mode, &mut claims));
+        loop {
+            if self.must_join(&mut members[0], &claims) {
+                return Ok(false);
+            }
+            self.replies.clear();
+            self.messages.clear();
+            self.transaction.begin_run(claims).await?;
+            if !members[0].watched.is_unchanged(&self.transaction.workspace) {
+                return Ok(false);
+            }
+            for Exec { items, calls, .. } in &mut *members {
+                for item in items {
+                    self.execute(item, calls).await?;
+                }
+            }
+            let workspace = &mut self.transaction.workspace;
+            // Without keys, there is no commit to wait for, so the script can learn the number of receivers.
+            if matches!(members[0].items[..], [Item::Script(_)])
+                && workspace.keys().next().is_none()
+                && !self.messages.is_empty()
+            {
+                self.published = Some(Vec::new());
+                self.may_join = false;
+            } else if !workspace.is_trial() {
+                break;
+            }
+            claims = workspace
+                .rewind()
+                .into_iter()
+                .map(|key| Claim { key, mode: self.mode, is_read: true })
+                .collect();
+        }
+        if let [Item::Script(eval)] = &members[0].items[..] {
+            eval.set_spans_slots(
+                self.has_left_slot || !self.messages.is_empty() || self.transaction.workspace.spans_slots(),
+            );
+        }
+        self.commit(&members[0].requester).await.map(|()| true)
+    }
+
+    /// Before the first locks, returns whether `exec` must wait for a group instead.
+    fn must_join(&mut self, exec: &mut Exec, claims: &[Claim]) -> bool {
+        if !claims.is_empty()
+            && mem::take(&mut self.may_join)
+            && claims.len() <= groups::KEYS_MAX
+            && !self.has_left_slot
+        {
+            if exec.calls.is_empty() {
+                exec.likely = claims.iter().map(|claim| claim.key.clone()).collect();
+            }
+            self.busy = Some(exec.groups.enter(exec.requester.tenant.name.as_ref(), claims));
+        }
+        matches!(self.busy, Some(Err(_)))
+    }
+
+    fn finish(self, members: &mut [Exec], result: Result<bool, NodeError>) -> Vec<Finished> {
+        let (memory, waited_for) = self.transaction.finish();
+        let memory = Arc::new(memory);
+        let mut replies = self.replies.into_iter();
+        let finish = move |exec: &mut Exec| {
+            let result = result.clone().inspect_err(|error| exec.requester.edge.count_failure(error));
+            let result =
+                result.map(|has_run| has_run.then(|| replies.by_ref().take(exec.command_count()).collect()));
+            Finished {
+                result: result.map_err(Error::from),
+                waited_for: waited_for.clone(),
+                memory: (mem::take(&mut exec.memory), Some(memory.clone())),
+            }
+        };
+        members.iter_mut().map(finish).collect()
     }
 
     async fn execute(&mut self, item: &mut Item, calls: &[Call]) -> Result<(), Stop> {
@@ -406,6 +513,7 @@ impl Run<'_> {
             Ok(_) => Err(Error::new("internal error: unexpected plan")),
             Err(error) => return Ok(Reply::Error(error)),
         };
+        self.transaction.extend_deadline();
         match result {
             Err(error) if error.code == Error::TOO_LARGE => {
                 Err(NodeError::TooLarge(error.message.into()).into())

@@ -7,7 +7,7 @@
 //! - `connection` processes commands in order.
 //! - `commands` turns each command into a *plan* that describes what to execute. This step does no I/O.
 //! - `pipeline` collects the operations of pipelined commands in a `batch`.
-//! - `exec` runs commands atomically, and `eval` finds the slot of a Lua script.
+//! - `exec` runs commands atomically, `groups` joins those on a busy key, and `eval` finds the slot of a Lua script.
 //! - `subscriptions` sends published messages.
 //! - `requester` checks permissions.
 //! - `record` counts and logs each command, and `clients` lists the connections.
@@ -24,6 +24,7 @@ mod eval;
 mod exec;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
+mod groups;
 mod parser;
 mod pipeline;
 mod record;
@@ -40,6 +41,7 @@ use std::sync::Arc;
 use self::clients::Clients;
 use self::commands::{cluster::Tables, info::Stats};
 use self::connection::Connection;
+use self::groups::Groups;
 use crate::commands::Error;
 use crate::edge::{Caller, ConnectionState, Edge, Protocol, Rejection, TimeoutStream, send_and_close};
 use crate::membership::Endpoints;
@@ -69,6 +71,7 @@ struct Shared {
     sentinel_name: String,
     value_bytes_max: usize,
     clients: Clients,
+    groups: Groups,
     tables: Tables,
     stats: Stats,
     /// Rate-limits the warning about invalid API keys.
@@ -92,6 +95,7 @@ impl Resp {
             sentinel_name,
             value_bytes_max,
             clients,
+            groups: Groups::default(),
             tables,
             stats,
             log_limiter,

@@ -52,7 +52,7 @@ pub(super) struct Session<'a> {
 
 /// A client apart from its connection, for whom a script or a transaction runs commands.
 pub(super) struct Detached {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
     port: Port,
     pub(super) caller: Caller,
     pub(super) requester: Requester,

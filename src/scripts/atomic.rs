@@ -12,6 +12,9 @@ use crate::commands::{Abort, BULK_DELETES, Invocation, Program, Reply, Txn};
 use crate::lua::{Execution, Limit, Request, Step};
 use crate::types::{Entry, Key};
 
+/// Passing a reply of this size to a script can take a good part of its time.
+pub(crate) const LARGE_REPLY_BYTES: usize = 128 << 10;
+
 /// One run of the scripts of a program.
 pub(crate) struct AtomicRun<'a> {
     pub(super) engine: &'a Engine,
@@ -30,6 +33,7 @@ impl AtomicRun<'_> {
         execution.grant(self.cpu_time, self.times.take_us());
         let mut reply = Ok(Reply::Null);
         let mut deletes = 0;
+        let mut has_large_reply = false;
         let result = loop {
             match reply.map(|reply| execution.resume(reply)) {
                 Ok(Ok(Step::Request(request))) => {
@@ -39,6 +43,8 @@ impl AtomicRun<'_> {
                         .filter(|call| call.is_delete())
                         .map_or(0, |call| call.keys().len());
                     reply = self.serve(txn, request);
+                    has_large_reply |=
+                        reply.as_ref().is_ok_and(|reply| reply.size().memory_bytes() >= LARGE_REPLY_BYTES);
                 }
                 Ok(Ok(Step::Done(reply))) => break Ok(reply),
                 Ok(Err(Limit::Time)) if self.program.turn.is_none() => break Err(Abort::OverAllowance),
@@ -50,8 +56,8 @@ impl AtomicRun<'_> {
         txn.tally.append(std::mem::take(&mut execution.tally));
         engine.release(tenant, execution.into_vm());
         match result {
-            // As a bulk script, it holds no slot, and may take longer.
-            Err(Abort::TooLarge(_)) if deletes > BULK_DELETES => Err(Abort::CrossSlot),
+            // It may be invalidating a large tag. In a transaction, it holds no slot, and may take longer.
+            Err(Abort::TooLarge(_)) if deletes > BULK_DELETES || has_large_reply => Err(Abort::CrossSlot),
             result => result,
         }
     }

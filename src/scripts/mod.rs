@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-pub(crate) use self::atomic::AtomicRun;
+pub(crate) use self::atomic::{AtomicRun, LARGE_REPLY_BYTES};
 use self::cache::Cache;
 pub use self::cache::{Script, ScriptRequest};
 pub use self::engine::script_memory_bytes;

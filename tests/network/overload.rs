@@ -119,6 +119,17 @@ impl Load {
             let pops = format!("RPOP list:{number} 1\r\n").repeat(20_000);
             send(1, format!("DEL list:{number}\r\n{fill}MULTI\r\n{pops}EXEC\r\nQUIT\r\n"), usize::MAX)
         });
+
+        let hold =
+            "for i=0,99 do redis.call('incr','{own:'..i..'}held') end while true do redis.call('dbsize') end";
+        let wide = |writer| {
+            split(format!(
+                "MSET{}",
+                String::from_iter((0..5000).map(|number| format!(" {{own:{number}}}{writer} {number:0400}")))
+            ))
+        };
+        let mut locking = vec![send(48, command(&["EVAL", hold, "0"]), 1)];
+        locking.extend((0..6).map(|writer: usize| send(3, wide(writer), 1)));
         vec![
             load("optimizer", optimized.into()),
             load("queued-arguments", queued),
@@ -127,6 +138,7 @@ impl Load {
             load("set-difference", vec![send(1, difference.map(split).concat(), 4)]),
             load("absent-members", vec![send(1, removal.map(split).concat(), 2)]),
             load("long-transactions", pops.collect()),
+            load("held-locks", locking),
         ]
     }
 

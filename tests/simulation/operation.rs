@@ -129,6 +129,11 @@ impl Operation {
         matches!(self.outcome(), Some(Outcome::Unknown(text)) if text.contains("no quorum"))
     }
 
+    /// Whether this is a transaction whose decision or intent was lost.
+    pub(crate) fn has_lost_decision(&self) -> bool {
+        matches!(self.outcome(), Some(Outcome::Unknown(text)) if text.contains("decision was lost"))
+    }
+
     /// Whether every node must order this write before `other`. This is the case if it was acknowledged before
     /// `other` started, or if they are concurrent and it has the lower version.
     pub(crate) fn is_before(&self, other: &Operation) -> bool {

@@ -3,8 +3,9 @@
 //! `make test-release` runs these tests at small sizes, and `make soak-availability` at full size.
 
 use std::collections::BTreeSet;
-use std::thread::sleep;
-use std::time::Duration;
+use std::net::SocketAddr;
+use std::thread::{self, sleep};
+use std::time::{Duration, Instant};
 
 use shoal_kit::full::{self, keys, size, total};
 use shoal_kit::resp::{Client, Reply};
@@ -197,6 +198,81 @@ fn rolling_restart_of_a_nearly_full_cache_keeps_its_keys() {
     let kept = Client::connect(cluster[1].address).existing(&keys("key", 0..written)).len();
     println!("  {kept} of {written} keys kept");
     assert!(kept * 100 >= written * 99);
+}
+
+#[test]
+#[ignore = "timing requires a release build; run make test-release"]
+fn transfers_across_slots_keep_their_sum_through_kills_joins_and_leaves() {
+    const NODE_MIB: usize = 8;
+    let _exclusive = run_exclusively();
+    let mut cluster = full_cluster(3, NODE_MIB);
+    let mut slowest = Duration::ZERO;
+
+    for round in 0..size(2, 20) {
+        let victim = 1 + round % 3;
+        let doomed = cluster[victim].address;
+        let others = cluster.addresses_except(victim).repeat(2);
+        let is_done = std::sync::OnceLock::new();
+        thread::scope(|scope| {
+            let start = |address| {
+                scope.spawn({
+                    let is_done = &is_done;
+                    move || transfer(address, || is_done.get().is_none())
+                })
+            };
+            let [doomed, others] =
+                [vec![doomed; 2], others].map(|addresses| Vec::from_iter(addresses.into_iter().map(start)));
+            let change = scope.spawn(|| {
+                cluster.wait_until("the victim coordinates", READY_TIMEOUT, || {
+                    cluster[victim].metric("shoal_transactions_total") > 50
+                });
+                if round % 2 == 0 {
+                    cluster.kill(victim);
+                    cluster.wait_until("the node is declared dead", READY_TIMEOUT, || cluster.has_one_ring());
+                } else {
+                    leave(&mut cluster, victim);
+                }
+                rejoin(&mut cluster, victim, NODE_MIB);
+            });
+            assert!(is_done.get_or_init(|| change.join().is_ok()));
+            // They have lost their connections.
+            doomed.into_iter().for_each(|client| drop(client.join()));
+            for client in others {
+                slowest = slowest.max(client.join().expect("the other nodes should fail no transfer"));
+            }
+        });
+    }
+    println!("  the slowest transfer took {slowest:.2?}");
+    assert!(slowest < Duration::from_secs(2));
+}
+
+/// Moves amounts between ten keys, and checks that their sum stays 0. Returns the time of the slowest request.
+fn transfer(address: SocketAddr, goes_on: impl Fn() -> bool) -> Duration {
+    const SUM: &str =
+        "local sum = 0 for i = 0, 9 do sum = sum + (redis.call('get', 'account' .. i) or 0) end return sum";
+    let mut client = Client::connect(address);
+    let request = |count: usize| {
+        let started = Instant::now();
+        let [from, to] = [(); 2].map(|()| format!("account{}", rand::random_range(0..10)));
+        match count % 3 {
+            0 => assert_eq!(client.eval(SUM), Reply::Integer(0)),
+            1 => {
+                _ = client.pipeline(&[
+                    "MULTI",
+                    &format!("DECRBY {from} 7"),
+                    &format!("INCRBY {to} 7"),
+                    "EXEC",
+                ])[3]
+                    .array()
+            }
+            _ => {
+                let debit = format!("redis.call('set', '{from}', (redis.call('get', '{from}') or 0) - 1)");
+                client.eval(&format!("{debit} return redis.call('incr', '{to}')")).integer();
+            }
+        }
+        started.elapsed()
+    };
+    (0..).take_while(|_| goes_on()).map(request).max().unwrap_or_default()
 }
 
 fn memory(mib: usize) -> String {

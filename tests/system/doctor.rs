@@ -142,7 +142,6 @@ fn doctor_and_the_log_name_refused_commands_and_a_full_memory() {
         "CLIENT TRACKING on",
         "EVAL redis.pcall('xadd','s') 0",
     ]);
-    client.pipeline(&["WATCH a b", "MULTI", "SET a 1", "SET b 1", "EXEC"]);
     client.pipeline(&[
         "SET a 1",
         "HGET a f",
@@ -157,14 +156,13 @@ fn doctor_and_the_log_name_refused_commands_and_a_full_memory() {
         ("BRPOP was refused with UNSUPPORTED 2 times on n2", "keep it on Redis"),
         ("CLIENT TRACKING was refused with ERR 1 time", "turn off the feature"),
         ("XADD was refused with UNSUPPORTED", "called from a script"),
-        ("EXEC was refused with CROSSSLOT", "hash tag"),
         ("SET failed with OOM", "give them a TTL"),
     ];
     assert!(expected.iter().all(|(problem, remedy)| finds(cluster[1].address, problem, remedy)));
     let problems = &cluster[2].get("/admin/diagnosis").expect(200)["problems"];
     assert_eq!(problems.as_array().map(Vec::len), Some(expected.len()), "probes are no problems: {problems}");
     assert!(cluster[2].log().wait_for("command failed"));
-    assert_eq!(cluster[2].log().with_message("command refused").len(), 4);
+    assert_eq!(cluster[2].log().with_message("command refused").len(), 3);
 }
 
 #[test]

@@ -70,7 +70,7 @@ fn watched_key_loses_no_update_whatever_else_the_transaction_does() {
 }
 
 #[test]
-fn watch_across_slots_aborts_or_is_refused_before_any_write() {
+fn watch_across_slots_aborts_before_any_write() {
     let cluster = Cluster::start(3);
     let (mut redis, mut other) = (Redis::connect(cluster[1].address), Redis::connect(cluster[2].address));
     let mut run = |watched: &str, meanwhile: &str, commands: &[&str], expected: &str| {
@@ -80,7 +80,7 @@ fn watch_across_slots_aborts_or_is_refused_before_any_write() {
         redis.expect(&[("EXEC", expected)]);
         redis.query("MGET a b c")
     };
-    assert_eq!(run("a b", "PING", &["SET c 1", "SET a 1", "SET b 1"], "-CROSSSLOT…"), "[nil nil nil]");
+    assert_eq!(run("a b", "PING", &["SET c 1", "SET a 1", "SET b 1"], "[OK OK OK]"), "[1 1 1]");
     assert_eq!(run("a b", "SET b 2", &["SET c 1", "SET a 1"], "nil"), "[nil 2 nil]");
     assert_eq!(
         run("a", "SET a 2", &["SELECT 1", "SET c 1", "SELECT 0", "SET a 1", "SELECT 2"], "nil"),
@@ -90,6 +90,76 @@ fn watch_across_slots_aborts_or_is_refused_before_any_write() {
     // The transaction's own writes are not a conflict.
     assert_eq!(run("a", "PING", &["MSETNX a 1 b 1", "SET a 2"], "[:1 OK]"), "[2 1 nil]");
     assert_eq!(run("a", "PING", &["SET a 1", "FLUSHDB", "SET a 2"], "[OK OK OK]"), "[2 nil nil]");
+}
+
+#[test]
+fn concurrent_scripts_across_slots_run_as_on_one_server() {
+    const RUNS: usize = 40;
+    let cluster = Cluster::start(3);
+    let mut client = Client::connect(cluster[1].address);
+    // Returns the sum of the replies. Each client counts its runs in `run`.
+    let run_everywhere = |script: &str| {
+        at_each_node(&cluster, |client| {
+            (0..RUNS).map(|run| client.eval(&format!("local run = {run} {script}")).integer() as usize).sum()
+        })
+    };
+
+    let register = "redis.call('hincrby', 'counter' .. run, 'count', 1)
+        if redis.call('sadd', 'metrics', run) == 1 then redis.call('hset', 'counter' .. run, 'help', 'text') end
+        return redis.call('hexists', 'counter' .. run, 'help')";
+    assert_eq!(run_everywhere(register), 3 * RUNS);
+
+    let take_token = "local tokens = tonumber(redis.call('get', 'tokens') or 50)
+        redis.call('set', 'time', (redis.call('get', 'time') or 0) + 1)
+        redis.call('set', 'tokens', math.max(0, tokens - 1))
+        return math.min(1, tokens)";
+    assert_eq!(run_everywhere(take_token), 50);
+    assert_eq!(number(&client.query("GET time")), 3 * RUNS as i64);
+
+    let enqueue_in_order = "local id = redis.call('incr', 'id')
+        redis.call('hset', 'jobs', id, 'x')
+        return redis.call('rpush', 'queue', id) == id and 1 or 0";
+    assert_eq!(run_everywhere(enqueue_in_order), 3 * RUNS);
+
+    let dequeue = "local id = redis.call('lpop', 'queue')
+        return #redis.call('hget', 'jobs', id) * redis.call('hdel', 'jobs', id)";
+    assert_eq!(run_everywhere(dequeue), 3 * RUNS);
+    assert_eq!(client.query("EXISTS queue jobs"), Reply::Integer(0));
+    assert!(shoal_kit::full::total(&cluster, "shoal_transactions_total") >= 12 * RUNS as u64);
+}
+
+#[test]
+fn concurrent_writers_of_two_slots_leave_no_mixture() {
+    let cluster = Cluster::start(3);
+    let mixtures = at_each_node(&cluster, |client| {
+        let is_mixed = |round: &usize| {
+            let own = client.query("INCR writers").integer();
+            match round % 2 {
+                0 => client.query(&format!("MSET body {own} etag {own}")),
+                _ => exec(client, &[&format!("SET body {own}"), &format!("SET etag {own}")]),
+            };
+            let read = exec(client, &["GET body", "GET etag"]);
+            read.array()[0].text() != read.array()[1].text()
+        };
+        (0..100).filter(is_mixed).count()
+    });
+    assert_eq!(mixtures, 0);
+}
+
+#[test]
+fn slow_log_names_the_key_that_a_transaction_has_waited_for() {
+    let cluster = Cluster::start_with(2, &["--slow-log-threshold", "1ms"]);
+    let is_logged = AtomicBool::new(false);
+    at_each_node(&cluster, |client| {
+        let own = client.query("INCR clients").integer();
+        let has_waited = || {
+            client.pipeline(&vec![format!("MSET own{own} 1 busy 1"); 10]);
+            let is_named = format!("{:?}", client.query("SLOWLOG GET")).contains("busy");
+            is_logged.fetch_or(is_named, Ordering::Relaxed)
+        };
+        poll(WAIT_TIMEOUT, has_waited).into()
+    });
+    assert!(is_logged.into_inner() && shoal_kit::full::total(&cluster, "shoal_lock_waits_total") > 0);
 }
 
 #[test]
@@ -134,15 +204,17 @@ fn last_write_and_pipelined_delete_become_visible_after_earlier_writes() {
 }
 
 #[test]
-fn transaction_can_read_more_data_than_fits_in_memory() {
+fn transaction_that_reads_more_than_its_limit_changes_nothing() {
     let cluster = Cluster::start_with(2, &["--max-memory", "32MiB", "--max-value-size", "1MiB"]);
     let (mut client, keys) = (Client::connect(cluster[1].address), shoal_kit::full::keys("key", 0..30));
     client.set_all(&keys, &"v".repeat(300_000));
     let gets: Vec<String> =
         keys.iter().map(|key| format!("GET {key}")).chain(["INCR reads".into()]).collect();
     let replies = exec(&mut client, &gets.iter().map(String::as_str).collect::<Vec<_>>());
-    assert!(replies.array()[..30].iter().all(|reply| reply.text().len() == 300_000));
-    assert_eq!(replies.array()[30], Reply::Integer(1));
+    assert!(matches!(&replies, Reply::Error(error) if error.starts_with("TOOLARGE")));
+    let replies = exec(&mut client, &gets[20..].iter().map(String::as_str).collect::<Vec<_>>());
+    assert!(replies.array()[..10].iter().all(|reply| reply.text().len() == 300_000));
+    assert_eq!(replies.array()[10], Reply::Integer(1));
 }
 
 #[test]

@@ -35,6 +35,8 @@ const TIMEOUTS_MAX: usize = 5;
 pub(super) struct Proposal {
     pub(super) locks: Locks,
     pub(super) slots: Vec<Slot>,
+    /// When the client gets an error, unless a large step has made progress.
+    pub(super) deadline: Instant,
     /// Sorted by key. `None` if confirming the locks is enough.
     pub(super) accesses: Option<Vec<Access>>,
     /// Runs once the transaction has committed, before any key is unlocked.
@@ -47,6 +49,7 @@ struct Committer<'a> {
     commit: Commit,
     locks: Locks,
     accesses: Vec<Access>,
+    deadline: Instant,
 }
 
 type Report = oneshot::Sender<Result<Verdict, NodeError>>;
@@ -76,7 +79,8 @@ impl Proposal {
         let first = if numbers.is_some() { Step::Prepare } else { Step::Confirm };
         let commit = Commit::new(replicas.config(), first, home, self.slots);
         let accesses = self.accesses.unwrap_or_default();
-        let mut committer = Committer { coordinator, id, commit, locks: self.locks, accesses };
+        let mut committer =
+            Committer { coordinator, id, commit, locks: self.locks, accesses, deadline: self.deadline };
         let mut report = Some(report);
         // Sending fails only if the client has gone.
         let mut tell = |result| _ = report.take().map(|report| report.send(result));
@@ -85,6 +89,7 @@ impl Proposal {
             let step = committer.commit.step();
             if let Some(publish) = self.publish.take_if(|_| step == Step::End(Verdict::Committed)) {
                 publish.await;
+                committer.deadline = coordinator.membership.deadline();
             }
             if let Some(outcome) = committer.commit.outcome() {
                 committer.locks.asked.clear();
@@ -95,6 +100,7 @@ impl Proposal {
                 tell(Err(failure.of_write(!is_aborted)));
                 committer.commit.abort();
                 failures += 1;
+                committer.deadline = coordinator.membership.deadline();
             }
             committer.accesses = Vec::new();
         }
@@ -136,23 +142,30 @@ pub(in crate::node) async fn recover_orphans(coordinator: Arc<Coordinator>) {
 async fn recover(coordinator: &Coordinator, id: CommitId, slots: Vec<Slot>) -> CommitId {
     let commit = Commit::new(coordinator.replicas.config(), Step::Decide(Verdict::Aborted), id.home, slots);
     let locks = Locks::new(coordinator, 0, false);
-    let mut committer = Committer { coordinator, id, commit, locks, accesses: Vec::new() };
+    let mut committer = Committer {
+        coordinator,
+        id,
+        commit,
+        locks,
+        accesses: Vec::new(),
+        deadline: coordinator.membership.deadline(),
+    };
     while committer.commit.outcome().is_none() && committer.run_step().await.is_ok() {}
     id
 }
 
 impl Committer<'_> {
-    /// Sends the current step until it is over, or has made no progress for a request timeout.
+    /// Sends the current step until it is over, or the deadline has passed.
     async fn run_step(&mut self) -> Result<(), Failure> {
         let step = self.commit.step();
-        let mut deadline = self.coordinator.membership.deadline();
-        let mut backoff = Backoff::until(deadline);
+        let mut backoff = Backoff::until(self.deadline);
         let mut slots = Vec::from_iter(self.commit.unanswered());
         loop {
             let mut result = Ok(());
             for chunk in slots.chunks(SLOTS_AT_ONCE) {
-                match self.send_all(chunk, deadline).await {
-                    Ok(()) => deadline = self.coordinator.membership.deadline(),
+                match self.send_all(chunk, self.deadline).await {
+                    Ok(()) if self.locks.is_large => self.deadline = self.coordinator.membership.deadline(),
+                    Ok(()) => {}
                     Err(failure) if step == Step::Prepare && !failure.is_transient() => return Err(failure),
                     Err(failure) => {
                         if failure.may_be_applied() {
@@ -166,9 +179,9 @@ impl Committer<'_> {
                 }
             }
             let before = std::mem::replace(&mut slots, self.commit.unanswered().collect()).len();
-            if before > slots.len() {
-                deadline = self.coordinator.membership.deadline();
-                backoff = Backoff::until(deadline);
+            if before > slots.len() && self.locks.is_large {
+                self.deadline = self.coordinator.membership.deadline();
+                backoff = Backoff::until(self.deadline);
             }
             if result.is_ok() || !backoff.wait().await {
                 return result;

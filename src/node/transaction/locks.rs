@@ -22,6 +22,8 @@ use crate::types::{Key, Slot};
 
 /// The number of keys that are requested at once. It bounds the snapshots for which no memory is reserved yet.
 pub(super) const CLAIMS_AT_ONCE: usize = 256;
+/// The limit on a wait for bulk scripts, which may follow each other.
+const BULK_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The locks of one attempt. Dropping this releases those that no commit has taken over.
 pub(in crate::node) struct Locks {
@@ -64,7 +66,7 @@ impl Locks {
         &mut self,
         coordinator: &Coordinator,
         blocked: &[(&Operation, &Key)],
-        deadline: Instant,
+        deadline: &mut Instant,
     ) -> Result<(), NodeError> {
         let mut claims = Vec::new();
         for (operation, key) in blocked {
@@ -90,23 +92,29 @@ impl Locks {
         Ok(())
     }
 
-    /// Waits for [merged](merge) `claims`, and returns the state of their keys.
+    /// Waits for [merged](merge) `claims`, and returns the state of their keys. A bulk script holds its locks for longer than a
+    /// request timeout, so `deadline` moves on while one runs.
     pub(super) async fn acquire(
         &mut self,
         coordinator: &Coordinator,
         claims: &[Claim],
-        deadline: Instant,
+        deadline: &mut Instant,
     ) -> Result<Vec<(Key, Snapshot)>, Stop> {
         let mut missing = Vec::from_iter(by_slot(claims));
         let mut found = Vec::with_capacity(claims.len());
-        let mut backoff = Backoff::until(deadline);
+        let mut backoff = Backoff::until(*deadline);
         let mut has_waited = false;
+        let started = Instant::now();
         loop {
-            match self.ask_all(coordinator, &mut missing, &mut found, deadline).await {
+            if coordinator.replicas.has_bulk_script() && started.elapsed() < BULK_WAIT_MAX {
+                *deadline = coordinator.membership.deadline();
+                backoff.extend(*deadline);
+            }
+            match self.ask_all(coordinator, &mut missing, &mut found, *deadline).await {
                 Ok(()) if missing.is_empty() => return Ok(found),
                 Ok(()) => {
                     coordinator.metrics.lock_waits.inc_by((!std::mem::replace(&mut has_waited, true)).into());
-                    self.wait(deadline).await?;
+                    self.wait(*deadline).await?;
                 }
                 Err(failure) if failure.is_transient() && backoff.wait().await => {}
                 Err(failure) => return Err(failure.of_write(false).into()),

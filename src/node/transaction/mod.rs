@@ -41,6 +41,8 @@ const CALLS_PER_TURN: usize = 256;
 const CHEAP_KEYS_MAX: usize = 4096;
 /// The limit on everything but values in one slot's intent, which must fit in a frame.
 const INTENT_HEAD_BYTES_MAX: usize = 2 << 20;
+/// A commit that times out is ambiguous, so one that begins late may overrun the deadline by this much.
+const COMMIT_TIME_MIN: Duration = Duration::from_millis(400);
 
 /// A transaction across slots, with all of its attempts.
 pub(crate) struct Transaction {
@@ -74,7 +76,12 @@ pub(crate) struct TransactionLimits {
     pub(crate) turn: Turn,
     /// The limit on its keys, values and replies.
     pub(crate) bytes_max: usize,
-    /// The time for all attempts. Each wait has a request timeout.
+    /// Whether it has the commands of several clients. A script that would do something at once, which cannot be undone,
+    /// then fails with [`NodeError::CrossSlot`].
+    pub(crate) is_group: bool,
+    /// When it stops waiting for other nodes and for locks. This moves on for as long as it gets work done.
+    pub(crate) deadline: Instant,
+    /// The time for everything.
     pub(crate) timeout: Duration,
     /// The locks of a client that may only read are not renewed, so that it cannot hold up writers.
     pub(crate) may_write: bool,
@@ -90,7 +97,6 @@ pub(crate) enum Stop {
 
 impl Transaction {
     pub(super) fn new(coordinator: Arc<Coordinator>, limits: TransactionLimits) -> Transaction {
-        coordinator.metrics.transactions.inc();
         let began_us = coordinator.executor.scripts.clock().now_us();
         Transaction {
             workspace: empty_workspace(&coordinator, &limits),
@@ -118,13 +124,16 @@ impl Transaction {
         self.script_time = Duration::ZERO;
         self.heap_bytes = 0;
         self.output_bytes = 0;
-        if Instant::now() >= self.deadline {
+        if Instant::now() >= self.deadline.min(self.limits.deadline) {
             return Err(NodeError::Overloaded(
-                "transaction timed out after conflicts with others (--body-timeout)".into(),
+                "transaction timed out after conflicts with others (--request-timeout)".into(),
             ));
         }
         self.memory = MemoryPermit::default();
         self.limits.memory.grow(&mut self.memory, self.wanted_bytes).await?;
+        if self.wanted_bytes > 0 {
+            self.extend_deadline();
+        }
         tokio::task::yield_now().await;
         self.locks = Some(Locks::new(&self.coordinator, self.began_us, self.limits.may_write));
         Ok(())
@@ -152,6 +161,7 @@ impl Transaction {
             }
             self.count_output(ReplySize::of(&replies[before..]).memory_bytes())?;
             if before / CALLS_PER_TURN < replies.len() / CALLS_PER_TURN {
+                self.extend_deadline();
                 tokio::task::yield_now().await;
             }
         }
@@ -183,7 +193,11 @@ impl Transaction {
         let accesses = prepares.then(|| self.workspace.accesses());
         accesses.iter().try_for_each(|accesses| check_intents(accesses))?;
         let locks = self.locks.take().expect("an attempt should commit once");
-        match (Proposal { locks, slots, accesses, publish }).commit(self.coordinator.clone()).await? {
+        let deadline = self.limits.deadline.max(Instant::now() + COMMIT_TIME_MIN);
+        match (Proposal { locks, slots, accesses, publish, deadline })
+            .commit(self.coordinator.clone())
+            .await?
+        {
             Verdict::Committed => Ok(self.count_if_degraded()),
             Verdict::Aborted => {
                 self.was_aborted = true;
@@ -200,16 +214,21 @@ impl Transaction {
         (self.memory, self.waited_for)
     }
 
+    /// Gives a long transaction another request timeout, after it has got a part of its work done.
+    pub(crate) fn extend_deadline(&mut self) {
+        self.limits.deadline = self.coordinator.membership.deadline();
+    }
+
     async fn lock(&mut self, mut claims: Vec<Claim>) -> Result<(), Stop> {
         locks::merge(&mut claims);
         for claims in claims.chunks(locks::CLAIMS_AT_ONCE) {
             let locks = self.locks.as_mut().expect("an attempt should lock before it commits");
-            let acquired =
-                locks.acquire(&self.coordinator, claims, self.coordinator.membership.deadline()).await;
+            let acquired = locks.acquire(&self.coordinator, claims, &mut self.limits.deadline).await;
             self.waited_for = locks.waited_for.take().or(self.waited_for.take());
             self.workspace.load(acquired?);
             self.reserve()?;
             if claims.len() == locks::CLAIMS_AT_ONCE {
+                self.extend_deadline();
                 tokio::task::yield_now().await;
             }
         }
@@ -309,9 +328,13 @@ impl Transaction {
         let budget = &ReadBudget::new(memory.clone(), turn.clone(), *bytes_max)
             .starting_with(mem::take(&mut self.memory));
         let operations = &Vec::from_iter(programs.iter().cloned().map(Operation::Run));
-        let deadline = self.coordinator.membership.deadline();
+        let deadline = self.limits.deadline;
         let results = Batch { coordinator: &self.coordinator, operations, budget, deadline }.run().await;
         self.memory = budget.keep(*bytes_max.max(&self.wanted_bytes));
+        // The reads may have waited for memory or for their turn.
+        if results.iter().flatten().any(|done| done.outcome.memory_bytes() > SMALL_VALUE_BYTES) {
+            self.extend_deadline();
+        }
         let replies = results.into_iter().map(|result| match result.map(|done| done.outcome) {
             Ok(Outcome::Ran { replies, tally, .. }) => {
                 self.workspace.tally().append(tally);
@@ -341,6 +364,9 @@ impl Transaction {
         } else {
             throttle.cheap(calls, run)
         };
+        if self.is_expensive {
+            self.extend_deadline();
+        }
         if result == Err(Refusal::NeedsTurn) {
             self.is_expensive = true;
             return Err(Stop::Restart);

@@ -16,11 +16,15 @@ use crate::node::operation::Operation;
 use crate::node::throttle::SHORT_TIME;
 use crate::replicas::Claim;
 use crate::replication::transaction::Mode;
-use crate::scripts::JobError;
+use crate::scripts::{JobError, LARGE_REPLY_BYTES};
 use crate::types::{Condition, Key, is_injected};
 
 /// The reply to a `PUBLISH` that has yet to happen. Zero would make some scripts skip their further messages.
 const PRESUMED_RECEIVERS: Reply = Reply::Integer(1);
+/// A script that leaves its thread more often than this is a long one.
+const SHORT_PAUSES_MAX: usize = 16;
+/// The limit on the time for passing a large reply to a script, as a multiple of [`TIME_MAX`].
+const REPLY_TIMES_MAX: usize = 9;
 
 /// One run of one script.
 #[derive(Default)]
@@ -33,6 +37,7 @@ pub(crate) struct ScriptRun {
     pub(crate) messages: Option<Vec<Request>>,
     /// The memory of the messages that is not reserved yet.
     message_bytes: usize,
+    pauses: usize,
 }
 
 /// Why a script has left its thread.
@@ -52,6 +57,7 @@ impl Transaction {
             time_us,
             messages: defers_messages.then(Vec::new),
             message_bytes: 0,
+            pauses: 0,
         }
     }
 
@@ -65,6 +71,17 @@ impl Transaction {
     ) -> Result<Step, Stop> {
         loop {
             let pause = self.run_on_thread(script, reply).await?;
+            let is_bulk = self.workspace.queued_deletes().is_some();
+            if self.limits.is_group
+                && (is_bulk || matches!(pause, Pause::Step(Step::Request(Request { call: None, .. }))))
+            {
+                return Err(NodeError::CrossSlot.into());
+            }
+            self.locks.iter().filter(|_| is_bulk).for_each(|locks| locks.open.set_bulk());
+            script.pauses += 1;
+            if script.pauses > SHORT_PAUSES_MAX {
+                self.extend_deadline();
+            }
             self.output_bytes += mem::take(&mut script.message_bytes);
             self.heap_bytes = script.execution.as_ref().map_or(0, Execution::memory_bytes);
             if script.execution.is_some() {
@@ -150,6 +167,9 @@ impl Transaction {
                 }
             }
         }
+        if !deletes.is_empty() {
+            self.extend_deadline();
+        }
         self.lock_queued().await
     }
 
@@ -202,7 +222,8 @@ impl ScriptRun {
         mut reply: Reply,
     ) -> Result<Pause, Abort> {
         let preempt_at = executor.clock.uptime() + SHORT_TIME;
-        execution.grant(TIME_MAX, self.time_us);
+        let large_parts = |reply: &Reply| reply.size().memory_bytes() / LARGE_REPLY_BYTES;
+        execution.grant(TIME_MAX * (1 + large_parts(&reply).min(REPLY_TIMES_MAX)) as u32, self.time_us);
         workspace.allow(executor.throttle.allowance_max());
         loop {
             let request = match execution.resume(reply).map_err(|limit| Abort::TooLarge(limit.to_string()))? {
@@ -228,7 +249,7 @@ impl ScriptRun {
                     return Ok(Pause::Step(Step::Request(request)));
                 }
             };
-            if executor.clock.uptime() >= preempt_at {
+            if executor.clock.uptime() >= preempt_at || large_parts(&reply) > 0 {
                 return Ok(Pause::Preempted(reply));
             }
         }

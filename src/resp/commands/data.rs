@@ -50,7 +50,7 @@ fn run(call: &mut Call<'_, '_>) -> Planned {
     if parsed.spans_slots() {
         let requester = call.requester()?;
         requester.check_call(&parsed)?;
-        let mut exec = Exec::new(requester, Watched::default());
+        let mut exec = Exec::new(call.session.shared, requester, Watched::default());
         exec.push_call(parsed);
         return Ok(Plan::Exec(Box::new(exec)));
     }

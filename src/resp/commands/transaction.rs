@@ -166,7 +166,7 @@ pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
 }
 
 fn plan_all(exec: &mut Call<'_, '_>, queued: Vec<(&'static Spec, Command)>, watched: Watched) -> Planned {
-    let mut transaction = Exec::new(exec.requester()?, watched);
+    let mut transaction = Exec::new(exec.session.shared, exec.requester()?, watched);
     let session = &mut *exec.session;
     for (spec, command) in queued {
         if spec.data.is_some() {

@@ -25,6 +25,47 @@ def limits():
     yield {f"{title} admits 5 of 12": partial(admitted, strategy(redis)) for title, strategy in strategies.STRATEGIES.items()}
 
 
+def cacheops():
+    import django
+    from django.conf import settings
+    from django.core.management import call_command
+
+    for file in Path().glob("rows.db*"):
+        file.unlink()
+    options = {"init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=OFF"}
+    settings.configure(
+        INSTALLED_APPS=["django.contrib.contenttypes", "django.contrib.auth", "cacheops"],
+        DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "rows.db", "OPTIONS": options}},
+        CACHEOPS_REDIS=URL,
+        CACHEOPS={"auth.user": {"ops": "all", "timeout": 600}},
+    )
+    django.setup()
+    call_command("migrate", verbosity=0)
+    from django.contrib.auth.models import User
+
+    def stale_rows(name):
+        users = [User.objects.create(username=f"{name}-{number}") for number in range(20)]
+        cached = lambda: [User.objects.get(pk=user.pk).last_name for user in users]
+
+        def save_all():
+            for user in users:
+                user.last_name = "new"
+                user.save()
+
+        def query(worker):
+            # Each query joins the set of those that any save invalidates.
+            while not saves.done():
+                User.objects.filter(username__gt=f"{worker}{time.monotonic_ns()}").count()
+
+        cached()
+        saves = THREADS.submit(save_all)
+        list(THREADS.map(query, range(3)))
+        saves.result()
+        return cached().count("")
+
+    yield {"stale rows after 20 saves beside three readers": stale_rows}
+
+
 def channels():
     from channels_redis.pubsub import RedisPubSubChannelLayer
 

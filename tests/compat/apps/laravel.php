@@ -9,6 +9,20 @@ $server = ['host' => '127.0.0.1', 'port' => 6379, 'database' => 1, 'read_timeout
 $redis = new Illuminate\Redis\RedisManager(null, 'phpredis', ['default' => $server]);
 $cache = new Illuminate\Cache\Repository(new Illuminate\Cache\RedisStore($redis, 'cache'));
 
+// With an argument, this is a worker that takes places in a funnel until it is full. Each place is a key in another slot.
+if ($argc > 1) {
+    $funnel = new Illuminate\Redis\Limiters\ConcurrencyLimiter($redis->connection(), $argv[1], 30, 60);
+    echo "ready\n";
+    fgets(STDIN);
+    try {
+        while ($funnel->block(0)) {
+            echo '+';
+        }
+    } catch (Illuminate\Contracts\Redis\LimiterTimeoutException) {
+        exit;
+    }
+}
+
 serve([
     'tagged entries before a flush, after it, and of another tag' => function ($name) use ($cache) {
         $count = fn ($tags) => count(array_filter(range(1, 20), fn ($id) => $cache->tags($tags)->get("post$id")));
@@ -32,5 +46,13 @@ serve([
             return $depth > 5 ? $depth : $funnel->then(fn () => $enter($depth + 1), fn () => $depth);
         };
         return [$enter(0), $enter(0)];
+    },
+    'funnel admits 30 in all to four workers' => function ($name) {
+        foreach (range(0, 3) as $number) {
+            $workers[] = proc_open([PHP_BINARY, __FILE__, $name], [['pipe', 'r'], ['pipe', 'w'], ['redirect', 1]], $pipes[$number]);
+        }
+        array_map('fgets', array_column($pipes, 1));
+        array_map('fclose', array_column($pipes, 0));
+        return [implode(array_map('stream_get_contents', array_column($pipes, 1))), array_map('proc_close', $workers)];
     },
 ]);

@@ -73,7 +73,7 @@ fn each_condition_has_a_counterexample() {
             scenario::random().into_iter().map(|scenario| Scenario { without: Some(*condition), ..scenario });
         // A trigger is there for progress. Any other condition must show harm to a client.
         let is_trigger = format!("{condition:?}").starts_with("Elect")
-            || matches!(condition, Condition::OlderWounds | Condition::SilenceAborts);
+            || matches!(condition, Condition::OlderWounds | Condition::EndIsFinal | Condition::SilenceAborts);
         let needs_quorum =
             matches!(condition, Condition::Quorum | Condition::ElectForQuorum | Condition::SilenceIsMutual);
         let weakened = weakened.filter(|scenario| scenario.quorum == 0 || needs_quorum);

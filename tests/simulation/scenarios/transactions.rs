@@ -156,6 +156,28 @@ fn invalidation_leaves_no_old_or_untagged_entry() {
     }
 }
 
+#[test]
+fn transactions_on_a_busy_key_share_their_round_trips_but_not_their_errors() {
+    for seed in seeds() {
+        let (mut cluster, addresses) = start(seed);
+        let (elapsed, replies) = cluster.run(async move |_| {
+            let count = "redis.call('incr','k0') local n=redis.call('incr','k1') if ARGV[1] then redis.call('publish',('x'):rep(9999),1) end return n";
+            let started = Instant::now();
+            let script = eval(count);
+            join_all(addresses.repeat(16).into_iter().map(|address| repeat(2, address, &script))).await;
+            let elapsed = started.elapsed();
+            let send = async |argument| redis(addresses[0], &format!("{script}{argument}")).await.expect("node should respond");
+            (elapsed, join_all(["", "", "", " fail", "", ""].map(send)).await)
+        });
+        assert!(elapsed < Duration::from_millis(300), "seed {seed}: took {elapsed:?}");
+        let kinds = String::from_iter(replies.iter().map(|reply| &reply[..1]));
+        assert!(
+            kinds == ":::-::" && replies.contains(&":101".into()),
+            "seed {seed}: wrong replies: {replies:?}"
+        );
+    }
+}
+
 fn start(seed: u64) -> (Cluster, [SocketAddr; 3]) {
     let mut cluster = Cluster::new(seed, 3);
     cluster.start(0..3);

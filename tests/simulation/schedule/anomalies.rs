@@ -109,6 +109,9 @@ anomalies! {
     /// A write fails with "no quorum". This is allowed if a partition leaves the receiving node on a side
     /// with fewer than `--quorum` nodes.
     BelowQuorum = "Errors at other nodes",
+    /// A transaction is ambiguous because its decision or intent was lost. This is allowed until the merge after a fault
+    /// that can give a slot two primaries; see `may_divide`.
+    LostDecision = "Transactions in a partition",
 }
 
 /// The rules that decide which anomalies a schedule allows for one key.
@@ -208,7 +211,9 @@ impl AllowedAnomalies<'_> {
         } else if op.is_write && request.is_quorum_error() && schedule.may_lose_quorum(op) {
             Some(Anomaly::BelowQuorum)
         } else {
-            self.any_error(op)
+            let divides = |event: &Event| self.may_divide(event) && event.is_unmerged_during(op);
+            let is_lost = request.has_lost_decision() && schedule.events.iter().any(divides);
+            self.any_error(op).or(is_lost.then_some(Anomaly::LostDecision))
         }
     }
 
