@@ -112,8 +112,10 @@ impl Workload {
             appends(list).find_map(|append| anomalies[list].lost_append(append.context(), later.context()))
         };
         let may_be_stale = |request: &Request| {
+            // A script can fail like a write, but one that has written nothing is a read.
+            let read = Operation { action: Action::Get, ..request.operation.clone() };
             request.commands.iter().all(|(_, appends)| !appends)
-                && request.commands.iter().any(|(list, _)| hidden(*list, &request.operation).is_some())
+                && request.commands.iter().any(|(list, _)| hidden(*list, &read).is_some())
         };
         if let Err(violation) =
             replay(requests.iter().filter(|request| !may_be_stale(request)).cloned().collect(), &lists)

@@ -111,7 +111,7 @@ anomalies! {
     BelowQuorum = "Errors at other nodes",
     /// A transaction is ambiguous because its decision or intent was lost. This is allowed until the merge after a fault
     /// that can give a slot two primaries; see `may_divide`.
-    LostDecision = "Transactions in a partition",
+    LostDecision = "Part of a transaction",
 }
 
 /// The rules that decide which anomalies a schedule allows for one key.
