@@ -782,7 +782,7 @@ impl Shard<'_> {
             }
             Output::Release(slot) => self.state.released.insert(slot),
             Output::Signal(slot, id, signal) if id.coordinator == context.config.me => {
-                context.open.signal(slot, id, signal)
+                context.open.signal(slot, id, signal);
             }
             Output::Signal(slot, id, signal) => {
                 context.outbox.send(id.coordinator, Lane::Requests, &DataMessage::Signal(slot, id, signal));

@@ -257,13 +257,8 @@ fn transfer(address: SocketAddr, goes_on: impl Fn() -> bool) -> Duration {
         match count % 3 {
             0 => assert_eq!(client.eval(SUM), Reply::Integer(0)),
             1 => {
-                _ = client.pipeline(&[
-                    "MULTI",
-                    &format!("DECRBY {from} 7"),
-                    &format!("INCRBY {to} 7"),
-                    "EXEC",
-                ])[3]
-                    .array()
+                let commands = ["MULTI", &format!("DECRBY {from} 7"), &format!("INCRBY {to} 7"), "EXEC"];
+                client.pipeline(&commands)[3].array();
             }
             _ => {
                 let debit = format!("redis.call('set', '{from}', (redis.call('get', '{from}') or 0) - 1)");

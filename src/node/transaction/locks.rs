@@ -185,7 +185,7 @@ impl Locks {
                 missing.extend((!matches!(grant, Ok(Grant::Held(_)))).then_some(claims));
                 match grant {
                     Ok(Grant::Held(_)) => {
-                        found.extend(claims.iter().map(|claim| claim.key.clone()).zip(&mut snapshots))
+                        found.extend(claims.iter().map(|claim| claim.key.clone()).zip(&mut snapshots));
                     }
                     Ok(Grant::Queued(key)) => self.waited_for = Some(key),
                     Err(retry) => result = Err(self.router.note(slot, retry)),

@@ -161,7 +161,7 @@ impl Transaction {
                     Ok(_) => {}
                     Err(NodeError::Locked(_)) if is_injected("bulk-skips-locked") => {}
                     Err(NodeError::Locked(key)) => {
-                        _ = self.workspace.queued_deletes().map(|queued| queued.insert(key))
+                        _ = self.workspace.queued_deletes().map(|queued| queued.insert(key));
                     }
                     Err(error) => return Err(error.into()),
                 }

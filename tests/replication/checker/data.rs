@@ -149,7 +149,7 @@ impl Payload for Store {
     fn trim(effects: &mut Effects, deletion: &Change<Store>) {
         match deletion {
             Change::Purge(set) => {
-                effects.keys = effects.keys.iter().filter(|key| !set.contains((*key).into())).collect()
+                effects.keys = effects.keys.iter().filter(|key| !set.contains((*key).into())).collect();
             }
             // The transaction still counts among the key's writes.
             _ => *effects = Effects { read: None, value: Value::Absent, ..*effects },

@@ -108,7 +108,7 @@ impl Node {
             }
             Content::Ask(ask) => self.serve(io, from, ask),
             Content::Decision(commit, slot, verdict) => {
-                io.sent.extend(self.recover(commit, slot, Some(verdict)))
+                io.sent.extend(self.recover(commit, slot, Some(verdict)));
             }
             Content::Request(..) | Content::Script(..) | Content::Reply(..) | Content::Tell(..) => {
                 unreachable!("the world handles clients")
@@ -290,13 +290,13 @@ impl Node {
                 Output::Signal(slot, id, signal) => send(me, Content::Tell(id, Tell::Signal(slot, signal))),
                 Output::Recover(slot, commit) => io.sent.extend(self.recover(commit, slot, None)),
                 Output::Reply(slot, id, reply) if reply.verdict.is_some() => {
-                    io.sent.extend(self.answer_step(slot, id, reply.verdict))
+                    io.sent.extend(self.answer_step(slot, id, reply.verdict));
                 }
                 Output::Passed(slot, id) if self.steps.contains_key(&(id, slot)) => {
-                    io.sent.extend(self.answer_step(slot, id, Some(Verdict::Committed)))
+                    io.sent.extend(self.answer_step(slot, id, Some(Verdict::Committed)));
                 }
                 Output::Retry(slot, id) if self.steps.contains_key(&(id, slot)) => {
-                    _ = self.answer_step(slot, id, None)
+                    _ = self.answer_step(slot, id, None);
                 }
                 Output::Reply(_, id, _) if id.number >= INITIAL.into() => {}
                 Output::Reply(_, id, reply) => send(me, Content::Reply(id.number as u8, reply)),

@@ -19,7 +19,7 @@ fn killed_coordinator_leaves_all_or_nothing_and_blocks_no_key_for_long() {
         let (mut cluster, addresses) = start(seed);
         let write = String::from_iter((0..10).map(|key| format!(" k{key} 1")));
         cluster.run(async move |_| {
-            drop(spawn_local(async move { redis(addresses[0], &format!("MSET{write}")).await }))
+            drop(spawn_local(async move { redis(addresses[0], &format!("MSET{write}")).await }));
         });
         cluster.wait(after_ms);
         cluster.world.kill(0);
