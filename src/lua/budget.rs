@@ -39,7 +39,7 @@ pub enum Limit {
 /// What a script may still use. Clones share the state.
 #[derive(Clone)]
 pub(crate) struct Budget {
-    bytes_max: usize,
+    pub(crate) bytes_max: usize,
     state: Arc<Mutex<State>>,
 }
 

@@ -41,6 +41,8 @@ pub struct Execution {
     time_us: u64,
     /// The total length of the commands since the last [`Execution::grant`], which the caller may still hold.
     command_bytes: usize,
+    /// The size of the heap after the last full collection.
+    live_bytes: usize,
     /// The name of the command that waits for its reply, and the number of its arguments.
     pending: Option<(String, usize)>,
     /// The commands that have got their reply.
@@ -94,6 +96,7 @@ impl Execution {
             is_resp3: false,
             time_us: 0,
             command_bytes: 0,
+            live_bytes: 0,
             pending: None,
             tally: Tally::default(),
             vm,
@@ -103,6 +106,7 @@ impl Execution {
     /// Lets the script use `cpu_time` of the calling thread from now on. `time_us` is the Unix time that `TIME`
     /// returns, in microseconds.
     pub fn grant(&mut self, cpu_time: Duration, time_us: u64) {
+        self.collect_near_limit();
         self.vm.budget.grant(cpu_time);
         (self.time_us, self.command_bytes) = (time_us, 0);
     }
@@ -134,6 +138,15 @@ impl Execution {
     #[must_use]
     pub fn into_vm(self) -> Vm {
         self.vm
+    }
+
+    /// Luau lets garbage grow as large as the live data, and does not collect when an allocation fails.
+    fn collect_near_limit(&mut self) {
+        let Vm { lua, budget, .. } = &self.vm;
+        let step = budget.bytes_max / 8;
+        if lua.used_memory() > (6 * step).max(self.live_bytes + step) && lua.gc_collect().is_ok() {
+            self.live_bytes = lua.used_memory();
+        }
     }
 
     fn advance(&mut self, mut reply: Reply) -> mlua::Result<Step> {

@@ -202,3 +202,15 @@ proptest! {
         prop_assert_eq!(run(source, &[&bytes, &number.to_le_bytes()]), ":1");
     }
 }
+
+#[test]
+fn garbage_of_many_commands_does_not_count_against_the_memory_limit() {
+    let source = "local keys = {} for i = 1, 25000 do keys[i] = 'entry:' .. i end
+        for _ = 1, 2 do for _, key in ipairs(keys) do redis.call('keys', key) end end";
+    let invocation = Invocation { source: source.into(), ..Invocation::default() };
+    let mut execution = Execution::new(Vm::new(BYTES_MAX), Arc::new(invocation));
+    for _ in 0..50_000 {
+        execution.grant(AMPLE, 1);
+        assert!(matches!(execution.resume(Reply::Null).unwrap(), Step::Request(_)));
+    }
+}

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
@@ -222,7 +223,7 @@ fn transfers_across_slots_keep_their_sum_through_kills_joins_and_leaves() {
             };
             let [doomed, others] =
                 [vec![doomed; 2], others].map(|addresses| Vec::from_iter(addresses.into_iter().map(start)));
-            let change = scope.spawn(|| {
+            let change = AssertUnwindSafe(|| {
                 cluster.wait_until("the victim coordinates", READY_TIMEOUT, || {
                     cluster[victim].metric("shoal_transactions_total") > 50
                 });
@@ -234,7 +235,7 @@ fn transfers_across_slots_keep_their_sum_through_kills_joins_and_leaves() {
                 }
                 rejoin(&mut cluster, victim, NODE_MIB);
             });
-            assert!(is_done.get_or_init(|| change.join().is_ok()));
+            assert!(is_done.get_or_init(|| catch_unwind(change).is_ok()));
             // They have lost their connections.
             doomed.into_iter().for_each(|client| drop(client.join()));
             for client in others {
