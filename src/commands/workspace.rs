@@ -241,15 +241,19 @@ impl Workspace {
         self.check_size(0).map(|()| Some(reply))
     }
 
-    /// Notes that the transaction has flushed these scopes, which takes effect at once.
-    pub fn flush(&mut self, scopes: &[Scope]) {
+    /// Notes that the transaction has flushed these scopes, which takes effect at once. Returns whether that deletes a
+    /// locked key.
+    pub fn flush(&mut self, scopes: &[Scope]) -> bool {
+        let mut has_deleted = false;
         for row in
             self.rows.iter_mut().filter(|row| scopes.iter().any(|scope| scope.covers(row.key.as_bytes())))
         {
             self.bytes -= row.bytes();
+            has_deleted |= row.stored.entry.is_some();
             *row = Row { is_written: true, ..Row::new(row.key.clone(), Snapshot::default()) };
             self.bytes += row.bytes();
         }
+        has_deleted
     }
 
     /// Returns what a scan of the cluster does not show yet.

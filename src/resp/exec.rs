@@ -504,7 +504,7 @@ impl<'a> Run<'a> {
         let result = match client.plan(database, Arc::new(workspace.uncommitted()), command) {
             Ok(Plan::Flush(scopes)) => {
                 let Requester { edge, principal, .. } = &client.requester;
-                workspace.flush(&scopes);
+                self.transaction.note_flush(&scopes);
                 edge.flush(scopes, principal, &client.caller).await?;
                 Ok(Reply::OK)
             }

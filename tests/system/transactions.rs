@@ -203,6 +203,19 @@ fn last_write_and_pipelined_delete_become_visible_after_earlier_writes() {
     }
 }
 
+/// A second attempt would find the keys gone. An expensive command asks for one, and so does a reader whose locks the
+/// flush has revoked.
+#[test]
+fn commands_before_a_flush_see_the_old_keys() {
+    let cluster = Cluster::start_with(2, &["--max-memory", "256MiB", "--max-value-size", "8MiB"]);
+    let mut client = Client::connect(cluster[1].address);
+    client.set_all(&["a".into()], "1");
+    let replies = exec(&mut client, &["INCR a", "FLUSHALL", "SETRANGE b 5000000 x"]);
+    assert_eq!(replies.array()[0], Reply::Integer(2));
+    let replies = exec(&mut client, &["SELECT 1", "GET a", "SELECT 0", "DBSIZE", "FLUSHDB"]);
+    assert_eq!(replies.array()[3], Reply::Integer(1));
+}
+
 #[test]
 fn transaction_that_reads_more_than_its_limit_changes_nothing() {
     let cluster = Cluster::start_with(2, &["--max-memory", "32MiB", "--max-value-size", "1MiB"]);

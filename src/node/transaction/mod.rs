@@ -31,7 +31,7 @@ use crate::link::BATCH_BYTES_MAX;
 use crate::replicas::{Claim, Outcome, Refusal};
 use crate::replication::transaction::Verdict;
 use crate::runtime::{Account, MemoryPermit, SMALL_VALUE_BYTES, block_in_place};
-use crate::types::{Key, Slot};
+use crate::types::{Key, Scope, Slot};
 
 /// A transaction up to this size is never refused for the memory of other transactions at a primary.
 const SMALL_BYTES: usize = 64 << 10;
@@ -66,7 +66,9 @@ pub(crate) struct Transaction {
     /// Whether the commands need the tenant's turn.
     is_expensive: bool,
     /// Whether an attempt has lost its locks.
-    was_aborted: bool,
+    has_lost_locks: bool,
+    /// Whether a flush of its own has deleted a key that it may have read. Another attempt would get other replies.
+    is_irrevocable: bool,
     waited_for: Option<Key>,
 }
 
@@ -109,7 +111,8 @@ impl Transaction {
             heap_bytes: 0,
             wanted_bytes: 0,
             is_expensive: false,
-            was_aborted: false,
+            has_lost_locks: false,
+            is_irrevocable: false,
             waited_for: None,
             coordinator,
             limits,
@@ -118,6 +121,11 @@ impl Transaction {
 
     /// Releases the locks, and begins another attempt with the same priority.
     pub(crate) async fn restart(&mut self) -> Result<(), NodeError> {
+        if self.is_irrevocable {
+            return Err(NodeError::Overloaded(
+                "transaction aborted after its flush, by a conflict or for lack of memory".into(),
+            ));
+        }
         self.coordinator.metrics.transaction_restarts.inc();
         self.locks = None;
         self.workspace = empty_workspace(&self.coordinator, &self.limits);
@@ -168,6 +176,14 @@ impl Transaction {
         Ok(())
     }
 
+    /// Notes that the transaction flushes `scopes`. That cannot be undone, so it avoids a restart from now on.
+    pub(crate) fn note_flush(&mut self, scopes: &[Scope]) {
+        self.is_irrevocable |= self.workspace.flush(scopes);
+        self.is_expensive = true;
+        // A flush revokes the tokens of all slots.
+        self.has_lost_locks = true;
+    }
+
     /// Reserves `bytes` more for the run's replies and messages.
     pub(crate) fn count_output(&mut self, bytes: usize) -> Result<(), Stop> {
         self.output_bytes += bytes;
@@ -188,7 +204,7 @@ impl Transaction {
             has_quorum.map(|()| true)?
         } else {
             // While slots move, a large reader would lose some lock in every attempt. Preparing outlasts that.
-            self.was_aborted && has_quorum.is_ok()
+            self.has_lost_locks && has_quorum.is_ok()
         };
         let accesses = prepares.then(|| self.workspace.accesses());
         accesses.iter().try_for_each(|accesses| check_intents(accesses))?;
@@ -200,7 +216,7 @@ impl Transaction {
         {
             Verdict::Committed => Ok(self.count_if_degraded()),
             Verdict::Aborted => {
-                self.was_aborted = true;
+                self.has_lost_locks = true;
                 Err(Stop::Restart)
             }
             Verdict::Prepared | Verdict::Unknown => Err(Stop::Failed(NodeError::ForwardFailed(
