@@ -3,7 +3,7 @@
 //! Invariant: no thread runs a client's command while it holds one of these locks, so the control thread never waits
 //! for one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock};
 use shoal_replication::control::{Input, Memory};
 use shoal_replication::local::{Command, Notice};
 use shoal_replication::transaction::CommitId;
-use shoal_replication::{Config, Routes, View};
+use shoal_replication::{Config, Instance, Routes, View};
 use shoal_runtime::NodeClock;
 use shoal_store::Store;
 use shoal_telemetry::Metrics;
@@ -34,6 +34,8 @@ pub(crate) struct Context {
     pub(crate) outbox: Outbox,
     pub(crate) numbers: Numbers,
     pub(crate) open: OpenTransactions,
+    /// The coordinators to probe once all shards have had their tick.
+    pub(crate) probes: Mutex<BTreeSet<Instance>>,
     /// See [`Replicas::orphans`](crate::Replicas::orphans).
     pub(crate) orphans: Mutex<BTreeMap<CommitId, Vec<Slot>>>,
     pub(crate) has_orphans: Notify,

@@ -138,6 +138,7 @@ impl Replicas {
             outbox: Outbox::new(me, transport, clock.clone()),
             numbers: Numbers::default(),
             open: <_>::default(),
+            probes: <_>::default(),
             orphans: <_>::default(),
             has_orphans: Notify::new(),
             to_control,
@@ -220,7 +221,6 @@ impl Replicas {
         }
         let bytes = packet.len();
         let handled = if lane == Lane::Control {
-            self.context.open.note_peer();
             packet
                 .decode()
                 .map(|messages| self.control.receive(from, messages))

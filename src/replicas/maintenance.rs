@@ -29,16 +29,13 @@ pub(crate) async fn run(shards: Arc<Shards>) {
     loop {
         let next_tick = Instant::now() + PERIOD;
         store.tick(clock.uptime_ms());
-        renew_transactions(&shards);
         let old_bytes = std::mem::take(&mut lock_bytes);
         for mut shard in shards.iter() {
             shard.tick();
             lock_bytes += shard.lock_bytes();
         }
         store.resize_buffer(old_bytes, lock_bytes, clock.uptime_ms());
-        if !shards.context.orphans.lock().is_empty() {
-            shards.context.has_orphans.notify_one();
-        }
+        maintain_transactions(&shards);
         shards.memory.measure();
         repeat(next_tick, || store.resize(clock.uptime_ms()).then_some(1)).await;
         repeat(next_tick, || sweep(&shards, &mut next_shard, Sweep::Dense, STEP_VISITS).then_some(1)).await;
@@ -50,14 +47,23 @@ pub(crate) async fn run(shards: Arc<Shards>) {
     }
 }
 
-fn renew_transactions(shards: &Shards) {
-    let open = shards.context.open.heartbeat();
-    if !open.is_empty() {
-        let has_bulk = shards.context.open.has_bulk();
-        shards.renew(&open, has_bulk);
-        if !shards.context.open.is_deaf() {
-            shards.context.outbox.broadcast(Lane::Requests, &DataMessage::Open(open, has_bulk));
+/// Acts on what the ticks have found, and announces this node's bulk scripts.
+fn maintain_transactions(shards: &Shards) {
+    let Context { config, open, outbox, probes, orphans, has_orphans, .. } = &*shards.context;
+    let coordinators = std::mem::take(&mut *probes.lock());
+    for coordinator in coordinators {
+        if coordinator == config.me {
+            shards.renew(&open.renewed());
+        } else {
+            outbox.send(coordinator, Lane::Requests, &DataMessage::Probe);
         }
+    }
+    if !orphans.lock().is_empty() {
+        has_orphans.notify_one();
+    }
+    if open.has_bulk() {
+        shards.note_bulk_script();
+        outbox.broadcast(Lane::Requests, &DataMessage::BulkScript);
     }
 }
 

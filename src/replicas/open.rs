@@ -1,4 +1,4 @@
-//! The transactions that this node coordinates, so that signals find them and heartbeats can list them.
+//! The transactions that this node coordinates, so that signals and probes find them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +15,6 @@ pub(crate) struct OpenTransactions(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     last_number: u64,
-    /// The `last_number` of the previous heartbeat.
-    old_number: u64,
-    /// The heartbeats since another node was last heard of.
-    deaf_heartbeats: u32,
     open: BTreeMap<TransactionId, Entry>,
 }
 
@@ -54,32 +50,13 @@ impl OpenTransactions {
         }
     }
 
-    /// Notes that another node's packet has arrived.
-    pub(crate) fn note_peer(&self) {
-        self.0.lock().deaf_heartbeats = 0;
-    }
-
-    /// Returns whether no other node gets through to this one. It then learns of no election, and its transactions are
-    /// stuck, although it can still send.
-    pub(crate) fn is_deaf(&self) -> bool {
-        self.0.lock().deaf_heartbeats > 2
-    }
-
     pub(crate) fn has_bulk(&self) -> bool {
         self.0.lock().open.values().any(|entry| entry.is_bulk)
     }
 
-    /// Returns the transactions to renew, sorted. Most end before their second heartbeat, and cost no message.
-    pub(crate) fn heartbeat(&self) -> Arc<[TransactionId]> {
-        let state = &mut *self.0.lock();
-        state.deaf_heartbeats = state.deaf_heartbeats.saturating_add(1);
-        let old_number = std::mem::replace(&mut state.old_number, state.last_number);
-        state
-            .open
-            .iter()
-            .filter(|(id, entry)| entry.is_renewed && id.number <= old_number)
-            .map(|(id, _)| *id)
-            .collect()
+    /// Returns the answer to a probe: the transactions whose locks should last, sorted.
+    pub(crate) fn renewed(&self) -> Arc<[TransactionId]> {
+        self.0.lock().open.iter().filter(|(_, entry)| entry.is_renewed).map(|(id, _)| *id).collect()
     }
 }
 

@@ -42,8 +42,12 @@ pub enum DataMessage {
     Signal(Slot, TransactionId, Signal),
     /// See [`streams::Input::Unlock`].
     Unlock(Slot, TransactionId),
-    /// See [`streams::Input::Open`]. It is for all shards, and also says whether any is a bulk script.
-    Open(Arc<[TransactionId]>, bool),
+    /// See [`streams::Input::Open`]. It is for all shards.
+    Open(Arc<[TransactionId]>),
+    /// See [`streams::Output::Probe`].
+    Probe,
+    /// See [`Replicas::has_bulk_script`](crate::Replicas::has_bulk_script).
+    BulkScript,
 }
 
 impl DataMessage {
@@ -52,7 +56,7 @@ impl DataMessage {
             DataMessage::Protocol(message) => message.slot,
             DataMessage::Used(key) => key.slot(),
             DataMessage::Signal(slot, ..) | DataMessage::Unlock(slot, _) => *slot,
-            DataMessage::Open(..) => Slot::of(b""),
+            DataMessage::Open(_) | DataMessage::Probe | DataMessage::BulkScript => Slot::of(b""),
         }
     }
 
@@ -60,7 +64,11 @@ impl DataMessage {
     pub(crate) fn key(&self) -> Option<&Key> {
         match self {
             DataMessage::Used(key) => Some(key),
-            DataMessage::Signal(..) | DataMessage::Unlock(..) | DataMessage::Open(..) => None,
+            DataMessage::Signal(..)
+            | DataMessage::Unlock(..)
+            | DataMessage::Open(_)
+            | DataMessage::Probe
+            | DataMessage::BulkScript => None,
             DataMessage::Protocol(message) => match &message.body {
                 streams::Body::Evict(victim) => Some(&victim.key),
                 streams::Body::Append(record, _) => match &record.change {

@@ -173,7 +173,7 @@ impl Shards {
 
     /// Handles the messages of a packet of `bytes` bytes.
     pub(crate) fn receive(&self, from: Instance, mut messages: Vec<DataMessage>, bytes: usize) {
-        let Context { store, clock, .. } = &*self.context;
+        let Context { store, clock, open, outbox, .. } = &*self.context;
         let now = clock.uptime_ms();
         drop(store.reserve_copy(bytes, now));
         let shard_of = |message: &DataMessage| store.shard_of(message.slot());
@@ -194,21 +194,26 @@ impl Shards {
                 match message {
                     DataMessage::Protocol(message) => shard.receive(from, message),
                     DataMessage::Used(key) => shard.store.touch(&key, now),
-                    DataMessage::Signal(slot, id, signal) => self.context.open.signal(slot, id, signal),
+                    DataMessage::Signal(slot, id, signal) => open.signal(slot, id, signal),
                     DataMessage::Unlock(slot, id) => shard.step(Input::Unlock(slot, id)),
-                    DataMessage::Open(ids, has_bulk) => renewals.push((ids, has_bulk)),
+                    DataMessage::Open(ids) => renewals.push(ids),
+                    DataMessage::Probe => {
+                        outbox.send(from, Lane::Requests, &DataMessage::Open(open.renewed()))
+                    }
+                    DataMessage::BulkScript => self.note_bulk_script(),
                 }
             }
         }
-        renewals.iter().for_each(|(ids, has_bulk)| self.renew(ids, *has_bulk));
+        renewals.iter().for_each(|ids| self.renew(ids));
     }
 
     /// See [`Input::Open`].
-    pub(crate) fn renew(&self, ids: &Arc<[TransactionId]>, has_bulk: bool) {
-        if has_bulk {
-            self.bulk_until_ms.store(self.context.clock.uptime_ms().0 + SILENCE_MS, Relaxed);
-        }
+    pub(crate) fn renew(&self, ids: &Arc<[TransactionId]>) {
         self.iter().for_each(|mut shard| shard.step(Input::Open(ids.clone())));
+    }
+
+    pub(crate) fn note_bulk_script(&self) {
+        self.bulk_until_ms.store(self.context.clock.uptime_ms().0 + SILENCE_MS, Relaxed);
     }
 
     /// Passes the commands of the control thread to the shards.
@@ -787,6 +792,7 @@ impl Shard<'_> {
             Output::Signal(slot, id, signal) => {
                 context.outbox.send(id.coordinator, Lane::Requests, &DataMessage::Signal(slot, id, signal));
             }
+            Output::Probe(coordinator) => _ = context.probes.lock().insert(coordinator),
             Output::Recover(slot, commit) => context.orphans.lock().entry(commit).or_default().push(slot),
         }
     }

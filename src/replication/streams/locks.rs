@@ -3,8 +3,8 @@
 //!
 //! Invariant: a transaction waits only for older ones, and for holders that it has wounded or that are prepared.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -224,10 +224,12 @@ impl<P: Payload> Locks<P> {
         renewed.for_each(|(_, holder)| holder.silent_ticks = 0);
     }
 
-    /// Ends the transactions whose coordinators are silent.
+    /// Probes the coordinators, and ends the transactions of those that are silent.
     pub(super) fn tick(&mut self, is_primary: impl Fn(Slot) -> bool, outputs: &mut Vec<Output<P>>) {
         let mut silent = Vec::new();
+        let mut coordinators = BTreeSet::new();
         for (&(slot, id), holder) in &mut self.holders {
+            coordinators.insert(id.coordinator);
             holder.is_wounded = false;
             if holder.silent_ticks < LOCK_TICKS {
                 holder.silent_ticks += 1;
@@ -237,6 +239,7 @@ impl<P: Payload> Locks<P> {
             }
         }
         silent.into_iter().rev().for_each(|(slot, id)| self.unlock(slot, id, outputs));
+        outputs.extend(coordinators.into_iter().map(Output::Probe));
     }
 
     /// Grants the queued claims of a transaction, or returns a key for which it must wait.

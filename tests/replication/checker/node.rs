@@ -1,6 +1,6 @@
 //! One node: the real machines, a store, and the smallest driver that keeps their contract. It has no rule.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use shoal_replication::streams::{self, Permit, Request, RequestId, Write};
@@ -34,6 +34,8 @@ pub(crate) struct Node {
 pub(crate) struct Io {
     pub(crate) now: UptimeMs,
     pub(crate) sent: VecDeque<Packet>,
+    /// The unanswered probes, each with its sender and its coordinator.
+    pub(crate) probes: BTreeSet<(Instance, Instance)>,
     control: Vec<control::Output>,
     streams: Vec<streams::Output<Store>>,
 }
@@ -288,6 +290,7 @@ impl Node {
                 Output::Event(slot, event) => send(me, Content::Event(slot, event)),
                 Output::Apply(slot, record) => self.store.apply(slot, &record),
                 Output::Signal(slot, id, signal) => send(me, Content::Tell(id, Tell::Signal(slot, signal))),
+                Output::Probe(coordinator) => _ = io.probes.insert((me, coordinator)),
                 Output::Recover(slot, commit) => io.sent.extend(self.recover(commit, slot, None)),
                 Output::Reply(slot, id, reply) if reply.verdict.is_some() => {
                     io.sent.extend(self.answer_step(slot, id, reply.verdict));

@@ -1,5 +1,5 @@
 //! The coordinator of one transaction: the real [`Locking`] and [`Commit`], and their packets. It runs at no node, so
-//! it can crash with any node or alone. Until the cluster recovers, its heartbeats are lost.
+//! it can crash with any node or alone. Until the cluster recovers, it answers no probe.
 
 use shoal_replication::transaction::{
     Commit, CommitId, Grant, Locking, Mode, Signal, Step, Token, TransactionId, Verdict,

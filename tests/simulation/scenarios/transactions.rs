@@ -11,9 +11,23 @@ use turmoil::net::TcpStream;
 
 use super::{Cluster, nodes_by_role, seeds};
 use crate::client::{redis, redis_pipeline};
+use crate::world::{NetworkFaults, World};
 
 #[test]
 fn killed_coordinator_leaves_all_or_nothing_and_blocks_no_key_for_long() {
+    interrupt_coordinator(|world| world.kill(0));
+}
+
+/// It learns of no election, so its transaction is stuck, but its own messages still arrive.
+#[test]
+fn unreachable_coordinator_leaves_all_or_nothing_and_blocks_no_key_for_long() {
+    interrupt_coordinator(|world| {
+        world.set_network_faults(NetworkFaults { unreachable: [0].into(), ..NetworkFaults::default() })
+    });
+}
+
+/// Injects `fault` at each stage of a transaction that the first node coordinates.
+fn interrupt_coordinator(fault: impl Fn(&mut World)) {
     let mut outcomes = Vec::new();
     for (seed, after_ms) in seeds().flat_map(|seed| (2..22).step_by(2).map(move |ms| (seed, ms))) {
         let (mut cluster, addresses) = start(seed);
@@ -22,7 +36,7 @@ fn killed_coordinator_leaves_all_or_nothing_and_blocks_no_key_for_long() {
             drop(spawn_local(async move { redis(addresses[0], &format!("MSET{write}")).await }));
         });
         cluster.wait(after_ms);
-        cluster.world.kill(0);
+        fault(&mut cluster.world);
         let (replies, elapsed) = cluster.run(async move |_| {
             let started = Instant::now();
             let increments =
@@ -36,7 +50,7 @@ fn killed_coordinator_leaves_all_or_nothing_and_blocks_no_key_for_long() {
         assert!(elapsed < Duration::from_millis(1500), "seed {seed}: blocked for {elapsed:?}");
         outcomes.push(replies);
     }
-    assert_ne!(outcomes.first(), outcomes.last(), "the kills should span the commit");
+    assert_ne!(outcomes.first(), outcomes.last(), "the faults should span the commit");
 }
 
 /// The primary learns the second key of the script in one slot only by running it.

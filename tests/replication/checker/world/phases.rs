@@ -153,9 +153,14 @@ impl World<'_> {
 
     /// Sends the remaining operations, and returns whether all are done.
     fn finish_operations(&mut self) -> Result<bool, Violation> {
-        let open: Arc<[_]> = self.attempts.values().map(|attempt| attempt.id).collect();
-        for node in self.topology.awake.iter().filter(|_| !open.is_empty()) {
-            self.with_node(node, |node, io| node.renew(io, &open))?;
+        let probes = std::mem::take(&mut self.io.probes);
+        for node in self.topology.awake.iter() {
+            let ids = self.attempts.values().map(|attempt| attempt.id);
+            let open: Arc<[_]> =
+                ids.filter(|id| probes.contains(&(self.node(node).me, id.coordinator))).collect();
+            if !open.is_empty() {
+                self.with_node(node, |node, io| node.renew(io, &open))?;
+            }
         }
         for op in 0..self.scenario.ops.len() as u8 {
             for _ in 0..if self.attempts.contains_key(&op) { TRANSACTION_REQUESTS } else { 1 } {
