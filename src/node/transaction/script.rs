@@ -223,9 +223,9 @@ impl ScriptRun {
     ) -> Result<Pause, Abort> {
         let preempt_at = executor.clock.uptime() + SHORT_TIME;
         let large_parts = |reply: &Reply| reply.size().memory_bytes() / LARGE_REPLY_BYTES;
-        execution.grant(TIME_MAX * (1 + large_parts(&reply).min(REPLY_TIMES_MAX)) as u32, self.time_us);
         workspace.allow(executor.throttle.allowance_max());
         loop {
+            execution.grant(TIME_MAX * (1 + large_parts(&reply).min(REPLY_TIMES_MAX)) as u32, self.time_us);
             let request = match execution.resume(reply).map_err(|limit| Abort::TooLarge(limit.to_string()))? {
                 Step::Request(request) => request,
                 done => return Ok(Pause::Step(done)),
