@@ -11,6 +11,7 @@ use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
+use tracing::debug;
 
 use super::locks::Locks;
 use super::message::{CommitRequest, Part};
@@ -220,8 +221,14 @@ impl Committer<'_> {
             let attempts = reply.map_err(|failure| result = Err(failure)).unwrap_or_default();
             for (slot, attempt) in slots.into_iter().zip(attempts) {
                 match attempt {
-                    Ok(Ok(Outcome::Verdict(verdict))) => self.commit.record(step, slot, verdict),
-                    Ok(Ok(_)) => self.commit.record(step, slot, Verdict::Unknown),
+                    Ok(Ok(Outcome::Verdict(verdict))) if verdict != Verdict::Unknown => {
+                        self.commit.record(step, slot, verdict)
+                    }
+                    Ok(Ok(_)) => {
+                        let row = self.locks.router.row(slot);
+                        debug!(commit = ?self.id, ?step, ?slot, ?row, "slot has lost a transaction");
+                        self.commit.record(step, slot, Verdict::Unknown);
+                    }
                     Ok(Err(refusal)) => return Err(Failure::Permanent(refusal.into())),
                     Err(retry) => result = Err(self.locks.router.note(slot, retry)),
                 }
