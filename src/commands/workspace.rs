@@ -22,7 +22,8 @@ use crate::program::DryRun;
 use crate::txn::{self, is_shorter};
 use crate::{Abort, Allowance, Call, Context, Edit, Program, Replies, Reply, Tally, Txn};
 
-/// A script that deletes more keys than this is a *bulk* script, whose deletes are applied in batches of this size.
+/// A script that deletes more keys than this is a *bulk* script. Its further deletes take no lock, and are applied in
+/// batches of this size.
 pub const BULK_DELETES: usize = 1000;
 /// A larger value is omitted from its snapshot.
 const COPIED_BYTES_MAX: usize = 4 << 10;
@@ -42,6 +43,8 @@ pub struct Workspace {
     rows: Vec<Row>,
     indexes: HashMap<Key, usize>,
     locked: usize,
+    /// For each assumed key, whether its first command was other than a delete.
+    needs_value: Vec<bool>,
     /// Runs one command at a time.
     txn: Txn,
     bytes: usize,
@@ -110,6 +113,7 @@ impl Workspace {
             rows: Vec::new(),
             indexes: HashMap::new(),
             locked: 0,
+            needs_value: Vec::new(),
             txn: begin(context, wall),
             bytes: 0,
             bytes_max,
@@ -137,10 +141,10 @@ impl Workspace {
         }
     }
 
-    /// Undoes all commands, and returns the keys that a trial run has assumed.
-    pub fn rewind(&mut self) -> Vec<Key> {
-        let assumed = self.rows.drain(self.locked..).map(|row| row.key);
-        let assumed = assumed.inspect(|key| _ = self.indexes.remove(key)).collect();
+    /// Undoes all commands. Returns the keys that a trial run has assumed, each with whether it needs the value.
+    pub fn rewind(&mut self) -> Vec<(Key, bool)> {
+        let assumed = self.rows.drain(self.locked..).map(|row| row.key).zip(self.needs_value.drain(..));
+        let assumed = assumed.inspect(|(key, _)| _ = self.indexes.remove(key)).collect();
         for row in &mut self.rows {
             row.changed = None;
             row.is_written = false;
@@ -149,8 +153,8 @@ impl Workspace {
         self.trials += 1;
         self.trial_calls = 0;
         self.queued.iter_mut().for_each(BTreeSet::clear);
-        // A bulk script locks only the keys that it does not just delete.
-        if mem::take(&mut self.deletes) > BULK_DELETES { Vec::new() } else { assumed }
+        self.deletes = 0;
+        assumed
     }
 
     /// Sets the clocks, which stand still during a run.
@@ -331,10 +335,13 @@ impl Workspace {
         self.trials = TRIALS_MAX;
     }
 
-    /// Makes the script a bulk script.
-    pub fn begin_bulk(&mut self) {
-        self.end_trials();
-        self.queued.get_or_insert_default();
+    /// Makes the script a bulk script. Scans are expensive, so only this run can still become a trial. The next one then
+    /// scans under its locks, instead of acting on a listing from before it has waited for them.
+    pub fn note_scan(&mut self) {
+        if !self.is_trial() {
+            self.trials = self.trials.max(TRIALS_MAX - 1);
+            self.queued.get_or_insert_default();
+        }
     }
 
     /// The keys that a bulk script has deleted without a lock, or `None` for another script. The caller must either
@@ -349,32 +356,29 @@ impl Workspace {
     /// # Errors
     /// Like [`Workspace::run`].
     pub fn run_for_script(&mut self, call: &Call) -> Result<Option<Reply>, Abort> {
-        if call.is_delete() && self.deletes + call.keys().len() > BULK_DELETES {
+        if call.is_delete() {
             self.deletes += call.keys().len();
-            self.begin_bulk();
-        }
-        if self.queued.as_ref().is_some_and(|queued| queued.len() >= BULK_DELETES || self.is_trial()) {
-            return Ok(None);
-        }
-        if self.queued.is_some() && call.is_delete() {
-            return self.delete_in_bulk(call).map(Some);
+            if self.deletes > BULK_DELETES {
+                self.end_trials();
+                if self.queued.get_or_insert_default().len() >= BULK_DELETES || self.is_trial() {
+                    return Ok(None);
+                }
+                return self.delete_in_bulk(call).map(Some);
+            }
         }
         if self.trials < TRIALS_MAX && self.trial_calls < TRIAL_CALLS << self.trials {
             self.assume(call);
         } else if self.is_trial() {
             return Ok(None);
         }
-        let reply = self.run(call)?;
-        if reply.is_some() && call.is_delete() {
-            self.deletes += call.keys().len();
-        }
-        Ok(reply)
+        self.run(call)
     }
 
     fn assume(&mut self, call: &Call) {
         for key in call.keys() {
             if !self.contains(key) {
                 self.push(key.clone(), Snapshot::default());
+                self.needs_value.push(!call.is_delete());
             }
         }
         if self.is_trial() {

@@ -392,7 +392,7 @@ impl<'a> Run<'a> {
             claims = workspace
                 .rewind()
                 .into_iter()
-                .map(|key| Claim { key, mode: self.mode, is_read: true })
+                .map(|(key, is_read)| Claim { key, mode: self.mode, is_read })
                 .collect();
         }
         if let [Item::Script(eval)] = &members[0].items[..] {
@@ -449,7 +449,10 @@ impl<'a> Run<'a> {
                 self.messages.push((Message::clone(message), Some(self.replies.len())));
                 Reply::Null
             }
-            Item::Keyspace(command) => Box::pin(self.run_keyspace(&command.0, command.1, &command.2)).await?,
+            Item::Keyspace(command) => {
+                self.transaction.workspace.end_trials();
+                Box::pin(self.run_keyspace(&command.0, command.1, &command.2)).await?
+            }
             Item::Job(job) => {
                 let reply = as_reply(job.await);
                 *item = Item::Ready(reply.clone());
@@ -499,9 +502,8 @@ impl<'a> Run<'a> {
         database: Database,
         command: &Command,
     ) -> Result<Reply, Stop> {
-        let workspace = &mut self.transaction.workspace;
-        workspace.end_trials();
-        let result = match client.plan(database, Arc::new(workspace.uncommitted()), command) {
+        let uncommitted = Arc::new(self.transaction.workspace.uncommitted());
+        let result = match client.plan(database, uncommitted, command) {
             Ok(Plan::Flush(scopes)) => {
                 let Requester { edge, principal, .. } = &client.requester;
                 self.transaction.note_flush(&scopes);

@@ -144,7 +144,8 @@ impl Transaction {
             }
         }
         let unlocked = call.keys().iter().filter(|key| !self.workspace.contains(key));
-        self.lock(unlocked.map(|key| Claim { key: key.clone(), mode, is_read: true }).collect()).await?;
+        self.lock(unlocked.map(|key| Claim { key: key.clone(), mode, is_read: !call.is_delete() }).collect())
+            .await?;
         self.run_one(call).await
     }
 
@@ -243,9 +244,10 @@ impl ScriptRun {
                 }
                 (None, _) => {
                     if request.is_scan() {
-                        workspace.begin_bulk();
+                        workspace.note_scan();
+                    } else {
+                        workspace.end_trials();
                     }
-                    workspace.end_trials();
                     return Ok(Pause::Step(Step::Request(request)));
                 }
             };

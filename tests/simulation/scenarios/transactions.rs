@@ -152,7 +152,8 @@ fn invalidation_leaves_no_old_or_untagged_entry() {
                 }
             };
             let invalidate = async {
-                let script = "for _,key in ipairs(redis.call('smembers','tag')) do redis.call('del',key) end redis.call('del','tag')";
+                // The refilled entries are in the middle, among the bulk deletes.
+let script = "local n=redis.call('scard','tag') for i=1,n do redis.call('del','e'..(i+n/2)%n) end redis.call('del','tag')";
                 call(addresses[0], &eval(script)).await;
                 is_done.set(true);
             };
@@ -166,6 +167,28 @@ fn invalidation_leaves_no_old_or_untagged_entry() {
                 value != "old" && (value == "new") == (is_tagged == ":1"),
                 "seed {seed}: wrong entry: {value} {is_tagged}"
             );
+        }
+    }
+}
+
+/// Each script returns 1 only if it is the first to run.
+#[test]
+fn scripts_that_scan_or_delete_in_bulk_have_one_winner() {
+    let scripts = [
+        "redis.call('keys','none') return redis.call('del','job')",
+        "local won=redis.call('del','job') for i=1,1100 do redis.call('del',i) end return won",
+        "local n=0 for _,key in ipairs(redis.call('keys','job*')) do n=n+redis.call('getdel',key) end return n",
+        "if #redis.call('keys','{id}*')>0 then return 0 end return redis.call('incr','{id}'..redis.call('incr','id'))",
+    ];
+    for seed in seeds() {
+        let (mut cluster, addresses) = start(seed);
+        for script in scripts.map(eval) {
+            let name = script.clone();
+            let replies = cluster.run(async move |_| {
+                call(addresses[0], "SET job 1").await;
+                join_all(addresses.map(|address| repeat(1, address, &script))).await.concat()
+            });
+            assert!(replies.iter().sum::<i64>() == 1, "seed {seed}: wrong replies to {name}: {replies:?}");
         }
     }
 }
