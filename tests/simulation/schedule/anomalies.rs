@@ -26,6 +26,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::AddAssign;
 
+use shoal::replication::timing::HEARTBEAT_MS;
+
 use super::{
     ADMISSION_MS, Event, Fault, MOVE_ADMISSION_MS, RECOVERY_MS, RELAY_MS, SYNC_MS, Schedule, Traffic,
 };
@@ -404,8 +406,9 @@ impl Schedule {
                 matches!(partition.fault, Fault::Filter { .. } | Fault::Partition { drops: Traffic::Tcp, .. })
                     && partition.fault.side(op.node) == Some(true)
             };
-            let is_on_either_side =
-                [write, read].into_iter().any(|op| has_lost_tcp(op) || self.may_join_either(partition, op));
+            let is_on_either_side = [write, read].into_iter().any(|op| {
+                has_lost_tcp(op) || self.may_join_either(partition, op) || self.has_missed(partition, op)
+            });
             let is_same_side =
                 partition.fault.side(write.node) == partition.fault.side(read.node) && !is_on_either_side;
             if !partition.affects(read) {
@@ -456,6 +459,17 @@ impl Schedule {
                 partition.end_ms <= at_ms + within_ms && at_ms <= partition.end_ms + RECOVERY_MS;
             node == op.node && at_ms <= op.end_ms && sees_both_sides
         })
+    }
+
+    /// Returns `true` if `partition` has healed, and the node that received `op` was paused for all of it but the last
+    /// heartbeat. That node routes by its slot table from before, to either side.
+    fn has_missed(&self, partition: &Event, op: OpContext) -> bool {
+        let spans = |event: &Event| {
+            event.fault == Fault::Pause { node: op.node }
+                && event.start_ms <= partition.start_ms
+                && partition.end_ms <= event.end_ms + HEARTBEAT_MS
+        };
+        partition.end_ms <= op.end_ms && self.events.iter().any(spans)
     }
 
     /// Returns `true` if all replicas of some key may be unreachable for `op`. This is the case if at least

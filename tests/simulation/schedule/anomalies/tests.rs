@@ -120,6 +120,17 @@ fn planned_change_allows_no_error_and_no_lost_message() {
 }
 
 #[test]
+fn node_that_was_paused_throughout_a_partition_is_on_either_side_until_the_merge() {
+    let may_be_stale = |paused_ms, resumed_ms, read_ms| {
+        let events = [(PAUSE_0, paused_ms, resumed_ms), (Fault::Isolate { node: 1 }, 2_000, 5_000)];
+        schedule(&events).is_hidden_by_partition(op(2, (4_000, 4_010)), op(0, (read_ms, read_ms + 10)))
+    };
+    assert!(may_be_stale(1_000, 4_900, 5_100));
+    assert!(!may_be_stale(3_000, 4_900, 5_100) && !may_be_stale(1_000, 4_500, 5_100));
+    assert!(!may_be_stale(1_000, 4_900, 4_950) && !may_be_stale(1_000, 4_900, 5_001 + RECOVERY_MS));
+}
+
+#[test]
 fn lost_write_may_leave_a_stale_value_only_without_a_witness() {
     let may_be_stale = |nodes, write| {
         let schedule = Schedule { nodes, ..schedule(&[(PAUSE_1, 1_000, 4_000), (CRASH_0, 3_000, 9_000)]) };
