@@ -198,7 +198,7 @@ impl Shards {
                     DataMessage::Unlock(slot, id) => shard.step(Input::Unlock(slot, id)),
                     DataMessage::Open(ids) => renewals.push(ids),
                     DataMessage::Probe => {
-                        outbox.send(from, Lane::Requests, &DataMessage::Open(open.renewed()))
+                        outbox.send(from, Lane::Requests, &DataMessage::Open(open.renewed()));
                     }
                     DataMessage::BulkScript => self.note_bulk_script(),
                 }

@@ -222,7 +222,7 @@ impl Committer<'_> {
             for (slot, attempt) in slots.into_iter().zip(attempts) {
                 match attempt {
                     Ok(Ok(Outcome::Verdict(verdict))) if verdict != Verdict::Unknown => {
-                        self.commit.record(step, slot, verdict)
+                        self.commit.record(step, slot, verdict);
                     }
                     Ok(Ok(_)) => {
                         let row = self.locks.router.row(slot);

@@ -22,7 +22,7 @@ fn killed_coordinator_leaves_all_or_nothing_and_blocks_no_key_for_long() {
 #[test]
 fn unreachable_coordinator_leaves_all_or_nothing_and_blocks_no_key_for_long() {
     interrupt_coordinator(|world| {
-        world.set_network_faults(NetworkFaults { unreachable: [0].into(), ..NetworkFaults::default() })
+        world.set_network_faults(NetworkFaults { unreachable: [0].into(), ..NetworkFaults::default() });
     });
 }
 
