@@ -153,7 +153,7 @@ fn invalidation_leaves_no_old_or_untagged_entry() {
             };
             let invalidate = async {
                 // The refilled entries are in the middle, among the bulk deletes.
-let script = "local n=redis.call('scard','tag') for i=1,n do redis.call('del','e'..(i+n/2)%n) end redis.call('del','tag')";
+                let script = "local n=redis.call('scard','tag') for i=1,n do redis.call('del','e'..(i+n/2)%n) end redis.call('del','tag')";
                 call(addresses[0], &eval(script)).await;
                 is_done.set(true);
             };
