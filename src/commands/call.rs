@@ -162,10 +162,11 @@ impl Call {
         matches!(self.spec.name, "del" | "unlink")
     }
 
-    /// Returns a command with [`KeyPositions::COUNTED`](crate::KeyPositions::COUNTED) for just one of its keys.
-    pub(crate) fn narrowed_to(&self, key: &Key) -> Call {
+    /// Returns a command with [`KeyPositions::COUNTED`](crate::KeyPositions::COUNTED) for just one of its keys, unless
+    /// that leaves too few arguments.
+    pub(crate) fn narrowed_to(&self, key: &Key) -> Option<Call> {
         let arguments = [&[Argument("1".into())], &self.arguments[self.keys.len()..]].concat();
-        Call { keys: [key.clone()].into(), arguments, script: None, ..*self }
+        Call { keys: [key.clone()].into(), arguments, script: None, ..*self }.checked().ok()
     }
 
     /// The first key.

@@ -471,7 +471,7 @@ impl Workspace {
     }
 
     /// Returns how to run `LMOVE` or one of its relatives without fetching a collection. Returns `None` for any other
-    /// command, and for one that fails for the type of its destination.
+    /// command, and for one that fails for its syntax or the type of its destination.
     #[must_use]
     pub fn as_move(&self, call: &Call) -> Option<Move> {
         let kind_of = |key| self.row(key).entry(&self.txn).map(|entry| entry.kind);
@@ -480,7 +480,7 @@ impl Workspace {
         let (kind, take, put) = match call.spec.name {
             "lmpop" | "zmpop" => {
                 let first = call.keys().iter().find(|key| kind_of(key).is_some())?;
-                return Some(Move { take: call.narrowed_to(first), put: None });
+                return Some(Move { take: call.narrowed_to(first)?, put: None });
             }
             "lmove" => (Kind::List, by_end(3, ["lpop", "rpop"])?, by_end(4, ["lpush", "rpush"])?),
             "rpoplpush" => (Kind::List, "rpop", "lpush"),

@@ -217,6 +217,19 @@ fn commands_before_a_flush_see_the_old_keys() {
 }
 
 #[test]
+fn pop_from_a_large_collection_without_its_end_is_a_syntax_error() {
+    let cluster = Cluster::start_with(2, &[]);
+    for node in 1..=2 {
+        let mut client = Client::connect(cluster[node].address);
+        let member = "m".repeat(5000);
+        exec(&mut client, &[&format!("RPUSH list {member}"), &format!("ZADD sorted 1 {member}")]);
+        for reply in exec(&mut client, &["LMPOP 2 list a", "ZMPOP 2 sorted b"]).array() {
+            assert_eq!(*reply, Reply::Error("ERR syntax error".into()));
+        }
+    }
+}
+
+#[test]
 fn transaction_that_reads_more_than_its_limit_changes_nothing() {
     let cluster = Cluster::start_with(2, &["--max-memory", "32MiB", "--max-value-size", "1MiB"]);
     let (mut client, keys) = (Client::connect(cluster[1].address), shoal_kit::full::keys("key", 0..30));
