@@ -201,11 +201,11 @@ soak-kubernetes: ## Install ten times and delete all pods ten times, checking th
 
 # Injected bugs, as FIRST:STEP:NAME. The first seed and the step select a kind of schedule; see tests/simulation/schedule.rs.
 # The rules of replication have their switches in the model checker instead.
-BUGS := 5:16:merge-keeps-keys 0:4:hasty-bootstrap 5:16:silent-is-dead 7:16:unshared-reads \
+BUGS := 5:16:merge-keeps-keys 0:4:hasty-bootstrap 7:16:unshared-reads \
   15:16:transfer-is-use 1:3:gap-is-ignored 1:3:message-twice 14:32:zones-are-ignored 0:5:write-ignores-locks
 SCENARIOS := no_old_or_untagged:bulk-skips-locked messages_follow:unlock-before-publish see_one_clock:own-clock \
   only_peer_of_a_paused:idle-after-renewal after_many_expirations:chunk-keeps-keys two_nodes_that_receives:tie-without-suspect \
-  ran_on_its_own_side:late-write-runs not_their_errors:group-shares-errors
+  ran_on_its_own_side:late-write-runs not_their_errors:group-shares-errors lost_datagrams:silent-is-dead
 
 # The `dist` profile, because these searches spend their time in small functions of several crates.
 model: ## Model-check replication in over five million schedules, and simulate it with up to 200 nodes; takes about an hour. SCHEDULES=1000 RESTARTS=4 is quicker

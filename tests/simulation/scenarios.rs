@@ -72,6 +72,24 @@ fn udp_partition_does_not_divide_the_cluster() {
     serve_during_partition(Traffic::Udp);
 }
 
+#[test]
+fn lost_datagrams_move_no_slot() {
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, 4);
+        cluster.start(0..4);
+        cluster.wait(3_000);
+        let before = cluster.metric("shoal_elections");
+        let udp = (0..2).flat_map(|left| (2..4).flat_map(move |right| [(left, right), (right, left)]));
+        cluster.world.set_network_faults(NetworkFaults { udp: udp.collect(), ..NetworkFaults::default() });
+        cluster.wait(15_000);
+        assert_eq!(
+            cluster.metric("shoal_elections"),
+            before,
+            "\nseed {seed}: slots have lost their replicas"
+        );
+    }
+}
+
 fn serve_during_partition(drops: Traffic) {
     for (seed, nodes) in seeds().flat_map(|seed| [(seed, 4), (seed, 5)]) {
         let halves = Fault::Partition { left: BTreeSet::from([0, 1]), drops };
