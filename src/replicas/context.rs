@@ -34,8 +34,8 @@ pub(crate) struct Context {
     pub(crate) outbox: Outbox,
     pub(crate) numbers: Numbers,
     pub(crate) open: OpenTransactions,
-    /// The coordinators to probe once all shards have had their tick.
-    pub(crate) probes: Mutex<BTreeSet<Instance>>,
+    /// The coordinators to poll once all shards have had their tick.
+    pub(crate) polls: Mutex<BTreeSet<Instance>>,
     /// See [`Replicas::orphans`](crate::Replicas::orphans).
     pub(crate) orphans: Mutex<BTreeMap<CommitId, Vec<Slot>>>,
     pub(crate) has_orphans: Notify,

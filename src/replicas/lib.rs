@@ -138,7 +138,7 @@ impl Replicas {
             outbox: Outbox::new(me, transport, clock.clone()),
             numbers: Numbers::default(),
             open: <_>::default(),
-            probes: <_>::default(),
+            polls: <_>::default(),
             orphans: <_>::default(),
             has_orphans: Notify::new(),
             to_control,

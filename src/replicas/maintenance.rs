@@ -49,13 +49,13 @@ pub(crate) async fn run(shards: Arc<Shards>) {
 
 /// Acts on what the ticks have found, and announces this node's bulk scripts.
 fn maintain_transactions(shards: &Shards) {
-    let Context { config, open, outbox, probes, orphans, has_orphans, .. } = &*shards.context;
-    let coordinators = std::mem::take(&mut *probes.lock());
+    let Context { config, open, outbox, polls, orphans, has_orphans, .. } = &*shards.context;
+    let coordinators = std::mem::take(&mut *polls.lock());
     for coordinator in coordinators {
         if coordinator == config.me {
             shards.renew(&open.renewed());
         } else {
-            outbox.send(coordinator, Lane::Requests, &DataMessage::Probe);
+            outbox.send(coordinator, Lane::Requests, &DataMessage::Poll);
         }
     }
     if !orphans.lock().is_empty() {

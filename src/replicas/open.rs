@@ -1,4 +1,4 @@
-//! The transactions that this node coordinates, so that signals and probes find them.
+//! The transactions that this node coordinates, so that signals and polls find them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ impl OpenTransactions {
         self.0.lock().open.values().any(|entry| entry.is_bulk)
     }
 
-    /// Returns the answer to a probe: the transactions whose locks should last, sorted.
+    /// Returns the answer to a poll: the transactions whose locks should last, sorted.
     pub(crate) fn renewed(&self) -> Arc<[TransactionId]> {
         self.0.lock().open.iter().filter(|(_, entry)| entry.is_renewed).map(|(id, _)| *id).collect()
     }

@@ -44,8 +44,8 @@ pub enum DataMessage {
     Unlock(Slot, TransactionId),
     /// See [`streams::Input::Open`]. It is for all shards.
     Open(Arc<[TransactionId]>),
-    /// See [`streams::Output::Probe`].
-    Probe,
+    /// See [`streams::Output::Poll`].
+    Poll,
     /// See [`Replicas::has_bulk_script`](crate::Replicas::has_bulk_script).
     BulkScript,
 }
@@ -56,7 +56,7 @@ impl DataMessage {
             DataMessage::Protocol(message) => message.slot,
             DataMessage::Used(key) => key.slot(),
             DataMessage::Signal(slot, ..) | DataMessage::Unlock(slot, _) => *slot,
-            DataMessage::Open(_) | DataMessage::Probe | DataMessage::BulkScript => Slot::of(b""),
+            DataMessage::Open(_) | DataMessage::Poll | DataMessage::BulkScript => Slot::of(b""),
         }
     }
 
@@ -67,7 +67,7 @@ impl DataMessage {
             DataMessage::Signal(..)
             | DataMessage::Unlock(..)
             | DataMessage::Open(_)
-            | DataMessage::Probe
+            | DataMessage::Poll
             | DataMessage::BulkScript => None,
             DataMessage::Protocol(message) => match &message.body {
                 streams::Body::Evict(victim) => Some(&victim.key),

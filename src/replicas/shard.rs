@@ -197,7 +197,7 @@ impl Shards {
                     DataMessage::Signal(slot, id, signal) => open.signal(slot, id, signal),
                     DataMessage::Unlock(slot, id) => shard.step(Input::Unlock(slot, id)),
                     DataMessage::Open(ids) => renewals.push(ids),
-                    DataMessage::Probe => {
+                    DataMessage::Poll => {
                         outbox.send(from, Lane::Requests, &DataMessage::Open(open.renewed()));
                     }
                     DataMessage::BulkScript => self.note_bulk_script(),
@@ -471,8 +471,13 @@ impl Shard<'_> {
         is_write: bool,
     ) -> Result<(), Refusal> {
         let streams = &self.state.streams;
-        let locked =
-            keys.find(|key| if is_write { streams.blocks_write(key) } else { streams.blocks_read(key) });
+        let locked = keys.find(|key| {
+            if is_write {
+                streams.blocks_write(key)
+            } else {
+                streams.blocks_read(&self.shards.context.routes.read(), key.slot(), key)
+            }
+        });
         locked.map_or(Ok(()), |key| Err(Refusal::Locked(key.clone())))
     }
 
@@ -502,6 +507,7 @@ impl Shard<'_> {
         let slot = claims[0].key.slot();
         let state = &mut *self.state;
         let grant = state.streams.lock(
+            &self.shards.context.routes.read(),
             slot,
             id,
             claims.iter().map(|claim| (&claim.key, claim.mode)),
@@ -523,7 +529,8 @@ impl Shard<'_> {
     /// See [`Streams::confirm`].
     pub fn confirm(&mut self, slot: Slot, id: TransactionId, token: Option<Token>, answer: Answer) {
         let state = &mut *self.state;
-        let has_lasted = state.streams.confirm(slot, id, token, &mut state.outputs);
+        let has_lasted =
+            state.streams.confirm(&self.shards.context.routes.read(), slot, id, token, &mut state.outputs);
         self.settle();
         let verdict = Ok(Outcome::Verdict(if has_lasted { Verdict::Committed } else { Verdict::Aborted }));
         if has_lasted && !self.state.streams.is_settled(self.now, &self.shards.context.routes.read(), slot) {
@@ -792,7 +799,7 @@ impl Shard<'_> {
             Output::Signal(slot, id, signal) => {
                 context.outbox.send(id.coordinator, Lane::Requests, &DataMessage::Signal(slot, id, signal));
             }
-            Output::Probe(coordinator) => _ = context.probes.lock().insert(coordinator),
+            Output::Poll(coordinator) => _ = context.polls.lock().insert(coordinator),
             Output::Recover(slot, commit) => context.orphans.lock().entry(commit).or_default().push(slot),
         }
     }

@@ -120,6 +120,8 @@ conditions! {
     ReadWaits,
     /// Transactions, rule 4: one that only reads confirms its locks.
     ReaderConfirms,
+/// Transactions, rule 4: nothing waits for a lock in a slot that lacks a quorum.
+NoWaitBelowQuorum,
     /// Transactions, rule 5: an election keeps the intents.
     IntentsSurvive,
     /// Transactions, rule 5: a learner gets the intents.

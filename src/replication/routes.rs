@@ -107,14 +107,17 @@ impl Routes {
 
     /// A write needs no lease from the other members, because it waits for their acknowledgments.
     pub(crate) fn check_write(&self, now: UptimeMs, slot: Slot) -> Result<(), Refusal> {
-        let access = self.slots[slot.index()].1;
-        if access == Access::None || self.has_stalled(now) {
+        if !self.is_serving(slot) || self.has_stalled(now) {
             return Err(Refusal::NotPrimary);
         }
-        if self.config.has(Condition::Quorum) && (access == Access::Read || !self.has_quorum) {
+        if self.config.has(Condition::Quorum) && self.lacks_quorum(slot) {
             return Err(Refusal::NoQuorum);
         }
         Ok(())
+    }
+
+    pub(crate) fn lacks_quorum(&self, slot: Slot) -> bool {
+        self.slots[slot.index()].1 == Access::Read || !self.has_quorum
     }
 
     pub(crate) fn has_full_member(&self, slot: Slot) -> bool {

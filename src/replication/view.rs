@@ -99,7 +99,8 @@ impl View {
         self.status(node) == Some(Status::Leaving)
     }
 
-    pub(crate) fn ring_size(&self) -> usize {
+    /// Returns the number of nodes in the ring.
+    pub fn ring_size(&self) -> usize {
         self.ring_size
     }
 

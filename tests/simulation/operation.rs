@@ -131,7 +131,7 @@ impl Operation {
 
     /// Whether this is a transaction whose decision or intent was lost.
     pub(crate) fn has_lost_decision(&self) -> bool {
-        matches!(self.outcome(), Some(Outcome::Unknown(text)) if text.contains("decision was lost"))
+        matches!(self.outcome(), Some(Outcome::Unknown(text)) if text.contains("has lost its outcome"))
     }
 
     /// Whether every node must order this write before `other`. This is the case if it was acknowledged before

@@ -220,7 +220,7 @@ impl Transaction {
                 Err(Stop::Restart)
             }
             Verdict::Prepared | Verdict::Unknown => Err(Stop::Failed(NodeError::ForwardFailed(
-                "the transaction may have been applied, but its decision was lost in a failure".into(),
+                "the transaction may have been applied, but a slot has lost its outcome in a failure".into(),
             ))),
         }
     }

@@ -224,7 +224,7 @@ impl<P: Payload> Locks<P> {
         renewed.for_each(|(_, holder)| holder.silent_ticks = 0);
     }
 
-    /// Probes the coordinators, and ends the transactions of those that are silent.
+    /// Polls the coordinators, and ends the transactions of those that are silent.
     pub(super) fn tick(&mut self, is_primary: impl Fn(Slot) -> bool, outputs: &mut Vec<Output<P>>) {
         let mut silent = Vec::new();
         let mut coordinators = BTreeSet::new();
@@ -239,7 +239,7 @@ impl<P: Payload> Locks<P> {
             }
         }
         silent.into_iter().rev().for_each(|(slot, id)| self.unlock(slot, id, outputs));
-        outputs.extend(coordinators.into_iter().map(Output::Probe));
+        outputs.extend(coordinators.into_iter().map(Output::Poll));
     }
 
     /// Grants the queued claims of a transaction, or returns a key for which it must wait.

@@ -80,7 +80,7 @@ pub enum Input<P: Payload> {
     Chunk(Slot, Instance, Chunk<P>),
     /// A transaction releases its locks, unless it has prepared.
     Unlock(Slot, TransactionId),
-    /// The answer to [`Output::Probe`]: a coordinator is still at work on these transactions, which are sorted.
+    /// The answer to [`Output::Poll`]: a coordinator is still at work on these transactions, which are sorted.
     Open(Arc<[TransactionId]>),
 }
 
@@ -112,7 +112,7 @@ pub enum Output<P: Payload> {
     /// Send a signal to a transaction's coordinator.
     Signal(Slot, TransactionId, Signal),
     /// Ask a coordinator that has locks here for its [open](Input::Open) transactions. Each tick repeats this.
-    Probe(Instance),
+    Poll(Instance),
     /// The coordinator of an intent is silent. Run a [`Commit`](crate::transaction::Commit) in its place. Each tick
     /// repeats this.
     Recover(Slot, CommitId),

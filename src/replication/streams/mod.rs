@@ -89,7 +89,7 @@ impl<P: Payload> Streams<P> {
         let is_busy = self.activity[slot.index() - self.first_slot].is_busy;
         routes.is_current(now, slot)
             && self.replica(slot).is_some_and(|replica| !(is_busy && is_in_doubt(replica)))
-            && !self.blocks_read(key)
+            && !self.blocks_read(routes, slot, key)
     }
 
     /// Checks that this node may run a write now. The caller then runs it without changing the store, and passes

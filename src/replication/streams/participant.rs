@@ -12,6 +12,9 @@ use super::{Change, Completion, Output, Payload, Permit, Refusal, Request, Strea
 use crate::transaction::{CommitId, Evidence, Grant, Intent, Mode, Token, TransactionId, Verdict};
 use crate::{Condition, Keys, Routes};
 
+/// The serial of a token that stands for no lock, so that no slot prepares on its word.
+const NO_LOCKS: u64 = 0;
+
 impl<P: Payload> Streams<P> {
     /// Returns whether a write within one slot must not use `key` now (rule 1). It can wait with [`Mode::Plain`].
     pub fn blocks_write(&self, key: &P::Name) -> bool {
@@ -19,8 +22,10 @@ impl<P: Payload> Streams<P> {
     }
 
     /// Returns whether a read outside a transaction must not use `key` now (rule 4). It can wait with [`Mode::Shared`].
-    pub fn blocks_read(&self, key: &P::Name) -> bool {
-        self.shard.locks.is_in_doubt(key) && self.shard.config.has(Condition::ReadWaits)
+    pub fn blocks_read(&self, routes: &Routes, slot: Slot, key: &P::Name) -> bool {
+        self.shard.locks.is_in_doubt(key)
+            && self.shard.config.has(Condition::ReadWaits)
+            && !self.ignores_locks(routes, slot)
     }
 
     /// Returns the memory that the store must keep free for intents.
@@ -41,6 +46,7 @@ impl<P: Payload> Streams<P> {
     /// [`Refusal::NotPrimary`].
     pub fn lock<'k>(
         &mut self,
+        routes: &Routes,
         slot: Slot,
         id: TransactionId,
         keys: impl Iterator<Item = (&'k P::Name, Mode)> + Clone,
@@ -50,6 +56,9 @@ impl<P: Payload> Streams<P> {
         P::Name: 'k,
     {
         let epoch = self.primary(slot)?.row().epoch;
+        if self.ignores_locks(routes, slot) {
+            return Ok(Grant::Held(Token { epoch, serial: NO_LOCKS }));
+        }
         Ok(self.shard.locks.lock(slot, epoch, id, keys, outputs))
     }
 
@@ -57,12 +66,19 @@ impl<P: Payload> Streams<P> {
     /// it has committed in this slot once it has passed a [barrier](Streams::barrier).
     pub fn confirm(
         &mut self,
+        routes: &Routes,
         slot: Slot,
         id: TransactionId,
         token: Option<Token>,
         outputs: &mut Vec<Output<P>>,
     ) -> bool {
-        let has_lasted = self.has_token(slot, id, token) || !self.shard.config.has(Condition::ReaderConfirms);
+        let is_frozen = |replica: &Replica<P>| {
+            self.ignores_locks(routes, slot)
+                && token == Some(Token { epoch: replica.row().epoch, serial: NO_LOCKS })
+        };
+        let has_lasted = self.has_token(slot, id, token)
+            || self.primary(slot).is_ok_and(is_frozen)
+            || !self.shard.config.has(Condition::ReaderConfirms);
         self.shard.locks.unlock(slot, id, outputs);
         has_lasted
     }
@@ -143,6 +159,10 @@ impl<P: Payload> Streams<P> {
             outputs,
         );
         Ok(())
+    }
+
+    fn ignores_locks(&self, routes: &Routes, slot: Slot) -> bool {
+        routes.lacks_quorum(slot) && self.shard.config.has(Condition::NoWaitBelowQuorum)
     }
 
     fn has_token(&self, slot: Slot, id: TransactionId, token: Option<Token>) -> bool {

@@ -73,9 +73,20 @@ fn each_condition_has_a_counterexample() {
             scenario::random().into_iter().map(|scenario| Scenario { without: Some(*condition), ..scenario });
         // A trigger is there for progress. Any other condition must show harm to a client.
         let is_trigger = format!("{condition:?}").starts_with("Elect")
-            || matches!(condition, Condition::OlderWounds | Condition::EndIsFinal | Condition::SilenceAborts);
-        let needs_quorum =
-            matches!(condition, Condition::Quorum | Condition::ElectForQuorum | Condition::SilenceIsMutual);
+            || matches!(
+                condition,
+                Condition::OlderWounds
+                    | Condition::EndIsFinal
+                    | Condition::SilenceAborts
+                    | Condition::NoWaitBelowQuorum
+            );
+        let needs_quorum = matches!(
+            condition,
+            Condition::Quorum
+                | Condition::ElectForQuorum
+                | Condition::SilenceIsMutual
+                | Condition::NoWaitBelowQuorum
+        );
         let weakened = weakened.filter(|scenario| scenario.quorum == 0 || needs_quorum);
         // With one slot and the real length of a history, a counterexample is easier to read and to believe.
         let is_transactional = *condition as usize >= Condition::WriteWaits as usize;

@@ -34,8 +34,8 @@ pub(crate) struct Node {
 pub(crate) struct Io {
     pub(crate) now: UptimeMs,
     pub(crate) sent: VecDeque<Packet>,
-    /// The unanswered probes, each with its sender and its coordinator.
-    pub(crate) probes: BTreeSet<(Instance, Instance)>,
+    /// The unanswered polls, each with its sender and its coordinator.
+    pub(crate) polls: BTreeSet<(Instance, Instance)>,
     control: Vec<control::Output>,
     streams: Vec<streams::Output<Store>>,
 }
@@ -182,9 +182,13 @@ impl Node {
             Ask::Unlock(id, slot) => self.step_slot(io, slot, streams::Input::Unlock(slot, id)),
             Ask::Lock(id, key, mode) => {
                 let shard = self.shard_of(slot_of(key));
-                if let Ok(grant) =
-                    self.shards[shard].lock(slot_of(key), id, [(&key, mode)].into_iter(), &mut io.streams)
-                {
+                if let Ok(grant) = self.shards[shard].lock(
+                    &self.routes,
+                    slot_of(key),
+                    id,
+                    [(&key, mode)].into_iter(),
+                    &mut io.streams,
+                ) {
                     let content = Content::Tell(id, Tell::Grant(key, grant, self.store.entry(key)));
                     io.sent.push_back(Packet { from: self.me, to: from, content });
                 }
@@ -228,7 +232,9 @@ impl Node {
                     &mut io.streams,
                 )
             }
-            (_, Sender::Coordinator(.., token)) if shard.confirm(slot, commit.id, token, &mut io.streams) => {
+            (_, Sender::Coordinator(.., token))
+                if shard.confirm(routes, slot, commit.id, token, &mut io.streams) =>
+            {
                 shard.barrier(io.now, routes, slot, request.id, &mut io.streams)
             }
             _ => {
@@ -290,7 +296,7 @@ impl Node {
                 Output::Event(slot, event) => send(me, Content::Event(slot, event)),
                 Output::Apply(slot, record) => self.store.apply(slot, &record),
                 Output::Signal(slot, id, signal) => send(me, Content::Tell(id, Tell::Signal(slot, signal))),
-                Output::Probe(coordinator) => _ = io.probes.insert((me, coordinator)),
+                Output::Poll(coordinator) => _ = io.polls.insert((me, coordinator)),
                 Output::Recover(slot, commit) => io.sent.extend(self.recover(commit, slot, None)),
                 Output::Reply(slot, id, reply) if reply.verdict.is_some() => {
                     io.sent.extend(self.answer_step(slot, id, reply.verdict));

@@ -186,6 +186,7 @@ pub(crate) fn random() -> Vec<Scenario> {
         new("transactions-two-faults", 3, 2, AUDITS,    STOPS, 2).across_slots(2).lossy(),
         new("transactions-partition",  3, 2, AUDITS,    &[Partition], 1).across_slots(2),
         new("transactions-quorum",     3, 2, TRANSFERS, &[Partition], 1).across_slots(2).quorum(2),
+        new("transactions-lasting",    3, 2, TRANSFERS, &[Partition], 1).across_slots(2).enduring().quorum(3),
     ]
 }
 

@@ -187,7 +187,7 @@ impl Node {
                 Output::Release(_) => {}
                 Output::Passed(..)
                 | Output::Signal(..)
-                | Output::Probe(_)
+                | Output::Poll(_)
                 | Output::Recover(..)
                 | Output::EvictionRequested(..) => unreachable!("no scans or evictions"),
             }

@@ -53,6 +53,37 @@ fn interrupt_coordinator(fault: impl Fn(&mut World)) {
     assert_ne!(outcomes.first(), outcomes.last(), "the faults should span the commit");
 }
 
+/// Neither half can finish the commit that the partition interrupts.
+#[test]
+fn keys_of_an_interrupted_commit_are_readable_below_quorum() {
+    for (seed, after_ms) in seeds().flat_map(|seed| [8, 12, 16].map(|ms| (seed, ms))) {
+        let mut cluster = Cluster::with_copies(seed, 4, 3);
+        cluster.world.set_quorum(3);
+        cluster.start(0..4);
+        let addresses = [0, 2].map(|node| cluster.world.addresses()[node]);
+        cluster.run(async move |_| {
+            call(addresses[0], "MSET k0 1 k1 1 k2 1").await;
+            drop(spawn_local(redis(addresses[0], "MSET k0 2 k1 2 k2 2")));
+        });
+        cluster.wait(after_ms);
+        let pairs = (0..2).flat_map(|left| (2..4).flat_map(move |right| [(left, right), (right, left)]));
+        cluster
+            .world
+            .set_network_faults(NetworkFaults { pairs: pairs.collect(), ..NetworkFaults::default() });
+        cluster.wait(6_000);
+        cluster.run(async move |_| {
+            for address in addresses {
+                for key in ["k0", "k1", "k2"] {
+                    assert_eq!(call(address, &format!("STRLEN {key}")).await, ":1");
+                }
+                assert_eq!(call(address, &eval("return redis.call('exists','k0','k1','k2')")).await, ":3");
+                let write = redis(address, "MSET k0 3 k1 3").await.expect("node should respond");
+                assert!(write.contains("quorum"), "seed {seed}: {write}");
+            }
+        });
+    }
+}
+
 /// The primary learns the second key of the script in one slot only by running it.
 #[test]
 fn writes_in_one_slot_wait_for_the_transactions_on_their_keys() {

@@ -75,8 +75,17 @@ impl World<'_> {
         if tables(self) != before {
             return Err(Violation::Restless);
         }
-        let is_served =
-            |slot| self.awake().any(|node| node.is_primary(slot) && node.routes.is_current(self.now(), slot));
+        // With a quorum, a key waits for the decision of its transaction, whose home may lack one.
+        let is_blocked = |node: &Node, slot| {
+            node.view.ring_size() < self.scenario.quorum
+                && (0..self.scenario.keys())
+                    .any(|key| slot_of(key) == slot && !node.can_read(self.now(), key))
+        };
+        let is_served = |slot| {
+            self.awake().any(|node| {
+                node.is_primary(slot) && node.routes.is_current(self.now(), slot) && !is_blocked(node, slot)
+            })
+        };
         // If both ends of a broken link have committed a row at other nodes, only a relay helps. See "What is not
         // guaranteed" in the crate's documentation.
         let others = || {
@@ -153,11 +162,11 @@ impl World<'_> {
 
     /// Sends the remaining operations, and returns whether all are done.
     fn finish_operations(&mut self) -> Result<bool, Violation> {
-        let probes = std::mem::take(&mut self.io.probes);
+        let polls = std::mem::take(&mut self.io.polls);
         for node in self.topology.awake.iter() {
             let ids = self.attempts.values().map(|attempt| attempt.id);
             let open: Arc<[_]> =
-                ids.filter(|id| probes.contains(&(self.node(node).me, id.coordinator))).collect();
+                ids.filter(|id| polls.contains(&(self.node(node).me, id.coordinator))).collect();
             if !open.is_empty() {
                 self.with_node(node, |node, io| node.renew(io, &open))?;
             }
