@@ -20,7 +20,7 @@ use shoal_replication::transaction::{
     CommitId, Evidence, Grant, Intent, Mode, Token, TransactionId, Verdict,
 };
 use shoal_replication::{Instance, Keys, Streams, WriteSet, control};
-use shoal_store::{Dropped, ShardGuard, Store, Sweep, cost_of};
+use shoal_store::{Dropped, ShardGuard, Sweep, cost_of};
 use shoal_types::{Entry, Key, Scope, Slot, SlotSet, UptimeMs, Value, Version, is_injected, splitmix};
 use smallvec::{SmallVec, smallvec};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
@@ -82,10 +82,11 @@ pub struct Shard<'a> {
     // The fields are dropped in this order, so slow work happens after both locks are released.
     state: MutexGuard<'a, State>,
     store: ShardGuard<'a>,
-    _defragment: Defragment<'a>,
+    finish: FinishWrites<'a>,
 }
 
-struct Defragment<'a>(&'a Store);
+/// Calls [`Store::finish_writes`](shoal_store::Store::finish_writes) when it is dropped, unless it is empty.
+struct FinishWrites<'a>(Option<(&'a Shards, UptimeMs)>);
 
 /// What running a write has produced. The store has not changed yet.
 pub struct Evaluated {
@@ -149,11 +150,11 @@ impl Shards {
             state: self.states[number].lock(),
             store: self.context.store.lock(number),
             now,
-            _defragment: Defragment(&self.context.store),
+            finish: FinishWrites(Some((self, now))),
         };
         shard.now = now.max(shard.state.now);
         shard.state.now = shard.now;
-        // Buffers evict without this lock.
+        // Buffers and other shards evict without this lock.
         shard.settle();
         shard
     }
@@ -419,7 +420,7 @@ impl Shard<'_> {
     fn check(&mut self, slot: Slot, writes: &[Write]) -> Result<bool, Refusal> {
         let entries = writes.iter().filter_map(|write| Some((&write.key, write.entry.as_ref()?)));
         let bytes = entries.clone().map(|(_, entry)| entry.value.len()).max().unwrap_or(0);
-        let adds_data = self.store.check(entries, self.state.streams.reserved_bytes())?;
+        let adds_data = self.store.check(entries)?;
         let Context { routes, outbox, .. } = &*self.shards.context;
         if bytes > BATCH_BYTES_MAX
             && let Some(row) = { routes.read().row(slot).cloned() }
@@ -754,7 +755,7 @@ impl Shard<'_> {
             let State { streams, outputs, dropped, .. } = &mut *self.state;
             self.store.take_dropped(dropped);
             if dropped.is_empty() {
-                return;
+                return self.store.set_reserved(streams.reserved_bytes());
             }
             for Dropped { key, version, idle_ms } in dropped.drain(..) {
                 streams.step(Input::Evicted(key.slot(), Victim { key, version, idle_ms }), outputs);
@@ -882,8 +883,10 @@ impl From<Refusal> for Evaluated {
     }
 }
 
-impl Drop for Defragment<'_> {
+impl Drop for FinishWrites<'_> {
     fn drop(&mut self) {
-        self.0.defragment();
+        let Some((shards, now)) = self.0 else { return };
+        // Locking a shard replicates its evictions.
+        shards.context.store.finish_writes(now, |number| shards.lock_at(number, now).finish.0 = None);
     }
 }

@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(2);
 /// The last `1 / RESERVED_SHARE` of the budget does not count as free. If repair took it, the next writes would evict,
 /// or fail under `volatile-lru`.
 const RESERVED_SHARE: usize = 8;
-/// A store has no free memory for this long after a chunk has not fit in its shard.
+/// A store has no free memory for this long after a chunk has not fit.
 const SHORTAGE_MS: u64 = 5000;
 
 /// A learner's request for a chunk.
@@ -163,7 +163,7 @@ impl MemoryState {
         MemoryState { context, state: Mutex::new(state) }
     }
 
-    /// Looks at all shards, so the caller must have locked none.
+    /// The caller must have locked no shard.
     pub(crate) fn measure(&self) {
         let Context { store, clock, .. } = &*self.context;
         let is_full = store.is_overfull();
@@ -181,7 +181,7 @@ impl MemoryState {
         self.report(&mut state, memory);
     }
 
-    /// Reports a full shard at once, because it has to take every record until the primaries know.
+    /// Reports a full store at once, because it has to take every record until the primaries know.
     pub(crate) fn check_full(&self, store: &ShardGuard<'_>) {
         if store.is_overfull() {
             self.report(&mut self.state.lock(), Memory::Full);
@@ -190,7 +190,7 @@ impl MemoryState {
 
     /// Returns whether a shard may install a chunk. If not, it must ignore the chunk, which is then fetched again.
     pub(crate) fn admits(&self, chunk: &Chunk<Cache>, shard: &ShardGuard<'_>, now: UptimeMs) -> bool {
-        let reserved = self.context.store.bytes_max() / self.context.store.shards() / RESERVED_SHARE;
+        let reserved = self.context.store.bytes_max() / RESERVED_SHARE;
         let is_volatile = self.context.store.policy() == EvictionPolicy::VolatileLru;
         let protected =
             chunk.entries.new.iter().filter(|(_, entry, _)| is_volatile && entry.expiry.is_none());

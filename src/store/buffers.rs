@@ -8,8 +8,7 @@
 //! sent. In a container, the store therefore also checks the resident memory, at each tick and before a large value
 //! is processed.
 //!
-//! Invariant: buffers evict nothing while they fit in the allowance and the container. All shards bear equal parts of
-//! the excess.
+//! Invariant: buffers evict nothing while they fit in the allowance and the container.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -53,29 +52,21 @@ pub(super) struct Buffers {
     container_bytes: AtomicUsize,
     /// By how much a full store would have exceeded the container's limit at the last check.
     shortage_bytes: AtomicUsize,
-    shards: usize,
 }
 
 impl Buffers {
-    pub(super) fn new(shards: usize) -> Buffers {
-        Buffers { allowance_bytes: usize::MAX.into(), shards, ..Buffers::default() }
+    pub(super) fn new() -> Buffers {
+        Buffers { allowance_bytes: usize::MAX.into(), ..Buffers::default() }
     }
 
-    /// Returns how much of a shard's `budget` is left for its entries.
+    /// Returns how much of the `budget` is left for entries.
     pub(super) fn remainder_of(&self, budget: usize) -> usize {
-        match self.excess_bytes() {
-            0 => budget,
-            excess => self.reduced(budget, excess),
-        }
+        reduced(budget, self.excess_bytes())
     }
 
-    /// Returns how much of a shard's `budget` may go to entries that buffers cannot displace.
+    /// Returns how much of the `budget` may go to entries that buffers cannot displace.
     pub(super) fn protected_part_of(&self, budget: usize) -> usize {
-        self.reduced(budget, self.evictable_bytes.load(Relaxed))
-    }
-
-    fn reduced(&self, budget: usize, total_bytes: usize) -> usize {
-        budget.saturating_sub(total_bytes.div_ceil(self.shards)).max(budget / KEPT_SHARE)
+        reduced(budget, self.evictable_bytes.load(Relaxed))
     }
 
     /// Returns how many bytes count against the budget.
@@ -88,20 +79,20 @@ impl Buffers {
 impl Store {
     /// Changes the limits. By default, buffers never displace entries.
     pub fn set_buffer_limits(&self, limits: BufferLimits) {
-        self.buffers.allowance_bytes.store(limits.allowance_bytes, Relaxed);
-        self.buffers.evictable_bytes.store(limits.evictable_bytes, Relaxed);
-        self.buffers.container_bytes.store(limits.container_bytes.unwrap_or(0), Relaxed);
-        self.buffers.shortage_bytes.store(0, Relaxed);
+        self.budget.buffers.allowance_bytes.store(limits.allowance_bytes, Relaxed);
+        self.budget.buffers.evictable_bytes.store(limits.evictable_bytes, Relaxed);
+        self.budget.buffers.container_bytes.store(limits.container_bytes.unwrap_or(0), Relaxed);
+        self.budget.buffers.shortage_bytes.store(0, Relaxed);
     }
 
     /// Records that a buffer changes its size from `old_bytes` to `new_bytes`, and evicts the entries that no
     /// longer fit. Call this before filling the buffer, and with a `new_bytes` of 0 after freeing it.
     pub fn resize_buffer(&self, old_bytes: usize, new_bytes: usize, now: UptimeMs) {
         if new_bytes <= old_bytes {
-            self.buffers.bytes.fetch_sub(old_bytes - new_bytes, Relaxed);
+            self.budget.buffers.bytes.fetch_sub(old_bytes - new_bytes, Relaxed);
             return;
         }
-        self.buffers.bytes.fetch_add(new_bytes - old_bytes, Relaxed);
+        self.budget.buffers.bytes.fetch_add(new_bytes - old_bytes, Relaxed);
         self.displace_entries(new_bytes - old_bytes, now);
         self.make_room(new_bytes, now);
     }
@@ -115,7 +106,7 @@ impl Store {
 
     /// Adjusts the budget so that `bytes` bytes of the container are free, or its margin if that is more.
     pub(super) fn free_container(&self, bytes: usize, now: UptimeMs) {
-        let container_bytes = self.buffers.container_bytes.load(Relaxed);
+        let container_bytes = self.budget.buffers.container_bytes.load(Relaxed);
         if container_bytes > 0
             && let Some(heap) = self.heap.get()
             && let Some(resident) = heap.resident_bytes()
@@ -124,7 +115,7 @@ impl Store {
             let others = resident.saturating_sub(self.bytes() + recoverable) + KERNEL_BYTES;
             let bytes = bytes.max((container_bytes / MARGIN_SHARE).min(MARGIN_BYTES_MAX));
             let shortage = (self.bytes_max() + others + bytes).saturating_sub(container_bytes);
-            let before = self.buffers.shortage_bytes.swap(shortage, Relaxed);
+            let before = self.budget.buffers.shortage_bytes.swap(shortage, Relaxed);
             self.displace_entries(shortage.saturating_sub(before), now);
             // Small entries return their memory only once it is defragmented, which can take a second.
             let is_short = |resident| resident + KERNEL_BYTES + bytes > container_bytes;
@@ -140,8 +131,8 @@ impl Store {
 
     /// Evicts what no longer fits after the memory outside the store has grown by `bytes`.
     fn displace_entries(&self, bytes: usize, now: UptimeMs) {
-        if self.buffers.excess_bytes() > 0 {
-            self.shards.iter().for_each(|shard| shard.lock().trim(now));
+        if self.budget.buffers.excess_bytes() > 0 {
+            self.trim(now, &drop);
             self.defrag.record_growth(bytes);
             self.defragment();
         }
@@ -152,9 +143,13 @@ impl Store {
     pub fn reserve_copy(&self, bytes: usize, now: UptimeMs) -> Option<impl Drop> {
         (bytes > UNCOUNTED_COPY_BYTES).then(|| {
             self.resize_buffer(0, bytes, now);
-            ReservedCopy { buffers: &self.buffers, bytes }
+            ReservedCopy { buffers: &self.budget.buffers, bytes }
         })
     }
+}
+
+fn reduced(budget: usize, bytes: usize) -> usize {
+    budget.saturating_sub(bytes).max(budget / KEPT_SHARE)
 }
 
 /// Counts as a buffer until it is dropped.

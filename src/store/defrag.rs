@@ -74,7 +74,7 @@ impl Store {
     }
 
     /// Does any defragmentation that is due for recent writes. The caller must not hold a shard's lock.
-    pub fn defragment(&self) {
+    pub(super) fn defragment(&self) {
         let defrag = &*self.defrag;
         let Some(heap) = self.heap.get().filter(|_| defrag.is_due()) else { return };
         let allocated = defrag.allocated_bytes.swap(0, Relaxed);
@@ -104,7 +104,7 @@ impl Store {
     /// Returns by how many bytes the heap exceeds its limit, and records any headroom.
     fn measure_excess(&self, heap: &dyn Heap) -> usize {
         let (budget, fragmented) = (self.bytes_max(), heap.fragmented_bytes());
-        let unused = budget.saturating_sub(self.bytes() + self.buffers.excess_bytes());
+        let unused = budget.saturating_sub(self.bytes() + self.budget.buffers.excess_bytes());
         let tolerated = unused + self.tolerated_fragmentation();
         self.defrag.headroom_bytes.store(tolerated.saturating_sub(fragmented), Relaxed);
         fragmented.saturating_sub(tolerated)

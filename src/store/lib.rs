@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //!
-//! - [`Store::bytes`] exceeds the budget only if non-evictable entries leave no room.
+//! - [`Store::bytes`] exceeds the budget only until [`Store::finish_writes`], or if non-evictable entries leave no room.
 //! - Every entry that the store drops by itself is reported by [`Shard::take_dropped`], so that the caller can
 //!   delete it at the other replicas.
 //!
@@ -14,6 +14,7 @@
 
 #![forbid(unsafe_code)]
 
+mod budget;
 mod buffers;
 mod cost;
 mod defrag;
@@ -40,7 +41,7 @@ use std::sync::{Arc, OnceLock};
 
 use shoal_types::{Entry, Key, Slot, UptimeMs, shard_of, splitmix};
 
-use self::buffers::Buffers;
+use self::budget::{Budget, Usage};
 pub use self::buffers::{BufferLimits, MEASURED_BYTES_MIN};
 use self::defrag::Defrag;
 pub use self::dropped::Dropped;
@@ -88,8 +89,7 @@ pub struct StoreConfig {
     /// The memory budget in bytes. It covers keys, values, hash tables and allocator overhead, but not the
     /// rest of the process.
     pub memory_bytes_max: usize,
-    /// The maximum value size in bytes. A higher limit results in fewer, larger shards, because each shard is
-    /// sized to hold at least five maximum-size entries.
+    /// The maximum value size in bytes. A higher limit results in fewer shards.
     pub value_bytes_max: usize,
     /// The random seed for the hash tables. It is secret, so that untrusted clients cannot choose keys that
     /// collide. Each process uses a new seed.
@@ -114,11 +114,10 @@ impl StoreConfig {
 /// A thread-safe, in-memory store for a node's entries.
 pub struct Store {
     shards: Box<[ShardLock]>,
-    /// The budget of each shard. After a change, the shards follow in [`Store::resize`].
-    shard_bytes_max: AtomicUsize,
-    /// The lowest value of `shard_bytes_max`, at which a value that other owners accept still fits.
-    shard_bytes_min: usize,
-    buffers: Arc<Buffers>,
+    bytes_max: AtomicUsize,
+    /// The lowest value of `bytes_max`, at which a value that other owners accept still fits.
+    bytes_min: usize,
+    budget: Arc<Budget>,
     defrag: Arc<Defrag>,
     heap: OnceLock<&'static dyn Heap>,
     value_bytes_max: usize,
@@ -127,13 +126,15 @@ pub struct Store {
     flush_cursor: AtomicUsize,
 }
 
-/// The store limits the number of shards so that each shard can hold at least this many entries of the
-/// maximum size.
+/// The store limits the number of shards so that it holds this many entries of the maximum size for each. All
+/// shards can be copying one at the same time.
 const ENTRIES_PER_SHARD_MIN: usize = 5;
 
 /// The maximum number of shards. More shards would barely reduce lock contention, and each shard adds a hash
 /// table that may be half empty.
 const SHARDS_MAX: usize = 36;
+/// How much the budget shrinks in one step. Evicting this much takes about a millisecond.
+const SHRINK_STEP_BYTES: usize = 128 << 10;
 
 impl Store {
     /// Creates an empty store.
@@ -141,19 +142,25 @@ impl Store {
         let StoreConfig { memory_bytes_max, value_bytes_max, hash_seed, policy } = config;
         let wanted = value_bytes_max.saturating_add(Key::BYTES_MAX).saturating_mul(ENTRIES_PER_SHARD_MIN);
         let shards = (memory_bytes_max / wanted).clamp(1, SHARDS_MAX);
-        let shard_bytes_max = memory_bytes_max / shards;
-        let (buffers, defrag) = (Arc::new(Buffers::new(shards)), Arc::<Defrag>::default());
+        let budget = Arc::new(Budget::new(memory_bytes_max, shards));
+        let defrag = Arc::<Defrag>::default();
         // Each shard gets its own hash seed, which it uses for all of its hash tables.
         let shard = |number| {
             let hash_seed = splitmix::mix(hash_seed.wrapping_add(number as u64));
-            let config = StoreConfig { memory_bytes_max: shard_bytes_max, hash_seed, ..config };
-            ShardLock::new(Shard::new(slots_of(number, shards), config, buffers.clone(), defrag.clone()))
+            let config = StoreConfig { hash_seed, ..config };
+            ShardLock::new(Shard::new(
+                number,
+                slots_of(number, shards),
+                config,
+                budget.clone(),
+                defrag.clone(),
+            ))
         };
         Store {
             shards: (0..shards).map(shard).collect(),
-            shard_bytes_max: shard_bytes_max.into(),
-            shard_bytes_min: shard_bytes_max.min(wanted / ENTRIES_PER_SHARD_MIN * 5 / 4),
-            buffers,
+            bytes_max: memory_bytes_max.into(),
+            bytes_min: memory_bytes_max.min(wanted / ENTRIES_PER_SHARD_MIN * 5 / 4),
+            budget,
             defrag,
             heap: OnceLock::new(),
             value_bytes_max,
@@ -178,21 +185,20 @@ impl Store {
     }
 
     /// Locks a shard. Most other methods of the store lock shards too, so drop the guard before calling them.
-    /// After a [`Shard::put`], then call [`Store::defragment`].
+    /// After a [`Shard::put`], then call [`Store::finish_writes`].
     pub fn lock(&self, shard: usize) -> ShardGuard<'_> {
         self.shards[shard].lock()
     }
 
-    /// Returns whether any shard [is overfull](Shard::is_overfull).
+    /// Returns whether the store [is overfull](Shard::is_overfull).
     pub fn is_overfull(&self) -> bool {
-        self.policy != EvictionPolicy::AllKeysLru
-            && self.shards.iter().any(|shard| shard.lock().is_overfull())
+        self.lock(0).is_overfull()
     }
 
     /// Runs the store's periodic maintenance. Call this every few seconds.
     pub fn tick(&self, now: UptimeMs) {
         self.free_container(0, now);
-        self.shards.iter().for_each(|shard| shard.lock().tick(now));
+        self.budget.reads.advance(0, self.bytes_max(), now);
     }
 
     /// Returns what has happened since the last call.
@@ -226,30 +232,32 @@ impl Store {
 
     /// Returns the memory used by entries in bytes, including keys, values and all overhead.
     pub fn bytes(&self) -> usize {
-        self.shards.iter().map(|shard| shard.lock().bytes()).sum()
+        self.budget.total(Usage::Entries)
     }
 
-    /// Returns the upper limit of [`Store::bytes`]: the configured budget, rounded down to a multiple of the
-    /// shard count.
+    /// Returns the upper limit of [`Store::bytes`].
     pub fn bytes_max(&self) -> usize {
-        self.shard_bytes_max() * self.shards.len()
+        self.bytes_max.load(Ordering::Relaxed)
     }
 
     /// Changes the memory budget; see [`StoreConfig::memory_bytes_max`]. Call [`Store::resize`] to apply it.
     pub fn set_bytes_max(&self, bytes_max: usize) {
-        self.shard_bytes_max
-            .store((bytes_max / self.shards.len()).max(self.shard_bytes_min), Ordering::Relaxed);
+        self.bytes_max.store(bytes_max.max(self.bytes_min), Ordering::Relaxed);
         self.defrag.reset_headroom();
     }
 
-    /// Moves the shards one step toward the memory budget. Returns `false` if they all have their budget already.
+    /// Takes one step toward a new memory budget, and evicts what no longer fits. Returns `false` if none is left.
     pub fn resize(&self, now: UptimeMs) -> bool {
         self.defragment();
-        self.shards.iter().any(|shard| shard.lock().resize(self.shard_bytes_max(), now))
-    }
-
-    fn shard_bytes_max(&self) -> usize {
-        self.shard_bytes_max.load(Ordering::Relaxed)
+        let old = self.budget.bytes_max();
+        let new = self.bytes_max().max(old.saturating_sub(SHRINK_STEP_BYTES));
+        if new == old {
+            return false;
+        }
+        self.budget.bytes_max.store(new, Ordering::Relaxed);
+        self.defrag.record_growth(old.saturating_sub(new));
+        self.trim(now, &drop);
+        true
     }
 }
 

@@ -45,7 +45,7 @@ impl DerefMut for ShardGuard<'_> {
 
 impl Drop for ShardGuard<'_> {
     fn drop(&mut self) {
-        self.shard.record_growth();
+        self.shard.publish();
         if !self.shard.garbage.is_empty() {
             self.garbage = std::mem::take(&mut self.shard.garbage);
         }

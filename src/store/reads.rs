@@ -3,9 +3,12 @@
 //! To limit traffic, time is divided into *reporting periods*, and a key is reported at most once per period.
 //! The key's last-use time on other owners therefore lags by at most one period.
 //!
-//! A period ends once the bytes written add up to an eighth of the shard's capacity. An unused key is evicted
-//! when new writes have filled the whole shard, which takes about eight periods. A lag of one period
+//! A period ends once the bytes written add up to an eighth of the store's capacity. An unused key is evicted
+//! when new writes have filled the whole store, which takes about eight periods. A lag of one period
 //! therefore has little effect on eviction.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize};
 
 use shoal_types::{UptimeMs, is_injected};
 
@@ -21,15 +24,15 @@ const PERIOD_MS_MAX: u64 = 60_000;
 
 #[derive(Default)]
 pub(super) struct Reads {
-    period: u8,
-    started: UptimeMs,
-    written_bytes: usize,
+    period: AtomicU8,
+    started_ms: AtomicU64,
+    written_bytes: AtomicUsize,
 }
 
 impl Reads {
     /// Records that a client has read `item`. Returns whether to report the read.
     pub(super) fn record_read(&self, item: &Item) -> bool {
-        let is_due = item.reported_in() != self.period;
+        let is_due = item.reported_in() != self.period.load(Relaxed);
         self.record_shared(item);
         is_due && !is_injected("unshared-reads")
     }
@@ -37,21 +40,25 @@ impl Reads {
     /// Stops reporting reads of `item` until the next reporting period. Called when the other owners already
     /// know that the key is in use, or are about to be told.
     pub(super) fn record_shared(&self, item: &Item) {
-        item.set_reported_in(self.period);
+        item.set_reported_in(self.period.load(Relaxed));
     }
 
     /// Ensures that the next read of `item` is reported to the other owners.
     pub(super) fn record_unshared(&self, item: &Item) {
-        item.set_reported_in(self.period.wrapping_sub(1));
+        item.set_reported_in(self.period.load(Relaxed).wrapping_sub(1));
     }
 
     /// Adds `bytes` to the bytes written in this reporting period, and starts a new period if enough bytes
-    /// were written or enough time has passed. `capacity` is the shard's memory for evictable entries, in
+    /// were written or enough time has passed. `capacity` is the store's memory for evictable entries, in
     /// bytes.
-    pub(super) fn advance(&mut self, bytes: usize, capacity: usize, now: UptimeMs) {
-        self.written_bytes += bytes;
-        if self.written_bytes > capacity / PERIODS_PER_TURNOVER || now >= self.started + PERIOD_MS_MAX {
-            (self.period, self.started, self.written_bytes) = (self.period.wrapping_add(1), now, 0);
+    pub(super) fn advance(&self, bytes: usize, capacity: usize, now: UptimeMs) {
+        let written_bytes = self.written_bytes.fetch_add(bytes, Relaxed) + bytes;
+        if written_bytes > capacity / PERIODS_PER_TURNOVER
+            || now.0 >= self.started_ms.load(Relaxed) + PERIOD_MS_MAX
+        {
+            self.written_bytes.store(0, Relaxed);
+            self.started_ms.store(now.0, Relaxed);
+            self.period.fetch_add(1, Relaxed);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One shard of the store: the entries of a range of slots, kept within a memory budget.
+//! One shard of the store: the entries of a range of slots.
 //!
 //! Invariants:
 //!
@@ -8,21 +8,21 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use shoal_types::{Entry, Key, Moment, Position, Sequence, Slot, UptimeMs, Version, is_injected};
 
-use super::buffers::Buffers;
+use super::budget::{Budget, Usage};
 use super::defrag::Defrag;
 use super::dropped::DroppedQueue;
 use super::flush::Flushes;
 use super::item::Item;
-use super::reads::Reads;
 use super::slots::Slots;
 use super::table::{Sweep, Table};
 use super::{Dropped, EvictionPolicy, Statistics, StoreConfig, StoreError};
 
-/// Each shard reserves `1 / HEADROOM_SHARE` of its budget as headroom, which clients cannot fill with
-/// non-evictable entries. Primaries keep replicating writes until they learn that the shard is overfull, and
+/// The store reserves `1 / HEADROOM_SHARE` of its budget as headroom, which clients cannot fill with
+/// non-evictable entries. Primaries keep replicating writes until they learn that the store is overfull, and
 /// the headroom leaves space for those writes.
 const HEADROOM_SHARE: usize = 16;
 /// A last use that is at most this many milliseconds ago is rounded up to now. Transfers always arrive slightly
@@ -30,8 +30,6 @@ const HEADROOM_SHARE: usize = 16;
 const RECENT_MS: u64 = 250;
 /// How long an expired entry waits for its primary's delete before a sweep drops it.
 const EXPIRY_GRACE_MS: u64 = 2000;
-/// How much a shard shrinks while it holds its lock once. Evicting this much takes about a millisecond.
-const SHRINK_STEP_BYTES: usize = 128 << 10;
 
 // The indexes of a shard's tables.
 const EVICTABLE: usize = 0;
@@ -45,14 +43,18 @@ pub struct Shard {
     pub(super) tables: [Table; TABLES],
     pub(super) slots: Slots,
     pub(super) flushes: Flushes,
-    reads: Reads,
     dropped: DroppedQueue,
-    buffers: Arc<Buffers>,
+    number: usize,
+    budget: Arc<Budget>,
+    /// The shard's part of each total of the budget, indexed by [`Usage`].
+    published: [usize; Usage::ALL.len()],
+    reserved_bytes: usize,
+    /// Whether other shards must evict for the writes since the shard was locked.
+    needs_others: bool,
     defrag: Arc<Defrag>,
     /// How much closer the heap has come to its limit since the shard was locked.
     grown_bytes: usize,
     policy: EvictionPolicy,
-    budget: usize,
     value_bytes_max: usize,
     pub(super) statistics: Statistics,
     /// The large collections that were removed since the shard was locked.
@@ -60,24 +62,27 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// Creates an empty shard. `config` has the shard's own budget and seed.
+    /// Creates an empty shard. `config` has the shard's own seed.
     pub(super) fn new(
+        number: usize,
         slots: Range<usize>,
         config: StoreConfig,
-        buffers: Arc<Buffers>,
+        budget: Arc<Budget>,
         defrag: Arc<Defrag>,
     ) -> Shard {
         Shard {
             tables: std::array::from_fn(|_| Table::new(config.hash_seed)),
             slots: Slots::new(slots),
             flushes: Flushes::default(),
-            reads: Reads::default(),
             dropped: DroppedQueue::default(),
-            buffers,
+            number,
+            budget,
+            published: <_>::default(),
+            reserved_bytes: 0,
+            needs_others: false,
             defrag,
             grown_bytes: 0,
             policy: config.policy,
-            budget: config.memory_bytes_max,
             value_bytes_max: config.value_bytes_max,
             statistics: Statistics::default(),
             garbage: Vec::new(),
@@ -101,7 +106,7 @@ impl Shard {
             self.expire(key, now);
             return None;
         }
-        Some((item.to_entry(), self.reads.record_read(item)))
+        Some((item.to_entry(), self.budget.reads.record_read(item)))
     }
 
     /// Looks up a live entry without changing the LRU order.
@@ -133,25 +138,26 @@ impl Shard {
     /// Marks an entry as most recently used, because another replica has reported a read.
     pub fn touch(&mut self, key: &Key, now: UptimeMs) {
         if let Some(item) = self.tables.iter_mut().find_map(|table| table.get(key, now)) {
-            self.reads.record_shared(item);
+            self.budget.reads.record_shared(item);
         }
+    }
+
+    /// Sets the memory of the writes that were [checked](Shard::check), but have not been put yet.
+    #[inline]
+    pub fn set_reserved(&mut self, bytes: usize) {
+        self.reserved_bytes = bytes;
     }
 
     /// Checks the writes of one client request before the primary orders them. Returns whether they add data.
     /// Under `allkeys-lru`, every write does. Otherwise, one that fits in place of the key's entry does not.
-    /// `reserved_bytes` is the memory of the writes that were accepted earlier, but have not been put yet.
     ///
     /// # Errors
     /// - [`StoreError::TooLarge`] if an entry exceeds a size limit.
     /// - [`StoreError::OutOfMemory`] if eviction cannot free enough space.
-    pub fn check<'a>(
-        &self,
-        writes: impl Iterator<Item = (&'a Key, &'a Entry)>,
-        reserved_bytes: usize,
-    ) -> Result<bool, StoreError> {
+    pub fn check<'a>(&self, writes: impl Iterator<Item = (&'a Key, &'a Entry)>) -> Result<bool, StoreError> {
         let mut adds_data = false;
         let mut has_space = true;
-        let mut total_bytes = self.tables[PROTECTED].bytes() + reserved_bytes;
+        let mut total_bytes = self.total(Usage::Protected) + self.total(Usage::Reserved);
         for (key, entry) in writes {
             let cost = Item::cost_of(key, entry);
             self.check_size(entry, cost)?;
@@ -168,7 +174,7 @@ impl Shard {
     }
 
     /// Replaces the key's entry, whatever its version, and evicts others as needed. If nothing is left to evict,
-    /// the shard exceeds its budget.
+    /// the store exceeds its budget.
     ///
     /// `is_unshared` says that the value's buffer holds nothing else, so that it can be kept without a copy.
     /// `used_at` is `now`, except for a transferred entry.
@@ -178,21 +184,27 @@ impl Shard {
         self.slots.prefetch(key);
         let item = Item::new(key, entry, is_unshared, rounded_use(used_at, now));
         if used_at < now.into() {
-            self.reads.record_unshared(&item);
+            self.budget.reads.record_unshared(&item);
         } else {
-            self.reads.record_shared(&item);
+            self.budget.reads.record_shared(&item);
         }
         if self.flushes.hides(&item) {
             self.finish_flushes(key.slot());
         }
         let older = self.take(key);
-        self.grown_bytes += item.allocated_beside(older.as_ref());
+        let grown_bytes = item.allocated_beside(older.as_ref());
+        self.grown_bytes += grown_bytes;
         match older {
             Some(older) => item.set_used_at(item.used_at().max(older.used_at())),
             None => self.dropped.cancel(key),
         }
         if self.check_size(entry, item.cost()).is_ok() {
             self.insert(key, item, now);
+            self.budget.reads.advance(
+                grown_bytes,
+                self.budget.bytes_max().saturating_sub(self.total(Usage::Protected)),
+                now,
+            );
         } else {
             self.decline(key, &item, 0);
         }
@@ -256,7 +268,7 @@ impl Shard {
 
     /// Returns how many bytes can be put without evicting; see [`cost_of`](super::cost_of).
     pub fn free_bytes(&self) -> usize {
-        self.buffers.remainder_of(self.budget).saturating_sub(self.bytes())
+        self.budget.entry_bytes_max().saturating_sub(self.total(Usage::Entries))
     }
 
     /// Returns whether non-evictable entries exceed the clients' limit by more than a quarter of the headroom.
@@ -264,13 +276,20 @@ impl Shard {
         self.protected_room().is_none()
     }
 
-    /// Returns how many bytes of non-evictable entries fit before the shard is overfull, or `None` if it is.
+    /// Returns how many bytes of non-evictable entries fit before the store is overfull, or `None` if it is.
     pub fn protected_room(&self) -> Option<usize> {
-        (self.client_bytes_max() + self.headroom_bytes() / 4).checked_sub(self.tables[PROTECTED].bytes())
+        (self.client_bytes_max() + self.headroom_bytes() / 4).checked_sub(self.total(Usage::Protected))
     }
 
     /// Runs when the lock is released. Any earlier, a small request on another thread would defragment for a large one.
-    pub(super) fn record_growth(&mut self) {
+    pub(super) fn publish(&mut self) {
+        for usage in Usage::ALL {
+            let bytes = self.own(usage);
+            self.budget.update(usage, std::mem::replace(&mut self.published[usage as usize], bytes), bytes);
+        }
+        if std::mem::take(&mut self.needs_others) {
+            self.budget.is_exceeded.store(true, Relaxed);
+        }
         if self.grown_bytes > 0 {
             self.defrag.record_growth(std::mem::take(&mut self.grown_bytes));
         }
@@ -280,30 +299,9 @@ impl Shard {
         self.tables.iter().map(Table::len).sum()
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        self.tables.iter().map(Table::bytes).sum()
-    }
-
-    pub(super) fn tick(&mut self, now: UptimeMs) {
-        self.reads.advance(0, self.budget, now);
-    }
-
-    /// Moves the shard's budget toward `budget`, and evicts what no longer fits. Returns whether it has changed.
-    pub(super) fn resize(&mut self, budget: usize, now: UptimeMs) -> bool {
-        let before = self.budget;
-        if budget == before {
-            return false;
-        }
-        self.budget = budget.max(before.saturating_sub(SHRINK_STEP_BYTES));
-        self.grown_bytes += before.saturating_sub(self.budget);
-        self.trim(now);
-        true
-    }
-
-    /// Evicts the entries that do not fit in the budget beside the [`Buffers`].
+    /// Evicts until the store is within its budget, or another shard has older entries.
     pub(super) fn trim(&mut self, now: UptimeMs) {
-        let budget = self.buffers.remainder_of(self.budget);
-        while self.bytes() > budget && self.make_space(now) {}
+        while self.total(Usage::Entries) > self.budget.entry_bytes_max() && self.make_space(now) {}
     }
 
     /// Removes the flushed and the matching entries of the LRU lists that cover `position`. Returns their number.
@@ -322,6 +320,19 @@ impl Shard {
     /// Returns the start position of the next LRU list after `position` in either table.
     pub(super) fn list_after(&self, position: Position) -> Option<Position> {
         self.tables.iter().filter_map(|table| table.list_after(position)).min()
+    }
+
+    fn own(&self, usage: Usage) -> usize {
+        match usage {
+            Usage::Entries => self.tables.iter().map(Table::bytes).sum(),
+            Usage::Protected => self.tables[PROTECTED].bytes(),
+            Usage::Reserved => self.reserved_bytes,
+        }
+    }
+
+    /// Returns the total of all shards, with the changes since this one was locked.
+    fn total(&self, usage: Usage) -> usize {
+        self.budget.total(usage) - self.published[usage as usize] + self.own(usage)
     }
 
     /// Reads the key's item, unless a flush hides it.
@@ -354,16 +365,16 @@ impl Shard {
             if bytes > bytes_max { Err(StoreError::TooLarge { bytes, bytes_max }) } else { Ok(()) }
         };
         check(entry.value.len(), self.value_bytes_max)?;
-        check(cost, Table::item_bytes_max(self.budget))
+        check(cost, Table::item_bytes_max(self.budget.bytes_max()))
     }
 
     /// Returns how much memory clients can fill with non-evictable entries.
     fn client_bytes_max(&self) -> usize {
-        self.buffers.protected_part_of(self.budget) - self.headroom_bytes()
+        self.budget.buffers.protected_part_of(self.budget.bytes_max()) - self.headroom_bytes()
     }
 
     fn headroom_bytes(&self) -> usize {
-        self.buffers.protected_part_of(self.budget) / HEADROOM_SHARE
+        self.budget.buffers.protected_part_of(self.budget.bytes_max()) / HEADROOM_SHARE
     }
 
     /// Inserts the item for a key that has no entry, and evicts other entries if necessary.
@@ -372,24 +383,28 @@ impl Shard {
         let table = if is_evictable { EVICTABLE } else { PROTECTED };
         let cost = item.cost();
         let used_at = item.used_at();
-        let budget = self.buffers.remainder_of(self.budget);
-        while self.bytes() + cost + self.tables[table].growth_at(key.position()) > budget {
-            if is_evictable && used_at < now.into() && self.tables[EVICTABLE].oldest() > Some(used_at) {
+        let budget = self.budget.entry_bytes_max();
+        while self.total(Usage::Entries) + cost + self.tables[table].growth_at(key.position()) > budget {
+            if is_evictable && used_at < now.into() && self.is_oldest(used_at) {
                 return self.decline(key, &item, reported_idle_ms(&item, now));
             }
             if !self.make_space(now) {
+                self.needs_others = self.budget.oldest().is_some();
                 break;
             }
         }
+        if is_evictable {
+            self.budget.note_use(self.number, used_at);
+        }
         self.slots.add(&item);
         self.tables[table].insert(key.position(), item);
-        self.reads.advance(cost, self.budget.saturating_sub(self.tables[PROTECTED].bytes()), now);
         // Check the budget again, because a hash table may have grown unexpectedly. hashbrown marks the
         // buckets of removed items as deleted, and these markers can force a table to grow before it is full.
-        while self.bytes() > self.budget {
+        while !self.needs_others && self.total(Usage::Entries) > self.budget.bytes_max() {
             let is_alone = is_evictable && self.tables[EVICTABLE].len() == 1;
             if is_alone || !self.make_space(now) {
                 self.tables[table].compact(key.position());
+                self.needs_others = self.budget.oldest().is_some_and(|(_, shard)| shard != self.number);
                 break;
             }
         }
@@ -401,16 +416,31 @@ impl Shard {
         self.dropped.push(key.clone(), item.version(), idle_ms);
     }
 
-    /// Sweeps an LRU list if that is worthwhile, and otherwise evicts one entry. Returns `false` if there is
-    /// nothing to evict.
+    /// Sweeps an LRU list if that is worthwhile, and otherwise evicts one entry. Returns `false` if this shard has
+    /// none of the oldest.
     fn make_space(&mut self, now: UptimeMs) -> bool {
         if self.tables[EVICTABLE].is_between_evictions() && self.sweep(Sweep::Dense, now).is_some() {
             return true;
+        }
+        if !self.publish_oldest().is_some_and(|used_at| self.budget.is_old(used_at, now)) {
+            return false;
         }
         let Some(item) = self.tables[EVICTABLE].take_oldest() else { return false };
         self.release(&item);
         self.report(&item, now);
         true
+    }
+
+    /// Returns whether an entry would be evicted before all that the store has.
+    fn is_oldest(&mut self, used_at: Moment) -> bool {
+        self.publish_oldest();
+        self.budget.oldest().is_some_and(|(oldest, _)| used_at < oldest)
+    }
+
+    fn publish_oldest(&mut self) -> Option<Moment> {
+        let used_at = self.tables[EVICTABLE].oldest();
+        self.budget.set_oldest(self.number, used_at);
+        used_at
     }
 
     fn take(&mut self, key: &Key) -> Option<Item> {

@@ -62,12 +62,12 @@ fn put_at(store: &Store, number: usize, entry: &Entry, now: UptimeMs) {
 
 fn put_key(store: &Store, key: &Key, entry: &Entry, now: UptimeMs) {
     shard(store, key).put(key, entry, false, now.into(), now);
-    store.defragment();
+    store.finish_writes(now, drop);
 }
 
 /// Checks and puts a client's write. Returns whether it adds data.
 fn write(store: &Store, number: usize, entry: &Entry) -> Result<bool, StoreError> {
-    let adds_data = shard(store, &key(number)).check([(&key(number), entry)].into_iter(), 0)?;
+    let adds_data = shard(store, &key(number)).check([(&key(number), entry)].into_iter())?;
     put(store, number, entry);
     Ok(adds_data)
 }

@@ -92,6 +92,34 @@ fn recently_used_entries_survive_eviction() {
 }
 
 #[test]
+fn one_slot_takes_the_memory_of_older_entries_and_gives_it_back() {
+    let store = store(4 << 20);
+    assert_eq!(store.shards(), SHARDS_MAX);
+    for (round, name) in [key, tagged, key].into_iter().enumerate() {
+        let numbers = round * 5000..(round + 1) * 5000;
+        for number in numbers.clone() {
+            put_key(&store, &name(number), &entry(1, 900), NOW + number as u64);
+            assert!(store.bytes() <= store.bytes_max());
+        }
+        let mut newest = numbers.rev().take(store.len() * 7 / 8).map(name);
+        assert!(
+            store.len() > 3500 && newest.all(|key| shard(&store, &key).base(&key).is_some()),
+            "round {round}"
+        );
+    }
+    assert_eq!(dropped(&store).len() + store.len(), 15_000);
+}
+
+#[test]
+fn memory_for_protected_entries_is_shared_by_all_shards() {
+    let store = Store::new(StoreConfig { policy: EvictionPolicy::VolatileLru, ..config(4 << 20, 16 << 10) });
+    (0..3000).for_each(|number| put_key(&store, &tagged(number), &entry(1, 900), NOW));
+    assert!(!store.is_overfull() && write(&store, 0, &entry(1, 900)).is_ok());
+    shard(&store, &tagged(0)).set_reserved(1 << 20);
+    assert_eq!(write(&store, 1, &entry(1, 900)), Err(StoreError::OutOfMemory));
+}
+
+#[test]
 fn hot_keys_of_one_hash_tag_outlive_the_cold_keys_in_their_list() {
     let store = Store::new(config(4 << 20, 4 << 20));
     for number in 0..100_000 {
@@ -248,7 +276,7 @@ fn full_volatile_store_rejects_growth_and_never_evicts_protected_entries() {
 #[test]
 fn writes_of_one_request_must_fit_together() {
     let large = entry(1, 600_000);
-    let check = |keys: &[Key]| volatile().lock(0).check(keys.iter().map(|key| (key, &large)), 0);
+    let check = |keys: &[Key]| volatile().lock(0).check(keys.iter().map(|key| (key, &large)));
     assert_eq!(check(&[key(1)]), Ok(true));
     assert_eq!(check(&[key(1), key(2)]), Err(StoreError::OutOfMemory));
 }

@@ -1,0 +1,126 @@
+//! The memory that all shards share, and the choice of the shard that evicts.
+//!
+//! A shard that needs room evicts its own oldest entry if that is about as old as the oldest of the store. Otherwise it
+//! exceeds the budget, and the writer evicts from the other shards once it has released its lock.
+//!
+//! Invariant: no thread holds the locks of two shards.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize};
+
+use shoal_types::{Moment, UptimeMs};
+
+use super::Store;
+use super::buffers::Buffers;
+use super::reads::Reads;
+
+/// An entry may be evicted before one that is older by `1 / AGE_SHARE` of its age.
+const AGE_SHARE: u64 = 16;
+/// The last use of a shard that has nothing to evict.
+const NEVER: i64 = i64::MAX;
+
+pub(super) struct Budget {
+    /// It follows [`Store::bytes_max`] in [`Store::resize`].
+    pub(super) bytes_max: AtomicUsize,
+    pub(super) buffers: Buffers,
+    pub(super) reads: Reads,
+    /// Indexed by [`Usage`]. A shard adds its changes when it is unlocked.
+    totals: [AtomicUsize; Usage::ALL.len()],
+    /// For each shard, a lower bound on the last use of its evictable entries, as [`Moment::as_ms`].
+    oldest: Box<[AtomicI64]>,
+    /// Whether a shard has left an eviction to another.
+    pub(super) is_exceeded: AtomicBool,
+}
+
+/// A number of bytes that is added up over all shards.
+#[derive(Clone, Copy)]
+pub(super) enum Usage {
+    Entries,
+    /// The entries that cannot be evicted.
+    Protected,
+    /// See [`Shard::set_reserved`](super::Shard::set_reserved).
+    Reserved,
+}
+
+impl Usage {
+    pub(super) const ALL: [Usage; 3] = [Usage::Entries, Usage::Protected, Usage::Reserved];
+}
+
+impl Budget {
+    pub(super) fn new(bytes_max: usize, shards: usize) -> Budget {
+        Budget {
+            bytes_max: bytes_max.into(),
+            buffers: Buffers::new(),
+            reads: Reads::default(),
+            totals: <_>::default(),
+            oldest: (0..shards).map(|_| NEVER.into()).collect(),
+            is_exceeded: false.into(),
+        }
+    }
+
+    pub(super) fn bytes_max(&self) -> usize {
+        self.bytes_max.load(Relaxed)
+    }
+
+    /// Returns what the buffers leave to the entries.
+    pub(super) fn entry_bytes_max(&self) -> usize {
+        self.buffers.remainder_of(self.bytes_max())
+    }
+
+    pub(super) fn total(&self, usage: Usage) -> usize {
+        self.totals[usage as usize].load(Relaxed)
+    }
+
+    /// Replaces one shard's part of a total.
+    pub(super) fn update(&self, usage: Usage, old_bytes: usize, new_bytes: usize) {
+        if new_bytes != old_bytes {
+            self.totals[usage as usize].fetch_add(new_bytes.wrapping_sub(old_bytes), Relaxed);
+        }
+    }
+
+    /// Notes a new evictable entry. The caller must have locked the shard.
+    pub(super) fn note_use(&self, shard: usize, used_at: Moment) {
+        if used_at.as_ms() < self.oldest[shard].load(Relaxed) {
+            self.set_oldest(shard, Some(used_at));
+        }
+    }
+
+    /// Notes the last use of the entry that a shard would evict next. The caller must have locked the shard.
+    pub(super) fn set_oldest(&self, shard: usize, used_at: Option<Moment>) {
+        self.oldest[shard].store(used_at.map_or(NEVER, Moment::as_ms), Relaxed);
+    }
+
+    /// Returns the earliest last use in the store, or a lower bound, and its shard.
+    pub(super) fn oldest(&self) -> Option<(Moment, usize)> {
+        let (ms, shard) = self.oldest.iter().map(|ms| ms.load(Relaxed)).zip(0..).min_by_key(|(ms, _)| *ms)?;
+        (ms != NEVER).then(|| (Moment::from_ms(ms), shard))
+    }
+
+    /// Returns whether an entry is among the least recently used of the store.
+    pub(super) fn is_old(&self, used_at: Moment, now: UptimeMs) -> bool {
+        self.oldest().is_none_or(|(oldest, _)| used_at - oldest.age_ms(now) / AGE_SHARE <= oldest)
+    }
+}
+
+impl Store {
+    /// Does the evictions and the defragmentation that recent writes have left undone. Calls `evicted` with each shard
+    /// that may have [dropped](super::Shard::take_dropped) entries. The caller must not hold a shard's lock.
+    #[inline]
+    pub fn finish_writes(&self, now: UptimeMs, evicted: impl Fn(usize)) {
+        if self.budget.is_exceeded.load(Relaxed) {
+            self.trim(now, &evicted);
+        }
+        self.defragment();
+    }
+
+    /// Evicts the entries that do not fit in the budget beside the [`Buffers`].
+    pub(super) fn trim(&self, now: UptimeMs, evicted: &dyn Fn(usize)) {
+        self.budget.is_exceeded.store(false, Relaxed);
+        while self.bytes() > self.budget.entry_bytes_max()
+            && let Some((_, shard)) = self.budget.oldest()
+        {
+            self.lock(shard).trim(now);
+            evicted(shard);
+        }
+    }
+}
