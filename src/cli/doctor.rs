@@ -12,6 +12,12 @@ const CLOCK_OFFSET_MS_MAX: i64 = 1000;
 
 /// Fewer denials of a command are taken for a mistyped password or a probe. They are only logged.
 const DENIALS_MIN: u64 = 5;
+/// A node is full from this percentage of its memory on.
+const FULL_PERCENT: u64 = 95;
+/// A smaller difference between two nodes can be due to the placement of slots.
+const UNEVEN_PERCENT: u64 = 30;
+/// A hash tag that takes less of a node's memory does not explain why it is full.
+const LARGE_TAG_PERCENT: u64 = 5;
 
 /// A problem and its suggested fix.
 #[derive(Debug, PartialEq, Eq)]
@@ -149,6 +155,26 @@ fn waiting_repair(node: &Diagnosis) -> Option<Finding> {
     })
 }
 
+fn uneven_memory(node: &Diagnosis, nodes: &[Diagnosis]) -> Option<Finding> {
+    let settled =
+        nodes.iter().filter(|other| other.not_ready.is_empty() && !node.excluded.contains(&other.node_id));
+    let emptiest = settled.min_by_key(|other| other.used_percent)?;
+    if node.used_percent < FULL_PERCENT.max(emptiest.used_percent + UNEVEN_PERCENT) {
+        return None;
+    }
+    let problem = format!(
+        "{} is full, but {} uses only {}% of its memory",
+        node.node_id, emptiest.node_id, emptiest.used_percent
+    );
+    Some(match &node.largest_tag {
+        Some((tag, percent @ LARGE_TAG_PERCENT..)) => Finding {
+            problem: format!("{problem}: the hash tag or key {{{tag}}} takes {percent}% of {}", node.node_id),
+            remedy: "remove the tag from the keys; transactions and scripts do not need it".into(),
+        },
+        _ => Finding { problem, remedy: "if this persists, give all nodes the same --max-memory".into() },
+    })
+}
+
 /// Finds all problems in the diagnostics that the nodes reported.
 fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -254,6 +280,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
         }
     }
     findings.extend(nodes.iter().filter_map(waiting_repair));
+    findings.extend(nodes.iter().filter_map(|node| uneven_memory(node, nodes)));
     findings.extend(client_errors(nodes));
     findings
 }

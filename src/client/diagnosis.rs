@@ -51,6 +51,11 @@ pub struct Diagnosis {
     pub open_files: ResourceLimit,
     /// The node's worst-case memory usage and the system's memory limit, in bytes.
     pub memory: ResourceLimit,
+    /// How much of the memory for entries is in use.
+    #[serde(default)]
+    pub used_percent: u64,
+    /// The hash tag, or the key without one, that takes the most of that memory, and its estimated percentage.
+    pub largest_tag: Option<(String, u64)>,
     /// The members that are alive, but too slow or unreachable to own slots.
     pub excluded: Vec<String>,
     /// The reasons why the node is not ready.

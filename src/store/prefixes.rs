@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use shoal_types::{Database, UptimeMs};
+use shoal_types::{Database, UptimeMs, hash_tag};
 
 use super::Store;
 
@@ -35,6 +35,19 @@ impl Store {
     /// Groups the keys that start with `parent`, in any database, by their next part. Those that have no further
     /// separator are listed under `parent` itself.
     pub fn usage_by_prefix(&self, parent: &[u8], now: UptimeMs) -> BTreeMap<Vec<u8>, PrefixUsage> {
+        self.usage_by(|key| prefix(key, parent), now)
+    }
+
+    /// Returns the hash tag whose keys take the most memory. A key without a tag is its own.
+    pub fn largest_tag(&self, now: UptimeMs) -> Option<(Vec<u8>, PrefixUsage)> {
+        self.usage_by(|key| Some(hash_tag(key)), now).into_iter().max_by_key(|(_, usage)| usage.bytes)
+    }
+
+    fn usage_by(
+        &self,
+        group: impl Fn(&[u8]) -> Option<&[u8]>,
+        now: UptimeMs,
+    ) -> BTreeMap<Vec<u8>, PrefixUsage> {
         let stride = self.len().div_ceil(VISITED_MAX).max(1);
         let interval = (self.bytes() / stride / SAMPLES).max(1);
         let mut usage = BTreeMap::<_, PrefixUsage>::new();
@@ -46,9 +59,7 @@ impl Store {
                 return;
             }
             passed -= interval;
-            if let Some(prefix) =
-                prefix(Database::strip(item.key()), parent).filter(|_| !item.is_expired(now))
-            {
+            if let Some(prefix) = group(Database::strip(item.key())).filter(|_| !item.is_expired(now)) {
                 let bytes = cost.max(interval) * stride;
                 let total = usage.entry(prefix.to_vec()).or_default();
                 total.bytes += bytes;

@@ -82,7 +82,7 @@ impl Slot {
 
 /// Returns the part of the key that determines its slot. This is the hash tag (the bytes between the first
 /// `{` and the next `}`), or the whole key if the tag is missing or empty.
-fn hash_tag(key: &[u8]) -> &[u8] {
+pub fn hash_tag(key: &[u8]) -> &[u8] {
     let Some(open) = key.iter().position(|byte| *byte == b'{') else { return key };
     let inside = &key[open + 1..];
     match inside.iter().position(|byte| *byte == b'}') {

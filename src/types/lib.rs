@@ -34,7 +34,7 @@ pub use content_type::{ContentType, ContentTypeError};
 pub use delta::{Delta, Splice};
 pub use entry::{Entry, Expiry, Kind, NewValue};
 pub use injected::is_injected;
-pub use key::{Key, KeyError, KeyText, NodeId, NodeIdError, Slot};
+pub use key::{Key, KeyError, KeyText, NodeId, NodeIdError, Slot, hash_tag};
 pub use listing::{Filter, Listing, Position, shard_of};
 pub use number::integer;
 pub use protocols::{ProtocolError, Protocols};

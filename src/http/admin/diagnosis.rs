@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 use crate::http::shared::state::HttpEdge;
 use crate::membership::rfc3339;
-use crate::runtime::{AvailableMemory, open_files_max};
+use crate::runtime::{AvailableMemory, block_in_place, open_files_max};
+use crate::types::KeyText;
 
 pub(crate) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
     let node = &edge.node;
@@ -21,6 +22,10 @@ pub(crate) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
     let secrets: Vec<_> = secrets.iter().flat_map(|keyring| keyring.ids()).map(|id| id.to_string()).collect();
     let memory = AvailableMemory::read();
     let slowest = edge.slow_commands().into_iter().max_by_key(|slow| slow.elapsed);
+    let store = node.store();
+    let percent = |bytes| 100 * bytes / store.bytes_max();
+    let scanning = edge.tenants.operators.begin_scan().await.ok();
+    let tag = scanning.and_then(|_scanning| block_in_place(|| store.largest_tag(node.clock.uptime_ms())));
     Json(json!({
         "node_id": node.id(),
         "version": env!("CARGO_PKG_VERSION"),
@@ -43,6 +48,8 @@ pub(crate) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
         })).collect::<Vec<_>>(),
         "open_files": {"wanted": edge.limits.open_files(), "max": open_files_max()},
         "memory": {"wanted": edge.process_bytes_max, "max": memory.bytes},
+        "used_percent": percent(store.bytes()),
+        "largest_tag": tag.map(|(tag, usage)| (KeyText(&tag).to_string(), percent(usage.bytes))),
         "excluded": node.membership.health().excluded(),
         "not_ready": node.why_not_ready(),
         "reload_error": *edge.reload_error.lock(),
