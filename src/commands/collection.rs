@@ -1,14 +1,16 @@
 //! What hashes, lists, sets and sorted sets have in common. Each is one [`Sequence`], so the store and the
 //! replicas need not know their types.
 //!
-//! | type | elements |
-//! | --- | --- |
-//! | list | the items |
-//! | hash, set | the *index*: for each member, a hash code, its packed name, and its value |
-//! | sorted set | the index, with scores as values; then for each member, its score and its name, in order |
+//! | type | elements of a small one | elements of a large one |
+//! | --- | --- | --- |
+//! | list | the items | the same |
+//! | set | the names, in the order of insertion | the *index*: for each member, a hash code and its packed name |
+//! | hash | likewise, each packed and followed by its value | the index, with the values |
+//! | sorted set | for each member, its score and its name, in order | the index, with scores as values; then the same |
 //!
-//! As in Redis, a small index keeps the order of insertion. A large one is sorted, so a hash code is a scan cursor
-//! that no change invalidates. Names with the same code only make a page longer; lookups stay logarithmic.
+//! A collection with an index ends with an empty element. As in Redis, it keeps its index when it shrinks. The index is
+//! sorted, so a hash code is a scan cursor that no change invalidates. Names with the same code only make a page longer;
+//! lookups stay logarithmic.
 //!
 //! Invariant: a stored collection is not empty.
 
@@ -22,8 +24,9 @@ use shoal_types::{Database, Key, Kind, Sequence, Splice, Value, glob, packed, sp
 use crate::zset::{SCORE_BYTES, decode_score};
 use crate::{Call, Error, Layout, Reply, Txn, format_double};
 
-/// The number of members up to which an index is unsorted.
-const UNSORTED_MAX: usize = 128;
+/// The number of members, and the size, up to which a collection has no index.
+const SMALL_MEMBERS_MAX: usize = 128;
+const SMALL_BYTES_MAX: usize = 32 << 10;
 const CODE_BYTES: usize = size_of::<u32>();
 /// The maximum number of random members with repetitions.
 const SAMPLES_MAX: u64 = 50_000;
@@ -40,14 +43,16 @@ pub(crate) type Member<'a> = (&'a [u8], &'a [u8]);
 pub(crate) struct Collection {
     pub(crate) kind: Kind,
     pub(crate) sequence: Sequence,
-    /// The number of elements in the index.
-    indexed: usize,
+    /// The number of elements in the index, if there is one.
+    indexed: Option<usize>,
     splices: Vec<Splice>,
 }
 
 impl Collection {
     pub(crate) fn new(kind: Kind, sequence: Sequence) -> Collection {
-        let indexed = if kind == Kind::SortedSet { sequence.len() / 2 } else { sequence.len() };
+        let is_marker = |last: &usize| *last >= SMALL_MEMBERS_MAX || sequence.get(*last) == Some(&[]);
+        let marker = sequence.len().checked_sub(1).filter(|last| kind != Kind::List && is_marker(last));
+        let indexed = marker.map(|marker| if kind == Kind::SortedSet { marker / 2 } else { marker });
         Collection { kind, sequence, indexed, splices: Vec::new() }
     }
 
@@ -78,12 +83,28 @@ impl Collection {
 
     /// Stores the changes in `key`, from which the collection was opened.
     pub(crate) fn save(self, txn: &mut Txn, key: &Key) -> Result<(), Error> {
-        if self.splices.is_empty() { Ok(()) } else { txn.edit(key, self.kind, self.sequence, self.splices) }
+        if self.splices.is_empty() {
+            return Ok(());
+        }
+        let sequence = if self.is_empty() { Sequence::default() } else { self.sequence };
+        txn.edit(key, self.kind, sequence, self.splices)
     }
 
     /// The number of members.
     pub(crate) fn len(&self) -> usize {
-        if self.kind == Kind::List { self.sequence.len() } else { self.indexed }
+        self.indexed.unwrap_or(self.sequence.len())
+    }
+
+    pub(crate) fn has_index(&self) -> bool {
+        self.indexed.is_some()
+    }
+
+    /// The elements that have the members in their order.
+    pub(crate) fn order(&self) -> Range<usize> {
+        match self.indexed {
+            Some(indexed) if self.kind == Kind::SortedSet => indexed..self.sequence.len() - 1,
+            _ => 0..self.len(),
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -98,14 +119,15 @@ impl Collection {
 
     /// Iterates over a range of members. Those of a sorted set are in the order of their scores.
     pub(crate) fn members(&self, range: Range<usize>, is_reversed: bool) -> impl Iterator<Item = Member<'_>> {
-        let first = self.sequence.len() - self.len();
-        let range = first + range.start..first + range.end;
+        let order = self.order();
+        let range = order.start + range.start..order.end.min(order.start + range.end);
         let forward = (!is_reversed).then(|| self.sequence.iter(range.clone())).into_iter().flatten();
         let backward = is_reversed.then(|| self.sequence.iter_back(range)).into_iter().flatten();
         forward.chain(backward).map(|element| match (self.kind, element.split_at_checked(SCORE_BYTES)) {
             (Kind::SortedSet, Some((score, name))) => (name, score),
-            (Kind::List, _) => (element, &[][..]),
-            _ => decode(element),
+            _ if self.has_index() => decode(element),
+            (Kind::Hash, _) => packed::split_first(element).unwrap_or_default(),
+            _ => (element, &[][..]),
         })
     }
 
@@ -115,80 +137,83 @@ impl Collection {
 
     /// Iterates over the members whose hash code is at least `first`, with their codes and in that order.
     pub(crate) fn by_code(&self, first: u32) -> impl Iterator<Item = (u32, Member<'_>)> {
-        let mut small = Vec::new();
-        let mut start = self.indexed;
-        if self.indexed <= UNSORTED_MAX {
-            small.extend(self.sequence.iter(0..self.indexed).filter(|element| code_of(element) >= first));
-            small.sort_by_key(|element| code_of(element));
-        } else {
-            start = self.sequence.partition_point(0..self.indexed, |element| code_of(element) < first);
-        }
-        let elements = small.into_iter().chain(self.sequence.iter(start..self.indexed));
-        elements.map(|element| (code_of(element), decode(element)))
+        let small = (!self.has_index()).then(|| self.all()).into_iter().flatten();
+        let mut small = Vec::from_iter(
+            small.map(|member| (hash_code(member.0), member)).filter(|(code, _)| *code >= first),
+        );
+        small.sort_unstable();
+        let end = self.indexed.unwrap_or(0);
+        let start = self.sequence.partition_point(0..end, |element| code_of(element) < first);
+        small
+            .into_iter()
+            .chain(self.sequence.iter(start..end).map(|element| (code_of(element), decode(element))))
     }
 
-    /// Looks up a member's value in the index.
+    /// Looks up a member's value.
     pub(crate) fn get(&self, name: &[u8]) -> Option<&[u8]> {
-        self.find(&index_key(name)).ok().map(|(_, value)| value)
+        self.find(name).ok().map(|(_, value)| value)
     }
 
-    /// Adds a member to the index, or replaces its value. Returns whether it is new.
-    pub(crate) fn insert(&mut self, name: &[u8], value: &[u8]) -> bool {
-        let (key, mut element) = (index_key(name), Vec::new());
-        packed::push(&mut element, &[&key, value]);
-        let range = self.find(&key).map_or_else(|index| index..index, |(index, _)| index..index + 1);
-        let is_new = range.is_empty();
-        self.splice(range, element);
-        self.indexed += usize::from(is_new);
-        if is_new && self.indexed == UNSORTED_MAX + 1 {
-            self.sort_index();
+    /// Adds an index, unless the collection would still be small with `member`.
+    pub(crate) fn grow_for(&mut self, member: Member<'_>) {
+        if self.has_index() {
+            return;
         }
+        let len = self.len();
+        let has_room = len < SMALL_MEMBERS_MAX || self.get(member.0).is_some();
+        if !(has_room && fits(self.kind, self.sequence.packed_bytes(), member)) {
+            self.splice(0..len, pack_large(self.kind, &Vec::from_iter(self.all())));
+            self.indexed = Some(len);
+        }
+    }
+
+    /// Adds a member, or replaces its value. Returns whether it is new. Of a sorted set, this changes only the index.
+    pub(crate) fn insert(&mut self, name: &[u8], value: &[u8]) -> bool {
+        self.grow_for((name, value));
+        let range = self.find(name).map_or_else(|index| index..index, |(index, _)| index..index + 1);
+        let is_new = range.is_empty();
+        let mut element = Vec::new();
+        if let Some(indexed) = &mut self.indexed {
+            *indexed += usize::from(is_new);
+            packed::push(&mut element, &[&index_key(name), value]);
+        } else {
+            push_small(&mut element, self.kind, (name, value));
+        }
+        self.splice(range, element);
         is_new
     }
 
-    /// Removes a member from the index. Returns whether it was there.
+    /// Removes a member, and returns whether it was there. Of a sorted set with an index, this changes only that.
     pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
-        let Ok((index, _)) = self.find(&index_key(name)) else { return false };
+        let Ok((index, _)) = self.find(name) else { return false };
         self.splice(index..index + 1, Vec::new());
-        self.indexed -= 1;
+        self.indexed = self.indexed.map(|indexed| indexed - 1);
         true
     }
 
     /// Removes all other members from the index, in one pass.
     pub(crate) fn retain(&mut self, is_kept: impl Fn(Member<'_>) -> bool) {
+        let Some(before) = self.indexed else { return };
         let kept =
-            packed::from_iter(self.sequence.iter(0..self.indexed).filter(|element| is_kept(decode(element))));
-        let before = std::mem::replace(&mut self.indexed, packed::iter(&kept).count());
+            packed::from_iter(self.sequence.iter(0..before).filter(|element| is_kept(decode(element))));
+        self.indexed = Some(packed::iter(&kept).count());
         self.splice(0..before, kept);
     }
 
-    /// Returns the position and the value of the element that starts with `key`, or the position for a new one.
-    fn find(&self, key: &[u8]) -> Result<(usize, &[u8]), usize> {
-        let value = |(index, element)| Some((index, <[u8]>::strip_prefix(element, key)?));
-        if self.indexed <= UNSORTED_MAX {
-            let elements = self.sequence.iter(0..self.indexed).enumerate();
-            return elements
-                .filter(|(_, element)| element.first() == key.first())
-                .find_map(value)
-                .ok_or(self.indexed);
-        }
-        let index = self.sequence.partition_point(0..self.indexed, |element| is_less(element, key));
-        self.sequence
-            .get(index)
-            .filter(|_| index < self.indexed)
-            .and_then(|element| value((index, element)))
-            .ok_or(index)
-    }
-
-    /// An insertion sort, so that an index whose size hovers around the threshold moves only its new members.
-    fn sort_index(&mut self) {
-        for (index, element) in self.sequence.clone().iter(0..self.indexed).enumerate() {
-            let place = self.sequence.partition_point(0..index, |other| is_less(other, element));
-            if place < index {
-                self.splice(index..index + 1, Vec::new());
-                self.splice(place..place, packed::from_iter([element]));
-            }
-        }
+    /// Returns the position and the value of a member, or the position for a new one.
+    fn find(&self, name: &[u8]) -> Result<(usize, &[u8]), usize> {
+        let Some(indexed) = self.indexed else {
+            // Names often share a prefix, so their last bytes save most calls of `memcmp`.
+            let is_same = |other: &[u8]| other.last() == name.last() && other == name;
+            let mut members = self.all().enumerate();
+            return members
+                .find_map(|(index, (other, value))| is_same(other).then_some((index, value)))
+                .ok_or(self.len());
+        };
+        let key = index_key(name);
+        let index = self.sequence.partition_point(0..indexed, |element| is_less(element, &key));
+        let element = self.sequence.get(index).filter(|_| index < indexed);
+        element.and_then(|element| Some((index, element.strip_prefix(&key[..])?))).ok_or(index)
     }
 
     /// Chooses `count` distinct members, or all of them, by a Fisher-Yates shuffle that records only its swaps.
@@ -241,8 +266,51 @@ impl Collection {
     }
 }
 
+/// Returns the elements of a new hash, set or sorted set. `members` are distinct, and in their order.
+pub(crate) fn pack(kind: Kind, members: &[Member<'_>]) -> Vec<u8> {
+    let mut elements = Vec::new();
+    for member in members {
+        if members.len() > SMALL_MEMBERS_MAX || !fits(kind, elements.len(), *member) {
+            return pack_large(kind, members);
+        }
+        push_small(&mut elements, kind, *member);
+    }
+    elements
+}
+
+fn pack_large(kind: Kind, members: &[Member<'_>]) -> Vec<u8> {
+    let mut by_code = Vec::from_iter(members.iter().map(|member| (hash_code(member.0), member)));
+    by_code.sort_unstable_by_key(|(code, _)| *code);
+    let mut elements = Vec::new();
+    for colliding in by_code.chunk_by_mut(|left, right| left.0 == right.0) {
+        colliding.sort_by_cached_key(|(_, (name, _))| index_key(name));
+        for (_, (name, value)) in colliding {
+            packed::push(&mut elements, &[&index_key(name), value]);
+        }
+    }
+    if kind == Kind::SortedSet {
+        members.iter().for_each(|member| push_small(&mut elements, kind, *member));
+    }
+    packed::push(&mut elements, &[]);
+    elements
+}
+
+/// Appends the element that a member has outside an index.
+pub(crate) fn push_small(out: &mut Vec<u8>, kind: Kind, (name, value): Member<'_>) {
+    if kind == Kind::Hash {
+        packed::push(out, &[&packed::from_iter([name]), value]);
+    } else {
+        packed::push(out, &[value, name]);
+    }
+}
+
+/// Returns whether a small collection of `bytes` bytes can take a member. An empty element would mark an index.
+fn fits(kind: Kind, bytes: usize, (name, value): Member<'_>) -> bool {
+    bytes + name.len() + value.len() <= SMALL_BYTES_MAX && !(kind == Kind::Set && name.is_empty())
+}
+
 /// Returns the start of a member's element in the index. No key is a prefix of another.
-pub(crate) fn index_key(name: &[u8]) -> Vec<u8> {
+fn index_key(name: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(2 * CODE_BYTES + name.len());
     key.extend(hash_code(name).to_be_bytes());
     packed::push(&mut key, &[name]);
@@ -379,7 +447,7 @@ pub(crate) fn scan(txn: &mut Txn, call: &Call, kind: Kind) -> Result<Reply, Erro
     }
     let (sequence, len) = (&collection.sequence, collection.len());
     txn.spend(VISIT_WORK_BYTES * count.min(len))?;
-    let (page, next): (Vec<Member<'_>>, u32) = if len <= UNSORTED_MAX {
+    let (page, next): (Vec<Member<'_>>, u32) = if len <= SMALL_MEMBERS_MAX {
         (collection.all().collect(), 0)
     } else {
         let start = sequence.partition_point(0..len, |element| i128::from(code_of(element)) < cursor);
@@ -446,6 +514,22 @@ mod tests {
     }
 
     #[test]
+    fn collection_with_an_index_shrinks_until_it_is_deleted() {
+        let members = String::from_iter((0..129).map(|number| format!(" {number} m{number}")));
+        Keyspace::default().expect(&format!(
+            r#"SADD s a '' => 2
+            SREM s a => 1
+            SMEMBERS s => [""]
+            SREM s '' => 1
+            ZADD z{members} => 129
+            ZREMRANGEBYRANK z 1 127 => 127
+            ZADD z 200 m0 => 0
+            ZPOPMAX z 5 => ["m0" "200" "m128" "128"]
+            EXISTS s z => 0"#
+        ));
+    }
+
+    #[test]
     fn scan_returns_every_lasting_member_while_others_come_and_go() {
         let (mut keyspace, mut cursor, mut found) = (Keyspace::default(), "0".to_owned(), BTreeSet::new());
         (0..300).for_each(|number| keyspace.expect(&format!("SADD s kept{number} old{number} => 2")));
@@ -478,16 +562,21 @@ mod tests {
     #[test]
     fn collections_keep_their_encoding() {
         for (line, expected) in [
-            ("HSET k f 1 g 2", &b"\x07\xd2\xd1\xc5Q\x01f1\x07\xfcb\xc1a\x01g2"[..]),
-            ("SADD k a b", b"\x06\xf3\xdb\xe4Q\x01a\x06I\xbaC\xa2\x01b"),
+            ("HSET k f 1 g 2", &b"\x03\x01f1\x03\x01g2"[..]),
+            ("SADD k a b", b"\x01a\x01b"),
             ("RPUSH k a b", b"\x01a\x01b"),
-            (
-                "ZADD k -1.5 a",
-                b"\x0e\xf3\xdb\xe4Q\x01a@\x07\xff\xff\xff\xff\xff\xff\t@\x07\xff\xff\xff\xff\xff\xffa",
-            ),
+            ("ZADD k -1.5 a", b"\t@\x07\xff\xff\xff\xff\xff\xffa"),
         ] {
             let entry = Keyspace::default().writes(line).remove(0).entry.unwrap();
             assert_eq!(entry.value, Bytes::from(expected).into(), "{line}");
         }
+        assert_eq!(
+            pack_large(Kind::Hash, &[(b"g", b"2"), (b"f", b"1")]),
+            b"\x07\xd2\xd1\xc5Q\x01f1\x07\xfcb\xc1a\x01g2\0"
+        );
+        assert_eq!(
+            pack_large(Kind::SortedSet, &[(b"a", b"12345678")]),
+            b"\x0e\xf3\xdb\xe4Q\x01a12345678\t12345678a\0"
+        );
     }
 }

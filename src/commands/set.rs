@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, HashSet};
 
 use shoal_types::Kind::{self, Set};
-use shoal_types::{Key, Sequence, integer, packed};
+use shoal_types::{Key, Sequence, integer};
 
 use self::Operator::{Difference, Intersection, Union};
-use crate::collection::{self, Collection, LOOKUP_WORK_BYTES, bulk, hash_code, index_key};
+use crate::collection::{self, Collection, LOOKUP_WORK_BYTES, bulk};
 use crate::table::commands;
 use crate::zset::{decode_score, encode_score, sort_by_score};
 use crate::{Call, Error, Layout, Reply, Txn};
@@ -121,19 +121,14 @@ pub(crate) fn store(
     let name_bytes: usize = members.iter().map(|(name, _)| name.len()).sum();
     txn.check_length(kind, name_bytes + members.len())?;
     txn.spend(LOOKUP_WORK_BYTES / 2 * members.len() + 4 * name_bytes)?;
-    members.sort_by_cached_key(|(name, _)| hash_code(name));
-    let mut elements = Vec::new();
-    for colliding in members.chunk_by_mut(|left, right| hash_code(left.0) == hash_code(right.0)) {
-        colliding.sort_by_cached_key(|(name, _)| index_key(name));
-        for (name, score) in colliding {
-            let score = encode_score(*score);
-            packed::push(&mut elements, &[&index_key(name), if kind == Set { &[] } else { &score }]);
-        }
-    }
+    let mut scores = Vec::new();
     if kind != Set {
         sort_by_score(&mut members);
-        members.iter().for_each(|(name, score)| packed::push(&mut elements, &[&encode_score(*score), name]));
+        scores.extend(members.iter().map(|(_, score)| encode_score(*score)));
     }
+    let values = scores.iter().map(|score| &score[..]).chain(std::iter::repeat(&[][..]));
+    let members = Vec::from_iter(members.into_iter().map(|(name, _)| name).zip(values));
+    let elements = collection::pack(kind, &members);
     txn.replace(key, kind, Sequence::new(&elements.into())).map(|()| Reply::count(members.len()))
 }
 

@@ -5,7 +5,6 @@
 use std::ops::Range;
 
 use shoal_types::Kind::{self, SortedSet};
-use shoal_types::packed;
 
 use crate::collection::{self, Collection, LOOKUP_WORK_BYTES, VISIT_WORK_BYTES, bulk, index_range};
 use crate::set::Operator::{self, Difference, Intersection, Union};
@@ -79,7 +78,7 @@ fn open(txn: &mut Txn, call: &Call) -> Result<Collection, Error> {
 fn rank(set: &Collection, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
     let is_before =
         |element: &[u8]| is_before(decode_score(element), element.get(SCORE_BYTES..).unwrap_or_default());
-    set.sequence.partition_point(set.len()..set.sequence.len(), is_before) - set.len()
+    set.sequence.partition_point(set.order(), is_before) - set.order().start
 }
 
 fn rank_of(set: &Collection, (name, score): Scored<'_>) -> usize {
@@ -88,20 +87,27 @@ fn rank_of(set: &Collection, (name, score): Scored<'_>) -> usize {
 
 /// Removes a member from the order, but not from the index.
 fn unlink(set: &mut Collection, member: Scored<'_>) {
-    let index = set.len() + rank_of(set, member);
+    let index = set.order().start + rank_of(set, member);
     set.splice(index..index + 1, Vec::new());
 }
 
 fn insert(set: &mut Collection, (name, score): Scored<'_>) {
-    let (index, mut element) = (set.len() + rank_of(set, (name, score)), Vec::new());
-    packed::push(&mut element, &[&encode_score(score), name]);
+    let encoded = encode_score(score);
+    set.grow_for((name, &encoded));
+    let index = set.order().start + rank_of(set, (name, score));
+    let mut element = Vec::new();
+    collection::push_small(&mut element, SortedSet, (name, &encoded));
     set.splice(index..index, element);
-    set.insert(name, &encode_score(score));
+    if set.has_index() {
+        set.insert(name, &encoded);
+    }
 }
 
 fn remove(set: &mut Collection, name: &[u8]) -> bool {
     let Some(score) = set.get(name).map(decode_score) else { return false };
-    unlink(set, (name, score));
+    if set.has_index() {
+        unlink(set, (name, score));
+    }
     set.remove(name)
 }
 
@@ -109,6 +115,15 @@ fn remove_range(txn: &mut Txn, set: &mut Collection, ranks: Range<usize>) -> Res
     if ranks.is_empty() {
         return Ok(());
     }
+    if set.has_index() {
+        remove_from_index(txn, set, &ranks)?;
+    }
+    let first = set.order().start;
+    set.splice(first + ranks.start..first + ranks.end, Vec::new());
+    Ok(())
+}
+
+fn remove_from_index(txn: &mut Txn, set: &mut Collection, ranks: &Range<usize>) -> Result<(), Error> {
     let (before, len) = (Collection::new(SortedSet, set.sequence.clone()), set.len());
     let removed = |is_reversed| before.members(ranks.clone(), is_reversed).map(|(name, score)| (score, name));
     if ranks.len() > REBUILD_SHARE.max(len / REBUILD_SHARE) {
@@ -119,7 +134,6 @@ fn remove_range(txn: &mut Txn, set: &mut Collection, ranks: Range<usize>) -> Res
         txn.spend(removed(false).map(|(_, name)| 2 * LOOKUP_WORK_BYTES + name.len()).sum())?;
         removed(false).try_for_each(|(_, name)| txn.check_time().map(|()| _ = set.remove(name)))?;
     }
-    set.splice(set.len() + ranks.start..set.len() + ranks.end, Vec::new());
     Ok(())
 }
 
