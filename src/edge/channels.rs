@@ -58,7 +58,7 @@ impl Edge {
 
     /// Adds a subscriber to `broker`, at the expense of `principal`.
     pub(crate) fn subscriber(&self, broker: &Broker, principal: &Principal) -> Subscriber {
-        broker.connect(principal.key_name().unwrap_or_default(), &self.tenants.of(principal).subscriptions)
+        broker.connect(principal.key_name().unwrap_or_default(), &self.tenants.of(principal).subscribers)
     }
 }
 

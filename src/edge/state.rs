@@ -177,9 +177,11 @@ impl Edge {
     pub(crate) fn readings(&self) -> NodeSnapshot {
         NodeSnapshot {
             request_bytes: self.tenants.sum(Tenant::request_bytes),
-            response_bytes: self
-                .tenants
-                .sum(|tenant| tenant.responses.reserved_bytes() + tenant.subscriptions.reserved_bytes()),
+            response_bytes: self.tenants.sum(|tenant| {
+                tenant.responses.reserved_bytes()
+                    + tenant.subscribers.subscriptions.reserved_bytes()
+                    + tenant.subscribers.messages.reserved_bytes()
+            }),
             certificate_expiry: self.certificate_expiry().map_or(0, |at| (at.0 / 1000) as usize),
             reload_failed: self.reload_error.lock().is_some().into(),
             ..self.node.readings()

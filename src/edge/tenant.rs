@@ -18,7 +18,7 @@ use super::limits::Limits;
 use super::principal::Principal;
 use super::slow_log::SlowLog;
 use crate::node::{BATCH_OPERATIONS_MAX, Node, NodeError, ReadBudget, Turn};
-use crate::pubsub::{Message, Window};
+use crate::pubsub::{Accounts, Message, Window};
 use crate::runtime::{Account, AccountRules, MemoryBudget, MemoryPermit, Overdraft};
 use crate::telemetry::{Counter, Limit, Metrics};
 
@@ -68,7 +68,7 @@ pub(crate) struct Tenant {
     /// Values and key listings in responses.
     pub(crate) responses: Account,
     /// Subscriptions, and their unread messages.
-    pub(super) subscriptions: Account,
+    pub(super) subscribers: Accounts,
     operations: Account,
     /// The most that one batch reserves in `operations`, which is always available to the tenant.
     batch_bytes_max: usize,
@@ -171,7 +171,10 @@ impl Resources {
                 metrics.clone(),
             ),
             responses,
-            subscriptions: account(usize::MAX, None),
+            subscribers: Accounts {
+                subscriptions: account(usize::MAX, None),
+                messages: account(usize::MAX, None),
+            },
             operations: budget.account(operations),
             batch_bytes_max,
             scanning: Mutex::default(),
@@ -265,8 +268,14 @@ mod tests {
             Tenants::new(&limits, Arc::new(drop), Metrics::new(&NodeId::parse("test").unwrap()));
         let exhaust =
             |account: &Account| Vec::from_iter(std::iter::from_fn(|| account.try_reserve(32 << 10)));
-        let _held = [&greedy.subscriptions, &greedy.responses, &greedy.bodies.buffers, &greedy.operations]
-            .map(exhaust);
+        let _held = [
+            &greedy.subscribers.subscriptions,
+            &greedy.subscribers.messages,
+            &greedy.responses,
+            &greedy.bodies.buffers,
+            &greedy.operations,
+        ]
+        .map(exhaust);
         // The tenant also gets what each of its accounts is guaranteed.
         let guaranteed = greedy.batch_bytes_max + 4 * GUARANTEED_BYTES;
         assert!(other.responses.try_reserve(((16 << 20) - guaranteed) / 2).is_some());

@@ -1,7 +1,7 @@
 //! Delivers messages to the subscribers on this node.
 //!
-//! The subscribers of one tenant share its memory, in which a message counts once. When that runs out, the one
-//! with the longest backlog is closed.
+//! The subscribers of one tenant share its memory for messages, in which a message counts once. When that runs out, the
+//! one with the longest backlog is closed. Subscriptions have memory of their own.
 //!
 //! While a tenant's [`Patterns`] have used up their quota, its messages wait in a backlog, in the same memory. Only that
 //! tenant's subscribers are delayed.
@@ -9,18 +9,20 @@
 //! Invariant: a subscriber gets every matching message in order, until it is closed. A delivery never waits.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use lru::LruCache;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
 use super::patterns::{Patterns, Unmatched};
 use super::{Batch, Census, Message, Namespace, Refusal, Reply};
 use crate::runtime::{Account, MemoryPermit, NodeClock, spawn};
+use crate::store::allocated;
 use crate::telemetry::Metrics;
 use crate::types::{NodeId, glob, is_injected, packed};
 
@@ -30,8 +32,10 @@ const PATTERNS_MAX: usize = 4096;
 const CENSUS_STEPS_MAX: usize = 4 << 20;
 /// What listing a name costs besides its length, in steps.
 const LISTING_STEPS: usize = 16;
-/// The memory of one subscription besides its name. Most of it is the smallest node of a B-tree.
-const SUBSCRIPTION_BYTES: usize = 448;
+/// The memory of one subscription besides its name: its places in two B-trees, whose nodes are about half full.
+const SUBSCRIPTION_BYTES: usize = 2 * size_of::<(Name, Ids, Name)>();
+/// The reference counts of an `Arc`.
+const ARC_BYTES: usize = 2 * size_of::<usize>();
 /// The number of processes whose message numbers are tracked. A forgotten one counts as a gap.
 const PUBLISHERS_MAX: usize = 4096;
 /// How long a backlog is worked on at a time, and how long the pause after that is.
@@ -55,10 +59,12 @@ struct State {
 
 /// The subscribers of one tenant.
 struct Audience {
+    /// For messages.
     ledger: Ledger,
-    all: Inboxes,
+    subscription_ledger: Ledger,
+    all: BTreeMap<u64, Arc<Mutex<Inbox>>>,
     /// The subscribers of each name, indexed by [`Namespace`].
-    topics: [BTreeMap<Bytes, Inboxes>; 3],
+    topics: [BTreeMap<Name, Ids>; 3],
     /// The names in [`Namespace::Pattern`].
     patterns: Patterns,
     backlog: VecDeque<Deferred>,
@@ -72,12 +78,22 @@ struct Deferred {
     charge: Charge,
 }
 
-type Inboxes = BTreeMap<u64, Arc<Mutex<Inbox>>>;
+type Name = Arc<[u8]>;
+/// The IDs of some subscribers, sorted. Most channels have one.
+type Ids = SmallVec<[u64; 1]>;
+
+/// The memory of one tenant's subscribers.
+pub(crate) struct Accounts {
+    pub(crate) subscriptions: Account,
+    pub(crate) messages: Account,
+}
 
 #[derive(Default)]
 struct Inbox {
-    queue: VecDeque<Delivery>,
+    queue: VecDeque<Queued>,
     bytes: usize,
+    /// The last message that has left the queue, until it has been sent.
+    sending: Weak<Stored>,
     closed: Option<Closed>,
     waker: Option<Waker>,
 }
@@ -97,7 +113,23 @@ pub(crate) enum Closed {
 pub(crate) struct Delivery {
     /// The pattern that matched, unless the subscription names the channel.
     pub(crate) pattern: Option<Bytes>,
-    shared: Arc<(Message, Charge)>,
+    pub(crate) message: Message,
+}
+
+/// The compact form of a [`Delivery`].
+struct Queued {
+    pattern: Option<Arc<Bytes>>,
+    stored: Arc<Stored>,
+}
+
+/// A message that some queues share. It counts in its ledger until it is dropped.
+struct Stored {
+    /// The channel and the payload.
+    text: Box<[u8]>,
+    channel_bytes: u16,
+    is_sharded: bool,
+    charged_bytes: u32,
+    ledger: Ledger,
 }
 
 /// One client's subscriptions, which end when it is dropped.
@@ -107,11 +139,12 @@ pub(crate) struct Subscriber {
     id: u64,
     inbox: Arc<Mutex<Inbox>>,
     /// Indexed by [`Namespace`].
-    names: [BTreeMap<Bytes, Charge>; 3],
+    names: [BTreeSet<Name>; 3],
+    ledger: Ledger,
 }
 
 /// Shows other tasks how far behind a subscriber is.
-pub(crate) struct Backlog(std::sync::Weak<Mutex<Inbox>>);
+pub(crate) struct Backlog(Weak<Mutex<Inbox>>);
 
 impl Backlog {
     /// The number of queued messages, and their memory in bytes.
@@ -133,20 +166,30 @@ impl Broker {
         })))
     }
 
-    /// Adds a subscriber without subscriptions. `account` is that of its `tenant`.
-    pub(crate) fn connect(&self, tenant: &str, account: &Account) -> Subscriber {
+    /// Adds a subscriber without subscriptions. `accounts` are those of its `tenant`.
+    pub(crate) fn connect(&self, tenant: &str, accounts: &Accounts) -> Subscriber {
         let (mut state, inbox) = (self.0.lock(), Arc::<Mutex<Inbox>>::default());
         state.last_id += 1;
-        let (id, ledger) = (state.last_id, Ledger(Arc::new((account.clone(), Mutex::default()))));
+        let id = state.last_id;
         let empty = Audience {
-            ledger,
-            all: Inboxes::new(),
+            ledger: Ledger::new(&accounts.messages),
+            subscription_ledger: Ledger::new(&accounts.subscriptions),
+            all: BTreeMap::new(),
             topics: Default::default(),
             patterns: Patterns::default(),
             backlog: VecDeque::new(),
         };
-        state.audiences.entry(tenant.into()).or_insert(empty).all.insert(id, inbox.clone());
-        Subscriber { broker: self.clone(), tenant: tenant.into(), id, inbox, names: Default::default() }
+        let audience = state.audiences.entry(tenant.into()).or_insert(empty);
+        audience.all.insert(id, inbox.clone());
+        let ledger = audience.subscription_ledger.clone();
+        Subscriber {
+            broker: self.clone(),
+            tenant: tenant.into(),
+            id,
+            inbox,
+            names: Default::default(),
+            ledger,
+        }
     }
 
     /// Queues a message for each matching subscription, and returns their number. The patterns of a tenant that have yet
@@ -238,7 +281,9 @@ impl State {
         }
         let expected = self.expected.get_or_insert_mut(publisher, || 0);
         if number > *expected && !is_injected("gap-is-ignored") {
-            self.audiences.values().for_each(|audience| close_all(&audience.all, Closed::Gap, &self.metrics));
+            for inbox in self.audiences.values().flat_map(|audience| audience.all.values()) {
+                inbox.lock().close(Closed::Gap, &self.metrics);
+            }
         }
         *expected = number.max(*expected);
         expected
@@ -251,10 +296,9 @@ impl State {
         for wanted in BTreeSet::from_iter(packed::iter(names)) {
             for start in visible_within(if *is_glob { glob::prefix(wanted) } else { wanted }, prefixes) {
                 for audience in self.audiences.values() {
-                    let candidates =
-                        audience.topics[*namespace as usize].range(Bytes::copy_from_slice(start)..);
+                    let candidates = audience.topics[*namespace as usize].range(Name::from(start)..);
                     for (name, inboxes) in candidates.take_while(|(name, _)| {
-                        if *is_glob { name.starts_with(start) } else { *name == wanted }
+                        if *is_glob { name.starts_with(start) } else { name[..] == *wanted }
                     }) {
                         if !is_glob || glob::matches_within(wanted, name, &mut steps)? {
                             steps = steps.checked_sub(LISTING_STEPS + name.len())?;
@@ -294,7 +338,8 @@ impl Audience {
         if count == 0 {
             return 0;
         }
-        if let Some(charge) = self.ledger.charge(message.memory_bytes()) {
+        if self.ledger.charge(message.memory_bytes(), 0) {
+            let charge = Charge(self.ledger.clone(), message.memory_bytes());
             self.backlog.push_back(Deferred { message: message.detached(), last_id, charge });
             return count;
         }
@@ -342,9 +387,9 @@ impl Audience {
     }
 
     fn close_patterns(&mut self, metrics: &Metrics) {
-        for (pattern, inboxes) in std::mem::take(&mut self.topics[Namespace::Pattern as usize]) {
-            self.patterns.remove(&pattern);
-            close_all(&inboxes, Closed::Expensive, metrics);
+        for (pattern, ids) in std::mem::take(&mut self.topics[Namespace::Pattern as usize]) {
+            self.patterns.remove(&Bytes::from_owner(pattern));
+            ids.iter().for_each(|id| self.all[id].lock().close(Closed::Expensive, metrics));
         }
     }
 
@@ -356,11 +401,11 @@ impl Audience {
         last_id: u64,
     ) -> impl Iterator<Item = (Option<&'a Bytes>, &'a Mutex<Inbox>)> + Clone + use<'a> {
         let [channels, by_pattern, sharded] = &self.topics;
-        let named = if message.is_sharded { sharded } else { channels }.get(&message.channel);
-        let matched = patterns.iter().map(|pattern| (Some(pattern), &by_pattern[pattern]));
-        let all = named.map(|inboxes| (None, inboxes)).into_iter().chain(matched);
-        all.flat_map(move |(pattern, inboxes)| {
-            inboxes.range(..=last_id).map(move |(_, inbox)| (pattern, &**inbox))
+        let named = if message.is_sharded { sharded } else { channels }.get(&message.channel[..]);
+        let matched = patterns.iter().map(|pattern| (Some(pattern), &by_pattern[&pattern[..]]));
+        let all = named.map(|ids| (None, ids)).into_iter().chain(matched);
+        all.flat_map(move |(pattern, ids)| {
+            ids.iter().take_while(move |id| **id <= last_id).map(move |id| (pattern, &*self.all[id]))
         })
     }
 
@@ -370,41 +415,67 @@ impl Audience {
         if count == 0 {
             return 0;
         }
-        let Some(charge) =
-            self.make_room(message.memory_bytes() + 2 * count * size_of::<Delivery>(), metrics)
-        else {
+        let text = [&message.channel[..], &message.payload].concat().into_boxed_slice();
+        // A queue grows by a quarter at a time.
+        let bytes = allocated(text.len())
+            + allocated(ARC_BYTES + size_of::<Stored>())
+            + count * size_of::<Queued>() * 5 / 4
+            + patterns.len() * allocated(ARC_BYTES + size_of::<Bytes>());
+        let Some(charged_bytes) = u32::try_from(bytes).ok().filter(|_| self.make_room(bytes, metrics)) else {
             subscriptions.for_each(|(_, inbox)| inbox.lock().close(Closed::Slow, metrics));
             return 0;
         };
-        let shared = Arc::new((message.detached(), charge));
-        let delivery =
-            |pattern: Option<&Bytes>| Delivery { pattern: pattern.cloned(), shared: shared.clone() };
-        subscriptions.filter(|(pattern, inbox)| inbox.lock().push(delivery(*pattern))).count()
+        let stored = Arc::new(Stored {
+            text,
+            channel_bytes: message.channel.len() as u16,
+            is_sharded: message.is_sharded,
+            charged_bytes,
+            ledger: self.ledger.clone(),
+        });
+        let mut shared: Option<Arc<Bytes>> = None;
+        let push = |(pattern, inbox): &(Option<&Bytes>, &Mutex<Inbox>)| {
+            if shared.as_deref() != *pattern {
+                shared = pattern.cloned().map(Arc::new);
+            }
+            inbox.lock().push(Queued { pattern: shared.clone(), stored: stored.clone() })
+        };
+        subscriptions.filter(push).count()
     }
 
     /// Reserves `bytes`, at the expense of the slowest subscribers.
-    fn make_room(&self, bytes: usize, metrics: &Metrics) -> Option<Charge> {
-        self.ledger.charge(bytes).or_else(|| {
-            let mut behind = Vec::from_iter(self.all.values().filter(|inbox| inbox.lock().bytes > 0));
-            behind.sort_by_cached_key(|inbox| inbox.lock().bytes);
-            behind.into_iter().rev().find_map(|slowest| {
-                slowest.lock().close(Closed::Slow, metrics);
-                self.ledger.charge(bytes)
-            })
+    fn make_room(&self, bytes: usize, metrics: &Metrics) -> bool {
+        if self.ledger.charge(bytes, 0) {
+            return true;
+        }
+        let mut behind = Vec::from_iter(self.all.values().filter(|inbox| inbox.lock().unread_bytes() > 0));
+        behind.sort_by_cached_key(|inbox| {
+            let inbox = inbox.lock();
+            (inbox.closed.is_some(), inbox.unread_bytes())
+        });
+        // A closed subscriber frees the message that it is sending only once its task has run.
+        let mut due_bytes = 0;
+        behind.into_iter().rev().any(|slowest| {
+            let mut slowest = slowest.lock();
+            slowest.close(Closed::Slow, metrics);
+            due_bytes += slowest.unread_bytes() / slowest.sending.strong_count().max(1);
+            self.ledger.charge(bytes, due_bytes)
         })
     }
 }
 
-fn close_all(inboxes: &Inboxes, reason: Closed, metrics: &Metrics) {
-    inboxes.values().for_each(|inbox| inbox.lock().close(reason, metrics));
-}
-
 impl Inbox {
+    fn unread_bytes(&self) -> usize {
+        self.bytes + self.sending.upgrade().map_or(0, |stored| stored.charged_bytes as usize)
+    }
+
     /// Returns whether the inbox is open.
-    fn push(&mut self, delivery: Delivery) -> bool {
+    fn push(&mut self, queued: Queued) -> bool {
         if self.closed.is_none() {
-            self.bytes += delivery.message().memory_bytes();
-            self.queue.push_back(delivery);
+            self.bytes += queued.stored.charged_bytes as usize;
+            if self.queue.len() == self.queue.capacity() {
+                self.queue.reserve_exact(self.queue.len() / 4 + 4);
+            }
+            self.queue.push_back(queued);
             self.waker.take().into_iter().for_each(Waker::wake);
         }
         self.closed.is_none()
@@ -414,15 +485,38 @@ impl Inbox {
         if self.closed.is_none() {
             if reason == Closed::Gap { &metrics.subscriber_gaps } else { &metrics.slow_subscribers }.inc();
             let before = std::mem::replace(self, Inbox { closed: Some(reason), ..Inbox::default() });
+            self.sending = before.sending;
             before.waker.into_iter().for_each(Waker::wake);
         }
     }
 }
 
-impl Delivery {
-    pub(crate) fn message(&self) -> &Message {
-        &self.shared.0
+impl From<Queued> for Delivery {
+    fn from(queued: Queued) -> Delivery {
+        let pattern = queued.pattern.as_deref().cloned();
+        let Stored { channel_bytes, is_sharded, .. } = *queued.stored;
+        let mut payload = Bytes::from_owner(queued);
+        let channel = payload.split_to(channel_bytes.into());
+        Delivery { pattern, message: Message { is_sharded, channel, payload } }
     }
+}
+
+impl AsRef<[u8]> for Queued {
+    fn as_ref(&self) -> &[u8] {
+        &self.stored.text
+    }
+}
+
+impl Drop for Stored {
+    fn drop(&mut self) {
+        self.ledger.release(self.charged_bytes as usize);
+    }
+}
+
+/// A pattern is also in [`Patterns`].
+fn subscription_bytes(namespace: Namespace, name: &[u8]) -> usize {
+    allocated(ARC_BYTES + name.len())
+        + SUBSCRIPTION_BYTES * if namespace == Namespace::Pattern { 3 } else { 1 }
 }
 
 impl Subscriber {
@@ -432,62 +526,63 @@ impl Subscriber {
     /// [`Refusal::TooLarge`] if the tenant has too many subscriptions.
     pub(crate) fn subscribe(&mut self, namespace: Namespace, names: &[Bytes]) -> Result<(), Refusal> {
         let (mut state, own) = (self.broker.0.lock(), &mut self.names[namespace as usize]);
-        let Audience { ledger, topics, patterns, .. } =
+        let Audience { topics, patterns, .. } =
             state.audiences.get_mut(&self.tenant).expect("a subscriber should have an audience");
-        let (topics, new) =
-            (&mut topics[namespace as usize], names.iter().filter(|name| !own.contains_key(*name)));
+        let topics = &mut topics[namespace as usize];
+        let new = BTreeSet::from_iter(names.iter().map(|name| &name[..]).filter(|name| !own.contains(*name)));
         if namespace == Namespace::Pattern
-            && topics.len() + new.clone().filter(|name| !topics.contains_key(*name)).count() > PATTERNS_MAX
+            && topics.len() + new.iter().filter(|name| !topics.contains_key(**name)).count() > PATTERNS_MAX
         {
             return Err(Refusal::TooLarge(format!(
                 "too many patterns: an API key may have {PATTERNS_MAX} on one node"
             )));
         }
-        let charged: Option<Vec<_>> = new
-            .map(|name| Some((Bytes::copy_from_slice(name), ledger.charge(SUBSCRIPTION_BYTES + name.len())?)))
-            .collect();
-        // Subscriptions must leave room for messages, or any message would close its subscribers.
-        let spare_bytes = SUBSCRIPTION_BYTES * (topics.len() + names.len()) / 2;
-        for (name, charge) in charged
-            .filter(|_| ledger.charge(spare_bytes).is_some())
-            .ok_or_else(|| Refusal::TooLarge("no memory for more subscriptions (--max-body-memory)".into()))?
-        {
-            topics.entry(name.clone()).or_default().insert(self.id, self.inbox.clone());
+        if !self.ledger.charge(new.iter().map(|name| subscription_bytes(namespace, name)).sum(), 0) {
+            return Err(Refusal::TooLarge("no memory for more subscriptions (--max-body-memory)".into()));
+        }
+        for name in new {
+            let topic = topics.entry(name.into());
+            own.insert(topic.key().clone());
             if namespace == Namespace::Pattern {
-                patterns.insert(&name);
+                patterns.insert(&Bytes::from_owner(topic.key().clone()));
             }
-            own.insert(name, charge);
+            let ids = topic.or_default();
+            ids.insert(ids.partition_point(|id| *id < self.id), self.id);
         }
         Ok(())
     }
 
     /// Ends a subscription. Its messages so far stay in the queue.
-    pub(crate) fn unsubscribe(&mut self, namespace: Namespace, name: &Bytes) {
-        if self.names[namespace as usize].remove(name).is_some()
-            && let Some(audience) = self.broker.0.lock().audiences.get_mut(&self.tenant)
-            && let Some(inboxes) = audience.topics[namespace as usize].get_mut(name)
+    pub(crate) fn unsubscribe(&mut self, namespace: Namespace, name: &[u8]) {
+        let Some(name) = self.names[namespace as usize].take(name) else { return };
+        self.ledger.release(subscription_bytes(namespace, &name));
+        if let Some(audience) = self.broker.0.lock().audiences.get_mut(&self.tenant)
+            && let Some(ids) = audience.topics[namespace as usize].get_mut(&name)
+            && let Ok(index) = ids.binary_search(&self.id)
         {
-            inboxes.remove(&self.id);
-            if inboxes.is_empty() {
-                audience.topics[namespace as usize].remove(name);
+            ids.remove(index);
+            if ids.is_empty() {
+                audience.topics[namespace as usize].remove(&name);
                 if namespace == Namespace::Pattern {
-                    audience.patterns.remove(name);
+                    audience.patterns.remove(&Bytes::from_owner(name));
                 }
+            } else if ids.len() < ids.capacity() / 4 {
+                ids.shrink_to_fit();
             }
         }
     }
 
-    pub(crate) fn names(&self, namespace: Namespace) -> impl ExactSizeIterator<Item = &Bytes> {
-        self.names[namespace as usize].keys()
+    pub(crate) fn names(&self, namespace: Namespace) -> impl ExactSizeIterator<Item = Bytes> {
+        self.names[namespace as usize].iter().cloned().map(Bytes::from_owner)
     }
 
     pub(crate) fn has(&self, namespace: Namespace, name: &[u8]) -> bool {
-        self.names[namespace as usize].contains_key(name)
+        self.names[namespace as usize].contains(name)
     }
 
     /// Whether there is no subscription.
     pub(crate) fn is_empty(&self) -> bool {
-        self.names.iter().all(BTreeMap::is_empty)
+        self.names.iter().all(BTreeSet::is_empty)
     }
 
     /// The number of queued messages.
@@ -502,12 +597,13 @@ impl Subscriber {
     /// Takes the next message.
     pub(crate) fn pop(&self) -> Option<Delivery> {
         let mut inbox = self.inbox.lock();
-        let delivery = inbox.queue.pop_front()?;
-        inbox.bytes -= delivery.message().memory_bytes();
-        if inbox.queue.is_empty() {
-            inbox.queue.shrink_to(16);
+        let queued = inbox.queue.pop_front()?;
+        inbox.bytes -= queued.stored.charged_bytes as usize;
+        inbox.sending = Arc::downgrade(&queued.stored);
+        if inbox.queue.capacity() > 2 * inbox.queue.len() + 16 {
+            inbox.queue.shrink_to_fit();
         }
-        Some(delivery)
+        Some(queued.into())
     }
 
     /// Waits until the subscriber is closed. The task is also woken by the next message.
@@ -521,9 +617,9 @@ impl Subscriber {
 impl Drop for Subscriber {
     fn drop(&mut self) {
         for namespace in [Namespace::Channel, Namespace::Pattern, Namespace::Sharded] {
-            Vec::from_iter(self.names(namespace).cloned())
-                .iter()
-                .for_each(|name| self.unsubscribe(namespace, name));
+            while let Some(name) = self.names[namespace as usize].first().cloned() {
+                self.unsubscribe(namespace, &name);
+            }
         }
         if let Some(audience) = self.broker.0.lock().audiences.get_mut(&self.tenant) {
             audience.all.remove(&self.id);
@@ -539,22 +635,31 @@ struct Ledger(Arc<(Account, Mutex<(usize, MemoryPermit)>)>);
 struct Charge(Ledger, usize);
 
 impl Ledger {
-    fn charge(&self, bytes: usize) -> Option<Charge> {
+    fn new(account: &Account) -> Ledger {
+        Ledger(Arc::new((account.clone(), Mutex::default())))
+    }
+
+    /// Adds `bytes` if they fit once `due_bytes` have been released.
+    fn charge(&self, bytes: usize, due_bytes: usize) -> bool {
         let (account, reserved) = &*self.0;
         let (total, permit) = &mut *reserved.lock();
-        account.try_charge(permit, *total + bytes).then(|| {
+        let fits = account.try_charge(permit, (*total + bytes).saturating_sub(due_bytes));
+        if fits {
             *total += bytes;
-            Charge(self.clone(), bytes)
-        })
+        }
+        fits
+    }
+
+    fn release(&self, bytes: usize) {
+        let (total, permit) = &mut *self.0.1.lock();
+        *total -= bytes;
+        *permit = std::mem::take(permit).shrink_to(*total);
     }
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        let Charge(Ledger(ledger), bytes) = self;
-        let (total, permit) = &mut *ledger.1.lock();
-        *total -= *bytes;
-        *permit = std::mem::take(permit).shrink_to(*total);
+        self.0.release(self.1);
     }
 }
 
@@ -564,17 +669,17 @@ mod tests {
     use crate::runtime::{AccountRules, MemoryBudget};
     use crate::telemetry::Limit;
 
-    fn broker() -> (Broker, Account) {
+    fn broker() -> (Broker, Accounts) {
         let metrics = Metrics::new(&NodeId::parse("test").unwrap());
         let rules =
             AccountRules { bytes_min: 0, bytes_max: usize::MAX, overdraft: None, limit: Limit::BodyMemory };
-        (
-            Broker::new(NodeClock::system(), metrics.clone()),
-            MemoryBudget::new(3 << 20, metrics).account(rules),
-        )
+        let budget = MemoryBudget::new(3 << 20, metrics.clone());
+        let accounts =
+            Accounts { subscriptions: budget.account(rules.clone()), messages: budget.account(rules) };
+        (Broker::new(NodeClock::system(), metrics), accounts)
     }
 
-    fn subscribe((broker, account): &(Broker, Account), tenant: &str, pattern: String) -> Subscriber {
+    fn subscribe((broker, account): &(Broker, Accounts), tenant: &str, pattern: String) -> Subscriber {
         let mut subscriber = broker.connect(tenant, account);
         subscriber.subscribe(Namespace::Pattern, &[pattern.into()]).unwrap();
         subscriber
@@ -595,7 +700,29 @@ mod tests {
         }
         assert_eq!(slow.inbox.lock().closed, Some(Closed::Slow));
         drop((slow, fast));
-        assert_eq!((node.1.reserved_bytes(), node.0.len(Namespace::Pattern, None)), (0, 0));
+        assert_eq!(
+            (
+                node.1.messages.reserved_bytes() + node.1.subscriptions.reserved_bytes(),
+                node.0.len(Namespace::Pattern, None)
+            ),
+            (0, 0)
+        );
+    }
+
+    #[test]
+    fn subscribers_that_are_stuck_in_one_message_make_room_for_the_others() {
+        let node = broker();
+        let stuck = ["a", "b", "c", "d"].map(|name| {
+            let subscriber = subscribe(&node, "", name.into());
+            node.0.deliver(&message(name.into(), 250_000));
+            (subscriber.pop(), subscriber)
+        });
+        let fast = subscribe(&node, "", "news".into());
+        for _ in 0..3 {
+            node.0.deliver(&message("news".into(), 200_000));
+            assert!(fast.pop().is_some());
+        }
+        assert_eq!(stuck.iter().filter(|(_, stuck)| stuck.inbox.lock().closed.is_some()).count(), 1);
     }
 
     #[test]
@@ -618,7 +745,7 @@ mod tests {
     }
 
     /// Subscribes to patterns that are all matched against each channel that starts with `a/`.
-    fn subscribe_slowly((broker, account): &(Broker, Account)) -> Subscriber {
+    fn subscribe_slowly((broker, account): &(Broker, Accounts)) -> Subscriber {
         let mut subscriber = broker.connect("a", account);
         let patterns = Vec::from_iter((0..200).map(|number| Bytes::from(format!("a/*:{number}"))));
         subscriber.subscribe(Namespace::Pattern, &patterns).unwrap();
@@ -642,7 +769,7 @@ mod tests {
             assert_eq!(slow.inbox.lock().closed, None);
             sleep(BACKLOG_SLICE).await;
         }
-        (0..1000).for_each(|number| assert_eq!(slow.pop().unwrap().message().channel, channel(number)));
+        (0..1000).for_each(|number| assert_eq!(slow.pop().unwrap().message.channel, channel(number)));
         assert_eq!(late.backlog(), 0);
     }
 

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::broker::{Backlog, Broker, Closed, Delivery, Subscriber};
+pub(crate) use self::broker::{Accounts, Backlog, Broker, Closed, Delivery, Subscriber};
 pub use self::outbox::Batch;
 use self::outbox::Outboxes;
 pub(crate) use self::outbox::Window;
@@ -156,7 +156,7 @@ pub struct Census {
 }
 
 impl Message {
-    /// The memory that the message takes in a queue.
+    /// The memory that the message takes in an outbox or a backlog.
     fn memory_bytes(&self) -> usize {
         self.channel.len() + self.payload.len() + 256
     }

@@ -87,7 +87,7 @@ impl Subscriptions {
         let address = wire.client.caller.address;
         let sending = async {
             for delivery in (0..self.subscriber.backlog()).map_while(|_| self.subscriber.pop()) {
-                let message = delivery.message();
+                let message = &delivery.message;
                 let [channel, payload] =
                     [&message.channel, &message.payload].map(|bytes| Reply::Bulk(bytes.clone()));
                 let kind = |name: &'static str| Reply::Bulk(name.into());
@@ -142,7 +142,7 @@ impl Subscriptions {
         let (Change { command, namespace, mut names, is_removal }, subscriber) =
             (change, &mut self.subscriber);
         if names.is_empty() {
-            names.extend(subscriber.names(namespace).cloned());
+            names.extend(subscriber.names(namespace));
         }
         let mut count = match namespace {
             Namespace::Sharded => subscriber.names(namespace).len(),

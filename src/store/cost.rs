@@ -8,7 +8,7 @@
 /// Size classes are 16 bytes apart up to 128 bytes. Above that, there are four classes for each doubling in
 /// size. Allocations of 16 KiB or more get dedicated pages, which become resident only when written. Source:
 /// "size classes" in jemalloc(3).
-pub(super) const fn allocated(len: usize) -> usize {
+pub const fn allocated(len: usize) -> usize {
     match len {
         0 => 0,
         1..=64 => len.next_multiple_of(16),

@@ -43,6 +43,7 @@ use shoal_types::{Entry, Key, Slot, UptimeMs, shard_of, splitmix};
 
 use self::budget::{Budget, Usage};
 pub use self::buffers::{BufferLimits, MEASURED_BYTES_MIN};
+pub use self::cost::allocated;
 use self::defrag::Defrag;
 pub use self::dropped::Dropped;
 pub use self::heap::Heap;

@@ -115,14 +115,14 @@ impl Listener {
         };
         let tenant = edge.tenants.of(principal);
         tenant.turn(&caller.cpu).await;
-        let memory = tenant.responses.reserve(2 * delivery.message().payload.len()).await;
+        let memory = tenant.responses.reserve(2 * delivery.message.payload.len()).await;
         Ok(memory.map_err(|_| Closed::Slow.to_string())?.attach_to(event("message", &render(&delivery))))
     }
 }
 
 /// A string is base64 if it is not UTF-8, or if escaping would more than double its size.
 fn render(delivery: &Delivery) -> Value {
-    let (Message { channel, payload, .. }, mut object) = (delivery.message(), json!({}));
+    let (Message { channel, payload, .. }, mut object) = (&delivery.message, json!({}));
     let pattern = delivery.pattern.as_ref().map(|pattern| ("pattern", "pattern_encoding", pattern));
     for (field, encoding, bytes) in
         [("channel", "channel_encoding", channel), ("data", "encoding", payload)].into_iter().chain(pattern)
