@@ -28,10 +28,11 @@ pub(super) fn run(args: &NodeArgs, settings: Settings, heap: Option<&'static dyn
         Ok(logs) => logs,
         Err(error) => return super::fail(&runtime::spawn_error_message(&error)),
     };
-    let NodeRuntime { runtime, threads, shortage } = match runtime::for_node() {
-        Ok(started) => started,
-        Err(reason) => return fail(&reason),
-    };
+    let NodeRuntime { runtime, threads, shortage } =
+        match runtime::for_node(args.threads.map(crate::config::Count::get)) {
+            Ok(started) => started,
+            Err(reason) => return fail(&reason),
+        };
     let code = runtime.block_on(critical("main", serve(args, settings, &logs, threads, shortage, heap)));
     // Exit without waiting for pending DNS lookups.
     runtime.shutdown_background();

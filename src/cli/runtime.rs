@@ -36,9 +36,10 @@ pub(super) struct NodeRuntime {
     pub(super) shortage: Option<String>,
 }
 
-/// Builds a node's runtime with one worker thread per CPU, or fewer if the system's thread limit is too low.
-pub(super) fn for_node() -> Result<NodeRuntime, String> {
-    let wanted = default_workers();
+/// Builds a node's runtime with that many `workers`, or fewer if the system's thread limit is too low. By default, it
+/// has one for each CPU that its cgroup allows.
+pub(super) fn for_node(workers: Option<usize>) -> Result<NodeRuntime, String> {
+    let wanted = workers.unwrap_or_else(|| thread::available_parallelism().map_or(1, usize::from));
     // Reserve one extra thread for DNS lookups, and one for the control plane.
     let (allowed, error) = probe_thread_limit(wanted + 2);
     let workers = allowed.saturating_sub(2);
@@ -91,12 +92,6 @@ fn build(mut builder: Builder) -> Result<Runtime, String> {
             Err(reason)
         }
     }
-}
-
-/// The number of workers that tokio starts by default.
-fn default_workers() -> usize {
-    let configured = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse().ok());
-    configured.or(thread::available_parallelism().ok().map(usize::from)).unwrap_or(1)
 }
 
 /// Tries to spawn `wanted` threads. Returns how many started, and the first error, if any.

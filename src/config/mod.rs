@@ -132,6 +132,15 @@ pub struct NodeArgs {
     #[arg(long, value_name = "DURATION", default_value = "2s", env = "SHOAL_REQUEST_TIMEOUT")]
     #[arg(default_value_if("detection", "relaxed", "4s"))]
     pub request_timeout: RequestTimeout,
+
+    /// CPU time that a script may use while other writes to its slot wait: 1ms to a quarter of --request-timeout
+    /// [default: a quarter of --request-timeout]
+    #[arg(long, value_name = "DURATION", env = "SHOAL_SCRIPT_TIMEOUT")]
+    pub script_timeout: Option<Span<1, 15_000>>,
+
+    /// Number of threads that serve requests: 1 to 1024 [default: the container's CPU limit, or the number of CPUs]
+    #[arg(long, value_name = "N", env = "SHOAL_THREADS")]
+    pub threads: Option<Count<1, 1024>>,
     /// Time to keep serving requests after a stop signal: 0s to 1h. Health checks return 503 during this
     /// time, so that load balancers can remove the node
     #[arg(long, value_name = "DURATION", default_value = "0s", env = "SHOAL_STOP_DELAY")]
@@ -279,6 +288,7 @@ impl TryFrom<&NodeArgs> for Config {
                     ..StoreConfig::for_resident(entry_memory.bytes, value_bytes_max, random.random())
                 },
                 request_timeout: args.request_timeout.duration(),
+                script_timeout: args.script_timeout()?,
                 detection_timeout: detection.timeout(),
                 random_seed: seed,
                 join: seeds,
@@ -337,6 +347,17 @@ impl Config {
 }
 
 impl NodeArgs {
+    /// The writes that wait behind a longer script could time out.
+    fn script_timeout(&self) -> Result<Duration, ConfigError> {
+        let time_max = self.request_timeout.duration() / 4;
+        let time = self.script_timeout.map_or(time_max, Span::duration);
+        if time > time_max {
+            let reason = format!("expected at most {time_max:?}, a quarter of --request-timeout");
+            return Err(invalid_flag("script-timeout", &format!("{time:?}"), reason));
+        }
+        Ok(time)
+    }
+
     /// Returns the host names that clients may use to address this node. They come from `--listen`,
     /// `--advertise`, `--tls-server-name` and `--allow-host`.
     fn hosts(&self) -> Vec<String> {

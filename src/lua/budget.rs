@@ -10,8 +10,6 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 
-/// The most CPU time that a script may use without waiting for another node.
-pub const TIME_MAX: Duration = Duration::from_millis(50);
 /// The deepest nesting of tables in a reply or an encoded value. It bounds the recursion on the native stack.
 pub(crate) const DEPTH_MAX: usize = 128;
 
@@ -24,7 +22,7 @@ thread_local! {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Limit {
     /// The CPU time is used up.
-    #[error("script exceeded its time limit of {} ms", TIME_MAX.as_millis())]
+    #[error("script exceeded its time limit (--script-timeout)")]
     Time,
     /// The script's heap, its commands or its reply would take more than this many bytes.
     #[error("script exceeded its memory limit of {0} bytes (--max-memory)")]

@@ -14,6 +14,7 @@ use crate::budget::cpu_time;
 const BYTES_MAX: usize = 4 << 20;
 /// For the tests that are not about time, because an unoptimized engine is slow.
 const AMPLE: Duration = Duration::from_secs(10);
+const TIME_MAX: Duration = Duration::from_millis(50);
 
 fn run_in(vm: Vm, time: Duration, source: &str, arguments: &[&[u8]]) -> (Result<String, Limit>, Vm) {
     let arguments = arguments.iter().map(|bytes| Argument(Bytes::copy_from_slice(bytes))).collect();

@@ -48,6 +48,8 @@ pub struct NodeConfig {
     pub store: StoreConfig,
     /// The total time allowed for one request.
     pub request_timeout: Duration,
+    /// The CPU time allowed for one script.
+    pub script_timeout: Duration,
     /// How long gossip tolerates an unresponsive member.
     pub detection_timeout: Duration,
     /// The seed for the random number generator. It must be different on each node, but does not have to be
@@ -161,7 +163,12 @@ impl Node {
             metrics.clone(),
             tasks,
         ));
-        let engine = Engine::new(links.threads().clone(), config.store.memory_bytes_max, SHORT_TIME);
+        let engine = Engine::new(
+            links.threads().clone(),
+            config.store.memory_bytes_max,
+            SHORT_TIME,
+            config.script_timeout,
+        );
         let peers = || Peers::new(membership.clone());
         let scripts = Arc::new(Scripts::new(engine, clock.clone(), peers()));
         let executor = Arc::new(Executor {

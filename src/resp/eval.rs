@@ -13,7 +13,7 @@ use super::record::record_tally;
 use super::requester::Requester;
 use super::session::Detached;
 use crate::commands::{Call, Error, Invocation, Program, Reply};
-use crate::lua::{Execution, Request, Step, TIME_MAX, sha1};
+use crate::lua::{Execution, Request, Step, sha1};
 use crate::node::NodeError;
 use crate::runtime::SMALL_VALUE_BYTES;
 use crate::scripts::{Engine, JobError, Script};
@@ -94,7 +94,7 @@ impl Eval {
                 scripts.cache().insert(Script::new(tenant.into(), false, invocation.source.clone()));
             }
             let mut execution = Execution::new(vm, invocation.clone());
-            execution.grant(TIME_MAX, scripts.reserve_times(1).take_us());
+            execution.grant(engine.time_max, scripts.reserve_times(1).take_us());
             let step = execution.resume(Reply::Null);
             let tally = std::mem::take(&mut execution.tally);
             engine.release(tenant, execution.into_vm());

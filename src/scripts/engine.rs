@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use tracing::info;
 
 use super::cache;
-use crate::lua::{TIME_MAX, Vm};
+use crate::lua::Vm;
 use crate::runtime::Threads;
 use crate::telemetry::LogLimiter;
 
@@ -36,6 +36,8 @@ pub(crate) struct Engine {
     heap_bytes_max: usize,
     /// The CPU time that a script may take without having waited for its turn.
     short_time: Duration,
+    /// `--script-timeout`.
+    pub(crate) time_max: Duration,
     queues: Arc<Mutex<Queues>>,
     /// With their tenants, the most recently used one last.
     idle: Mutex<VecDeque<(String, Vm)>>,
@@ -85,9 +87,22 @@ fn heap_bytes_max(store_bytes: usize) -> usize {
 }
 
 impl Engine {
-    pub(crate) fn new(threads: Threads, store_bytes: usize, short_time: Duration) -> Engine {
+    pub(crate) fn new(
+        threads: Threads,
+        store_bytes: usize,
+        short_time: Duration,
+        time_max: Duration,
+    ) -> Engine {
         let (queues, idle, log_limiter) = Default::default();
-        Engine { threads, heap_bytes_max: heap_bytes_max(store_bytes), short_time, queues, idle, log_limiter }
+        Engine {
+            threads,
+            heap_bytes_max: heap_bytes_max(store_bytes),
+            short_time,
+            time_max,
+            queues,
+            idle,
+            log_limiter,
+        }
     }
 
     /// Runs `work` on a script thread. A job that has a thread is awaited even after `deadline`.
@@ -142,7 +157,7 @@ impl Engine {
     /// The CPU time that a script may use while it holds a slot. A simulation must not depend on how fast the
     /// machine is, so it has no short limit.
     pub(super) fn commit_time(&self, has_turn: bool) -> Duration {
-        if has_turn || self.threads.is_inline() { TIME_MAX } else { self.short_time }
+        if has_turn || self.threads.is_inline() { self.time_max } else { self.short_time.min(self.time_max) }
     }
 }
 
@@ -230,7 +245,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn queued_job_is_dropped_at_its_deadline_or_with_its_caller() {
-        let engine = Engine::new(Threads::default(), 0, TIME_MAX);
+        let engine = Engine::new(Threads::default(), 0, Duration::ZERO, Duration::ZERO);
         // No thread ever takes this job, so the tenant stays busy.
         engine.queues.lock().push("a", Box::new(|| {}));
         let (arguments, timeout) = (Arc::new(()), Duration::from_secs(2));
