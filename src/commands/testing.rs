@@ -74,8 +74,14 @@ impl Keyspace {
     pub(crate) fn run(&mut self, program: &Program) -> Result<Replies, Abort> {
         self.requests += 1;
         let (value_bytes_max, total_bytes_max) = (VALUE_BYTES_MAX, 2 * VALUE_BYTES_MAX);
-        let context =
-            Context { now: UptimeMs(5), seed: self.requests << 32, value_bytes_max, total_bytes_max, clock };
+        let context = Context {
+            now: UptimeMs(5),
+            seed: self.requests << 32,
+            value_bytes_max,
+            collection_bytes_max: value_bytes_max,
+            total_bytes_max,
+            clock,
+        };
         let mut txn =
             Txn::new(program.keys().map(|key| (key.clone(), self.entries.get(key).cloned())), context);
         let replies = program.run(

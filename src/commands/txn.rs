@@ -17,7 +17,7 @@ use crate::{Abort, Call, Edit, Error, Flags, Reply, ReplySize, Tally, tally};
 
 /// A value of at most this size is replicated whole, because a delta would save little.
 const WHOLE_BYTES_MAX: usize = 512;
-/// A value with more changes than this is replicated whole.
+/// A value with more changes than this is replicated whole, unless it has [`WHOLE_BYTES_MAX`] for each.
 const SPLICES_MAX: usize = 16_384;
 /// The limit on everything but values in a record or a reply, each of which must fit in one frame.
 const OVERHEAD_BYTES_MAX: usize = 2 << 20;
@@ -43,8 +43,10 @@ pub struct Context {
     pub now: UptimeMs,
     /// The seed for commands that choose at random.
     pub seed: u64,
-    /// The limit on one value, in bytes.
+    /// The limit on one string, in bytes.
     pub value_bytes_max: usize,
+    /// The limit on one collection, in bytes.
+    pub collection_bytes_max: usize,
     /// The limit on the total size of the values written, and on that of the values returned, in bytes.
     pub total_bytes_max: usize,
     /// Reads the clocks that limit a program.
@@ -104,6 +106,8 @@ pub(crate) struct Row {
     pub(crate) version: Option<Version>,
     /// The changes to the value so far, or `None` if they are not worth tracking.
     pub(crate) delta: Option<Delta>,
+    /// The bytes that this `Txn` has added to the delta.
+    pub(crate) spliced_bytes: usize,
 }
 
 /// The new state of a key.
@@ -215,6 +219,12 @@ impl Txn {
                 )));
             }
         }
+        let bytes_max = bytes_max.max(self.context.collection_bytes_max);
+        if self.written.heap_bytes > bytes_max {
+            return Err(Abort::TooLarge(format!(
+                "the values changed in one slot exceed {bytes_max} bytes in total"
+            )));
+        }
         Ok(())
     }
 
@@ -223,7 +233,7 @@ impl Txn {
     pub fn finish(self) -> (SmallVec<[Write; 1]>, SmallVec<[Key; 1]>) {
         let mut writes = SmallVec::new();
         let mut unchanged = SmallVec::new();
-        for Row { key, entry, version, delta } in self.rows {
+        for Row { key, entry, version, delta, .. } in self.rows {
             if version.is_none() {
                 unchanged.push(key);
                 continue;
@@ -408,13 +418,22 @@ impl Txn {
     }
 
     pub(crate) fn check_length(&self, kind: Kind, bytes: usize) -> Result<(), Error> {
-        match self.context.value_bytes_max {
-            bytes_max if bytes <= bytes_max => Ok(()),
-            bytes_max => Err(Error::too_large(format!(
-                "{} exceeds maximum allowed size of {bytes_max} bytes (--max-value-size)",
-                kind.name()
-            ))),
+        let (bytes_max, setting) = match kind {
+            Kind::String => (self.context.value_bytes_max, "--max-value-size"),
+            _ => (self.context.collection_bytes_max, "an eighth of --max-memory"),
+        };
+        if bytes <= bytes_max {
+            return Ok(());
         }
+        Err(Error::too_large(format!(
+            "{} exceeds maximum allowed size of {bytes_max} bytes ({setting})",
+            kind.name()
+        )))
+    }
+
+    /// Returns whether a value can be sent in one record or reply.
+    pub(crate) fn fits_in_frame(&self, bytes: usize) -> bool {
+        bytes <= self.context.total_bytes_max
     }
 
     /// Checks the size of a reply before it is built.
@@ -441,6 +460,7 @@ impl Txn {
         let (after, written) = (row.size(), &mut self.written);
         written.overhead_bytes = written.overhead_bytes + after.overhead_bytes - before.overhead_bytes;
         written.value_bytes = written.value_bytes + after.value_bytes - before.value_bytes;
+        written.heap_bytes = written.heap_bytes + after.heap_bytes - before.heap_bytes;
     }
 
     fn index(&self, key: &Key) -> usize {
@@ -466,21 +486,26 @@ impl Timer {
 impl Row {
     pub(crate) fn new((key, entry): (Key, Option<Entry>)) -> Row {
         let delta = Some(Delta { base: entry.as_ref().map(|entry| entry.version), splices: Vec::new() });
-        Row { key, entry, version: None, delta }
+        Row { key, entry, version: None, delta, spliced_bytes: 0 }
     }
 
     /// Adds to the delta, unless the value is better replicated whole.
     fn track(&mut self, splices: impl IntoIterator<Item = Splice>) {
         let length = self.entry.as_ref().map_or(0, |entry| entry.value.len());
         if let Some(delta) = &mut self.delta {
-            delta.splices.extend(splices);
+            for splice in splices {
+                self.spliced_bytes += splice.value_bytes();
+                delta.splices.push(splice);
+            }
         }
         self.delta.take_if(|delta| {
-            length <= WHOLE_BYTES_MAX || delta.splices.len() > SPLICES_MAX.min(length / (4 * SPLICE_BYTES))
+            length <= WHOLE_BYTES_MAX
+                || delta.splices.len()
+                    > SPLICES_MAX.clamp(length / WHOLE_BYTES_MAX, length / (4 * SPLICE_BYTES))
         });
     }
 
-    /// An upper bound on the space that the row takes in a record.
+    /// The space that the row takes in a record, and on the heap. A string counts whole, because each change copies it.
     fn size(&self) -> ReplySize {
         if self.version.is_none() {
             return ReplySize::default();
@@ -490,10 +515,15 @@ impl Row {
             + self.key.as_bytes().len()
             + content_type.map_or(0, |text| ContentType::as_str(text).len())
             + self.delta.as_ref().map_or(0, |delta| SPLICE_BYTES * delta.splices.len());
-        ReplySize {
-            overhead_bytes,
-            value_bytes: self.entry.as_ref().map_or(0, |entry| entry.value.len()),
-            heap_bytes: 0,
+        let bytes = self.entry.as_ref().map_or(0, |entry| entry.value.len());
+        match (&self.entry, &self.delta) {
+            // A tree shares all but the changed leaves with its stored version.
+            (Some(Entry { value: Value::Tree(_), .. }), Some(delta)) => ReplySize {
+                overhead_bytes,
+                value_bytes: bytes.min(self.spliced_bytes),
+                heap_bytes: bytes.min(self.spliced_bytes + delta.splices.len() * Sequence::LEAF_BYTES_MAX),
+            },
+            _ => ReplySize { overhead_bytes, value_bytes: bytes, heap_bytes: bytes },
         }
     }
 }

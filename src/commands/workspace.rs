@@ -418,7 +418,9 @@ impl Workspace {
     #[must_use]
     pub fn is_worth_fetching(&self, key: &Key) -> bool {
         let row = self.row(key);
-        row.rent_bytes >= row.stored.omitted_bytes
+        let bytes = row.stored.omitted_bytes;
+        // The stored and the changed value both count.
+        row.rent_bytes >= bytes && 2 * bytes < self.bytes_max && self.txn.fits_in_frame(bytes)
     }
 
     /// Returns the program that runs `calls`, which all have the same single key, at its primary.
@@ -452,7 +454,11 @@ impl Workspace {
     /// # Errors
     /// Like [`Workspace::run`].
     pub fn finish_fetch(&mut self, key: &Key, replies: Replies) -> Result<(), Abort> {
-        let Some(Reply::Bulk(bytes)) = replies.into_iter().next() else { return Ok(()) };
+        let bytes = match replies.into_iter().next() {
+            Some(Reply::Bulk(bytes)) => bytes,
+            Some(Reply::Error(error)) => return Err(Abort::TooLarge(error.message.into())),
+            _ => return Ok(()),
+        };
         _ = self.txn.spend(bytes.len());
         self.txn.check_work()?;
         let mut value = Value::Flat(bytes);
@@ -558,9 +564,13 @@ impl Row {
     fn lend(&mut self, txn: &Txn) -> txn::Row {
         let key = self.key.clone();
         match &mut self.changed {
-            Some(changed) => {
-                txn::Row { key, entry: changed.entry.take(), version: None, delta: changed.delta.take() }
-            }
+            Some(changed) => txn::Row {
+                key,
+                entry: changed.entry.take(),
+                version: None,
+                delta: changed.delta.take(),
+                spliced_bytes: 0,
+            },
             None => txn::Row::new((key, self.entry(txn).cloned())),
         }
     }

@@ -126,7 +126,8 @@ fn remove_range(txn: &mut Txn, set: &mut Collection, ranks: Range<usize>) -> Res
 fn remove_from_index(txn: &mut Txn, set: &mut Collection, ranks: &Range<usize>) -> Result<(), Error> {
     let (before, len) = (Collection::new(SortedSet, set.sequence.clone()), set.len());
     let removed = |is_reversed| before.members(ranks.clone(), is_reversed).map(|(name, score)| (score, name));
-    if ranks.len() > REBUILD_SHARE.max(len / REBUILD_SHARE) {
+    let kept_bytes = set.sequence.packed_bytes() / len * (len - ranks.len());
+    if ranks.len() > REBUILD_SHARE.max(len / REBUILD_SHARE) && txn.fits_in_frame(kept_bytes) {
         txn.spend(VISIT_WORK_BYTES * len + set.sequence.packed_bytes())?;
         let ends = removed(false).next()..=removed(true).next();
         set.retain(|(name, score)| !ends.contains(&Some((score, name))));

@@ -246,6 +246,7 @@ impl Executor {
             now,
             seed: self.clock.uptime().as_nanos() as u64,
             value_bytes_max,
+            collection_bytes_max: self.replicas.store().collection_bytes_max(),
             total_bytes_max: self.read_bytes_max.max(value_bytes_max),
             clock: self.clock.work_clock(),
         }

@@ -9,7 +9,7 @@
 //! | `shard` | reads and writes under one lock, and the outputs of `Streams` |
 //! | `control` | runs `Control` on the control thread |
 //! | `outbox` | one ordered stream of packets for each peer and lane |
-//! | `transfer` | digests and chunks, and their rate limit |
+//! | `transfer`, `pieces` | digests and chunks, and their rate limit |
 //! | `maintenance` | ticks, expiration, and freeing what is flushed or has moved |
 //! | `numbers`, `open` | this node's unfinished requests and transactions |
 //! | `payload`, `outcome` | what records contain |
@@ -24,6 +24,7 @@ mod open;
 mod outbox;
 mod outcome;
 mod payload;
+mod pieces;
 mod shard;
 mod transfer;
 

@@ -17,6 +17,7 @@ use shoal_types::{Delta, Entry, Key, Kind, Position, Scope, Slot, Splice, Versio
 use smallvec::SmallVec;
 
 use crate::outcome::{Outcome, Refusal};
+use crate::pieces::Piece;
 
 const LONG_STRING_BYTES: usize = 1 << 20;
 /// See [`discounted`].
@@ -125,6 +126,8 @@ pub struct Digest {
     pub(crate) present: Vec<u64>,
     /// The end of the range, unless that is the end of the slot.
     pub(crate) end: Option<Position>,
+    /// The collections of which it has only the first elements, each with their number.
+    pub(crate) prefixes: Vec<(Key, usize)>,
 }
 
 /// What the primary has in a range.
@@ -137,6 +140,8 @@ pub struct Entries {
     pub(crate) new: Vec<(Key, Entry, u64)>,
     /// No version that the slot has ever had has a later [`Version::time`].
     pub(crate) version_time: u64,
+    /// The large collections at the last position of the range.
+    pub(crate) pieces: Vec<Piece>,
 }
 
 impl Payload for Cache {
@@ -181,6 +186,14 @@ impl Payload for Cache {
 }
 
 impl Wire for Cache {}
+
+impl Entries {
+    /// The new entries and the pieces.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Key, &Entry)> {
+        let whole = self.new.iter().map(|(key, entry, _)| (key, entry));
+        whole.chain(self.pieces.iter().map(|piece| (&piece.key, &piece.entry)))
+    }
+}
 
 impl Effects {
     fn writes(&self) -> &[Effect] {

@@ -21,13 +21,14 @@ use shoal_replication::transaction::{
 };
 use shoal_replication::{Instance, Keys, Streams, WriteSet, control};
 use shoal_store::{Dropped, ShardGuard, Sweep, cost_of};
-use shoal_types::{Entry, Key, Scope, Slot, SlotSet, UptimeMs, Value, Version, is_injected, splitmix};
+use shoal_types::{Entry, Key, Kind, Scope, Slot, SlotSet, UptimeMs, Value, Version, is_injected, splitmix};
 use smallvec::{SmallVec, smallvec};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
 use crate::context::{Context, ToShards};
 use crate::outcome::{Answer, Outcome, Refusal, Retry};
 use crate::payload::{Cache, DataMessage, Effect, Effects, Recorded, Victim, key_hash};
+use crate::pieces::Prefixes;
 use crate::transfer::{self, Fetch, MemoryState};
 
 /// The number of commands after which requests get their turn on a worker.
@@ -61,6 +62,7 @@ struct State {
     held: BTreeMap<Slot, Vec<Box<dyn FnOnce() + Send>>>,
     /// The slots that may have entries, but no replica.
     released: SlotSet,
+    prefixes: Prefixes,
     /// For each slot, the value of [`Shards::activations`] when this node last began to serve it.
     activated: Box<[u64]>,
     first_slot: usize,
@@ -122,6 +124,7 @@ impl Shards {
                 answers: BTreeMap::new(),
                 held: BTreeMap::new(),
                 released: SlotSet::empty(),
+                prefixes: Prefixes::default(),
                 version_time: 0,
                 last_barrier: 0,
                 now: UptimeMs::default(),
@@ -308,14 +311,16 @@ impl Shard<'_> {
         Evaluated { result, mut writes, unchanged }: Evaluated,
         answer: Answer,
     ) {
+        for Write { key, delta, .. } in &mut writes {
+            // The base can be evicted or expire while a program runs without the lock.
+            delta.take_if(|delta| delta.base.is_some() && delta.base != self.version(key));
+        }
         let adds_data = match self.check(permit.request().slot, &writes) {
             Ok(adds_data) => adds_data,
             Err(refusal) => return self.commit(permit, refusal.into(), answer),
         };
         unchanged.iter().for_each(|key| self.touch(key));
-        for Write { key, entry, delta } in writes.iter_mut().rev() {
-            // The base can be evicted or expire while a program runs without the lock.
-            delta.take_if(|delta| delta.base.is_some() && delta.base != self.version(key));
+        for Write { entry, delta, .. } in writes.iter().rev() {
             self.computed.extend(entry.iter().filter(|_| delta.is_some()).map(|entry| entry.value.clone()));
         }
         let keys = writes.iter().map(|write| &write.key).chain(&unchanged);
@@ -419,18 +424,29 @@ impl Shard<'_> {
     /// Checks that the entries fit in the store and in the frames to each member. Returns whether they add data.
     fn check(&mut self, slot: Slot, writes: &[Write]) -> Result<bool, Refusal> {
         let entries = writes.iter().filter_map(|write| Some((&write.key, write.entry.as_ref()?)));
-        let bytes = entries.clone().map(|(_, entry)| entry.value.len()).max().unwrap_or(0);
         let adds_data = self.store.check(entries)?;
-        let Context { routes, outbox, .. } = &*self.shards.context;
-        if bytes > BATCH_BYTES_MAX
-            && let Some(row) = { routes.read().row(slot).cloned() }
-            && row.isr.iter().any(|member| outbox.is_too_large(*member, bytes))
-        {
+        let sent_bytes = |write: &Write| match (&write.entry, &write.delta) {
+            (Some(entry), Some(delta)) if entry.kind != Kind::String => delta.value_bytes(),
+            (entry, _) => entry.as_ref().map_or(0, |entry| entry.value.len()),
+        };
+        let bytes = writes.iter().map(sent_bytes).sum();
+        if !self.can_send(slot, bytes) {
             return Err(Refusal::TooLarge(format!(
-                "value of {bytes} bytes exceeds the --max-value-size of a replica"
+                "write of {bytes} bytes exceeds the --max-value-size of a replica"
             )));
         }
         Ok(adds_data)
+    }
+
+    /// Returns whether a record with `bytes` bytes of values fits in the frames to each member, and to a learner.
+    fn can_send(&self, slot: Slot, bytes: usize) -> bool {
+        if bytes <= BATCH_BYTES_MAX {
+            return true;
+        }
+        let Context { routes, outbox, store, .. } = &*self.shards.context;
+        let row = routes.read().row(slot).cloned();
+        bytes <= store.value_bytes_max()
+            && !row.iter().flat_map(|row| row.isr.iter()).any(|member| outbox.is_too_large(*member, bytes))
     }
 
     fn order(&mut self, permit: Permit, write: streams::Write<Cache>, answer: Answer) {
@@ -488,7 +504,7 @@ impl Shard<'_> {
     /// [`Refusal::Overloaded`].
     pub fn check_lock_memory(&self) -> Result<(), Refusal> {
         let store = &self.shards.context.store;
-        if 2 * self.lock_bytes() * store.shards() < store.bytes_max() {
+        if 2 * self.state.streams.lock_bytes() * store.shards() < store.bytes_max() {
             Ok(())
         } else {
             Err(Refusal::Overloaded)
@@ -577,8 +593,9 @@ impl Shard<'_> {
         self.await_verdict(request, ordered, answer);
     }
 
-    pub(crate) fn lock_bytes(&self) -> usize {
-        self.state.streams.lock_bytes()
+    /// Returns the memory of locks, intents and unfinished transfers.
+    pub(crate) fn buffer_bytes(&self) -> usize {
+        self.state.streams.lock_bytes() + self.state.prefixes.memory_bytes()
     }
 
     /// Returns `None` if the base of a delta is gone.
@@ -602,7 +619,8 @@ impl Shard<'_> {
             let Some(mut write) = edit.apply(key, stored, self.shards.context.store.value_bytes_max()) else {
                 return Ok(None);
             };
-            write.delta.take_if(|_| expires_soon);
+            let bytes = write.entry.as_ref().map_or(0, |entry| entry.value.len());
+            write.delta.take_if(|_| expires_soon && self.can_send(slot, bytes));
             if let Some(entry) = &mut write.entry {
                 entry.version = Version::new(version.time(), version.tiebreaker().wrapping_add(index));
             }
@@ -659,7 +677,9 @@ impl Shard<'_> {
         if !self.state.streams.is_idle() {
             self.step(Input::Tick);
         }
-        let Context { view, config, .. } = &*self.shards.context;
+        let Context { view, config, routes, .. } = &*self.shards.context;
+        let State { prefixes, streams, .. } = &mut *self.state;
+        prefixes.retain(|key| streams.has_replica(key.slot()) && !routes.read().is_serving(key.slot()));
         for slot in mem::take(&mut self.state.released).iter() {
             match (self.state.streams.has_replica(slot), view.load().owners(slot).contains(&config.me)) {
                 (true, _) => {}
@@ -685,7 +705,7 @@ impl Shard<'_> {
             self.step(Input::Remove(fetch.slot, Victim { key, version: entry.version, idle_ms }));
         }
         chunk.entries.version_time = self.state.version_time;
-        let bytes: usize = chunk.entries.new.iter().map(|(_, entry, _)| entry.value.len()).sum();
+        let bytes: usize = chunk.entries.iter().map(|(_, entry)| entry.value.len()).sum();
         self.shards.context.metrics.sync_keys.inc_by(chunk.entries.new.len() as u64);
         self.shards.context.metrics.sync_bytes.inc_by(bytes as u64);
         let cost = transfer::cost(&chunk);
@@ -693,11 +713,12 @@ impl Shard<'_> {
         cost
     }
 
-    fn receive(&mut self, from: Instance, message: streams::Message<Cache>) {
-        if let Body::Chunk(chunk, _) = &message.body
-            && !self.shards.memory.admits(chunk, &self.store, self.now)
-        {
-            return;
+    fn receive(&mut self, from: Instance, mut message: streams::Message<Cache>) {
+        if let Body::Chunk(chunk, _) = &mut message.body {
+            if !self.shards.memory.admits(chunk, &self.store, self.now) {
+                return;
+            }
+            transfer::assemble(&self.store, &mut self.state.prefixes, chunk);
         }
         self.is_eviction = match &message.body {
             Body::Append(record, _) => matches!(record.change, Change::Remove(_)),
@@ -781,7 +802,7 @@ impl Shard<'_> {
             Output::Retry(slot, id) => _ = self.state.answers.remove(&(id, slot)),
             Output::EvictionRequested(slot, victim) => self.consider_eviction(slot, victim),
             Output::Digest(slot, cursor) => {
-                let digest = transfer::digest(&mut self.store, slot, cursor, self.now);
+                let digest = transfer::digest(&mut self.store, &self.state.prefixes, slot, cursor, self.now);
                 self.feed(Input::Digest(slot, cursor, digest));
             }
             Output::ReadChunk(slot, learner, cursor, digest) => {
@@ -791,6 +812,8 @@ impl Shard<'_> {
             Output::Install(slot, chunk) => {
                 self.observe(chunk.entries.version_time);
                 transfer::install(&mut self.store, slot, &chunk, self.now);
+                let is_ahead = |key: &Key| chunk.next.is_some_and(|next| next <= key.position().into());
+                self.state.prefixes.retain(|key| key.slot() != slot || is_ahead(key));
                 self.shards.memory.check_full(&self.store);
             }
             Output::Release(slot) => self.state.released.insert(slot),
@@ -816,11 +839,12 @@ impl Shard<'_> {
         let is_in_use = self.store.idle_ms(&victim.key, self.now).is_some_and(|ms| {
             ms < victim.idle_ms / 2 || self.store.version(&victim.key, self.now) != Some(victim.version)
         });
-        if !is_in_use {
+        let entry = is_in_use.then(|| self.store.peek(&victim.key, self.now)).flatten();
+        if !entry.as_ref().is_some_and(|entry| self.can_send(slot, entry.value.len())) {
             return self.feed(Input::Remove(slot, victim));
         }
         self.shards.context.metrics.restored_entries.inc();
-        let effect = Effect { entry: self.store.peek(&victim.key, self.now), key: victim.key, delta: None };
+        let effect = Effect { entry, key: victim.key, delta: None };
         self.feed(Input::Restore(slot, Effects::Writes(smallvec![effect])));
     }
 
@@ -849,6 +873,7 @@ impl Shard<'_> {
         let Some(entry) = entry else { return self.store.remove(key, self.now) };
         self.observe(entry.version.time());
         let Some(delta) = delta else { return self.store.put(key, entry, false, self.now.into(), self.now) };
+        self.state.prefixes.apply(key, delta, entry.version);
         let value = self.computed.pop().or_else(|| {
             let base = match delta.base {
                 Some(version) => self.store.base(key).filter(|base| base.version == version)?.value,

@@ -12,15 +12,16 @@ use shoal_replication::Instance;
 use shoal_replication::control::{Input, Memory};
 use shoal_replication::streams::{Chunk, Cursor};
 use shoal_store::{EvictionPolicy, Listed, ShardGuard, cost_of};
-use shoal_types::{Moment, Position, Slot, UptimeMs, is_injected};
+use shoal_types::{Kind, Moment, Position, Slot, UptimeMs, is_injected};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::context::Context;
 use crate::payload::{Cache, Digest, Entries, fingerprint};
+use crate::pieces::{Piece, Prefixes};
 use crate::shard::Shards;
 
-/// A chunk of this size takes no further entry.
+/// A chunk of this size takes no further entry. A larger collection is sent in pieces.
 const CHUNK_BYTES: usize = 256 << 10;
 /// If two replicas differ by less about an entry's last use, that is only the delay of messages.
 const MISSED_USE_MS: u64 = 250;
@@ -78,12 +79,18 @@ pub(crate) fn start(slot: Slot, from: u64) -> Position {
     within.or(Position::first_of(slot.index())).expect("a slot should have a first position")
 }
 
-pub(crate) fn digest(store: &mut ShardGuard<'_>, slot: Slot, cursor: Cursor, now: UptimeMs) -> Digest {
+pub(crate) fn digest(
+    store: &mut ShardGuard<'_>,
+    prefixes: &Prefixes,
+    slot: Slot,
+    cursor: Cursor,
+    now: UptimeMs,
+) -> Digest {
     let (listed, end) = store.page(start(slot, cursor.from), now);
     let mut present =
         Vec::from_iter(listed.iter().map(|entry| fingerprint(entry.key.position(), entry.version)));
     present.sort_unstable();
-    Digest { present, end }
+    Digest { present, end, prefixes: prefixes.lengths(slot) }
 }
 
 pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> Chunk<Cache> {
@@ -91,23 +98,43 @@ pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> 
     let mut end = end.into_iter().chain(fetch.digest.end).min();
     let mut entries = Entries::default();
     let mut bytes = 0;
+    let mut last = None;
     for Listed { key, version, idle_ms } in listed {
         let position = key.position();
         if end.is_some_and(|end| position >= end) {
             break;
         }
         // A cursor cannot point between two keys with the same position.
-        if bytes >= CHUNK_BYTES && entries.new.last().is_some_and(|(last, ..)| last.position() < position) {
+        if bytes >= CHUNK_BYTES && last < Some(position) {
             end = Some(position);
         } else if fetch.digest.present.binary_search(&fingerprint(position, version)).is_ok() {
             entries.kept.push((fingerprint(position, version), idle_ms));
         } else if let Some(entry) = store.peek(&key, now) {
             bytes += cost_of(&key, &entry);
-            entries.new.push((key, entry, idle_ms));
+            last = Some(position);
+            if entry.kind == Kind::String || entry.value.len() <= CHUNK_BYTES {
+                entries.new.push((key, entry, idle_ms));
+            } else {
+                let known =
+                    fetch.digest.prefixes.iter().find(|(other, _)| *other == key).map_or(0, |(_, len)| *len);
+                entries.pieces.push(Piece::new(key, &entry, idle_ms, known, CHUNK_BYTES));
+            }
         }
     }
     entries.kept.sort_unstable();
     Chunk { cursor: fetch.cursor, next: end.map(u64::from), entries }
+}
+
+/// Replaces the pieces of a chunk with their entries. If one is incomplete, the chunk ends before it instead.
+pub(crate) fn assemble(store: &ShardGuard<'_>, prefixes: &mut Prefixes, chunk: &mut Chunk<Cache>) {
+    for piece in std::mem::take(&mut chunk.entries.pieces) {
+        // A record may have brought the whole value. One that is replaced often would otherwise never arrive.
+        let stored = store.base(&piece.key).filter(|stored| stored.version == piece.entry.version);
+        match stored.or_else(|| prefixes.add(&piece)) {
+            Some(entry) => chunk.entries.new.push((piece.key, entry, piece.idle_ms)),
+            None => chunk.next = Some(piece.key.position().into()),
+        }
+    }
 }
 
 pub(crate) fn install(store: &mut ShardGuard<'_>, slot: Slot, chunk: &Chunk<Cache>, now: UptimeMs) {
@@ -134,9 +161,9 @@ pub(crate) fn install(store: &mut ShardGuard<'_>, slot: Slot, chunk: &Chunk<Cach
     }
 }
 
-/// Returns the memory that a chunk's entries take in a store.
+/// Returns the memory that a chunk's entries and pieces take in a store.
 pub(crate) fn cost(chunk: &Chunk<Cache>) -> usize {
-    chunk.entries.new.iter().map(|(key, entry, _)| cost_of(key, entry)).sum()
+    chunk.entries.iter().map(|(key, entry)| cost_of(key, entry)).sum()
 }
 
 /// Tells `Control` what it takes for this node to store more.
@@ -192,16 +219,16 @@ impl MemoryState {
     pub(crate) fn admits(&self, chunk: &Chunk<Cache>, shard: &ShardGuard<'_>, now: UptimeMs) -> bool {
         let reserved = self.context.store.bytes_max() / RESERVED_SHARE;
         let is_volatile = self.context.store.policy() == EvictionPolicy::VolatileLru;
-        let protected =
-            chunk.entries.new.iter().filter(|(_, entry, _)| is_volatile && entry.expiry.is_none());
-        let needed =
-            if Some(protected.map(|(key, entry, _)| cost_of(key, entry)).sum()) > shard.protected_room() {
-                Memory::Exhausted
-            } else if cost(chunk) > shard.free_bytes().saturating_sub(reserved) {
-                Memory::Evicting
-            } else {
-                return true;
-            };
+        let whole = chunk.entries.new.iter().map(|(key, entry, _)| (entry, cost_of(key, entry)));
+        let costs = whole.chain(chunk.entries.pieces.iter().map(|piece| (&piece.entry, piece.cost)));
+        let protected = costs.clone().filter(|(entry, _)| is_volatile && entry.expiry.is_none());
+        let needed = if Some(protected.map(|(_, cost)| cost).sum()) > shard.protected_room() {
+            Memory::Exhausted
+        } else if costs.map(|(_, cost)| cost).sum::<usize>() > shard.free_bytes().saturating_sub(reserved) {
+            Memory::Evicting
+        } else {
+            return true;
+        };
         let mut state = self.state.lock();
         if let Memory::Free | Memory::Evicting = state.memory {
             state.shortage = (needed, now + SHORTAGE_MS);

@@ -90,7 +90,7 @@ pub struct StoreConfig {
     /// The memory budget in bytes. It covers keys, values, hash tables and allocator overhead, but not the
     /// rest of the process.
     pub memory_bytes_max: usize,
-    /// The maximum value size in bytes. A higher limit results in fewer shards.
+    /// The maximum size of a string in bytes. A higher limit results in fewer shards.
     pub value_bytes_max: usize,
     /// The random seed for the hash tables. It is secret, so that untrusted clients cannot choose keys that
     /// collide. Each process uses a new seed.
@@ -110,6 +110,11 @@ impl StoreConfig {
         let (memory_bytes_max, policy) = (resident_bytes_max / 16 * 15, EvictionPolicy::default());
         StoreConfig { memory_bytes_max, value_bytes_max, hash_seed, policy }
     }
+
+    /// A collection may take an eighth of the resident memory, or as much as a string.
+    fn collection_bytes_max(&self) -> usize {
+        self.value_bytes_max.max(self.memory_bytes_max / 15 * 2)
+    }
 }
 
 /// A thread-safe, in-memory store for a node's entries.
@@ -122,6 +127,7 @@ pub struct Store {
     defrag: Arc<Defrag>,
     heap: OnceLock<&'static dyn Heap>,
     value_bytes_max: usize,
+    collection_bytes_max: usize,
     policy: EvictionPolicy,
     /// Counts through the shards, which take turns in [`Store::free_flushed`].
     flush_cursor: AtomicUsize,
@@ -165,6 +171,7 @@ impl Store {
             defrag,
             heap: OnceLock::new(),
             value_bytes_max,
+            collection_bytes_max: config.collection_bytes_max(),
             policy,
             flush_cursor: AtomicUsize::new(0),
         }
@@ -221,7 +228,12 @@ impl Store {
         self.shards.iter().map(|shard| shard.lock().len()).sum()
     }
 
-    /// Returns the maximum value size in bytes.
+    /// Returns the maximum size of a collection in bytes.
+    pub fn collection_bytes_max(&self) -> usize {
+        self.collection_bytes_max
+    }
+
+    /// Returns the maximum size of a string in bytes.
     pub fn value_bytes_max(&self) -> usize {
         self.value_bytes_max
     }

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use shoal_types::{Entry, Key, Moment, Position, Sequence, Slot, UptimeMs, Version, is_injected};
+use shoal_types::{Entry, Key, Kind, Moment, Position, Sequence, Slot, UptimeMs, Version, is_injected};
 
 use super::budget::{Budget, Usage};
 use super::defrag::Defrag;
@@ -56,6 +56,7 @@ pub struct Shard {
     grown_bytes: usize,
     policy: EvictionPolicy,
     value_bytes_max: usize,
+    collection_bytes_max: usize,
     pub(super) statistics: Statistics,
     /// The large collections that were removed since the shard was locked.
     pub(super) garbage: Vec<Arc<Sequence>>,
@@ -84,6 +85,7 @@ impl Shard {
             grown_bytes: 0,
             policy: config.policy,
             value_bytes_max: config.value_bytes_max,
+            collection_bytes_max: config.collection_bytes_max(),
             statistics: Statistics::default(),
             garbage: Vec::new(),
         }
@@ -364,7 +366,9 @@ impl Shard {
         let check = |bytes, bytes_max| {
             if bytes > bytes_max { Err(StoreError::TooLarge { bytes, bytes_max }) } else { Ok(()) }
         };
-        check(entry.value.len(), self.value_bytes_max)?;
+        let bytes_max =
+            if entry.kind == Kind::String { self.value_bytes_max } else { self.collection_bytes_max };
+        check(entry.value.len(), bytes_max)?;
         check(cost, Table::item_bytes_max(self.budget.bytes_max()))
     }
 

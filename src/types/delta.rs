@@ -8,7 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{Kind, Value, Version, wire};
+use crate::{Kind, Sequence, Value, Version, wire};
 
 /// The changes that turn one version of a value into the next.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ pub struct Splice {
 impl Delta {
     /// Returns the total length of the inserted bytes.
     pub fn value_bytes(&self) -> usize {
-        self.splices.iter().map(|splice| splice.bytes.len()).sum()
+        self.splices.iter().map(Splice::value_bytes).sum()
     }
 
     /// Returns the value that the delta makes of `base`, or `None` if a string would exceed `bytes_max`.
@@ -50,12 +50,26 @@ impl Delta {
         };
         self.splices.iter().try_fold(base.into_bytes(), apply).map(Value::Flat)
     }
+
+    /// Turns the first elements of the base, which is a collection, into the first elements of the result.
+    pub fn apply_to_prefix(&self, prefix: &mut Sequence) {
+        for Splice { start, removed, bytes } in &self.splices {
+            if *start <= prefix.len() {
+                prefix.splice(*start..start.saturating_add(*removed), bytes);
+            }
+        }
+    }
 }
 
 impl Splice {
     /// Creates a splice that replaces `range` with `bytes`.
     pub fn new(range: Range<usize>, bytes: Bytes) -> Splice {
         Splice { start: range.start, removed: range.len(), bytes }
+    }
+
+    /// Returns the length of the inserted bytes.
+    pub fn value_bytes(&self) -> usize {
+        self.bytes.len()
     }
 
     /// Returns the length that a string of `length` bytes has after this splice.

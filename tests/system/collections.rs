@@ -161,3 +161,29 @@ fn cli_reads_a_set_that_keeps_growing() {
     let members = output.lines().flat_map(|line| serde_json::from_str::<Vec<String>>(line).unwrap());
     assert_eq!(members.filter(|member| !member.starts_with("new")).count(), 20_000);
 }
+
+#[test]
+#[ignore = "timing requires a release build; run make test-release"]
+fn collection_larger_than_a_frame_survives_a_join_and_a_kill_while_it_changes() {
+    const MEMBERS: usize = 700_000;
+    let mut cluster = Cluster::start_with(1, &["--max-memory", "2GiB"]);
+    let mut client = Client::connect(cluster[1].address);
+    client.add_all("ZADD tag", (0..MEMBERS).map(|number| format!("{number} {number:073}")));
+    let mut first = 0;
+    thread::scope(|scope| {
+        let joining = scope.spawn(|| {
+            cluster.add(&["--max-memory", "2GiB"]);
+            cluster.wait_until_replicated(3 * WAIT_TIMEOUT);
+        });
+        while !joining.is_finished() {
+            client.set_up(&["ZPOPMIN tag".into(), format!("ZADD tag {0} {0:073}", first + MEMBERS)]);
+            first += 1;
+        }
+    });
+    cluster.kill(1);
+    let mut client = Client::connect(cluster[2].address);
+    assert_eq!(client.query("ZCARD tag").integer(), MEMBERS as i64);
+    for rank in (0..MEMBERS).step_by(97) {
+        assert_eq!(client.query(&format!("ZRANK tag {:073}", first + rank)).integer(), rank as i64);
+    }
+}
