@@ -15,7 +15,7 @@ use shoal_replication::{Config, Instance, Routes, View};
 use shoal_runtime::NodeClock;
 use shoal_store::Store;
 use shoal_telemetry::Metrics;
-use shoal_types::Slot;
+use shoal_types::{Slot, SlotSet};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -28,6 +28,8 @@ pub(crate) struct Context {
     /// Only workers use it.
     pub(crate) store: Store,
     pub(crate) routes: RwLock<Routes>,
+    /// It is cleared whenever a row or an access changes, and is locked after `routes`.
+    pub(crate) groups: Mutex<Option<Groups>>,
     pub(crate) view: ArcSwap<View>,
     /// See [`Replicas::changed`](crate::Replicas::changed).
     pub(crate) changed: Notify,
@@ -45,6 +47,14 @@ pub(crate) struct Context {
     pub(crate) metrics: Arc<Metrics>,
 }
 
+/// The slots that have the same route, so that a command on the whole keyspace need not visit each.
+#[derive(Default)]
+pub(crate) struct Groups {
+    pub(crate) by_primary: BTreeMap<Instance, SlotSet>,
+    /// The slots that this node serves as their primary.
+    pub(crate) own_by_isr: BTreeMap<Arc<[Instance]>, SlotSet>,
+}
+
 /// A message from the control thread to the shards.
 pub(crate) enum ToShards {
     Command(Slot, Command),
@@ -54,6 +64,23 @@ pub(crate) enum ToShards {
 }
 
 impl Context {
+    pub(crate) fn with_groups<T>(&self, read: impl FnOnce(&Routes, &Groups) -> T) -> T {
+        let routes = self.routes.read();
+        let group = || {
+            let mut groups = Groups::default();
+            for (slot, row) in
+                Slot::all().take(self.config.slots).filter_map(|slot| Some((slot, routes.row(slot)?)))
+            {
+                groups.by_primary.entry(row.primary()).or_default().insert(slot);
+                if routes.is_serving(slot) && row.primary() == self.config.me {
+                    groups.own_by_isr.entry(row.isr.clone()).or_default().insert(slot);
+                }
+            }
+            groups
+        };
+        read(&routes, self.groups.lock().get_or_insert_with(group))
+    }
+
     /// Passes an input to `Control`.
     pub(crate) fn tell(&self, input: Input) {
         // Sending fails only once the node has stopped.

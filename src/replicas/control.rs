@@ -127,6 +127,7 @@ impl ControlPlane {
             self.context.metrics.elections.inc();
         }
         if let Update::Row(..) | Update::Access(..) = update {
+            *self.context.groups.lock() = None;
             self.context.changed.notify_one();
         }
         routes.apply(update);

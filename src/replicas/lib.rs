@@ -135,6 +135,7 @@ impl Replicas {
             store,
             routes: RwLock::new(Routes::new(config)),
             view: Arc::new(View::new(Vec::new(), Vec::new(), 0)).into(),
+            groups: None.into(),
             changed: Notify::new(),
             outbox: Outbox::new(me, transport, clock.clone()),
             numbers: Numbers::default(),
@@ -362,19 +363,22 @@ impl Replicas {
 
     /// Groups those of `slots` that have a row by their primaries.
     pub fn by_primary(&self, slots: &SlotSet) -> BTreeMap<Instance, SlotSet> {
-        let routes = self.context.routes.read();
-        let mut groups = BTreeMap::<Instance, SlotSet>::new();
-        for (slot, row) in slots.iter().filter_map(|slot| Some((slot, routes.row(slot)?))) {
-            groups.entry(row.primary()).or_default().insert(slot);
-        }
-        groups
+        self.context.with_groups(|_, groups| {
+            let parts = groups.by_primary.iter().map(|(primary, own)| (*primary, own.intersection(slots)));
+            parts.filter(|(_, part)| !part.is_empty()).collect()
+        })
     }
 
-    /// Returns those of `slots` in which this node has every acknowledged write.
+    /// Returns those of `slots` whose primary is this node, and in which it has every acknowledged write.
     pub fn current(&self, slots: &SlotSet) -> SlotSet {
         let now = self.context.clock.uptime_ms();
-        let routes = self.context.routes.read();
-        slots.iter().filter(|slot| routes.is_current(now, *slot)).collect()
+        self.context.with_groups(|routes, groups| {
+            let mut current = SlotSet::empty();
+            let is_current =
+                |group: &&SlotSet| group.iter().next().is_some_and(|slot| routes.is_current(now, slot));
+            groups.own_by_isr.values().filter(is_current).for_each(|group| current.add(group));
+            current.intersection(slots)
+        })
     }
 
     /// Returns how often this node has begun to serve a slot; see [`Shard::validate`].

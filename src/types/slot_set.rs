@@ -2,7 +2,6 @@
 //!
 //! Invariant: encoding a set as bytes and decoding those bytes yields the same set.
 
-use std::iter::successors;
 use std::ops::Range;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -104,18 +103,24 @@ impl SlotSet {
     /// Iterates over the slots in ascending order. Most sets are sparse, so the iterator skips bitmap words
     /// that are zero.
     pub fn iter(&self) -> impl Iterator<Item = Slot> + '_ {
-        let words = (0..).step_by(64).zip(self.0.as_deref().into_iter().flatten());
-        let used = words.filter(|(_, word)| **word != 0);
-        used.flat_map(|(first, word)| {
-            // Visit each set bit of the word by repeatedly clearing the lowest one.
-            let rests = successors(Some(*word), |rest| Some(rest & (rest - 1)).filter(|rest| *rest != 0));
-            rests.filter_map(move |rest| Slot::new(first + rest.trailing_zeros() as u16))
-        })
+        self.within(0..Slot::COUNT.into())
     }
 
     /// Iterates over the slots whose numbers are in `numbers`, in ascending order.
     pub fn within(&self, numbers: Range<usize>) -> impl Iterator<Item = Slot> + '_ {
-        numbers.map_while(|number| Slot::new(number.try_into().ok()?)).filter(|slot| self.contains(*slot))
+        let words = self.0.as_deref().map_or(&[][..], |words| &words[..numbers.end.div_ceil(64).min(WORDS)]);
+        let mut index = numbers.start / 64;
+        let mut rest = words.get(index).map_or(0, |word| word & (u64::MAX << (numbers.start % 64)));
+        std::iter::from_fn(move || {
+            while rest == 0 {
+                index += 1;
+                rest = *words.get(index)?;
+            }
+            let number = 64 * index + rest.trailing_zeros() as usize;
+            // This clears the lowest bit.
+            rest &= rest - 1;
+            Slot::new(number as u16).filter(|_| number < numbers.end)
+        })
     }
 
     /// Returns the bitmap as 64-bit words. Slot 0 is the lowest bit of the first word.

@@ -16,12 +16,16 @@ use crate::resp::error::ErrorExt;
 use crate::resp::requester::Requester;
 use crate::runtime::MemoryPermit;
 use crate::security::Right;
-use crate::types::{Database, Filter, Key, Kind, Listing, Position, Scope, SlotSet, glob, integer, splitmix};
+use crate::types::{
+    Database, Filter, Key, Kind, Listing, Position, Scope, Slot, SlotSet, glob, integer, splitmix,
+};
 
 /// Minimum and maximum number of keys per `SCAN` page. Small pages are inefficient, because each page
 /// requires a request to every member. Redis defines `COUNT` as a hint, so the requested count can be clamped
 /// to this range.
 const PAGE_KEYS: [usize; 2] = [1000, 50_000];
+/// The number of slots that each attempt of `RANDOMKEY` searches.
+const RANDOM_SLOTS: [usize; 3] = [2, 64, Slot::COUNT as usize];
 /// The per-key memory overhead in a reply.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
@@ -143,10 +147,20 @@ pub(super) fn randomkey(call: &mut Call<'_, '_>) -> Planned {
     let mut search = Search::new(call, b"*")?;
     let random = splitmix::mix(search.requester.edge.node.clock.uptime().as_nanos() as u64);
     Plan::sequential(async move {
-        for first in [Position::new(random >> 12), Some(Position::START)] {
-            let mut next = first;
-            while let Some(first) = next.filter(|_| search.found.is_empty()) {
-                next = search.page(first, PAGE_KEYS[0]).await?;
+        let start = Position::new(random >> 12).unwrap_or(Position::START);
+        let all = search.filter.slots.clone();
+        // In a full cache, a few slots have a key.
+        for count in RANDOM_SLOTS {
+            if !search.found.is_empty() {
+                break;
+            }
+            search.filter.slots =
+                all.within(start.slot()..usize::MAX).chain(all.iter()).take(count).collect();
+            for first in [Some(start), Some(Position::START)] {
+                let mut next = first;
+                while let Some(first) = next.filter(|_| search.found.is_empty()) {
+                    next = search.page(first, PAGE_KEYS[0]).await?;
+                }
             }
         }
         let index = (random as usize).checked_rem(search.found.len());
