@@ -292,7 +292,7 @@ bench-memory: dist ## Measure resident memory per entry, and check that the memo
 bench-client: dist ## Measure the SDK's overhead against Redis, from a separate program; needs redis-server
 	$(BENCH) client
 
-bench-redis: dist ## Benchmark the Redis protocol: CPU against Redis in a full cache, flushing ten million keys, abusive clients, and failover in six languages; needs root and redis-server. FLAGS="commands --core" takes two minutes
+bench-redis: dist ## Benchmark the Redis protocol: CPU against Redis in a full cache, flushing ten million keys, abusive clients, and failover in six languages; needs root, redis-server and haproxy. FLAGS="commands --core" takes two minutes
 	ulimit -n 16384 && $(BENCH) redis -- $(FLAGS)
 	$(if $(FLAGS),,TEST_BINARY=$(TEST_BINARY) python3 -B tests/compat/redis/failures.py)
 

@@ -17,6 +17,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use shoal_commands::{Flags, Spec};
 use shoal_kit::baseline::{Pair, Server};
 use shoal_kit::cluster::Cluster;
 use shoal_kit::full::keys;
@@ -29,6 +30,9 @@ use shoal_types::Slot;
 const ROUND: Duration = Duration::from_millis(700);
 /// The speed of a shared machine changes within a second. Resolving a few percent takes many short rounds.
 const SHORT_ROUND: Duration = Duration::from_millis(80);
+/// The ratio to Redis from which the sweep lists a command, and the highest that it allows.
+const CLIFF: f64 = 8.0;
+const SWEEP_LIMIT: f64 = 12.0;
 
 /// The memory of each of the three nodes.
 #[derive(Clone, Copy, PartialEq)]
@@ -204,9 +208,9 @@ pub(super) fn run() -> bool {
     let groups = rows.chunk_by(|left, right| left.memory == right.memory);
     if base.is_empty() && server.is_empty() {
         println!(
-            "| Command | Redis, µs | With `WAIT 1` | shoal | Range | Limit | Cluster port | Rate \
+            "| Command | Redis, µs | With `WAIT 1` | With HAProxy | shoal | Range | Limit | Cluster port | Rate \
              | Redis p50 / p99, ms | shoal p50 / p99, ms |\n|{}",
-            " --- |".repeat(10)
+            " --- |".repeat(11)
         );
         return groups.filter(|rows| !compare_with_redis(rows)).count() == 0;
     }
@@ -227,12 +231,54 @@ pub(super) fn run() -> bool {
     true
 }
 
+/// Runs each line of `sweep.txt`, and prints those that cost more than [`CLIFF`] times what they cost in Redis.
+pub(super) fn sweep() -> bool {
+    let mut setup = "";
+    let mut rows = Vec::new();
+    for line in include_str!("sweep.txt").lines().filter(|line| !line.is_empty() && !line.starts_with("//")) {
+        match line.strip_prefix("given ") {
+            Some(command) => setup = command,
+            None => rows.push(Row { keys: 500, ..row(line, setup, line) }),
+        }
+    }
+    // Redis 7.0 has no `DELIFEQ`.
+    for spec in Spec::all().filter(|spec| !spec.flags.contains(Flags::INTERNAL) && spec.name != "delifeq") {
+        let mut words = rows.iter().flat_map(|row| row.commands.split([' ', ',']));
+        assert!(words.any(|word| word.eq_ignore_ascii_case(spec.name)), "sweep.txt lacks {}", spec.name);
+    }
+    let redis = Pair::with_memory((3 * SMALL.mib) << 20);
+    let cluster = SMALL.start(&binary());
+    let targets = [Target::at(redis.primary.address, redis.pids()), Target::plain_port(&cluster)];
+    targets.iter().for_each(|target| SMALL.fill(target.routes[0]));
+    let mut ratios = Measurements::default();
+    println!("| Command | Redis, µs | shoal ÷ Redis |\n| --- | --- | --- |");
+    for (number, row) in rows.iter().enumerate() {
+        let mut results: [Results; 2] = Default::default();
+        for index in [0, 1, 1, 0].into_iter().cycle().take(2 * flag("--rounds", 3)) {
+            round(row, &number.to_string(), &targets[index], SHORT_ROUND, &mut results[index]);
+        }
+        let ratio = results[1].cpu_us.divided_by(&results[0].cpu_us).median();
+        if ratio > CLIFF {
+            println!("| {} | {:.1} | {ratio:.1} |", row.name, results[0].cpu_us.median());
+        }
+        ratios.add(ratio);
+    }
+    println!(
+        "{} rows: median {:.1}, maximum {:.1}, limit {SWEEP_LIMIT}",
+        rows.len(),
+        ratios.median(),
+        ratios.max()
+    );
+    ratios.max() <= SWEEP_LIMIT
+}
+
 /// Prints `rows`, which have the same memory. Returns whether they are within their limits.
 fn compare_with_redis(rows: &[Row]) -> bool {
     let memory = rows[0].memory;
     let redis = Pair::with_memory((3 * memory.mib) << 20);
     let cluster = memory.start(&binary());
     let hot = cluster.key_owned_by(2);
+    let proxy = redis.start_proxy();
     let has_all_columns = !has_flag("--core");
     let mut passed = true;
     for row in rows {
@@ -242,17 +288,18 @@ fn compare_with_redis(rows: &[Row]) -> bool {
         let targets = [
             Some(at_redis()),
             (has_all_columns && !row.commands.contains("GET")).then(|| Target { waits: true, ..at_redis() }),
+            has_all_columns.then(|| Target::at(proxy.address, [redis.pids(), vec![proxy.pid()]].concat())),
             Some(Target::plain_port(&cluster)),
             (has_all_columns && row.width == 1 && !row.commands.contains("EVAL"))
                 .then(|| Target::cluster_port(&cluster)),
         ];
-        let mut results: [Results; 4] = Default::default();
+        let mut results: [Results; 5] = Default::default();
         for _ in 0..flag("--rounds", 5) {
             for (target, results) in targets.iter().zip(&mut results) {
                 target.iter().for_each(|target| round(row, &hot, target, ROUND, results));
             }
         }
-        let [redis, waiting, shoal, cluster_port] = &results;
+        let [redis, waiting, proxied, shoal, cluster_port] = &results;
         let cell = |ratio: f64| if ratio.is_finite() { format!("{ratio:.2}") } else { "–".into() };
         let cpu = |of: &Results, to: &Results| cell(of.cpu_us.divided_by(&to.cpu_us).median());
         let latency =
@@ -262,6 +309,7 @@ fn compare_with_redis(rows: &[Row]) -> bool {
             row.name.into(),
             format!("{:.1}", redis.cpu_us.median()),
             cpu(waiting, redis),
+            cpu(proxied, redis),
             format!("**{}**", cpu(shoal, redis)),
             format!("{:.2} to {:.2}", ratios.min(), ratios.max()),
             cell(row.limit),
@@ -402,11 +450,7 @@ fn unit(row: &Row, hot: &str, first: usize) -> Vec<String> {
 }
 
 fn first_key(commands: &str, hot: &str, number: usize) -> String {
-    expand(
-        commands.split(' ').nth(1).expect("row should have a key").split(',').next().unwrap_or_default(),
-        hot,
-        number,
-    )
+    expand(commands.split(' ').nth(1).unwrap_or_default().split(',').next().unwrap_or_default(), hot, number)
 }
 
 fn expand(command: &str, hot: &str, number: usize) -> String {

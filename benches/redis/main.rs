@@ -1,7 +1,7 @@
 //! Benchmarks the Redis API: CPU usage compared with Redis, a large flush, and the impact of abusive clients.
 //!
-//! To select benchmarks, pass one or more of `cpu`, `commands`, `collections`, `publish`, `transactions`, `flush` and `abuse`. The run fails if a benchmark misses
-//! its performance target.
+//! To select benchmarks, pass one or more of `cpu`, `commands`, `sweep`, `collections`, `publish`, `transactions`, `flush` and `abuse`.
+//! The run fails if a benchmark misses its performance target.
 
 mod abuse;
 mod collections;
@@ -20,9 +20,10 @@ use shoal_kit::resp::{connect, encode};
 /// Runs one benchmark, and returns whether it met its performance targets.
 type Benchmark = fn() -> bool;
 
-const BENCHMARKS: [(&str, Benchmark); 7] = [
+const BENCHMARKS: [(&str, Benchmark); 8] = [
     ("cpu", cpu::run),
     ("commands", commands::run),
+    ("sweep", commands::sweep),
     ("collections", collections::run),
     ("publish", publish::run),
     ("transactions", transactions::run),

@@ -44,6 +44,22 @@ impl Pair {
         vec![self.primary.process.id(), self.replica.process.id()]
     }
 
+    /// Starts HAProxy in front of the primary, which gives the pair one address.
+    pub fn start_proxy(&self) -> Server {
+        let address = unused_address();
+        let directory = TempDir::new();
+        let path = directory.path("haproxy.cfg");
+        let timeouts = "timeout connect 5s\ntimeout client 1h\ntimeout server 1h";
+        let config = format!(
+            "global\nmaxconn 400\nlisten redis\nmode tcp\n{timeouts}\nbind {address}\nserver primary {}\n",
+            self.primary.address
+        );
+        std::fs::write(&path, config).expect("directory should be writable");
+        let process = Process::of(Command::new("haproxy").arg("-f").arg(path));
+        assert!(poll(WAIT_TIMEOUT, || connect(address).is_ok()), "haproxy is not listening on {address}");
+        Server { address, process, _directory: directory }
+    }
+
     /// Kills the primary and promotes the replica, as Sentinel would.
     pub fn fail_over(&mut self) {
         self.primary.process.kill();
