@@ -1,12 +1,13 @@
 //! The memory that all shards share, and the choice of the shard that evicts.
 //!
 //! A shard that needs room evicts its own oldest entry if that is about as old as the oldest of the store. Otherwise it
-//! exceeds the budget, and the writer evicts from the other shards once it has released its lock.
+//! exceeds the budget, and the writer evicts from the other shards once it has released its lock. Many expired entries in any
+//! shard go first.
 //!
 //! Invariant: no thread holds the locks of two shards.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
 
 use shoal_types::{Moment, UptimeMs};
 
@@ -28,6 +29,8 @@ pub(super) struct Budget {
     totals: [AtomicUsize; Usage::ALL.len()],
     /// For each shard, a lower bound on the last use of its evictable entries, as [`Moment::as_ms`].
     oldest: Box<[AtomicI64]>,
+    /// For each shard, the uptime from which a sweep may be worthwhile.
+    pub(super) sweep_at: Box<[AtomicU64]>,
     /// Whether a shard has left an eviction to another.
     pub(super) is_exceeded: AtomicBool,
 }
@@ -54,6 +57,7 @@ impl Budget {
             reads: Reads::default(),
             totals: <_>::default(),
             oldest: (0..shards).map(|_| NEVER.into()).collect(),
+            sweep_at: (0..shards).map(|_| UptimeMs::NEVER.0.into()).collect(),
             is_exceeded: false.into(),
         }
     }
@@ -78,8 +82,11 @@ impl Budget {
         }
     }
 
-    /// Notes a new evictable entry. The caller must have locked the shard.
-    pub(super) fn note_use(&self, shard: usize, used_at: Moment) {
+    /// Notes a new evictable entry, and when to sweep its list. The caller must have locked the shard.
+    pub(super) fn note_use(&self, shard: usize, used_at: Moment, sweep_at: UptimeMs) {
+        if sweep_at.0 < self.sweep_at[shard].load(Relaxed) {
+            self.sweep_at[shard].store(sweep_at.0, Relaxed);
+        }
         if used_at.as_ms() < self.oldest[shard].load(Relaxed) {
             self.set_oldest(shard, Some(used_at));
         }
@@ -96,9 +103,19 @@ impl Budget {
         (ms != NEVER).then(|| (Moment::from_ms(ms), shard))
     }
 
-    /// Returns whether an entry is among the least recently used of the store.
-    pub(super) fn is_old(&self, used_at: Moment, now: UptimeMs) -> bool {
-        self.oldest().is_none_or(|(oldest, _)| used_at - oldest.age_ms(now) / AGE_SHARE <= oldest)
+    /// Returns the shard that should free memory next.
+    pub(super) fn next_shard(&self, now: UptimeMs) -> Option<usize> {
+        self.due_for_sweep(now).or_else(|| Some(self.oldest()?.1))
+    }
+
+    fn due_for_sweep(&self, now: UptimeMs) -> Option<usize> {
+        self.sweep_at.iter().position(|ms| ms.load(Relaxed) <= now.0)
+    }
+
+    /// Returns whether an entry is among the next that the store should evict.
+    pub(super) fn is_next(&self, used_at: Moment, now: UptimeMs) -> bool {
+        self.due_for_sweep(now).is_none()
+            && self.oldest().is_none_or(|(oldest, _)| used_at - oldest.age_ms(now) / AGE_SHARE <= oldest)
     }
 }
 
@@ -117,7 +134,7 @@ impl Store {
     pub(super) fn trim(&self, now: UptimeMs, evicted: &dyn Fn(usize)) {
         self.budget.is_exceeded.store(false, Relaxed);
         while self.bytes() > self.budget.entry_bytes_max()
-            && let Some((_, shard)) = self.budget.oldest()
+            && let Some(shard) = self.budget.next_shard(now)
         {
             self.lock(shard).trim(now);
             evicted(shard);

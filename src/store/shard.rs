@@ -393,22 +393,22 @@ impl Shard {
                 return self.decline(key, &item, reported_idle_ms(&item, now));
             }
             if !self.make_space(now) {
-                self.needs_others = self.budget.oldest().is_some();
+                self.needs_others = self.budget.next_shard(now).is_some();
                 break;
             }
         }
-        if is_evictable {
-            self.budget.note_use(self.number, used_at);
-        }
         self.slots.add(&item);
-        self.tables[table].insert(key.position(), item);
+        let sweep_at = self.tables[table].insert(key.position(), item);
+        if is_evictable {
+            self.budget.note_use(self.number, used_at, sweep_at);
+        }
         // Check the budget again, because a hash table may have grown unexpectedly. hashbrown marks the
         // buckets of removed items as deleted, and these markers can force a table to grow before it is full.
         while !self.needs_others && self.total(Usage::Entries) > self.budget.bytes_max() {
             let is_alone = is_evictable && self.tables[EVICTABLE].len() == 1;
             if is_alone || !self.make_space(now) {
                 self.tables[table].compact(key.position());
-                self.needs_others = self.budget.oldest().is_some_and(|(_, shard)| shard != self.number);
+                self.needs_others = self.budget.next_shard(now).is_some_and(|shard| shard != self.number);
                 break;
             }
         }
@@ -423,10 +423,13 @@ impl Shard {
     /// Sweeps an LRU list if that is worthwhile, and otherwise evicts one entry. Returns `false` if this shard has
     /// none of the oldest.
     fn make_space(&mut self, now: UptimeMs) -> bool {
-        if self.tables[EVICTABLE].is_between_evictions() && self.sweep(Sweep::Dense, now).is_some() {
-            return true;
+        if self.budget.sweep_at[self.number].load(Relaxed) <= now.0 {
+            if self.sweep(Sweep::Dense, now).is_some() {
+                return true;
+            }
+            self.budget.sweep_at[self.number].store(self.tables[EVICTABLE].dense_at().0, Relaxed);
         }
-        if !self.publish_oldest().is_some_and(|used_at| self.budget.is_old(used_at, now)) {
+        if !self.publish_oldest().is_some_and(|used_at| self.budget.is_next(used_at, now)) {
             return false;
         }
         let Some(item) = self.tables[EVICTABLE].take_oldest() else { return false };

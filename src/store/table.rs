@@ -154,8 +154,8 @@ impl Table {
         self.starts.get(self.list_at(position) + 1).copied()
     }
 
-    /// Inserts an item. The key must not already be present.
-    pub(super) fn insert(&mut self, position: Position, item: Item) {
+    /// Inserts an item. The key must not already be present. Returns [`Table::dense_at`] for its list.
+    pub(super) fn insert(&mut self, position: Position, item: Item) -> UptimeMs {
         self.bytes += item.cost();
         self.len += 1;
         let list = self.list_at(position);
@@ -169,6 +169,7 @@ impl Table {
                 self.evicting.1 = 0;
             }
         }
+        self.lists[list].dense_at()
     }
 
     /// Removes and returns an item.
@@ -225,10 +226,9 @@ impl Table {
         (moved, next)
     }
 
-    /// Returns whether the current batch of evictions is finished. Callers use this to run expensive checks
-    /// once per batch instead of once per eviction.
-    pub(super) fn is_between_evictions(&self) -> bool {
-        self.evicting.1 == 0
+    /// Returns the time from which [`Sweep::Dense`] scans a list.
+    pub(super) fn dense_at(&self) -> UptimeMs {
+        self.lists.iter().map(List::dense_at).min().unwrap_or(UptimeMs::NEVER)
     }
 
     fn list_to_evict(&mut self) -> Option<usize> {
@@ -390,10 +390,12 @@ impl List {
     }
 
     fn is_due(&self, sweep: Sweep, now: UptimeMs) -> bool {
-        let is_dense = || {
-            self.expiries.len() * VISITS_PER_EXPIRY >= self.lru.len() && self.expiries.peek() <= Some(&now)
-        };
-        self.first_expiry <= now && (sweep == Sweep::All || is_dense())
+        self.first_expiry <= now && (sweep == Sweep::All || self.dense_at() <= now)
+    }
+
+    fn dense_at(&self) -> UptimeMs {
+        let has_enough = self.expiries.len() * VISITS_PER_EXPIRY >= self.lru.len();
+        self.expiries.peek().copied().filter(|_| has_enough).unwrap_or(UptimeMs::NEVER)
     }
 
     fn push(&mut self, item: Item) {
