@@ -25,16 +25,16 @@ const FEW_ENTRIES: usize = 100;
 pub(crate) async fn run(shards: Arc<Shards>) {
     let Context { store, clock, .. } = &*shards.context;
     let mut next_shard = 0;
-    let mut buffer_bytes = 0;
+    let mut lock_bytes = 0;
     loop {
         let next_tick = Instant::now() + PERIOD;
         store.tick(clock.uptime_ms());
-        let old_bytes = std::mem::take(&mut buffer_bytes);
+        let old_bytes = std::mem::take(&mut lock_bytes);
         for mut shard in shards.iter() {
             shard.tick();
-            buffer_bytes += shard.buffer_bytes();
+            lock_bytes += shard.lock_bytes();
         }
-        store.resize_buffer(old_bytes, buffer_bytes, clock.uptime_ms());
+        store.resize_buffer(old_bytes, lock_bytes, clock.uptime_ms());
         maintain_transactions(&shards);
         shards.memory.measure();
         repeat(next_tick, || store.resize(clock.uptime_ms()).then_some(1)).await;

@@ -1,8 +1,8 @@
 //! Transfers a large collection in pieces, while clients change it. The learner keeps a *prefix* of its elements, and
 //! applies the deltas to that. Its digest says how long the prefix is, so the primary keeps no state.
 //!
-//! Invariant: a prefix has the first elements of the value that its version identifies. Only a whole value reaches the
-//! store, as an entry of a chunk, so a lost, late or repeated piece costs only time.
+//! Invariant: a prefix has the first elements of the value that its version identifies. Only a whole value is
+//! stored, as an entry of a chunk, so a lost, late or repeated piece costs only time.
 
 use std::collections::BTreeMap;
 
@@ -29,8 +29,11 @@ pub(crate) struct Piece {
 }
 
 /// The collections that a shard has received in part.
-#[derive(Default)]
-pub(crate) struct Prefixes(BTreeMap<Key, (Version, Sequence)>);
+pub(crate) struct Prefixes {
+    by_key: BTreeMap<Key, (Version, Sequence)>,
+    /// The size above which the store drops a collection.
+    bytes_max: usize,
+}
 
 impl Piece {
     /// Takes about `bytes` bytes for a learner that has had `known` elements, and at least one more.
@@ -49,24 +52,34 @@ impl Piece {
             len: all.len(),
         }
     }
+
+    /// Estimates the memory of the elements before this piece.
+    pub(crate) fn arrived_cost(&self) -> usize {
+        (self.cost / self.len.max(1)).saturating_mul(self.start)
+    }
 }
 
 impl Prefixes {
-    /// Adds a piece, and returns the entry if that is complete.
+    pub(crate) fn new(bytes_max: usize) -> Prefixes {
+        Prefixes { by_key: BTreeMap::new(), bytes_max }
+    }
+
+    /// Adds a piece, and returns the entry if that is complete, or already so large that the store will drop it.
     pub(crate) fn add(&mut self, Piece { key, entry, start, len, .. }: &Piece) -> Option<Entry> {
-        let old = self.0.remove(key).filter(|(version, _)| *version == entry.version);
+        let old = self.by_key.remove(key).filter(|(version, _)| *version == entry.version);
         let (_, prefix) =
-            self.0.entry(key.clone()).or_insert(old.unwrap_or((entry.version, Sequence::default())));
+            self.by_key.entry(key.clone()).or_insert(old.unwrap_or((entry.version, Sequence::default())));
         let elements = entry.value.clone().into_bytes();
         if let Some(known) = prefix.len().checked_sub(*start) {
             prefix.splice(prefix.len()..prefix.len(), packed::split_at(&elements, known).1);
         }
-        (prefix.len() == *len).then(|| Entry { value: prefix.clone().into(), ..entry.without_value() })
+        (prefix.len() == *len || prefix.packed_bytes() > self.bytes_max)
+            .then(|| Entry { value: prefix.clone().into(), ..entry.without_value() })
     }
 
     /// Follows a write that gives `key` the version `new`.
     pub(crate) fn apply(&mut self, key: &Key, delta: &Delta, new: Version) {
-        if let Some((version, prefix)) = self.0.get_mut(key)
+        if let Some((version, prefix)) = self.by_key.get_mut(key)
             && delta.base == Some(*version)
         {
             delta.apply_to_prefix(prefix);
@@ -76,16 +89,16 @@ impl Prefixes {
 
     /// Returns the number of elements in each prefix of `slot`.
     pub(crate) fn lengths(&self, slot: Slot) -> Vec<(Key, usize)> {
-        let own = self.0.iter().filter(|(key, _)| key.slot() == slot);
+        let own = self.by_key.iter().filter(|(key, _)| key.slot() == slot);
         own.map(|(key, (_, prefix))| (key.clone(), prefix.len())).collect()
     }
 
     pub(crate) fn retain(&mut self, is_kept: impl Fn(&Key) -> bool) {
-        self.0.retain(|key, _| is_kept(key));
+        self.by_key.retain(|key, _| is_kept(key));
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.0.values().map(|(_, prefix)| prefix.memory_bytes()).sum()
+        self.by_key.values().map(|(_, prefix)| prefix.memory_bytes()).sum()
     }
 }
 
@@ -108,7 +121,7 @@ mod tests {
             let mut below = |end: usize| numbers.next().unwrap() as usize % end;
             let value = packed::from_iter((0..300_u64).map(u64::to_le_bytes)).into();
             let mut entry = Entry { value, ..Entry::empty(Kind::List, Version::new(0, 0)) };
-            let mut prefixes = Prefixes::default();
+            let mut prefixes = Prefixes::new(usize::MAX);
             let received = (1000..1200_u64).find_map(|time| {
                 let known = prefixes.lengths(key.slot()).first().map_or(0, |(_, len)| *len);
                 let start = below(entry.value.to_sequence().len() + 1);

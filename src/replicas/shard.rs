@@ -124,7 +124,7 @@ impl Shards {
                 answers: BTreeMap::new(),
                 held: BTreeMap::new(),
                 released: SlotSet::empty(),
-                prefixes: Prefixes::default(),
+                prefixes: Prefixes::new(context.store.collection_bytes_max()),
                 version_time: 0,
                 last_barrier: 0,
                 now: UptimeMs::default(),
@@ -504,7 +504,7 @@ impl Shard<'_> {
     /// [`Refusal::Overloaded`].
     pub fn check_lock_memory(&self) -> Result<(), Refusal> {
         let store = &self.shards.context.store;
-        if 2 * self.state.streams.lock_bytes() * store.shards() < store.bytes_max() {
+        if 2 * self.lock_bytes() * store.shards() < store.bytes_max() {
             Ok(())
         } else {
             Err(Refusal::Overloaded)
@@ -593,9 +593,8 @@ impl Shard<'_> {
         self.await_verdict(request, ordered, answer);
     }
 
-    /// Returns the memory of locks, intents and unfinished transfers.
-    pub(crate) fn buffer_bytes(&self) -> usize {
-        self.state.streams.lock_bytes() + self.state.prefixes.memory_bytes()
+    pub(crate) fn lock_bytes(&self) -> usize {
+        self.state.streams.lock_bytes()
     }
 
     /// Returns `None` if the base of a delta is gone.
@@ -680,6 +679,7 @@ impl Shard<'_> {
         let Context { view, config, routes, .. } = &*self.shards.context;
         let State { prefixes, streams, .. } = &mut *self.state;
         prefixes.retain(|key| streams.has_replica(key.slot()) && !routes.read().is_serving(key.slot()));
+        self.store.set_partial(prefixes.memory_bytes());
         for slot in mem::take(&mut self.state.released).iter() {
             match (self.state.streams.has_replica(slot), view.load().owners(slot).contains(&config.me)) {
                 (true, _) => {}
@@ -718,7 +718,7 @@ impl Shard<'_> {
             if !self.shards.memory.admits(chunk, &self.store, self.now) {
                 return;
             }
-            transfer::assemble(&self.store, &mut self.state.prefixes, chunk);
+            transfer::assemble(&mut self.store, &mut self.state.prefixes, chunk);
         }
         self.is_eviction = match &message.body {
             Body::Append(record, _) => matches!(record.change, Change::Remove(_)),
@@ -811,9 +811,10 @@ impl Shard<'_> {
             }
             Output::Install(slot, chunk) => {
                 self.observe(chunk.entries.version_time);
-                transfer::install(&mut self.store, slot, &chunk, self.now);
                 let is_ahead = |key: &Key| chunk.next.is_some_and(|next| next <= key.position().into());
                 self.state.prefixes.retain(|key| key.slot() != slot || is_ahead(key));
+                self.store.set_partial(self.state.prefixes.memory_bytes());
+                transfer::install(&mut self.store, slot, &chunk, self.now);
                 self.shards.memory.check_full(&self.store);
             }
             Output::Release(slot) => self.state.released.insert(slot),

@@ -126,7 +126,7 @@ pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> 
 }
 
 /// Replaces the pieces of a chunk with their entries. If one is incomplete, the chunk ends before it instead.
-pub(crate) fn assemble(store: &ShardGuard<'_>, prefixes: &mut Prefixes, chunk: &mut Chunk<Cache>) {
+pub(crate) fn assemble(store: &mut ShardGuard<'_>, prefixes: &mut Prefixes, chunk: &mut Chunk<Cache>) {
     for piece in std::mem::take(&mut chunk.entries.pieces) {
         // A record may have brought the whole value. One that is replaced often would otherwise never arrive.
         let stored = store.base(&piece.key).filter(|stored| stored.version == piece.entry.version);
@@ -135,6 +135,7 @@ pub(crate) fn assemble(store: &ShardGuard<'_>, prefixes: &mut Prefixes, chunk: &
             None => chunk.next = Some(piece.key.position().into()),
         }
     }
+    store.set_partial(prefixes.memory_bytes());
 }
 
 pub(crate) fn install(store: &mut ShardGuard<'_>, slot: Slot, chunk: &Chunk<Cache>, now: UptimeMs) {
@@ -221,10 +222,13 @@ impl MemoryState {
         let is_volatile = self.context.store.policy() == EvictionPolicy::VolatileLru;
         let whole = chunk.entries.new.iter().map(|(key, entry, _)| (entry, cost_of(key, entry)));
         let costs = whole.chain(chunk.entries.pieces.iter().map(|piece| (&piece.entry, piece.cost)));
+        let arrived: usize = chunk.entries.pieces.iter().map(Piece::arrived_cost).sum();
         let protected = costs.clone().filter(|(entry, _)| is_volatile && entry.expiry.is_none());
         let needed = if Some(protected.map(|(_, cost)| cost).sum()) > shard.protected_room() {
             Memory::Exhausted
-        } else if costs.map(|(_, cost)| cost).sum::<usize>() > shard.free_bytes().saturating_sub(reserved) {
+        } else if costs.map(|(_, cost)| cost).sum::<usize>().saturating_sub(arrived)
+            > shard.free_bytes().saturating_sub(reserved)
+        {
             Memory::Evicting
         } else {
             return true;

@@ -49,6 +49,7 @@ pub struct Shard {
     /// The shard's part of each total of the budget, indexed by [`Usage`].
     published: [usize; Usage::ALL.len()],
     reserved_bytes: usize,
+    partial_bytes: usize,
     /// Whether other shards must evict for the writes since the shard was locked.
     needs_others: bool,
     defrag: Arc<Defrag>,
@@ -80,6 +81,7 @@ impl Shard {
             budget,
             published: <_>::default(),
             reserved_bytes: 0,
+            partial_bytes: 0,
             needs_others: false,
             defrag,
             grown_bytes: 0,
@@ -148,6 +150,13 @@ impl Shard {
     #[inline]
     pub fn set_reserved(&mut self, bytes: usize) {
         self.reserved_bytes = bytes;
+    }
+
+    /// Sets the memory of the entries that have arrived only in part. They displace others like whole ones.
+    pub fn set_partial(&mut self, bytes: usize) {
+        let grown_bytes = bytes.saturating_sub(std::mem::replace(&mut self.partial_bytes, bytes));
+        self.grown_bytes += grown_bytes;
+        self.needs_others |= grown_bytes > 0;
     }
 
     /// Checks the writes of one client request before the primary orders them. Returns whether they add data.
@@ -326,7 +335,7 @@ impl Shard {
 
     fn own(&self, usage: Usage) -> usize {
         match usage {
-            Usage::Entries => self.tables.iter().map(Table::bytes).sum(),
+            Usage::Entries => self.tables.iter().map(Table::bytes).sum::<usize>() + self.partial_bytes,
             Usage::Protected => self.tables[PROTECTED].bytes(),
             Usage::Reserved => self.reserved_bytes,
         }
