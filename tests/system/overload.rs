@@ -272,9 +272,9 @@ fn statistics_do_not_count_what_others_have() {
 fn command_that_takes_too_long_fails_and_frees_its_slot() {
     let node = start(&["--request-timeout", "1s"]);
     let mut client = Client::connect(node.address);
-    // Each lookup in this set passes over all of its members.
-    client.add_all("SADD long", (0..128).map(|number| format!("{number:02100}")));
-    let reply = client.query(&format!("SREM long {:02100}{}", 0, " absent".repeat(400_000)));
+    client.add_all("SADD long", (0..128).map(|number| number.to_string()));
+    let members = String::from_iter((0..400_000).map(|number| format!(" {number}")));
+    let reply = client.query(&format!("SADD long{members}"));
     // Which limit comes first depends on the load of the machine.
     assert!(
         matches!(&reply, Reply::Error(text) if text.contains("CPU time") || text.starts_with("TRYAGAIN")),
