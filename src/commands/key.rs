@@ -52,7 +52,12 @@ fn rename(txn: &mut Txn, call: &Call, replaces: bool) -> Result<bool, Error> {
 fn export(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
     let value = txn.get(call.key()).map(|entry| entry.value.clone());
     if let Some(Value::Tree(tree)) = &value {
-        txn.check_reply(tree.packed_bytes())?;
+        if !txn.fits_in_frame(tree.packed_bytes()) {
+            return Err(Error::too_large(format!(
+                "collection of {} bytes is too large to use with keys of other slots; give them the same hash tag",
+                tree.packed_bytes()
+            )));
+        }
         txn.spend(tree.packed_bytes())?;
     }
     Ok(value.map(Value::into_bytes).into())

@@ -390,7 +390,10 @@ impl Txn {
         if result.is_empty() {
             return self.replace(key, kind, result);
         }
-        self.check_length(kind, result.packed_bytes())?;
+        // A collection from a node with more memory must be able to shrink.
+        if self.get(key).is_none_or(|entry| entry.value.len() < result.packed_bytes()) {
+            self.check_length(kind, result.packed_bytes())?;
+        }
         let id = self.id;
         self.change(key, |row| {
             row.entry.get_or_insert_with(|| Entry::empty(kind, id)).value = result.into();

@@ -119,7 +119,7 @@ pub struct NodeArgs {
     /// only entries with a TTL, and rejects writes once entries without a TTL fill its memory
     #[arg(long, value_name = "POLICY", default_value = "allkeys-lru", env = "SHOAL_EVICTION_POLICY")]
     pub eviction_policy: EvictionPolicy,
-    /// Maximum size of a string, or of a member of a collection: 1B to 1GiB
+    /// Maximum size of a string, and of each argument of a command: 1B to 1GiB
     #[arg(long, value_name = "SIZE", default_value = "8MiB", env = "SHOAL_MAX_VALUE_SIZE")]
     pub max_value_size: ValueSize,
     /// Failure detection profile. The lan profile declares an unresponsive node dead after about 1 s. The

@@ -17,7 +17,7 @@ use shoal_types::{Delta, Entry, Key, Kind, Position, Scope, Slot, Splice, Versio
 use smallvec::SmallVec;
 
 use crate::outcome::{Outcome, Refusal};
-use crate::pieces::Piece;
+use crate::pieces::{Piece, Wanted};
 
 const LONG_STRING_BYTES: usize = 1 << 20;
 /// See [`discounted`].
@@ -126,8 +126,8 @@ pub struct Digest {
     pub(crate) present: Vec<u64>,
     /// The end of the range, unless that is the end of the slot.
     pub(crate) end: Option<Position>,
-    /// The collections of which it has only the first elements, each with their number.
-    pub(crate) prefixes: Vec<(Key, usize)>,
+    /// The collections of which it has only the first elements.
+    pub(crate) prefixes: Vec<(Key, Wanted)>,
 }
 
 /// What the primary has in a range.

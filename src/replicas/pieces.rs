@@ -5,13 +5,16 @@
 //! stored, as an entry of a chunk, so a lost, late or repeated piece costs only time.
 
 use std::collections::BTreeMap;
+use std::mem::replace;
 
 use serde::{Deserialize, Serialize};
 use shoal_store::cost_of;
 use shoal_types::{Delta, Entry, Key, Sequence, Slot, Version, packed};
 
 /// Clients can shorten a prefix while its digest is on its way, so a piece repeats `1 / OVERLAP_SHARE` of its size.
-const OVERLAP_SHARE: usize = 8;
+const OVERLAP_SHARE: usize = 4;
+/// The range of a piece's size without that overlap. It doubles while clients undo most of the progress, as in a busy queue.
+pub(crate) const PIECE_BYTES: [usize; 2] = [256 << 10, 16 << 20];
 
 /// Consecutive elements of a collection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -28,16 +31,34 @@ pub(crate) struct Piece {
     pub(crate) cost: usize,
 }
 
+/// A learner's request for a piece.
+#[derive(Clone, Copy, Debug, Hash, Serialize, Deserialize)]
+pub(crate) struct Wanted {
+    /// The number of elements that it has.
+    known: usize,
+    bytes: usize,
+}
+
 /// The collections that a shard has received in part.
-pub(crate) struct Prefixes {
-    by_key: BTreeMap<Key, (Version, Sequence)>,
-    /// The size above which the store drops a collection.
-    bytes_max: usize,
+#[derive(Default)]
+pub(crate) struct Prefixes(BTreeMap<Key, Prefix>);
+
+struct Prefix {
+    version: Version,
+    elements: Sequence,
+    /// The number of elements that were missing after the last piece.
+    missing: usize,
+    piece_bytes: usize,
+}
+
+impl Wanted {
+    pub(crate) const FIRST: Wanted = Wanted { known: 0, bytes: PIECE_BYTES[0] };
 }
 
 impl Piece {
-    /// Takes about `bytes` bytes for a learner that has had `known` elements, and at least one more.
-    pub(crate) fn new(key: Key, entry: &Entry, idle_ms: u64, known: usize, bytes: usize) -> Piece {
+    /// Takes the wanted elements, and at least one new one.
+    pub(crate) fn new(key: Key, entry: &Entry, idle_ms: u64, Wanted { known, bytes }: Wanted) -> Piece {
+        let bytes = bytes.min(PIECE_BYTES[1]);
         let all = entry.value.to_sequence();
         let known = known.min(all.len());
         let start = known - count_within(all.iter_back(0..known), bytes / OVERLAP_SHARE);
@@ -60,45 +81,51 @@ impl Piece {
 }
 
 impl Prefixes {
-    pub(crate) fn new(bytes_max: usize) -> Prefixes {
-        Prefixes { by_key: BTreeMap::new(), bytes_max }
-    }
-
-    /// Adds a piece, and returns the entry if that is complete, or already so large that the store will drop it.
+    /// Adds a piece, and returns the entry if that is complete.
     pub(crate) fn add(&mut self, Piece { key, entry, start, len, .. }: &Piece) -> Option<Entry> {
-        let old = self.by_key.remove(key).filter(|(version, _)| *version == entry.version);
-        let (_, prefix) =
-            self.by_key.entry(key.clone()).or_insert(old.unwrap_or((entry.version, Sequence::default())));
-        let elements = entry.value.clone().into_bytes();
-        if let Some(known) = prefix.len().checked_sub(*start) {
-            prefix.splice(prefix.len()..prefix.len(), packed::split_at(&elements, known).1);
+        let empty = Prefix {
+            version: entry.version,
+            elements: Sequence::default(),
+            missing: usize::MAX,
+            piece_bytes: PIECE_BYTES[0],
+        };
+        let Prefix { version, elements, missing, piece_bytes } = self.0.entry(key.clone()).or_insert(empty);
+        if replace(version, entry.version) != entry.version {
+            *elements = Sequence::default();
         }
-        (prefix.len() == *len || prefix.packed_bytes() > self.bytes_max)
-            .then(|| Entry { value: prefix.clone().into(), ..entry.without_value() })
+        let new = entry.value.clone().into_bytes();
+        if let Some(known) = elements.len().checked_sub(*start) {
+            elements.splice(elements.len()..elements.len(), packed::split_at(&new, known).1);
+        }
+        let before = replace(missing, len.saturating_sub(elements.len()));
+        if before.saturating_sub(*missing) <= packed::iter(&new).count() / 2 {
+            *piece_bytes = PIECE_BYTES[1].min(2 * *piece_bytes);
+        }
+        (elements.len() == *len).then(|| Entry { value: elements.clone().into(), ..entry.without_value() })
     }
 
     /// Follows a write that gives `key` the version `new`.
     pub(crate) fn apply(&mut self, key: &Key, delta: &Delta, new: Version) {
-        if let Some((version, prefix)) = self.by_key.get_mut(key)
-            && delta.base == Some(*version)
-        {
-            delta.apply_to_prefix(prefix);
-            *version = new;
+        if let Some(prefix) = self.0.get_mut(key).filter(|prefix| delta.base == Some(prefix.version)) {
+            delta.apply_to_prefix(&mut prefix.elements);
+            prefix.version = new;
         }
     }
 
-    /// Returns the number of elements in each prefix of `slot`.
-    pub(crate) fn lengths(&self, slot: Slot) -> Vec<(Key, usize)> {
-        let own = self.by_key.iter().filter(|(key, _)| key.slot() == slot);
-        own.map(|(key, (_, prefix))| (key.clone(), prefix.len())).collect()
+    pub(crate) fn wanted(&self, slot: Slot) -> Vec<(Key, Wanted)> {
+        let own = self.0.iter().filter(|(key, _)| key.slot() == slot);
+        own.map(|(key, prefix)| {
+            (key.clone(), Wanted { known: prefix.elements.len(), bytes: prefix.piece_bytes })
+        })
+        .collect()
     }
 
     pub(crate) fn retain(&mut self, is_kept: impl Fn(&Key) -> bool) {
-        self.by_key.retain(|key, _| is_kept(key));
+        self.0.retain(|key, _| is_kept(key));
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.by_key.values().map(|(_, prefix)| prefix.memory_bytes()).sum()
+        self.0.values().map(|prefix| prefix.elements.memory_bytes()).sum()
     }
 }
 
@@ -114,6 +141,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn queue_arrives_although_each_round_trip_pops_more_than_the_first_piece() {
+        let key = Key::parse("queue").unwrap();
+        let items = |count| packed::from_iter(vec![vec![7; 50_000]; count]);
+        let version = Version::new(0, 0);
+        let entry =
+            Entry { value: Sequence::new(&items(200).into()).into(), ..Entry::empty(Kind::List, version) };
+        let splices = vec![Splice::new(0..8, <_>::default()), Splice::new(192..192, items(8).into())];
+        let rotation = Delta { base: Some(version), splices };
+        let mut prefixes = Prefixes::default();
+        assert!((0..20).any(|_| {
+            let wanted = prefixes.wanted(key.slot()).first().map_or(Wanted::FIRST, |(_, wanted)| *wanted);
+            prefixes.apply(&key, &rotation, version);
+            prefixes.add(&Piece::new(key.clone(), &entry, 0, wanted)).is_some()
+        }));
+    }
+
+    #[test]
     fn collection_arrives_intact_despite_changes_and_lost_messages() {
         let key = Key::parse("list").unwrap();
         for seed in 0..200_u64 {
@@ -121,9 +165,9 @@ mod tests {
             let mut below = |end: usize| numbers.next().unwrap() as usize % end;
             let value = packed::from_iter((0..300_u64).map(u64::to_le_bytes)).into();
             let mut entry = Entry { value, ..Entry::empty(Kind::List, Version::new(0, 0)) };
-            let mut prefixes = Prefixes::new(usize::MAX);
+            let mut prefixes = Prefixes::default();
             let received = (1000..1200_u64).find_map(|time| {
-                let known = prefixes.lengths(key.slot()).first().map_or(0, |(_, len)| *len);
+                let known = prefixes.wanted(key.slot()).first().map_or(0, |(_, wanted)| wanted.known);
                 let start = below(entry.value.to_sequence().len() + 1);
                 let inserted = packed::from_iter(vec![time.to_le_bytes(); below(9)]);
                 let splices = vec![Splice::new(start..start + below(9), inserted.into())];
@@ -133,7 +177,9 @@ mod tests {
                 if below(30) > 0 {
                     prefixes.apply(&key, &delta, entry.version);
                 }
-                (below(10) > 0).then(|| prefixes.add(&Piece::new(key.clone(), &entry, 0, known, 300)))?
+                (below(10) > 0).then(|| {
+                    prefixes.add(&Piece::new(key.clone(), &entry, 0, Wanted { known, bytes: 300 }))
+                })?
             });
             assert_eq!(received, Some(entry), "seed {seed}");
         }

@@ -28,7 +28,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use crate::context::{Context, ToShards};
 use crate::outcome::{Answer, Outcome, Refusal, Retry};
 use crate::payload::{Cache, DataMessage, Effect, Effects, Recorded, Victim, key_hash};
-use crate::pieces::Prefixes;
+use crate::pieces::{PIECE_BYTES, Piece, Prefixes};
 use crate::transfer::{self, Fetch, MemoryState};
 
 /// The number of commands after which requests get their turn on a worker.
@@ -124,7 +124,7 @@ impl Shards {
                 answers: BTreeMap::new(),
                 held: BTreeMap::new(),
                 released: SlotSet::empty(),
-                prefixes: Prefixes::new(context.store.collection_bytes_max()),
+                prefixes: Prefixes::default(),
                 version_time: 0,
                 last_barrier: 0,
                 now: UptimeMs::default(),
@@ -701,7 +701,12 @@ impl Shard<'_> {
             .entries
             .new
             .extract_if(.., |(_, entry, _)| outbox.is_too_large(fetch.learner, entry.value.len()));
-        for (key, entry, idle_ms) in too_large {
+        let pieces = chunk.entries.pieces.extract_if(.., |piece| {
+            outbox.is_too_large(fetch.learner, piece.entry.value.len().saturating_sub(PIECE_BYTES[1]))
+        });
+        for (key, entry, idle_ms) in
+            too_large.chain(pieces.map(|piece| (piece.key, piece.entry, piece.idle_ms)))
+        {
             self.step(Input::Remove(fetch.slot, Victim { key, version: entry.version, idle_ms }));
         }
         chunk.entries.version_time = self.state.version_time;
@@ -718,7 +723,12 @@ impl Shard<'_> {
             if !self.shards.memory.admits(chunk, &self.store, self.now) {
                 return;
             }
-            transfer::assemble(&mut self.store, &mut self.state.prefixes, chunk);
+            transfer::assemble(
+                &mut self.store,
+                &mut self.state.prefixes,
+                chunk,
+                self.shards.context.store.bytes_max(),
+            );
         }
         self.is_eviction = match &message.body {
             Body::Append(record, _) => matches!(record.change, Change::Remove(_)),
@@ -815,6 +825,9 @@ impl Shard<'_> {
                 self.state.prefixes.retain(|key| key.slot() != slot || is_ahead(key));
                 self.store.set_partial(self.state.prefixes.memory_bytes());
                 transfer::install(&mut self.store, slot, &chunk, self.now);
+                let too_large =
+                    |Piece { key, entry, .. }| Dropped { key, version: entry.version, idle_ms: 0 };
+                self.state.dropped.extend(chunk.entries.pieces.into_iter().map(too_large));
                 self.shards.memory.check_full(&self.store);
             }
             Output::Release(slot) => self.state.released.insert(slot),

@@ -18,11 +18,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::context::Context;
 use crate::payload::{Cache, Digest, Entries, fingerprint};
-use crate::pieces::{Piece, Prefixes};
+use crate::pieces::{PIECE_BYTES, Piece, Prefixes, Wanted};
 use crate::shard::Shards;
 
 /// A chunk of this size takes no further entry. A larger collection is sent in pieces.
-const CHUNK_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = PIECE_BYTES[0];
 /// If two replicas differ by less about an entry's last use, that is only the delay of messages.
 const MISSED_USE_MS: u64 = 250;
 /// How far a sender may be ahead of its rate limit, and how long it waits for a congested stream.
@@ -90,7 +90,7 @@ pub(crate) fn digest(
     let mut present =
         Vec::from_iter(listed.iter().map(|entry| fingerprint(entry.key.position(), entry.version)));
     present.sort_unstable();
-    Digest { present, end, prefixes: prefixes.lengths(slot) }
+    Digest { present, end, prefixes: prefixes.wanted(slot) }
 }
 
 pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> Chunk<Cache> {
@@ -115,9 +115,13 @@ pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> 
             if entry.kind == Kind::String || entry.value.len() <= CHUNK_BYTES {
                 entries.new.push((key, entry, idle_ms));
             } else {
-                let known =
-                    fetch.digest.prefixes.iter().find(|(other, _)| *other == key).map_or(0, |(_, len)| *len);
-                entries.pieces.push(Piece::new(key, &entry, idle_ms, known, CHUNK_BYTES));
+                let wanted = fetch
+                    .digest
+                    .prefixes
+                    .iter()
+                    .find(|(other, _)| *other == key)
+                    .map_or(Wanted::FIRST, |(_, wanted)| *wanted);
+                entries.pieces.push(Piece::new(key, &entry, idle_ms, wanted));
             }
         }
     }
@@ -125,9 +129,15 @@ pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> 
     Chunk { cursor: fetch.cursor, next: end.map(u64::from), entries }
 }
 
-/// Replaces the pieces of a chunk with their entries. If one is incomplete, the chunk ends before it instead.
-pub(crate) fn assemble(store: &mut ShardGuard<'_>, prefixes: &mut Prefixes, chunk: &mut Chunk<Cache>) {
-    for piece in std::mem::take(&mut chunk.entries.pieces) {
+/// Replaces the pieces of a chunk with their entries. If one is incomplete, the chunk ends before it instead. Those of
+/// an entry larger than `bytes_max` remain.
+pub(crate) fn assemble(
+    store: &mut ShardGuard<'_>,
+    prefixes: &mut Prefixes,
+    chunk: &mut Chunk<Cache>,
+    bytes_max: usize,
+) {
+    for piece in chunk.entries.pieces.extract_if(.., |piece| piece.cost <= bytes_max) {
         // A record may have brought the whole value. One that is replaced often would otherwise never arrive.
         let stored = store.base(&piece.key).filter(|stored| stored.version == piece.entry.version);
         match stored.or_else(|| prefixes.add(&piece)) {

@@ -110,11 +110,6 @@ impl StoreConfig {
         let (memory_bytes_max, policy) = (resident_bytes_max / 16 * 15, EvictionPolicy::default());
         StoreConfig { memory_bytes_max, value_bytes_max, hash_seed, policy }
     }
-
-    /// A collection may take an eighth of the resident memory, or as much as a string.
-    fn collection_bytes_max(&self) -> usize {
-        self.value_bytes_max.max(self.memory_bytes_max / 15 * 2)
-    }
 }
 
 /// A thread-safe, in-memory store for a node's entries.
@@ -127,7 +122,6 @@ pub struct Store {
     defrag: Arc<Defrag>,
     heap: OnceLock<&'static dyn Heap>,
     value_bytes_max: usize,
-    collection_bytes_max: usize,
     policy: EvictionPolicy,
     /// Counts through the shards, which take turns in [`Store::free_flushed`].
     flush_cursor: AtomicUsize,
@@ -171,7 +165,6 @@ impl Store {
             defrag,
             heap: OnceLock::new(),
             value_bytes_max,
-            collection_bytes_max: config.collection_bytes_max(),
             policy,
             flush_cursor: AtomicUsize::new(0),
         }
@@ -228,9 +221,10 @@ impl Store {
         self.shards.iter().map(|shard| shard.lock().len()).sum()
     }
 
-    /// Returns the maximum size of a collection in bytes.
+    /// Returns the size to which clients may grow a collection: an eighth of the resident memory, or that of a string. The
+    /// store takes a larger one, because another replica can have more memory.
     pub fn collection_bytes_max(&self) -> usize {
-        self.collection_bytes_max
+        self.value_bytes_max.max(self.bytes_max() / 15 * 2)
     }
 
     /// Returns the maximum size of a string in bytes.

@@ -57,7 +57,6 @@ pub struct Shard {
     grown_bytes: usize,
     policy: EvictionPolicy,
     value_bytes_max: usize,
-    collection_bytes_max: usize,
     pub(super) statistics: Statistics,
     /// The large collections that were removed since the shard was locked.
     pub(super) garbage: Vec<Arc<Sequence>>,
@@ -87,7 +86,6 @@ impl Shard {
             grown_bytes: 0,
             policy: config.policy,
             value_bytes_max: config.value_bytes_max,
-            collection_bytes_max: config.collection_bytes_max(),
             statistics: Statistics::default(),
             garbage: Vec::new(),
         }
@@ -375,9 +373,9 @@ impl Shard {
         let check = |bytes, bytes_max| {
             if bytes > bytes_max { Err(StoreError::TooLarge { bytes, bytes_max }) } else { Ok(()) }
         };
-        let bytes_max =
-            if entry.kind == Kind::String { self.value_bytes_max } else { self.collection_bytes_max };
-        check(entry.value.len(), bytes_max)?;
+        if entry.kind == Kind::String {
+            check(entry.value.len(), self.value_bytes_max)?;
+        }
         check(cost, Table::item_bytes_max(self.budget.bytes_max()))
     }
 

@@ -187,3 +187,15 @@ fn collection_larger_than_a_frame_survives_a_join_and_a_kill_while_it_changes() 
         assert_eq!(client.query(&format!("ZRANK tag {:073}", first + rank)).integer(), rank as i64);
     }
 }
+
+#[test]
+fn replica_with_less_memory_keeps_a_collection_over_its_own_limit() {
+    let mut cluster = Cluster::start_with(1, &["--max-memory=64MiB", "--max-value-size=1MiB"]);
+    fill(&mut Client::connect(cluster[1].address), "RPUSH list", &"v".repeat(100), 30_000);
+    cluster.add(&["--max-memory=16MiB", "--max-value-size=1MiB"]);
+    cluster.wait_until_replicated(WAIT_TIMEOUT);
+    cluster.kill(1);
+    let replies =
+        Client::connect(cluster[2].address).pipeline(&["LPOP list", "RPUSH list more", "LLEN list"]);
+    assert!(matches!(&replies[1..], [Reply::Error(_), Reply::Integer(29_999)]), "{replies:?}");
+}
