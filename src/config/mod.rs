@@ -134,9 +134,8 @@ pub struct NodeArgs {
     pub request_timeout: RequestTimeout,
 
     /// CPU time that a script may use while other writes to its slot wait: 1ms to a quarter of --request-timeout
-    /// [default: a quarter of --request-timeout]
-    #[arg(long, value_name = "DURATION", env = "SHOAL_SCRIPT_TIMEOUT")]
-    pub script_timeout: Option<Span<1, 15_000>>,
+    #[arg(long, value_name = "DURATION", default_value = "50ms", env = "SHOAL_SCRIPT_TIMEOUT")]
+    pub script_timeout: Span<1, 15_000>,
 
     /// Number of threads that serve requests: 1 to 1024 [default: the container's CPU limit, or the number of CPUs]
     #[arg(long, value_name = "N", env = "SHOAL_THREADS")]
@@ -350,7 +349,7 @@ impl NodeArgs {
     /// The writes that wait behind a longer script could time out.
     fn script_timeout(&self) -> Result<Duration, ConfigError> {
         let time_max = self.request_timeout.duration() / 4;
-        let time = self.script_timeout.map_or(time_max, Span::duration);
+        let time = self.script_timeout.duration();
         if time > time_max {
             let reason = format!("expected at most {time_max:?}, a quarter of --request-timeout");
             return Err(invalid_flag("script-timeout", &format!("{time:?}"), reason));
