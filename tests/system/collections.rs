@@ -170,11 +170,9 @@ fn collection_larger_than_a_frame_survives_a_join_and_a_kill_while_it_changes() 
     let mut client = Client::connect(cluster[1].address);
     client.add_all("ZADD tag", (0..MEMBERS).map(|number| format!("{number} {number:073}")));
     let mut first = 0;
+    cluster.add(&["--max-memory", "2GiB"]);
     thread::scope(|scope| {
-        let joining = scope.spawn(|| {
-            cluster.add(&["--max-memory", "2GiB"]);
-            cluster.wait_until_replicated(3 * WAIT_TIMEOUT);
-        });
+        let joining = scope.spawn(|| cluster.wait_until_replicated(3 * WAIT_TIMEOUT));
         while !joining.is_finished() {
             client.set_up(&["ZPOPMIN tag".into(), format!("ZADD tag {0} {0:073}", first + MEMBERS)]);
             first += 1;

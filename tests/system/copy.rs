@@ -117,7 +117,7 @@ fn keys_that_cannot_be_copied_are_named_and_counted() {
     eval(&mut redis.client(), &[SMALL_KEYS, LARGE_KEYS].concat(), 50);
     let long = "k".repeat(1025);
     redis.client().pipeline(&["XADD a\nstream * f v", &format!("SET {long} v"), "SELECT 16", "SET high v"]);
-    let node = Node::start("node", &["--max-value-size", "300KiB"]);
+    let node = Node::start("node", &["--max-value-size", "300KiB", "--max-memory", "2400KiB"]);
     let summary = "50 copied, 0 already in the target, 0 expired, 8 failed";
     let output = copy(&[&url(redis.address), &url(node.address)], 1, summary);
     for text in
