@@ -1,4 +1,4 @@
-//! Measures the memory usage of entries: `make bench-memory`.
+//! Measures the memory usage of entries: `make bench NAME=memory`.
 //!
 //! Reports resident memory (RSS), minus the RSS of a process with an empty store. The program re-executes
 //! itself so that each case runs in a fresh process. The last cases measure a real node, filled over HTTP,

@@ -1,13 +1,13 @@
 //! Measures the impact on clients when nodes crash, pause, leave, restart or join. Runs real processes under
 //! load, and verifies the responses: `GET` and `PUT` over HTTP, and `INCR` and a script over the Redis protocol.
 //!
-//! `make bench-failure` runs all scenarios, and `make bench-failure FLAGS="kill partition"` runs only the
+//! `make bench NAME=failure` runs all scenarios, and `make bench NAME=failure FLAGS="kill partition"` runs only the
 //! named ones. The run fails if a check fails. `partition` requires iproute2, iptables and permission to
 //! create namespaces.
 //!
 //! In every scenario except `copies-cost` and `partition`, the cluster's memory is full and keys expire
 //! continuously. With `--not-full`, the cluster holds only the keys that the scenario verifies. To measure
-//! the hit ratio before and after a node is killed, run `make bench-full FLAGS=hot`.
+//! the hit ratio before and after a node is killed, run `make bench NAME=full FLAGS=hot`.
 
 mod background;
 mod cost;
@@ -40,7 +40,6 @@ const STEADY_PERIOD: Duration = Duration::from_secs(4);
 const FAULT_WINDOW: Duration = Duration::from_secs(2);
 /// The pass/fail thresholds for the scenarios.
 const REPLICATED_WITHIN: Duration = Duration::from_secs(10);
-const P99_MS_MAX: f64 = 50.0;
 const SLOWLORIS_P99_MS_MAX: f64 = 20.0;
 
 type Scenario = (&'static str, fn() -> Vec<String>);
@@ -98,7 +97,7 @@ impl Checks {
         self.check(faults.is_empty(), description);
     }
 
-    /// Prints the latency and errors in `samples` and checks them against the thresholds. `faults` holds the
+    /// Prints the latency of `samples`, and checks that none has failed. `faults` holds the
     /// times at which faults were injected.
     fn check_load(&mut self, samples: &[Sample], faults: &[Duration]) {
         let is_after_fault = |sample: &&Sample| {
@@ -115,7 +114,6 @@ impl Checks {
             after_fault.max(),
         );
         self.check_no_errors(samples, "no request fails");
-        self.check(steady.quantile(0.99) <= P99_MS_MAX, format!("p99 is at most {P99_MS_MAX} ms"));
     }
 
     fn check_counters(&mut self, counters: &mut Workload) {

@@ -1,5 +1,5 @@
 //! Checks the guarantees of a cluster whose memory is full, and measures its performance. The baseline is a
-//! Redis primary with one replica. Run with `make bench-full`.
+//! Redis primary with one replica. Run with `make bench NAME=full`.
 //!
 //! To run only some benchmarks, pass their names (see `ROWS` below). The run fails if a measurement exceeds
 //! its limit.

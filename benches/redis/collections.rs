@@ -1,9 +1,11 @@
 //! Compares the CPU time of adding a member to a large and to a small collection, in interleaved rounds. Only the
 //! additions are measured. Their members are removed between rounds, so that the sizes stay the same.
 
+use shoal_kit::baseline::Server;
 use shoal_kit::cluster::Cluster;
-use shoal_kit::measurements::Measurements;
+use shoal_kit::measurements::{Measurements, flag};
 use shoal_kit::node::Node;
+use shoal_kit::process::status_bytes;
 use shoal_kit::resp::Client;
 use shoal_types::splitmix;
 
@@ -13,6 +15,7 @@ const SIZES: [usize; 2] = [100, 500_000];
 const ROUNDS: usize = 300;
 const ADDED: usize = 20;
 const RATIO_MAX: f64 = 3.0;
+const BYTES_RATIO_MAX: f64 = 1.6;
 
 pub(super) fn run() -> bool {
     let cluster = Cluster::start_with(3, &["--max-memory=1GiB", "--max-value-size=64MiB"]);
@@ -50,6 +53,31 @@ pub(super) fn run() -> bool {
             large.median()
         );
         passed &= ratio <= RATIO_MAX;
+    }
+    passed
+}
+
+/// Compares the resident memory per key with that of `--server`, which is `redis-server` or `valkey-server`.
+pub(super) fn bytes() -> bool {
+    const KEYS: usize = 100_000;
+    let set = String::from_iter((0..10).map(|number| format!(" member:{number}")));
+    let sorted = String::from_iter((0..10).map(|number| format!(" 170000000{number} member:{number}")));
+    let string = format!(" {} EX 600", "v".repeat(64));
+    let mut passed = true;
+    for (command, arguments) in [("SADD", set), ("ZADD", sorted), ("SET", string)] {
+        let cluster = Cluster::start(1);
+        let server = Server::start_with(&flag("--server", "redis-server".to_string()), &[]);
+        let commands =
+            Vec::from_iter((0..KEYS).map(|number| format!("{command} key:{number:012}{arguments}")));
+        let [shoal, other] =
+            [(cluster[1].address, cluster[1].pid()), (server.address, server.pid())].map(|(address, pid)| {
+                let mut client = Client::connect(address);
+                let before = status_bytes(pid, "RssAnon:");
+                commands.chunks(100).for_each(|commands| client.set_up(commands));
+                (status_bytes(pid, "RssAnon:") - before) as f64 / KEYS as f64
+            });
+        println!("  {command}: {shoal:.0} and {other:.0} B per key; ratio {:.2}", shoal / other);
+        passed &= shoal / other <= BYTES_RATIO_MAX;
     }
     passed
 }

@@ -25,7 +25,7 @@ use shoal_kit::measurements::{Measurements, flag, has_flag};
 use shoal_kit::node::Node;
 use shoal_kit::process::binary;
 use shoal_kit::resp::{Client, Reply, encode, redis_port, slot_table};
-use shoal_types::Slot;
+use shoal_types::{Slot, splitmix};
 
 const ROUND: Duration = Duration::from_millis(700);
 /// The speed of a shared machine changes within a second. Resolving a few percent takes many short rounds.
@@ -33,6 +33,8 @@ const SHORT_ROUND: Duration = Duration::from_millis(80);
 /// The ratio to Redis from which the sweep lists a command, and the highest that it allows.
 const CLIFF: f64 = 8.0;
 const SWEEP_LIMIT: f64 = 12.0;
+/// The factor by which a basic command may exceed its goal.
+const TOLERANCE: f64 = 1.15;
 
 /// The memory of each of the three nodes.
 #[derive(Clone, Copy, PartialEq)]
@@ -70,7 +72,8 @@ impl Memory {
 }
 
 /// One row of the table. In its commands, `#` stands for a key number, `HOT` for a key whose primary is
-/// another node, `SCRIPT` for a rate limiter, and `*N` for a value of `N` bytes.
+/// another node, `SCRIPT` for a rate limiter, `HASH` for its SHA-1, `MIX` for one of [`MIX`],
+/// and `*N` for a value of `N` bytes.
 #[derive(Clone, Copy)]
 struct Row {
     name: &'static str,
@@ -89,6 +92,12 @@ struct Row {
     clients: usize,
     /// The highest allowed ratio to Redis.
     limit: f64,
+}
+
+impl Row {
+    fn has_scripts(&self) -> bool {
+        self.commands.contains("EVAL") || self.commands.starts_with("MIX")
+    }
 }
 
 const fn row(name: &'static str, setup: &'static str, commands: &'static str) -> Row {
@@ -111,28 +120,48 @@ const LIMITER: &str = "MULTI,INCR rate:#,EXPIRE rate:# 600,EXEC";
 const SCRIPT: &str =
     "local\tn=redis.call('incr',KEYS[1])if(n==1)then\tredis.call('expire',KEYS[1],600)end\treturn(n)";
 
+const SCRIPT_HASH: &str = "ce4fdabaa276960f824748e83ea0005a41913397";
+
+/// An application's commands with their percentages: 76% reads, and 7% scripts and transactions.
+const MIX: [(usize, &str); 8] = [
+    (66, "GET key:#"),
+    (10, "GET none:#"),
+    (9, "SET key:# *100 EX 600"),
+    (3, "INCR count:#"),
+    (3, "SET lock:# token NX PX 100"),
+    (2, "DEL lock:#"),
+    (4, "EVALSHA HASH 1 rate:#"),
+    (3, LIMITER),
+];
+
 const CORE_ROWS: &[Row] = &[
-    Row { limit: 1.85, ..row("GET", STORE, "GET key:#") },
+    Row { limit: 1.7 * TOLERANCE, ..row("GET", STORE, "GET key:#") },
     Row { limit: 2.0, ..row("GET miss", "", "GET none:#") },
-    Row { has_new_keys: true, limit: 2.8, ..row("SET EX, new key", "", "SET new:# *100 EX 600") },
-    Row { has_new_keys: true, limit: 3.4, ..row("SET NX EX, new key", "", "SET lock:# token NX EX 600") },
-    Row { has_new_keys: true, limit: 3.2, ..row("DEL", STORE, "DEL key:#") },
-    Row { keys: 2000, limit: 3.4, ..row("INCR, 2000 keys", "", "INCR count:#") },
-    Row { keys: 2000, depth: 16, limit: 4.5, ..row("INCR, 2000 keys × 16", "", "INCR count:#") },
+    Row { depth: 16, limit: 1.9 * TOLERANCE, ..row("GET × 16", STORE, "GET key:#") },
+    Row { width: 100, limit: 2.2 * TOLERANCE, ..row("MGET 100, hits", STORE, "MGET key:#") },
+    Row { has_new_keys: true, limit: 2.1 * TOLERANCE, ..row("SET EX, new key", "", "SET new:# *100 EX 600") },
+    Row {
+        has_new_keys: true,
+        limit: 2.6 * TOLERANCE,
+        ..row("SET NX EX, new key", "", "SET lock:# token NX EX 600")
+    },
+    Row { has_new_keys: true, limit: 2.6 * TOLERANCE, ..row("DEL", STORE, "DEL key:#") },
+    Row { keys: 2000, limit: 2.6 * TOLERANCE, ..row("INCR, 2000 keys", "", "INCR count:#") },
+    Row { keys: 2000, depth: 16, limit: 2.6 * TOLERANCE, ..row("INCR, 2000 keys × 16", "", "INCR count:#") },
+    Row { limit: 2.6 * TOLERANCE, ..row("MULTI INCR EXPIRE EXEC", "", LIMITER) },
+    Row { limit: 3.8 * TOLERANCE, ..row("EVALSHA of a rate limit", "", "EVALSHA HASH 1 rate:#") },
+    Row { limit: 2.3 * TOLERANCE, ..row("Mix", STORE, "MIX key:#") },
 ];
 
 const OTHER_ROWS: &[Row] = &[
     row("SET", "", STORE),
     Row { clients: 1, ..row("SET, one client", "", STORE) },
     row("INCR, one key", "", "INCR HOT"),
-    Row { limit: 5.0, ..row("MULTI INCR EXPIRE EXEC", "", LIMITER) },
-    row("EVAL of a rate limit", "", "EVAL SCRIPT 1 rate:#"),
+    Row { depth: 16, ..row("EVALSHA × 16", "", "EVALSHA HASH 1 rate:#") },
     Row { keys: 1000, ..row("ZADD, 1000 members", "", "ZADD {HOT}zset INCR 1 member:#") },
     Row { keys: 1000, ..row("HSET, 1000 fields", "", "HSET {HOT}hash field:# *20") },
     Row { keys: 1000, ..row("HGET, 1000 fields", "HSET {HOT}hash field:# *20", "HGET {HOT}hash field:#") },
-    Row { width: 100, ..row("MGET 100, hits", STORE, "MGET key:#") },
     Row { width: 100, ..row("MGET 100, misses", "", "MGET none:#") },
-    Row { depth: 16, ..row("GET × 16", STORE, "GET key:#") },
     Row { depth: 16, ..row("GET miss × 16", "", "GET none:#") },
     Row { depth: 16, ..row("SET × 16", "", STORE) },
     Row { depth: 16, limit: 6.0, ..row("INCR, one key × 16", "", "INCR HOT") },
@@ -290,8 +319,7 @@ fn compare_with_redis(rows: &[Row]) -> bool {
             (has_all_columns && !row.commands.contains("GET")).then(|| Target { waits: true, ..at_redis() }),
             has_all_columns.then(|| Target::at(proxy.address, [redis.pids(), vec![proxy.pid()]].concat())),
             Some(Target::plain_port(&cluster)),
-            (has_all_columns && row.width == 1 && !row.commands.contains("EVAL"))
-                .then(|| Target::cluster_port(&cluster)),
+            (has_all_columns && row.width == 1 && !row.has_scripts()).then(|| Target::cluster_port(&cluster)),
         ];
         let mut results: [Results; 5] = Default::default();
         for _ in 0..flag("--rounds", 5) {
@@ -383,6 +411,9 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
         }
         setups.into_iter().for_each(|(address, commands)| _ = Client::connect(address).retrying(commands));
     }
+    if row.has_scripts() {
+        Client::connect(target.routes[0]).query(&format!("SCRIPT LOAD {SCRIPT}"));
+    }
     let pipelines = pipelines(row, numbers, hot, target);
     let turns_max = match pipelines.values().map(Vec::len).min() {
         Some(fewest) if row.has_new_keys => fewest / row.clients.div_ceil(pipelines.len()),
@@ -392,12 +423,12 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
     let servers = pipelines.keys().enumerate().cycle().take(row.clients);
     let mut clients: Vec<_> =
         servers.map(|(server, address)| (server, Client::connect(*address), None)).collect();
-    let replies = row.depth * unit(row, hot, 0).len() + usize::from(target.waits);
+
     let (started, before, mut commands) = (Instant::now(), cpu_seconds(&target.pids), 0.0);
     for turn in 0.. {
         let is_running = turn < turns_max && started.elapsed() < duration;
-        for (server, client, sent_at) in &mut clients {
-            if let Some(sent_at) = Option::<Instant>::take(sent_at) {
+        for (server, client, sent) in &mut clients {
+            if let Some((sent_at, replies)) = Option::<(Instant, usize)>::take(sent) {
                 for reply in (0..replies).map(|_| client.reply()) {
                     assert!(!matches!(reply, Reply::Error(_)), "{}: {reply:?}", row.name);
                 }
@@ -405,8 +436,9 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
                 commands += row.depth as f64;
             }
             if is_running {
-                *sent_at = Some(Instant::now());
-                client.send(next[*server].next().expect("each server should have a pipeline"));
+                let (bytes, replies) = next[*server].next().expect("each server should have a pipeline");
+                *sent = Some((Instant::now(), *replies));
+                client.send(bytes);
             }
         }
         if !is_running {
@@ -417,21 +449,25 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
     results.per_second.add(commands / started.elapsed().as_secs_f64());
 }
 
-/// Encodes the row's pipelines for each of the target's addresses.
+/// Encodes the row's pipelines for each of the target's addresses. Each comes with its number of replies.
 fn pipelines(
     row: &Row,
     numbers: Range<usize>,
     hot: &str,
     target: &Target,
-) -> BTreeMap<SocketAddr, Vec<Vec<u8>>> {
-    let mut units: BTreeMap<_, Vec<Vec<u8>>> = BTreeMap::new();
+) -> BTreeMap<SocketAddr, Vec<(Vec<u8>, usize)>> {
+    let mut units: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for first in numbers.step_by(row.width) {
-        let unit =
-            unit(row, hot, first).iter().flat_map(|text| encode(&Vec::from_iter(text.split(' ')))).collect();
-        units.entry(target.address_for(&first_key(row.commands, hot, first))).or_default().push(unit);
+        units
+            .entry(target.address_for(&first_key(row.commands, hot, first)))
+            .or_default()
+            .push(unit(row, hot, first));
     }
-    let wait = if target.waits { encode(&["WAIT", "1", "0"]) } else { Vec::new() };
-    let join = |units: &[Vec<u8>]| [&units.concat()[..], &wait].concat();
+    let join = |units: &[Vec<String>]| {
+        let commands = units.iter().flatten().map(String::as_str).chain(target.waits.then_some("WAIT 1 0"));
+        let encoded = Vec::from_iter(commands.map(|text| encode(&Vec::from_iter(text.split(' ')))));
+        (encoded.concat(), encoded.len())
+    };
     units
         .into_iter()
         .map(|(address, units)| (address, units.chunks_exact(row.depth).map(join).collect()))
@@ -440,6 +476,13 @@ fn pipelines(
 
 /// Returns the commands that count as one, from the key number `first` on.
 fn unit(row: &Row, hot: &str, first: usize) -> Vec<String> {
+    if row.commands.starts_with("MIX") {
+        let mut choices =
+            MIX.into_iter().flat_map(|(percent, commands)| std::iter::repeat_n(commands, percent));
+        let commands =
+            choices.nth(splitmix::mix(first as u64) as usize % 100).expect("percentages should add up");
+        return unit(&Row { commands, ..*row }, hot, first);
+    }
     let repeat = |text| Vec::from_iter((first..first + row.width).map(|number| expand(text, hot, number)));
     let commands = row.commands.split(',').flat_map(|text| match text.split_once(' ') {
         None => vec![text.into()],
@@ -456,7 +499,11 @@ fn first_key(commands: &str, hot: &str, number: usize) -> String {
 fn expand(command: &str, hot: &str, number: usize) -> String {
     let word = |word: &str| match word.strip_prefix('*') {
         Some(bytes) => "v".repeat(bytes.parse().expect("size should be a number")),
-        None => word.replace("SCRIPT", SCRIPT).replace("HOT", hot).replace('#', &format!("{number:012}")),
+        None => word
+            .replace("SCRIPT", SCRIPT)
+            .replace("HASH", SCRIPT_HASH)
+            .replace("HOT", hot)
+            .replace('#', &format!("{number:012}")),
     };
     command.split(' ').map(word).collect::<Vec<_>>().join(" ")
 }

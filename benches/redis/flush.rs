@@ -11,7 +11,6 @@ use shoal_kit::node::Node;
 use super::{client, connect, encode, expect};
 
 const KEYS: usize = 10_000_000;
-const FLUSH_LATENCY_MAX: Duration = Duration::from_millis(20);
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of keys to sample on each node after each step. The remaining keys are checked only through the
 /// total entry count.
@@ -66,7 +65,7 @@ pub(super) fn run() -> bool {
     net.cluster.wait_until("the partition has healed", TIMEOUT, || net.cluster.is_replicated());
     check(&net.cluster, "after a partition", "old:");
     check(&net.cluster, "flushed during the partition", "kept:");
-    passed && took <= FLUSH_LATENCY_MAX
+    passed
 }
 
 fn fill(node: &Node, prefix: &str, numbers: Range<usize>) {

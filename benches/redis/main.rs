@@ -1,18 +1,19 @@
 //! Benchmarks the Redis API: CPU usage compared with Redis, a large flush, and the impact of abusive clients.
 //!
-//! To select benchmarks, pass one or more of `cpu`, `commands`, `sweep`, `collections`, `publish`, `transactions`, `flush` and `abuse`.
+//! To select benchmarks, pass one or more of `commands`, `sweep`, `collections`, `bytes`, `publish`, `transactions`, `flush` and `abuse`.
 //! The run fails if a benchmark misses its performance target.
 
 mod abuse;
 mod collections;
 mod commands;
-mod cpu;
+
 mod flush;
 mod publish;
 mod transactions;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::process::ExitCode;
 
 use shoal_kit::namespace;
 use shoal_kit::resp::{connect, encode};
@@ -21,17 +22,17 @@ use shoal_kit::resp::{connect, encode};
 type Benchmark = fn() -> bool;
 
 const BENCHMARKS: [(&str, Benchmark); 8] = [
-    ("cpu", cpu::run),
     ("commands", commands::run),
     ("sweep", commands::sweep),
     ("collections", collections::run),
+    ("bytes", collections::bytes),
     ("publish", publish::run),
     ("transactions", transactions::run),
     ("flush", flush::run),
     ("abuse", abuse::run),
 ];
 
-fn main() {
+fn main() -> ExitCode {
     let is_named = |name: &str| std::env::args().any(|argument| argument == name);
     let runs_all = !BENCHMARKS.iter().any(|(name, _)| is_named(name));
     let mut failed = Vec::new();
@@ -41,7 +42,11 @@ fn main() {
         }
         failed.extend((!run()).then_some(name));
     }
-    assert!(failed.is_empty(), "limits exceeded in {failed:?}");
+    if failed.is_empty() {
+        return ExitCode::SUCCESS;
+    }
+    eprintln!("limits exceeded in {failed:?}");
+    ExitCode::from(2)
 }
 
 /// Sends `commands` and asserts that the server returns exactly `replies`.

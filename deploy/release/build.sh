@@ -48,7 +48,9 @@ fetch_glibc() {
 compile() {
   rustup target add "$1-unknown-linux-gnu"
   # jemalloc aborts if the kernel's pages are larger than those it was built for, and arm64 kernels use up to 64 KiB.
-  AARCH64_UNKNOWN_LINUX_GNU_JEMALLOC_SYS_WITH_LG_PAGE=16 cargo zigbuild --locked --profile dist --target "$1-unknown-linux-gnu.$glibc"
+  # The profile covers no C code, and Zig's older LLVM may not read it.
+  RUSTFLAGS="${RUSTFLAGS:-} $(benches/pgo/flags.sh "$1-unknown-linux-gnu")" CFLAGS="-g0 -fno-profile-use" CXXFLAGS=-fno-profile-use \
+    AARCH64_UNKNOWN_LINUX_GNU_JEMALLOC_SYS_WITH_LG_PAGE=16 cargo zigbuild --locked --profile dist --target "$1-unknown-linux-gnu.$glibc"
 }
 
 # Collects the files that all architectures share.

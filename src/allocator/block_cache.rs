@@ -11,8 +11,8 @@ use std::alloc::{GlobalAlloc, Layout};
 use std::ops::RangeInclusive;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The sizes of the blocks that are cached. jemalloc's thread caches hold the smaller ones.
-const BLOCK_BYTES: RangeInclusive<usize> = (32 << 10) + 1..=2 << 20;
+/// The sizes of the blocks that are cached. Smaller ones share their pages.
+const BLOCK_BYTES: RangeInclusive<usize> = (14 << 10) + 1..=2 << 20;
 /// The limit on the total size of the cached blocks.
 const CACHE_BYTES_MAX: usize = 4 << 20;
 const BLOCKS_MAX: usize = CACHE_BYTES_MAX / *BLOCK_BYTES.start();
@@ -156,7 +156,7 @@ mod tests {
     fn blocks_are_reused_within_the_limit_and_keep_their_contents() {
         let (cache, layout) =
             (BlockCache::new(Checked::default()), |bytes| Layout::array::<u8>(bytes).unwrap());
-        let sizes = [1, 32 << 10, (32 << 10) + 1, 40 << 10, 100_000, 100_010, 2 << 20, (2 << 20) + 1];
+        let sizes = [1, 14 << 10, (14 << 10) + 1, 40 << 10, 100_000, 100_010, 2 << 20, (2 << 20) + 1];
         // SAFETY: each block is used within its size, and freed once.
         unsafe {
             for (old, new) in sizes.into_iter().flat_map(|old| sizes.map(|new| (old, new))) {

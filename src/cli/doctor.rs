@@ -125,7 +125,7 @@ fn remedy_for_error(problem: &Problem) -> &'static str {
         }
         (_, "TOOLARGE" | "too_large") => "send less at once, or raise the limit that the error names",
         ("refused", _) => {
-            "turn off the feature in the application, or keep it on Redis; docs/redis.md lists the commands"
+            "turn off the feature in the application, or keep it on Redis; docs/compatibility.md lists the commands"
         }
         ("denied", _) => "give the client a current API key with the rights and prefixes that it needs",
         ("closed", _) => {

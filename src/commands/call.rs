@@ -21,7 +21,7 @@ pub struct Call {
     pub(crate) spec: &'static Spec,
     keys: SmallVec<[Key; 1]>,
     /// The arguments after the name. Those that are keys are empty here.
-    arguments: Vec<Argument>,
+    arguments: SmallVec<[Argument; 1]>,
     /// Whether the call is skipped if the previous one failed.
     pub(crate) is_dependent: bool,
     /// The script that runs in place of the command.
@@ -37,7 +37,7 @@ pub struct Argument(#[serde(with = "wire::value")] pub Bytes);
 struct Unchecked {
     spec: &'static Spec,
     keys: SmallVec<[Key; 1]>,
-    arguments: Vec<Argument>,
+    arguments: SmallVec<[Argument; 1]>,
     is_dependent: bool,
     script: Option<Arc<Invocation>>,
 }
@@ -165,7 +165,7 @@ impl Call {
     /// Returns a command with [`KeyPositions::COUNTED`](crate::KeyPositions::COUNTED) for just one of its keys, unless
     /// that leaves too few arguments.
     pub(crate) fn narrowed_to(&self, key: &Key) -> Option<Call> {
-        let arguments = [&[Argument("1".into())], &self.arguments[self.keys.len()..]].concat();
+        let arguments = [&[Argument("1".into())], &self.arguments[self.keys.len()..]].concat().into();
         Call { keys: [key.clone()].into(), arguments, script: None, ..*self }.checked().ok()
     }
 

@@ -63,6 +63,9 @@ pub enum Abort {
     /// The program needs more work than it was allowed. The [`Txn`] must be discarded.
     #[error("the commands exceed their work allowance")]
     OverAllowance,
+    /// A script has kept others waiting for too long. The [`Txn`] must be discarded.
+    #[error("the node is overloaded")]
+    Overloaded,
     /// A script needs more than its slot. The [`Txn`] must be discarded.
     #[error("the script uses several slots")]
     CrossSlot,

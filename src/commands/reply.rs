@@ -278,7 +278,7 @@ impl Error {
         Error::with_code(
             code,
             format!(
-                "unknown subcommand '{given}' or wrong number of arguments. See docs/redis.md for the supported {name} subcommands."
+                "unknown subcommand '{given}' or wrong number of arguments. See docs/compatibility.md for the supported {name} subcommands."
             ),
         )
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use shoal_types::{Condition, Entry, Expiry, Key, Kind, NewValue, Splice, UnixMs, Version, integer};
+use smallvec::SmallVec;
 
 use crate::expiry::{Deadline, EX, PX, Unit};
 use crate::table::commands;
@@ -263,7 +264,9 @@ fn incrbyfloat(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
 /// Returns the sum and its decimal digits.
 pub(crate) fn integer_sum(old: i64, step: i64) -> Result<(i64, Bytes), Error> {
     let sum = old.checked_add(step).ok_or(Error::new("increment or decrement would overflow"))?;
-    Ok((sum, Bytes::copy_from_slice(itoa::Buffer::new().format(sum).as_bytes())))
+    // Unlike a copied slice, this needs no second allocation when replication shares it.
+    let digits = SmallVec::<[u8; 24]>::from_slice(itoa::Buffer::new().format(sum).as_bytes());
+    Ok((sum, Bytes::from_owner(digits)))
 }
 
 pub(crate) fn float_sum(old: f64, step: f64) -> Result<Bytes, Error> {

@@ -361,7 +361,7 @@ impl Txn {
 
     /// Replaces a string, and keeps its TTL and content type.
     pub(crate) fn update(&mut self, key: &Key, value: Bytes) -> Result<(), Error> {
-        let entry = self.get(key).cloned().unwrap_or_else(|| Entry::empty(Kind::String, self.id));
+        let entry = self.get(key).map_or_else(|| Entry::empty(Kind::String, self.id), Entry::without_value);
         self.insert(key, Entry { value: value.into(), ..entry })
     }
 

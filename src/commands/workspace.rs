@@ -14,13 +14,14 @@ use std::mem;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use shoal_types::{Condition, Delta, Entry, Key, Kind, Scope, UnixMs, Value, Version};
+use shoal_types::{Condition, Delta, Entry, Key, Kind, Scope, UnixMs, Value, Version, packed};
 use smallvec::SmallVec;
 
 use crate::list::ENDS;
 use crate::program::DryRun;
+use crate::string::float;
 use crate::txn::{self, is_shorter};
-use crate::{Abort, Allowance, Call, Context, Edit, Program, Replies, Reply, Tally, Txn};
+use crate::{Abort, Allowance, Call, Context, Edit, Program, Replies, Reply, Tally, Txn, format_double};
 
 /// A script that deletes more keys than this is a *bulk* script. Its further deletes take no lock, and are applied in
 /// batches of this size.
@@ -29,6 +30,9 @@ pub const BULK_DELETES: usize = 1000;
 const COPIED_BYTES_MAX: usize = 4 << 10;
 /// A dry run costs about as much as fetching this many bytes.
 const DRY_RUN_BYTES: usize = 16 << 10;
+/// A command with more large sources than this fetches them, which counts against its memory.
+const LOOKUPS_MAX: usize = 8;
+
 /// After this many trial runs, a script waits for each further key.
 const TRIALS_MAX: u32 = 4;
 /// The commands after which the first trial run ends, because an assumption can make a loop endless. Each further one
@@ -498,6 +502,86 @@ impl Workspace {
         kind_of(destination)
             .is_none_or(|other| other == kind)
             .then(|| Move { take, put: Some((put, destination.clone())) })
+    }
+
+    /// Returns a lookup for each omitted source of an intersection or a difference, if the members of a small source are the
+    /// only ones that can be in its result (semi-join; Bernstein and Chiu 1981).
+    pub fn lookups(&mut self, call: &Call) -> Option<Vec<Call>> {
+        let name = call.spec.name;
+        let sources = call.read_keys();
+        // Scores are combined in the order of the sets' sizes. That matters for three, and if a weight can make one NaN.
+        let has_plain_weights = || call.from(1).filter_map(|text| float(text)).all(f64::is_normal);
+        let bounds = match name {
+            "sinter" | "sinterstore" | "sintercard" | "zintercard" => sources,
+            "zinter" | "zinterstore" if sources.len() == 2 && has_plain_weights() => sources,
+            "sdiff" | "sdiffstore" | "zdiff" | "zdiffstore" => &sources[..1],
+            _ => return None,
+        };
+        let is_small = |key: &&Key| {
+            !self.is_omitted(key)
+                && self.row(key).entry(&self.txn).is_none_or(|entry| entry.value.len() <= COPIED_BYTES_MAX)
+        };
+        let members = self.members(bounds.iter().find(is_small)?)?;
+        let lookup = |key: &Key| {
+            let command = match self.row(key).entry(&self.txn)?.kind {
+                _ if call.written_keys().contains(key) => return None,
+                Kind::Set => "smismember",
+                Kind::SortedSet if name.starts_with('z') => "zmscore",
+                _ => return None,
+            };
+            Some(Call::new(command, key.clone(), members.clone()))
+        };
+        let omitted = BTreeSet::from_iter(sources.iter().filter(|key| self.is_omitted(key)));
+        (omitted.len() <= LOOKUPS_MAX).then(|| omitted.into_iter().map(lookup).collect())?
+    }
+
+    /// Runs `call` as if the keys of its [lookups](Workspace::lookups) had only the members that their `replies` show.
+    ///
+    /// # Errors
+    /// Like [`Workspace::run`].
+    pub fn run_with_lookups(
+        &mut self,
+        call: &Call,
+        lookups: &[Call],
+        replies: &[Reply],
+    ) -> Result<Reply, Abort> {
+        let mut originals = Vec::new();
+        for (lookup, reply) in lookups.iter().zip(replies) {
+            let Reply::Array(found) = reply else {
+                return Err(Abort::TooLarge(format!("a lookup has failed: {reply:?}")));
+            };
+            let mut arguments = Vec::new();
+            for (member, found) in lookup.from(2).zip(found) {
+                match found {
+                    Reply::Double(score) => arguments.extend([format_double(*score).into(), member.clone()]),
+                    Reply::Integer(1) => arguments.push(member.clone()),
+                    _ => {}
+                }
+            }
+            self.update(lookup.key(), |row| {
+                originals.push((row.changed.replace(Changed::deleted()), row.is_written));
+            });
+            if !arguments.is_empty() {
+                let add = if lookup.spec.name == "zmscore" { "zadd" } else { "sadd" };
+                self.run(&Call::new(add, lookup.key().clone(), arguments))?;
+            }
+        }
+        let reply = self.run(call)?.expect("no source should be omitted");
+        for (lookup, original) in lookups.iter().zip(originals) {
+            self.update(lookup.key(), |row| (row.changed, row.is_written) = original);
+        }
+        Ok(reply)
+    }
+
+    /// Returns the members of a set or a sorted set. An absent key gets an arbitrary one, because a lookup needs one.
+    fn members(&mut self, key: &Key) -> Option<Vec<Bytes>> {
+        let list = match self.row(key).entry(&self.txn).map(|entry| entry.kind) {
+            None => return Some(vec![Bytes::new()]),
+            Some(Kind::Set) => Call::new("smembers", key.clone(), []),
+            Some(_) => Call::new("zrange", key.clone(), ["0".into(), "-1".into()]),
+        };
+        let Reply::Packed(_, members) = self.run(&list).ok()?? else { return None };
+        Some(packed::iter(&members).map(|member| members.slice_ref(member)).collect())
     }
 
     fn program(&self, row: &Row, calls: Vec<Call>, earlier: Option<Edit>) -> Program {

@@ -23,6 +23,10 @@ const ENTRIES_PERCENT: usize = 67;
 /// [`BODY_MEMORY_RANGE`].
 const BODY_MEMORY_DIVISOR: usize = 6;
 const BODY_MEMORY_RANGE: [usize; 2] = [8 * MIB, 384 * MIB];
+/// By default, a value may take 1/64 of the available memory, clamped to [`VALUE_RANGE`]. The process needs room for four.
+const VALUE_DIVISOR: usize = 64;
+const VALUE_RANGE: [usize; 2] = [MIB, 8 * MIB];
+
 /// The default connection limit allows one connection per this many bytes of available memory.
 ///
 /// A connection uses from 17 KiB up to 39 KiB (with TLS and 16 KiB of headers). At the default limit,
@@ -162,6 +166,11 @@ fn bodies(available: AvailableMemory, given: Option<MaxMemory>) -> usize {
     (entries / BODY_MEMORY_DIVISOR).clamp(BODY_MEMORY_RANGE[0], BODY_MEMORY_RANGE[1])
 }
 
+/// Returns the default value of `--max-value-size`. It is rounded up to a power of two, so that similar nodes agree.
+pub(super) fn value_bytes(available: AvailableMemory) -> usize {
+    (available.bytes / VALUE_DIVISOR).clamp(VALUE_RANGE[0], VALUE_RANGE[1]).next_power_of_two()
+}
+
 /// Returns the default value of `--max-connections`.
 pub(super) fn connections(available: AvailableMemory) -> usize {
     (available.bytes / BYTES_PER_CONNECTION).clamp(CONNECTIONS_RANGE[0], CONNECTIONS_RANGE[1])
@@ -196,6 +205,14 @@ mod tests {
         memory
             .map(|all| [all.bytes, all.process_bytes].map(|bytes| bytes / MIB))
             .map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn default_value_size_follows_the_memory() {
+        assert_eq!(
+            [32, 100, 128, 256, 512, 4096].map(|mib| value_bytes(container(mib)) / MIB),
+            [1, 2, 2, 4, 8, 8]
+        );
     }
 
     #[test]

@@ -120,8 +120,9 @@ pub struct NodeArgs {
     #[arg(long, value_name = "POLICY", default_value = "allkeys-lru", env = "SHOAL_EVICTION_POLICY")]
     pub eviction_policy: EvictionPolicy,
     /// Maximum size of a string, and of each argument of a command: 1B to 1GiB
-    #[arg(long, value_name = "SIZE", default_value = "8MiB", env = "SHOAL_MAX_VALUE_SIZE")]
-    pub max_value_size: ValueSize,
+    /// [default: 1/64 of the available memory, between 1MiB and 8MiB]
+    #[arg(long, value_name = "SIZE", env = "SHOAL_MAX_VALUE_SIZE")]
+    pub max_value_size: Option<ValueSize>,
     /// Failure detection profile. The lan profile declares an unresponsive node dead after about 1 s. The
     /// fast profile takes about half as long. The relaxed profile takes longer and is intended for slow
     /// networks
@@ -133,9 +134,10 @@ pub struct NodeArgs {
     #[arg(default_value_if("detection", "relaxed", "4s"))]
     pub request_timeout: RequestTimeout,
 
-    /// CPU time that a script may use while other writes to its slot wait: 1ms to a quarter of --request-timeout
-    #[arg(long, value_name = "DURATION", default_value = "50ms", env = "SHOAL_SCRIPT_TIMEOUT")]
-    pub script_timeout: Span<1, 15_000>,
+    /// CPU time that a script may use while other writes to its slot wait: 1ms to the default
+    /// [default: a quarter of --request-timeout]
+    #[arg(long, value_name = "DURATION", env = "SHOAL_SCRIPT_TIMEOUT")]
+    pub script_timeout: Option<Span<1, 15_000>>,
 
     /// Number of threads that serve requests: 1 to 1024 [default: the container's CPU limit, or the number of CPUs]
     #[arg(long, value_name = "N", env = "SHOAL_THREADS")]
@@ -252,7 +254,7 @@ impl TryFrom<&NodeArgs> for Config {
         let advertise = addresses::advertised(args.advertise.as_ref(), listen, &seeds)?;
         let available = AvailableMemory::read();
         let body_bytes = args.limits.max_body_memory.map(Size::bytes);
-        let value_bytes_max = args.max_value_size.bytes();
+        let value_bytes_max = args.max_value_size.map_or_else(|| memory::value_bytes(available), Size::bytes);
         let memory_flags = MemoryFlags { entries: args.max_memory, body_bytes, value_bytes_max };
         let memory_limits @ MemoryLimits { entry_bytes, body_bytes, .. } = memory_flags.resolve(available);
         let limits = args.limits.resolve(body_bytes, memory::connections(available));
@@ -349,7 +351,7 @@ impl NodeArgs {
     /// The writes that wait behind a longer script could time out.
     fn script_timeout(&self) -> Result<Duration, ConfigError> {
         let time_max = self.request_timeout.duration() / 4;
-        let time = self.script_timeout.duration();
+        let time = self.script_timeout.map_or(time_max, Span::duration);
         if time > time_max {
             let reason = format!("expected at most {time_max:?}, a quarter of --request-timeout");
             return Err(invalid_flag("script-timeout", &format!("{time:?}"), reason));

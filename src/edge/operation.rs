@@ -62,13 +62,10 @@ impl Edge {
         traces::record_route(route);
         let mut done = result?;
         self.node.metrics.record_operations(route, 1);
-        if let Some(bytes) = large_value_bytes(&done, will_send).filter(|_| !operation.is_write()) {
-            if let Some(held) = tenant.responses.try_reserve(bytes) {
-                done = attach_reservation(done, held);
-            } else {
-                done = Box::pin(self.read_again(tenant, operation, routing, done)).await?;
-                at = self.node.clock.now();
-            }
+        let is_sent = if let Outcome::Hit(entry) = &done.outcome { will_send(entry) } else { true };
+        if is_sent && done.outcome.memory_bytes() > SMALL_VALUE_BYTES && !operation.is_write() {
+            done = Box::pin(self.reserve_read(tenant, operation, routing, done)).await?;
+            at = self.node.clock.now();
         }
         Ok(Completed { done, at, in_flight })
     }
@@ -190,20 +187,18 @@ impl Edge {
         Ok(attach_reservation(done, held))
     }
 
-    /// Retries a read whose value did not fit in the response memory budget. Drops the value, waits for
-    /// memory, and reads the key again. This way, a waiting request does not hold a large value.
-    async fn read_again(
+    /// Reserves the memory of a large value that has been read.
+    async fn reserve_read(
         &self,
         tenant: &Tenant,
         operation: &Operation,
         routing: Routing,
         done: Done,
     ) -> Result<Done, NodeError> {
-        let bytes = large_value_bytes(&done, |_| true).unwrap_or_default();
-        drop(done);
-        let mut held = tenant.responses.reserve(bytes).await?;
-        let done = self.run(tenant, operation, routing).await?;
-        tenant.responses.grow(&mut held, large_value_bytes(&done, |_| true).unwrap_or_default()).await?;
+        let memory = tenant.read_budget(&self.node);
+        let bytes = |found: &Result<Done, _>| found.as_ref().map_or(0, |done| done.outcome.memory_bytes());
+        let done = memory.hold_or_repeat(Ok(done), || self.run(tenant, operation, routing), bytes).await??;
+        let held = memory.keep(done.outcome.memory_bytes());
         Ok(attach_reservation(done, held))
     }
 }
@@ -216,12 +211,6 @@ pub(crate) fn is_degraded(outcome: &Outcome) -> bool {
         | Outcome::Ran { degraded, .. } => *degraded,
         Outcome::Hit(_) | Outcome::Miss | Outcome::Verdict(_) => false,
     }
-}
-
-/// Returns the total size of the values in an outcome, if that is large and they will be sent to the client.
-fn large_value_bytes(done: &Done, will_send: impl Fn(&Entry) -> bool) -> Option<usize> {
-    let is_sent = || if let Outcome::Hit(entry) = &done.outcome { will_send(entry) } else { true };
-    Some(done.outcome.memory_bytes()).filter(|bytes| *bytes > SMALL_VALUE_BYTES && is_sent())
 }
 
 /// Ties the memory reservation to the last value, so that the reservation is released once that value has

@@ -136,7 +136,7 @@ impl Edge {
             NodeError::DecodeFailed(_) => "decode_failed",
             NodeError::NodeNotFound(_) => "node_not_found",
             NodeError::Joining(_) => "joining",
-            NodeError::Undecided(_) => "undecided",
+            NodeError::NoQuorum(_) | NodeError::Undecided(_) => "undecided",
             NodeError::OutOfMemory => "out_of_memory",
             NodeError::Overloaded(_)
             | NodeError::NeedsMemory(_)

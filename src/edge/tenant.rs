@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use tokio::sync::{Mutex, MutexGuard, Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{timeout, timeout_at};
 
 use super::bodies::{BodyLimiter, MakeRoom};
@@ -30,6 +30,9 @@ const GUARANTEED_BYTES: usize = 64 << 10;
 
 /// The number of scripts that a tenant may have in flight. It bounds their queue at a primary.
 const SCRIPTS_MAX: usize = 64;
+
+/// The number of scans of a few keys that a tenant may have in flight.
+const SAMPLES_MAX: u32 = 16;
 
 /// All tenants of a node.
 pub(crate) struct Tenants {
@@ -72,8 +75,8 @@ pub(crate) struct Tenant {
     operations: Account,
     /// The most that one batch reserves in `operations`, which is always available to the tenant.
     batch_bytes_max: usize,
-    /// Held while one page of a scan is read.
-    scanning: Mutex<()>,
+    /// A page of a scan takes all permits while it is read, and a sample takes one.
+    scanning: Semaphore,
     scan_timeout: Duration,
     pub(super) expensive: Turn,
     scripts: Semaphore,
@@ -177,7 +180,7 @@ impl Resources {
             },
             operations: budget.account(operations),
             batch_bytes_max,
-            scanning: Mutex::default(),
+            scanning: Semaphore::new(SAMPLES_MAX as usize),
             scan_timeout: limits.body_timeout,
             expensive: Turn::new(name),
             scripts: Semaphore::new(SCRIPTS_MAX),
@@ -216,10 +219,23 @@ impl Tenant {
     ///
     /// # Errors
     /// Returns [`NodeError::Overloaded`] if the wait times out.
-    pub(crate) async fn begin_scan(&self) -> Result<MutexGuard<'_, ()>, NodeError> {
-        timeout(self.scan_timeout, self.scanning.lock()).await.map_err(|_| {
-            NodeError::Overloaded("node overloaded: timed out behind other scans (--body-timeout)".into())
-        })
+    pub(crate) async fn begin_scan(&self) -> Result<SemaphorePermit<'_>, NodeError> {
+        self.wait_to_scan(SAMPLES_MAX).await
+    }
+
+    /// Like [`Tenant::begin_scan`], for a few keys of a random slot.
+    pub(crate) async fn begin_sample(&self) -> Result<SemaphorePermit<'_>, NodeError> {
+        self.wait_to_scan(1).await
+    }
+
+    async fn wait_to_scan(&self, permits: u32) -> Result<SemaphorePermit<'_>, NodeError> {
+        timeout(self.scan_timeout, self.scanning.acquire_many(permits))
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .ok_or_else(|| {
+                NodeError::Overloaded("node overloaded: timed out behind other scans (--body-timeout)".into())
+            })
     }
 
     /// Counts a script as in flight until the returned permit is dropped. Waits briefly for capacity.

@@ -76,9 +76,9 @@ impl Liveness {
     }
 
     /// Whether the request lane is idle or owes a response, so that it is time to probe it.
-    pub(super) fn needs_probe(&self) -> bool {
+    pub(super) fn needs_probe(&self, multiplier: u32) -> bool {
         let contact = Duration::from_millis(self.request_lane_contact_ms.load(Ordering::Relaxed));
-        self.epoch.elapsed() >= contact + IDLE_PROBE_PERIOD
+        self.epoch.elapsed() >= contact + IDLE_PROBE_PERIOD * multiplier
             || self.unanswered_since_ms.load(Ordering::Relaxed) != NEVER
     }
 
@@ -166,7 +166,7 @@ mod tests {
             assert_eq!(peer.last_usable(), asked_at + waited.min(REQUEST_LANE_GRACE));
         }
         peer.record_contact(Lane::Requests);
-        assert!(peer.last_usable() == Instant::now() && !peer.needs_probe());
+        assert!(peer.last_usable() == Instant::now() && !peer.needs_probe(1));
     }
 
     #[tokio::test(start_paused = true)]

@@ -16,6 +16,8 @@ use super::frame::{self, FrameError};
 const PREFIX_BYTES: usize = 8;
 /// The spare capacity before a message is encoded. Most messages fit in it.
 const SPARE_BYTES: usize = 512;
+/// The capacity of a new part. The allocator reuses blocks of one size, whereas a growing buffer takes page faults.
+const PART_BYTES: usize = 4 << 10;
 /// Larger values are kept by reference.
 const COPIED_BYTES_MAX: usize = 4 << 10;
 /// Maximum decoded size of a message without its values.
@@ -34,7 +36,7 @@ pub struct Packet {
     bytes: Rope,
 }
 
-/// The reason a packet cannot be decoded. None of its messages is returned.
+/// The reason a packet cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum PacketError {
     /// The packet ends in the middle of a message.
@@ -62,9 +64,9 @@ impl Packet {
     /// # Panics
     /// Panics if the message's `Serialize` implementation fails.
     pub fn push(&mut self, message: &impl Serialize) {
+        self.bytes.reserve();
         let tail = &mut self.bytes.tail;
         let start = tail.len();
-        tail.reserve(if start == 0 { 4 * SPARE_BYTES } else { SPARE_BYTES });
         tail.put_bytes(0, PREFIX_BYTES);
         let values =
             frame::append_head(tail, message, self.created_at).expect("message should be serializable");
@@ -92,17 +94,33 @@ impl Packet {
     /// # Errors
     /// See [`PacketError`].
     pub fn decode<T: DeserializeOwned>(self) -> Result<Vec<T>, PacketError> {
+        let mut all = Vec::new();
+        self.decode_in_parts(usize::MAX, |messages| all = std::mem::take(messages))?;
+        Ok(all)
+    }
+
+    /// Like [`Packet::decode`], but passes up to `count` messages at a time to `handle`, which must remove them.
+    ///
+    /// # Errors
+    /// See [`PacketError`]. The earlier parts have been handled.
+    pub fn decode_in_parts<T: DeserializeOwned>(
+        self,
+        count: usize,
+        mut handle: impl FnMut(&mut Vec<T>),
+    ) -> Result<(), PacketError> {
         let bytes = self.bytes.to_bytes();
         let mut unread = &bytes[..];
-        let mut messages = Vec::with_capacity(16);
+        let mut messages = Vec::with_capacity(32);
         let mut heads_bytes = 0;
+        let mut total = 0;
         while !unread.is_empty() {
             let mut take = |bytes: usize| unread.split_off(..bytes).ok_or(PacketError::Truncated);
             let mut prefix = take(PREFIX_BYTES)?;
             let head = take(prefix.get_u32_le() as usize)?;
             let values = take(prefix.get_u32_le() as usize)?;
             heads_bytes += head.len();
-            if messages.len() == MESSAGES_MAX || heads_bytes > HEADS_BYTES_MAX {
+            total += 1;
+            if total > MESSAGES_MAX || heads_bytes > HEADS_BYTES_MAX {
                 return Err(PacketError::TooLarge);
             }
             // A small part is copied, so that it does not keep the whole packet alive.
@@ -112,8 +130,11 @@ impl Packet {
                 bytes.slice_ref(values)
             };
             messages.push(frame::decode_limited::<T, HEAD_BYTES_MAX>(head, Some(values), self.created_at)?);
+            if messages.len() == count || unread.is_empty() {
+                handle(&mut messages);
+            }
         }
-        Ok(messages)
+        Ok(())
     }
 }
 
@@ -129,6 +150,15 @@ struct Rope {
 impl Rope {
     fn len(&self) -> usize {
         self.parts_bytes + self.tail.len()
+    }
+
+    /// Starts a new part if the next message may not fit.
+    fn reserve(&mut self) {
+        if self.tail.capacity() - self.tail.len() < SPARE_BYTES {
+            let full = std::mem::replace(&mut self.tail, BytesMut::with_capacity(PART_BYTES));
+            self.parts_bytes += full.len();
+            self.parts.extend((!full.is_empty()).then(|| full.freeze()));
+        }
     }
 
     fn push(&mut self, value: Bytes) {
@@ -233,7 +263,7 @@ mod tests {
         assert!(matches!(packet(vec![0; 7]).decode::<()>(), Err(PacketError::Truncated)));
         assert!(matches!(packet(vec![255; 9]).decode::<()>(), Err(PacketError::Truncated)));
         let many = packet(vec![0; PREFIX_BYTES * (MESSAGES_MAX + 1)]);
-        assert!(matches!(many.decode::<()>(), Err(PacketError::TooLarge)));
+        assert!(matches!(many.decode_in_parts::<()>(32, Vec::clear), Err(PacketError::TooLarge)));
         let mut forged_length = Packet::new(UptimeMs(0));
         forged_length.push(&(1_u64 << 40));
         assert!(matches!(forged_length.decode::<String>(), Err(PacketError::Message(_))));

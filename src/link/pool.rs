@@ -25,19 +25,13 @@ use super::message::{Lane, LinkReply, Message};
 use super::peer::Peer;
 use super::relay::Relays;
 
-/// The number of slow members that raises the timeout multiplier by 1. The multiplier is 1 for 0 to 7 slow
-/// members, 2 for 8 to 15, and so on.
-const LATE_PER_STEP: usize = 8;
-/// The upper limit of `Pool::timeout_multiplier`.
-const TIMEOUT_MULTIPLIER_MAX: usize = 8;
-
 /// A node's links to all of its peers.
 pub struct Pool<M: Message> {
     pub(super) config: Arc<LinkConfig>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) peers: RwLock<BTreeMap<SocketAddr, Arc<Peer<M>>>>,
     pub(super) relays: ArcSwap<Relays>,
-    /// Gives peers more time to respond while the cluster is overloaded; see [`Pool::set_late_members`].
+    /// Gives peers more time to respond while the cluster is overloaded; see [`Pool::set_timeout_multiplier`].
     timeout_multiplier: AtomicU32,
     /// Canceled when the node shuts down.
     stopped: CancellationToken,
@@ -131,7 +125,9 @@ impl<M: Message> Pool<M> {
         let peer = self.peer(target.address);
         match [Lane::Control, Lane::Requests].map(|lane| peer.lanes[lane as usize].open()) {
             [Some(_), None] => drop(self.connect(&peer, target, Lane::Requests)),
-            [Some(_), Some(requests)] if peer.liveness.needs_probe() => requests.probe(),
+            [Some(_), Some(requests)] if peer.liveness.needs_probe(self.timeout_multiplier()) => {
+                requests.probe();
+            }
             _ => {}
         }
     }
@@ -228,26 +224,25 @@ impl<M: Message> Pool<M> {
         self.peer(address).liveness.record_relayed_contact();
     }
 
-    /// Computes the timeout multiplier from `members`, the number of members that are responding late.
-    ///
-    /// If many members are slow, the cluster is probably overloaded. Treating them as failed would trigger
-    /// relaying, probes and ring changes, which add more load. The pool lengthens its timeouts instead. This
-    /// affects [`Pool::has_contact_within`], [`Pool::silent_for`] and [`Pool::is_linked`].
-    ///
-    /// This is Lifeguard's local health multiplier (Dadgar, Phillips and Currey 2018).
-    pub fn set_late_members(&self, members: usize) {
-        self.timeout_multiplier
-            .store((1 + members / LATE_PER_STEP).min(TIMEOUT_MULTIPLIER_MAX) as u32, Ordering::Relaxed);
+    /// Lengthens the timeouts of [`Pool::has_contact_within`], [`Pool::silent_for`] and [`Pool::is_linked`], and the
+    /// interval between the probes of [`Pool::maintain`]. In an overloaded cluster, relays and ring changes would only add load.
+    pub fn set_timeout_multiplier(&self, multiplier: u32) {
+        self.timeout_multiplier.store(multiplier.max(1), Ordering::Relaxed);
+    }
+
+    /// See [`Pool::set_timeout_multiplier`]. It is 1 at first.
+    pub fn timeout_multiplier(&self) -> u32 {
+        self.timeout_multiplier.load(Ordering::Relaxed)
     }
 
     /// Divides `silence`, the time since a peer last sent data, by the timeout multiplier (see
-    /// `set_late_members`). For example, with a multiplier of 2, a silence of 2 s counts as 1 s.
+    /// `set_timeout_multiplier`). For example, with a multiplier of 2, a silence of 2 s counts as 1 s.
     pub fn scale_silence(&self, silence: Duration) -> Duration {
-        silence / self.timeout_multiplier.load(Ordering::Relaxed)
+        silence / self.timeout_multiplier()
     }
 
     /// Returns `true` if the node at `address` has sent data in the last `within`, directly or through a
-    /// relay. The limit is longer while the cluster is overloaded; see `set_late_members`.
+    /// relay. The limit is longer while the cluster is overloaded; see `set_timeout_multiplier`.
     ///
     /// If the node is not in the pool yet, this method adds it and counts that as contact.
     pub fn has_contact_within(&self, address: SocketAddr, within: Duration) -> bool {
@@ -265,7 +260,7 @@ impl<M: Message> Pool<M> {
     /// stops counting once the request lane is stuck.
     ///
     /// The result is divided by the timeout multiplier, which gives the node more time to respond under
-    /// overload; see `set_late_members`.
+    /// overload; see `set_timeout_multiplier`.
     pub fn silent_for(&self, address: SocketAddr) -> Duration {
         self.scale_silence(self.peer(address).liveness.last_usable().elapsed())
     }
@@ -289,7 +284,7 @@ impl<M: Message> Pool<M> {
 
     /// Returns `true` if the node at `address` has an open `Lane::Control` connection and has sent data
     /// directly in the last `within`. The limit is longer while the cluster is overloaded; see
-    /// `set_late_members`.
+    /// `set_timeout_multiplier`.
     pub fn is_linked(&self, address: SocketAddr, within: Duration) -> bool {
         let Some(peer) = self.peers.read().get(&address).cloned() else { return false };
         peer.lanes[Lane::Control as usize].open().is_some()

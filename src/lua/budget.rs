@@ -3,19 +3,46 @@
 //! Invariant: once a limit is exceeded, every check fails. The engine checks at each call, return and loop
 //! iteration, so a script that catches the error gets it again at once. Between those, a timer makes it check.
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
+use shoal_commands::Abort;
 
 /// The deepest nesting of tables in a reply or an encoded value. It bounds the recursion on the native stack.
 pub(crate) const DEPTH_MAX: usize = 128;
 
+/// The CPU time for which scripts keep their thread although it [is wanted](TimeLimit::is_wanted).
+const GUARANTEED_TIME: Duration = Duration::from_millis(50);
+
+/// The longest time between two readings of the CPU clock, each of which takes a system call.
+const CHECK_INTERVAL: Duration = Duration::from_millis(2);
+
 thread_local! {
-    /// The CPU time at which the script on this thread ends. Wall time would fail scripts on a busy machine.
-    static CPU_DEADLINE: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    static STOPWATCH: RefCell<Option<Stopwatch>> = const { RefCell::new(None) };
+}
+
+/// How long scripts may run on a thread.
+pub struct TimeLimit {
+    /// Their CPU time, after which they end with [`Limit::Time`].
+    pub cpu: Duration,
+    /// Their wall time, after which they end with [`Limit::Overload`].
+    pub wall: Duration,
+    /// Whether others wait for the thread. If so, they end with [`Limit::Overload`] after 50 ms of CPU time.
+    pub is_wanted: Arc<AtomicBool>,
+}
+
+struct Stopwatch {
+    limit: TimeLimit,
+    started: Instant,
+    cpu_started: Duration,
+    /// The CPU time that other threads have used for the scripts.
+    charged: Duration,
+    check_at: Instant,
+    exceeded: Option<Limit>,
 }
 
 /// A limit that ends a script.
@@ -24,6 +51,9 @@ pub enum Limit {
     /// The CPU time is used up.
     #[error("script exceeded its time limit (--script-timeout)")]
     Time,
+    /// The script keeps others waiting. It can succeed when the node is less busy.
+    #[error("node overloaded: the script keeps other requests waiting")]
+    Overload,
     /// The script's heap, its commands or its reply would take more than this many bytes.
     #[error("script exceeded its memory limit of {0} bytes (--max-memory)")]
     Memory(usize),
@@ -38,41 +68,60 @@ pub enum Limit {
 #[derive(Clone)]
 pub(crate) struct Budget {
     pub(crate) bytes_max: usize,
-    state: Arc<Mutex<State>>,
+    exceeded: Arc<Mutex<Option<Limit>>>,
 }
 
-struct State {
-    /// The earliest moment at which the time can be up. The CPU clock takes a system call, so it is read only then.
-    check_at: Instant,
-    exceeded: Option<Limit>,
+impl From<Limit> for Abort {
+    fn from(limit: Limit) -> Abort {
+        if limit == Limit::Overload { Abort::Overloaded } else { Abort::TooLarge(limit.to_string()) }
+    }
+}
+
+impl TimeLimit {
+    /// Applies the limit to all scripts that the calling thread runs from now on, together.
+    pub fn start(self) {
+        let started = Instant::now();
+        let check_at = started + self.cpu.min(CHECK_INTERVAL);
+        STOPWATCH.set(Some(Stopwatch {
+            limit: self,
+            started,
+            cpu_started: cpu_time(),
+            charged: Duration::ZERO,
+            check_at,
+            exceeded: None,
+        }));
+    }
+}
+
+impl Stopwatch {
+    fn check(&mut self) -> Option<Limit> {
+        let now = Instant::now();
+        if self.exceeded.is_none() && now >= self.check_at {
+            let TimeLimit { cpu, wall, is_wanted } = &self.limit;
+            let used = cpu_time() - self.cpu_started + self.charged;
+            if used >= *cpu {
+                self.exceeded = Some(Limit::Time);
+            } else if now - self.started >= *wall
+                || (used >= GUARANTEED_TIME && is_wanted.load(Ordering::Relaxed))
+            {
+                self.exceeded = Some(Limit::Overload);
+            }
+            self.check_at = now + cpu.saturating_sub(used).min(CHECK_INTERVAL);
+        }
+        self.exceeded
+    }
 }
 
 impl Budget {
     pub(crate) fn new(bytes_max: usize) -> Budget {
-        let state = State { check_at: Instant::now(), exceeded: None };
-        Budget { bytes_max, state: Arc::new(Mutex::new(state)) }
-    }
-
-    /// Allows `time` from now on. The script must run on the calling thread.
-    pub(crate) fn grant(&self, time: Duration) {
-        self.state.lock().check_at = Instant::now() + time;
-        CPU_DEADLINE.set(cpu_time() + time);
-    }
-
-    pub(crate) fn time_left(&self) -> Duration {
-        CPU_DEADLINE.get().saturating_sub(cpu_time())
+        Budget { bytes_max, exceeded: Arc::default() }
     }
 
     /// Fails if any limit is exceeded. Native loops must call this in each iteration.
     pub(crate) fn check(&self) -> mlua::Result<()> {
-        let (mut state, now) = (self.state.lock(), Instant::now());
-        if state.exceeded.is_none() && now >= state.check_at {
-            match CPU_DEADLINE.get().checked_sub(cpu_time()) {
-                Some(left) => state.check_at = now + left,
-                None => state.exceeded = Some(Limit::Time),
-            }
-        }
-        state.exceeded.map_or(Ok(()), |limit| Err(mlua::Error::runtime(limit)))
+        let mut exceeded = self.exceeded.lock();
+        *exceeded = exceeded.or_else(exceeded_time);
+        exceeded.map_or(Ok(()), |limit| Err(mlua::Error::runtime(limit)))
     }
 
     /// Like `check`, before a buffer outside the script's heap grows to `bytes`.
@@ -84,7 +133,7 @@ impl Budget {
     }
 
     pub(crate) fn exceed(&self, limit: Limit) {
-        self.state.lock().exceeded.get_or_insert(limit);
+        self.exceeded.lock().get_or_insert(limit);
     }
 
     pub(crate) fn exceed_memory(&self) {
@@ -92,7 +141,12 @@ impl Budget {
     }
 
     pub(crate) fn exceeded(&self) -> Option<Limit> {
-        self.state.lock().exceeded
+        *self.exceeded.lock()
+    }
+
+    /// Prepares for the next script.
+    pub(crate) fn reset(&self) {
+        *self.exceeded.lock() = None;
     }
 
     /// Returns the message of `error` without a traceback. A failed allocation counts as an exceeded limit.
@@ -109,9 +163,15 @@ impl Budget {
     }
 }
 
-/// Whether the script on this thread has used up its time.
-pub(crate) fn is_overdue() -> bool {
-    cpu_time() > CPU_DEADLINE.get()
+/// Returns the part of its [`TimeLimit`] that this thread has exceeded. A thread without one has no time.
+pub(crate) fn exceeded_time() -> Option<Limit> {
+    STOPWATCH.with_borrow_mut(|stopwatch| stopwatch.as_mut().map_or(Some(Limit::Time), Stopwatch::check))
+}
+
+/// Counts the CPU `time` of another thread against the [`TimeLimit`] of this one.
+pub(crate) fn charge(time: Duration) {
+    STOPWATCH
+        .with_borrow_mut(|stopwatch| stopwatch.iter_mut().for_each(|stopwatch| stopwatch.charged += time));
 }
 
 /// The CPU time that the calling thread has used.

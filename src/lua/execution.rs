@@ -3,7 +3,6 @@
 //! Invariant: a [`Request`] for a data command or a message has been checked against the caller's rights.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use mlua::{IntoLuaMulti, MultiValue, Table, Thread, Value};
@@ -13,6 +12,7 @@ use shoal_types::{Database, integer};
 use crate::budget::Limit;
 use crate::convert::{self, Encoder};
 use crate::ffi::Timed;
+use crate::random;
 use crate::vm::{Vm, sha1};
 
 /// The commands that a script may call although they need the whole node or cluster.
@@ -39,7 +39,7 @@ pub struct Execution {
     /// Whether the script has called `redis.setresp(3)`.
     is_resp3: bool,
     time_us: u64,
-    /// The total length of the commands since the last [`Execution::grant`], which the caller may still hold.
+    /// The total length of the commands since the last [`Execution::renew`], which the caller may still hold.
     command_bytes: usize,
     /// The size of the heap after the last full collection.
     live_bytes: usize,
@@ -103,15 +103,16 @@ impl Execution {
         }
     }
 
-    /// Lets the script use `cpu_time` of the calling thread from now on. `time_us` is the Unix time that `TIME`
-    /// returns, in microseconds.
-    pub fn grant(&mut self, cpu_time: Duration, time_us: u64) {
+    /// Starts a new period for the limit on the memory of commands. `time_us` is the Unix time that `TIME` returns, in
+    /// microseconds.
+    pub fn renew(&mut self, time_us: u64) {
         self.collect_near_limit();
-        self.vm.budget.grant(cpu_time);
-        (self.time_us, self.command_bytes) = (time_us, 0);
+        self.time_us = time_us;
+        self.command_bytes = 0;
     }
 
-    /// Runs the script until its next step. `reply` answers the previous step, and is ignored at the start.
+    /// Runs the script until its next step. `reply` answers the previous step, and is ignored at the start. The
+    /// calling thread must have started a [`TimeLimit`](crate::TimeLimit).
     ///
     /// # Errors
     /// Fails if the script exceeds a limit. It cannot go on then.
@@ -122,12 +123,6 @@ impl Execution {
         self.vm.budget.exceeded().map_or(Ok(step), Err)
     }
 
-    /// What is left of the CPU time from [`Execution::grant`].
-    #[must_use]
-    pub fn time_left(&self) -> Duration {
-        self.vm.budget.time_left()
-    }
-
     /// The memory of the script's heap and of its recent commands, in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
@@ -136,7 +131,10 @@ impl Execution {
 
     /// Ends the script, whether or not it is done.
     #[must_use]
-    pub fn into_vm(self) -> Vm {
+    pub fn into_vm(mut self) -> Vm {
+        if let Some(thread) = self.thread.take().filter(|thread| thread.reset(self.vm.run.clone()).is_ok()) {
+            self.vm.spare = Some(thread);
+        }
         self.vm
     }
 
@@ -164,17 +162,21 @@ impl Execution {
                     Ok(script) => {
                         self.is_read_only |= script.is_read_only;
                         self.set_arguments()?;
-                        let (lua, seed) = (&self.vm.lua, self.invocation.seed as i32);
-                        (
-                            lua.create_thread(self.vm.run.clone())?,
-                            (script.function, seed).into_lua_multi(lua)?,
-                        )
+                        let lua = &self.vm.lua;
+                        random::seed(lua, &self.vm.budget, (self.invocation.seed.into(),))?;
+                        let thread = self
+                            .vm
+                            .spare
+                            .take()
+                            .map_or_else(|| lua.create_thread(self.vm.run.clone()), Ok)?;
+                        (thread, (script.function, self.vm.is_restricted).into_lua_multi(lua)?)
                     }
                 },
             };
             let (value, protocol, error_line): (Value, u8, Option<i64>) = thread.resume(arguments)?;
             self.is_resp3 = protocol == 3;
-            let Some(list) = value.as_table().filter(|_| self.thread.insert(thread).is_resumable()) else {
+            let thread = self.thread.insert(thread);
+            let Some(list) = value.as_table().filter(|_| thread.is_resumable()) else {
                 return self.finish(&value, error_line).map(Step::Done);
             };
             reply = match self.arguments(list)?.and_then(|arguments| self.dispatch(arguments)) {

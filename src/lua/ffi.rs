@@ -11,7 +11,7 @@ use std::{io, ptr, thread};
 use mlua::{Lua, ffi};
 use parking_lot::Mutex;
 
-use crate::budget::is_overdue;
+use crate::budget::exceeded_time;
 use crate::convert::format_number;
 
 /// How often a running script is made to check its time.
@@ -107,7 +107,7 @@ unsafe extern "C-unwind" fn before_instruction(state: *mut ffi::lua_State, _: *m
     unsafe {
         let callbacks = ffi::lua_callbacks(state);
         StepHook(callbacks).set(ptr::null_mut());
-        if let Some(interrupt) = (*callbacks).interrupt.filter(|_| is_overdue()) {
+        if let Some(interrupt) = (*callbacks).interrupt.filter(|_| exceeded_time().is_some()) {
             interrupt(state, -1);
         }
     }

@@ -18,6 +18,6 @@ mod structs;
 mod tests;
 mod vm;
 
-pub use self::budget::Limit;
+pub use self::budget::{Limit, TimeLimit};
 pub use self::execution::{Execution, Request, Step};
 pub use self::vm::{SOURCE_BYTES_MAX, Vm, sha1};

@@ -13,6 +13,8 @@ local SET_STEPS_MAX = 2 ^ 25
 -- The same limit as in Lua 5.1.
 local UNPACKED_MAX = 8000
 local ARGUMENT_BYTES_MAX = 2 ^ 24
+-- Replaces `SET_STEPS_MAX` and `ARGUMENT_BYTES_MAX` in a restricted state, and applies to every pattern.
+local RESTRICTED_STEPS_MAX = 2 ^ 20
 local CONCATENATED_MAX = 4096
 local LOG_BYTES_MAX = 1024
 local JSON_DEFAULTS = table.freeze({
@@ -29,6 +31,7 @@ local JSON_DEFAULTS = table.freeze({
 
 -- The settings that a script can change. `run` resets them.
 local protocol, json
+local is_restricted
 
 local function pick(library, names)
   local picked = {}
@@ -94,7 +97,8 @@ for name, search in pick(string, "find gmatch gsub match") do
   local has_start = name == "find" or name == "match"
   env.string[name] = function(text, pattern, third, fourth)
     if type(pattern) == "string" then
-      local is_slow = type(text) == "string" and #text * #pattern > SET_STEPS_MAX and find(pattern, "[", 1, true)
+      local steps = if type(text) == "string" then #text * #pattern else 0
+      local is_slow = if is_restricted then steps > RESTRICTED_STEPS_MAX else steps > SET_STEPS_MAX and find(pattern, "[", 1, true)
       if #pattern > PATTERN_BYTES_MAX or is_slow then
         native.exceed("pattern")
       end
@@ -127,7 +131,7 @@ for name, library in { max = env.math, min = env.math, char = env.string, format
     for _, value in { ... } do
       bytes += if type(value) == "string" then #value else 0
     end
-    if bytes > ARGUMENT_BYTES_MAX then
+    if bytes > (if is_restricted then RESTRICTED_STEPS_MAX else ARGUMENT_BYTES_MAX) then
       native.exceed("memory")
     end
     return unchecked(...)
@@ -181,7 +185,7 @@ end
 
 function redis.call(...)
   local reply = yield(pack(...), protocol)
-  if error_field(reply) then
+  if type(reply) == "table" and error_field(reply) then
     error(reply)
   end
   return reply
@@ -355,9 +359,8 @@ end
 
 -- Returns the script's result and the protocol that it has chosen. After an error, returns its message instead of the
 -- result, and also its line.
-local function run(script, seed)
-  protocol, json = 2, JSON_DEFAULTS
-  native.random_seed(seed)
+local function run(script, restricted)
+  protocol, json, is_restricted = 2, JSON_DEFAULTS, restricted
   local line = 0
   local is_ok, result = xpcall(script, function(err)
     for level = 8, 2, -1 do

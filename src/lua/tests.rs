@@ -16,11 +16,16 @@ const BYTES_MAX: usize = 4 << 20;
 const AMPLE: Duration = Duration::from_secs(10);
 const TIME_MAX: Duration = Duration::from_millis(50);
 
+fn limit(cpu: Duration) -> TimeLimit {
+    TimeLimit { cpu, wall: Duration::MAX, is_wanted: Arc::default() }
+}
+
 fn run_in(vm: Vm, time: Duration, source: &str, arguments: &[&[u8]]) -> (Result<String, Limit>, Vm) {
     let arguments = arguments.iter().map(|bytes| Argument(Bytes::copy_from_slice(bytes))).collect();
     let invocation = Invocation { source: source.to_owned().into(), arguments, ..Invocation::default() };
     let mut execution = Execution::new(vm, Arc::new(invocation));
-    execution.grant(time, 1);
+    limit(time).start();
+    execution.renew(1);
     let reply = execution.resume(Reply::Null).map(|step| match step {
         Step::Done(Reply::Encoded(bytes)) => String::from_utf8_lossy(&bytes).trim_end().replace("\r\n", " "),
         Step::Done(Reply::Error(error)) => error.to_string(),
@@ -60,8 +65,15 @@ fn limits_cannot_be_caught() {
         for wrapper in ["BODY", "pcall(function() BODY end)", "xpcall(function() BODY end, type)"] {
             let (source, time) =
                 (wrapper.replace("BODY", body), if limit == Limit::Time { TIME_MAX } else { AMPLE });
-            let (result, vm) = run_in(Vm::new(BYTES_MAX), time, &source, &[]);
-            assert_eq!((result, vm.is_reusable()), (Err(limit), false), "{source}");
+            let (result, mut vm) = run_in(Vm::new(BYTES_MAX), time, &source, &[]);
+            assert_eq!(result, Err(limit), "{source}");
+            if vm.reset() {
+                assert_eq!(
+                    run_in(vm, AMPLE, "return #('x'):rep(2e6)", &[]).0.unwrap(),
+                    ":2000000",
+                    "{source}"
+                );
+            }
         }
     }
     assert_eq!(run_in(Vm::new(BYTES_MAX), AMPLE, &format!("{shared} return t"), &[]).0, Err(memory));
@@ -170,8 +182,9 @@ fn script_reaches_only_frozen_tables_and_listed_globals() {
 fn settings_do_not_reach_the_next_script() {
     let probe = "return {cjson.encode(1/3), false, math.random(1e9), KEYS[1]}";
     let change = "cjson.encode_number_precision(2) redis.setresp(3) math.randomseed(7) KEYS[1] = 'x'";
-    let (_, vm) = run_in(Vm::new(BYTES_MAX), AMPLE, change, &[]);
-    assert!(vm.is_reusable());
+    let (_, mut vm) = run_in(Vm::new(BYTES_MAX), AMPLE, change, &[]);
+
+    assert!(vm.reset());
     assert_eq!(run_in(vm, AMPLE, probe, &[]).0, Ok(run(probe, &[])));
 }
 
@@ -211,7 +224,34 @@ fn garbage_of_many_commands_does_not_count_against_the_memory_limit() {
     let invocation = Invocation { source: source.into(), ..Invocation::default() };
     let mut execution = Execution::new(Vm::new(BYTES_MAX), Arc::new(invocation));
     for _ in 0..50_000 {
-        execution.grant(AMPLE, 1);
+        limit(AMPLE).start();
+        execution.renew(1);
         assert!(matches!(execution.resume(Reply::Null).unwrap(), Step::Request(_)));
+    }
+}
+
+#[test]
+fn long_script_gives_way_to_others() {
+    let wanted = TimeLimit { is_wanted: Arc::new(true.into()), ..limit(AMPLE) };
+    for limit in [wanted, TimeLimit { wall: TIME_MAX, ..limit(AMPLE) }] {
+        let invocation = Invocation { source: "while true do end".into(), ..Invocation::default() };
+        let mut execution = Execution::new(Vm::new(BYTES_MAX), Arc::new(invocation));
+        limit.start();
+        assert_eq!(execution.resume(Reply::Null).unwrap_err(), Limit::Overload);
+    }
+}
+
+#[test]
+fn restricted_state_refuses_long_steps_until_it_is_reset() {
+    for source in [
+        "return #('x'):rep(2e6)",
+        "return ('a'):rep(1e4):find(('b'):rep(200), 1, true)",
+        "local s = ('0'):rep(3e5) return math.max(s, s, s, s)",
+    ] {
+        let mut vm = Vm::new(BYTES_MAX);
+        vm.restrict();
+        let (result, mut vm) = run_in(vm, AMPLE, source, &[]);
+        assert!(result.is_err() && vm.reset(), "{source}");
+        assert!(run_in(vm, AMPLE, source, &[]).0.is_ok(), "{source}");
     }
 }

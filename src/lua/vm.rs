@@ -8,11 +8,13 @@ use std::thread;
 
 use bytes::Bytes;
 use mlua::chunk::{ChunkMode, Compiler};
-use mlua::{FromLuaMulti, Function, IntoLuaMulti, Lua, LuaOptions, LuaString, StdLib, Table, VmState};
+use mlua::{
+    FromLuaMulti, Function, IntoLuaMulti, Lua, LuaOptions, LuaString, StdLib, Table, Thread, VmState,
+};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use shoal_commands::{Error, excerpt};
 
-use crate::budget::{Budget, Limit, cpu_time};
+use crate::budget::{Budget, Limit, charge, cpu_time};
 use crate::{cjson, cmsgpack, ffi, random, structs};
 
 /// The maximum length of a script, in bytes.
@@ -33,8 +35,12 @@ pub struct Vm {
     pub(crate) globals: Table,
     /// The function `run` of the prelude.
     pub(crate) run: Function,
+    /// The coroutine of the last script that has ended, because a new one costs more than a short script.
+    pub(crate) spare: Option<Thread>,
     compiled: HashMap<Box<[u8]>, Script>,
     compiled_bytes: usize,
+    /// See [`Vm::restrict`].
+    pub(crate) is_restricted: bool,
     pub(crate) lua: Lua,
 }
 
@@ -67,7 +73,16 @@ impl Vm {
         ffi::enable_step_hook(&lua)?;
         ffi::hide_addresses(&lua)?;
         lua.set_memory_limit(bytes_max)?;
-        Ok(Vm { budget, globals, run, compiled: HashMap::new(), compiled_bytes: 0, lua })
+        Ok(Vm {
+            budget,
+            globals,
+            run,
+            compiled: HashMap::new(),
+            compiled_bytes: 0,
+            spare: None,
+            is_restricted: false,
+            lua,
+        })
     }
 
     /// Checks that `source` is a valid script.
@@ -101,16 +116,36 @@ impl Vm {
         Ok(self.compiled.entry(source.into()).or_insert(Script { function, is_read_only }).clone())
     }
 
+    /// Returns whether `source` can run without being compiled.
+    #[must_use]
+    pub fn has_compiled(&self, source: &[u8]) -> bool {
+        self.compiled.contains_key(source)
+    }
+
+    /// Lowers the limits on the heap and on patterns for the next script, so that no step that cannot be interrupted
+    /// takes more than a few milliseconds.
+    pub fn restrict(&mut self) {
+        self.set_restricted(true);
+    }
+
     /// Takes the last message that a script has logged at the level `LOG_NOTICE` or above.
     pub fn take_log(&mut self) -> Option<String> {
         self.lua.remove_app_data().map(|Logged(message)| message)
     }
 
-    /// Frees garbage if necessary. Returns whether the state can run another script, and takes at most 1 MiB.
+    /// Prepares for another script, and frees garbage if necessary. Returns `false` if the state takes more than 1 MiB.
     #[must_use]
-    pub fn is_reusable(&self) -> bool {
+    pub fn reset(&mut self) -> bool {
+        self.budget.reset();
+        self.set_restricted(false);
         let is_small = || self.lua.used_memory() <= IDLE_BYTES_MAX;
-        self.budget.exceeded().is_none() && (is_small() || self.lua.gc_collect().is_ok() && is_small())
+        is_small() || self.lua.gc_collect().is_ok() && is_small()
+    }
+
+    fn set_restricted(&mut self, is_restricted: bool) {
+        let bytes_max = if is_restricted { 2 * IDLE_BYTES_MAX } else { self.budget.bytes_max };
+        self.lua.set_memory_limit(bytes_max).expect("state should have its own allocator");
+        self.is_restricted = is_restricted;
     }
 }
 
@@ -122,14 +157,14 @@ pub fn sha1(bytes: &[u8]) -> String {
     digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
 }
 
-/// Compiles `source` on a thread whose stack is large enough for it, and charges the time to `budget`.
+/// Compiles `source` on a thread whose stack is large enough for it, and charges the time to this one.
 fn to_bytecode(source: &[u8], budget: &Budget) -> mlua::Result<Vec<u8>> {
     let compile = || (compile_unoptimized(source).map_err(|error| budget.describe(&error)), cpu_time());
     thread::scope(|scope| {
         let builder = thread::Builder::new().stack_size(STACK_BYTES_PER_BYTE * source.len().max(256));
         let (compiled, time) =
             builder.spawn_scoped(scope, compile)?.join().expect("compiler should not panic");
-        budget.grant(budget.time_left().saturating_sub(time));
+        charge(time);
         compiled.map_err(mlua::Error::runtime)
     })
 }

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use super::clock_offset::Offset;
 use super::message::{Admission, Endpoints, Readiness};
 use crate::link::SILENCE_TIMEOUT;
+use crate::replication::timing::Multiplier;
 use crate::ring::Fingerprint;
 use crate::types::{NodeId, UnixMs, UptimeMs};
 
@@ -51,6 +52,8 @@ pub(crate) struct Contact {
     pub(crate) ring: Option<Fingerprint>,
     /// The readiness that the member last reported.
     pub(crate) readiness: Option<Readiness>,
+    /// Its last [`Heartbeat::vote`](super::Heartbeat::vote).
+    pub(crate) vote: Option<Multiplier>,
 }
 
 impl Health {
@@ -70,12 +73,15 @@ impl Health {
         self.members.lock().retain(|member, _| keep(member));
     }
 
-    /// Counts the slow members, as a measure of overload. A member is slow if it has never responded, or if
-    /// its last RTT was at least `SILENCE_TIMEOUT`.
+    /// Counts the slow members, as a measure of overload. A member is slow if its last RTT was at least
+    /// `SILENCE_TIMEOUT`, or if it has been known for as long without responding.
     ///
     /// A fast member that suddenly stops responding is not counted, because the likely cause is a partition.
-    pub(super) fn count_late(&self, is_member: impl Fn(&NodeId) -> bool) -> usize {
-        let is_late = |peer: &Peer| peer.contact.round_trip.is_none_or(|time| time >= SILENCE_TIMEOUT);
+    pub(super) fn count_late(&self, now: UptimeMs, is_member: impl Fn(&NodeId) -> bool) -> usize {
+        let is_late = |Peer { contact, .. }: &Peer| {
+            let waited = contact.seen_at.map(|time| Duration::from_millis(now.since(time)));
+            contact.round_trip.or(waited) >= Some(SILENCE_TIMEOUT)
+        };
         self.members.lock().iter().filter(|(member, peer)| is_late(peer) && is_member(member)).count()
     }
 
@@ -97,7 +103,7 @@ impl Health {
         });
     }
 
-    /// Creates an entry for a member that this node is about to contact. It counts as slow until it responds.
+    /// Creates an entry for a member that this node is about to contact.
     pub(crate) fn track(&self, member: &NodeId) {
         self.update(member, |_| ());
     }
@@ -127,6 +133,10 @@ impl Health {
             peer.contact.readiness = Some(readiness);
             peer.endpoints = endpoints;
         });
+    }
+
+    pub(super) fn record_vote(&self, member: &NodeId, vote: Multiplier) {
+        self.update(member, |peer| peer.contact.vote = Some(vote));
     }
 
     pub(super) fn record_seen(&self, member: &NodeId, now: UptimeMs) {

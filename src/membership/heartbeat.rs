@@ -14,13 +14,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
 
+use super::overload::Overload;
 use super::{
     Admission, Dependents, Endpoints, HEARTBEAT_PERIOD, Membership, Readiness, Reply, Request, SILENT_AFTER,
     Unreachable, View,
 };
 use crate::gossip::{LivenessCheck, Status};
 use crate::link::{Carries, Message, Pool, SILENCE_TIMEOUT};
+use crate::replication::timing::{HEARTBEAT_MS, Multiplier};
 use crate::ring::{Fingerprint, Heartbeat as Schedule};
 use crate::runtime::spawn;
 use crate::types::{NodeId, UnixMs, UptimeMs};
@@ -55,6 +58,8 @@ pub struct Heartbeat {
     pub echo: Option<Echo>,
     /// Whether the receiver should respond at once, instead of with its next heartbeat.
     pub wants_reply: bool,
+    /// How far the sender wants the cluster to back off.
+    pub vote: Multiplier,
 }
 
 /// The response to a heartbeat.
@@ -77,23 +82,35 @@ pub(super) struct Exchange {
     echoed_us: BTreeMap<NodeId, u64>,
     last_round: Option<UptimeMs>,
     resumed_at: UptimeMs,
+    overload: Overload,
 }
 
 /// Returns a callback that tells gossip whether this node has recently heard from a member over TCP.
 #[must_use]
 pub fn liveness_check<M: Message>(links: &Arc<Pool<M>>) -> LivenessCheck {
     let links = Arc::downgrade(links);
+    let pool = links.clone();
     LivenessCheck::new(move |address| {
-        links.upgrade().is_some_and(|links| links.is_linked(address, SILENT_AFTER))
+        // A false death changes the ring twice, which an overloaded cluster can least afford. Failover does not wait for it.
+        links
+            .upgrade()
+            .is_some_and(|links| links.is_linked(address, SILENT_AFTER * links.timeout_multiplier().isqrt()))
     })
+    .sufficient_while(move || pool.upgrade().is_some_and(|pool| pool.timeout_multiplier() > 1))
 }
 
 impl<M: Message> Membership<M> {
+    /// Returns how far the cluster has backed off.
+    pub(crate) fn multiplier(&self) -> Multiplier {
+        self.exchange.lock().overload.median
+    }
+
     /// Returns the time at which this process last resumed from a stall, or zero if it has never stalled.
     pub(super) fn resumed_at(&self) -> UptimeMs {
         let now = self.clock.uptime_ms();
         let mut exchange = self.exchange.lock();
-        if exchange.last_round.take_if(|last| Duration::from_millis(now.since(*last)) >= TIMEOUT).is_some() {
+        let timeout = TIMEOUT * exchange.overload.median.timeouts();
+        if exchange.last_round.take_if(|last| Duration::from_millis(now.since(*last)) >= timeout).is_some() {
             exchange.resumed_at = now;
         }
         exchange.resumed_at
@@ -116,11 +133,15 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             let mut schedule = Schedule::new(&self.id, &view.ring);
             loop {
                 self.run_round(&view, since, &mut schedule, &dependents);
-                let period_us = HEARTBEAT_PERIOD.as_micros() as u64;
+                let multiplier = self.multiplier();
+                let period_us = multiplier.period_ms(HEARTBEAT_MS) * 1000;
                 tokio::select! {
                     biased;
-                    _ = views.changed() => break,
+                    _ = views.changed(), if multiplier.periods() == 1 => break,
                     () = sleep(Duration::from_micros(period_us - self.clock.wall_us() % period_us)) => {}
+                }
+                if views.borrow_and_update().has_changed() {
+                    break;
                 }
             }
         }
@@ -130,7 +151,10 @@ impl<M: Carries<Request, Reply>> Membership<M> {
     pub(super) fn receive_heartbeat(&self, heartbeat: &Heartbeat, dependents: &impl Dependents) {
         let member = &heartbeat.node_id;
         let view = self.view();
-        self.reachability.lock().receive(member, &heartbeat.unreachable, self.clock.uptime_ms());
+        // A report must stay valid until the next one, however far apart they are.
+        let current_at = self.clock.uptime_ms() + (self.multiplier().period_ms(HEARTBEAT_MS) - HEARTBEAT_MS);
+        self.reachability.lock().receive(member, &heartbeat.unreachable, current_at);
+        self.health.record_vote(member, heartbeat.vote);
         self.health.record_state(member, heartbeat.ring, heartbeat.readiness, heartbeat.endpoints.clone());
         let has_same_ring = heartbeat.ring == view.ring.fingerprint();
         if !has_same_ring {
@@ -177,7 +201,9 @@ impl<M: Carries<Request, Reply>> Membership<M> {
     ) {
         let since = since.max(self.resumed_at());
         self.exchange.lock().last_round = Some(self.clock.uptime_ms());
-        dependents.before_heartbeat();
+        let multiplier = self.measure_overload(view);
+        dependents.before_heartbeat(multiplier);
+        let overdue_us = (SILENT_AFTER * multiplier.timeouts()).as_micros() as u64;
         let now_us = self.clock.uptime_us();
         let echoed_us = |member: &NodeId| {
             self.exchange.lock().echoed_us.get(member).copied().filter(|us| us / 1000 >= since.0)
@@ -190,8 +216,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         }
         self.check_reachability(view, since, view.others().count() - skipped.len());
         for (member, address) in view.others().filter(|(member, _)| !skipped.contains(*member)) {
-            let is_overdue =
-                echoed_us(member).is_none_or(|us| now_us >= us + SILENT_AFTER.as_micros() as u64);
+            let is_overdue = echoed_us(member).is_none_or(|us| now_us >= us + overdue_us);
             self.links.maintain((member, address));
             self.send_heartbeat(
                 view,
@@ -205,6 +230,22 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         if exchange.echoed_us.len() > view.addresses.len() {
             exchange.echoed_us.retain(|member, _| view.addresses.contains_key(member));
         }
+    }
+
+    fn measure_overload(&self, view: &View) -> Multiplier {
+        let late = self.health.count_late(self.clock.uptime_ms(), |member| view.is_member(member));
+        let votes = view.others().map(|(member, _)| self.health.contact(member).vote);
+        let overload = &mut self.exchange.lock().overload;
+        let before = overload.median.timeouts();
+        overload.update(self.clock.uptime_ms(), late, votes);
+        self.links.set_timeout_multiplier(overload.vote.max(overload.median).timeouts());
+        match (before, overload.median.timeouts()) {
+            (1, 2..) => warn!(late_members = late, "cluster overloaded; lengthening timeouts"),
+            (2.., 1) => info!("cluster no longer overloaded"),
+            _ => {}
+        }
+        self.metrics.timeout_multiplier.set(overload.median.timeouts().into());
+        overload.median
     }
 
     /// Returns the members that get a heartbeat even if they share no slot with this node.
@@ -238,6 +279,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
     ) {
         self.health.track(member);
         let owed = self.exchange.lock().owed.remove(member);
+        let vote = self.exchange.lock().overload.vote;
         let unreachable = self.reachability.lock().report().to_vec();
         let sent_us = self.clock.uptime_us();
         let request = M::embed(Request::Heartbeat(Heartbeat {
@@ -253,12 +295,14 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             next_message: dependents.next_message(member),
             echo: owed.map(|(echo, since_us)| Echo { queued_us: sent_us.saturating_sub(since_us), ..echo }),
             wants_reply,
+            vote,
         }));
         if self.links.has_relay(address) || self.links.send_one_way((member, address), &request).is_err() {
+            let deadline = Instant::now() + TIMEOUT * self.links.timeout_multiplier();
             let links = self.links.clone();
             let member = member.clone();
             // The response comes in a heartbeat of its own.
-            spawn(async move { links.call((&member, address), &request, Instant::now() + TIMEOUT).await });
+            spawn(async move { links.call((&member, address), &request, deadline).await });
         }
     }
 }

@@ -15,6 +15,7 @@ mod join;
 mod lifecycle;
 mod message;
 mod mtu_check;
+mod overload;
 mod peers;
 mod probe;
 mod quorum;
@@ -53,6 +54,7 @@ use crate::gossip::{Gossip, Members};
 use crate::link::{Carries, LinkError, Message, Pool, ServiceReply, Target};
 use crate::replicas::Peer;
 use crate::replication::Status;
+use crate::replication::timing::Multiplier;
 use crate::ring::Ring;
 use crate::runtime::NodeClock;
 use crate::telemetry::{LogLimiter, Metrics};
@@ -112,7 +114,7 @@ pub(crate) trait Dependents {
     fn change_view(&self, nodes: Vec<(Peer, Status)>, ring: &Ring, has_suspect: bool);
 
     /// Called on the control thread just before heartbeats are sent.
-    fn before_heartbeat(&self);
+    fn before_heartbeat(&self, multiplier: Multiplier);
 
     /// Returns [`Heartbeat::next_message`] for a member.
     fn next_message(&self, member: &NodeId) -> u64;

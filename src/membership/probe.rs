@@ -27,7 +27,6 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 || members.get(member).is_some()
                 || self.reachability.lock().has_valid_report(member, now)
         });
-        self.links.set_late_members(self.health.count_late(|member| view.is_member(member)));
 
         let resumed_at = self.resumed_at();
         let is_leaving = self.lifecycle.is_leaving();
@@ -117,7 +116,7 @@ impl<M: Message> LinkStats for Pool<M> {
     }
 
     fn lateness(&self, address: SocketAddr) -> Option<Duration> {
-        self.late_streak(address)
+        self.late_streak(address).map(|streak| self.scale_silence(streak))
     }
 
     fn reset_silence(&self, address: SocketAddr) {

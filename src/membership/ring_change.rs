@@ -66,7 +66,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             if !is_open {
                 return;
             }
-            sleep_until(earliest.max(Instant::now() + DEBOUNCE)).await;
+            sleep_until(earliest.max(Instant::now() + DEBOUNCE * self.multiplier().timeouts())).await;
         }
     }
 

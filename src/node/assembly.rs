@@ -31,6 +31,7 @@ use crate::link::LinkError;
 use crate::membership::{Dependents, Endpoints, Lifecycle, Membership, MembershipConfig, Peers};
 use crate::pubsub::{Broker, PubSub};
 use crate::replicas::{Envelope, Outcome, Peer, Replicas, ReplicasConfig, Transport};
+use crate::replication::timing::Multiplier;
 use crate::replication::{Instance, Status};
 use crate::ring::Ring;
 use crate::runtime::{Account, NodeClock, critical, critical_forever, task};
@@ -172,6 +173,7 @@ impl Node {
         let peers = || Peers::new(membership.clone());
         let scripts = Arc::new(Scripts::new(engine, clock.clone(), peers()));
         let executor = Arc::new(Executor {
+            programs: 0.into(),
             replicas: replicas.clone(),
             scripts: scripts.clone(),
             throttle: Throttle::new(clock.clone(), config.request_timeout),
@@ -376,8 +378,8 @@ impl Dependents for Node {
         self.replicas.set_view(nodes, ring, has_suspect);
     }
 
-    fn before_heartbeat(&self) {
-        self.replicas.heartbeat();
+    fn before_heartbeat(&self, multiplier: Multiplier) {
+        self.replicas.heartbeat(multiplier);
         let offset_ms = |member| self.membership.clock_offset_ms(member);
         self.scripts.clock().adjust(self.ring().members().iter().filter_map(offset_ms).collect());
     }

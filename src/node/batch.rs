@@ -5,7 +5,6 @@
 //! - The total size of the values that a batch reads is limited. Otherwise a small request could produce a
 //!   huge response.
 
-use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use futures_util::future::{join, join_all};
@@ -20,6 +19,9 @@ use crate::types::{Slot, SlotSet};
 /// Some results, each with the index of its operation.
 type Indexed = Vec<(usize, Result<Done, NodeError>)>;
 
+/// The results so far, in request order.
+type Partial = Vec<Option<Result<Done, NodeError>>>;
+
 pub(super) struct Batch<'a> {
     pub(super) coordinator: &'a Coordinator,
     pub(super) operations: &'a [Operation],
@@ -33,7 +35,9 @@ impl Batch<'_> {
         // Unlike a command, a batch copies each value only once.
         let bytes = self.operations.iter().map(Operation::value_bytes).sum::<usize>() / 3;
         self.coordinator.replicas.store().make_room(bytes, self.coordinator.executor.clock.uptime_ms());
-        let mut results = vec![None; self.operations.len()];
+        self.coordinator.replicas.prefetch(self.operations.iter().map(|operation| operation.key().slot()));
+        // Allocated with the first result, so that it takes no room in the CPU's cache while the batch waits.
+        let mut results = Vec::new();
         let mut together = Vec::with_capacity(self.operations.len());
         let (indexes, is_related) = by_key(self.operations);
         let mut deferred = SlotSet::empty();
@@ -49,12 +53,16 @@ impl Batch<'_> {
             }
             for &index in related {
                 let operation = &self.operations[index];
+                let slot = operation.key().slot();
                 // A local read must not overtake an earlier one that this node has refused.
-                if !deferred.contains(operation.key().slot()) {
-                    results[index] = self.read_locally(operation);
-                }
-                if results[index].is_none() {
-                    deferred.insert(operation.key().slot());
+                if operation.is_write() {
+                    together.push(index);
+                } else if !deferred.contains(slot)
+                    && let Some(result) = self.read_locally(operation)
+                {
+                    self.set(&mut results, index, result);
+                } else {
+                    deferred.insert(slot);
                     together.push(index);
                 }
             }
@@ -62,9 +70,14 @@ impl Batch<'_> {
         drop(deferred);
         let ((), chains) = Box::pin(join(self.run_together(&together, &mut results), join_all(chains))).await;
         for (index, result) in chains.into_iter().flatten() {
-            results[index] = Some(result);
+            self.set(&mut results, index, result);
         }
         results.into_iter().map(|result| result.expect("each operation should have run")).collect()
+    }
+
+    fn set(&self, results: &mut Partial, index: usize, result: Result<Done, NodeError>) {
+        results.resize_with(self.operations.len(), || None);
+        results[index] = Some(result);
     }
 
     fn read_locally(&self, operation: &Operation) -> Option<Result<Done, NodeError>> {
@@ -73,7 +86,7 @@ impl Batch<'_> {
         is_held.then(|| self.budget.count(Done { outcome, node_id: self.coordinator.id.clone() }))
     }
 
-    async fn run_together(&self, indexes: &[usize], results: &mut [Option<Result<Done, NodeError>>]) {
+    async fn run_together(&self, indexes: &[usize], results: &mut Partial) {
         let operations = Vec::from_iter(indexes.iter().map(|index| &self.operations[*index]));
         let attempted = self.coordinator.run(&operations, Some(self.budget), self.deadline).await;
         for (&index, result) in indexes.iter().zip(attempted) {
@@ -90,7 +103,7 @@ impl Batch<'_> {
                 }
                 result => result,
             };
-            results[index] = Some(result);
+            self.set(results, index, result);
         }
     }
 
@@ -119,16 +132,13 @@ fn by_key(operations: &[Operation]) -> (Vec<usize>, impl Fn(usize, usize) -> boo
     let has_writes = operations.iter().any(Operation::is_write);
     let joined = operations.iter().filter(|operation| has_writes && operation.has_several_keys());
     let joined: BTreeSet<Slot> = joined.map(|operation| operation.key().slot()).collect();
-    let order = move |left: usize, right: usize| {
-        let (left, right) = (operations[left].key(), operations[right].key());
-        // Compare slots before keys, because slots are cheaper to compare and usually differ.
-        left.slot().cmp(&right.slot()).then_with(|| match joined.contains(&left.slot()) {
-            true => Ordering::Equal,
-            false => left.as_bytes().cmp(right.as_bytes()),
-        })
+    // Slots come first, because they are cheaper to compare and usually differ.
+    let group = move |index: usize| {
+        let key = operations[index].key();
+        (key.slot(), (!joined.contains(&key.slot())).then(|| key.as_bytes()))
     };
     if has_writes {
-        indexes.sort_by(|left, right| order(*left, *right));
+        indexes.sort_by_cached_key(|index| group(*index));
     }
-    (indexes, move |left, right| has_writes && order(left, right).is_eq())
+    (indexes, move |left, right| has_writes && group(left) == group(right))
 }

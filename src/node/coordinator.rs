@@ -19,11 +19,11 @@ use super::message::{Attempts, Execute, Item, Links, Origin, Reply, Request};
 use super::operation::{Done, Operation};
 use super::transaction::Locks;
 use crate::link::{BATCH_BYTES_MAX, BatchLimits, into_batches};
-use crate::membership::Membership;
+use crate::membership::{Membership, SILENT_AFTER};
 use crate::replicas::{Attempt, Outcome, Replicas, Reservation, Retry};
-use crate::replication::{Instance, Row};
+use crate::replication::{Instance, Routes, Row};
 use crate::telemetry::Metrics;
-use crate::types::{NodeId, SlotSet};
+use crate::types::{NodeId, SlotSet, prefetch};
 
 /// The range of the delay between two attempts.
 const DELAY_MIN: Duration = Duration::from_millis(1);
@@ -44,6 +44,7 @@ pub(super) struct Coordinator {
 /// An operation in flight.
 struct Pending<'a> {
     operation: &'a Operation,
+    is_write: bool,
     number: u64,
     /// The row of the current attempt, and between attempts the row of the node that has refused.
     row: Option<Row>,
@@ -95,8 +96,10 @@ impl Coordinator {
             .collect();
         let mut backoff = Backoff::until(deadline);
         for attempt in 0.. {
-            if let [only] = &mut batch[..] {
-                if let Some(to) = self.route(only, attempt) {
+            if batch.len() == 1 {
+                let mut routed = None;
+                self.route(&mut batch, attempt, |to, only| routed = Some((to, only)));
+                if let Some((to, only)) = routed {
                     self.send(to, &mut [only], budget, deadline).await;
                 }
             } else {
@@ -106,9 +109,7 @@ impl Coordinator {
             let Some(unfinished) = batch.iter().position(Pending::needs_retry) else { break };
             numbers.iter_mut().for_each(|numbers| numbers.finish_before(unfinished));
             // A healthy primary refuses reads too, while a write is in flight.
-            self.metrics
-                .failovers
-                .inc_by((attempt == usize::from(!batch[unfinished].operation.is_write())).into());
+            self.metrics.failovers.inc_by((attempt == usize::from(!batch[unfinished].is_write)).into());
             if !backoff.wait().await {
                 break;
             }
@@ -172,18 +173,31 @@ impl Coordinator {
         }
     }
 
-    /// Chooses the node for the next attempt.
-    fn route(&self, pending: &mut Pending<'_>, attempt: usize) -> Option<Instance> {
-        let operation = pending.operation;
-        if operation.is_write()
-            && let Err(error) = self.membership.check_quorum()
-        {
-            pending.result = Err(Failure::Permanent(error.into()));
-            return None;
+    /// Chooses the node for the next attempt of each unfinished operation, and passes both to `routed`.
+    fn route<'p, 'a>(
+        &self,
+        batch: &'p mut [Pending<'a>],
+        attempt: usize,
+        mut routed: impl FnMut(Instance, &'p mut Pending<'a>),
+    ) {
+        let has_writes = batch.iter().any(|pending| pending.is_write);
+        let no_quorum =
+            if has_writes { self.membership.check_quorum().err().map(NodeError::from) } else { None };
+        let routes = self.replicas.routes();
+        for pending in batch.iter_mut().filter(|pending| pending.needs_retry()) {
+            if let Some(error) = no_quorum.as_ref().filter(|_| pending.is_write) {
+                pending.result = Err(Failure::Permanent(error.clone()));
+            } else if let Some(to) = self.choose(&routes, pending, attempt) {
+                routed(to, pending);
+            }
         }
-        let rows = self.replicas.row(operation.key().slot()).into_iter().chain(pending.row.take());
+    }
+
+    fn choose(&self, routes: &Routes, pending: &mut Pending<'_>, attempt: usize) -> Option<Instance> {
+        let operation = pending.operation;
+        let rows = routes.row(operation.key().slot()).cloned().into_iter().chain(pending.row.take());
         let row = pending.row.insert(rows.max_by_key(|row| row.epoch)?);
-        if operation.needs_primary() {
+        if pending.is_write || operation.reads_at_primary() {
             return Some(row.primary());
         }
         let first = self.replicas.first_reader(row);
@@ -198,12 +212,10 @@ impl Coordinator {
         budget: Option<&ReadBudget>,
         deadline: Instant,
     ) {
-        let mut groups = BTreeMap::<_, Vec<_>>::new();
-        for pending in batch.iter_mut().filter(|pending| pending.needs_retry()) {
-            if let Some(to) = self.route(pending, attempt) {
-                groups.entry((to, pending.operation.is_write())).or_default().push(pending);
-            }
-        }
+        let mut groups = BTreeMap::new();
+        self.route(batch, attempt, |to, pending| {
+            groups.entry((to, pending.is_write)).or_insert_with(|| Vec::with_capacity(16)).push(pending);
+        });
         let mut sent = Vec::with_capacity(groups.len());
         for ((to, _), group) in groups {
             for mut frame in into_batches(group, FRAME_LIMITS, |pending| pending.operation.weight()) {
@@ -224,12 +236,17 @@ impl Coordinator {
             let items = frame.iter().map(|pending| pending.item()).collect();
             self.execute(to, Execute { origin: self.origin(), items }, deadline)
         };
-        let executed = match budget.filter(|_| !frame[0].operation.is_write()) {
-            Some(budget) => Box::pin(budget.within(execute, reply_bytes))
+        let mut executed = execute().await;
+        // Other requests have displaced the operations meanwhile.
+        frame.iter().for_each(|pending| prefetch(&**pending));
+        frame.iter().for_each(|pending| prefetch(pending.operation));
+        frame.iter().filter_map(|pending| pending.operation.program()).for_each(prefetch);
+        if let Some(budget) = budget.filter(|_| !frame[0].is_write) {
+            executed = budget
+                .hold_or_repeat(executed, execute, reply_bytes)
                 .await
-                .unwrap_or_else(|error| Err(Failure::Permanent(error))),
-            None => execute().await,
-        };
+                .unwrap_or_else(|error| Err(Failure::Permanent(error)));
+        }
         match executed {
             Ok((node_id, attempts)) => {
                 for (pending, attempt) in frame.iter_mut().zip(attempts) {
@@ -263,6 +280,15 @@ impl Coordinator {
         }
     }
 
+    /// Returns whether all members of `row` are cut off. One that is excluded from the ring counts as dead, but may still
+    /// hand off its slots.
+    #[cold]
+    fn is_cut_off(&self, row: &Row) -> bool {
+        let mut members = row.isr.iter().filter_map(|member| self.replicas.peer(*member));
+        self.replicas.is_lost(row)
+            && !members.any(|member| self.links.is_linked(member.address, SILENT_AFTER))
+    }
+
     fn record(&self, pending: &mut Pending<'_>, node_id: &NodeId, attempt: Attempt) {
         match attempt {
             Ok(Ok(mut outcome)) => {
@@ -276,7 +302,7 @@ impl Coordinator {
             }
             Ok(Err(refusal)) => {
                 // The members of that row would have passed on its result, unless they are all cut off.
-                pending.applied_in.take_if(|row| !self.replicas.is_lost(row));
+                pending.applied_in.take_if(|row| !self.is_cut_off(row));
                 pending.result = Err(Failure::Permanent(refusal.into()));
             }
             Err(retry) => pending.fail(retry.into()),
@@ -288,7 +314,7 @@ impl Coordinator {
 fn keep_reads_in_order(frame: &mut [&mut Pending<'_>]) {
     let mut refused = BTreeSet::new();
     let rest = frame.iter_mut().skip_while(|pending| !pending.needs_retry());
-    for pending in rest.filter(|pending| !pending.operation.is_write()) {
+    for pending in rest.filter(|pending| !pending.is_write) {
         let slot = pending.operation.key().slot();
         if pending.needs_retry() {
             refused.insert(slot);
@@ -307,6 +333,7 @@ impl<'a> Pending<'a> {
         let number = numbers.map_or(0, |numbers| numbers.number(index));
         Pending {
             operation,
+            is_write: operation.is_write(),
             number,
             row: None,
             applied_in: None,
@@ -332,9 +359,8 @@ impl<'a> Pending<'a> {
     }
 
     fn finish(self) -> Result<Done, NodeError> {
-        let is_write = self.operation.is_write();
         self.result.map_err(|failure| {
-            if is_write { failure.of_write(self.applied_in.is_some()) } else { failure.of_read() }
+            if self.is_write { failure.of_write(self.applied_in.is_some()) } else { failure.of_read() }
         })
     }
 }

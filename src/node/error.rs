@@ -45,7 +45,10 @@ pub enum NodeError {
     /// A transaction has locked this key. Nothing changed.
     #[error("timed out waiting for a transaction that has locked the key {0:?} (--request-timeout)")]
     Locked(Key),
-    /// A write cannot run right now, for example because the cluster has no quorum. Nothing changed.
+    /// This node's ring has too few members for a write. Nothing changed.
+    #[error("{0}")]
+    NoQuorum(String),
+    /// A write cannot run right now, for example during an election. Nothing changed.
     #[error("{0}")]
     Undecided(String),
     /// The key has no owner, or the requested node is not a member. Nothing changed.
@@ -87,7 +90,7 @@ impl From<MembershipError> for NodeError {
     fn from(error: MembershipError) -> NodeError {
         match error {
             MembershipError::Joining(_) => NodeError::Joining(error.to_string()),
-            MembershipError::NoQuorum { .. } => NodeError::Undecided(error.to_string()),
+            MembershipError::NoQuorum { .. } => NodeError::NoQuorum(error.to_string()),
             MembershipError::NodeNotFound(reason) => NodeError::NodeNotFound(reason),
             MembershipError::Link(error) => error.into(),
         }
@@ -125,7 +128,7 @@ impl From<Refusal> for NodeError {
             Refusal::NeedsTurn => NodeError::NeedsTurn,
             Refusal::CrossSlot => NodeError::CrossSlot,
             Refusal::Locked(key) => NodeError::Locked(key),
-            Refusal::Overloaded => NodeError::Overloaded(refusal.to_string()),
+            Refusal::Overloaded | Refusal::Preempted => NodeError::Overloaded(refusal.to_string()),
             Refusal::Invalid(reason) => NodeError::DecodeFailed(reason),
         }
     }

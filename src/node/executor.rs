@@ -3,8 +3,10 @@
 //! A write runs under its shard's lock. A script or an expensive program takes too long for that, so it *holds* its
 //! slot instead, and only that slot's writes wait.
 //!
-//! Invariant: a program holds a slot only while it has a thread.
+//! Invariant: a program holds a slot only while it runs. A short script does so on a worker.
 
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -16,14 +18,17 @@ use super::message::{Attempts, Execute, Item, Request};
 use super::operation::{Operation, first_page};
 use super::throttle::Throttle;
 use crate::commands::{Context, Error, Flags, Program, Reply, ReplySize, RunScript, Txn, Write};
+use crate::lua::Vm;
 use crate::replicas::{Answer, Attempt, Evaluated, Outcome, Refusal, Replicas, Retry, Shard, Sink};
 use crate::replication::streams;
 use crate::runtime::{NodeClock, SMALL_VALUE_BYTES, block_in_place, spawn};
 use crate::scripts::Scripts;
-use crate::types::{Condition, Entry, Key, Slot, UptimeMs, Version, is_injected};
+use crate::types::{Condition, Entry, Key, Slot, UptimeMs, Version, is_injected, prefetch, splitmix};
 
 /// An operation that has waited does not start this close to its deadline, so that its client learns that it has not run.
 const REPLY_TIME: Duration = Duration::from_millis(50);
+/// The number of writes that run without releasing their shard's lock.
+const WRITES_PER_LOCK: usize = 16;
 /// The version of a program that writes nothing.
 const UNUSED_VERSION: Version = Version::new(0, 0);
 
@@ -34,6 +39,8 @@ pub(super) struct Executor {
     pub(super) clock: NodeClock,
     /// The limit on the values that one batch or program returns.
     pub(super) read_bytes_max: usize,
+    /// Counts programs, so that each has another seed.
+    pub(super) programs: AtomicU64,
 }
 
 /// One attempt of one operation.
@@ -61,18 +68,28 @@ impl Executor {
         deadline: Instant,
         reply: impl FnOnce(Attempts) + Send + 'static,
     ) {
-        self.prefetch(&items);
         let sink = collector(items.len(), reply);
-        for (index, item) in items.into_iter().enumerate() {
-            let request = origin.request(item.operation.key().slot(), item.epoch, item.number);
-            let answer = Answer::new(sink.clone(), index);
-            let job = Job { operation: item.operation, request, deadline, answer };
-            if job.operation.is_slow() {
-                spawn(self.clone().run_slowly(job));
-            } else if job.operation.is_write() {
-                self.write(job);
-            } else {
-                job.answer.send(self.read(&job.operation));
+        let mut indexes = 0..;
+        let mut job = |Item { operation, epoch, number }| {
+            let request = origin.request(operation.key().slot(), epoch, number);
+            let answer = Answer::new(sink.clone(), indexes.next().unwrap_or_default());
+            Job { operation, request, deadline, answer }
+        };
+        let mut items = items.into_iter();
+        while let [first, ..] = items.as_slice() {
+            let (count, bytes) = self.adjacent_writes(items.as_slice());
+            if count == 0 {
+                items.next().map(&mut job).into_iter().for_each(|job| self.start(job));
+                continue;
+            }
+            let mut shard = self.replicas.lock(first.operation.key().slot(), bytes);
+            let keys = items.as_slice()[..count].iter().map(|item| item.operation.key());
+            shard.prefetch(keys.clone().map(Key::slot), keys);
+            for (left, item) in (0..count).rev().zip(&mut items) {
+                self.write(&mut shard, job(item));
+                if left > 0 && !shard.may_stay_locked() {
+                    break;
+                }
             }
         }
     }
@@ -109,25 +126,35 @@ impl Executor {
         )
     }
 
+    /// Returns how many of the first `items` are writes that can share one lock, and the size of the largest one's data.
     /// A batch of writes is sorted by slot, so those of one shard are adjacent.
-    fn prefetch(&self, items: &[Item]) {
-        let slot = |item: &Item| item.operation.key().slot();
-        let shard_of = |item: &Item| self.replicas.store().shard_of(slot(item));
-        for group in
-            items.chunk_by(|one, next| shard_of(one) == shard_of(next)).filter(|group| group.len() > 1)
-        {
-            let keys = group.iter().map(|item| item.operation.key());
-            self.replicas.lock(slot(&group[0]), 0).prefetch(group.iter().map(slot), keys);
+    fn adjacent_writes(&self, items: &[Item]) -> (usize, usize) {
+        let shard_of = |operation: &Operation| self.replicas.store().shard_of(operation.key().slot());
+        let shard = shard_of(&items[0].operation);
+        let operations = items.iter().take(WRITES_PER_LOCK).map(|item| &item.operation);
+        operations
+            .take_while(|operation| {
+                shard_of(operation) == shard && operation.is_write() && !operation.is_slow()
+            })
+            .fold((0, 0), |(count, bytes), write| (count + 1, write.value_bytes().max(bytes)))
+    }
+
+    fn start(self: &Arc<Self>, job: Job) {
+        if job.operation.is_slow() {
+            self.start_slow(job);
+        } else if job.operation.is_write() {
+            self.write(&mut self.replicas.lock(job.request.slot, job.operation.value_bytes()), job);
+        } else {
+            job.answer.send(self.read(&job.operation));
         }
     }
 
-    fn write(self: &Arc<Self>, job: Job) {
+    fn write(self: &Arc<Self>, shard: &mut Shard<'_>, job: Job) {
         let slot = job.request.slot;
-        let mut shard = self.replicas.lock(slot, job.operation.value_bytes());
         if shard.is_held(slot) {
             let this = self.clone();
             let resume =
-                move || if job.is_late() { job.answer.send(Err(Retry::Busy)) } else { this.write(job) };
+                move || if job.is_late() { job.answer.send(Err(Retry::Busy)) } else { this.start(job) };
             return shard.wait(slot, Box::new(resume));
         }
         let (permit, version) = match shard.admit(job.request) {
@@ -142,11 +169,11 @@ impl Executor {
         let evaluated = match job.operation {
             Operation::Put(key, new, condition) => {
                 let entry = new.into_entry(version, shard.now());
-                replace(&mut shard, key, Some(entry), &condition)
+                replace(shard, key, Some(entry), &condition)
             }
-            Operation::Delete(key, condition) => replace(&mut shard, key, None, &condition),
+            Operation::Delete(key, condition) => replace(shard, key, None, &condition),
             Operation::Run(program) => {
-                let txn = self.load(&mut shard, &program);
+                let txn = self.load(shard, &program);
                 self.run(&program, txn, version, &mut |_, _| unreachable!("a script is slow"))
             }
             Operation::Get(_) => unreachable!("a read is not a write"),
@@ -154,9 +181,23 @@ impl Executor {
         shard.commit(permit, evaluated, job.answer);
     }
 
-    /// Runs a script on a script thread, and any other slow program on a thread that may block.
-    async fn run_slowly(self: Arc<Self>, job: Job) {
+    /// Runs a script at once if the engine allows that, and otherwise queues the job for a thread.
+    fn start_slow(self: &Arc<Self>, job: Job) {
         let Operation::Run(program) = job.operation.clone() else { return };
+        let engine = self.scripts.engine();
+        let started = self.clock.uptime();
+        if let Some(_hold) = Hold::try_take(&self.replicas, job.request.slot)
+            && let Some(vm) = engine.inline_vm(&program, started)
+        {
+            self.run_held(&program, job, Some(vm));
+            engine.inline_quota.charge(started, self.clock.uptime());
+        } else {
+            spawn(self.clone().run_slowly(program, job));
+        }
+    }
+
+    /// Runs a script on a script thread, and any other slow program on a thread that may block.
+    async fn run_slowly(self: Arc<Self>, program: Arc<Program>, job: Job) {
         let Some(tenant) = program.scripts().next().map(|script| script.rights.tenant.clone()) else {
             if job.operation.is_write() {
                 return block_in_place(|| self.run_holding(&program, job));
@@ -171,9 +212,16 @@ impl Executor {
     }
 
     fn run_holding(&self, program: &Program, job: Job) {
+        let _hold = Hold::take(&self.replicas, job.request.slot);
+        self.run_held(program, job, None);
+    }
+
+    fn run_held(&self, program: &Program, job: Job, inline_vm: Option<Vm>) {
         let slot = job.request.slot;
         let bytes = job.operation.value_bytes();
-        let _hold = Hold::take(&self.replicas, slot);
+        let read = &|key: &Key| self.replicas.lock(slot, 0).peek(key);
+        let mut scripts =
+            self.scripts.begin(program, read, self.throttle.allowance_max().time.wall, inline_vm);
         if job.is_late() || self.throttle.is_suspended(program) {
             return job.answer.send(Err(Retry::Busy));
         }
@@ -193,10 +241,12 @@ impl Executor {
         let started = shard.now();
         drop(shard);
 
-        let read = &|key: &Key| self.replicas.lock(slot, 0).peek(key);
-        let mut scripts = self.scripts.begin(program, read);
         let version = admitted.as_ref().map_or(UNUSED_VERSION, |(_, version)| *version);
-        let run = |txn| self.run(program, txn, version, &mut |txn, script| scripts.run(txn, script));
+        // After the check of the locks, so that the time is later than that of a transaction whose writes it sees.
+        let mut times = self.scripts.reserve_times(program.scripts().count());
+        let run = |txn| {
+            self.run(program, txn, version, &mut |txn, script| scripts.run(txn, script, times.take_us()))
+        };
         let mut evaluated = txn.map_or_else(Evaluated::from, run);
 
         let mut shard = self.replicas.lock(slot, bytes);
@@ -244,7 +294,7 @@ impl Executor {
         let value_bytes_max = self.replicas.store().value_bytes_max();
         Context {
             now,
-            seed: self.clock.uptime().as_nanos() as u64,
+            seed: splitmix::mix(now.0 << 32 ^ self.programs.fetch_add(1, Relaxed)),
             value_bytes_max,
             collection_bytes_max: self.replicas.store().collection_bytes_max(),
             total_bytes_max: self.read_bytes_max.max(value_bytes_max),
@@ -294,6 +344,7 @@ impl Job {
 impl<F: FnOnce(Attempts) + Send> Sink for Collector<F> {
     fn set(&self, index: usize, result: Attempt) {
         if let Some((results, _)) = &mut *self.0.lock() {
+            results.get(index + 1).into_iter().for_each(prefetch);
             results[index] = result;
         }
     }
@@ -308,6 +359,14 @@ impl<F: FnOnce(Attempts)> Drop for Collector<F> {
 }
 
 impl Hold<'_> {
+    fn try_take(replicas: &Replicas, slot: Slot) -> Option<Hold<'_>> {
+        let mut shard = replicas.lock(slot, 0);
+        (!shard.is_held(slot)).then(|| {
+            shard.hold(slot);
+            Hold { replicas, slot }
+        })
+    }
+
     /// Blocks this thread until it holds the slot.
     fn take(replicas: &Arc<Replicas>, slot: Slot) -> Hold<'_> {
         let (granted, grant) = mpsc::sync_channel(1);

@@ -36,7 +36,7 @@ pub(crate) fn corpus() -> Vec<Vec<u8>> {
     let new = NewValue { content_type: Some(ContentType::octets()), ..new };
     let append = Program::new(Call::new("append", key("key"), ["more".into()]), UnixMs(1));
     let get = Operation::Get(key("key"));
-    let put = Operation::Put(key("{tag}key"), new, Condition::Always);
+    let put = Operation::Put(key("{tag}key"), new.into(), Condition::Always);
     packet.push(&DataMessage::Used(key("key")));
     let requests = [
         execute(std::slice::from_ref(&get)),

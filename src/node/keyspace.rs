@@ -99,7 +99,8 @@ impl Keyspace {
     /// Deletes all keys in these scopes. The time that it takes does not depend on their number.
     ///
     /// # Errors
-    /// - [`NodeError::Joining`], [`NodeError::TooLarge`], [`NodeError::Overloaded`] or [`NodeError::Undecided`]: nothing was flushed.
+    /// - [`NodeError::Joining`], [`NodeError::TooLarge`], [`NodeError::Overloaded`], [`NodeError::NoQuorum`] or
+    ///   [`NodeError::Undecided`]: nothing was flushed.
     /// - [`NodeError::ForwardFailed`]: some slots may have been flushed.
     pub async fn flush(&self, scopes: Vec<Scope>) -> Result<(), NodeError> {
         let deadline = self.begin().await?;

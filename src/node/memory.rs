@@ -113,25 +113,22 @@ impl ReadBudget {
         std::mem::take(&mut *self.held.lock()).shrink_to(bytes)
     }
 
-    /// Calls `read` and reserves memory for the values that it returns. If not enough memory is available,
-    /// drops the values, waits for memory, and calls `read` again. Keeping the values during the wait would
-    /// use memory that has not been reserved.
-    pub(crate) async fn within<T, F>(
+    /// Reserves memory for the values that a read has `found`. If not enough is available, drops them, waits for
+    /// memory, and calls `read` to get them again. Keeping them during the wait would use memory that is not reserved.
+    pub(crate) async fn hold_or_repeat<T, F: Future<Output = T>>(
         &self,
-        read: impl Fn() -> F,
+        found: T,
+        read: impl FnOnce() -> F,
         bytes: impl Fn(&T) -> usize,
-    ) -> Result<T, NodeError>
-    where
-        F: Future<Output = T>,
-    {
-        let found = read().await;
+    ) -> Result<T, NodeError> {
         let needed = bytes(&found);
         if self.try_hold(needed) {
             return Ok(found);
         }
         drop(found);
         self.hold(needed).await?;
-        let found = read().await;
+        // Boxed to keep the future small for the reads that fit.
+        let found = Box::pin(read()).await;
         self.hold(bytes(&found).saturating_sub(needed)).await?;
         Ok(found)
     }
@@ -167,15 +164,9 @@ impl ReadBudget {
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             return Ok(done);
         }
-        if self.try_hold(bytes) {
-            return self.count(done);
-        }
-        // As in `within`, do not keep the value while waiting for its memory.
-        drop(done);
-        self.hold(bytes).await?;
-        let done = self.run(coordinator, operation, coordinator.membership.deadline()).await?;
-        self.hold(done.outcome.memory_bytes().saturating_sub(bytes)).await?;
-        self.count(done)
+        let read = || self.run(coordinator, operation, coordinator.membership.deadline());
+        let bytes = |found: &Result<Done, _>| found.as_ref().map_or(0, |done| done.outcome.memory_bytes());
+        self.count(self.hold_or_repeat(Ok(done), read, bytes).await??)
     }
 
     async fn run(

@@ -81,7 +81,7 @@ impl Moves {
             if progress.stalled_for() >= STALLED_AFTER {
                 return Err(NodeError::ForwardFailed(format!(
                     "rebalance timed out after {} s without progress; sync will continue in the background ({slots} slots still need to be synced)",
-                    STALLED_AFTER.as_secs()
+                    (STALLED_AFTER * self.membership.multiplier().timeouts()).as_secs()
                 )));
             }
             sleep(POLL_PERIOD).await;
@@ -161,7 +161,7 @@ impl Moves {
             progress.started = Instant::now();
             let slots = self.replicas.placement().unsettled();
             if slots == 0 {
-                sleep(POLL_PERIOD).await;
+                sleep(POLL_PERIOD * self.membership.multiplier().timeouts()).await;
                 continue;
             }
             *self.moving_since.lock() = Some(progress.started);
@@ -169,7 +169,8 @@ impl Moves {
             self.membership
                 .publish("sync_started", EventPayload::SyncStarted { node_id: node_id.clone(), ring, slots });
             while self.replicas.placement().unsettled() > 0 {
-                tokio::join!(sleep(ANNOUNCE_PERIOD), self.replicas.changed());
+                let period = ANNOUNCE_PERIOD * self.membership.multiplier().timeouts();
+                tokio::join!(sleep(period), self.replicas.changed());
             }
             let report = progress.report();
             self.record_end();
@@ -195,12 +196,13 @@ impl Progress<'_> {
         Progress { moves, started, keys_before, bytes_before, last: (Default::default(), started) }
     }
 
+    /// Returns the time without progress. It passes more slowly in an overloaded cluster.
     fn stalled_for(&mut self) -> Duration {
         let observed = (self.moves.metrics.sync_keys.get(), self.moves.replicas.placement());
         if observed != self.last.0 {
             self.last = (observed, Instant::now());
         }
-        self.last.1.elapsed()
+        self.last.1.elapsed() / self.moves.membership.multiplier().timeouts()
     }
 
     fn report(&self) -> SyncReport {

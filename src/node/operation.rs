@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::commands::{Call, Flags, Page, Program};
 use crate::link::ItemSize;
 use crate::replicas::Outcome;
-use crate::types::{Condition, Entry, Key, Kind, NewValue, NodeId};
+use crate::types::{Condition, Entry, Key, Kind, NewValue, NodeId, wire};
 
 /// An upper bound on the encoded size of the fixed-size fields of an operation or outcome.
 pub(super) const FIELDS_BYTES: usize = 64;
@@ -20,12 +20,12 @@ pub(super) const FIELDS_BYTES: usize = 64;
 pub enum Operation {
     /// Reads the key.
     Get(Key),
-    /// Stores a value if the condition holds.
-    Put(Key, NewValue, Condition),
+    /// Stores a value if the condition holds. Boxed, because a batch moves each operation several times.
+    Put(Key, Box<NewValue>, Condition),
     /// Removes the key if the condition holds.
     Delete(Key, Condition),
     /// Runs commands. A program that neither writes nor has a script is routed like `Get`.
-    Run(Arc<Program>),
+    Run(#[serde(deserialize_with = "wire::shared")] Arc<Program>),
 }
 
 /// The outcome of an operation, and the node that produced it.
@@ -99,9 +99,9 @@ impl Operation {
         }
     }
 
-    /// Whether only the slot's primary can run the operation.
-    pub(super) fn needs_primary(&self) -> bool {
-        self.is_write() || self.has_script() || self.program().is_some_and(Program::is_dry_run)
+    /// Whether only the slot's primary can run the operation even if it is no write.
+    pub(super) fn reads_at_primary(&self) -> bool {
+        self.has_script() || self.program().is_some_and(Program::is_dry_run)
     }
 
     fn has_script(&self) -> bool {

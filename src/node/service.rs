@@ -77,6 +77,9 @@ impl Node {
     fn execute(&self, execute: Execute, deadline: Instant) -> ServiceReply<Reply> {
         let executor = &self.coordinator.executor;
         let operations = execute.items.iter().map(|item| &item.operation);
+        if execute.items.len() > 1 {
+            self.replicas.prefetch(operations.clone().map(|operation| operation.key().slot()));
+        }
         if operations.clone().all(|operation| !operation.is_write() && !operation.is_slow()) {
             let attempts = operations.map(|operation| executor.read(operation));
             return ServiceReply::Ready(Reply::Executed(fit_in_frame(attempts, executor.read_bytes_max)));

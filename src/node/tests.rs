@@ -65,7 +65,9 @@ fn assert_written_and_read(entries: Vec<(Key, NewValue)>) {
         assert!(read == hit || is_too_large && matches!(read, Ok(Err(Refusal::TooLarge(_)))));
     }
     assert_sent(
-        entries.into_iter().map(|(key, new)| Operation::Put(key, new, Condition::Versions(vec![VERSION]))),
+        entries
+            .into_iter()
+            .map(|(key, new)| Operation::Put(key, new.into(), Condition::Versions(vec![VERSION]))),
     );
 }
 
@@ -83,7 +85,7 @@ fn largest_possible_messages_fit_in_frames() {
     let (key, new) = entry(Key::BYTES_MAX, Some(ContentType::BYTES_MAX), "v".into());
     assert_written_and_read(vec![(key.clone(), new.clone()); BATCH_OPERATIONS_MAX]);
     // The longest list of ETags that fits in the largest configurable header.
-    assert_sent([Operation::Put(key, new, Condition::Versions(vec![VERSION; (1 << 20) / 28]))]);
+    assert_sent([Operation::Put(key, new.into(), Condition::Versions(vec![VERSION; (1 << 20) / 28]))]);
     let refused = vec![Ok(Err(Refusal::PreconditionFailed("x".repeat(200)))); BATCH_OPERATIONS_MAX];
     assert!(round_trip(&Reply::Executed(refused.into()), FRAME_BYTES_MIN).is_some());
 }
@@ -92,7 +94,8 @@ fn largest_possible_messages_fit_in_frames() {
 fn oversized_messages_are_not_sent() {
     let (key, new) = entry(1, None, vec![0; FRAME_BYTES_MIN].into());
     assert!(
-        round_trip(&request(vec![Operation::Put(key, new, Condition::Always)]), FRAME_BYTES_MIN).is_none()
+        round_trip(&request(vec![Operation::Put(key, new.into(), Condition::Always)]), FRAME_BYTES_MIN)
+            .is_none()
     );
     // Each zero is encoded as one byte, so this message fits in a frame. It still exceeds the decoder's size
     // limit, because the decoder counts the bytes that the integers occupy in memory.

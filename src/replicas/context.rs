@@ -10,6 +10,7 @@ use arc_swap::ArcSwap;
 use parking_lot::{Mutex, RwLock};
 use shoal_replication::control::{Input, Memory};
 use shoal_replication::local::{Command, Notice};
+use shoal_replication::timing::Multiplier;
 use shoal_replication::transaction::CommitId;
 use shoal_replication::{Config, Instance, Routes, View};
 use shoal_runtime::NodeClock;
@@ -31,6 +32,7 @@ pub(crate) struct Context {
     /// It is cleared whenever a row or an access changes, and is locked after `routes`.
     pub(crate) groups: Mutex<Option<Groups>>,
     pub(crate) view: ArcSwap<View>,
+    pub(crate) multiplier: Mutex<Multiplier>,
     /// See [`Replicas::changed`](crate::Replicas::changed).
     pub(crate) changed: Notify,
     pub(crate) outbox: Outbox,

@@ -47,7 +47,8 @@ impl ControlPlane {
     }
 
     pub(crate) fn heartbeat(&self) {
-        self.turn([Input::Watermark(self.context.numbers.watermark()), Input::Heartbeat]);
+        let multiplier = Input::Multiplier(*self.context.multiplier.lock());
+        self.turn([multiplier, Input::Watermark(self.context.numbers.watermark()), Input::Heartbeat]);
     }
 
     pub(crate) fn receive(&self, from: Instance, messages: Vec<ControlMessage>) {
@@ -63,6 +64,7 @@ impl ControlPlane {
         // The views from before the admission do not have the cluster's nodes.
         let mut batch: Vec<Input> = std::iter::from_fn(|| inputs.try_recv().ok()).collect();
         batch.retain(|input| !matches!(input, Input::View(_)));
+        batch.push(Input::Multiplier(*self.context.multiplier.lock()));
         let Context { config, clock, view, .. } = &*self.context;
         let mut outputs = Vec::new();
         *self.control.lock() = Some(Control::new(*config, clock.uptime_ms(), view.load_full(), &mut outputs));

@@ -30,6 +30,7 @@ mod transfer;
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU8;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -38,6 +39,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use shoal_link::Lane;
 use shoal_replication::control::Input;
+use shoal_replication::timing::Multiplier;
 use shoal_replication::transaction::{CommitId, TransactionId};
 use shoal_replication::{Config, Instance, Routes, Row, Status, View};
 use shoal_ring::Ring;
@@ -135,6 +137,7 @@ impl Replicas {
             store,
             routes: RwLock::new(Routes::new(config)),
             view: Arc::new(View::new(Vec::new(), Vec::new(), 0)).into(),
+            multiplier: <_>::default(),
             groups: None.into(),
             changed: Notify::new(),
             outbox: Outbox::new(me, transport, clock.clone()),
@@ -200,7 +203,8 @@ impl Replicas {
     }
 
     /// Renews the leases now, so that they share a write with another heartbeat. Call this on the control thread.
-    pub fn heartbeat(&self) {
+    pub fn heartbeat(&self, multiplier: Multiplier) {
+        *self.context.multiplier.lock() = multiplier;
         self.control.heartbeat();
     }
 
@@ -221,21 +225,14 @@ impl Replicas {
         if to != self.me() {
             return;
         }
-        let bytes = packet.len();
         let handled = if lane == Lane::Control {
-            packet
-                .decode()
-                .map(|messages| self.control.receive(from, messages))
-                .map_err(|error| error.to_string())
+            packet.decode().map(|messages| self.control.receive(from, messages))
         } else {
-            packet
-                .decode()
-                .map(|messages| self.shards.receive(from, messages, bytes))
-                .map_err(|error| error.to_string())
+            self.shards.receive_packet(from, packet)
         };
         if let Err(error) = handled {
             self.context.metrics.link_rejected.inc();
-            debug!(error, "invalid replication packet");
+            debug!(%error, "invalid replication packet");
         }
     }
 
@@ -273,7 +270,7 @@ impl Replicas {
     /// Tells a slot's `primary` to release the locks of a transaction. If the message is lost, they expire.
     pub fn unlock(&self, primary: Instance, slot: Slot, id: TransactionId) {
         if primary == self.me() {
-            self.shards.receive(primary, vec![DataMessage::Unlock(slot, id)], 0);
+            self.shards.receive(primary, &mut vec![DataMessage::Unlock(slot, id)]);
         } else {
             self.context.outbox.send(primary, Lane::Requests, &DataMessage::Unlock(slot, id));
         }
@@ -334,6 +331,17 @@ impl Replicas {
     /// Returns the last row of `slot` that this node has committed.
     pub fn row(&self, slot: Slot) -> Option<Row> {
         self.context.routes.read().row(slot).cloned()
+    }
+
+    /// Locks the rows, to read many. The caller must take no other lock meanwhile.
+    pub fn routes(&self) -> impl Deref<Target = Routes> {
+        self.context.routes.read()
+    }
+
+    /// Like [`Shard::prefetch`], for the routes of `slots`.
+    pub fn prefetch(&self, slots: impl Iterator<Item = Slot>) {
+        let routes = self.context.routes.read();
+        slots.for_each(|slot| routes.prefetch(slot));
     }
 
     /// Returns the place in `row` of the member to read from first: this node, its successor, or else the primary.

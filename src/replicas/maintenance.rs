@@ -27,7 +27,7 @@ pub(crate) async fn run(shards: Arc<Shards>) {
     let mut next_shard = 0;
     let mut lock_bytes = 0;
     loop {
-        let next_tick = Instant::now() + PERIOD;
+        let next_tick = Instant::now() + PERIOD * shards.context.multiplier.lock().periods();
         store.tick(clock.uptime_ms());
         let old_bytes = std::mem::take(&mut lock_bytes);
         for mut shard in shards.iter() {

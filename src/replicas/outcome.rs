@@ -132,6 +132,9 @@ pub enum Refusal {
     /// A transaction has locked this key. The operation must wait in its queue.
     #[error("key {0:?} is locked")]
     Locked(Key),
+    /// A script was aborted, so that other requests can run.
+    #[error("node overloaded: the script keeps other requests waiting")]
+    Preempted,
 }
 
 impl From<StoreError> for Refusal {
@@ -148,6 +151,7 @@ impl From<Abort> for Refusal {
         match abort {
             Abort::ConditionFailed(reason) => Refusal::PreconditionFailed(reason),
             Abort::TooLarge(reason) => Refusal::TooLarge(reason),
+            Abort::Overloaded => Refusal::Preempted,
             Abort::CrossSlot => Refusal::CrossSlot,
             Abort::OverAllowance => Refusal::NeedsTurn,
         }

@@ -149,8 +149,9 @@ impl Payload for Cache {
     type Key = Victim;
     type Effects = Effects;
     type Reply = Recorded;
-    type Digest = Digest;
-    type Entries = Entries;
+    // Boxed to keep all other messages small.
+    type Digest = Box<Digest>;
+    type Entries = Box<Entries>;
 
     fn replaced_keys(effects: &Effects) -> impl Iterator<Item = Victim> {
         let whole = effects.writes().iter().filter(|effect| effect.delta.is_none());

@@ -3,16 +3,17 @@
 //! Invariant: between two calls on a [`Shard`], the store has every record. `Streams` knows of an eviction before a
 //! request, a scan or a learner finds the key missing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+use foldhash::fast::FixedState;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use shoal_commands::{Access, Snapshot, Write};
-use shoal_link::{BATCH_BYTES_MAX, Lane};
+use shoal_link::{BATCH_BYTES_MAX, Lane, Packet, PacketError};
 use shoal_replication::local::Command;
 use shoal_replication::streams::{self, Body, Change, Input, Output, Permit, Request, RequestId};
 use shoal_replication::timing::SILENCE_MS;
@@ -20,8 +21,11 @@ use shoal_replication::transaction::{
     CommitId, Evidence, Grant, Intent, Mode, Token, TransactionId, Verdict,
 };
 use shoal_replication::{Instance, Keys, Streams, WriteSet, control};
+use shoal_runtime::SMALL_VALUE_BYTES;
 use shoal_store::{Dropped, ShardGuard, Sweep, cost_of};
-use shoal_types::{Entry, Key, Kind, Scope, Slot, SlotSet, UptimeMs, Value, Version, is_injected, splitmix};
+use shoal_types::{
+    Entry, Key, Kind, Scope, Slot, SlotSet, UnixMs, UptimeMs, Value, Version, is_injected, splitmix,
+};
 use smallvec::{SmallVec, smallvec};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
@@ -35,8 +39,12 @@ use crate::transfer::{self, Fetch, MemoryState};
 const COMMANDS_PER_TURN: usize = 256;
 /// The number of consecutive messages for one shard that are handled without releasing its lock.
 const MESSAGES_PER_LOCK: usize = 16;
+/// The number of messages that are decoded at a time.
+const MESSAGES_PER_PART: usize = 32;
 /// The capacity that a shard keeps for outputs after a burst.
 const SPARE_OUTPUTS: usize = 32;
+/// The capacity that a busy shard keeps for answers.
+const SPARE_ANSWERS: usize = 256;
 /// An intent has a delta only to an entry that lives this much longer, so that the entry outlasts a failover.
 const DELTA_BASE_TTL_MS: u64 = 2000;
 
@@ -57,7 +65,7 @@ struct State {
     outputs: Vec<Output<Cache>>,
     dropped: Vec<Dropped>,
     /// The writes and barriers that wait for acknowledgments.
-    answers: BTreeMap<(RequestId, Slot), Answer>,
+    answers: HashMap<(RequestId, Slot), Answer, FixedState>,
     /// The slots that a program [holds](Shard::hold), each with what waits for it.
     held: BTreeMap<Slot, Vec<Box<dyn FnOnce() + Send>>>,
     /// The slots that may have entries, but no replica.
@@ -77,6 +85,8 @@ struct State {
 pub struct Shard<'a> {
     shards: &'a Shards,
     now: UptimeMs,
+    /// The wall clock at the first write.
+    wall: Option<UnixMs>,
     /// The values that the deltas of the next record yield, if this node has computed them, last first.
     computed: Vec<Value>,
     /// Whether this turn only continues an eviction, so that its messages are not worth a packet of their own.
@@ -121,7 +131,7 @@ impl Shards {
                 streams: Streams::new(context.config, slots),
                 outputs: Vec::new(),
                 dropped: Vec::new(),
-                answers: BTreeMap::new(),
+                answers: HashMap::default(),
                 held: BTreeMap::new(),
                 released: SlotSet::empty(),
                 prefixes: Prefixes::default(),
@@ -148,6 +158,7 @@ impl Shards {
     fn lock_at(&self, number: usize, now: UptimeMs) -> Shard<'_> {
         let mut shard = Shard {
             shards: self,
+            wall: None,
             computed: Vec::new(),
             is_eviction: false,
             state: self.states[number].lock(),
@@ -175,25 +186,31 @@ impl Shards {
         (0..self.states.len()).map(|number| self.lock(number))
     }
 
-    /// Handles the messages of a packet of `bytes` bytes.
-    pub(crate) fn receive(&self, from: Instance, mut messages: Vec<DataMessage>, bytes: usize) {
+    /// Handles a packet in parts, so that the decoded messages stay in the CPU's cache. An invalid one counts as the loss
+    /// of the rest.
+    pub(crate) fn receive_packet(&self, from: Instance, packet: Packet) -> Result<(), PacketError> {
+        let Context { store, clock, .. } = &*self.context;
+        drop(store.reserve_copy(packet.len(), clock.uptime_ms()));
+        packet.decode_in_parts(MESSAGES_PER_PART, |messages| self.receive(from, messages))
+    }
+
+    /// Handles and removes `messages`.
+    pub(crate) fn receive(&self, from: Instance, messages: &mut Vec<DataMessage>) {
         let Context { store, clock, open, outbox, .. } = &*self.context;
         let now = clock.uptime_ms();
-        drop(store.reserve_copy(bytes, now));
         let shard_of = |message: &DataMessage| store.shard_of(message.slot());
         // Only the order within a shard matters.
-        messages.sort_by_key(shard_of);
-        let mut messages = messages.into_iter();
+        messages.sort_by_cached_key(shard_of);
+        let mut messages = messages.drain(..);
         let mut renewals = Vec::new();
         while let Some(number) = messages.as_slice().first().map(shard_of) {
             let next = messages.as_slice().iter().take(MESSAGES_PER_LOCK);
             let count = next.take_while(|message| shard_of(message) == number).count();
             let mut shard = self.lock_at(number, now);
-            if count > 1 {
-                let next = messages.as_slice()[..count].iter();
-                let steps = next.clone().filter(|message| matches!(message, DataMessage::Protocol(_)));
-                shard.prefetch(steps.map(DataMessage::slot), next.filter_map(DataMessage::key));
-            }
+            let next = messages.as_slice()[..count].iter();
+            let steps = next.clone().filter(|message| matches!(message, DataMessage::Protocol(_)));
+            shard.prefetch(steps.clone().map(DataMessage::slot), next.filter_map(DataMessage::key));
+            steps.for_each(|step| shard.state.streams.prefetch_backlog(step.slot()));
             for message in messages.by_ref().take(count) {
                 match message {
                     DataMessage::Protocol(message) => shard.receive(from, message),
@@ -217,7 +234,8 @@ impl Shards {
     }
 
     pub(crate) fn note_bulk_script(&self) {
-        self.bulk_until_ms.store(self.context.clock.uptime_ms().0 + SILENCE_MS, Relaxed);
+        let silence_ms = self.context.multiplier.lock().timeout_ms(SILENCE_MS);
+        self.bulk_until_ms.store(self.context.clock.uptime_ms().0 + silence_ms, Relaxed);
     }
 
     /// Passes the commands of the control thread to the shards.
@@ -262,11 +280,16 @@ impl Shard<'_> {
         }
     }
 
-    /// Loads what the next operations need into the CPU's cache, so that their misses overlap (group prefetching;
-    /// Chen et al. 2004).
+    /// Loads what the next operations need into the CPU's cache, so that their misses overlap.
     pub fn prefetch<'k>(&self, slots: impl Iterator<Item = Slot>, keys: impl Iterator<Item = &'k Key>) {
         slots.for_each(|slot| self.state.streams.prefetch(slot));
-        keys.for_each(|key| self.store.prefetch(key));
+        self.store.prefetch(&SmallVec::<[_; MESSAGES_PER_LOCK]>::from_iter(keys));
+    }
+
+    /// Returns whether the writes so far are too small to need the evictions that follow the release of the lock,
+    /// and [`Shard::now`] is still current.
+    pub fn may_stay_locked(&self) -> bool {
+        self.store.grown_bytes() <= SMALL_VALUE_BYTES && self.shards.context.clock.uptime_ms() <= self.now
     }
 
     /// Marks a key as used at all replicas.
@@ -297,7 +320,8 @@ impl Shard<'_> {
         let Context { routes, clock, .. } = &*self.shards.context;
         let permit = self.state.streams.admit(self.now, &routes.read(), request);
         let permit = permit.map_err(|refusal| self.retry(request.slot, refusal))?;
-        let time = self.state.version_time.saturating_add(1).max(Version::first_at(clock.wall()).time());
+        let wall = *self.wall.get_or_insert_with(|| clock.wall());
+        let time = self.state.version_time.saturating_add(1).max(Version::first_at(wall).time());
         self.state.version_time = time;
         Ok((permit, Version::new(time, splitmix::mix(request.epoch.to_bits()) as u32)))
     }
@@ -673,9 +697,13 @@ impl Shard<'_> {
         // A backlog that clients keep long must not defer evictions forever.
         self.store.recall_some();
         self.settle();
-        if !self.state.streams.is_idle() {
+        let spare = if self.state.streams.is_idle() {
+            SPARE_OUTPUTS
+        } else {
             self.step(Input::Tick);
-        }
+            SPARE_ANSWERS
+        };
+        self.state.answers.shrink_to(spare);
         let Context { view, config, routes, .. } = &*self.shards.context;
         let State { prefixes, streams, .. } = &mut *self.state;
         prefixes.retain(|key| streams.has_replica(key.slot()) && !routes.read().is_serving(key.slot()));
@@ -813,11 +841,11 @@ impl Shard<'_> {
             Output::EvictionRequested(slot, victim) => self.consider_eviction(slot, victim),
             Output::Digest(slot, cursor) => {
                 let digest = transfer::digest(&mut self.store, &self.state.prefixes, slot, cursor, self.now);
-                self.feed(Input::Digest(slot, cursor, digest));
+                self.feed(Input::Digest(slot, cursor, digest.into()));
             }
             Output::ReadChunk(slot, learner, cursor, digest) => {
                 // Sending fails only once the node has stopped.
-                let _ = self.shards.to_transfers.send(Fetch { slot, learner, cursor, digest });
+                let _ = self.shards.to_transfers.send(Fetch { slot, learner, cursor, digest: *digest });
             }
             Output::Install(slot, chunk) => {
                 self.observe(chunk.entries.version_time);

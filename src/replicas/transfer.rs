@@ -96,7 +96,7 @@ pub(crate) fn digest(
 pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> Chunk<Cache> {
     let (listed, end) = store.page(start(fetch.slot, fetch.cursor.from), now);
     let mut end = end.into_iter().chain(fetch.digest.end).min();
-    let mut entries = Entries::default();
+    let mut entries = Box::<Entries>::default();
     let mut bytes = 0;
     let mut last = None;
     for Listed { key, version, idle_ms } in listed {

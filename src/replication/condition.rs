@@ -34,6 +34,10 @@ conditions! {
     StallIsNoSilence,
     /// Rule 2: a node sends only probes to one that is silent.
     SilenceIsMutual,
+    /// Rule 2: a node shortens its timeouts only once its longer leases have ended.
+    TimeoutsOutlastLeases,
+    /// Rule 2: a node's lease to itself is longer than usual only as far as those from most other nodes are.
+    OwnLeaseFromMajority,
     /// Rule 3: a retry gets the recorded result.
     Results,
     /// Rule 3: a request is valid only in the epoch that it names.

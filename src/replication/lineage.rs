@@ -32,13 +32,6 @@ impl Lineage {
         &self.history
     }
 
-    /// Reads what [`Lineage::record`] changes.
-    #[inline]
-    pub(crate) fn prefetch(&self) {
-        let words = &self.written.0;
-        std::hint::black_box((self.tail, words[0], words[WriteSet::WORDS / 2], words[WriteSet::WORDS - 1]));
-    }
-
     /// Notes a client write in the current epoch.
     #[inline]
     pub(crate) fn record(&mut self, keys: &Keys) {

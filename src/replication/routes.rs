@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use shoal_types::{Slot, UptimeMs, splitmix};
+use shoal_types::{Slot, UptimeMs, prefetch, splitmix};
 
 use crate::streams::Refusal;
 use crate::{Condition, Config, Instance, Row};
@@ -84,6 +84,12 @@ impl Routes {
     /// Returns the last row that this node has committed. Writes go to its primary, and reads to any member.
     pub fn row(&self, slot: Slot) -> Option<&Row> {
         self.slots[slot.index()].0.as_ref()
+    }
+
+    /// Starts to load a slot's route into the CPU's cache.
+    #[inline]
+    pub fn prefetch(&self, slot: Slot) {
+        prefetch(&self.slots[slot.index()]);
     }
 
     /// Returns whether this node is a member of the slot's active epoch, with or without the leases.

@@ -2,6 +2,8 @@
 //!
 //! Only the leases matter for safety. They assume that monotonic clocks differ in rate by less than 1%.
 
+use serde::{Deserialize, Serialize};
+
 /// The interval between two leases to one node, two polls, two retransmissions, and two ticks of
 /// [`Streams`](crate::Streams).
 pub const HEARTBEAT_MS: u64 = 200;
@@ -58,6 +60,42 @@ pub const REPAIR_DELAY_MS: u64 = 60_000;
 
 /// How long a dead node stays in the [`View`](crate::View). Its state is freed after as long again, or later.
 pub const FORGET_MS: u64 = 600_000;
+
+/// The power of two by which an overloaded cluster lengthens its timeouts, like Lifeguard's local health multiplier
+/// (Dadgar, Phillips and Currey 2018). The default is 1.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Multiplier {
+    doublings: u8,
+}
+
+impl Multiplier {
+    const DOUBLINGS_MAX: u8 = 4;
+
+    /// Rounds `factor` up to a power of two, and limits it to 16.
+    pub fn new(factor: usize) -> Multiplier {
+        Multiplier { doublings: factor.min(1 << Self::DOUBLINGS_MAX).next_power_of_two().ilog2() as u8 }
+    }
+
+    /// The factor for timeouts and leases.
+    pub fn timeouts(self) -> u32 {
+        1 << self.doublings.min(Self::DOUBLINGS_MAX)
+    }
+
+    /// The factor for periodic work. It is half that for timeouts, so that nodes may differ by one step.
+    pub fn periods(self) -> u32 {
+        self.timeouts().div_ceil(2)
+    }
+
+    /// Scales a timeout.
+    pub fn timeout_ms(self, ms: u64) -> u64 {
+        ms.saturating_mul(self.timeouts().into())
+    }
+
+    /// Scales a period.
+    pub fn period_ms(self, ms: u64) -> u64 {
+        ms * u64::from(self.periods())
+    }
+}
 
 const _: () = {
     // A lease echoes a timestamp that is up to one heartbeat old, and must last until the next lease.

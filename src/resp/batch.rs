@@ -19,13 +19,17 @@ use crate::commands::{Call, Error, Flags, Program, Replies, Reply, ReplySize};
 use crate::edge::{Edge, Routing, Tenant, is_degraded};
 use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget};
 use crate::runtime::SMALL_VALUE_BYTES;
-use crate::types::{Condition, Entry, Kind, UnixMs};
+use crate::types::{Condition, Entry, Kind, UnixMs, prefetch};
+
+const FILTER_WORDS: usize = 16;
 
 #[derive(Default)]
 pub(super) struct Batch {
     pub(super) operations: Vec<Operation>,
     /// Where each pushed operation went. A command has a range of these.
     places: Vec<Place>,
+    /// A Bloom filter of the slots of `operations`, which spares most commands a search for their key.
+    slots: [u64; FILTER_WORDS],
 }
 
 struct Place {
@@ -55,7 +59,16 @@ impl Batch {
 
     pub(super) fn push(&mut self, operation: Operation) {
         self.places.push(Place { operation: self.operations.len(), replies: 0..reply_count(&operation) });
+        let (word, bit) = filter_bit(&operation);
+        self.slots[word] |= bit;
         self.operations.push(operation);
+        self.operations.spare_capacity_mut().first().into_iter().for_each(prefetch);
+    }
+
+    /// Returns the operations, or none if none of them is in the slot of `operation`.
+    pub(super) fn candidates_for(&self, operation: &Operation) -> &[Operation] {
+        let (word, bit) = filter_bit(operation);
+        if self.slots[word] & bit == 0 { &[] } else { &self.operations }
     }
 
     /// Appends `operation` to the one at `index`, which must be in the same slot. `wall` is the current time.
@@ -129,7 +142,13 @@ impl Batch {
         }
         self.operations.clear();
         self.places.clear();
+        self.slots.fill(0);
     }
+}
+
+fn filter_bit(operation: &Operation) -> (usize, u64) {
+    let slot = operation.key().slot().index();
+    (slot / 64 % FILTER_WORDS, 1 << (slot % 64))
 }
 
 /// The number of replies that an operation has.

@@ -44,6 +44,7 @@ impl From<NodeError> for Error {
             NodeError::OutOfMemory => Error::with_code("OOM", error.to_string()),
             NodeError::Joining(reason)
             | NodeError::Overloaded(reason)
+            | NodeError::NoQuorum(reason)
             | NodeError::Undecided(reason)
             | NodeError::NodeNotFound(reason) => Error::with_code(TRY_AGAIN, reason),
             NodeError::NeedsMemory(_) | NodeError::NeedsTurn | NodeError::Locked(_) => {

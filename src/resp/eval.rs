@@ -12,9 +12,10 @@ use super::error::CommandResult;
 use super::record::record_tally;
 use super::requester::Requester;
 use super::session::Detached;
-use crate::commands::{Call, Error, Invocation, Program, Reply};
+use crate::commands::{Abort, Call, Error, Invocation, Program, Reply};
 use crate::lua::{Execution, Request, Step, sha1};
 use crate::node::NodeError;
+use crate::replicas::Refusal;
 use crate::runtime::SMALL_VALUE_BYTES;
 use crate::scripts::{Engine, JobError, Script};
 use crate::types::Key;
@@ -94,11 +95,12 @@ impl Eval {
                 scripts.cache().insert(Script::new(tenant.into(), false, invocation.source.clone()));
             }
             let mut execution = Execution::new(vm, invocation.clone());
-            execution.grant(engine.time_max, scripts.reserve_times(1).take_us());
+            engine.time_limit().start();
+            execution.renew(scripts.reserve_times(1).take_us());
             let step = execution.resume(Reply::Null);
             let tally = std::mem::take(&mut execution.tally);
             engine.release(tenant, execution.into_vm());
-            Ok(match step.map_err(|limit| Error::too_large(limit.to_string()))? {
+            Ok(match step.map_err(|limit| NodeError::from(Refusal::from(Abort::from(limit))))? {
                 Step::Request(Request { call: Some(call), .. }) if !call.spans_slots() => {
                     Route::Slot(Call::script(call.keys()[0].clone(), invocation))
                 }

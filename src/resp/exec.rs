@@ -285,11 +285,12 @@ impl Exec {
         let gone = CancellationToken::new();
         let mut run = Run::new(members, &gone);
         match run.complete(members).await {
-            Err(NodeError::CrossSlot | NodeError::TooLarge(_) | NodeError::OutOfMemory)
-                if members.len() > 1 && !is_injected("group-shares-errors") =>
-            {
-                Vec::new()
-            }
+            Err(
+                NodeError::CrossSlot
+                | NodeError::TooLarge(_)
+                | NodeError::OutOfMemory
+                | NodeError::NoQuorum(_),
+            ) if members.len() > 1 && !is_injected("group-shares-errors") => Vec::new(),
             result => run.finish(members, result),
         }
     }
@@ -408,6 +409,7 @@ impl<'a> Run<'a> {
         if !claims.is_empty()
             && mem::take(&mut self.may_join)
             && claims.len() <= groups::KEYS_MAX
+            && claims.iter().any(|claim| claim.mode == Mode::Exclusive)
             && !self.has_left_slot
         {
             if exec.calls.is_empty() {

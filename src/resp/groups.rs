@@ -1,6 +1,6 @@
 //! Group commit for busy keys (DeWitt et al. 1984). A lock passes from one transaction to the next in about five round
 //! trips. Transactions that need a key which another of their node is writing therefore wait at the node, and then run
-//! in order as one.
+//! in order as one. Those that cannot write stay out, because a group can fail or get stuck where a read must not.
 //!
 //! Invariant: a transaction that waits here holds no lock, and a group never mixes API keys.
 

@@ -28,7 +28,7 @@ use crate::edge::{Edge, Tenant};
 use crate::node::Operation;
 use crate::pubsub::Message;
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
-use crate::types::{Condition, Key};
+use crate::types::{Condition, Key, prefetch};
 
 /// Maximum capacity, in commands, of a batch buffer that is kept for the next batch. Reuse saves time: the
 /// allocator returns freed pages to the OS immediately, which makes allocating them again slow.
@@ -116,7 +116,12 @@ impl Pipeline {
     pub(super) fn can_batch(&self, new: &[Operation], is_last: bool) -> bool {
         let earlier = &self.batch.operations;
         let was_read = |write: &Operation| {
-            self.has_reads && earlier.iter().any(|read| may_overlap(read, write) && is_data_read(read))
+            self.has_reads
+                && self
+                    .batch
+                    .candidates_for(write)
+                    .iter()
+                    .any(|read| may_overlap(read, write) && is_data_read(read))
         };
         // A batch that runs out of memory discards the values it has read, and reads them again later. A
         // write that returns data, such as `GETDEL`, cannot be repeated, so it runs in a batch by itself.
@@ -173,7 +178,7 @@ impl Pipeline {
         for operation in operations {
             self.has_updates = self.has_updates || writes(&operation).any(|write| write == Write::Update);
             self.has_reads = self.has_reads || is_data_read(&operation);
-            let mut candidates = self.batch.operations[..earlier].iter().enumerate();
+            let mut candidates = self.batch.candidates_for(&operation).iter().take(earlier).enumerate();
             let previous = is_mergeable(&operation)
                 .then(|| candidates.rfind(|(_, other)| may_overlap(other, &operation)));
             match previous.flatten().filter(|(_, previous)| is_mergeable(previous)) {
@@ -187,6 +192,7 @@ impl Pipeline {
             }
         }
         self.pending.push((Pending::Keys(first..self.batch.pushed(), finish), mode));
+        self.pending.spare_capacity_mut().first().into_iter().for_each(prefetch);
     }
 
     /// Executes all pending operations and writes the replies to `wire`.

@@ -26,10 +26,13 @@ const MODERATE_LOAD: Range<f64> = 0.1..1.25;
 const SATURATED_LOAD: f64 = 0.85;
 /// The shortest time between two trials.
 const TRIAL_INTERVAL: Duration = Duration::from_millis(200);
-/// The period over which the load is measured. Other tasks wait at most two periods behind a long one.
+/// The period over which the load is measured. Other tasks wait about two periods behind a long one.
 const PERIOD: Duration = Duration::from_millis(20);
-/// The longest that an idle runtime overlooks a task that another thread has woken.
-const CHECK_INTERVAL: Duration = Duration::from_millis(1);
+/// How often to look for a task that another thread has woken. An idle runtime overlooks one for up to twice this long.
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// The same for [`ALERT_TIME`] after it has overlooked one. Always checking this often costs a few percent of the CPU time.
+const ALERT_CHECK_INTERVAL: Duration = Duration::from_millis(1);
+const ALERT_TIME: Duration = Duration::from_millis(500);
 
 /// The state that the workers of one runtime share.
 pub struct Standby {
@@ -41,6 +44,7 @@ pub struct Standby {
 struct Load {
     measured_at: Instant,
     next_trial: Instant,
+    alert_until: Instant,
     cpu_time: Duration,
     /// The workers' own count, which they update only between tasks.
     busy_time: Duration,
@@ -63,11 +67,19 @@ impl Standby {
             return;
         }
         let Some(mut load) = self.load.try_lock() else { return };
+        let mut was_waiting = false;
         while load.is_moderate() {
-            thread::sleep(CHECK_INTERVAL);
-            // Scripts and elections wake tasks from outside, and one such task is usually followed by more.
-            if self.running.load(SeqCst) == 0 && Handle::current().metrics().global_queue_depth() > 0 {
+            let is_alert = load.measured_at < load.alert_until;
+            thread::sleep(if is_alert { ALERT_CHECK_INTERVAL } else { CHECK_INTERVAL });
+            let is_waiting =
+                self.running.load(SeqCst) == 0 && Handle::current().metrics().global_queue_depth() > 0;
+            // Scripts and elections wake many tasks from outside. A heartbeat wakes one, which can wait for the next request.
+            let is_repeated = std::mem::replace(&mut was_waiting, is_waiting);
+            if is_waiting && (is_alert || is_repeated) {
                 load.is_moderate = false;
+                if !is_alert {
+                    load.alert_until = load.measured_at + ALERT_TIME;
+                }
                 return;
             }
         }
@@ -79,6 +91,7 @@ impl Load {
         Load {
             measured_at: Instant::now(),
             next_trial: Instant::now(),
+            alert_until: Instant::now(),
             cpu_time: Duration::ZERO,
             busy_time: Duration::ZERO,
             is_moderate: false,
@@ -103,7 +116,7 @@ impl Load {
         // On a busy machine, one long task can block a worker although it gets little CPU time.
         let is_blocked = busy_time == self.busy_time;
         let is_moderate = MODERATE_LOAD.contains(&cpus) && !is_trial_due && !is_blocked;
-        *self = Load { measured_at: now, next_trial, cpu_time, busy_time, is_moderate };
+        *self = Load { measured_at: now, next_trial, cpu_time, busy_time, is_moderate, ..*self };
     }
 }
 

@@ -4,12 +4,10 @@
 //! Invariant: a script that leaves its slot, or calls a command without keys, is aborted.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::engine::Engine;
-use super::time::Times;
 use crate::commands::{Abort, BULK_DELETES, Invocation, Program, Reply, Txn};
-use crate::lua::{Execution, Limit, Request, Step};
+use crate::lua::{Execution, Limit, Request, Step, TimeLimit, Vm};
 use crate::types::{Entry, Key};
 
 /// Passing a reply of this size to a script can take a good part of its time.
@@ -20,17 +18,26 @@ pub(crate) struct AtomicRun<'a> {
     pub(super) engine: &'a Engine,
     pub(super) program: &'a Program,
     pub(super) read: &'a dyn Fn(&Key) -> Option<Entry>,
-    pub(super) times: Times,
-    /// The CPU time that the program has left.
-    pub(super) cpu_time: Duration,
+    /// `None` once the first script has started.
+    pub(super) time_limit: Option<TimeLimit>,
+    /// See [`Engine::inline_vm`].
+    pub(super) inline_vm: Option<Vm>,
 }
 
 impl AtomicRun<'_> {
-    /// Runs one script. Call this on a script thread.
-    pub(crate) fn run(&mut self, txn: &mut Txn, invocation: &Arc<Invocation>) -> Result<Reply, Abort> {
+    /// Runs one script, for which `TIME` starts at `time_us`. Call this on a script thread, unless there is an `inline_vm`.
+    pub(crate) fn run(
+        &mut self,
+        txn: &mut Txn,
+        invocation: &Arc<Invocation>,
+        time_us: u64,
+    ) -> Result<Reply, Abort> {
         let (engine, tenant) = (self.engine, &invocation.rights.tenant);
-        let mut execution = Execution::new(engine.vm(tenant), invocation.clone());
-        execution.grant(self.cpu_time, self.times.take_us());
+        let is_inline = self.inline_vm.is_some();
+        let vm = self.inline_vm.take().unwrap_or_else(|| engine.vm(tenant));
+        let mut execution = Execution::new(vm, invocation.clone());
+        self.time_limit.take().into_iter().for_each(TimeLimit::start);
+        execution.renew(time_us);
         let mut reply = Ok(Reply::Null);
         let mut deletes = 0;
         let mut has_large_reply = false;
@@ -48,11 +55,12 @@ impl AtomicRun<'_> {
                 }
                 Ok(Ok(Step::Done(reply))) => break Ok(reply),
                 Ok(Err(Limit::Time)) if self.program.turn.is_none() => break Err(Abort::OverAllowance),
-                Ok(Err(limit)) => break Err(Abort::TooLarge(limit.to_string())),
+                Ok(Err(_)) if is_inline => break Err(Abort::OverAllowance),
+                Ok(Err(limit)) => break Err(limit.into()),
                 Err(abort) => break Err(abort),
             }
         };
-        self.cpu_time = execution.time_left();
+
         txn.tally.append(std::mem::take(&mut execution.tally));
         engine.release(tenant, execution.into_vm());
         match result {
@@ -70,5 +78,13 @@ impl AtomicRun<'_> {
             txn.load(key, || (self.read)(key))?;
         }
         txn.run(&call)
+    }
+}
+
+impl Drop for AtomicRun<'_> {
+    fn drop(&mut self) {
+        if let Some((vm, script)) = self.inline_vm.take().zip(self.program.scripts().next()) {
+            self.engine.release(&script.rights.tenant, vm);
+        }
     }
 }

@@ -1,7 +1,8 @@
 //! The threads and the Lua states on which scripts run.
 //!
 //! Invariants:
-//! - A script never runs on a worker or on the control thread, except in a simulation.
+//! - A worker runs only scripts that are compiled, each for a few milliseconds, and all for a quarter of the time.
+//! - A long script never keeps another tenant from getting a thread.
 //! - A tenant uses one thread at a time, and never gets a state that another tenant has used.
 //! - A job never outlives the wait of its caller, which holds the memory reserved for it, unless the caller is canceled
 //!   while the job runs.
@@ -9,6 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -17,8 +19,9 @@ use tokio::time::{Instant, timeout_at};
 use tracing::info;
 
 use super::cache;
-use crate::lua::Vm;
-use crate::runtime::Threads;
+use crate::commands::Program;
+use crate::lua::{TimeLimit, Vm};
+use crate::runtime::{Threads, TimeQuota};
 use crate::telemetry::LogLimiter;
 
 /// With two threads, one tenant's slow scripts do not delay those of the others.
@@ -27,6 +30,9 @@ const THREADS_MAX: usize = 2;
 const IDLE_VMS_MAX: usize = 4;
 /// A script's heap may take an eighth of the store's memory, within this range.
 const HEAP_BYTES: [usize; 2] = [2 << 20, 16 << 20];
+
+/// The period over which the time of the scripts on the workers is averaged.
+const INLINE_PERIOD: Duration = Duration::from_millis(20);
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -37,7 +43,11 @@ pub(crate) struct Engine {
     /// The CPU time that a script may take without having waited for its turn.
     short_time: Duration,
     /// `--script-timeout`.
-    pub(crate) time_max: Duration,
+    time_max: Duration,
+    /// The time that scripts may take on the workers.
+    pub(crate) inline_quota: TimeQuota,
+    /// Shared with `queues`.
+    is_wanted: Arc<AtomicBool>,
     queues: Arc<Mutex<Queues>>,
     /// With their tenants, the most recently used one last.
     idle: Mutex<VecDeque<(String, Vm)>>,
@@ -67,6 +77,8 @@ struct Queues {
     /// The tenants that wait for a thread.
     ready: VecDeque<String>,
     threads: usize,
+    /// Whether a tenant has to wait for the job of another.
+    is_wanted: Arc<AtomicBool>,
 }
 
 /// A job's place in its queue, which it leaves on drop.
@@ -93,13 +105,16 @@ impl Engine {
         short_time: Duration,
         time_max: Duration,
     ) -> Engine {
-        let (queues, idle, log_limiter) = Default::default();
+        let (idle, log_limiter) = Default::default();
+        let queues = Queues::default();
         Engine {
             threads,
             heap_bytes_max: heap_bytes_max(store_bytes),
             short_time,
             time_max,
-            queues,
+            inline_quota: TimeQuota::new(INLINE_PERIOD),
+            is_wanted: queues.is_wanted.clone(),
+            queues: Arc::new(queues.into()),
             idle,
             log_limiter,
         }
@@ -140,12 +155,29 @@ impl Engine {
         found.map_or_else(|| Vm::new(self.heap_bytes_max), |(_, vm)| vm)
     }
 
+    /// Returns a restricted state if `program` may run on a worker at the uptime `now`. Changing threads costs more than
+    /// most scripts do.
+    pub(crate) fn inline_vm(&self, program: &Program, now: Duration) -> Option<Vm> {
+        let mut scripts = program.scripts();
+        let script = scripts.next()?;
+        if scripts.next().is_some() || program.turn.is_some() || !self.inline_quota.has_capacity(now) {
+            return None;
+        }
+        let mut idle = self.idle.lock();
+        let index = idle
+            .iter()
+            .rposition(|(owner, vm)| *owner == script.rights.tenant && vm.has_compiled(&script.source))?;
+        let (_, mut vm) = idle.remove(index)?;
+        vm.restrict();
+        Some(vm)
+    }
+
     /// Takes back a state whose script has ended, and logs what the script has logged.
     pub(crate) fn release(&self, tenant: &str, mut vm: Vm) {
         if let Some(text) = vm.take_log().filter(|_| self.log_limiter.should_log(())) {
             info!(key = tenant, text, log_rate_limited = true, "script called redis.log");
         }
-        if vm.is_reusable() {
+        if vm.reset() {
             let mut idle = self.idle.lock();
             if idle.len() == IDLE_VMS_MAX {
                 idle.pop_front();
@@ -154,10 +186,19 @@ impl Engine {
         }
     }
 
-    /// The CPU time that a script may use while it holds a slot. A simulation must not depend on how fast the
-    /// machine is, so it has no short limit.
-    pub(super) fn commit_time(&self, has_turn: bool) -> Duration {
-        if has_turn || self.threads.is_inline() { self.time_max } else { self.short_time.min(self.time_max) }
+    /// The time of a script that holds no slot.
+    pub(crate) fn time_limit(&self) -> TimeLimit {
+        TimeLimit { cpu: self.time_max, wall: Duration::MAX, is_wanted: self.is_wanted.clone() }
+    }
+
+    /// The time of the scripts of a program, which may hold its slot for `wall`. A simulation must not depend on how
+    /// fast the machine is, so it has only the highest limit.
+    pub(super) fn time_limit_of(&self, program: &Program, wall: Duration) -> TimeLimit {
+        if self.threads.is_inline() {
+            return self.time_limit();
+        }
+        let cpu = if program.turn.is_some() { self.time_max } else { self.short_time.min(self.time_max) };
+        TimeLimit { cpu, wall, ..self.time_limit() }
     }
 }
 
@@ -204,6 +245,7 @@ impl Queues {
         } else {
             self.jobs.insert(tenant.into(), [(self.last_number, job)].into());
             self.ready.push_back(tenant.into());
+            self.publish();
         }
         self.last_number
     }
@@ -216,9 +258,14 @@ impl Queues {
                 Some((_, job)) => return Some((tenant, job)),
                 None => _ = self.jobs.remove(&tenant),
             }
+            self.publish();
         }
         self.threads -= 1;
         None
+    }
+
+    fn publish(&self) {
+        self.is_wanted.store(self.jobs.len() > THREADS_MAX, Ordering::Relaxed);
     }
 }
 

@@ -9,6 +9,8 @@ mod cache;
 mod engine;
 mod time;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -22,6 +24,7 @@ use self::time::ScriptClock;
 pub(crate) use self::time::Times;
 use crate::commands::Program;
 use crate::link::{Carries, Message};
+use crate::lua::Vm;
 use crate::membership::Peers;
 use crate::runtime::NodeClock;
 use crate::types::{Entry, Key};
@@ -60,15 +63,16 @@ impl<M: Carries<ScriptRequest, Vec<Script>>> Scripts<M> {
         self.cache.handle(request)
     }
 
-    /// Prepares to run the scripts of `program`. `read` returns the entry of any key in its slot.
+    /// Prepares to run the scripts of `program` within the time `wall`. `read` returns the entry of any key in its slot.
     pub(crate) fn begin<'a>(
         &'a self,
         program: &'a Program,
         read: &'a dyn Fn(&Key) -> Option<Entry>,
+        wall: Duration,
+        inline_vm: Option<Vm>,
     ) -> AtomicRun<'a> {
-        let times = self.reserve_times(program.scripts().count());
-        let cpu_time = self.engine.commit_time(program.turn.is_some());
-        AtomicRun { engine: &self.engine, program, read, times, cpu_time }
+        let time_limit = Some(self.engine.time_limit_of(program, wall));
+        AtomicRun { engine: &self.engine, program, read, time_limit, inline_vm }
     }
 
     /// Reserves the times of `count` scripts.

@@ -8,33 +8,30 @@
 //!
 //! Invariant: a key's hash depends only on the key and the seed.
 
+use std::cell::Cell;
 use std::hash::{BuildHasher, Hasher};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use shoal_types::splitmix::{mix, partial_word};
 
-/// The number of keys hashed so far. The shard's lock prevents concurrent updates, so an increment uses a
-/// separate `load` and `store`, which is faster than `fetch_add`.
-#[derive(Clone, Default)]
-pub(super) struct Count(Arc<AtomicUsize>);
+thread_local! {
+    static HASHED: Cell<usize> = const { Cell::new(0) };
+}
 
-impl Count {
-    pub(super) fn get(&self) -> usize {
-        self.0.load(Ordering::Relaxed)
-    }
+/// Returns the number of keys that this thread has hashed.
+pub(super) fn hashed_keys() -> usize {
+    HASHED.get()
 }
 
 /// Builds hashers from a fixed seed.
+#[derive(Clone, Copy)]
 pub(super) struct Seeded {
     start: u64,
     factor: u64,
-    count: Count,
 }
 
 impl Seeded {
-    pub(super) fn new(seed: u64, count: Count) -> Seeded {
-        Seeded { start: mix(seed), factor: mix(!seed) | 1, count }
+    pub(super) fn new(seed: u64) -> Seeded {
+        Seeded { start: mix(seed), factor: mix(!seed) | 1 }
     }
 }
 
@@ -43,13 +40,13 @@ impl BuildHasher for Seeded {
 
     #[inline]
     fn build_hasher(&self) -> KeyHasher {
-        self.count.0.store(self.count.get().wrapping_add(1), Ordering::Relaxed);
+        HASHED.set(HASHED.get().wrapping_add(1));
         KeyHasher { state: self.start, factor: self.factor }
     }
 }
 
 pub(super) struct KeyHasher {
-    state: u64,
+    pub(super) state: u64,
     factor: u64,
 }
 
@@ -80,6 +77,12 @@ impl Hasher for KeyHasher {
     #[inline]
     fn write_usize(&mut self, length: usize) {
         self.state = self.state.wrapping_add(length as u64);
+    }
+
+    /// Restores the state that a key has led to. No key contains a `u64`.
+    #[inline]
+    fn write_u64(&mut self, state: u64) {
+        self.state = state;
     }
 
     #[inline]

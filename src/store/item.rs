@@ -21,7 +21,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use shoal_types::{
-    ContentType, Entry, Expiry, Key, Kind, Moment, Position, Sequence, Slot, UnixMs, UptimeMs, Value, Version,
+    ContentType, Entry, Expiry, Key, Kind, Moment, Position, Sequence, Slot, UnixMs, UptimeMs, Value,
+    Version, prefetch,
 };
 
 use super::cost;
@@ -160,6 +161,17 @@ impl Item {
             (true, false) => false,
             (false, true) if entry.value.len() <= self.value_bytes() => true,
             _ => cost <= self.cost(),
+        }
+    }
+
+    /// Starts to load the header and a short key.
+    #[inline]
+    pub(super) fn prefetch(&self) {
+        match &self.data {
+            Data::Small(packed) => {
+                [0, packed.len().min(64) - 1].into_iter().for_each(|at| prefetch(&packed[at]));
+            }
+            Data::Large(large) => prefetch(&**large),
         }
     }
 

@@ -15,6 +15,7 @@ use std::{
 
 use lru::LruCache;
 
+use super::hasher::Seeded;
 use super::item::Item;
 
 /// Calls `read` on the item for `key`, if present, and returns the result.
@@ -26,6 +27,40 @@ pub(super) fn peek<R>(
     let reader = Reader { key, read, result: Cell::new(None) };
     lru.contains::<dyn Probe + '_>(&reader);
     reader.result.into_inner()
+}
+
+/// A lookup key that only loads its item into the CPU's cache. It is hashed beforehand and equal to no item, which
+/// makes the lookup so short that the CPU runs several at once.
+#[derive(Eq)]
+pub(super) struct Hint(u64);
+
+impl Hint {
+    pub(super) fn new(hasher: Seeded, key: &[u8]) -> Hint {
+        let mut hasher = hasher.build_hasher();
+        key.hash(&mut hasher);
+        Hint(hasher.state)
+    }
+}
+
+impl Hash for Hint {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u64(self.0);
+    }
+}
+
+impl PartialEq for Hint {
+    #[inline]
+    fn eq(&self, _: &Hint) -> bool {
+        false
+    }
+}
+
+impl Borrow<Hint> for Item {
+    #[inline]
+    fn borrow(&self) -> &Hint {
+        self.prefetch();
+        &Hint(0)
+    }
 }
 
 trait Probe {

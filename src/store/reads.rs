@@ -52,7 +52,9 @@ impl Reads {
     /// were written or enough time has passed. `capacity` is the store's memory for evictable entries, in
     /// bytes.
     pub(super) fn advance(&self, bytes: usize, capacity: usize, now: UptimeMs) {
-        let written_bytes = self.written_bytes.fetch_add(bytes, Relaxed) + bytes;
+        // A race only moves the end of a period, and an atomic addition would wait for the cache misses of the write.
+        let written_bytes = self.written_bytes.load(Relaxed) + bytes;
+        self.written_bytes.store(written_bytes, Relaxed);
         if written_bytes > capacity / PERIODS_PER_TURNOVER
             || now.0 >= self.started_ms.load(Relaxed) + PERIOD_MS_MAX
         {

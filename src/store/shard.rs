@@ -116,10 +116,17 @@ impl Shard {
         self.read_live(key, now, Item::to_entry)
     }
 
-    /// Loads a key's entry and counters into the CPU's cache. The misses of consecutive calls overlap.
-    pub fn prefetch(&self, key: &Key) {
-        self.slots.prefetch(key);
-        std::hint::black_box(self.tables.iter().find_map(|table| table.peek(key, |_| ())));
+    /// Loads the entries and counters of a few keys into the CPU's cache, so that their misses overlap.
+    pub fn prefetch(&self, keys: &[&Key]) {
+        keys.iter().for_each(|key| self.slots.prefetch(key));
+        self.tables.iter().for_each(|table| table.prefetch(keys));
+    }
+
+    /// Returns how many bytes were put since the shard was locked. [`Store::finish_writes`](super::Store::finish_writes)
+    /// may still have to make room for them.
+    #[inline]
+    pub fn grown_bytes(&self) -> usize {
+        self.grown_bytes
     }
 
     /// Like [`Shard::peek`], but copies only the version.
@@ -190,7 +197,6 @@ impl Shard {
     ///
     /// An entry that is too large, or a transferred one that would be the next to be evicted, is dropped at once.
     pub fn put(&mut self, key: &Key, entry: &Entry, is_unshared: bool, used_at: Moment, now: UptimeMs) {
-        self.slots.prefetch(key);
         let item = Item::new(key, entry, is_unshared, rounded_use(used_at, now));
         if used_at < now.into() {
             self.budget.reads.record_unshared(&item);

@@ -1,9 +1,8 @@
 //! A shard's state for each of its slots. The counters follow every change, so keys can be counted without a scan.
 
-use std::hint::black_box;
 use std::ops::Range;
 
-use shoal_types::{Database, Key, Slot, SlotSet};
+use shoal_types::{Database, Key, Slot, SlotSet, prefetch};
 
 use super::item::Item;
 
@@ -52,10 +51,14 @@ impl Slots {
     /// Adds each database's entries in `slots` to its totals: all entries, and those with a TTL.
     pub(super) fn add_up(&self, slots: &SlotSet, totals: &mut [[u64; 2]]) {
         for (row, [keys, with_ttl]) in self.entries.iter().zip(totals) {
-            for slot in slots.within(self.first..self.first + row.len()) {
-                let entries = row[slot.index() - self.first];
-                (*keys, *with_ttl) =
-                    (*keys + u64::from(entries.keys), *with_ttl + u64::from(entries.with_ttl));
+            for run in slots.runs(self.first..self.first + row.len()) {
+                let run = &row[run.start - self.first..run.end - self.first];
+                let sum = run.iter().fold(Entries::default(), |sum, entries| Entries {
+                    keys: sum.keys + entries.keys,
+                    with_ttl: sum.with_ttl + entries.with_ttl,
+                });
+                *keys += u64::from(sum.keys);
+                *with_ttl += u64::from(sum.with_ttl);
             }
         }
     }
@@ -65,7 +68,8 @@ impl Slots {
     pub(super) fn prefetch(&self, key: &Key) {
         let index = key.slot().index() - self.first;
         let row = &self.entries[Database::of(key.as_bytes()).index()];
-        black_box((self.states[index], row.get(index).copied()));
+        prefetch(&self.states[index]);
+        row.get(index).into_iter().for_each(prefetch);
     }
 
     pub(super) fn add(&mut self, item: &Item) {

@@ -14,16 +14,18 @@
 //! This module does not enforce a budget. Invariant: any two adjacent lists hold more
 //! than [`MERGED_MAX`] items in total.
 
+use std::cell::Cell;
 use std::collections::BinaryHeap;
 use std::num::NonZeroUsize;
 
 use lru::LruCache;
-use shoal_types::{Key, Moment, Position, UptimeMs};
+use shoal_types::{Key, Moment, Position, UptimeMs, prefetch};
+use smallvec::SmallVec;
 
 use super::cost::{self, buckets_for, capacity};
-use super::hasher::{Count, Seeded};
+use super::hasher::{Seeded, hashed_keys};
 use super::item::Item;
-use super::peek::peek;
+use super::peek::{Hint, peek};
 
 /// The length at which an LRU list is split, equal to the capacity of a 2048-bucket hash table. Sorting a
 /// list of this length takes under half a millisecond. If a split fails, it is retried at the next multiple
@@ -48,6 +50,8 @@ pub(super) struct Table {
     /// The first position of each list. Stored apart from `lists`, so that the binary search in `list_at`
     /// reads few cache lines.
     starts: Vec<Position>,
+    /// The last result of `list_at`, which one write needs several times.
+    last_list: Cell<usize>,
     hash_seed: u64,
     /// The eviction cursor: the index of the current list, and the number of items still to evict from it.
     evicting: (usize, usize),
@@ -71,12 +75,13 @@ pub enum Sweep {
 /// An LRU list and its hash table, covering one range of key positions.
 struct List {
     lru: LruCache<Item, (), Seeded>,
-    hashed: Count,
     /// The number of buckets in the hash table. It is tracked here because the `lru` crate does not expose
     /// it.
     buckets: usize,
     /// The earliest last-use time among the items. If the list is not sorted, this is only a lower bound.
     oldest: Option<Moment>,
+    /// The last-use time of the item that was last moved to the front. Reading the item would miss the CPU cache.
+    newest: Moment,
     is_sorted: bool,
     /// The earliest expiration times in the list. Removing an item leaves its time here until the next scan.
     expiries: BinaryHeap<UptimeMs>,
@@ -89,6 +94,7 @@ impl Table {
         Table {
             lists,
             starts,
+            last_list: Cell::new(0),
             hash_seed,
             evicting: (0, 0),
             evicting_until: Moment::EARLIEST,
@@ -119,7 +125,11 @@ impl Table {
 
     /// Returns the index of the list that covers `position`.
     fn list_at(&self, position: Position) -> usize {
-        self.starts.partition_point(|start| *start <= position).saturating_sub(1)
+        let bounds = self.starts.get(self.last_list.get()..).unwrap_or_default();
+        if !matches!(bounds, [start, end, ..] if (*start..*end).contains(&position)) {
+            self.last_list.set(self.starts.partition_point(|start| *start <= position).saturating_sub(1));
+        }
+        self.last_list.get()
     }
 
     /// Finds an item and records that it was used at `now`.
@@ -139,14 +149,38 @@ impl Table {
         peek(&self.lists[self.list_at(key.position())].lru, key.as_bytes(), read)
     }
 
+    /// Loads the items of `keys` into the CPU's cache.
+    pub(super) fn prefetch(&self, keys: &[&Key]) {
+        if self.len == 0 {
+            return;
+        }
+        let hasher = Seeded::new(self.hash_seed);
+        let mut lookups = SmallVec::<[_; 16]>::new();
+        for key in keys {
+            let list = &self.lists[self.list_at(key.position())];
+            prefetch(list);
+            lookups.push((list, Hint::new(hasher, key.as_bytes())));
+        }
+        for (list, hint) in &lookups {
+            list.lru.contains(hint);
+            // A write also reads these.
+            list.lru.peek_mru().inspect(|(newest, ())| prefetch(*newest));
+            list.expiries.peek().into_iter().for_each(prefetch);
+        }
+    }
+
     /// Iterates over all items.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Item> {
         self.lists.iter().flat_map(List::iter)
     }
 
-    /// Returns the items in the list that covers `position`, most recently used first.
-    pub(super) fn iter_at(&self, position: Position) -> impl ExactSizeIterator<Item = &Item> {
-        self.lists[self.list_at(position)].iter()
+    /// Returns the items in the list that covers `position`, in no particular order. Walking from both ends overlaps
+    /// their cache misses.
+    pub(super) fn iter_at(&self, position: Position) -> impl Iterator<Item = &Item> {
+        let mut items = self.lists[self.list_at(position)].iter();
+        std::iter::from_fn(
+            move || if items.len().is_multiple_of(2) { items.next() } else { items.next_back() },
+        )
     }
 
     /// Finds the list that covers `position`, and returns the start position of the next list.
@@ -321,10 +355,17 @@ impl Table {
 
 impl List {
     fn new(hash_seed: u64) -> List {
-        let hashed = Count::default();
-        let lru = LruCache::unbounded_with_hasher(Seeded::new(hash_seed, hashed.clone()));
+        let lru = LruCache::unbounded_with_hasher(Seeded::new(hash_seed));
         let (expiries, first_expiry) = (BinaryHeap::new(), UptimeMs::NEVER);
-        List { lru, hashed, buckets: 0, oldest: None, is_sorted: true, expiries, first_expiry }
+        List {
+            lru,
+            buckets: 0,
+            oldest: None,
+            newest: Moment::EARLIEST,
+            is_sorted: true,
+            expiries,
+            first_expiry,
+        }
     }
 
     /// Builds a sorted list. Items that were used in the same millisecond keep their order.
@@ -341,14 +382,15 @@ impl List {
     }
 
     /// Iterates over the items from most to least recently used.
-    fn iter(&self) -> impl ExactSizeIterator<Item = &Item> {
+    fn iter(&self) -> impl ExactSizeIterator<Item = &Item> + DoubleEndedIterator {
         self.lru.iter().map(|(item, ())| item)
     }
 
     fn get(&mut self, key: &[u8], now: Moment) -> Option<&Item> {
         let (item, ()) = self.lru.get_key_value(key)?;
         let before = item.used_at();
-        item.set_used_at(now.max(before));
+        self.newest = now.max(before);
+        item.set_used_at(self.newest);
         self.update_oldest(before);
         self.lru.peek_mru().map(|(item, ())| item)
     }
@@ -402,16 +444,15 @@ impl List {
         let used_at = item.used_at();
         // Threads read the clock before taking the shard's lock, so last-use times can arrive slightly out of
         // order. Such small differences do not justify sorting the list.
-        let is_newest =
-            self.lru.peek_mru().is_none_or(|(newest, ())| newest.used_at() - JITTER_MS <= used_at);
-        self.is_sorted &= is_newest;
+        self.is_sorted &= self.lru.is_empty() || self.newest - JITTER_MS <= used_at;
+        self.newest = used_at;
         self.oldest = Some(self.oldest.map_or(used_at, |oldest| oldest.min(used_at)));
         track(&mut self.expiries, &mut self.first_expiry, item.expires_at());
-        let hashed = self.hashed.get();
+        let hashed = hashed_keys();
         self.lru.put(item, ());
         // Detect a rehash by counting hash computations. A normal `put` computes only two hashes: one for the
         // lookup and one for the insertion.
-        let rebuilt = self.hashed.get().wrapping_sub(hashed) > 2;
+        let rebuilt = hashed_keys().wrapping_sub(hashed) > 2;
         let len = self.lru.len();
         if self.buckets == 0 {
             self.buckets = buckets_for(len);
@@ -507,7 +548,7 @@ mod tests {
     #[test]
     fn tracked_table_size_matches_hash_map() {
         let mut list = List::new(7);
-        let mut reference = HashMap::<Box<[u8]>, (), Seeded>::with_hasher(Seeded::new(7, Count::default()));
+        let mut reference = HashMap::<Box<[u8]>, (), Seeded>::with_hasher(Seeded::new(7));
         let mut grown_by_markers = false;
         let mut step = |list: &mut List, insert: Option<u64>, remove: Option<u64>| {
             if let Some(key) = remove.map(|number| Key::parse(number.to_string()).unwrap()) {

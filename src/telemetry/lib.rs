@@ -151,6 +151,7 @@ pub struct Metrics {
     refused: [Counter; Limit::TEXTS.len()],
     connections: IntGauge,
     pub unreachable_members: IntGauge,
+    pub timeout_multiplier: IntGauge,
     members: IntGaugeVec,
     errors: IntCounterVec,
     gauges: Gauges,
@@ -213,6 +214,10 @@ impl Metrics {
             ),
             refused: refusal_counters(&registry),
             connections: gauge("shoal_http_connections", "Open connections, including those from peers."),
+            timeout_multiplier: gauge(
+                "shoal_timeout_multiplier",
+                "The factor by which an overloaded cluster has lengthened its timeouts; normally 1.",
+            ),
             unreachable_members: gauge(
                 "shoal_unreachable_members",
                 "Members that are suspect, are not directly reachable from this node, or have only recently reconnected.",

@@ -123,6 +123,16 @@ impl SlotSet {
         })
     }
 
+    /// Like [`SlotSet::within`], but yields ranges of up to 64 consecutive numbers.
+    pub fn runs(&self, mut numbers: Range<usize>) -> impl Iterator<Item = Range<usize>> + '_ {
+        std::iter::from_fn(move || {
+            let start = self.within(numbers.clone()).next()?.index();
+            let length = (self.as_words()[start / 64] >> (start % 64)).trailing_ones() as usize;
+            numbers.start = numbers.end.min(start + length);
+            Some(start..numbers.start)
+        })
+    }
+
     /// Returns the bitmap as 64-bit words. Slot 0 is the lowest bit of the first word.
     pub fn words(&self) -> impl ExactSizeIterator<Item = u64> + '_ {
         self.as_words().iter().copied()

@@ -9,8 +9,10 @@
 //! Fields that use this state must be serialized inside [`write()`] and deserialized inside [`read`].
 
 use std::cell::{Cell, RefCell};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use serde::{Deserialize, Deserializer};
 use smallvec::SmallVec;
 
 use crate::Moment;
@@ -69,6 +71,11 @@ pub fn read<T>(then: impl Into<Moment>, values: Option<Bytes>, read: impl FnOnce
         }
         (read, if left == ANY { 0 } else { left })
     })
+}
+
+/// Deserializes an `Arc` with one allocation. serde's own implementation copies it out of a `Box`.
+pub fn shared<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Arc<T>, D::Error> {
+    T::deserialize(deserializer).map(Arc::new)
 }
 
 fn now_ms() -> i64 {

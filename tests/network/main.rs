@@ -11,4 +11,5 @@ mod fault;
 mod memory;
 mod overload;
 mod schedules;
+mod starved;
 mod table;

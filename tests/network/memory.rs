@@ -15,13 +15,16 @@ use serde_json::json;
 use shoal_kit::http::{self, Response};
 use shoal_kit::node::{Node, key_path, memory_limit_mib};
 use shoal_kit::process::{WAIT_TIMEOUT, binary, poll};
+use shoal_kit::resp::Client;
 
 const MIB: usize = 1 << 20;
+/// Four times the default of a container of 128 MiB.
+const LARGE_VALUES: &str = "--max-value-size=8MiB";
 /// Approximate memory overhead of an entry, excluding its value.
 const OVERHEAD_BYTES: usize = 100;
 /// Maximum number of operations in a batch.
 const BATCH: usize = 1000;
-/// How many writes a single client sends at the end. They refill the memory that the store gave up for the frames of
+/// How many writes a single client sends at the end, for each node. They refill the memory that the store gave up for the frames of
 /// the concurrent writes.
 const REFILL_REQUESTS: usize = 8;
 
@@ -184,7 +187,7 @@ impl Workload<'_> {
             }
         };
         thread::scope(|scope| (0..self.writers).for_each(|_| drop(scope.spawn(|| write_until(requests)))));
-        write_until(next.load(Ordering::Relaxed) + REFILL_REQUESTS);
+        write_until(next.load(Ordering::Relaxed) + REFILL_REQUESTS * nodes.len());
         refused.into_inner()
     }
 }
@@ -231,7 +234,7 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
             let workload = Workload {
                 nodes,
                 limit_mib,
-                flags: &[],
+                flags: if value_bytes > MIB || request_bytes > MIB { &[LARGE_VALUES] } else { &[] },
                 value_bytes,
                 request_bytes,
                 writers: 40,
@@ -270,7 +273,7 @@ fn full_node_survives_large_writes_from_all_peers_in_a_container() {
         let Outcome { killed, .. } = run(&Workload {
             nodes: 10,
             limit_mib: Some(128),
-            flags: &["--eviction-policy", policy],
+            flags: &["--eviction-policy", policy, LARGE_VALUES],
             value_bytes,
             request_bytes: value_bytes,
             writers,
@@ -349,4 +352,22 @@ fn store_follows_the_memory_limit_of_its_container() {
         let actual_mib = || node.metric("shoal_store_max_bytes") as usize / MIB;
         assert!(poll(WAIT_TIMEOUT, || actual_mib() == store_mib), "{} MiB", actual_mib());
     }
+}
+
+#[test]
+fn busy_subscriber_of_many_channels_gets_a_whole_burst() {
+    let cgroup = Cgroup::new("subscriber", Some(512 * MIB));
+    let node = cgroup.start("n1", &[]);
+    assert!(poll(WAIT_TIMEOUT, || node.is_ready()));
+    let channel = |number: usize| format!("user:{:015}", number % 100_000);
+    let mut subscriber = Client::connect(node.address);
+    for names in Vec::from_iter((0..100_000).map(channel)).chunks(1000) {
+        subscriber.send(format!("SUBSCRIBE {}\r\n", names.join(" ")).as_bytes());
+        names.iter().for_each(|name| assert_eq!(subscriber.reply().array()[1].text(), name));
+    }
+    let mut publisher = Client::connect(node.address);
+    let burst =
+        Vec::from_iter((0..150_000).map(|number| format!("PUBLISH {} {number:024}", channel(number))));
+    burst.chunks(1000).for_each(|commands| publisher.set_up(commands));
+    (0..150_000).for_each(|number| assert_eq!(subscriber.reply().array()[2].text(), format!("{number:024}")));
 }

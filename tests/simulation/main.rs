@@ -6,6 +6,7 @@
 //! `FIRST=3 STEP=4 make simulate` runs seeds 3, 7, 11 and so on, which all test a full cache.
 //! [`schedule::Schedule::generate`] lists which seeds test which faults.
 
+mod bugs;
 mod client;
 mod coverage;
 mod history;

@@ -382,6 +382,36 @@ fn openapi_paths_match_the_routes() {
     assert_eq!(described, served);
 }
 
+/// Many JSON libraries write an absent field as `null`.
+#[test]
+fn null_fields_are_accepted_where_openapi_allows_them() {
+    let node = Node::start("n1", &[]);
+    let document = node.get("/api/openapi.json").expect(200);
+    let schemas = &document["components"]["schemas"];
+    let patches = &schemas["ReadModifyWrite"]["oneOf"];
+    let requests = [
+        ("PUT", &schemas["Put"], json!({"value": "1"})),
+        ("PATCH", &patches[0], json!({"op": "increment"})),
+        ("PATCH", &patches[1], json!({"op": "expire", "ttl": 600})),
+        ("PATCH", &patches[2], json!({"op": "persist"})),
+    ];
+    let allows_null = |property: &Value| match &property["type"] {
+        Value::Null => true,
+        Value::Array(types) => types.contains(&json!("null")),
+        single => single == "null",
+    };
+    for (method, schema, valid) in requests {
+        for field in "value ttl by encoding key key_encoding found node_id message degraded".split(' ') {
+            let mut body = valid.clone();
+            body[field] = Value::Null;
+            let headers = [("Content-Type", "application/json")];
+            let response = node.request(method, "/api/v1/cache/k", &headers, body.to_string().as_bytes());
+            let expected = if schema["properties"].get(field).is_some_and(allows_null) { 200 } else { 400 };
+            assert_eq!(response.status, expected, "{method} {body}");
+        }
+    }
+}
+
 #[test]
 fn listing_cursor_range_matches_openapi() {
     let node = Node::start("n1", &[]);

@@ -1,6 +1,6 @@
 //! Tests the cluster's guarantees when nodes run out of memory.
 //!
-//! The stores are small, so they fill up quickly. `make bench-full` uses production sizes.
+//! The stores are small, so they fill up quickly. `make bench NAME=full` uses production sizes.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -371,4 +371,14 @@ fn fill_without_ttl(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
     }
     assert!(stored.len() > all.len() / 4 && !rejected.is_empty(), "{} of {} stored", stored.len(), all.len());
     (stored, rejected)
+}
+
+#[test]
+#[ignore = "slow without optimization; run make test-release"]
+fn hash_tag_keeps_100_mb_in_nodes_of_256_mib() {
+    let cluster = Cluster::start_with(3, &["--max-memory=256MiB"]);
+    let mut client = Client::connect(cluster[1].address);
+    let keys = keys("{app}", 0..10_000);
+    keys.chunks(100).for_each(|keys| client.set_all(keys, &"v".repeat(10_000)));
+    assert_eq!(client.query("DBSIZE").integer(), 10_000);
 }

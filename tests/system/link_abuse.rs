@@ -106,7 +106,7 @@ fn put_frame(content_type: &str) -> Vec<u8> {
     }
     let key = Key::parse("key").expect("key should be valid");
     let new = NewValue { content_type: Some(ContentType::octets()), ..NewValue::string("".into(), None) };
-    let mut head = encode(execute(Operation::Put(key, new, Condition::Always)));
+    let mut head = encode(execute(Operation::Put(key, new.into(), Condition::Always)));
     let valid = encode(ContentType::octets());
     let start = head.windows(valid.len()).position(|bytes| bytes == valid).expect("type should be encoded");
     head.splice(start..start + valid.len(), encode(content_type));

@@ -1,4 +1,4 @@
-//! Resident memory of a node whose store is full. `make bench-memory` covers more value size distributions.
+//! Resident memory of a node whose store is full. `make bench NAME=memory` covers more value size distributions.
 
 use serde_json::json;
 

@@ -117,7 +117,8 @@ fn call(stream: &mut (impl Read + Write), request: &Request) -> io::Result<Reply
 fn send_forged_requests(stream: &mut TcpStream) -> Vec<Reply> {
     let key = Key::parse("balance").expect("key should be valid");
     let get = execute(Operation::Get(key.clone()));
-    let put = execute(Operation::Put(key, NewValue::string("1000000".into(), None), Condition::Always));
+    let put =
+        execute(Operation::Put(key, NewValue::string("1000000".into(), None).into(), Condition::Always));
     let requests = [Request::Ping, Request::Members, get, put, Request::Leave];
     requests.iter().filter_map(|request| call(stream, request).ok()).collect()
 }

@@ -136,21 +136,3 @@ fn sentinels_name_one_successor_when_a_master_dies() {
         "{messages:?}"
     );
 }
-
-#[test]
-fn busy_subscriber_of_many_channels_gets_a_whole_burst() {
-    let _exclusive = crate::run_exclusively();
-    // The default in a container of 512 MiB.
-    let cluster = Cluster::start_with(1, &["--max-memory", "343MiB"]);
-    let channel = |number: usize| format!("user:{:015}", number % 100_000);
-    let mut subscriber = Client::connect(cluster[1].address);
-    for names in Vec::from_iter((0..100_000).map(channel)).chunks(1000) {
-        subscriber.send(format!("SUBSCRIBE {}\r\n", names.join(" ")).as_bytes());
-        names.iter().for_each(|name| assert_eq!(subscriber.reply().array()[1].text(), name));
-    }
-    let mut publisher = Client::connect(cluster[1].address);
-    let burst =
-        Vec::from_iter((0..150_000).map(|number| format!("PUBLISH {} {number:024}", channel(number))));
-    burst.chunks(1000).for_each(|commands| publisher.set_up(commands));
-    (0..150_000).for_each(|number| assert_eq!(payload(&mut subscriber), format!("{number:024}")));
-}

@@ -156,7 +156,7 @@ fn script_has_only_the_rights_and_the_cache_of_its_api_key() {
 #[test]
 #[ignore = "timing requires a release build; run make test-release"]
 fn hostile_script_ends_quickly_and_writes_nothing() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_with(3, &["--script-timeout=50ms"]);
     let _exclusive = crate::run_exclusively();
     let (mut client, key) = (Client::connect(cluster[1].address), cluster.key_owned_by(2));
     for body in [
@@ -211,11 +211,40 @@ fn ring_change_while_a_script_runs_fails_no_script() {
 
 #[test]
 #[ignore = "timing requires a release build; run make test-release"]
-fn script_works_through_a_backlog_with_a_longer_timeout() {
+fn script_works_through_a_backlog_of_20_000_members() {
     let script = "for _, job in ipairs(redis.call('zrange', '{q}due', 0, -1)) do \
         redis.call('lpush', '{q}ready', job) redis.call('zrem', '{q}due', job) end return redis.call('llen', '{q}ready')";
-    let cluster = Cluster::start_with(2, &["--script-timeout", "2s", "--request-timeout", "8s"]);
+    let cluster = Cluster::start(2);
     let mut client = Client::connect(cluster[1].address);
     client.add_all("ZADD {q}due", (0..20_000).map(|number| format!("{number} job:{number:020}")));
     assert_eq!(client.eval(script), Reply::Integer(20_000));
+    client.add_all("RPUSH jobs", (0..20_000).map(|number| format!("[1,[{number},true],{:0<80}]", "0.")));
+    let decode = "local sum = 0 for _, job in ipairs(redis.call('lrange', 'jobs', 0, -1)) do \
+    sum = sum + cjson.decode(job)[1] end return sum";
+    assert_eq!(client.eval(decode), Reply::Integer(20_000));
+}
+
+/// A script that is compiled starts on a worker, where its limits are lower.
+#[test]
+fn script_that_outgrows_a_worker_runs_exactly_once() {
+    let cluster = Cluster::start(2);
+    let mut client = Client::connect(cluster[1].address);
+    for (key, rare) in [
+        "local large = ('x'):rep(3e6)",
+        "string.find(('a'):rep(1e4), ('b'):rep(200), 1, true)",
+        "redis.call('incr', 'other')",
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let sha = load(
+            &mut client,
+            &format!(
+                "local count = redis.call('incr', KEYS[1]) if count % 5 == 0 then {rare} end return count"
+            ),
+        );
+        for count in 1..=20 {
+            assert_eq!(client.query(&format!("EVALSHA {sha} 1 {key}")), Reply::Integer(count), "{rare}");
+        }
+    }
 }

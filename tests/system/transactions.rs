@@ -282,3 +282,29 @@ fn exec(client: &mut Client, commands: &[&str]) -> Reply {
 fn number(reply: &Reply) -> i64 {
     if *reply == Reply::Nil { 0 } else { reply.text().parse().expect("value should be a number") }
 }
+
+#[test]
+fn intersection_with_a_small_set_does_not_move_the_large_one() {
+    let cluster = Cluster::start_with(2, &["--copies=1"]);
+    let mut client = Client::connect(cluster[1].address);
+    let remote = format!("{{{}}}", cluster.key_owned_by(2));
+    client.add_all(&format!("SADD {remote}set"), (0..20_000).map(|number| format!("{number:040}")));
+    client.add_all(
+        &format!("ZADD {remote}sorted"),
+        (0..20_000).map(|number| format!("{number}.1 {number:040}")),
+    );
+    let received = || cluster[1].metric("shoal_link_received_bytes_total");
+    let before = received();
+    let [across, within] = ["", &remote].map(|tag| {
+        let commands = format!(
+            "SADD ~small other {0:040},SINTER ~small @set,SDIFF ~small @set,SINTERCARD 2 @set ~none,\
+    ZINTERSTORE ~out 2 @sorted ~small WEIGHTS 2 1,ZRANGE ~out 0 -1 WITHSCORES,ZDIFF 3 ~small @sorted @set,\
+    SREM @set {0:040},SINTER @set ~small,SADD @set {0:040},SCARD @set,ZCARD @sorted",
+            7
+        );
+        let commands = commands.replace('~', tag).replace('@', &remote);
+        exec(&mut client, &Vec::from_iter(commands.split(',')))
+    });
+    assert_eq!(across, within);
+    assert!(received() - before < 400_000);
+}

@@ -40,16 +40,26 @@ const DEATH_GRACE_PERIOD: Duration = Duration::from_millis(600);
 
 /// Checks whether the member at an address is alive, using a signal other than gossip.
 #[derive(Clone)]
-pub struct LivenessCheck(Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>);
+pub struct LivenessCheck {
+    is_alive: Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>,
+    is_sufficient: Arc<dyn Fn() -> bool + Send + Sync>,
+}
 
 impl LivenessCheck {
     /// Creates a check that calls `is_alive`.
     pub fn new(is_alive: impl Fn(SocketAddr) -> bool + Send + Sync + 'static) -> LivenessCheck {
-        LivenessCheck(Arc::new(is_alive))
+        LivenessCheck { is_alive: Arc::new(is_alive), is_sufficient: Arc::new(|| false) }
+    }
+
+    /// Keeps a member that passes the check from becoming a suspect while `condition` holds. Each suspicion costs CPU
+    /// time at every member, so those of a starved cluster cause further ones.
+    #[must_use]
+    pub fn sufficient_while(self, condition: impl Fn() -> bool + Send + Sync + 'static) -> LivenessCheck {
+        LivenessCheck { is_sufficient: Arc::new(condition), ..self }
     }
 
     fn is_alive(&self, address: SocketAddr) -> bool {
-        (self.0)(address)
+        (self.is_alive)(address)
     }
 }
 
@@ -104,11 +114,12 @@ impl LocalHealth {
         self.last_response_at.is_none_or(|at| at <= ping.at)
     }
 
-    /// Ends the current probe. If no node has responded since the probe began, returns the unanswered ping.
+    /// Ends the current probe. Returns its ping if a missed ack would say little about the target.
     fn finish_probe(&mut self) -> Option<Ping> {
-        let ping = self.ping.take().filter(|ping| self.is_silent(ping))?;
-        self.silent_probes = self.silent_probes.saturating_add(1);
-        Some(ping)
+        let ping = self.ping.take()?;
+        let is_silent = self.is_silent(&ping);
+        self.silent_probes = self.silent_probes.saturating_add(is_silent.into());
+        (is_silent || (self.liveness.is_sufficient)()).then_some(ping)
     }
 }
 
@@ -149,7 +160,7 @@ impl Machine {
     ///
     /// If no node responded over UDP but the probed member responds over TCP, this node's own network is
     /// probably at fault. Foca cannot cancel a probe, so this function fakes an ack to keep the member from
-    /// becoming a suspect.
+    /// becoming a suspect. See also [`LivenessCheck::sufficient_while`].
     pub(super) fn finish_probe(&mut self, now: ClockReading) {
         let Some(Ping { target, number, .. }) = self.health.finish_probe() else { return };
         if !self.health.is_alive(target.address) {

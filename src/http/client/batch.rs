@@ -341,7 +341,7 @@ fn parse(item: Item, bytes_max: usize, principal: &Principal) -> Result<Operatio
         Op::Delete => Ok(Operation::Delete(key, condition)),
         Op::Put => {
             let value = JsonValue { value, ttl, encoding }.into_value(bytes_max)?;
-            Ok(Operation::Put(key, value, condition))
+            Ok(Operation::Put(key, value.into(), condition))
         }
         Op::Other(op) => {
             let rmw =

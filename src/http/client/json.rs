@@ -88,7 +88,8 @@ pub(crate) fn write_body(
             object.found(false);
             object.field("message", "key not found");
         }
-        (Outcome::Stored { .. }, Operation::Put(key, NewValue { value, .. }, _)) => {
+        (Outcome::Stored { .. }, Operation::Put(key, new, _)) => {
+            let NewValue { value, .. } = &**new;
             object.key(key);
             object.value(value, gap);
             object.found(true);

@@ -235,7 +235,7 @@ where
                 .await?;
             let condition = condition::for_put(&head.headers)?;
             Ok((
-                Operation::Put(key, new, condition),
+                Operation::Put(key, new.into(), condition),
                 if format == Format::Json { ResponseFormat::Json } else { ResponseFormat::Raw },
                 None,
             ))

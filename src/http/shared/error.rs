@@ -185,7 +185,9 @@ impl From<NodeError> for ApiError {
             | NodeError::NeedsTurn
             | NodeError::Locked(_) => ApiError::overloaded(message),
             NodeError::Joining(_) => ApiError::joining(message),
-            NodeError::Undecided(_) => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "undecided", message),
+            NodeError::NoQuorum(_) | NodeError::Undecided(_) => {
+                ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "undecided", message)
+            }
             NodeError::NodeNotFound(_) => ApiError::internal("node_not_found", message),
             NodeError::ForwardFailed(_) => ApiError::internal("forward_failed", message),
             NodeError::DecodeFailed(_) => ApiError::internal("decode_failed", message),

@@ -258,6 +258,10 @@ impl Transaction {
             self.is_expensive |= call.keys().len() > CHEAP_KEYS_MAX;
             return self.run_alone(call).await;
         }
+        if let Some(lookups) = self.compute(1, |workspace| Ok(workspace.lookups(call))).await? {
+            let replies = self.run_by_key(&lookups).await?;
+            return self.compute(1, |workspace| workspace.run_with_lookups(call, &lookups, &replies)).await;
+        }
         let Some(steps) = self.workspace.as_move(call).filter(|_| call.keys()[0] != call.keys()[1]) else {
             self.fetch(omitted).await?;
             return self.run_alone(call).await;
@@ -364,11 +368,11 @@ impl Transaction {
     }
 
     /// Runs that many `calls` at this node, within the allowance of a program.
-    async fn compute(
+    async fn compute<T>(
         &mut self,
         calls: usize,
-        work: impl FnOnce(&mut Workspace) -> Result<(), Abort>,
-    ) -> Result<(), Stop> {
+        work: impl FnOnce(&mut Workspace) -> Result<T, Abort>,
+    ) -> Result<T, Stop> {
         let throttle = &self.coordinator.executor.throttle;
         let run = |allowance| {
             self.workspace.allow(allowance);
@@ -383,7 +387,7 @@ impl Transaction {
         if self.is_expensive {
             self.extend_deadline();
         }
-        if result == Err(Refusal::NeedsTurn) {
+        if let Err(Refusal::NeedsTurn) = result {
             self.is_expensive = true;
             return Err(Stop::Restart);
         }

@@ -23,9 +23,6 @@ use crate::types::{Condition, Key, is_injected};
 const PRESUMED_RECEIVERS: Reply = Reply::Integer(1);
 /// A script that leaves its thread more often than this is a long one.
 const SHORT_PAUSES_MAX: usize = 16;
-/// The limit on the time for passing a large reply to a script, as a multiple of `--script-timeout`.
-const REPLY_TIMES_MAX: usize = 9;
-
 /// One run of one script.
 #[derive(Default)]
 pub(crate) struct ScriptRun {
@@ -223,13 +220,11 @@ impl ScriptRun {
         mut reply: Reply,
     ) -> Result<Pause, Abort> {
         let preempt_at = executor.clock.uptime() + SHORT_TIME;
-        let large_parts = |reply: &Reply| reply.size().memory_bytes() / LARGE_REPLY_BYTES;
         workspace.allow(executor.throttle.allowance_max());
+        executor.scripts.engine().time_limit().start();
         loop {
-            let time =
-                executor.scripts.engine().time_max * (1 + large_parts(&reply).min(REPLY_TIMES_MAX)) as u32;
-            execution.grant(time.min(executor.throttle.allowance_max().time.cpu), self.time_us);
-            let request = match execution.resume(reply).map_err(|limit| Abort::TooLarge(limit.to_string()))? {
+            execution.renew(self.time_us);
+            let request = match execution.resume(reply)? {
                 Step::Request(request) => request,
                 done => return Ok(Pause::Step(done)),
             };
@@ -253,7 +248,7 @@ impl ScriptRun {
                     return Ok(Pause::Step(Step::Request(request)));
                 }
             };
-            if executor.clock.uptime() >= preempt_at || large_parts(&reply) > 0 {
+            if executor.clock.uptime() >= preempt_at || reply.size().memory_bytes() >= LARGE_REPLY_BYTES {
                 return Ok(Pause::Preempted(reply));
             }
         }

@@ -12,7 +12,9 @@ use super::message::{Lease, Message, NodeState, Output, Step};
 use super::peer::Peer;
 use super::table::Table;
 use crate::local::{Command, Notice};
-use crate::timing::{COMPARED_ROWS_PER_MS, FORGET_MS, HEARTBEAT_MS, LEASE_MS, RING_SETTLE_MS, SILENCE_MS};
+use crate::timing::{
+    COMPARED_ROWS_PER_MS, FORGET_MS, HEARTBEAT_MS, LEASE_MS, Multiplier, RING_SETTLE_MS, SILENCE_MS,
+};
 use crate::{Condition, Config, Epoch, Instance, Status, Update, View};
 
 #[derive(Clone, Debug, Hash)]
@@ -25,12 +27,19 @@ pub(super) struct Cluster {
     pub(super) outputs: Vec<Output>,
     /// This node's messages to itself, which are handled before the step ends.
     pub(super) loopback: VecDeque<(Slot, Epoch, Step)>,
+    /// Scales the periods, and the leases that this node grants.
+    pub(super) multiplier: Multiplier,
+    /// The highest multiplier of the leases that it has granted, and when those have ended.
+    granted: (Multiplier, UptimeMs),
     peers: BTreeMap<Instance, Peer>,
     /// The node that the last heartbeat polled for the hash of its table.
     polled: Instance,
     is_polling: bool,
     next_comparison: UptimeMs,
     last_heartbeat: Option<UptimeMs>,
+    /// When this node last renewed its lease to itself, and when that ends.
+    renewed_at: Option<UptimeMs>,
+    own_lease_until: UptimeMs,
     next_tick: UptimeMs,
     next_sweep: UptimeMs,
     ring_settles: UptimeMs,
@@ -46,11 +55,15 @@ impl Cluster {
             state: NodeState::default(),
             outputs: Vec::new(),
             loopback: VecDeque::new(),
+            multiplier: Multiplier::default(),
+            granted: Default::default(),
             peers: BTreeMap::new(),
             polled: config.me,
             is_polling: false,
             next_comparison: UptimeMs::default(),
             last_heartbeat: None,
+            renewed_at: None,
+            own_lease_until: UptimeMs::NEVER,
             next_tick: now,
             next_sweep: now + FORGET_MS,
             ring_settles: now,
@@ -74,13 +87,31 @@ impl Cluster {
             self.next_comparison = UptimeMs::default();
         }
         if view.fingerprint() != old.fingerprint() {
-            self.ring_settles = now + RING_SETTLE_MS;
+            self.ring_settles = now + self.multiplier.period_ms(RING_SETTLE_MS);
         }
         if view.nodes().count() > old.nodes().count() {
-            self.growth_settles = now + RING_SETTLE_MS;
+            self.growth_settles = now + self.multiplier.period_ms(RING_SETTLE_MS);
         }
         self.state.ring = view.fingerprint();
         self.publish(Update::Quorum(self.has_quorum()));
+    }
+
+    pub(super) fn set_multiplier(&mut self, multiplier: Multiplier) {
+        if multiplier < self.multiplier && self.config.has(Condition::TimeoutsOutlastLeases) {
+            let ends_at = self.now + self.multiplier.timeout_ms(SILENCE_MS);
+            self.granted = (self.timeout_multiplier(), ends_at.max(self.granted.1));
+        }
+        self.multiplier = multiplier;
+    }
+
+    /// Scales the timeouts, which must outlast every lease that this node has granted.
+    pub(super) fn timeout_multiplier(&self) -> Multiplier {
+        let (granted, until) = self.granted;
+        if self.now < until { granted.max(self.multiplier) } else { self.multiplier }
+    }
+
+    pub(super) fn timeout_ms(&self, ms: u64) -> u64 {
+        self.timeout_multiplier().timeout_ms(ms)
     }
 
     pub(super) fn has_stable_ring(&self) -> bool {
@@ -130,7 +161,8 @@ impl Cluster {
 
     pub(super) fn exclude(&mut self, node: Instance) {
         if node != self.me() {
-            self.peers.entry(node).or_default().exclude(self.now);
+            let multiplier = self.timeout_multiplier();
+            self.peers.entry(node).or_default().exclude(self.now, multiplier);
         }
     }
 
@@ -142,7 +174,8 @@ impl Cluster {
     /// If it sends probes, it has had that chance.
     pub(super) fn yields_to(&self, node: Instance) -> bool {
         let may_not_know = |peer: &Peer| {
-            !peer.is_probing(self.now) && peer.due_since().is_some_and(|due| self.now < due + 2 * SILENCE_MS)
+            !peer.is_probing(self.now)
+                && peer.due_since().is_some_and(|due| self.now < due + self.timeout_ms(2 * SILENCE_MS))
         };
         self.view.is_leaving(self.me())
             && self.view.status(node) == Some(Status::Alive)
@@ -152,7 +185,7 @@ impl Cluster {
     /// Returns whether a node has echoed a lease that was sent at `time` or later. An earlier request without an answer
     /// is then probably lost. Until then, it may only be queued, and repeating it would lengthen the queue.
     pub(super) fn has_echoed(&self, node: Instance, time: UptimeMs) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.held_until() >= time + LEASE_MS)
+        self.peers.get(&node).is_some_and(|peer| peer.has_echoed(time))
     }
 
     /// Returns whether a node is *gone*: it is silent, and gossip does not say that it runs.
@@ -222,7 +255,8 @@ impl Cluster {
 
     /// Delays the next comparison of tables, after this many rows have arrived.
     pub(super) fn count_compared(&mut self, rows: usize) {
-        self.next_comparison = self.next_comparison.max(self.now) + rows as u64 / COMPARED_ROWS_PER_MS;
+        self.next_comparison =
+            self.next_comparison.max(self.now) + self.timeout_ms(rows as u64) / COMPARED_ROWS_PER_MS;
     }
 
     pub(super) fn next_tick(&self) -> UptimeMs {
@@ -243,13 +277,14 @@ impl Cluster {
 
     /// Starts a tick, and returns whether a peer has become silent.
     pub(super) fn check_silence(&mut self) -> bool {
-        let last = self.last_heartbeat.filter(|_| self.config.has(Condition::StallIsNoSilence));
+        let multiplier = self.timeout_multiplier();
+        let last = self.renewed_at.filter(|_| self.config.has(Condition::StallIsNoSilence));
         let stalled_ms = last.map_or(0, |last| self.now.since(last + HEARTBEAT_MS));
         let mut has_changed = false;
         self.next_tick = self.now + HEARTBEAT_MS;
         for peer in self.peers.values_mut() {
-            has_changed |= peer.check_silence(self.now, stalled_ms);
-            self.next_tick = self.next_tick.min(peer.deadline());
+            has_changed |= peer.check_silence(self.now, stalled_ms, multiplier);
+            self.next_tick = self.next_tick.min(peer.deadline(multiplier));
         }
         has_changed
     }
@@ -260,24 +295,32 @@ impl Cluster {
 
     /// Returns whether this node's lease to itself has ended, so that others may have given up on it.
     pub(super) fn has_stalled(&self) -> bool {
-        self.last_heartbeat.is_some_and(|last| self.now >= last + LEASE_MS)
+        self.now >= self.own_lease_until
     }
 
     pub(super) fn is_heartbeat_due(&mut self) -> bool {
-        self.last_heartbeat.is_none_or(|last| self.has_reached(last + HEARTBEAT_MS))
+        self.last_heartbeat
+            .is_none_or(|last| self.has_reached(last + self.multiplier.period_ms(HEARTBEAT_MS)))
+    }
+
+    /// Renews the lease to this node between two heartbeats that are further apart than usual.
+    pub(super) fn keep_own_lease(&mut self) {
+        if self.renewed_at.is_some_and(|last| self.has_reached(last + HEARTBEAT_MS)) {
+            self.renew_own_lease();
+        }
     }
 
     /// Renews all leases, including the one to this node, and polls the next node in round-robin order.
     pub(super) fn heartbeat(&mut self) {
         self.last_heartbeat = Some(self.now);
-        self.publish(Update::Lease(self.me(), self.now + LEASE_MS));
+        self.renew_own_lease();
         let others = self.view.running().filter(|node| *node != self.me());
         let next = others.clone().filter(|node| *node > self.polled).chain(others).next();
         self.polled = next.unwrap_or(self.me());
         self.is_polling = true;
         self.expect(self.polled);
-        if self.view.is_leaving(self.me()) {
-            // It waits for all tables to equal its own.
+        // A leaving node waits for all tables to equal its own. An overloaded one needs the leases of a majority.
+        if self.view.is_leaving(self.me()) || self.multiplier.periods() > 1 {
             self.view.clone().running().for_each(|node| self.expect(node));
         }
         self.send_leases();
@@ -292,7 +335,8 @@ impl Cluster {
                 let message = if peer.is_silent() && self.config.has(Condition::SilenceIsMutual) {
                     Message::Probe
                 } else {
-                    Message::Lease(peer.grant(self.now, self.state, !peer.renews_unasked(self.now)))
+                    let wants_reply = !peer.renews_unasked(self.now, self.multiplier);
+                    Message::Lease(peer.grant(self.now, self.state, self.multiplier, wants_reply))
                 };
                 self.outputs.push(Output::Send(*node, message));
             }
@@ -300,7 +344,8 @@ impl Cluster {
     }
 
     pub(super) fn send_lease(&mut self, to: Instance, wants_reply: bool) {
-        let lease = self.peers.entry(to).or_default().grant(self.now, self.state, wants_reply);
+        let lease =
+            self.peers.entry(to).or_default().grant(self.now, self.state, self.multiplier, wants_reply);
         self.outputs.push(Output::Send(to, Message::Lease(lease)));
     }
 
@@ -323,6 +368,28 @@ impl Cluster {
         if new.is_full != old.is_full {
             self.send_leases();
         }
+    }
+
+    /// No node gives up on this one within the shortest lease. Nor can an election restart its slots while most other
+    /// nodes have promised to wait for it, because one of them would report its rows as remaining.
+    fn renew_own_lease(&mut self) {
+        self.renewed_at = Some(self.now);
+        self.own_lease_until = self.now + LEASE_MS;
+        if !self.config.has(Condition::OwnLeaseFromMajority) {
+            self.own_lease_until = self.now + self.timeout_ms(LEASE_MS);
+        } else if self.multiplier > Multiplier::default() {
+            self.own_lease_until = self.own_lease_until.max(self.majority_lease_until());
+        }
+        self.publish(Update::Lease(self.me(), self.own_lease_until));
+    }
+
+    /// Returns until when this node has leases from more than half of the other known nodes.
+    fn majority_lease_until(&self) -> UptimeMs {
+        let others = self.view.nodes().filter(|node| *node != self.me());
+        let mut ends =
+            Vec::from_iter(others.map(|node| self.peers.get(&node).map_or(0, |peer| peer.held_until().0)));
+        ends.sort_unstable();
+        UptimeMs(ends.len().checked_sub(1).map_or(0, |last| ends[last / 2]))
     }
 
     /// Tells the request path what has changed at a node.

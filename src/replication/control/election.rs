@@ -127,7 +127,7 @@ impl Election {
     }
 
     pub(super) fn retransmit(&self, cluster: &mut Cluster) {
-        let is_due = cluster.now >= self.round.began + HEARTBEAT_MS;
+        let is_due = cluster.now >= self.round.began + cluster.multiplier.period_ms(HEARTBEAT_MS);
         for node in self.round.waiting.iter().copied() {
             cluster.expect(node);
             if is_due && !cluster.is_silent(node) && cluster.has_echoed(node, self.round.began) {
@@ -184,7 +184,7 @@ impl Election {
     }
 
     fn is_overdue(&self, cluster: &Cluster) -> bool {
-        cluster.now >= self.round.began + cluster.config.lag_ms
+        cluster.now >= self.round.began + cluster.timeout_ms(cluster.config.lag_ms)
     }
 
     fn decide(&mut self, cluster: &mut Cluster) -> Option<Outcome> {

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use shoal_types::{Slot, UptimeMs};
 
 use crate::local::{Command, Event, Notice, Summary};
+use crate::timing::Multiplier;
 use crate::{Access, Epoch, History, Instance, Row, Update, View};
 
 /// What happens to a [`Control`](super::Control).
@@ -29,6 +30,8 @@ pub enum Input {
     Watermark(u64),
     /// [`Config::quorum`](crate::Config::quorum) has changed.
     Quorum(usize),
+    /// The cluster has become more or less overloaded. Any value is safe at any time.
+    Multiplier(Multiplier),
     /// A node has left for good, so repair need not wait for its return.
     RepairNow,
     /// This node is about to exit. It leaves every ISR that has another member, replaced or not.
@@ -136,6 +139,8 @@ pub struct Lease {
     pub(super) sent: UptimeMs,
     /// The latest `sent` that has come from the receiver. The lease runs from then, however late it arrives.
     pub(super) echo: Option<UptimeMs>,
+    /// Scales the duration of the lease.
+    pub(super) multiplier: Multiplier,
     /// The sender's promises in shared slots, repeated until the receiver has echoed them.
     pub(super) revoked: Vec<(Slot, Epoch)>,
     pub(super) wants_reply: bool,

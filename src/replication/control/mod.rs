@@ -156,6 +156,7 @@ impl Control {
                 self.cluster.config.quorum = quorum;
                 self.set_view(&self.cluster.view.clone());
             }
+            Input::Multiplier(multiplier) => self.cluster.set_multiplier(multiplier),
             Input::RepairNow => self.transfers.repair_at = self.cluster.now,
             Input::Resign => {
                 self.acceptor.resign();
@@ -231,6 +232,8 @@ impl Control {
             self.join.iter_mut().for_each(|join| join.fetch(&mut self.cluster, self.acceptor.table()));
             self.elections.values().for_each(|election| election.retransmit(&mut self.cluster));
             self.cluster.heartbeat();
+        } else {
+            self.cluster.keep_own_lease();
         }
     }
 
@@ -270,11 +273,13 @@ impl Control {
     }
 
     /// Every node may propose at once, and each election asks all of them. A batch therefore follows this node's share
-    /// of the slots, divided by the number of nodes, which keeps the cluster's messages in flight constant.
+    /// of the slots, divided by the number of nodes, which keeps the cluster's messages in flight constant. Longer
+    /// timeouts allow larger batches, which need fewer frames.
     fn batch_slots(&self) -> usize {
         let nodes = self.cluster.view.ring_size().max(1);
         let share = self.acceptor.slot_count().max(2 * usize::from(Slot::COUNT) / nodes);
-        (share / nodes).max(BATCH_SLOTS_MIN).min(self.cluster.config.batch_slots)
+        let slots = (share / nodes).max(BATCH_SLOTS_MIN) * self.cluster.multiplier.periods() as usize;
+        slots.min(self.cluster.config.batch_slots)
     }
 
     fn next_epoch(&self, slot: Slot) -> Epoch {
@@ -331,8 +336,9 @@ impl Control {
 
     fn receive(&mut self, sender: Instance, message: Message) {
         let now = self.cluster.now;
+        let multiplier = self.cluster.timeout_multiplier();
         match message {
-            Message::Probe => self.cluster.peer(sender).receive_probe(now),
+            Message::Probe => self.cluster.peer(sender).receive_probe(now, multiplier),
             _ => self.cluster.peer(sender).hear(now),
         }
         match message {

@@ -7,7 +7,7 @@ use shoal_types::{Slot, UptimeMs};
 
 use super::message::{Lease, NodeState};
 use crate::Epoch;
-use crate::timing::{EXCLUSION_MS, HEARTBEAT_MS, LEASE_MS, SILENCE_MS};
+use crate::timing::{EXCLUSION_MS, HEARTBEAT_MS, LEASE_MS, Multiplier, SILENCE_MS};
 
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Peer {
@@ -20,6 +20,8 @@ pub(super) struct Peer {
     probing_until: UptimeMs,
     /// The latest timestamp from the peer, on its clock.
     stamp: Option<UptimeMs>,
+    /// The latest timestamp of this node that the peer has echoed.
+    echoed: Option<UptimeMs>,
     held_until: UptimeMs,
     /// The promises that the peer may not know, and when each was made.
     revoked: Vec<(Slot, Epoch, UptimeMs)>,
@@ -50,8 +52,8 @@ impl Peer {
         self.is_silent = false;
     }
 
-    pub(super) fn receive_probe(&mut self, now: UptimeMs) {
-        self.probing_until = now + SILENCE_MS;
+    pub(super) fn receive_probe(&mut self, now: UptimeMs, multiplier: Multiplier) {
+        self.probing_until = now + multiplier.timeout_ms(SILENCE_MS);
     }
 
     pub(super) fn is_probing(&self, now: UptimeMs) -> bool {
@@ -68,14 +70,16 @@ impl Peer {
     }
 
     /// Returns when the peer will become silent, unless it is heard first.
-    pub(super) fn deadline(&self) -> UptimeMs {
-        self.due_since.filter(|_| !self.is_silent).map_or(UptimeMs::NEVER, |since| since + SILENCE_MS)
+    pub(super) fn deadline(&self, multiplier: Multiplier) -> UptimeMs {
+        self.due_since
+            .filter(|_| !self.is_silent)
+            .map_or(UptimeMs::NEVER, |since| since + multiplier.timeout_ms(SILENCE_MS))
     }
 
     /// Returns whether the peer has just become silent. The time for which this node has not run does not count.
-    pub(super) fn check_silence(&mut self, now: UptimeMs, stalled_ms: u64) -> bool {
+    pub(super) fn check_silence(&mut self, now: UptimeMs, stalled_ms: u64, multiplier: Multiplier) -> bool {
         self.due_since = self.due_since.map(|since| now.min(since + stalled_ms));
-        let is_late = now >= self.deadline();
+        let is_late = now >= self.deadline(multiplier);
         self.is_silent |= is_late;
         is_late
     }
@@ -84,8 +88,8 @@ impl Peer {
         self.is_silent
     }
 
-    pub(super) fn exclude(&mut self, now: UptimeMs) {
-        self.excluded_until = now + EXCLUSION_MS;
+    pub(super) fn exclude(&mut self, now: UptimeMs, multiplier: Multiplier) {
+        self.excluded_until = now + multiplier.timeout_ms(EXCLUSION_MS);
     }
 
     pub(super) fn is_excluded(&self, now: UptimeMs) -> bool {
@@ -98,18 +102,27 @@ impl Peer {
 
     /// Returns whether the peer's own heartbeats renew its lease in time, so that a reply would be wasted. If both
     /// nodes send at the same moment, a lease has slightly less than one heartbeat left by then.
-    pub(super) fn renews_unasked(&self, now: UptimeMs) -> bool {
+    pub(super) fn renews_unasked(&self, now: UptimeMs, multiplier: Multiplier) -> bool {
+        let period_ms = multiplier.period_ms(HEARTBEAT_MS);
         // A peer that has removed this node sends no heartbeats, and must be asked before it counts as silent.
-        let is_sending = self.due_since.is_some_and(|heard_at| now.since(heard_at) < HEARTBEAT_MS * 3 / 2);
-        self.shares_slots() && is_sending && self.held_until > now + HEARTBEAT_MS * 9 / 10
+        let is_sending = self.due_since.is_some_and(|heard_at| now.since(heard_at) < period_ms * 3 / 2);
+        self.shares_slots() && is_sending && self.held_until > now + period_ms * 9 / 10
     }
 
-    pub(super) fn grant(&mut self, now: UptimeMs, state: NodeState, wants_reply: bool) -> Lease {
+    pub(super) fn grant(
+        &mut self,
+        now: UptimeMs,
+        state: NodeState,
+        multiplier: Multiplier,
+        wants_reply: bool,
+    ) -> Lease {
         if wants_reply {
             self.expect(now);
         }
         let revoked = self.revoked.iter().map(|(slot, epoch, _)| (*slot, *epoch)).collect();
-        Lease { sent: now, echo: self.stamp, revoked, wants_reply, state }
+        // The lease of a silent peer has ended, and a longer one would revive it.
+        let multiplier = if self.is_silent { Multiplier::default() } else { multiplier };
+        Lease { sent: now, echo: self.stamp, multiplier, revoked, wants_reply, state }
     }
 
     pub(super) fn accept(&mut self, lease: &Lease) {
@@ -118,7 +131,8 @@ impl Peer {
             self.state = lease.state;
         }
         if let Some(echo) = lease.echo {
-            self.held_until = self.held_until.max(echo + LEASE_MS);
+            self.held_until = self.held_until.max(echo + lease.multiplier.timeout_ms(LEASE_MS));
+            self.echoed = self.echoed.max(lease.echo);
             // A lease from the same millisecond may have left before the promise.
             self.revoked.retain(|(_, _, promised_at)| *promised_at >= echo);
             self.revoked.shrink_to(2 * self.revoked.len());
@@ -127,6 +141,10 @@ impl Peer {
 
     pub(super) fn has_sent_lease(&self) -> bool {
         self.stamp.is_some()
+    }
+
+    pub(super) fn has_echoed(&self, time: UptimeMs) -> bool {
+        self.echoed >= Some(time)
     }
 
     pub(super) fn held_until(&self) -> UptimeMs {

@@ -56,7 +56,8 @@ impl Item {
     pub(super) fn defer(&mut self, cluster: &Cluster, node: Instance) {
         self.is_owed = false;
         self.rival = None;
-        self.deferral = (node != cluster.me()).then_some((node, cluster.now + DEFERRAL_MS));
+        self.deferral =
+            (node != cluster.me()).then_some((node, cluster.now + cluster.timeout_ms(DEFERRAL_MS)));
     }
 
     pub(super) fn wait_for(&mut self, rival: Instance) {
@@ -71,7 +72,7 @@ impl Item {
     pub(super) fn back_off(&mut self, cluster: &Cluster) {
         self.backoff_ms = (2 * self.backoff_ms).clamp(BACKOFF_MS_MIN, BACKOFF_MS_MAX);
         let jitter_ms = splitmix::mix(cluster.me().0 ^ cluster.now.0) % self.backoff_ms;
-        self.not_before = cluster.now + self.backoff_ms + jitter_ms;
+        self.not_before = cluster.now + cluster.timeout_ms(self.backoff_ms + jitter_ms);
     }
 
     pub(super) fn reset_backoff(&mut self) {

@@ -5,6 +5,7 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use shoal_types::prefetch;
 use smallvec::SmallVec;
 
 use super::message::{Change, Lane, Payload, Record};
@@ -44,6 +45,10 @@ impl<P: Payload> Log<P> {
 
     pub(super) fn is_empty(&self) -> bool {
         self.backlog.is_empty()
+    }
+
+    pub(super) fn prefetch(&self) {
+        self.backlog.first().map(Arc::as_ref).into_iter().for_each(prefetch);
     }
 
     /// Appends a record, and returns the memory that it takes.

@@ -16,7 +16,7 @@ mod shard;
 use std::ops::Range;
 use std::sync::Arc;
 
-use shoal_types::{Slot, UptimeMs};
+use shoal_types::{Slot, UptimeMs, prefetch};
 
 use self::locks::Locks;
 pub use self::message::{
@@ -46,6 +46,7 @@ struct Activity {
     /// Whether the replica has a backlog, a transfer or pending keys.
     is_busy: bool,
     is_watched: bool,
+    has_replica: bool,
 }
 
 /// The permission to run a request, from [`Streams::admit`].
@@ -86,9 +87,10 @@ impl<P: Payload> Streams<P> {
             (replica.is_dirty() && config.has(Condition::NoDirtyRead))
                 || (replica.is_pending(key) && config.has(Condition::PendingIsNoMiss))
         };
-        let is_busy = self.activity[slot.index() - self.first_slot].is_busy;
+        let Activity { is_busy, has_replica, .. } = self.activity[slot.index() - self.first_slot];
         routes.is_current(now, slot)
-            && self.replica(slot).is_some_and(|replica| !(is_busy && is_in_doubt(replica)))
+            && has_replica
+            && !(is_busy && self.replica(slot).is_some_and(is_in_doubt))
             && !self.blocks_read(routes, slot, key)
     }
 
@@ -177,7 +179,8 @@ impl<P: Payload> Streams<P> {
             Input::Message(from, message) => self.receive(from, message, outputs),
             Input::Command(slot, command) => self.obey(slot, command, outputs),
             Input::Notice(Notice::Watermark(node, number)) => {
-                _ = self.shard.results.raise_watermark(node, number);
+                self.shard.results.raise_watermark(node, number);
+                self.shard.results.shrink(node);
             }
             Input::Notice(Notice::Known(nodes)) => self.shard.results.sweep(&nodes),
             Input::Evicted(slot, key) => {
@@ -196,9 +199,15 @@ impl<P: Payload> Streams<P> {
         }
     }
 
-    /// Loads a slot's state into the CPU's cache. The misses of consecutive calls overlap, unlike those of steps.
+    /// Starts to load a slot's state into the CPU's cache.
     pub fn prefetch(&self, slot: Slot) {
-        self.replica(slot).inspect(|replica| replica.prefetch());
+        prefetch(&self.activity[slot.index() - self.first_slot]);
+        self.replica(slot).into_iter().for_each(prefetch);
+    }
+
+    /// Like [`Streams::prefetch`], which should come first, for the record that the next acknowledgment frees.
+    pub fn prefetch_backlog(&self, slot: Slot) {
+        self.replica(slot).into_iter().for_each(Replica::prefetch_backlog);
     }
 
     /// Returns whether this node orders the slot's writes.
@@ -274,7 +283,9 @@ impl<P: Payload> Streams<P> {
         let due = self.watched.len();
         for index in 0..due {
             let slot = self.watched[index];
-            if std::mem::take(&mut self.activity[slot.index() - self.first_slot]).is_busy {
+            let activity = &mut self.activity[slot.index() - self.first_slot];
+            activity.is_watched = false;
+            if std::mem::take(&mut activity.is_busy) {
                 self.with_replica(slot, outputs, Replica::tick);
             }
         }
@@ -349,12 +360,14 @@ impl<P: Payload> Streams<P> {
         self.with_replica(slot, outputs, Replica::clear);
         let replica = new(&mut Turn { slot, epoch, shard: &mut self.shard, outputs });
         self.replicas[slot.index() - self.first_slot] = Some(Box::new(replica));
+        self.activity[slot.index() - self.first_slot].has_replica = true;
         self.set_busy(slot, true);
     }
 
     fn remove(&mut self, slot: Slot, outputs: &mut Vec<Output<P>>) {
         self.with_replica(slot, outputs, Replica::clear);
         self.replicas[slot.index() - self.first_slot] = None;
+        self.activity[slot.index() - self.first_slot].has_replica = false;
         outputs.push(Output::Release(slot));
     }
 

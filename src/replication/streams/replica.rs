@@ -96,9 +96,8 @@ impl<P: Payload> Replica<P> {
         !self.log.is_empty()
     }
 
-    pub(super) fn prefetch(&self) {
-        std::hint::black_box((self.row.epoch, self.is_primary(), self.log.end(), self.pending.len()));
-        self.lineage.prefetch();
+    pub(super) fn prefetch_backlog(&self) {
+        self.log.prefetch();
     }
 
     pub(super) fn needs_ticks(&self) -> bool {

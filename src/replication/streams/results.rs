@@ -6,13 +6,15 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{Hash, Hasher};
 
-use shoal_types::Slot;
+use shoal_types::{Slot, prefetch};
 
 use super::message::{Completion, Payload, RequestId};
 use crate::Instance;
 
 /// The capacity, in results, that an empty window may keep.
 const SPARE_RESULTS_MAX: usize = 32;
+/// Freeing this many results takes about as long as a cache miss.
+const PREFETCH_DISTANCE: usize = 4;
 
 /// The results of one shard.
 #[derive(Clone, Debug, Hash)]
@@ -67,6 +69,16 @@ impl<P: Payload> Results<P> {
     /// Frees the results below a coordinator's watermark, and returns the highest one so far.
     pub(super) fn raise_watermark(&mut self, coordinator: Instance, watermark: u64) -> u64 {
         self.update(coordinator, |window| window.raise_watermark(watermark)).watermark
+    }
+
+    /// Frees the capacity that a coordinator's burst has left. Doing so after each batch would cost page faults.
+    pub(super) fn shrink(&mut self, coordinator: Instance) {
+        self.update(coordinator, |window| {
+            if window.places.capacity() > SPARE_RESULTS_MAX + 4 * window.index.len() {
+                let old = std::mem::replace(window, Window::at(window.watermark));
+                old.iter().for_each(|(slot, completion)| window.insert(slot, completion));
+            }
+        });
     }
 
     pub(super) fn of_slot(&self, slot: Slot) -> impl Iterator<Item = &Completion<P>> {
@@ -136,6 +148,7 @@ impl<P: Payload> Window<P> {
             self.places[place as usize] = Some(completion.clone());
             self.index.insert(rank, (number, slot, place));
             self.bytes += bytes(completion);
+            self.vacant.last().inspect(|next| prefetch(&self.places[**next as usize]));
         }
     }
 
@@ -144,10 +157,8 @@ impl<P: Payload> Window<P> {
         self.watermark = self.watermark.max(watermark);
         while let Some(&(.., place)) = self.index.front().filter(|(number, ..)| *number < watermark) {
             self.index.pop_front();
+            self.index.get(PREFETCH_DISTANCE).inspect(|(.., later)| prefetch(&self.places[*later as usize]));
             self.free(place);
-        }
-        if self.index.is_empty() && self.places.capacity() > SPARE_RESULTS_MAX {
-            *self = Window::at(self.watermark);
         }
     }
 

@@ -68,7 +68,7 @@ fn set(call: &mut Call<'_, '_>) -> Planned {
     }
     let (parsed, wall) = (parse(call)?, call.wall());
     Plan::single(match parsed.as_put(wall) {
-        Some((new, condition)) => Operation::Put(parsed.keys()[0].clone(), new, condition),
+        Some((new, condition)) => Operation::Put(parsed.keys()[0].clone(), new.into(), condition),
         None => Program::new(parsed, wall)?.into(),
     })
 }
@@ -90,7 +90,7 @@ pub(super) fn value_too_large(session: &Session<'_>) -> Error {
 
 /// Builds the write of the key at `index` and the value after it.
 fn put(call: &Call<'_, '_>, index: usize, condition: Condition) -> Result<Operation, Error> {
-    Ok(Operation::Put(call.key(index)?, NewValue::string(call.value(index + 1), None), condition))
+    Ok(Operation::Put(call.key(index)?, NewValue::string(call.value(index + 1), None).into(), condition))
 }
 
 fn was_set(replies: &mut dyn Iterator<Item = Reply>) -> CommandResult {

@@ -24,8 +24,12 @@ use crate::types::{
 /// requires a request to every member. Redis defines `COUNT` as a hint, so the requested count can be clamped
 /// to this range.
 const PAGE_KEYS: [usize; 2] = [1000, 50_000];
-/// The number of slots that each attempt of `RANDOMKEY` searches.
-const RANDOM_SLOTS: [usize; 3] = [2, 64, Slot::COUNT as usize];
+/// The number of slots that each attempt of `RANDOMKEY` searches, and the size of its pages.
+const RANDOM_ATTEMPTS: [(usize, usize); 3] =
+    [(2, SAMPLE_KEYS), (64, PAGE_KEYS[0]), (Slot::COUNT as usize, PAGE_KEYS[0])];
+
+/// A page of this size needs no reserved memory.
+const SAMPLE_KEYS: usize = 7;
 /// The per-key memory overhead in a reply.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
@@ -150,7 +154,7 @@ pub(super) fn randomkey(call: &mut Call<'_, '_>) -> Planned {
         let start = Position::new(random >> 12).unwrap_or(Position::START);
         let all = search.filter.slots.clone();
         // In a full cache, a few slots have a key.
-        for count in RANDOM_SLOTS {
+        for (count, keys_max) in RANDOM_ATTEMPTS {
             if !search.found.is_empty() {
                 break;
             }
@@ -159,7 +163,7 @@ pub(super) fn randomkey(call: &mut Call<'_, '_>) -> Planned {
             for first in [Some(start), Some(Position::START)] {
                 let mut next = first;
                 while let Some(first) = next.filter(|_| search.found.is_empty()) {
-                    next = search.page(first, PAGE_KEYS[0]).await?;
+                    next = search.page(first, keys_max).await?;
                 }
             }
         }
@@ -255,7 +259,8 @@ impl Search {
     /// Fetches one page of keys and appends them to `found`. Returns the position of the next page, if any.
     async fn page(&mut self, first: Position, keys_max: usize) -> Result<Option<Position>, Error> {
         let Requester { edge, tenant, .. } = &self.requester;
-        let _scanning = tenant.begin_scan().await?;
+        let _scanning =
+            if keys_max <= SAMPLE_KEYS { tenant.begin_sample().await? } else { tenant.begin_scan().await? };
         // Reserve memory for two more pages of keys: one for the members' responses, and one for the merged
         // result.
         let capacity = self.bytes + 2 * Listing::BYTES_MAX.min(keys_max * Key::STORED_BYTES_MAX);

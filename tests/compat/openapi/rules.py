@@ -5,9 +5,11 @@ import schemathesis
 
 @schemathesis.hook
 def filter_case(context, case):
-    """A PUT sets its TTL in the query or in the JSON body, not both. A large increment must be an integer, not a float."""
+    """A PUT sets its TTL in the query or in the JSON body, not both. Its `key` and `encoding` must fit the path and the value,
+    which random text does not. A large increment must be an integer, not a float."""
     body = case.body if isinstance(case.body, dict) else {}
     operations = body["operations"] if isinstance(body.get("operations"), list) else [body]
     steps = [operation.get("by") for operation in operations if isinstance(operation, dict)]
     is_rounded = any(isinstance(step, float) and abs(step) >= 1e14 for step in steps)
-    return not (is_rounded or case.query and "ttl" in case.query and "ttl" in body)
+    is_mismatch = case.method.upper() == "PUT" and (isinstance(body.get("key"), str) or body.get("encoding") == "base64")
+    return not (is_rounded or is_mismatch or case.query and "ttl" in case.query and "ttl" in body)

@@ -4,7 +4,7 @@
     differential.py [SEED [STEPS]]      SEED defaults to a new one
 
 The commands are those with keys in shoal's COMMAND reply, so a new command is covered without a change here. Their arguments follow
-Redis's COMMAND DOCS. The replies may differ only as the table "Replies that differ" in docs/redis.md says.
+Redis's COMMAND DOCS. The replies may differ only as the table "Replies that differ" in docs/compatibility.md says.
 
 Concurrent clients then run scripts and transactions across slots. Redis must give the same replies when it runs them in some order.
 """
@@ -193,7 +193,7 @@ def is_refused(reply, code):
     return reply[0] == "-" and reply[1].startswith(code)
 
 
-# For each row of the table in docs/redis.md: whether it explains a difference, and whether the data differs afterwards.
+# For each row of the table in docs/compatibility.md: whether it explains a difference, and whether the data differs afterwards.
 DIFFERENCES = {
     "Order": (differ_in_order, False),
     "Random choices": (lambda name, ours, theirs: ("rand" in name or name == "spop") and shape(ours) == shape(theirs), True),
@@ -325,7 +325,8 @@ def run(seed, steps):
                 send(client, [["multi"], *some(), choose([["exec"]] * 9 + [["discard"]])])
             send(client, [["unwatch"]])
         elif kind < 0.3:
-            send(client, [["multi"], *some(), ["exec"]] * choose([1, 1, 2]))
+            # No command is sent twice: whether a repeated `EXPIRE … GT` extends the TTL depends on the clock, in Redis too.
+            send(client, [command for _ in range(choose([1, 1, 2])) for command in (["multi"], *some(), ["exec"])])
         else:
             send(client, some() if kind < 0.5 else [generator.command()])
     print(f"differential: seed {seed}, {len(generator.grammars)} commands:", dict(counts))
@@ -334,8 +335,8 @@ def run(seed, steps):
 def main():
     arguments = [word for word in sys.argv[1:] if word != "--inside"]
     if "--inside" not in sys.argv:
-        table = (ROOT / "docs/redis.md").read_text().split("#### Replies that differ")[1].split("\n#")[0]
-        assert re.findall(r"^\| \*\*(.+?)\*\*", table, re.M) == list(DIFFERENCES), "docs/redis.md must list the same differences"
+        table = (ROOT / "docs/compatibility.md").read_text().split("### Replies that differ")[1].split("\n#")[0]
+        assert re.findall(r"^\| \*\*(.+?)\*\*", table, re.M) == list(DIFFERENCES), "docs/compatibility.md must list the same differences"
         sys.exit(subprocess.run(in_namespace("--inside", *arguments)).returncode)
     seed, steps = (int(word) for word in [*arguments, *[random.randrange(10**9), 10_000][len(arguments) :]])
     WORK.mkdir(parents=True, exist_ok=True)

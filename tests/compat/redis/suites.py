@@ -27,7 +27,7 @@ SOURCES = ["redis==8.2.1", "django==5.2.19", "cachelib==0.17.2", "django-redis==
 TOOLS = ["pytest==9.*", "pytest-asyncio", "pytest-timeout", "pytest-xprocess", "pytest-xdist", "pytest-mock", "packaging", "numpy"]
 TOOLS += ["pybreaker", "lz4", "msgpack", "pyzstd"]
 
-# The commands that the oracle allows. docs/redis.md lists the same commands.
+# The commands that the oracle allows. docs/compatibility.md lists the same commands.
 COMMANDS = """get set setex psetex setnx getset getdel getex mget mset msetnx del unlink exists touch type strlen append getrange substr
     setrange incr decr incrby decrby incrbyfloat ttl pttl expiretime pexpiretime expire pexpire expireat pexpireat persist dbsize scan
     keys randomkey flushdb flushall hello auth ping echo quit reset select client|id client|info client|list client|setname

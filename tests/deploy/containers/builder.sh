@@ -8,16 +8,10 @@ trap 'rm -rf --one-file-system "$root"' EXIT
 debootstrap --variant=minbase --include=g++,libc6-dev,make bookworm "$root" >"$root.log" || { cat "$root.log"; exit 1; }
 rm -rf "$root.log" "$root"/var/cache/apt/* "$root"/var/lib/apt/lists/*
 cargo fetch --locked
-# Keep the host's path, because Cargo recompiles a crate whose sources have moved.
 cargo_home=${CARGO_HOME:-$HOME/.cargo}
 mkdir -p "$root/opt/rust" "$root$cargo_home"
 cp -a "$(rustc --print sysroot)"/{bin,lib} "$root/opt/rust"
 cp -a "$cargo_home/registry" "$root$cargo_home"
-# Reuse the package's build artifacts, so that the image build recompiles less.
-if [ -d target/dist ]; then
-  mkdir -p "$root/build/target/dist"
-  cp -a target/dist/{build,deps,.fingerprint} "$root/build/target/dist"
-fi
 tar --create --directory "$root" . | docker import \
   --change 'ENV PATH=/opt/rust/bin:/usr/sbin:/usr/bin:/sbin:/bin CARGO_NET_OFFLINE=true' \
   --change "ENV CARGO_HOME=$cargo_home" - shoal-builder

@@ -98,7 +98,7 @@ impl Redis {
             ("*", Ok(length)) => {
                 Ok((0..length).map(|_| self.reply()).collect::<Result<Vec<_>, _>>()?.concat())
             }
-            // The error replies are listed in docs/redis.md.
+            // The error replies are listed in docs/compatibility.md.
             ("-", _) if rest.contains("may have been applied") => Err(Error::Ambiguous(rest.into())),
             ("-", _) => Err(Error::Refused(rest.into())),
             _ => Err(Error::Incorrect(line)),

@@ -15,6 +15,7 @@ set -euo pipefail
 [ $# -ge 1 ] || { sed -n '2,12s/^# \?//p' "$0" >&2; exit 2; }
 verb=$1
 shift
+script=$(realpath "$0")
 repository=$(realpath "$(dirname "$0")/../../..")
 dir=$(realpath --canonicalize-missing "${KUBERNETES_DIR:-$repository/target/kubernetes}")
 tools=$(realpath --canonicalize-missing "${KUBERNETES_TOOLS:-${XDG_CACHE_HOME:-$HOME/.cache}/shoal/kubernetes-1.34}")
@@ -119,7 +120,7 @@ configure() {
     token=$(openssl rand -hex 16)
     echo "$token,admin,admin,system:masters" >tokens
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30 -subj /CN=kubernetes \
-        -addext "subjectAltName=IP:$node,IP:10.96.0.1,DNS:kubernetes.default.svc" -keyout key.pem -out certificate.pem 2>/dev/null
+        -addext "subjectAltName=IP:$node,IP:10.96.0.1,DNS:kubernetes.default.svc" -keyout key.pem -out certificate.pem
     openssl pkey -in key.pem -pubout -out public.pem
     cat >kubeconfig <<END
 apiVersion: v1
@@ -255,9 +256,10 @@ up() {
         [ ! -f "$group/cpu.shares" ] || echo 262144 >"$group/cpu.shares"
         [ ! -f "$group/cpu.weight" ] || echo 10000 >"$group/cpu.weight"
     done
+    # No command substitution here: it would be a child of the job too, and be mistaken for the init process.
     env -u http_proxy -u https_proxy -u HTTP_PROXY -u HTTPS_PROXY \
         setsid unshare --net --mount --uts --ipc --pid --fork --kill-child --mount-proc \
-        bash "$(realpath "$0")" inside "$dir" >"$dir/log/init" 2>&1 </dev/null &
+        bash "$script" inside "$dir" >"$dir/log/init" 2>&1 </dev/null &
     await "the init process" pgrep --parent $!
     pgrep --parent $! >"$state/pid"
     # Until the cluster's own /run is mounted, this socket belongs to the host's containerd.

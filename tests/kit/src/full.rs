@@ -1,6 +1,6 @@
 //! Helpers that fill a cluster to its memory limit, and fault scenarios for full clusters.
 //!
-//! The system tests run the scenarios with small stores, and `make bench-full` runs them at production sizes.
+//! The system tests run the scenarios with small stores, and `make bench NAME=full` runs them at production sizes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

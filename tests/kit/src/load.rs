@@ -28,7 +28,7 @@ use crate::node::{batch, key_path};
 /// The client timeout, which is longer than a node's request deadline.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum number of requests in flight. Further requests wait, and the wait counts toward their latency.
-/// `make bench-failure` can reach this limit.
+/// `make bench NAME=failure` can reach this limit.
 const IN_FLIGHT_MAX: usize = 400;
 const VALUE_BYTES: usize = 100;
 /// The number of operations per batch request.

@@ -6,7 +6,9 @@
 use shoal_replication::{Condition, Config, History, Instance};
 use shoal_types::Slot;
 
-use self::Fault::{Crash, Link, Memory, Partition, Pause, Resignation, Rumor, Stranding, Suspicion};
+use self::Fault::{
+    Crash, Link, Memory, Overload, Partition, Pause, Resignation, Rumor, Stranding, Suspicion,
+};
 use crate::action::Action;
 use crate::data::Op::{self, Audit, Del, Flush, Incr, Lock, Scan, Set, Transfer};
 use crate::data::{EFFECTS_BYTES, KEYS_PER_SLOT};
@@ -58,6 +60,8 @@ pub(crate) enum Fault {
     Rumor,
     /// Nodes run out of memory any number of times.
     Memory,
+    /// Each node changes its multiplier any number of times.
+    Overload,
 }
 
 /// How often a schedule may do each thing. The elections that the nodes call for a reason are not limited.
@@ -176,6 +180,12 @@ pub(crate) fn random() -> Vec<Scenario> {
         new("quorum-mixed",            3, 2, MIXED,     &[Partition], 1).quorum(2),
         new("lasting-partition",       3, 2, GUARDED,   &[Partition], 1).enduring().quorum(2),
         new("quorum-of-all",           3, 2, GUARDED,   &[Pause, Link], 1).quorum(3),
+        new("overload",             3, 2, MIXED,     &[Overload, Crash, Pause, Link], 1),
+        new("overload-join-leave",  4, 2, GUARDED,   &[Overload, Crash, Pause], 1).changing(3),
+        new("overload-suspicion",   4, 3, MIXED,     &[Overload, Suspicion], 0),
+        new("overload-one-copy",    3, 1, MIXED,     &[Overload, Pause, Rumor], 1).lossy(),
+        new("overload-two-faults",  4, 2, MIXED,     &[Overload, Crash, Pause], 2).lossy(),
+        new("overload-partition",   3, 2, ONE_KEY,   &[Overload, Partition], 1),
         new("transactions",            3, 2, TRANSFERS, ANY, 1).across_slots(2),
         new("transactions-move",       4, 2, AUDITS,    STOPS, 1).across_slots(1).changing(3),
         new("transactions-suspicion",  3, 2, AUDITS,    &[Suspicion], 0).across_slots(2),

@@ -57,19 +57,13 @@ fn interrupt_coordinator(fault: impl Fn(&mut World)) {
 #[test]
 fn keys_of_an_interrupted_commit_are_readable_below_quorum() {
     for (seed, after_ms) in seeds().flat_map(|seed| [8, 12, 16].map(|ms| (seed, ms))) {
-        let mut cluster = Cluster::with_copies(seed, 4, 3);
-        cluster.world.set_quorum(3);
-        cluster.start(0..4);
-        let addresses = [0, 2].map(|node| cluster.world.addresses()[node]);
+        let (mut cluster, addresses) = start_halves(seed);
         cluster.run(async move |_| {
             call(addresses[0], "MSET k0 1 k1 1 k2 1").await;
             drop(spawn_local(redis(addresses[0], "MSET k0 2 k1 2 k2 2")));
         });
         cluster.wait(after_ms);
-        let pairs = (0..2).flat_map(|left| (2..4).flat_map(move |right| [(left, right), (right, left)]));
-        cluster
-            .world
-            .set_network_faults(NetworkFaults { pairs: pairs.collect(), ..NetworkFaults::default() });
+        separate_halves(&mut cluster.world);
         cluster.wait(6_000);
         cluster.run(async move |_| {
             for address in addresses {
@@ -80,6 +74,30 @@ fn keys_of_an_interrupted_commit_are_readable_below_quorum() {
                 let write = redis(address, "MSET k0 3 k1 3").await.expect("node should respond");
                 assert!(write.contains("quorum"), "seed {seed}: {write}");
             }
+        });
+    }
+}
+
+/// A writer fails or gets stuck when the quorum is lost, and so does its group.
+#[test]
+fn readers_of_busy_keys_do_not_fail_with_the_writers_below_quorum() {
+    for seed in seeds() {
+        let (mut cluster, [address, _]) = start_halves(seed);
+        cluster.run(async move |_| {
+            for _ in 0..4 {
+                drop(spawn_local(
+                    async move { while redis(address, "MSET k0 1 k1 1 k2 1").await.is_ok() {} },
+                ));
+            }
+        });
+        cluster.wait(100);
+        separate_halves(&mut cluster.world);
+        cluster.wait(1_000);
+        cluster.run(async move |_| {
+            let script = eval("return redis.call('exists','k0','k1','k2')");
+            repeat(40, address, &script.replace("EVAL", "EVAL_RO")).await;
+            sleep(Duration::from_secs(2)).await;
+            repeat(20, address, &script).await;
         });
     }
 }
@@ -251,6 +269,20 @@ fn start(seed: u64) -> (Cluster, [SocketAddr; 3]) {
     cluster.start(0..3);
     let addresses = [0, 1, 2].map(|node| cluster.world.addresses()[node]);
     (cluster, addresses)
+}
+
+/// Starts a cluster in which each half has every key, but no quorum. Returns an address of each.
+fn start_halves(seed: u64) -> (Cluster, [SocketAddr; 2]) {
+    let mut cluster = Cluster::with_copies(seed, 4, 3);
+    cluster.world.set_quorum(3);
+    cluster.start(0..4);
+    let addresses = [0, 2].map(|node| cluster.world.addresses()[node]);
+    (cluster, addresses)
+}
+
+fn separate_halves(world: &mut World) {
+    let pairs = (0..2).flat_map(|left| (2..4).flat_map(move |right| [(left, right), (right, left)]));
+    world.set_network_faults(NetworkFaults { pairs: pairs.collect(), ..NetworkFaults::default() });
 }
 
 fn eval(script: &str) -> String {

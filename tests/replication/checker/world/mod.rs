@@ -13,7 +13,7 @@ use std::rc::Rc;
 
 use shoal_replication::Instance;
 use shoal_replication::control::{self};
-use shoal_replication::timing::HEARTBEAT_MS;
+use shoal_replication::timing::{HEARTBEAT_MS, Multiplier};
 use shoal_types::UptimeMs;
 
 use crate::action::{Action, Label};
@@ -126,7 +126,10 @@ impl<'a> World<'a> {
             | Action::Delay { op, node } => self.may_submit(op, node),
             Action::TimeOut(op) => self.attempts.get(&op).is_some_and(Attempt::is_preparing),
             Action::Abandon(op) => self.is_running(op) && self.oracle.abandoned.len() == 0,
-            Action::Elect(node) | Action::Memory(node, _) | Action::Pause(node) => awake.has(node),
+            Action::Elect(node)
+            | Action::Memory(node, _)
+            | Action::Multiply(node, _)
+            | Action::Pause(node) => awake.has(node),
             Action::Prefer(node) => node != self.topology.preferred(),
             Action::Rumor { node, about } | Action::News { node, about } => awake.has(node) && node != about,
             Action::Slow(node) => !self.slow.has(node),
@@ -201,6 +204,9 @@ impl<'a> World<'a> {
             Action::Evict { node, key } => self.with_node(node, |node, io| node.evict(io, key))?,
             Action::Expire { node, key } => self.with_node(node, |node, io| node.expire(io, key))?,
             Action::Memory(node, memory) => self.input(node, control::Input::Memory(memory))?,
+            Action::Multiply(node, factor) => {
+                self.input(node, control::Input::Multiplier(Multiplier::new(factor.into())))?;
+            }
             Action::Start(node) => self.boot(node)?,
             Action::Leave(node) => {
                 self.topology.leaving.insert(node);

@@ -114,6 +114,11 @@ impl World<'_> {
                 .iter()
                 .try_for_each(|node| self.perform(Action::Memory(node, Memory::Free)))?;
         }
+        if self.scenario.faults.contains(&Fault::Overload) {
+            self.topology.awake.iter().try_for_each(|node| self.perform(Action::Multiply(node, 1)))?;
+            // The timers that have already started keep their length.
+            self.perform(Action::Run(40))?;
+        }
         self.run_until(|world| Ok(world.is_in_place() && world.finish_operations()?))?;
         self.network = late;
         self.settle(0, |_| true)?;

@@ -54,7 +54,7 @@ fn every_anomaly_is_an_entry_of_the_guarantees_page() {
     let page = include_str!("../../../../docs/guarantees.md");
     let (_, section) = page.split_once("\n## What is not promised\n").unwrap();
     let section = section.split("\n## ").next().unwrap();
-    assert!(section.matches("\n- ").count() <= 15, "the list should stay short");
+    assert!(section.matches("\n- ").count() <= 12, "the list should stay short");
     for (anomaly, name) in ANOMALIES {
         assert!(section.contains(&format!("\n- **{name}.** ")), "{anomaly:?} has no entry named {name:?}");
     }

@@ -1,0 +1,84 @@
+//! Shows that the simulation can fail: `make prove`. The rules of replication have their switches in the model checker.
+//!
+//! A process reads `INJECTED_BUG` once, so each case runs this test binary again.
+
+use std::process::{Command, Output};
+
+const RANDOM_TEST: &str = "promises_hold_under_random_faults";
+
+/// The bugs that random faults must find, with the first seed and the step that select a kind of schedule.
+const BUGS: [(&str, u64, u64); 8] = [
+    ("merge-keeps-keys", 5, 16),
+    ("hasty-bootstrap", 0, 4),
+    ("unshared-reads", 7, 16),
+    ("transfer-is-use", 15, 16),
+    ("gap-is-ignored", 1, 3),
+    ("message-twice", 1, 3),
+    ("zones-are-ignored", 14, 32),
+    ("write-ignores-locks", 0, 5),
+];
+
+/// The bugs that need a scripted scenario, with a part of its name.
+const SCRIPTED_BUGS: [(&str, &str); 9] = [
+    ("bulk-skips-locked", "no_old_or_untagged"),
+    ("unlock-before-publish", "messages_follow"),
+    ("own-clock", "see_one_clock"),
+    ("idle-after-renewal", "only_peer_of_a_paused"),
+    ("chunk-keeps-keys", "after_many_expirations"),
+    ("tie-without-suspect", "two_nodes_that_receives"),
+    ("late-write-runs", "ran_on_its_own_side"),
+    ("group-shares-errors", "not_their_errors"),
+    ("silent-is-dead", "lost_datagrams"),
+];
+
+/// States of large or busy clusters, in which the guarantees must hold. The columns are those of [`BUGS`].
+const RARE_STATES: [(&str, u64, u64); 3] =
+    [("few-co-owners", 0, 1), ("full-request-lane", 0, 1), ("late-evictions", 7, 8)];
+
+#[test]
+#[ignore = "takes minutes; `make prove` runs it"]
+fn random_faults_find_each_bug() {
+    for (bug, first, step) in BUGS {
+        let (_, text) = run(RANDOM_TEST, bug, &[("FIRST", first), ("STEP", step), ("SEEDS", 500)]);
+        let seed =
+            text.lines().find_map(|line| line.strip_prefix("seed ")?.split_once(" fails")?.0.parse().ok());
+        let seed = seed.unwrap_or_else(|| panic!("no seed finds {bug}:\n{text}"));
+        let (passes, _) = run(RANDOM_TEST, "", &[("SEED", seed)]);
+        assert!(passes, "seed {seed} also fails without {bug}");
+        println!("seed {seed} finds {bug}");
+    }
+}
+
+#[test]
+#[ignore = "takes minutes; `make prove` runs it"]
+fn scenarios_find_each_scripted_bug() {
+    let is_violation = |line: &str| {
+        line.starts_with("seed ") && ["old", "wrong", "lost"].iter().any(|kind| line.contains(kind))
+    };
+    for (bug, scenario) in SCRIPTED_BUGS {
+        let (passes, text) = run(scenario, bug, &[]);
+        assert!(!passes && text.lines().any(is_violation), "{scenario} does not find {bug}:\n{text}");
+    }
+}
+
+#[test]
+#[ignore = "takes minutes; `make prove` runs it"]
+fn guarantees_hold_in_rare_states() {
+    for (state, first, step) in RARE_STATES {
+        let (passes, text) = run(RANDOM_TEST, state, &[("FIRST", first), ("STEP", step), ("SEEDS", 20)]);
+        assert!(passes, "with {state}:\n{text}");
+    }
+}
+
+/// Returns whether the tests that match `filter` pass, and their standard error.
+fn run(filter: &str, bug: &str, variables: &[(&str, u64)]) -> (bool, String) {
+    let Output { status, stderr, .. } =
+        Command::new(std::env::current_exe().expect("test should have a path"))
+            .args([filter, "--nocapture"])
+            .env_remove("SEED")
+            .envs([("INJECTED_BUG", bug), ("UNTIL_FAILURE", "1")])
+            .envs(variables.iter().map(|(name, value)| (name, value.to_string())))
+            .output()
+            .expect("test should start");
+    (status.success(), String::from_utf8_lossy(&stderr).into())
+}
