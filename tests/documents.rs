@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+const GUARANTEE_TESTS: &str = include_str!("guarantees.md");
+
 /// Appends the contents of every Rust file under `dir` to `text`.
 fn collect_sources(dir: &Path, text: &mut String) {
     for entry in fs::read_dir(dir).expect("directory should be readable") {
@@ -65,22 +67,78 @@ fn every_test_cited_in_the_docs_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut text = String::new();
     ["src", "tests"].iter().for_each(|dir| collect_sources(&root.join(dir), &mut text));
-    for page in ["docs/guarantees.md", "docs/consistency.md"] {
-        let page = fs::read_to_string(root.join(page)).expect("file should be readable");
-        let names: Vec<&str> = page.split('`').filter(|word| is_test_name(word)).collect();
-        assert!(names.len() > 20, "{names:?}");
-        let missing: Vec<_> = names.iter().filter(|name| !text.contains(&format!("fn {name}("))).collect();
-        assert!(missing.is_empty(), "docs cite tests that do not exist: {missing:?}");
+    let names: Vec<&str> = GUARANTEE_TESTS.split('`').filter(|word| is_test_name(word)).collect();
+    assert!(names.len() > 20, "{names:?}");
+    let missing: Vec<_> = names.iter().filter(|name| !text.contains(&format!("fn {name}("))).collect();
+    assert!(missing.is_empty(), "docs cite tests that do not exist: {missing:?}");
+}
+
+#[test]
+fn every_guarantee_has_a_test() {
+    let (promises, _) = include_str!("../docs/guarantees.md").split_once("## What is not promised").unwrap();
+    for item in promises.split("\n- **").skip(1) {
+        let promise = item.split("**").next().unwrap().trim_end_matches('.');
+        assert!(
+            GUARANTEE_TESTS.contains(&format!("**{promise}.**")),
+            "tests/guarantees.md lacks {promise:?}"
+        );
+    }
+}
+
+#[test]
+fn readmes_have_the_ratios_of_the_benchmarks() {
+    let ratios =
+        |page: &'static str| page.split('×').rev().skip(1).filter_map(|text| text.rsplit([' ', '*']).next());
+    let measured = Vec::from_iter(ratios(include_str!("../docs/benchmarks.md")).chain(["1"]));
+    let stated = Vec::from_iter(ratios(include_str!("../README.md")));
+    assert!(stated.len() > 5 && stated.iter().all(|ratio| measured.contains(ratio)), "{stated:?}");
+    assert_eq!(Vec::from_iter(ratios(include_str!("../README.zh-CN.md"))), stated);
+}
+
+#[test]
+fn stated_limits_are_those_of_the_code() {
+    let read = |path: String| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap();
+    for line in include_str!("constants.txt").lines().filter(|line| !line.starts_with('#')) {
+        let words = Vec::from_iter(line.split_whitespace());
+        let [file, name, page, phrase @ ..] = &words[..] else { panic!("incomplete line: {line}") };
+        let source = read(format!("src/{file}.rs"));
+        let (_, definition) = source.split_once(&format!("const {name}:")).expect(line);
+        let phrase = phrase
+            .join(" ")
+            .replace("{}", &as_documented(name, definition.split(['=', ';']).nth(1).unwrap()));
+        let text = Vec::from_iter(read(format!("docs/{page}.md")).split_whitespace()).join(" ");
+        assert!(text.contains(&phrase), "docs/{page}.md should say {phrase:?}");
+    }
+}
+
+/// Writes the value of a constant as the docs do. Most limits are private, so they are read from the source.
+fn as_documented(name: &str, expression: &str) -> String {
+    let expression = expression.trim().trim_end_matches(')');
+    let sizes = [(" << 10", "KiB"), (" << 20", "MiB"), (" * MIB", "MiB")];
+    let times = [("Duration::from_millis(", "ms"), ("Duration::from_secs(", "s")];
+    match sizes.iter().chain(&times).find(|(syntax, _)| expression.contains(syntax)) {
+        Some((syntax, unit)) => format!("{} {unit}", expression.replace(syntax, "")),
+        None if name.ends_with("_MS") => format!("{expression} ms").replace("_000 ms", " s"),
+        None => expression.replace('_', ","),
     }
 }
 
 #[test]
 fn doc_links_resolve_and_readme_is_short() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut pages =
-        ["README.md", "README.zh-CN.md", "CONTRIBUTING.md", "deploy/README.md", "tests/README.md"]
-            .map(|page| root.join(page))
-            .to_vec();
+    let mut pages = [
+        "README.md",
+        "README.zh-CN.md",
+        "CONTRIBUTING.md",
+        "deploy/README.md",
+        "tests/README.md",
+        "tests/guarantees.md",
+        "tests/simulation/README.md",
+        "benches/README.md",
+        "CHANGELOG.md",
+    ]
+    .map(|page| root.join(page))
+    .to_vec();
     let docs = fs::read_dir(root.join("docs"))
         .expect("directory should be readable")
         .map(|entry| entry.expect("directory should be readable").path());
