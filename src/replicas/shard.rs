@@ -516,7 +516,7 @@ impl Shard<'_> {
             if is_write {
                 streams.blocks_write(key)
             } else {
-                streams.blocks_read(&self.shards.context.routes.read(), key.slot(), key)
+                streams.blocks_read(&self.shards.context.routes.read(), key)
             }
         });
         locked.map_or(Ok(()), |key| Err(Refusal::Locked(key.clone())))

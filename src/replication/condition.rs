@@ -26,6 +26,8 @@ conditions! {
     InOrder,
     /// Rule 2: a read needs a lease from every member, not only from the primary.
     LeaseFromAll,
+    /// Rule 2: a write needs the same leases as a read.
+    WriteNeedsLeases,
     /// Rule 2: a lease carries the promises that its grantor has made.
     LeaseRevokes,
     /// Rule 2: a node that has stalled serves nothing until a new election.
@@ -44,6 +46,8 @@ conditions! {
     RequestEpoch,
     /// Rule 3: a request below its coordinator's watermark is refused.
     Watermark,
+    /// Rule 3: a coordinator that retries no longer takes the reply to an earlier attempt.
+    RetryAbandons,
     /// Rule 4: a node that has promised an epoch takes no part in older ones.
     PromiseFences,
     /// Rule 4: no two proposers use one epoch.
@@ -56,6 +60,8 @@ conditions! {
     TableAtLeave,
     /// Rule 5: without a majority, a proposer gives up only on nodes that are gone.
     Majority,
+    /// Rule 5: an election starts over if a node that may hold a complete replica becomes silent.
+    SilenceRestarts,
     /// Rule 5: a proposer does not skip a node that may hold a complete replica.
     SkipOnlyWitnesses,
     /// Rule 5: only a member that was serving skips witnesses.
@@ -124,8 +130,8 @@ conditions! {
     ReadWaits,
     /// Transactions, rule 4: one that only reads confirms its locks.
     ReaderConfirms,
-/// Transactions, rule 4: nothing waits for a lock in a slot that lacks a quorum.
-NoWaitBelowQuorum,
+    /// Transactions, rule 4: nothing waits for a lock while the ring is below the quorum.
+    NoWaitBelowQuorum,
     /// Transactions, rule 5: an election keeps the intents.
     IntentsSurvive,
     /// Transactions, rule 5: a learner gets the intents.

@@ -23,8 +23,8 @@ pub(crate) struct Lineage {
     bases: SmallVec<[Epoch; 2]>,
     /// The last gap for which the slot was emptied.
     emptied_for: Option<Epoch>,
-    /// The last epoch that has started the slot empty.
-    emptied_in: Epoch,
+    /// The last epoch that has started without some earlier writes, and therefore without their results.
+    whole_since: Epoch,
 }
 
 impl Lineage {
@@ -39,15 +39,15 @@ impl Lineage {
         self.written.add_keys(keys);
     }
 
-    /// Returns whether the replica has not been emptied after `epoch`.
+    /// Returns whether the replica has lost no write after `epoch`.
     pub(crate) fn is_whole_since(&self, epoch: Epoch) -> bool {
-        self.emptied_in <= epoch
+        self.whole_since <= epoch
     }
 
     /// Returns the keys that this replica must delete to account for the writes of `others`.
     pub(crate) fn cost(&self, others: &[&Lineage], config: &Config) -> WriteSet {
         let mut cost = WriteSet::default();
-        for other in others.iter().filter(|other| !other.tail().any(|epoch| self.history.contains(epoch))) {
+        for other in others.iter().filter(|other| !other.is_covered_by(&self.history)) {
             let has_bases = other.bases.iter().all(|base| self.history.contains(*base));
             cost.add(if has_bases || !config.has(Condition::Bases) {
                 &other.written
@@ -68,10 +68,11 @@ impl Lineage {
     }
 
     /// Starts an empty write set, so that a merge with a replica that leaves now costs only the later writes.
-    pub(crate) fn rebase(&mut self) {
+    /// Any epoch of the tail is a valid base, but that replica may never hear of one that is not `committed`.
+    pub(crate) fn rebase(&mut self, committed: &[Epoch]) {
         if !self.written.is_empty() {
             self.written = WriteSet::default();
-            self.bases = self.history.0.iter().copied().take(1).collect();
+            self.bases = self.tail().min_by_key(|epoch| !committed.contains(epoch)).into_iter().collect();
         }
     }
 
@@ -86,24 +87,33 @@ impl Lineage {
         let cost = self.cost(others, config);
         if config.has(Condition::WinnerInherits) && !(cost.is_empty() && gaps.is_empty()) {
             self.tail = 0;
-            self.written.add(&cost);
+            for other in others.iter().filter(|other| !other.is_covered_by(&self.history)) {
+                self.written.add(&other.written);
+                self.bases.extend(other.bases.iter().copied().filter(|base| !self.history.contains(*base)));
+            }
             // A gap stays out of the history: nothing has fenced it, so it may still accept writes.
-            self.bases.retain(|base| !gaps.contains(base));
             self.bases.extend_from_slice(gaps);
+            self.bases.sort_unstable();
+            self.bases.dedup();
         }
         if self.bases.len() > config.history_epochs {
             // No history can have them all.
             self.bases.clear();
             self.written = WriteSet::ALL;
         }
-        if self.history.0.is_empty() || !gaps.is_empty() {
-            self.emptied_in = epoch;
+        if self.history.0.is_empty() || !gaps.is_empty() || !cost.is_empty() {
+            self.whole_since = epoch;
         }
         let history = self.history.merge(epoch, others, config.history_epochs);
         let places = self.tail().filter_map(|epoch| history.0.iter().position(|other| *other == epoch));
         let tail = places.fold(1, |tail, place| tail | 1 << place);
         let emptied_for = gaps.last().copied().or(self.emptied_for).filter(|gap| !history.contains(*gap));
         Lineage { history, tail, emptied_for, ..self }
+    }
+
+    /// Returns whether `history` accounts for all writes that this replica does.
+    fn is_covered_by(&self, history: &History) -> bool {
+        self.tail().any(|epoch| history.contains(epoch))
     }
 
     fn tail(&self) -> impl Iterator<Item = Epoch> {
@@ -161,6 +171,10 @@ impl Keys {
     /// Returns the key with the given hash.
     pub fn one(hash: u16) -> Keys {
         Keys::Hashes(SmallVec::from_slice(&[hash]))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        matches!(self, Keys::Hashes(hashes) if hashes.is_empty())
     }
 }
 

@@ -69,6 +69,10 @@ pub struct Summary {
 }
 
 impl Summary {
+    pub(crate) fn is_member_in(&self, epoch: Epoch) -> bool {
+        self.lineage.is_some() && self.row.epoch == epoch
+    }
+
     /// Returns whether the backlog can bring a replica from `position` to the position of this one.
     pub(crate) fn extends(&self, position: Position) -> bool {
         let covers = |end: &Position| (self.trimmed..=end.sequence).contains(&position.sequence);

@@ -111,19 +111,25 @@ impl Routes {
         !self.has_lease(now, self.config.me)
     }
 
-    /// A write needs no lease from the other members, because it waits for their acknowledgments.
+    /// A write also reads, and a later epoch can return its result without the acknowledgments of this one.
     pub(crate) fn check_write(&self, now: UptimeMs, slot: Slot) -> Result<(), Refusal> {
-        if !self.is_serving(slot) || self.has_stalled(now) {
+        let may_run = if self.config.has(Condition::WriteNeedsLeases) {
+            self.is_current(now, slot)
+        } else {
+            self.is_serving(slot) && !self.has_stalled(now)
+        };
+        if !may_run {
             return Err(Refusal::NotPrimary);
         }
-        if self.config.has(Condition::Quorum) && self.lacks_quorum(slot) {
+        let lacks_quorum = self.slots[slot.index()].1 == Access::Read || !self.has_quorum;
+        if lacks_quorum && self.config.has(Condition::Quorum) {
             return Err(Refusal::NoQuorum);
         }
         Ok(())
     }
 
-    pub(crate) fn lacks_quorum(&self, slot: Slot) -> bool {
-        self.slots[slot.index()].1 == Access::Read || !self.has_quorum
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.has_quorum
     }
 
     pub(crate) fn has_full_member(&self, slot: Slot) -> bool {

@@ -89,7 +89,12 @@ impl Acceptor {
         if epoch != self.table.promised(slot) {
             return self.refusal(slot);
         }
-        let row = self.table.row(slot).map(|row| (row.epoch, cluster.remaining(&row.isr)));
+        let row = self.table.row(slot).map(|row| {
+            let remaining = cluster.remaining(&row.isr);
+            let has_ended = replica.as_ref().is_some_and(|replica| replica.is_member_in(row.epoch))
+                && !remaining.iter().any(|node| cluster.is_revoking(*node, slot));
+            (row.epoch, if has_ended { Arc::default() } else { remaining })
+        });
         let members = replica.iter().flat_map(|replica| replica.row.others(cluster.me()));
         let failed =
             members.filter(|node| cluster.has_failed(*node) && cluster.config.has(Condition::ElectConnected));

@@ -170,6 +170,10 @@ impl Cluster {
         self.peers.get(&node).is_some_and(Peer::is_silent)
     }
 
+    pub(super) fn became_silent_after(&self, node: Instance, time: UptimeMs) -> bool {
+        self.peers.get(&node).and_then(Peer::silent_since) > Some(time)
+    }
+
     /// Returns whether a silent node should get the chance to remove this one first, because only this one is leaving.
     /// If it sends probes, it has had that chance.
     pub(super) fn yields_to(&self, node: Instance) -> bool {
@@ -202,6 +206,10 @@ impl Cluster {
         nodes.iter().for_each(|node| self.expect(*node));
         let is_probing = |node: &Instance| self.peers.get(node).is_some_and(|peer| peer.is_probing(self.now));
         nodes.iter().copied().filter(|node| !self.is_gone(*node) || is_probing(node)).collect()
+    }
+
+    pub(super) fn is_revoking(&self, node: Instance, slot: Slot) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.is_revoking(slot))
     }
 
     pub(super) fn is_excluded(&self, node: Instance) -> bool {

@@ -139,6 +139,7 @@ impl Election {
     /// Takes the next step if the current one needs no more replies.
     pub(super) fn advance(&mut self, cluster: &mut Cluster) -> Option<Outcome> {
         match &self.phase {
+            Phase::Prepare if self.is_outdated(cluster) => Some(Outcome::Failed(self.epoch)),
             Phase::Prepare if self.has_enough_replies(cluster) => self.decide(cluster),
             Phase::Start(plan) => {
                 if !self.round.waiting.is_empty() && cluster.config.has(Condition::StartBeforeCommit) {
@@ -163,6 +164,12 @@ impl Election {
             }
             _ => None,
         }
+    }
+
+    /// Promises from before a node's silence do not show whether that node is cut off, or this one.
+    fn is_outdated(&self, cluster: &Cluster) -> bool {
+        cluster.config.has(Condition::SilenceRestarts)
+            && self.involved.iter().any(|node| cluster.became_silent_after(*node, self.round.began))
     }
 
     /// Rule 5.

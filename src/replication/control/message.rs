@@ -124,7 +124,7 @@ pub enum Step {
 /// What a node knows and has of a slot when it promises.
 #[derive(Clone, Debug, Hash, Serialize, Deserialize)]
 pub struct Promise {
-    /// The epoch of its row, and the nodes of that row's ISR that it does not take for gone.
+    /// The epoch of its row, and the nodes of that row's ISR that may still serve it.
     pub(super) row: Option<(Epoch, Arc<[Instance]>)>,
     pub(super) replica: Option<Arc<Summary>>,
     /// The nodes with which it does not want to be in an ISR. A node that resigns names itself.

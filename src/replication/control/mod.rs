@@ -291,10 +291,16 @@ impl Control {
 
     fn call_election(&mut self, slot: Slot) {
         let config = self.cluster.config;
-        let epoch = self.next_epoch(slot);
+        let mut epoch = self.next_epoch(slot);
+        let promised = self.promised(slot);
         let item = self.agenda.get_or_insert_with(slot, Item::default);
         let is_serving = self.acceptor.serving(slot).is_some();
         let may_skip = (is_serving && !item.is_owed()) || !config.has(Condition::SkipNeedsServing);
+        // A blocked election has made no plan, so its epoch is unused. A new one would outbid the rival every time.
+        if item.is_blocked() && item.outbid() < promised {
+            epoch = promised;
+            item.defer(&self.cluster, config.me);
+        }
         let learners = self.acceptor.member(slot).map_or(&[][..], |member| &member.ready);
         self.elections.insert(slot, Election::call(&mut self.cluster, slot, epoch, may_skip, learners));
     }

@@ -15,7 +15,7 @@ pub(super) struct Peer {
     shared_slots: usize,
     /// Since when a message has been due. One always is from a node that shares a slot.
     due_since: Option<UptimeMs>,
-    is_silent: bool,
+    silent_since: Option<UptimeMs>,
     excluded_until: UptimeMs,
     probing_until: UptimeMs,
     /// The latest timestamp from the peer, on its clock.
@@ -49,7 +49,7 @@ impl Peer {
 
     pub(super) fn hear(&mut self, now: UptimeMs) {
         self.due_since = self.shares_slots().then_some(now);
-        self.is_silent = false;
+        self.silent_since = None;
     }
 
     pub(super) fn receive_probe(&mut self, now: UptimeMs, multiplier: Multiplier) {
@@ -62,7 +62,7 @@ impl Peer {
 
     pub(super) fn restart_silence(&mut self, now: UptimeMs) {
         self.due_since = self.due_since.and(Some(now));
-        self.is_silent = false;
+        self.silent_since = None;
     }
 
     pub(super) fn due_since(&self) -> Option<UptimeMs> {
@@ -72,7 +72,7 @@ impl Peer {
     /// Returns when the peer will become silent, unless it is heard first.
     pub(super) fn deadline(&self, multiplier: Multiplier) -> UptimeMs {
         self.due_since
-            .filter(|_| !self.is_silent)
+            .filter(|_| !self.is_silent())
             .map_or(UptimeMs::NEVER, |since| since + multiplier.timeout_ms(SILENCE_MS))
     }
 
@@ -80,12 +80,16 @@ impl Peer {
     pub(super) fn check_silence(&mut self, now: UptimeMs, stalled_ms: u64, multiplier: Multiplier) -> bool {
         self.due_since = self.due_since.map(|since| now.min(since + stalled_ms));
         let is_late = now >= self.deadline(multiplier);
-        self.is_silent |= is_late;
+        self.silent_since = self.silent_since.or(is_late.then_some(now));
         is_late
     }
 
     pub(super) fn is_silent(&self) -> bool {
-        self.is_silent
+        self.silent_since.is_some()
+    }
+
+    pub(super) fn silent_since(&self) -> Option<UptimeMs> {
+        self.silent_since
     }
 
     pub(super) fn exclude(&mut self, now: UptimeMs, multiplier: Multiplier) {
@@ -98,6 +102,11 @@ impl Peer {
 
     pub(super) fn revoke(&mut self, now: UptimeMs, slot: Slot, promised: Epoch) {
         self.revoked.push((slot, promised, now));
+    }
+
+    /// Returns whether the peer may not know of a promise in `slot` yet.
+    pub(super) fn is_revoking(&self, slot: Slot) -> bool {
+        self.revoked.iter().rev().any(|(other, ..)| *other == slot)
     }
 
     /// Returns whether the peer's own heartbeats renew its lease in time, so that a reply would be wasted. If both
@@ -121,7 +130,7 @@ impl Peer {
         }
         let revoked = self.revoked.iter().map(|(slot, epoch, _)| (*slot, *epoch)).collect();
         // The lease of a silent peer has ended, and a longer one would revive it.
-        let multiplier = if self.is_silent { Multiplier::default() } else { multiplier };
+        let multiplier = if self.is_silent() { Multiplier::default() } else { multiplier };
         Lease { sent: now, echo: self.stamp, multiplier, revoked, wants_reply, state }
     }
 

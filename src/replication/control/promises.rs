@@ -23,6 +23,8 @@ pub(super) struct Promises {
     epochs: Vec<Epoch>,
     /// The members of those rows that at least one reporter does not take for gone.
     remaining: Vec<(Epoch, Instance)>,
+    /// The rows that no node serves, according to one of their members.
+    ended: Vec<Epoch>,
     holders: Vec<(Instance, Arc<Summary>)>,
     /// The pairs of nodes that must not be in one ISR, in both orders.
     conflicts: Vec<[Instance; 2]>,
@@ -33,6 +35,11 @@ impl Promises {
         insert(&mut self.nodes, from);
         if let Some((epoch, members)) = promise.row {
             insert(&mut self.epochs, epoch);
+            if members.is_empty()
+                && promise.replica.as_ref().is_some_and(|replica| replica.is_member_in(epoch))
+            {
+                insert(&mut self.ended, epoch);
+            }
             members.iter().for_each(|member| _ = insert(&mut self.remaining, (epoch, *member)));
         }
         if let Some(replica) = promise.replica {
@@ -57,7 +64,8 @@ impl Promises {
     pub(super) fn rival(&self, me: Instance) -> Option<Instance> {
         let own = self.members().find(|(node, ..)| *node == me);
         let is_known = |epoch| own.is_some_and(|(.., lineage)| lineage.history().contains(epoch));
-        let foreign = self.remaining.iter().filter(|(epoch, _)| !is_known(*epoch));
+        let foreign =
+            self.remaining.iter().filter(|(epoch, _)| !is_known(*epoch) && !self.ended.contains(epoch));
         foreign.map(|(_, member)| *member).find(|member| !self.has(*member))
     }
 
@@ -89,7 +97,7 @@ impl Promises {
         };
         // A holder that has not promised may be on the other side of a partition.
         if involved.iter().any(|node| !self.has(*node)) {
-            lineage.rebase();
+            lineage.rebase(&self.epochs);
         }
         Plan {
             proposer: config.me,
@@ -112,8 +120,22 @@ impl Promises {
         let owners = cluster.view.owners(slot);
         let mut candidates: SmallVec<[Instance; 4]> = eligible.map(|(node, _)| *node).collect();
         candidates.sort_by_key(|node| owners.iter().position(|owner| owner == node).unwrap_or(usize::MAX));
-        let mut isr = SmallVec::<[Instance; 4]>::new();
-        for node in candidates {
+        // The first candidate can be the very node that all others avoid.
+        let choices =
+            (0..candidates.len()).map(|first| self.compatible(cluster, owners, &candidates[first..]));
+        let isr = choices.min_by_key(|isr| owners.len().saturating_sub(isr.len())).unwrap_or_default();
+        if isr.is_empty() { [cluster.me()].into() } else { isr[..].into() }
+    }
+
+    /// Takes each candidate that is still needed, and that has no conflict with those before it.
+    fn compatible(
+        &self,
+        cluster: &Cluster,
+        owners: &[Instance],
+        candidates: &[Instance],
+    ) -> SmallVec<[Instance; 4]> {
+        let mut isr = SmallVec::new();
+        for &node in candidates {
             let is_replaced = cluster.view.is_leaving(node) && !owners.is_empty() && isr.starts_with(owners);
             let has_conflict =
                 isr.iter().chain([&node]).any(|member| self.conflicts.contains(&[node, *member]));
@@ -121,7 +143,7 @@ impl Promises {
                 isr.push(node);
             }
         }
-        if isr.is_empty() { [cluster.me()].into() } else { isr[..].into() }
+        isr
     }
 
     fn members(&self) -> impl Iterator<Item = (Instance, &Summary, &Lineage)> {

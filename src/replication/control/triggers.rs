@@ -64,6 +64,11 @@ impl Item {
         self.rival = Some(rival);
     }
 
+    /// Returns whether this node's last promise is for its own election, which a rival has blocked.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.rival.is_some()
+    }
+
     pub(super) fn end_deferral(&mut self) {
         self.deferral = None;
     }

@@ -104,7 +104,7 @@ fn merge(random: &mut SmallRng, branches: &mut [Branch], config: &Config) -> Bra
             members.iter().chain(&rows).filter_map(|index| branches[*index].latest[key]).max();
     }
     if random.random_ratio(1, 3) {
-        winner.lineage.rebase();
+        winner.lineage.rebase(&[epoch_of(&random.random_range(0..branches.len()))]);
     }
     let epoch = epoch_of(&(branches.len() - 1)).next(Instance(1));
     Branch { lineage: winner.lineage.succeed(epoch, &others, &gaps, config), is_fenced: false, ..winner }

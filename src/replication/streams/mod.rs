@@ -91,7 +91,7 @@ impl<P: Payload> Streams<P> {
         routes.is_current(now, slot)
             && has_replica
             && !(is_busy && self.replica(slot).is_some_and(is_in_doubt))
-            && !self.blocks_read(routes, slot, key)
+            && !self.blocks_read(routes, key)
     }
 
     /// Checks that this node may run a write now. The caller then runs it without changing the store, and passes

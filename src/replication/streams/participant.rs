@@ -14,6 +14,8 @@ use crate::{Condition, Keys, Routes};
 
 /// The serial of a token that stands for no lock, so that no slot prepares on its word.
 const NO_LOCKS: u64 = 0;
+/// Stands in the write set for a decision that changes no key of its home, so that a merge notices its loss.
+const DECISION_HASH: u16 = u16::MAX;
 
 impl<P: Payload> Streams<P> {
     /// Returns whether a write within one slot must not use `key` now (rule 1). It can wait with [`Mode::Plain`].
@@ -22,10 +24,10 @@ impl<P: Payload> Streams<P> {
     }
 
     /// Returns whether a read outside a transaction must not use `key` now (rule 4). It can wait with [`Mode::Shared`].
-    pub fn blocks_read(&self, routes: &Routes, slot: Slot, key: &P::Name) -> bool {
+    pub fn blocks_read(&self, routes: &Routes, key: &P::Name) -> bool {
         self.shard.locks.is_in_doubt(key)
             && self.shard.config.has(Condition::ReadWaits)
-            && !self.ignores_locks(routes, slot)
+            && !self.ignores_locks(routes)
     }
 
     /// Returns the memory that the store must keep free for intents.
@@ -56,7 +58,7 @@ impl<P: Payload> Streams<P> {
         P::Name: 'k,
     {
         let epoch = self.primary(slot)?.row().epoch;
-        if self.ignores_locks(routes, slot) {
+        if self.ignores_locks(routes) {
             return Ok(Grant::Held(Token { epoch, serial: NO_LOCKS }));
         }
         Ok(self.shard.locks.lock(slot, epoch, id, keys, outputs))
@@ -73,7 +75,7 @@ impl<P: Payload> Streams<P> {
         outputs: &mut Vec<Output<P>>,
     ) -> bool {
         let is_frozen = |replica: &Replica<P>| {
-            self.ignores_locks(routes, slot)
+            self.ignores_locks(routes)
                 && token == Some(Token { epoch: replica.row().epoch, serial: NO_LOCKS })
         };
         let has_lasted = self.has_token(slot, id, token)
@@ -110,6 +112,7 @@ impl<P: Payload> Streams<P> {
         if (is_current || !shard.config.has(Condition::PrepareValidates))
             && (is_free || !shard.config.has(Condition::PrepareLocks))
             && !(has_ended && shard.config.has(Condition::EndIsFinal))
+            && !self.may_have_lost_decision(request.slot, &intent.commit)
         {
             let completion = completion(&request, intent.written.clone(), Verdict::Prepared);
             self.append(request.slot, Change::Prepare(Arc::new(intent)), completion, outputs);
@@ -140,17 +143,24 @@ impl<P: Payload> Streams<P> {
         outputs: &mut Vec<Output<P>>,
     ) -> Result<(), Refusal> {
         let watermark = self.shard.results.raise_watermark(request.id.coordinator, request.watermark);
-        let replica = self.primary(request.slot)?;
+        self.primary(request.slot)?;
         routes.check_write(now, request.slot)?;
-        let would_have_result = || {
-            (request.id.number >= watermark && replica.is_whole_since(commit.since))
-                || !self.shard.config.has(Condition::LostDecisionDeletes)
+        let intent = self.shard.locks.intent(request.slot, commit.id);
+        let may_be_decided = self.may_have_lost_decision(request.slot, commit)
+            || (intent.is_none()
+                && request.id.number < watermark
+                && self.shard.config.has(Condition::LostDecisionDeletes));
+        let verdict = match (intent, verdict) {
+            (_, Verdict::Aborted) if !may_be_decided => verdict,
+            (Some(_), Verdict::Committed) => verdict,
+            _ => Verdict::Unknown,
         };
-        let (keys, verdict) = match (self.shard.locks.intent(request.slot, commit.id), verdict) {
-            (Some(_), Verdict::Aborted) => (Keys::none(), verdict),
-            (Some(intent), _) => (intent.written.clone(), verdict),
-            (None, Verdict::Aborted) if would_have_result() => (Keys::none(), verdict),
-            (None, _) => (Keys::none(), Verdict::Unknown),
+        let keys = match intent {
+            Some(intent) if verdict != Verdict::Aborted && !intent.written.is_empty() => {
+                intent.written.clone()
+            }
+            _ if request.slot == commit.home => Keys::one(DECISION_HASH),
+            _ => Keys::none(),
         };
         self.append(
             request.slot,
@@ -161,8 +171,14 @@ impl<P: Payload> Streams<P> {
         Ok(())
     }
 
-    fn ignores_locks(&self, routes: &Routes, slot: Slot) -> bool {
-        routes.lacks_quorum(slot) && self.shard.config.has(Condition::NoWaitBelowQuorum)
+    fn may_have_lost_decision(&self, slot: Slot, commit: &CommitId) -> bool {
+        slot == commit.home
+            && self.replica(slot).is_some_and(|replica| !replica.is_whole_since(commit.since))
+            && self.shard.config.has(Condition::LostDecisionDeletes)
+    }
+
+    fn ignores_locks(&self, routes: &Routes) -> bool {
+        !routes.has_quorum() && self.shard.config.has(Condition::NoWaitBelowQuorum)
     }
 
     fn has_token(&self, slot: Slot, id: TransactionId, token: Option<Token>) -> bool {

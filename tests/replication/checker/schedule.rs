@@ -105,26 +105,26 @@ pub(crate) fn parse(text: &str) -> Result<(Scenario, Vec<Action>, Verdict), Stri
     Ok((scenario, actions, verdict))
 }
 
-/// Runs a schedule, and returns its text. With `TRACE=1`, it also prints the packets in flight after each action,
+/// Runs a schedule, and returns its text. With `TRACE=1`, it also prints the packets that each action delivers,
 /// and the nodes at the end.
 pub(crate) fn print(scenario: &Scenario, actions: &[Action]) -> String {
     let is_traced = std::env::var_os("TRACE").is_some();
     let without = scenario.without.map(|condition| format!(" without {condition:?}")).unwrap_or_default();
     let mut world = World::new(scenario);
+    world.is_traced = is_traced;
     let mut shown = describe(&world);
     let mut text = format!("scenario {}{without}\n{:28}| {shown}\n", scenario.name, "");
     let mut outcome = "ok".to_owned();
     for action in actions {
+        let line = action.text(scenario);
+        if is_traced {
+            println!("{line}");
+        }
         if let Err(violation) = world.step(*action) {
             outcome = violation.to_string();
         }
-        let line = action.text(scenario);
         let old = std::mem::replace(&mut shown, describe(&world));
         _ = if shown == old { writeln!(text, "{line}") } else { writeln!(text, "{line:27} | {shown}") };
-        if is_traced {
-            println!("{line}");
-            world.network.iter().for_each(|packet| println!("    {packet:x?}"));
-        }
     }
     world
         .awake()

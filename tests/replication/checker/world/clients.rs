@@ -1,6 +1,7 @@
 //! The coordinator of all operations. It may send any attempt, at any time, to any node that takes itself for
 //! the primary.
 
+use shoal_replication::Condition;
 use shoal_replication::streams::{Request, RequestId, Write};
 use shoal_replication::transaction::{self, TransactionId};
 
@@ -118,6 +119,12 @@ impl World<'_> {
     fn request(&mut self, number: u8, node: u8) -> Request {
         let op = self.scenario.ops[usize::from(number)];
         self.oracle.begin(number, op);
+        // Where no result can be lost, the protocol must hold without this condition.
+        if (self.scenario.may_lose || self.oracle.was_split)
+            && self.scenario.without != Some(Condition::RetryAbandons)
+        {
+            self.network.retain(|packet| !matches!(packet.content, Content::Reply(op, _) if op == number));
+        }
         let slot = slot_of(op.key());
         let node = self.node(node);
         Request {

@@ -47,6 +47,8 @@ pub(crate) struct World<'a> {
     /// The nodes whose threads do not get each other's messages at once.
     slow: Set,
     budget: Budget,
+    /// Whether to print each packet that arrives.
+    pub(crate) is_traced: bool,
     io: Io,
 }
 
@@ -65,6 +67,7 @@ impl<'a> World<'a> {
             nodes: Default::default(),
             slow: Set::default(),
             budget: scenario.budget,
+            is_traced: false,
             io: Io::default(),
         };
         world.form().and_then(|()| world.fill()).expect("a new cluster should be correct");
@@ -273,6 +276,9 @@ impl<'a> World<'a> {
 
     fn deliver(&mut self, index: usize) -> Verdict {
         let Packet { from, to, content } = self.network.remove(index);
+        if self.is_traced {
+            println!("    {} {:x}>{:x} {content:x?}", self.now().0, from.0, to.0);
+        }
         match content {
             Content::Reply(op, reply) => {
                 self.oracle.finish(self.scenario, op, reply).and_then(|()| self.check_all())
