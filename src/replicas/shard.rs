@@ -18,7 +18,7 @@ use shoal_replication::local::Command;
 use shoal_replication::streams::{self, Body, Change, Input, Output, Permit, Request, RequestId};
 use shoal_replication::timing::SILENCE_MS;
 use shoal_replication::transaction::{
-    CommitId, Evidence, Grant, Intent, Mode, Token, TransactionId, Verdict,
+    CommitId, Evidence, Grant, Intent, Mode, Step, Token, TransactionId, Verdict,
 };
 use shoal_replication::{Instance, Keys, Streams, WriteSet, control};
 use shoal_runtime::SMALL_VALUE_BYTES;
@@ -610,10 +610,10 @@ impl Shard<'_> {
     }
 
     /// See [`Streams::end`].
-    pub fn end(&mut self, request: Request, commit: &CommitId, verdict: Verdict, answer: Answer) {
+    pub fn end(&mut self, request: Request, commit: &CommitId, step: Step, answer: Answer) {
         let State { streams, outputs, .. } = &mut *self.state;
         let ordered =
-            streams.end(self.now, &self.shards.context.routes.read(), request, commit, verdict, outputs);
+            streams.end(self.now, &self.shards.context.routes.read(), request, commit, step, outputs);
         self.await_verdict(request, ordered, answer);
     }
 

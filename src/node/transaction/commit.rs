@@ -22,7 +22,7 @@ use crate::node::error::{Failure, NodeError, unexpected};
 use crate::node::message::{Attempts, Reply, Request};
 use crate::replicas::{Outcome, Retry};
 use crate::replication::Instance;
-use crate::replication::transaction::{Commit, CommitId, Step, Verdict};
+use crate::replication::transaction::{Commit, CommitId, Step, Token, Verdict};
 use crate::runtime::run_to_completion;
 use crate::types::{Slot, is_injected, splitmix};
 
@@ -71,11 +71,13 @@ impl Proposal {
         let replicas = &coordinator.replicas;
         let numbers = self.accesses.is_some().then(|| replicas.numbers().reserve(CommitId::NUMBERS));
         let home = self.choose_home(replicas.me());
+        // This node's row can be older than a merge, and the home would then abort every attempt.
+        let locked_in = self.locks.locking.token(home).map(Token::epoch);
         let id = CommitId {
             id: self.locks.open.id,
             number: numbers.as_ref().map_or(0, |numbers| numbers.number(0)),
             home,
-            since: self.locks.router.row(home).map(|row| row.epoch).unwrap_or_default(),
+            since: self.locks.router.row(home).map(|row| row.epoch).max(locked_in).unwrap_or_default(),
         };
         let first = if numbers.is_some() { Step::Prepare } else { Step::Confirm };
         let commit = Commit::new(replicas.config(), first, home, self.slots);

@@ -109,8 +109,8 @@ impl CommitRequest {
                     }
                 }
                 // A program that holds the slot must still find the locks on the keys that it has read.
-                Step::Decide(verdict) | Step::End(verdict) => {
-                    replicas.when_free(slot, move |shard| shard.end(request, &commit, verdict, answer));
+                Step::Decide(_) | Step::End(_) => {
+                    replicas.when_free(slot, move |shard| shard.end(request, &commit, step, answer));
                 }
             }
         }

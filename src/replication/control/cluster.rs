@@ -283,7 +283,7 @@ impl Cluster {
         self.next_tick = self.now;
     }
 
-    /// Starts a tick, and returns whether a peer has become silent.
+    /// Starts a tick, and returns whether a peer has become silent, or its leases lag.
     pub(super) fn check_silence(&mut self) -> bool {
         let multiplier = self.timeout_multiplier();
         let last = self.renewed_at.filter(|_| self.config.has(Condition::StallIsNoSilence));
@@ -292,6 +292,10 @@ impl Cluster {
         self.next_tick = self.now + HEARTBEAT_MS;
         for peer in self.peers.values_mut() {
             has_changed |= peer.check_silence(self.now, stalled_ms, multiplier);
+            if peer.check_lag(self.now, stalled_ms, multiplier.timeout_ms(self.config.lag_ms)) {
+                peer.exclude(self.now, multiplier);
+                has_changed = true;
+            }
             self.next_tick = self.next_tick.min(peer.deadline(multiplier));
         }
         has_changed
@@ -361,7 +365,7 @@ impl Cluster {
     pub(super) fn accept_lease(&mut self, from: Instance, lease: &Lease) {
         let peer = self.peers.entry(from).or_default();
         let old = peer.state();
-        peer.accept(lease);
+        peer.accept(self.now, lease);
         let new = peer.state();
         self.outputs.push(Output::Publish(Update::Lease(from, peer.held_until())));
         self.announce(from, old, new);

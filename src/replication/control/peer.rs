@@ -23,6 +23,8 @@ pub(super) struct Peer {
     /// The latest timestamp of this node that the peer has echoed.
     echoed: Option<UptimeMs>,
     held_until: UptimeMs,
+    /// Since when the peer has shared a slot and been heard, without a lease from it being valid.
+    lapsed_since: Option<UptimeMs>,
     /// The promises that the peer may not know, and when each was made.
     revoked: Vec<(Slot, Epoch, UptimeMs)>,
     state: NodeState,
@@ -62,6 +64,7 @@ impl Peer {
 
     pub(super) fn restart_silence(&mut self, now: UptimeMs) {
         self.due_since = self.due_since.and(Some(now));
+        self.lapsed_since = None;
         self.silent_since = None;
     }
 
@@ -82,6 +85,14 @@ impl Peer {
         let is_late = now >= self.deadline(multiplier);
         self.silent_since = self.silent_since.or(is_late.then_some(now));
         is_late
+    }
+
+    /// Returns whether the peer's leases have now arrived too late for `lag_ms`, not counting this node's stalls.
+    pub(super) fn check_lag(&mut self, now: UptimeMs, stalled_ms: u64, lag_ms: u64) -> bool {
+        let has_lapsed = self.shares_slots() && !self.is_silent() && now >= self.held_until;
+        let since = self.lapsed_since.map_or(now, |since| now.min(since + stalled_ms));
+        self.lapsed_since = has_lapsed.then_some(since);
+        self.lapsed_since.take_if(|since| now >= *since + lag_ms).is_some()
     }
 
     pub(super) fn is_silent(&self) -> bool {
@@ -134,13 +145,14 @@ impl Peer {
         Lease { sent: now, echo: self.stamp, multiplier, revoked, wants_reply, state }
     }
 
-    pub(super) fn accept(&mut self, lease: &Lease) {
+    pub(super) fn accept(&mut self, now: UptimeMs, lease: &Lease) {
         if Some(lease.sent) >= self.stamp {
             self.stamp = Some(lease.sent);
             self.state = lease.state;
         }
         if let Some(echo) = lease.echo {
             self.held_until = self.held_until.max(echo + lease.multiplier.timeout_ms(LEASE_MS));
+            self.lapsed_since.take_if(|_| now < self.held_until);
             self.echoed = self.echoed.max(lease.echo);
             // A lease from the same millisecond may have left before the promise.
             self.revoked.retain(|(_, _, promised_at)| *promised_at >= echo);

@@ -9,7 +9,7 @@ use shoal_types::{Slot, UptimeMs};
 
 use super::replica::Replica;
 use super::{Change, Completion, Output, Payload, Permit, Refusal, Request, Streams};
-use crate::transaction::{CommitId, Evidence, Grant, Intent, Mode, Token, TransactionId, Verdict};
+use crate::transaction::{CommitId, Evidence, Grant, Intent, Mode, Step, Token, TransactionId, Verdict};
 use crate::{Condition, Keys, Routes};
 
 /// The serial of a token that stands for no lock, so that no slot prepares on its word.
@@ -127,7 +127,7 @@ impl<P: Payload> Streams<P> {
         Ok(())
     }
 
-    /// Ends a transaction in a slot with `verdict`, unless it has ended there (rules 3 and 5). [`Output::Reply`]
+    /// Ends a transaction in a slot with the verdict of `step`, unless it has ended there (rules 3 and 5). [`Output::Reply`]
     /// follows, with the verdict that counts, or [`Output::Retry`]. This needs no permit, because it frees memory.
     ///
     /// # Errors
@@ -139,7 +139,7 @@ impl<P: Payload> Streams<P> {
         routes: &Routes,
         request: Request,
         commit: &CommitId,
-        verdict: Verdict,
+        step: Step,
         outputs: &mut Vec<Output<P>>,
     ) -> Result<(), Refusal> {
         let watermark = self.shard.results.raise_watermark(request.id.coordinator, request.watermark);
@@ -150,9 +150,10 @@ impl<P: Payload> Streams<P> {
             || (intent.is_none()
                 && request.id.number < watermark
                 && self.shard.config.has(Condition::LostDecisionDeletes));
-        let verdict = match (intent, verdict) {
-            (_, Verdict::Aborted) if !may_be_decided => verdict,
-            (Some(_), Verdict::Committed) => verdict,
+        let verdict = match (intent, step) {
+            (_, Step::Decide(Verdict::Aborted)) if may_be_decided => Verdict::Unknown,
+            (_, Step::Decide(Verdict::Aborted) | Step::End(Verdict::Aborted)) => Verdict::Aborted,
+            (Some(_), Step::Decide(verdict) | Step::End(verdict)) => verdict,
             _ => Verdict::Unknown,
         };
         let keys = match intent {

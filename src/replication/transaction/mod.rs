@@ -108,6 +108,13 @@ pub struct Evidence {
     pub has_same_versions: bool,
 }
 
+impl Token {
+    /// The epoch in which the slot has granted the locks.
+    pub fn epoch(self) -> Epoch {
+        self.epoch
+    }
+}
+
 impl Mode {
     pub(crate) fn conflicts_with(self, other: Mode) -> bool {
         self != other || self == Mode::Exclusive

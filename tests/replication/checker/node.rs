@@ -216,8 +216,8 @@ impl Node {
         let Node { shards, routes, store, me, .. } = self;
         let shard = &mut shards[shard];
         let accepted = match (step, sender) {
-            (Step::Decide(verdict) | Step::End(verdict), _) => {
-                shard.end(io.now, routes, request, &commit, verdict, &mut io.streams)
+            (Step::Decide(_) | Step::End(_), _) => {
+                shard.end(io.now, routes, request, &commit, step, &mut io.streams)
             }
             (Step::Prepare, Sender::Coordinator(key, read, token)) => {
                 let evidence =

@@ -43,6 +43,8 @@ pub(crate) enum Fault {
     HoldBulk,
     /// They take a second hop.
     Relay,
+    /// They take this much longer.
+    Delay(Ms),
 }
 
 #[derive(Clone)]
@@ -53,7 +55,8 @@ pub(crate) struct Network {
     receivers: Vec<Host>,
     /// The fault, if any, of the links between two sorted groups of hosts.
     fault: Option<(Fault, [Vec<Host>; 2])>,
-    held: Vec<Packet>,
+    /// Each with the time at which it was sent.
+    held: VecDeque<(Ms, Packet)>,
     /// While present, it gets a copy of every packet, with the time at which it was sent.
     pub(crate) capture: Option<Vec<(Ms, Packet)>>,
 }
@@ -61,7 +64,7 @@ pub(crate) struct Network {
 impl Network {
     pub(crate) fn new(hosts: usize) -> Network {
         let inboxes = vec![VecDeque::new(); hosts];
-        Network { inboxes, receivers: Vec::new(), fault: None, held: Vec::new(), capture: None }
+        Network { inboxes, receivers: Vec::new(), fault: None, held: VecDeque::new(), capture: None }
     }
 
     pub(crate) fn send(&mut self, now: Ms, packet: Packet) {
@@ -72,7 +75,9 @@ impl Network {
             (Some(Fault::Drop), _) => {}
             (Some(Fault::HoldData), Frame::Control(_)) => self.enqueue(now, packet),
             (Some(Fault::HoldBulk), Frame::Stream(Lane::Bulk, _))
-            | (Some(Fault::Hold | Fault::HoldData | Fault::Relay), _) => self.held.push(packet),
+            | (Some(Fault::Hold | Fault::HoldData | Fault::Relay | Fault::Delay(_)), _) => {
+                self.held.push_back((now, packet));
+            }
             (Some(Fault::HoldBulk) | None, _) => self.enqueue(now, packet),
         }
     }
@@ -80,8 +85,15 @@ impl Network {
     /// Starts a millisecond, and returns the hosts at which packets arrive in it.
     pub(crate) fn advance(&mut self, now: Ms) -> Vec<Host> {
         let receivers = mem::take(&mut self.receivers);
-        if let None | Some((Fault::Relay, _)) = self.fault {
-            mem::take(&mut self.held).into_iter().for_each(|packet| self.enqueue(now, packet));
+        let delay = match self.fault {
+            None | Some((Fault::Relay, _)) => 0,
+            Some((Fault::Delay(delay), _)) => delay,
+            Some(_) => return receivers,
+        };
+        while self.held.front().is_some_and(|(sent, _)| sent + delay <= now)
+            && let Some((_, packet)) = self.held.pop_front()
+        {
+            self.enqueue(now, packet);
         }
         receivers
     }

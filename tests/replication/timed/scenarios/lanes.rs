@@ -1,7 +1,7 @@
 //! Some lanes of a link are blocked, while the others work.
 
 use shoal_replication::streams::{Body, Lane};
-use shoal_replication::timing::{HEARTBEAT_MS, LAG_MS};
+use shoal_replication::timing::{HEARTBEAT_MS, LAG_MS, LEASE_MS};
 
 use crate::cluster::Setup;
 use crate::coordinator::Operation;
@@ -27,6 +27,20 @@ fn lagging_member_is_removed_and_returns() {
             (LAG_MS..LAG_MS + HEARTBEAT_MS + HANDOVER_MS_MAX).contains(&wait),
             "a write waited {wait} ms"
         );
+    });
+}
+
+/// The member never becomes silent, and without its leases the primary accepts no record that could lag.
+#[test]
+fn member_whose_leases_arrive_expired_is_removed() {
+    simulate(Setup::of(3), |run| {
+        run.load(&run.slots_where(0, |isr| isr == [0, 1]), &[1]);
+        run.cluster.impair(Fault::Delay(LEASE_MS / 2 + 10), &[1], &[0, 2]);
+        run.wait(8 * LAG_MS);
+        run.cluster.heal();
+        run.settle();
+        let wait = run.report().write_wait;
+        assert!(wait < 5 * LAG_MS, "a write waited {wait} ms");
     });
 }
 
