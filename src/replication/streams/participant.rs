@@ -109,10 +109,11 @@ impl<P: Payload> Streams<P> {
         let is_current = evidence.has_same_versions || self.has_token(request.slot, id, evidence.token);
         let is_free = !intent.locks.iter().any(|(key, mode)| shard.locks.is_locked(key, *mode, Some(id)));
         let has_ended = shard.results.get(request.slot, intent.commit.end()).is_some();
+        let may_have_ended = (has_ended && shard.config.has(Condition::EndIsFinal))
+            || self.may_have_lost_decision(request.slot, &intent.commit);
         if (is_current || !shard.config.has(Condition::PrepareValidates))
             && (is_free || !shard.config.has(Condition::PrepareLocks))
-            && !(has_ended && shard.config.has(Condition::EndIsFinal))
-            && !self.may_have_lost_decision(request.slot, &intent.commit)
+            && !may_have_ended
         {
             let completion = completion(&request, intent.written.clone(), Verdict::Prepared);
             self.append(request.slot, Change::Prepare(Arc::new(intent)), completion, outputs);

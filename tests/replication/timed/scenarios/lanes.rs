@@ -38,9 +38,10 @@ fn member_whose_leases_arrive_expired_is_removed() {
         run.cluster.impair(Fault::Delay(LEASE_MS / 2 + 10), &[1], &[0, 2]);
         run.wait(8 * LAG_MS);
         run.cluster.heal();
+        run.wait(LAG_MS);
         run.settle();
-        let wait = run.report().write_wait;
-        assert!(wait < 5 * LAG_MS, "a write waited {wait} ms");
+        let outage = run.report().outage;
+        assert!(outage < 5 * LAG_MS, "a slot was unavailable for {outage} ms");
     });
 }
 
