@@ -100,9 +100,10 @@ struct Workload<'a> {
 struct Outcome {
     /// The highest peak memory usage of any node, as reported by its cgroup.
     peak_mib: usize,
-    /// The total size of the values, without per-entry overhead. Measured on the node with the least data.
+    /// The total size of the values, without per-entry overhead. The mean of the nodes: with few values,
+    /// chance leaves one node well below its limit while the other owners evict.
     held_bytes: usize,
-    /// The reported store size, including per-entry overhead. Measured on the node with the least data.
+    /// The reported store size, including per-entry overhead. The mean of the nodes.
     counted_mib: usize,
     refused: usize,
     killed: usize,
@@ -134,7 +135,6 @@ impl Workload<'_> {
         }
         let estimate_mib = memory_limit_mib(&nodes[0].log().text());
         let mut outcome = Outcome { refused, estimate_mib, ..Outcome::default() };
-        let mut held = Vec::new();
         for (node, cgroup) in nodes.iter_mut().zip(&cgroups) {
             outcome.peak_mib = outcome.peak_mib.max(cgroup.peak_bytes() / MIB);
             if node.process().exit_status().is_some() {
@@ -143,10 +143,12 @@ impl Workload<'_> {
             }
             let stats = &node.get("/api/v1/stats").expect(200)["cache_stats"];
             let stat = |name| stats[name].as_u64().expect("statistic should be a number") as usize;
-            held.push((stat("total_Size") * self.value_bytes, stat("total_bytes") / MIB));
+            outcome.held_bytes += stat("total_Size") * self.value_bytes;
+            outcome.counted_mib += stat("total_bytes") / MIB;
             node.process().kill();
         }
-        (outcome.held_bytes, outcome.counted_mib) = held.into_iter().min().unwrap_or_default();
+        outcome.held_bytes /= self.nodes;
+        outcome.counted_mib /= self.nodes;
         outcome
     }
 
