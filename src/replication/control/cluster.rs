@@ -347,7 +347,10 @@ impl Cluster {
                 let message = if peer.is_silent() && self.config.has(Condition::SilenceIsMutual) {
                     Message::Probe
                 } else {
-                    let wants_reply = !peer.renews_unasked(self.now, self.multiplier);
+                    // A peer with another table may have removed this node, and would leave the poll unanswered.
+                    let needs_table =
+                        *node == self.polled && peer.state().table_hash != self.state.table_hash;
+                    let wants_reply = needs_table || !peer.renews_unasked(self.now, self.multiplier);
                     Message::Lease(peer.grant(self.now, self.state, self.multiplier, wants_reply))
                 };
                 self.outputs.push(Output::Send(*node, message));
