@@ -435,3 +435,30 @@ impl Cluster {
         self.outputs.push(Output::Notify(Notice::Known(self.view.nodes().collect())));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroU8;
+
+    use super::*;
+
+    /// A peer that has removed this node still polls it, which looks like the heartbeats of a member.
+    #[test]
+    fn poll_of_a_member_asks_for_a_reply_only_if_its_table_differs() {
+        let [me, other] = [1, 2].map(Instance);
+        for table_hash in [0, 1] {
+            let view = View::new(vec![(me, Status::Alive), (other, Status::Alive)], Vec::new(), 0);
+            let now = UptimeMs::default();
+            let mut cluster = Cluster::new(Config::new(me, NonZeroU8::MIN), now, view.into());
+            let state = NodeState { table_hash, ..NodeState::default() };
+            let lease = Peer::default().grant(now, state, Multiplier::default(), false);
+            cluster.peer(other).share();
+            cluster.accept_lease(other, &Lease { echo: Some(now), ..lease });
+            cluster.heartbeat();
+            let Some(Output::Send(_, Message::Lease(poll))) = cluster.outputs.pop() else {
+                panic!("no poll")
+            };
+            assert_eq!(poll.wants_reply, table_hash == 1);
+        }
+    }
+}
