@@ -54,9 +54,9 @@ async fn script_holds_no_slot_while_it_waits_for_its_thread() {
 async fn tenant_whose_program_has_kept_others_waiting_lets_them_go_first() {
     let server = start_alone(Threads::default()).await;
     let node = server.node();
-    // Each lookup in this set passes over all of its members.
+    // This set is too small for an index, so each lookup passes over all of its members.
     let set = Key::parse("{key}set").unwrap();
-    let members = (0..128).map(|number| format!("{number:02100}").into());
+    let members = (0..128).map(|number| format!("{number:0200}").into());
     run(node, Call::new("sadd", set.clone(), members), Some(1)).await.unwrap();
     let long = run(node, Call::new("srem", set, vec![Bytes::new(); 500_000]), Some(1));
     let append = |turn| run(node, Call::new("append", key(), ["x".into()]), turn);
