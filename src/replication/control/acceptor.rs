@@ -109,7 +109,7 @@ impl Acceptor {
             cluster.command(slot, Command::Retire(self.table.committed(slot)));
         } else if self.member(slot).is_none_or(|member| member.row.epoch != epoch) {
             for node in plan.row.others(cluster.me()) {
-                if cluster.peer(node).share() {
+                if cluster.peer(node).share() && !cluster.is_silent(node) {
                     cluster.send_lease(node, true);
                 }
             }
