@@ -332,7 +332,7 @@ impl Config {
 
     /// Returns the name and effective value of each flag whose default depends on this machine.
     #[must_use]
-    pub fn derived(&self) -> [(&'static str, String); 5] {
+    pub fn derived(&self) -> [(&'static str, String); 7] {
         let bytes = |bytes| Size::<0, { usize::MAX }>::from_bytes(bytes).to_string();
         [
             ("id", self.node_id(self.listen).to_string()),
@@ -342,7 +342,9 @@ impl Config {
                 self.zone.clone().unwrap_or_else(|| self.advertised(self.listen).ip().into()).to_string(),
             ),
             ("max-memory", bytes(self.entry_memory.bytes)),
+            ("max-value-size", bytes(self.http.value_bytes_max)),
             ("max-body-memory", bytes(self.limits.body_memory_bytes)),
+            ("max-connections", self.limits.connections.to_string()),
         ]
     }
 }

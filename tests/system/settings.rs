@@ -37,6 +37,9 @@ fn flags_override_variables_which_override_the_file() {
     ] {
         assert_eq!(setting(&printed, key), (value, source), "{key} in {printed}");
     }
+    for key in ["max-value-size", "max-connections"] {
+        assert_eq!(setting(&printed, key).1, "default", "{key} depends on the machine");
+    }
     let again = dir.write("again.toml", &printed);
     assert!(
         config(&[], &["--check", &again]).contains("is valid"),
