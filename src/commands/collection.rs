@@ -550,7 +550,7 @@ mod tests {
         let long = "v".repeat(9000);
         Keyspace::default().expect(&format!(
             "RPUSH l {long} {long} => 2
-            RPUSH l a {long} => TOOLARGE list exceeds maximum allowed size of 20000 bytes (an eighth of --max-memory)
+            RPUSH l a {long} => TOOLARGE list exceeds maximum allowed size of 20000 bytes (an eighth of --max-memory, or --max-value-size if larger)
             RPUSH other {long} => 1
             RPOPLPUSH other l => TOOLARGE…
             LLEN other => 1

@@ -423,7 +423,10 @@ impl Txn {
     pub(crate) fn check_length(&self, kind: Kind, bytes: usize) -> Result<(), Error> {
         let (bytes_max, setting) = match kind {
             Kind::String => (self.context.value_bytes_max, "--max-value-size"),
-            _ => (self.context.collection_bytes_max, "an eighth of --max-memory"),
+            _ => (
+                self.context.collection_bytes_max,
+                "an eighth of --max-memory, or --max-value-size if larger",
+            ),
         };
         if bytes <= bytes_max {
             return Ok(());
