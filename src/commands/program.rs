@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use shoal_types::{Condition, Key, UnixMs, Version};
+use shoal_types::{Condition, Key, Slot, UnixMs, Version};
 use smallvec::SmallVec;
 
 use crate::{Allowance, Call, Edit, Error, Flags, Invocation, Reply, Txn};
@@ -31,6 +31,18 @@ pub struct Program {
     /// If the program has waited for its turn at that node, and may therefore be expensive, a hash of its tenant's name.
     pub turn: Option<u64>,
     pub(crate) dry_run: Option<Box<DryRun>>,
+    #[serde(skip_serializing)]
+    summary: Summary,
+}
+
+/// What follows from a program's calls and conditions. Batching, routing and execution each ask for it several times.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Summary {
+    slot: Slot,
+    /// The union of the calls' flags.
+    flags: Flags,
+    has_script: bool,
+    has_other_key: bool,
 }
 
 /// Makes a program on one key return its changes as a last reply, so that nothing is written.
@@ -105,7 +117,10 @@ impl Program {
     /// # Panics
     /// Panics if `other` is for another slot.
     pub fn append(&mut self, other: Program) {
-        assert_eq!(self.key().slot(), other.key().slot());
+        assert_eq!(self.slot(), other.slot());
+        self.summary.flags = self.summary.flags.with(other.summary.flags);
+        self.summary.has_script |= other.summary.has_script;
+        self.summary.has_other_key |= other.summary.has_other_key || other.key() != self.key();
         self.calls.extend(other.calls);
         self.watched.extend(other.watched);
     }
@@ -115,7 +130,8 @@ impl Program {
     /// # Panics
     /// Panics if `key` is in another slot.
     pub fn watch(&mut self, key: Key, condition: Condition) {
-        assert_eq!(self.key().slot(), key.slot());
+        assert_eq!(self.slot(), key.slot());
+        self.summary.has_other_key |= key != *self.key();
         self.watched.push((key, condition));
     }
 
@@ -125,7 +141,13 @@ impl Program {
         &self.calls
     }
 
-    /// The first key, which determines the slot.
+    /// The slot of all keys.
+    #[must_use]
+    pub fn slot(&self) -> Slot {
+        self.summary.slot
+    }
+
+    /// The first key.
     #[must_use]
     pub fn key(&self) -> &Key {
         self.calls[0].key()
@@ -139,7 +161,13 @@ impl Program {
     /// Whether the program may use more than one distinct key.
     #[must_use]
     pub fn has_several_keys(&self) -> bool {
-        self.keys().skip(1).any(|key| key != self.key()) || self.scripts().next().is_some()
+        self.summary.has_other_key || self.has_script()
+    }
+
+    /// Whether any call is a script.
+    #[must_use]
+    pub fn has_script(&self) -> bool {
+        self.summary.has_script
     }
 
     /// The scripts among the calls.
@@ -159,10 +187,10 @@ impl Program {
         self.dry_run.is_some()
     }
 
-    /// Whether any call has `flags`.
+    /// Whether any call has `flag`.
     #[must_use]
-    pub fn has(&self, flags: Flags) -> bool {
-        self.calls.iter().any(|call| call.flags().contains(flags))
+    pub fn has(&self, flag: Flags) -> bool {
+        self.summary.flags.contains(flag)
     }
 
     /// Runs the program on `txn`, which must hold all of its keys. As in Redis, a call that fails does not
@@ -222,10 +250,27 @@ impl TryFrom<Unchecked> for Program {
     fn try_from(
         Unchecked { calls, watched, wall, reserved_bytes, turn, dry_run }: Unchecked,
     ) -> Result<Program, Error> {
-        let program = Program { calls, watched, wall, reserved_bytes, turn, dry_run };
-        let is_valid =
-            !program.calls.is_empty() && program.keys().all(|key| key.slot() == program.key().slot());
-        if is_valid { Ok(program) } else { Err(Program::CROSS_SLOT) }
+        let summary = Summary::of(&calls, &watched).ok_or(Program::CROSS_SLOT)?;
+        Ok(Program { calls, watched, wall, reserved_bytes, turn, dry_run, summary })
+    }
+}
+
+impl Summary {
+    /// Returns `None` if there is no call, or if the keys are in several slots.
+    fn of(calls: &[Call], watched: &[(Key, Condition)]) -> Option<Summary> {
+        let first = calls.first()?.key();
+        let mut summary =
+            Summary { slot: first.slot(), flags: Flags::NONE, has_script: false, has_other_key: false };
+        for call in calls {
+            summary.flags = summary.flags.with(call.flags());
+            summary.has_script |= call.script.is_some();
+        }
+        let mut keys = calls.iter().flat_map(Call::keys).chain(watched.iter().map(|(key, _)| key));
+        let is_one_slot = keys.all(|key| {
+            summary.has_other_key |= key != first;
+            key.slot() == summary.slot
+        });
+        is_one_slot.then_some(summary)
     }
 }
 
@@ -335,6 +380,21 @@ mod tests {
         }
         assert_eq!(keyspace.run(&program(&["RPOP l 1"; 500])), Err(Abort::OverAllowance));
         assert!(keyspace.run(&program(&["RPOP l 1"; 50])).is_ok());
+    }
+
+    #[test]
+    fn program_knows_what_is_added_to_it() {
+        let lines = ["GET a", "INCR a", "DEL b", "MGET a b"];
+        for (first, second) in lines.iter().flat_map(|first| lines.map(|second| (*first, second))) {
+            let mut appended = program(&[first]);
+            appended.append(program(&[second]));
+            assert_eq!(appended, program(&[first, second]));
+        }
+        let mut watching = program(&["INCR a"]);
+        watching.watch(key("a"), Condition::Absent);
+        assert!(!watching.has_several_keys());
+        watching.watch(key("b"), Condition::Absent);
+        assert!(watching.has_several_keys());
     }
 
     #[test]

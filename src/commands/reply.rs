@@ -145,6 +145,7 @@ impl ReplySize {
     const METADATA_BYTES: usize = 320;
 
     /// Measures `replies`.
+    #[inline]
     #[must_use]
     pub fn of(replies: &[Reply]) -> ReplySize {
         let mut size = ReplySize::default();
@@ -158,6 +159,7 @@ impl ReplySize {
         self.value_bytes + self.heap_bytes
     }
 
+    #[inline]
     pub(crate) fn add(&mut self, reply: &Reply) {
         self.overhead_bytes += ReplySize::ELEMENT_BYTES;
         match reply {
@@ -175,12 +177,17 @@ impl ReplySize {
             Reply::Bulk(value) | Reply::Encoded(value) | Reply::Packed(_, value) => {
                 self.value_bytes += value.len();
             }
-            Reply::Array(all) | Reply::Map(all) => {
-                self.heap_bytes += size_of_val(&all[..]);
-                all.iter().for_each(|one| self.add(one));
-            }
+            Reply::Array(all) | Reply::Map(all) => *self = self.with_elements(all),
             Reply::Integer(_) | Reply::Double(_) | Reply::Null | Reply::NullArray => {}
         }
+    }
+
+    /// Holds the recursion, which would keep `add` from being inlined.
+    #[inline(never)]
+    fn with_elements(mut self, elements: &[Reply]) -> ReplySize {
+        self.heap_bytes += size_of_val(elements);
+        elements.iter().for_each(|element| self.add(element));
+        self
     }
 }
 

@@ -4,8 +4,6 @@
 //!
 //! Invariant: the versions of the changed keys are distinct, and all have the time of the request's ID.
 
-use std::cmp::Ordering;
-
 use bytes::Bytes;
 use shoal_types::{
     ContentType, Delta, Elapsed, Entry, Expiry, Key, Kind, NewValue, Sequence, Splice, UnixMs, UptimeMs,
@@ -125,8 +123,8 @@ impl Txn {
     /// Loads the entries of some keys. An expired entry must be passed as `None`. A key may be repeated.
     pub fn new(entries: impl IntoIterator<Item = (Key, Option<Entry>)>, context: Context) -> Txn {
         let (written, returned, work_bytes) = Default::default();
-        Txn {
-            rows: sorted(entries.into_iter().map(Row::new).collect()),
+        let mut txn = Txn {
+            rows: SmallVec::new(),
             context,
             id: Version::new(0, 0),
             wall: UnixMs(0),
@@ -137,7 +135,13 @@ impl Txn {
             allowed_bytes: usize::MAX,
             timer: Timer::new(Elapsed::MAX),
             tally: Tally::default(),
+        };
+        // A row is large, and `collect` would copy it several times.
+        for entry in entries {
+            txn.rows.push(Row::new(entry));
         }
+        sort(&mut txn.rows);
+        txn
     }
 
     /// Starts the request `id`, whose clock shows `wall`. The time of `id` must be above all loaded versions.
@@ -158,7 +162,7 @@ impl Txn {
     /// # Errors
     /// Same as [`Txn::check_size`].
     pub fn load(&mut self, key: &Key, read: impl FnOnce() -> Option<Entry>) -> Result<(), Abort> {
-        if let Err(index) = self.rows.binary_search_by(|row| order(&row.key, key)) {
+        if let Err(index) = self.rows.binary_search_by(|row| row.key.cmp(key)) {
             self.work_bytes += size_of_val(&self.rows[index..]) / MOVE_DISCOUNT;
             self.rows.insert(index, Row::new((key.clone(), read())));
         }
@@ -228,12 +232,12 @@ impl Txn {
         Ok(())
     }
 
-    /// Returns the writes, and the keys that were loaded but not changed.
+    /// Unloads all keys. Returns the writes, and the keys that were not changed.
     #[must_use]
-    pub fn finish(self) -> (SmallVec<[Write; 1]>, SmallVec<[Key; 1]>) {
+    pub fn finish(&mut self) -> (SmallVec<[Write; 1]>, SmallVec<[Key; 1]>) {
         let mut writes = SmallVec::new();
         let mut unchanged = SmallVec::new();
-        for Row { key, entry, version, delta, .. } in self.rows {
+        for Row { key, entry, version, delta, .. } in self.rows.drain(..) {
             if version.is_none() {
                 unchanged.push(key);
                 continue;
@@ -249,9 +253,10 @@ impl Txn {
     }
 
     /// Replaces the loaded keys, and returns the old ones.
-    pub(crate) fn swap_rows(&mut self, rows: SmallVec<[Row; 1]>) -> SmallVec<[Row; 1]> {
+    pub(crate) fn swap_rows(&mut self, mut rows: SmallVec<[Row; 1]>) -> SmallVec<[Row; 1]> {
         self.written = ReplySize::default();
-        std::mem::replace(&mut self.rows, sorted(rows))
+        sort(&mut rows);
+        std::mem::replace(&mut self.rows, rows)
     }
 
     /// Repeats the changes that a key has undergone in another `Txn`.
@@ -470,7 +475,10 @@ impl Txn {
     }
 
     fn index(&self, key: &Key) -> usize {
-        self.rows.binary_search_by(|row| order(&row.key, key)).expect("key should be declared")
+        match &self.rows[..] {
+            [only] if only.key == *key => 0,
+            rows => rows.binary_search_by(|row| row.key.cmp(key)).expect("key should be declared"),
+        }
     }
 }
 
@@ -540,15 +548,11 @@ pub(crate) fn is_shorter(delta: &Delta, entry: Option<&Entry>) -> bool {
     delta.value_bytes() + SPLICE_BYTES * delta.splices.len() + WHOLE_BYTES_MAX < value_bytes
 }
 
+/// Sorts rows by key, and removes duplicates.
 #[inline]
-fn sorted(mut rows: SmallVec<[Row; 1]>) -> SmallVec<[Row; 1]> {
-    rows.sort_unstable_by(|left, right| order(&left.key, &right.key));
+fn sort(rows: &mut SmallVec<[Row; 1]>) {
+    rows.sort_unstable_by(|left, right| left.key.cmp(&right.key));
     rows.dedup_by(|left, right| left.key == right.key);
-    rows
-}
-
-fn order(left: &Key, right: &Key) -> Ordering {
-    left.position().cmp(&right.position()).then_with(|| left.as_bytes().cmp(right.as_bytes()))
 }
 
 #[cfg(test)]

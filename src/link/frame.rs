@@ -39,6 +39,8 @@ pub(super) const READ_BYTES_MIN: usize = 4 << 10;
 /// A head of up to this many encoded bytes always decodes to at most `HEAD_BYTES_MAX` bytes. In the worst
 /// case, a 1-byte varint decodes to an 8-byte integer.
 pub(super) const HEAD_BYTES_GUARANTEED: usize = HEAD_BYTES_MAX / 8;
+/// See [`Appender`]. The record of a small write fits.
+const STAGED_BYTES: usize = 128;
 const CONFIG: bincode::config::Configuration<
     bincode::config::LittleEndian,
     bincode::config::Varint,
@@ -213,17 +215,43 @@ pub(super) fn encode_head(message: &impl Serialize, now: UptimeMs) -> Option<(Ve
 
 /// Like [`encode_head`], but appends the head to `out`.
 pub(super) fn append_head(out: &mut BytesMut, message: &impl Serialize, now: Moment) -> Option<Values> {
+    let mut appender = Appender { out, staged: [0; STAGED_BYTES], length: 0 };
     let (written, values) =
-        wire::write(now, || bincode::serde::encode_into_writer(message, Appender(out), CONFIG));
+        wire::write(now, || bincode::serde::encode_into_writer(message, &mut appender, CONFIG));
+    appender.flush();
     written.ok().map(|()| values)
 }
 
-struct Appender<'a>(&'a mut BytesMut);
+/// Collects the fields of a message on the stack. Most have one byte, which costs twice as much to append to `out`.
+struct Appender<'a> {
+    out: &'a mut BytesMut,
+    staged: [u8; STAGED_BYTES],
+    length: usize,
+}
+
+impl Appender<'_> {
+    #[inline]
+    fn flush(&mut self) {
+        self.out.extend_from_slice(&self.staged[..std::mem::take(&mut self.length)]);
+    }
+
+    #[inline(never)]
+    fn write_through(&mut self, bytes: &[u8]) {
+        self.flush();
+        self.out.extend_from_slice(bytes);
+    }
+}
 
 impl bincode::enc::write::Writer for Appender<'_> {
     #[inline]
     fn write(&mut self, bytes: &[u8]) -> Result<(), bincode::error::EncodeError> {
-        self.0.extend_from_slice(bytes);
+        match self.staged.get_mut(self.length..self.length + bytes.len()) {
+            Some(free) => {
+                free.copy_from_slice(bytes);
+                self.length += bytes.len();
+            }
+            None => self.write_through(bytes),
+        }
         Ok(())
     }
 }

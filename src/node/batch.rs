@@ -35,7 +35,7 @@ impl Batch<'_> {
         // Unlike a command, a batch copies each value only once.
         let bytes = self.operations.iter().map(Operation::value_bytes).sum::<usize>() / 3;
         self.coordinator.replicas.store().make_room(bytes, self.coordinator.executor.clock.uptime_ms());
-        self.coordinator.replicas.prefetch(self.operations.iter().map(|operation| operation.key().slot()));
+        self.coordinator.replicas.prefetch(self.operations.iter().map(Operation::slot));
         // Allocated with the first result, so that it takes no room in the CPU's cache while the batch waits.
         let mut results = Vec::new();
         let mut together = Vec::with_capacity(self.operations.len());
@@ -53,7 +53,7 @@ impl Batch<'_> {
             }
             for &index in related {
                 let operation = &self.operations[index];
-                let slot = operation.key().slot();
+                let slot = operation.slot();
                 // A local read must not overtake an earlier one that this node has refused.
                 if operation.is_write() {
                     together.push(index);
@@ -131,7 +131,7 @@ fn by_key(operations: &[Operation]) -> (Vec<usize>, impl Fn(usize, usize) -> boo
     let mut indexes: Vec<usize> = (0..operations.len()).collect();
     let has_writes = operations.iter().any(Operation::is_write);
     let joined = operations.iter().filter(|operation| has_writes && operation.has_several_keys());
-    let joined: BTreeSet<Slot> = joined.map(|operation| operation.key().slot()).collect();
+    let joined: BTreeSet<Slot> = joined.map(Operation::slot).collect();
     // Slots come first, because they are cheaper to compare and usually differ.
     let group = move |index: usize| {
         let key = operations[index].key();
@@ -140,5 +140,6 @@ fn by_key(operations: &[Operation]) -> (Vec<usize>, impl Fn(usize, usize) -> boo
     if has_writes {
         indexes.sort_by_cached_key(|index| group(*index));
     }
-    (indexes, move |left, right| has_writes && group(left) == group(right))
+    let share_a_slot = |left: usize, right: usize| operations[left].slot() == operations[right].slot();
+    (indexes, move |left, right| has_writes && share_a_slot(left, right) && group(left) == group(right))
 }

@@ -58,7 +58,7 @@ impl Coordinator {
     /// Serves a cheap read from this node's replica. Returns `None` if that is not possible.
     pub(super) fn read_locally(&self, operation: &Operation) -> Option<Outcome> {
         let is_possible =
-            !operation.is_write() && !operation.is_slow() && self.replicas.is_serving(operation.key().slot());
+            !operation.is_write() && !operation.is_slow() && self.replicas.is_serving(operation.slot());
         is_possible.then(|| self.executor.read(operation))?.ok()?.ok()
     }
 
@@ -155,7 +155,7 @@ impl Coordinator {
                     blocked.push((*operation, key));
                     slots.insert(key.slot());
                     indexes.push(index);
-                } else if !operation.is_write() && slots.contains(operation.key().slot()) {
+                } else if !operation.is_write() && slots.contains(operation.slot()) {
                     // See `keep_reads_in_order`.
                     indexes.push(index);
                 }
@@ -195,7 +195,7 @@ impl Coordinator {
 
     fn choose(&self, routes: &Routes, pending: &mut Pending<'_>, attempt: usize) -> Option<Instance> {
         let operation = pending.operation;
-        let rows = routes.row(operation.key().slot()).cloned().into_iter().chain(pending.row.take());
+        let rows = routes.row(operation.slot()).cloned().into_iter().chain(pending.row.take());
         let row = pending.row.insert(rows.max_by_key(|row| row.epoch)?);
         if pending.is_write || operation.reads_at_primary() {
             return Some(row.primary());
@@ -293,7 +293,7 @@ impl Coordinator {
         match attempt {
             Ok(Ok(mut outcome)) => {
                 if let (Some(degraded), Some(row)) = (outcome.degraded_mut(), &pending.row)
-                    && self.replicas.is_degraded(pending.operation.key().slot(), row)
+                    && self.replicas.is_degraded(pending.operation.slot(), row)
                 {
                     *degraded = true;
                     self.metrics.degraded_writes.inc();
@@ -315,7 +315,7 @@ fn keep_reads_in_order(frame: &mut [&mut Pending<'_>]) {
     let mut refused = BTreeSet::new();
     let rest = frame.iter_mut().skip_while(|pending| !pending.needs_retry());
     for pending in rest.filter(|pending| !pending.is_write) {
-        let slot = pending.operation.key().slot();
+        let slot = pending.operation.slot();
         if pending.needs_retry() {
             refused.insert(slot);
         } else if refused.contains(&slot) {

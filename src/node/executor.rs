@@ -71,7 +71,7 @@ impl Executor {
         let sink = collector(items.len(), reply);
         let mut indexes = 0..;
         let mut job = |Item { operation, epoch, number }| {
-            let request = origin.request(operation.key().slot(), epoch, number);
+            let request = origin.request(operation.slot(), epoch, number);
             let answer = Answer::new(sink.clone(), indexes.next().unwrap_or_default());
             Job { operation, request, deadline, answer }
         };
@@ -82,9 +82,9 @@ impl Executor {
                 items.next().map(&mut job).into_iter().for_each(|job| self.start(job));
                 continue;
             }
-            let mut shard = self.replicas.lock(first.operation.key().slot(), bytes);
-            let keys = items.as_slice()[..count].iter().map(|item| item.operation.key());
-            shard.prefetch(keys.clone().map(Key::slot), keys);
+            let mut shard = self.replicas.lock(first.operation.slot(), bytes);
+            let writes = items.as_slice()[..count].iter().map(|item| &item.operation);
+            shard.prefetch(writes.clone().map(Operation::slot), writes.map(Operation::key));
             for (left, item) in (0..count).rev().zip(&mut items) {
                 self.write(&mut shard, job(item));
                 if left > 0 && !shard.may_stay_locked() {
@@ -96,7 +96,7 @@ impl Executor {
 
     /// Runs an operation that neither writes nor has a script.
     pub(super) fn read(&self, operation: &Operation) -> Attempt {
-        let mut shard = self.replicas.lock(operation.key().slot(), 0);
+        let mut shard = self.replicas.lock(operation.slot(), 0);
         let Some(program) = operation.program() else {
             let entry = match shard.read(operation.key()) {
                 Ok(entry) => entry,
@@ -112,10 +112,12 @@ impl Executor {
                 Ok(entries) => entries,
                 Err(retry) => return refuse_read(&shard, operation, retry),
             };
-        let txn = Txn::new(entries, self.context(shard.now()));
+        let mut txn = Txn::new(entries, self.context(shard.now()));
         drop(shard);
         Ok(
-            match self.run(program, txn, UNUSED_VERSION, &mut |_, _| unreachable!("a script is slow")).result
+            match self
+                .run(program, &mut txn, UNUSED_VERSION, &mut |_, _| unreachable!("a script is slow"))
+                .result
             {
                 Err(Refusal::TooLarge(reason)) if !program.has_several_keys() && !program.is_watching() => {
                     let replies = smallvec![Reply::Error(Error::too_large(reason)); program.calls().len()];
@@ -129,7 +131,7 @@ impl Executor {
     /// Returns how many of the first `items` are writes that can share one lock, and the size of the largest one's data.
     /// A batch of writes is sorted by slot, so those of one shard are adjacent.
     fn adjacent_writes(&self, items: &[Item]) -> (usize, usize) {
-        let shard_of = |operation: &Operation| self.replicas.store().shard_of(operation.key().slot());
+        let shard_of = |operation: &Operation| self.replicas.store().shard_of(operation.slot());
         let shard = shard_of(&items[0].operation);
         let operations = items.iter().take(WRITES_PER_LOCK).map(|item| &item.operation);
         operations
@@ -173,8 +175,8 @@ impl Executor {
             }
             Operation::Delete(key, condition) => replace(shard, key, None, &condition),
             Operation::Run(program) => {
-                let txn = self.load(shard, &program);
-                self.run(&program, txn, version, &mut |_, _| unreachable!("a script is slow"))
+                let mut txn = self.load(shard, &program);
+                self.run(&program, &mut txn, version, &mut |_, _| unreachable!("a script is slow"))
             }
             Operation::Get(_) => unreachable!("a read is not a write"),
         };
@@ -244,8 +246,8 @@ impl Executor {
         let version = admitted.as_ref().map_or(UNUSED_VERSION, |(_, version)| *version);
         // After the check of the locks, so that the time is later than that of a transaction whose writes it sees.
         let mut times = self.scripts.reserve_times(program.scripts().count());
-        let run = |txn| {
-            self.run(program, txn, version, &mut |txn, script| scripts.run(txn, script, times.take_us()))
+        let run = |mut txn| {
+            self.run(program, &mut txn, version, &mut |txn, script| scripts.run(txn, script, times.take_us()))
         };
         let mut evaluated = txn.map_or_else(Evaluated::from, run);
 
@@ -272,8 +274,14 @@ impl Executor {
         Txn::new(distinct_keys(program).map(|key| (key.clone(), shard.peek(key))), context)
     }
 
-    fn run(&self, program: &Program, mut txn: Txn, version: Version, run_script: RunScript<'_>) -> Evaluated {
-        let replies = match self.throttle.run(program, &mut txn, version, run_script) {
+    fn run(
+        &self,
+        program: &Program,
+        txn: &mut Txn,
+        version: Version,
+        run_script: RunScript<'_>,
+    ) -> Evaluated {
+        let replies = match self.throttle.run(program, txn, version, run_script) {
             Ok(replies) => replies,
             Err(refusal) => return refusal.into(),
         };
@@ -329,9 +337,12 @@ fn replace(shard: &mut Shard<'_>, key: Key, entry: Option<Entry>, condition: &Co
 }
 
 fn distinct_keys(program: &Program) -> impl Iterator<Item = &Key> {
-    let mut keys: SmallVec<[&Key; 4]> = program.keys().collect();
-    keys.sort_unstable();
-    keys.dedup();
+    let mut keys: SmallVec<[&Key; 4]> = smallvec![program.key()];
+    if program.has_several_keys() {
+        keys.extend(program.keys().skip(1));
+        keys.sort_unstable();
+        keys.dedup();
+    }
     keys.into_iter()
 }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::commands::{Call, Flags, Page, Program};
 use crate::link::ItemSize;
 use crate::replicas::Outcome;
-use crate::types::{Condition, Entry, Key, Kind, NewValue, NodeId, wire};
+use crate::types::{Condition, Entry, Key, Kind, NewValue, NodeId, Slot, wire};
 
 /// An upper bound on the encoded size of the fixed-size fields of an operation or outcome.
 pub(super) const FIELDS_BYTES: usize = 64;
@@ -45,6 +45,12 @@ impl Operation {
             Operation::Get(key) | Operation::Put(key, ..) | Operation::Delete(key, _) => key,
             Operation::Run(program) => program.key(),
         }
+    }
+
+    /// The slot of the operation's keys.
+    #[must_use]
+    pub fn slot(&self) -> Slot {
+        self.program().map_or_else(|| self.key().slot(), Program::slot)
     }
 
     /// All keys of the operation. A key can occur more than once.
@@ -105,7 +111,7 @@ impl Operation {
     }
 
     fn has_script(&self) -> bool {
-        self.program().is_some_and(|program| program.scripts().next().is_some())
+        self.program().is_some_and(Program::has_script)
     }
 
     /// Whether the operation needs a thread of its own: a script, or a program that has waited for its turn.

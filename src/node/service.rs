@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::assembly::Node;
 use super::message::{Attempt, Attempts, Execute, Refusal, Reply, Request};
-use super::operation::FIELDS_BYTES;
+use super::operation::{FIELDS_BYTES, Operation};
 use crate::link::{BatchLimits, FrameBudget, ItemSize, Service, ServiceReply};
 use crate::replicas::Outcome;
 use crate::{membership, pubsub};
@@ -78,7 +78,7 @@ impl Node {
         let executor = &self.coordinator.executor;
         let operations = execute.items.iter().map(|item| &item.operation);
         if execute.items.len() > 1 {
-            self.replicas.prefetch(operations.clone().map(|operation| operation.key().slot()));
+            self.replicas.prefetch(operations.clone().map(Operation::slot));
         }
         if operations.clone().all(|operation| !operation.is_write() && !operation.is_slow()) {
             let attempts = operations.map(|operation| executor.read(operation));

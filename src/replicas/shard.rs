@@ -349,8 +349,10 @@ impl Shard<'_> {
         }
         let keys = writes.iter().map(|write| &write.key).chain(&unchanged);
         let keys = Keys::Hashes(keys.map(|key| key_hash(key.position())).collect());
-        let effects =
-            (!writes.is_empty()).then(|| Effects::Writes(writes.into_iter().map(Effect::from).collect()));
+        // An effect is large, and `collect` would copy it several times.
+        let mut effects = SmallVec::with_capacity(writes.len());
+        writes.drain(..).for_each(|write| effects.push(Effect::from(write)));
+        let effects = if effects.is_empty() { None } else { Some(Effects::Writes(effects)) };
         self.order(permit, streams::Write { keys, effects, adds_data, reply: Recorded(result) }, answer);
     }
 
@@ -512,6 +514,9 @@ impl Shard<'_> {
         is_write: bool,
     ) -> Result<(), Refusal> {
         let streams = &self.state.streams;
+        if !streams.has_locks() {
+            return Ok(());
+        }
         let locked = keys.find(|key| {
             if is_write {
                 streams.blocks_write(key)

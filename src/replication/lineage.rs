@@ -154,7 +154,7 @@ impl History {
 }
 
 /// The keys that a client write could have changed, whether or not it did.
-#[derive(Clone, Debug, Hash, Serialize, Deserialize)]
+#[derive(Debug, Hash, Serialize, Deserialize)]
 pub enum Keys {
     /// The keys with these hashes. All nodes use one hash function, which is independent of the slot.
     Hashes(SmallVec<[u16; 8]>),
@@ -175,6 +175,17 @@ impl Keys {
 
     pub(crate) fn is_empty(&self) -> bool {
         matches!(self, Keys::Hashes(hashes) if hashes.is_empty())
+    }
+}
+
+/// `SmallVec` would clone the hashes one by one.
+impl Clone for Keys {
+    #[inline]
+    fn clone(&self) -> Keys {
+        match self {
+            Keys::Hashes(hashes) => Keys::Hashes(SmallVec::from_slice(hashes)),
+            Keys::All => Keys::All,
+        }
     }
 }
 

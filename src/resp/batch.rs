@@ -147,7 +147,7 @@ impl Batch {
 }
 
 fn filter_bit(operation: &Operation) -> (usize, u64) {
-    let slot = operation.key().slot().index();
+    let slot = operation.slot().index();
     (slot / 64 % FILTER_WORDS, 1 << (slot % 64))
 }
 

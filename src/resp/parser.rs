@@ -295,6 +295,15 @@ impl Parser {
 /// Parses a length prefix such as `$12`. Returns its value and the number of bytes consumed, or `None` if the
 /// prefix is incomplete.
 fn length(input: &[u8], error: ParseError) -> Result<Option<(i64, usize)>, ParseError> {
+    // Most lengths are below 100.
+    let digit = |byte: u8| i64::from(byte - b'0');
+    match *input {
+        [_, ones @ b'0'..=b'9', b'\r', b'\n', ..] => return Ok(Some((digit(ones), 4))),
+        [_, tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', b'\n', ..] => {
+            return Ok(Some((10 * digit(tens) + digit(ones), 5)));
+        }
+        _ => {}
+    }
     let Some(end) = input.iter().take(LENGTH_BYTES_MAX).position(|byte| *byte == b'\n') else {
         return if input.len() < LENGTH_BYTES_MAX { Ok(None) } else { Err(error) };
     };

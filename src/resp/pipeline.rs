@@ -256,6 +256,6 @@ impl Pipeline {
 
 /// Whether two operations may have a key in common.
 fn may_overlap(left: &Operation, right: &Operation) -> bool {
-    left.key().slot() == right.key().slot()
+    left.slot() == right.slot()
         && (left.key() == right.key() || left.has_several_keys() || right.has_several_keys())
 }

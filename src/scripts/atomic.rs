@@ -72,7 +72,7 @@ impl AtomicRun<'_> {
 
     fn serve(&self, txn: &mut Txn, request: Request) -> Result<Reply, Abort> {
         let call =
-            request.call.filter(|call| call.keys().iter().all(|key| key.slot() == self.program.key().slot()));
+            request.call.filter(|call| call.keys().iter().all(|key| key.slot() == self.program.slot()));
         let call = call.ok_or(Abort::CrossSlot)?;
         for key in call.keys() {
             txn.load(key, || (self.read)(key))?;

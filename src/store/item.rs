@@ -8,9 +8,10 @@
 //!
 //! - The version (12 bytes).
 //! - The key length and flags (2 bytes).
+//! - The key, whose offset is fixed because every lookup reads it.
 //! - The absolute expiration time, if the client specified one (8 bytes).
 //! - The Content-Type, if any, prefixed with a one-byte length.
-//! - The key and the value.
+//! - The value.
 //!
 //! Invariant: items are hashed and compared by key only.
 
@@ -214,7 +215,7 @@ impl Item {
 
     pub(super) fn value_bytes(&self) -> usize {
         match &self.data {
-            Data::Small(packed) => Packed(packed).key_and_value().1.len(),
+            Data::Small(packed) => Packed(packed).content_type_and_value().1.len(),
             Data::Large(large) => large.entry.value.len(),
         }
     }
@@ -331,10 +332,13 @@ fn pack(key: &[u8], entry: &Entry, value: &[u8]) -> Box<[u8]> {
         tag |= HAS_CONTENT_TYPE;
     }
     let length = packed_bytes(key, entry);
+    let mut header = [0; HEADER];
+    header[TIME..TIEBREAKER].copy_from_slice(&entry.version.time().to_le_bytes());
+    header[TIEBREAKER..TAG].copy_from_slice(&entry.version.tiebreaker().to_le_bytes());
+    header[TAG..].copy_from_slice(&tag.to_le_bytes());
     let mut packed = Vec::with_capacity(length);
-    packed.extend_from_slice(&entry.version.time().to_le_bytes());
-    packed.extend_from_slice(&entry.version.tiebreaker().to_le_bytes());
-    packed.extend_from_slice(&tag.to_le_bytes());
+    packed.extend_from_slice(&header);
+    packed.extend_from_slice(key);
     if let Some(unix_time) = entry.unix_expiry() {
         packed.extend_from_slice(&unix_time.0.to_le_bytes());
     }
@@ -342,7 +346,6 @@ fn pack(key: &[u8], entry: &Entry, value: &[u8]) -> Box<[u8]> {
         packed.push(text.len() as u8);
         packed.extend_from_slice(text.as_bytes());
     }
-    packed.extend_from_slice(key);
     packed.extend_from_slice(value);
     debug_assert_eq!(packed.len(), length);
     // The length equals the capacity, so this does not reallocate.
@@ -373,15 +376,14 @@ impl<'a> Packed<'a> {
     }
 
     fn expiry(self, at: UptimeMs) -> Option<Expiry> {
-        let unix_time = || UnixMs(u64::from_le_bytes(self.array(HEADER)));
+        let unix_time = || UnixMs(u64::from_le_bytes(self.array(self.key_end())));
         let unix_time = (self.tag() & HAS_UNIX_TIME != 0).then(unix_time);
         (at != UptimeMs::NEVER).then_some(Expiry { at, unix_time })
     }
 
-    /// Returns the Content-Type, if any, and the remaining bytes, which hold the key and the value.
-    fn content_type_and_rest(self) -> (Option<&'a [u8]>, &'a [u8]) {
+    fn content_type_and_value(self) -> (Option<&'a [u8]>, &'a [u8]) {
         let tag = self.tag();
-        let rest = &self.0[HEADER + if tag & HAS_UNIX_TIME == 0 { 0 } else { UNIX_TIME }..];
+        let rest = &self.0[self.key_end() + if tag & HAS_UNIX_TIME == 0 { 0 } else { UNIX_TIME }..];
         if tag & HAS_CONTENT_TYPE == 0 {
             return (None, rest);
         }
@@ -389,19 +391,20 @@ impl<'a> Packed<'a> {
         (Some(text), rest)
     }
 
-    fn key_and_value(self) -> (&'a [u8], &'a [u8]) {
-        self.content_type_and_rest().1.split_at(usize::from(self.tag() & KEY_LENGTH))
+    fn key_end(self) -> usize {
+        HEADER + usize::from(self.tag() & KEY_LENGTH)
     }
 
     fn key(self) -> &'a [u8] {
-        self.key_and_value().0
+        &self.0[HEADER..self.key_end()]
     }
 
     fn to_entry(self, expires_at: UptimeMs) -> Entry {
+        let (content_type, value) = self.content_type_and_value();
         Entry {
-            value: Bytes::copy_from_slice(self.key_and_value().1).into(),
+            value: Bytes::copy_from_slice(value).into(),
             kind: self.kind(),
-            content_type: self.content_type_and_rest().0.map(ContentType::from_stored),
+            content_type: content_type.map(ContentType::from_stored),
             version: self.version(),
             expiry: self.expiry(expires_at),
         }

@@ -89,7 +89,9 @@ impl Slots {
     fn counters(&mut self, item: &Item) -> (&mut SlotState, &mut Entries) {
         let index = item.slot().index() - self.first;
         let row = &mut self.entries[Database::of(item.key()).index()];
-        row.resize(self.states.len(), Entries::default());
+        if row.is_empty() {
+            row.resize(self.states.len(), Entries::default());
+        }
         (&mut self.states[index], &mut row[index])
     }
 }

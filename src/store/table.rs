@@ -120,7 +120,10 @@ impl Table {
     /// Returns the bytes by which the hash tables would grow if an item were inserted at `position`.
     pub(super) fn growth_at(&self, position: Position) -> usize {
         let list = &self.lists[self.list_at(position)];
-        cost::table(list.buckets.max(buckets_for(list.lru.len() + 1))) - cost::table(list.buckets)
+        if list.lru.len() < capacity(list.buckets) {
+            return 0;
+        }
+        cost::table(buckets_for(list.lru.len() + 1)) - cost::table(list.buckets)
     }
 
     /// Returns the index of the list that covers `position`.

@@ -8,6 +8,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use crc::{CRC_16_XMODEM, Crc, Table};
+use memchr::memchr;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::{Database, Position, splitmix};
@@ -83,9 +84,9 @@ impl Slot {
 /// Returns the part of the key that determines its slot. This is the hash tag (the bytes between the first
 /// `{` and the next `}`), or the whole key if the tag is missing or empty.
 pub fn hash_tag(key: &[u8]) -> &[u8] {
-    let Some(open) = key.iter().position(|byte| *byte == b'{') else { return key };
+    let Some(open) = memchr(b'{', key) else { return key };
     let inside = &key[open + 1..];
-    match inside.iter().position(|byte| *byte == b'}') {
+    match memchr(b'}', inside) {
         Some(close) if close > 0 => &inside[..close],
         _ => key,
     }

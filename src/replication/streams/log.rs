@@ -21,18 +21,20 @@ const SPARE_RECORDS: RangeInclusive<usize> = 8..=32;
 pub(super) struct Log<P: Payload> {
     /// The position just before the backlog.
     trimmed: Position,
-    backlog: SmallVec<[Arc<Record<P>>; 2]>,
+    position: Position,
+    /// Each record with the memory that it takes.
+    backlog: SmallVec<[(Arc<Record<P>>, usize); 2]>,
     /// The sequence number of the last large record.
     last_large: u64,
 }
 
 impl<P: Payload> Log<P> {
     pub(super) fn at(position: Position) -> Self {
-        Log { trimmed: position, backlog: SmallVec::new(), last_large: 0 }
+        Log { trimmed: position, position, backlog: SmallVec::new(), last_large: 0 }
     }
 
     pub(super) fn position(&self) -> Position {
-        self.backlog.last().map_or(self.trimmed, |record| record.position)
+        self.position
     }
 
     pub(super) fn end(&self) -> u64 {
@@ -48,7 +50,7 @@ impl<P: Payload> Log<P> {
     }
 
     pub(super) fn prefetch(&self) {
-        self.backlog.first().map(Arc::as_ref).into_iter().for_each(prefetch);
+        self.backlog.first().inspect(|(record, _)| prefetch(&**record));
     }
 
     /// Appends a record, and returns the memory that it takes.
@@ -57,16 +59,18 @@ impl<P: Payload> Log<P> {
         if bytes > SMALL_RECORD_BYTES_MAX {
             self.last_large = record.position.sequence;
         }
-        self.backlog.push(record);
+        self.position = record.position;
+        self.backlog.push((record, bytes));
         bytes
     }
 
     /// Drops the records up to a sequence number, and returns the memory that they took.
     pub(super) fn trim(&mut self, sequence: u64) -> usize {
         let mut freed = 0;
-        let count = self.backlog.iter().take_while(|record| record.position.sequence <= sequence).count();
-        for record in self.backlog.drain(..count) {
-            freed += bytes(&record);
+        let count =
+            self.backlog.iter().take_while(|(record, _)| record.position.sequence <= sequence).count();
+        for (record, bytes) in self.backlog.drain(..count) {
+            freed += bytes;
             self.trimmed = record.position;
         }
         if self.is_empty() && !SPARE_RECORDS.contains(&self.backlog.capacity()) {
@@ -78,7 +82,7 @@ impl<P: Payload> Log<P> {
     /// Returns the backlog's records after the sequence number `after`, up to and including `last`.
     pub(super) fn between(&self, after: u64, last: u64) -> impl Iterator<Item = &Arc<Record<P>>> {
         let later = self.backlog.iter().skip(after.saturating_sub(self.trimmed()) as usize);
-        later.take_while(move |record| record.position.sequence <= last)
+        later.map(|(record, _)| record).take_while(move |record| record.position.sequence <= last)
     }
 
     /// Returns the lane for a member that has the log up to `sequence`.
@@ -88,7 +92,7 @@ impl<P: Payload> Log<P> {
 
     pub(super) fn epoch_ends(&self) -> SmallVec<[Position; 2]> {
         let mut ends = SmallVec::<[Position; 2]>::from_slice(&[self.trimmed]);
-        for record in &self.backlog {
+        for (record, _) in &self.backlog {
             ends.retain(|end| end.epoch != record.position.epoch);
             ends.push(record.position);
         }

@@ -23,6 +23,11 @@ impl<P: Payload> Streams<P> {
         self.shard.locks.is_locked(key, Mode::Plain, None) && self.shard.config.has(Condition::WriteWaits)
     }
 
+    /// Returns whether any transaction has a lock in this shard. If not, nothing is blocked.
+    pub fn has_locks(&self) -> bool {
+        !self.shard.locks.is_empty()
+    }
+
     /// Returns whether a read outside a transaction must not use `key` now (rule 4). It can wait with [`Mode::Shared`].
     pub fn blocks_read(&self, routes: &Routes, key: &P::Name) -> bool {
         self.shard.locks.is_in_doubt(key)

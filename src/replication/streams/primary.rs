@@ -51,7 +51,10 @@ impl Primary {
         record: &Arc<Record<P>>,
     ) {
         self.followers.iter().for_each(|follower| self.send(turn, log, follower, record));
-        self.advance(turn, log);
+        // Otherwise, nothing changes before the next acknowledgment.
+        if !self.followers.iter().any(|follower| follower.delays_replies(turn)) {
+            self.advance(turn, log);
+        }
     }
 
     pub(super) fn barrier<P: Payload>(&mut self, turn: &mut Turn<P>, log: &mut Log<P>, id: RequestId) {
@@ -180,8 +183,7 @@ impl Primary {
 
     /// Answers what all members have, and trims what all followers have.
     fn advance<P: Payload>(&mut self, turn: &mut Turn<P>, log: &mut Log<P>) {
-        let waits = turn.shard.config.has(Condition::AckFromAll);
-        let committed = self.acknowledged_by(log, |follower| follower.is_member && waits);
+        let committed = self.acknowledged_by(log, |follower| follower.delays_replies(turn));
         for completion in
             log.between(self.committed, committed).filter_map(|record| record.completion.as_ref())
         {
@@ -201,6 +203,10 @@ impl Primary {
 impl Follower {
     fn new(node: Instance, is_member: bool, acknowledged: u64) -> Follower {
         Follower { node, is_member, acknowledged, waited_ticks: 0, has_resent: false, awaits_chunk: false }
+    }
+
+    fn delays_replies<P: Payload>(&self, turn: &Turn<P>) -> bool {
+        self.is_member && turn.shard.config.has(Condition::AckFromAll)
     }
 
     /// Returns whether a record that replaces or deletes `key` is on its way.

@@ -100,7 +100,7 @@ fn was_set(replies: &mut dyn Iterator<Item = Reply>) -> CommandResult {
 /// Returns whether the operations have several keys that share a slot, and so can run atomically.
 fn share_a_slot(operations: &[Operation]) -> bool {
     let first = operations[0].key();
-    operations.iter().all(|operation| operation.key().slot() == first.slot())
+    operations.iter().all(|operation| operation.slot() == first.slot())
         && operations.iter().any(|operation| operation.key() != first)
 }
 
