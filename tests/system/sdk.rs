@@ -155,21 +155,27 @@ fn client_hides_crashes_pauses_restarts_and_joins() {
             })
         })
         .collect();
+    // Each change must meet calls, however fast the cluster converges. A caller that has failed is reported below.
+    let settle = |cluster: &Cluster, what: &str, is_settled: &dyn Fn(&Cluster) -> bool| {
+        cluster.wait_until(what, WAIT_TIMEOUT, || is_settled(cluster));
+        let wanted = calls.load(Ordering::Relaxed) + 200;
+        cluster.wait_until("the callers make progress", WAIT_TIMEOUT, || {
+            calls.load(Ordering::Relaxed) > wanted || callers.iter().any(tokio::task::JoinHandle::is_finished)
+        });
+    };
     let without_second = [("n1", "healthy"), ("n2", "unhealthy"), ("n3", "healthy")];
     cluster.kill(2);
-    cluster
-        .wait_until("the other nodes declare n2 dead", WAIT_TIMEOUT, || cluster.agrees_on(&without_second));
+    settle(&cluster, "the other nodes declare n2 dead", &|cluster| cluster.agrees_on(&without_second));
     cluster.restart(2);
-    cluster.wait_until("the node rejoins", WAIT_TIMEOUT, || cluster.is_converged());
+    settle(&cluster, "the node rejoins", &Cluster::is_converged);
     cluster.stop(2);
-    cluster
-        .wait_until("the other nodes declare n2 dead", WAIT_TIMEOUT, || cluster.agrees_on(&without_second));
+    settle(&cluster, "the other nodes declare n2 dead", &|cluster| cluster.agrees_on(&without_second));
     cluster.resume(2);
-    cluster.wait_until("the resumed node rejoins", WAIT_TIMEOUT, || cluster.is_converged());
+    settle(&cluster, "the resumed node rejoins", &Cluster::is_converged);
     cluster.add(&[]);
-    cluster.wait_until("the new node joins", WAIT_TIMEOUT, || cluster.is_converged());
+    settle(&cluster, "the new node joins", &Cluster::is_converged);
     cluster.terminate(1);
-    cluster.wait_until("n1 leaves", WAIT_TIMEOUT, || cluster.is_converged());
+    settle(&cluster, "n1 leaves", &Cluster::is_converged);
     stop.store(true, Ordering::Relaxed);
     for caller in callers {
         let slowest = runtime.block_on(caller).unwrap();
