@@ -222,7 +222,7 @@ pub(super) fn append_head(out: &mut BytesMut, message: &impl Serialize, now: Mom
     written.ok().map(|()| values)
 }
 
-/// Collects the fields of a message on the stack. Most have one byte, which costs twice as much to append to `out`.
+/// Collects the fields of a message on the stack. Most have one byte, and each append to `out` checks its capacity twice.
 struct Appender<'a> {
     out: &'a mut BytesMut,
     staged: [u8; STAGED_BYTES],
