@@ -24,7 +24,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The nodes that a command connects to, and the credentials to use.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Target {
-    /// Address of any node (host:port), or a comma-separated list of addresses [default: the local node, on
+    /// Address of a node (host:port), or a comma-separated list of addresses [default: the local node, on
     /// port 8001 or the port in SHOAL_LISTEN]
     #[arg(long, value_name = "ADDR", env = "SHOAL_NODE")]
     node: Option<List<HostPort>>,
