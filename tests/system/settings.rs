@@ -50,14 +50,16 @@ fn flags_override_variables_which_override_the_file() {
 #[test]
 fn a_secret_is_never_printed() {
     let secret = secret();
-    let printed = config(&[("SHOAL_CLUSTER_SECRET", &secret)], &["--listen", "0.0.0.0:8001"]);
+    let printed = config(&[("SHOAL_CLUSTER_SECRET", &secret)], &[]);
     assert!(printed.contains("SHOAL_CLUSTER_SECRET") && !printed.contains(&secret), "{printed}");
 }
 
 #[test]
 fn example_config_is_valid_without_its_secret_file() {
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/shoal.toml");
-    assert!(config(&[], &["--check", example]).contains("is valid"));
+    // The example listens on all interfaces, and a host without a network has no address to advertise.
+    let advertise = [("SHOAL_ADVERTISE", "192.0.2.1:8001")];
+    assert!(config(&advertise, &["--check", example]).contains("is valid"));
 }
 
 #[test]
