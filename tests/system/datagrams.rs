@@ -12,6 +12,9 @@ use crate::ports::unused_address;
 use crate::process::WAIT_TIMEOUT;
 use crate::proxy::Proxy;
 
+const RECEIVED: &str = "shoal_gossip_received_total";
+const REJECTED: &str = "shoal_gossip_rejected_total";
+
 /// Returns the number of datagrams that the node has rejected for each reason. Omits zero counts.
 fn reasons(node: &Node) -> Vec<(String, u64)> {
     let text = node.get("/metrics").text();
@@ -41,11 +44,12 @@ fn proxied(flags: &[&str], cluster: &mut Cluster) -> [Proxy; 2] {
     proxies
 }
 
-/// Sends datagrams to a node, waits until it has processed them all, and returns how many it rejected.
-fn send_all(cluster: &Cluster, number: usize, datagrams: &[Vec<u8>]) -> u64 {
+/// Sends datagrams to a node, and waits until its `counter` has grown by their number. [`RECEIVED`] also counts
+/// the gossip of peers, so only [`REJECTED`] shows that the node has processed the last one.
+fn send_all(cluster: &Cluster, number: usize, datagrams: &[Vec<u8>], counter: &str) {
     let node = &cluster[number];
     let socket = UdpSocket::bind("127.0.0.1:0").expect("bind should succeed");
-    let before = [node.metric("shoal_gossip_rejected_total"), node.metric("shoal_gossip_received_total")];
+    let expected = node.metric(counter) + datagrams.len() as u64;
     for datagrams in datagrams.chunks(50) {
         for datagram in datagrams {
             socket.send_to(datagram, node.address).expect("write should succeed");
@@ -53,10 +57,8 @@ fn send_all(cluster: &Cluster, number: usize, datagrams: &[Vec<u8>]) -> u64 {
         // Pause between chunks so that the socket's receive buffer does not overflow.
         sleep(Duration::from_millis(5));
     }
-    cluster.wait_until("the node receives all datagrams", WAIT_TIMEOUT, || {
-        node.metric("shoal_gossip_received_total") >= before[1] + datagrams.len() as u64
-    });
-    node.metric("shoal_gossip_rejected_total") - before[0]
+    let condition = format!("{counter} reaches {expected}");
+    cluster.wait_until(&condition, WAIT_TIMEOUT, || node.metric(counter) >= expected);
 }
 
 #[test]
@@ -84,8 +86,7 @@ fn forged_datagrams_change_nothing() {
     }));
     assert!(forged.len() > 100, "{} datagrams", forged.len());
     for number in [1, 2] {
-        let rejected = send_all(&cluster, number, &forged);
-        assert!(rejected >= forged.len() as u64, "{rejected} of {} were rejected", forged.len());
+        send_all(&cluster, number, &forged, REJECTED);
         let log_lines = cluster[number].log().text().matches("dropped gossip datagram").count();
         assert_eq!(
             log_lines,
@@ -101,7 +102,7 @@ fn junk_datagrams_do_not_suppress_other_log_reasons() {
     let cluster = Cluster::start(1);
     let (foreign, version) = (vec![0; 64], vec![0xB5; 64]);
     let junk = [vec![foreign; 100], vec![version; 100]].concat();
-    assert_eq!(send_all(&cluster, 1, &junk), 200);
+    send_all(&cluster, 1, &junk, REJECTED);
     assert_eq!(reasons(&cluster[1]), [("foreign".to_string(), 100), ("version".to_string(), 100)]);
     let log = cluster[1].log();
     cluster.wait_until("both reasons are logged", WAIT_TIMEOUT, || {
@@ -127,10 +128,9 @@ fn replayed_datagrams_are_rejected() {
     assert!(captured.len() > 10, "{} datagrams", captured.len());
     cluster.restart(2);
     cluster.wait_until("the node rejoins", WAIT_TIMEOUT, || cluster.is_converged());
-    let rejected = send_all(&cluster, 1, &captured);
-    assert!(rejected >= captured.len() as u64, "{rejected} of {} were rejected", captured.len());
+    send_all(&cluster, 1, &captured, REJECTED);
     // The captured datagrams were addressed to n1. Now send them to n2, where they must also have no effect.
-    send_all(&cluster, 2, &captured);
+    send_all(&cluster, 2, &captured, RECEIVED);
     for _ in 0..10 {
         assert!(cluster.is_converged());
         sleep(Duration::from_millis(100));
