@@ -18,6 +18,7 @@ use std::{env, fs};
 use bytes::Bytes;
 use serde_json::json;
 use shoal_kit::node::{Node, memory_limit_mib};
+use shoal_kit::process::{WAIT_TIMEOUT, poll};
 use shoal_store::{ShardGuard, Store, StoreConfig};
 use shoal_types::{Entry, Expiry, Key, UptimeMs, Version};
 
@@ -25,9 +26,6 @@ const MIB: usize = 1 << 20;
 const BUDGET: usize = 128 * MIB;
 /// Maximum ratio of resident memory to the store's memory budget.
 const RATIO_MAX: f64 = 1.10;
-/// Like `RATIO_MAX`, but just after large values have replaced small ones, which fragments memory. The new
-/// keys are allocated in the pages that held the small values, so those mostly empty pages stay resident.
-const RATIO_AFTER_SMALL_MAX: f64 = 1.35;
 
 type Outcome = Result<(), Box<dyn Error>>;
 
@@ -43,11 +41,13 @@ const CASES: [Case; 11] = [
         bounded("1 B to 1 MiB, mostly small", 4 * BUDGET, |random| ((random >> 32) % MIB) >> (random % 20))
     }),
     ("large", || bounded("64 KiB to 1 MiB", 8 * BUDGET, |random| (64 << 10) + random % (MIB - (64 << 10)))),
-    ("churn", churn),
     ("threads", threads),
-    ("node-small", || node("64 B", |_| 64)),
-    ("node-1000", || node("1000 B", |_| 1000)),
-    ("node-mixed", || node("1 B to 16 KiB", |random| 1 + random % (16 << 10))),
+    ("node-small", || fill_node(&start_node()?, "64 B", 4 * BUDGET, |_| 64)),
+    ("node-1000", || fill_node(&start_node()?, "1000 B", 4 * BUDGET, |_| 1000)),
+    ("node-mixed", || {
+        fill_node(&start_node()?, "1 B to 16 KiB", 4 * BUDGET, |random| 1 + random % (16 << 10))
+    }),
+    ("node-churn", churn),
 ];
 
 fn main() -> Outcome {
@@ -105,11 +105,11 @@ fn bounded(name: &str, total: usize, size: fn(usize) -> usize) -> Outcome {
     let store = Store::new(config(BUDGET));
     let empty = resident("self")?;
     fill(&store, 0, total, size)?;
-    report(name, &store, empty, size, RATIO_MAX)
+    report(name, &store, empty, size)
 }
 
-/// Fills the store in phases that alternate between small and large values. The allocator groups pages by
-/// allocation size, so a phase's values cannot reuse the previous phase's pages.
+/// Fills a node in phases that alternate between small and large values. The allocator groups pages by
+/// allocation size, so a phase can reuse the previous one's pages only after defragmentation. A standalone store has none.
 fn churn() -> Outcome {
     const SIZES: [fn(usize) -> usize; 7] = [
         |random| 40 + random % 40,
@@ -120,14 +120,10 @@ fn churn() -> Outcome {
         |random| 60_000 + random % 4096,
         |random| 700 + random % 40,
     ];
-    let store = Store::new(config(BUDGET));
-    let empty = resident("self")?;
-    for (round, size) in SIZES.into_iter().enumerate() {
-        fill(&store, round << 32, 2 * BUDGET, size)?;
-        let ratio_max = if round == 1 { RATIO_AFTER_SMALL_MAX } else { RATIO_MAX };
-        report(&format!("churn, values from {} B", size(0)), &store, empty, size, ratio_max)?;
-    }
-    Ok(())
+    let node = start_node()?;
+    SIZES
+        .into_iter()
+        .try_for_each(|size| fill_node(&node, &format!("{} B in turn", size(0)), 2 * BUDGET, size))
 }
 
 /// Fills the store from four threads. The threads stay alive during the measurement, so that the allocator's
@@ -148,7 +144,7 @@ fn threads() -> Outcome {
         let run = &run;
         let threads: Vec<_> = (1..=THREADS).map(|thread| scope.spawn(move || run(thread))).collect();
         filled.wait();
-        let outcome = report("1 B to 16 KiB from four threads", &store, empty, size, RATIO_MAX);
+        let outcome = report("1 B to 16 KiB from four threads", &store, empty, size);
         measured.wait();
         for thread in threads {
             thread.join().map_err(|_| "a thread panicked")??;
@@ -157,16 +153,25 @@ fn threads() -> Outcome {
     })
 }
 
-/// Writes 512 MiB to a node that has a 128 MiB memory budget. The writes are batched and sent over four
-/// connections.
-fn node(name: &str, size: fn(usize) -> usize) -> Outcome {
-    const CONNECTIONS: usize = 4;
+/// Starts a node that has a 128 MiB memory budget. Returns it with its resident bytes while it is empty.
+fn start_node() -> Result<(Node, usize), Box<dyn Error>> {
     let node = Node::start("memory", &["--max-memory", "128MiB"]);
+    // The replication state of the slots exists only once the node is ready, and is not part of the budget.
+    if !poll(WAIT_TIMEOUT, || node.is_ready()) {
+        return Err("the node is not ready".into());
+    }
+    let empty = resident(&node.pid().to_string())?;
+    Ok((node, empty))
+}
+
+/// Writes `total` bytes to a node. The writes are batched and sent over four connections.
+fn fill_node((node, empty): &(Node, usize), name: &str, total: usize, size: fn(usize) -> usize) -> Outcome {
+    const CONNECTIONS: usize = 4;
     let process = node.pid().to_string();
-    let empty = resident(&process)?;
     let put = |connection: usize| {
-        let (mut filled, mut random) = (0, connection + 1);
-        while filled < 4 * BUDGET / CONNECTIONS {
+        // The seed depends on the size, so that each phase of `churn` writes new keys.
+        let (mut filled, mut random) = (0, size(0) * CONNECTIONS + connection + 1);
+        while filled < total / CONNECTIONS {
             let (mut operations, mut bytes) = (Vec::new(), 0);
             while operations.len() < 1000 && bytes < MIB {
                 random ^= random << 13;
@@ -196,7 +201,7 @@ fn node(name: &str, size: fn(usize) -> usize) -> Outcome {
 
 /// Prints the ratio of resident memory to the budget twice: immediately, and after a few seconds of light
 /// write load. The delay gives the allocator time to return freed memory to the OS.
-fn report(name: &str, store: &Store, empty: usize, size: fn(usize) -> usize, ratio_max: f64) -> Outcome {
+fn report(name: &str, store: &Store, empty: usize, size: fn(usize) -> usize) -> Outcome {
     let ratio = || resident("self").map(|bytes| bytes.saturating_sub(empty) as f64 / BUDGET as f64);
     let initial = ratio()?;
     for pause in 1..=8 {
@@ -204,7 +209,7 @@ fn report(name: &str, store: &Store, empty: usize, size: fn(usize) -> usize, rat
         fill(store, (1 << 60) + (pause << 32), BUDGET / 256, size)?;
     }
     let settled = ratio()?;
-    let verdict = if settled <= ratio_max { "" } else { " TOO MUCH" };
+    let verdict = if settled <= RATIO_MAX { "" } else { " TOO MUCH" };
     println!(
         "{name}: resident ÷ budget {initial:.3} immediately, {settled:.3} settled{verdict}; {:.3} counted, \
          {} entries in {} shards",
