@@ -17,8 +17,8 @@ use std::{env, fs};
 
 use bytes::Bytes;
 use serde_json::json;
-use shoal_kit::node::{Node, memory_limit_mib};
-use shoal_kit::process::{WAIT_TIMEOUT, poll};
+use shoal_kit::cluster::Cluster;
+use shoal_kit::node::memory_limit_mib;
 use shoal_store::{ShardGuard, Store, StoreConfig};
 use shoal_types::{Entry, Expiry, Key, UptimeMs, Version};
 
@@ -153,20 +153,23 @@ fn threads() -> Outcome {
     })
 }
 
-/// Starts a node that has a 128 MiB memory budget. Returns it with its resident bytes while it is empty.
-fn start_node() -> Result<(Node, usize), Box<dyn Error>> {
-    let node = Node::start("memory", &["--max-memory", "128MiB"]);
-    // The replication state of the slots exists only once the node is ready, and is not part of the budget.
-    if !poll(WAIT_TIMEOUT, || node.is_ready()) {
-        return Err("the node is not ready".into());
-    }
-    let empty = resident(&node.pid().to_string())?;
-    Ok((node, empty))
+/// Starts a node that has a 128 MiB memory budget. Returns it with its resident bytes once it is ready, because
+/// what it allocates at startup is not part of the budget.
+fn start_node() -> Result<(Cluster, usize), Box<dyn Error>> {
+    let cluster = Cluster::start_with(1, &["--max-memory", "128MiB"]);
+    let empty = resident(&cluster[1].pid().to_string())?;
+    Ok((cluster, empty))
 }
 
 /// Writes `total` bytes to a node. The writes are batched and sent over four connections.
-fn fill_node((node, empty): &(Node, usize), name: &str, total: usize, size: fn(usize) -> usize) -> Outcome {
+fn fill_node(
+    (cluster, empty): &(Cluster, usize),
+    name: &str,
+    total: usize,
+    size: fn(usize) -> usize,
+) -> Outcome {
     const CONNECTIONS: usize = 4;
+    let node = &cluster[1];
     let process = node.pid().to_string();
     let put = |connection: usize| {
         // The seed depends on the size, so that each phase of `churn` writes new keys.
