@@ -50,7 +50,8 @@ fn flags_override_variables_which_override_the_file() {
 #[test]
 fn a_secret_is_never_printed() {
     let secret = secret();
-    let printed = config(&[("SHOAL_CLUSTER_SECRET", &secret)], &[]);
+    let flags = ["--listen", "0.0.0.0:8001", "--advertise", "192.0.2.1:8001"];
+    let printed = config(&[("SHOAL_CLUSTER_SECRET", &secret)], &flags);
     assert!(printed.contains("SHOAL_CLUSTER_SECRET") && !printed.contains(&secret), "{printed}");
 }
 
