@@ -9,7 +9,7 @@ use tokio::task::spawn_local;
 use tokio::time::Instant;
 
 use super::{Cluster, nodes_by_role, seeds};
-use crate::client::{redis, redis_pipeline};
+use crate::client::{NIL, redis, redis_pipeline};
 use crate::operation::{Action, Outcome};
 use crate::run::transfers::{ACCOUNTS_KEY, read_accounts, sum, transfer};
 use crate::schedule::{Direction, Schedule};
@@ -97,6 +97,45 @@ fn write_that_ran_on_its_own_side_of_a_partition_does_not_run_again() {
         matches!(&read, Outcome::Found { value, .. } if value == "second"),
         "seed 1: wrong value: {read:?}"
     );
+}
+
+/// A primary that can receive but not send applies the first of two requests for a lock. Its successor gets the
+/// retries in the other order, and rejects that request.
+#[test]
+fn rejected_write_on_a_cut_off_primary_does_not_survive_the_merge() {
+    // Without a quorum, the old primary writes more and wins the merge, which deletes the lock.
+    for (seed, quorum, merged) in seeds().flat_map(|seed| [(seed, 0, NIL), (seed, 2, "second")]) {
+        let (mut cluster, [primary, replica, other]) = (Cluster::new(seed, 3), nodes_by_role());
+        cluster.world.set_quorum(quorum);
+        cluster.start(0..3);
+        let addresses = cluster.world.addresses();
+        let call = |cluster: &mut Cluster, node: usize, command: &'static str| {
+            let address = addresses[node];
+            cluster.run(async move |_| redis(address, command).await).expect("node should respond")
+        };
+
+        cluster.block_tcp(primary, Direction::Out);
+        cluster.wait(40);
+        let address = addresses[other];
+        let first = cluster.run(async move |_| Box::new(spawn_local(redis(address, "SET k0 first NX"))));
+        cluster.wait(40);
+        cluster.world.set_latency(other, 40);
+        assert_eq!(call(&mut cluster, replica, "SET k0 second NX"), "+OK", "seed {seed}");
+        let first = cluster.run(async move |_| first.await.expect("client should not panic"));
+        assert_eq!(first.ok().as_deref(), Some(NIL), "seed {seed}");
+        cluster.world.set_latency(other, 1);
+
+        cluster.wait(4_000);
+        let values = [primary, replica, other].map(|node| call(&mut cluster, node, "GET k0"));
+        assert_eq!(values, ["first", "second", "second"], "seed {seed}: the sides should disagree");
+        let reply = call(&mut cluster, primary, "MSET {k0}a 1 {k0}b 1 {k0}c 1");
+        assert_eq!(reply == "+OK", quorum == 0, "seed {seed}: {reply}");
+
+        cluster.world.set_network_faults(NetworkFaults::default());
+        cluster.wait(5_000);
+        let values = [primary, replica, other].map(|node| call(&mut cluster, node, "GET k0"));
+        assert_eq!(values, [merged; 3], "seed {seed}, quorum {quorum}: wrong value after the merge");
+    }
 }
 
 #[test]
