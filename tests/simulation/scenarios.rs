@@ -9,6 +9,7 @@ mod workload;
 
 use std::collections::BTreeSet;
 use std::iter::repeat_n;
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::OnceLock;
 
@@ -131,7 +132,7 @@ fn node_that_stalls_while_joining_starts_no_second_cluster() {
         cluster.world.kill(1);
         cluster.wait(3_000);
         let [first, second] = [0, 1].map(|node| cluster.world.addresses()[node]);
-        cluster.run(async move |_| redis(first, "SET k0 1").await).expect("node should respond");
+        cluster.call(first, "SET k0 1");
         cluster.world.pause(0, true);
         cluster.world.start(1, 2);
         cluster.wait(1_200);
@@ -633,6 +634,12 @@ impl Cluster {
     fn perform(&mut self, node: usize, key: usize, action: Action) -> Outcome {
         let address = self.world.addresses()[node];
         self.run(async move |client| client.perform(address, key, &action).await)
+    }
+
+    /// Sends a Redis command, and returns the reply, which may be an error.
+    fn call(&mut self, address: SocketAddr, command: &str) -> String {
+        let command = command.to_owned();
+        self.run(async move |_| redis(address, &command).await).expect("node should respond")
     }
 
     /// Returns the cluster status as seen by the first node.

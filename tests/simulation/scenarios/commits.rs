@@ -109,10 +109,6 @@ fn rejected_write_on_a_cut_off_primary_does_not_survive_the_merge() {
         cluster.world.set_quorum(quorum);
         cluster.start(0..3);
         let addresses = cluster.world.addresses();
-        let call = |cluster: &mut Cluster, node: usize, command: &'static str| {
-            let address = addresses[node];
-            cluster.run(async move |_| redis(address, command).await).expect("node should respond")
-        };
 
         cluster.block_tcp(primary, Direction::Out);
         cluster.wait(40);
@@ -120,20 +116,20 @@ fn rejected_write_on_a_cut_off_primary_does_not_survive_the_merge() {
         let first = cluster.run(async move |_| Box::new(spawn_local(redis(address, "SET k0 first NX"))));
         cluster.wait(40);
         cluster.world.set_latency(other, 40);
-        assert_eq!(call(&mut cluster, replica, "SET k0 second NX"), "+OK", "seed {seed}");
+        assert_eq!(cluster.call(addresses[replica], "SET k0 second NX"), "+OK", "seed {seed}");
         let first = cluster.run(async move |_| first.await.expect("client should not panic"));
         assert_eq!(first.ok().as_deref(), Some(NIL), "seed {seed}");
         cluster.world.set_latency(other, 1);
 
         cluster.wait(4_000);
-        let values = [primary, replica, other].map(|node| call(&mut cluster, node, "GET k0"));
+        let values = [primary, replica, other].map(|node| cluster.call(addresses[node], "GET k0"));
         assert_eq!(values, ["first", "second", "second"], "seed {seed}: the sides should disagree");
-        let reply = call(&mut cluster, primary, "MSET {k0}a 1 {k0}b 1 {k0}c 1");
+        let reply = cluster.call(addresses[primary], "MSET {k0}a 1 {k0}b 1 {k0}c 1");
         assert_eq!(reply == "+OK", quorum == 0, "seed {seed}: {reply}");
 
         cluster.world.set_network_faults(NetworkFaults::default());
         cluster.wait(5_000);
-        let values = [primary, replica, other].map(|node| call(&mut cluster, node, "GET k0"));
+        let values = [primary, replica, other].map(|node| cluster.call(addresses[node], "GET k0"));
         assert_eq!(values, [merged; 3], "seed {seed}, quorum {quorum}: wrong value after the merge");
     }
 }
@@ -181,7 +177,7 @@ fn late_reply_of_an_excluded_primary_does_not_delay_its_successor() {
         let (mut cluster, [primary, successor, _]) = (Cluster::new(seed, 3), nodes_by_role());
         cluster.start(0..3);
         let address = cluster.world.addresses()[successor];
-        cluster.run(async move |_| redis(address, "INCR k0").await).expect("node should respond");
+        cluster.call(address, "INCR k0");
         cluster.world.set_latency(primary, 10);
         cluster.run(async move |_| drop(spawn_local(redis(address, "INCR k0"))));
         cluster.wait(20);
@@ -203,7 +199,7 @@ fn commit_that_waits_for_a_restarted_replica_survives_a_flush() {
         cluster.wait(100);
         cluster.world.start(replica, 3);
         cluster.wait(150);
-        cluster.run(async move |_| redis(other, "FLUSHDB").await).expect("node should respond");
+        cluster.call(other, "FLUSHDB");
         let reply = cluster.run(async move |_| increment.await.expect("client should not panic"));
         assert_eq!(reply.ok().as_deref(), Some(":1"), "seed {seed}");
     }
@@ -399,7 +395,7 @@ fn large_collection_is_changed_and_read_during_a_failover() {
         cluster.start(0..3);
         let survivors = [1 - role, 2].map(|role| cluster.world.addresses()[roles[role]]);
         let fill = format!("SADD k0{}", String::from_iter((0..1000).map(|number| format!(" {number}"))));
-        cluster.run(async move |_| redis(survivors[0], &fill).await).expect("node should respond");
+        cluster.call(survivors[0], &fill);
         cluster.world.kill(roles[role]);
         for count in 1000..1010 {
             let replies = cluster
@@ -408,9 +404,7 @@ fn large_collection_is_changed_and_read_during_a_failover() {
                 replies.iter().all(|reply| reply.as_deref().ok() == Some(&format!(":{count}"))),
                 "seed {seed}: wrong sizes: {replies:?}"
             );
-            cluster
-                .run(async move |_| redis(survivors[1], &format!("SADD k0 {count}")).await)
-                .expect("node should respond");
+            cluster.call(survivors[1], &format!("SADD k0 {count}"));
         }
     }
 }
