@@ -19,7 +19,7 @@
 //! | 3 | [`pubsub`] | numbered messages to all members, and their delivery to subscribers |
 //! | 3 | [`scripts`] | the threads for Lua scripts, and the cache of their texts |
 //! | 3 | [`membership`] | join and leave, heartbeats, quorum, reachability, ring changes and events |
-//! | 2 | [`replicas`] | drives `replication`: joins it to the store and the links |
+//! | 2 | [`replication_driver`] | drives `replication`: joins it to the store and the links |
 //! | 2 | [`gossip`] | discovery and failure detection: SWIM over UDP |
 //! | 2 | [`link`] | node-to-node RPC over TCP |
 //! | 2 | [`client`] | the Rust SDK |
@@ -41,13 +41,13 @@
 //!
 //! `edge` accepts the connection, and `http/client/keys.rs` parses the path into a [`types::Key`].
 //! [`node::Node::perform`] looks up the *in-sync replica set* (ISR) of the key's slot. A node in the ISR reads
-//! from its own [`store::Store`] while it has a lease from each of the others (`replicas/shard.rs`). Any other
+//! from its own [`store::Store`] while it has a lease from each of the others (`replication-driver/shard.rs`). Any other
 //! node forwards the request over a `link`, and retries it until its deadline (`node/coordinator.rs`).
 //!
 //! # A write
 //!
 //! The slot's primary runs the write (`node/executor.rs`), and appends its effects and its result to the slot's
-//! log. The record goes to the other replicas in an ordered stream (`replicas/outbox.rs`), and the primary
+//! log. The record goes to the other replicas in an ordered stream (`replication-driver/outbox.rs`), and the primary
 //! replies once all have it. If the store is full, it evicts its least recently used entries
 //! (`store/shard.rs`), and those deletes are replicated too.
 //!
@@ -64,7 +64,7 @@
 //!    foca calls this state `Down`, and the APIs call it `unhealthy`.
 //! 3. Every node switches to the same new ring (`membership/ring_change.rs`). [`ring::Ring::with_zones`]
 //!    computes the new owners.
-//! 4. The new owners copy their slots (`replicas/transfer.rs`), and elections add them to the ISRs.
+//! 4. The new owners copy their slots (`replication-driver/transfer.rs`), and elections add them to the ISRs.
 //!
 //! [`replication`] specifies the protocol, and `CONTRIBUTING.md` explains where to add new code.
 
@@ -82,8 +82,8 @@ pub use shoal_copy as copy;
 pub use shoal_gossip as gossip;
 pub use shoal_link as link;
 pub use shoal_lua as lua;
-pub use shoal_replicas as replicas;
 pub use shoal_replication as replication;
+pub use shoal_replication_driver as replication_driver;
 pub use shoal_ring as ring;
 pub use shoal_runtime as runtime;
 pub use shoal_security as security;

@@ -15,8 +15,8 @@ use super::events::EventPayload;
 use super::{Addresses, Dependents, Membership, Reply, Request, View};
 use crate::gossip::{Change, GossipEvent, Member, Members, Status};
 use crate::link::Carries;
-use crate::replicas::Peer;
 use crate::replication::{self, Instance};
+use crate::replication_driver::Peer;
 use crate::ring::Ring;
 use crate::types::{NodeId, Slot};
 

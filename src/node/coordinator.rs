@@ -20,8 +20,8 @@ use super::operation::{Done, Operation};
 use super::transaction::Locks;
 use crate::link::{BATCH_BYTES_MAX, BatchLimits, into_batches};
 use crate::membership::{Membership, SILENT_AFTER};
-use crate::replicas::{Attempt, Outcome, Replicas, Reservation, Retry};
 use crate::replication::{Instance, Routes, Row};
+use crate::replication_driver::{Attempt, Outcome, Replicas, Reservation, Retry};
 use crate::telemetry::Metrics;
 use crate::types::{NodeId, SlotSet, prefetch};
 

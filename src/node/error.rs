@@ -10,7 +10,7 @@ use super::message::{Reply, refusal_of};
 use crate::link::LinkError;
 use crate::membership::MembershipError;
 use crate::pubsub::{self, PublishError};
-use crate::replicas::{Refusal, Retry};
+use crate::replication_driver::{Refusal, Retry};
 use crate::runtime::BudgetExhausted;
 use crate::types::{Key, NodeId};
 

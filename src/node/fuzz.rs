@@ -6,8 +6,8 @@ use crate::commands::{Call, Program};
 use crate::gossip::live_identities;
 use crate::link::fuzz::{frame, frames};
 use crate::link::{Lane, Packet};
-use crate::replicas::{ControlMessage, DataMessage, Envelope};
 use crate::replication::{Epoch, Instance};
+use crate::replication_driver::{ControlMessage, DataMessage, Envelope};
 use crate::types::{Condition, ContentType, Key, NewValue, UnixMs, UptimeMs};
 
 /// Decodes the input as requests, as replies, and as a member list.

@@ -17,8 +17,8 @@ use super::error::{Failure, NodeError, unexpected};
 use super::message::{Found, Query, Reply, Request, SlotsReply};
 use super::scan::{self, Scanner};
 use crate::link::SILENCE_TIMEOUT;
-use crate::replicas::{Answer, Attempt, Replicas, Retry, Sink};
 use crate::replication::{Instance, streams};
+use crate::replication_driver::{Answer, Attempt, Replicas, Retry, Sink};
 use crate::types::{Database, Filter, Listing, Position, Scope, Slot, SlotSet};
 
 /// The page size for counting keys by scanning, when the per-database counters cannot be used.

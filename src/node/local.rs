@@ -5,7 +5,7 @@
 use lru::LruCache;
 
 use super::operation::{Operation, first_page};
-use crate::replicas::{Outcome, Refusal};
+use crate::replication_driver::{Outcome, Refusal};
 use crate::runtime::NodeClock;
 use crate::store::cost_of;
 use crate::types::{Entry, Key, Version};

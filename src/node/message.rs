@@ -19,10 +19,10 @@ pub use super::transaction::message::{CommitRequest, LockReply, LockRequest, Par
 use crate::link::{Carries, Lane, LinkReply, Message, Pool};
 pub use crate::membership::{Admission, Echo, Heartbeat, JoinResult, Unreachable};
 pub use crate::pubsub::{Batch, Census};
-pub use crate::replicas::{Attempt, Envelope, Refusal};
 use crate::replication::streams::{self, RequestId};
 use crate::replication::transaction::Step;
 use crate::replication::{Epoch, Instance};
+pub use crate::replication_driver::{Attempt, Envelope, Refusal};
 pub use crate::scripts::{Script, ScriptRequest};
 use crate::types::{Filter, Key, NodeId, Position, Scope, Slot, SlotSet, UnixMs, UptimeMs, wire};
 use crate::{membership, pubsub};

@@ -1,6 +1,6 @@
 //! Runs clients' requests on the cluster. Client protocols reach it only through [`Node`].
 //!
-//! No rule of replication lives here; see [`crate::replication`] for those, and [`crate::replicas`] for their driver.
+//! No rule of replication lives here; see [`crate::replication`] for those, and [`crate::replication_driver`] for their driver.
 //! Invariant: every attempt of a write has the same request ID, so the write is applied at most once.
 //!
 //! | module | responsibility |
@@ -45,5 +45,5 @@ pub use self::moves::Moves;
 pub use self::operation::{Done, Operation};
 pub use self::throttle::Turn;
 pub(crate) use self::transaction::{Stop, Transaction, TransactionLimits};
-pub use crate::replicas::{BATCH_OPERATIONS_MAX, Claim, Outcome};
 pub use crate::replication::transaction::Mode;
+pub use crate::replication_driver::{BATCH_OPERATIONS_MAX, Claim, Outcome};

@@ -12,7 +12,7 @@ use tracing::{info, warn};
 use super::error::NodeError;
 use super::message::Request;
 use crate::membership::{EventPayload, Membership, SyncReport};
-use crate::replicas::{Placement, Replicas};
+use crate::replication_driver::{Placement, Replicas};
 use crate::runtime::NodeClock;
 use crate::telemetry::{LogLimiter, Metrics};
 use crate::types::UptimeMs;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::commands::{Call, Flags, Page, Program};
 use crate::link::ItemSize;
-use crate::replicas::Outcome;
+use crate::replication_driver::Outcome;
 use crate::types::{Condition, Entry, Key, Kind, NewValue, NodeId, Slot, wire};
 
 /// An upper bound on the encoded size of the fixed-size fields of an operation or outcome.

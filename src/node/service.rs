@@ -10,7 +10,7 @@ use super::assembly::Node;
 use super::message::{Attempt, Attempts, Execute, Refusal, Reply, Request};
 use super::operation::{FIELDS_BYTES, Operation};
 use crate::link::{BatchLimits, FrameBudget, ItemSize, Service, ServiceReply};
-use crate::replicas::Outcome;
+use crate::replication_driver::Outcome;
 use crate::{membership, pubsub};
 
 impl Service for Node {

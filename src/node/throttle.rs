@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::error::NodeError;
 use crate::commands::{Abort, Allowance, Program, Replies, RunScript, Txn};
-use crate::replicas::Refusal;
+use crate::replication_driver::Refusal;
 use crate::runtime::{NodeClock, TimeQuota};
 use crate::types::{Elapsed, Version, splitmix};
 

@@ -15,7 +15,7 @@ use super::session::Detached;
 use crate::commands::{Abort, Call, Error, Invocation, Program, Reply};
 use crate::lua::{Execution, Request, Step, sha1};
 use crate::node::NodeError;
-use crate::replicas::Refusal;
+use crate::replication_driver::Refusal;
 use crate::runtime::SMALL_VALUE_BYTES;
 use crate::scripts::{Engine, JobError, Script};
 use crate::types::Key;

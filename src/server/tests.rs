@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use super::example::start_alone;
 use crate::commands::{Call, Invocation, Program, Reply, Rights};
 use crate::node::{Node, NodeError, Operation, Outcome};
-use crate::replicas::Shard;
+use crate::replication_driver::Shard;
 use crate::runtime::Threads;
 use crate::types::{Key, Slot};
 

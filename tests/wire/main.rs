@@ -12,7 +12,7 @@ use bincode::error::DecodeError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shoal::node::message::{Reply, Request};
-use shoal::replicas::{ControlMessage, DataMessage};
+use shoal::replication_driver::{ControlMessage, DataMessage};
 use shoal::types::UptimeMs;
 use shoal_link::Packet;
 use shoal_link::fuzz::{frame, frames};

@@ -20,9 +20,9 @@ use crate::link::into_batches;
 use crate::node::coordinator::{Backoff, Coordinator, FRAME_LIMITS};
 use crate::node::error::{Failure, NodeError, unexpected};
 use crate::node::message::{Attempts, Reply, Request};
-use crate::replicas::{Outcome, Retry};
 use crate::replication::Instance;
 use crate::replication::transaction::{Commit, CommitId, Step, Token, Verdict};
+use crate::replication_driver::{Outcome, Retry};
 use crate::runtime::run_to_completion;
 use crate::types::{Slot, is_injected, splitmix};
 

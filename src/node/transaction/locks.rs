@@ -14,10 +14,10 @@ use crate::node::coordinator::{Backoff, Coordinator};
 use crate::node::error::{Failure, NodeError, unexpected};
 use crate::node::message::{Reply, Request};
 use crate::node::operation::Operation;
-use crate::replicas::{Claim, OpenTransaction, Replicas, Retry};
 use crate::replication::timing::HEARTBEAT_MS;
 use crate::replication::transaction::{Grant, Locking, Mode};
 use crate::replication::{Instance, Row};
+use crate::replication_driver::{Claim, OpenTransaction, Replicas, Retry};
 use crate::types::{Key, Slot};
 
 /// The number of keys that are requested at once. It bounds the snapshots for which no memory is reserved yet.

@@ -10,9 +10,9 @@ use crate::link::ItemSize;
 use crate::node::executor::{Executor, collector};
 use crate::node::message::Attempts;
 use crate::node::operation::FIELDS_BYTES;
-use crate::replicas::{Answer, Claim, Refusal, Retry};
 use crate::replication::Epoch;
 use crate::replication::transaction::{CommitId, Grant, Step, Token, TransactionId};
+use crate::replication_driver::{Answer, Claim, Refusal, Retry};
 use crate::types::{Key, Slot};
 
 /// Asks a primary for locks.

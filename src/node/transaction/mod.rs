@@ -28,8 +28,8 @@ use super::operation::Operation;
 use super::throttle::Turn;
 use crate::commands::{Abort, Access, Call, Program, Replies, Reply, ReplySize, Workspace};
 use crate::link::BATCH_BYTES_MAX;
-use crate::replicas::{Claim, Outcome, Refusal};
 use crate::replication::transaction::Verdict;
+use crate::replication_driver::{Claim, Outcome, Refusal};
 use crate::runtime::{Account, MemoryPermit, SMALL_VALUE_BYTES, block_in_place};
 use crate::types::{Key, Scope, Slot};
 

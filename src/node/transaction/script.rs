@@ -14,8 +14,8 @@ use crate::node::error::NodeError;
 use crate::node::executor::Executor;
 use crate::node::operation::Operation;
 use crate::node::throttle::SHORT_TIME;
-use crate::replicas::Claim;
 use crate::replication::transaction::Mode;
+use crate::replication_driver::Claim;
 use crate::scripts::{JobError, LARGE_REPLY_BYTES};
 use crate::types::{Condition, Key, is_injected};
 
