@@ -19,7 +19,7 @@ use super::operation::{Operation, first_page};
 use super::throttle::Throttle;
 use crate::commands::{Context, Error, Flags, Program, Reply, ReplySize, RunScript, Txn, Write};
 use crate::lua::Vm;
-use crate::replication::streams;
+use crate::replication::logs;
 use crate::replication_driver::{Answer, Attempt, Evaluated, Outcome, Refusal, Replicas, Retry, Shard, Sink};
 use crate::runtime::{NodeClock, SMALL_VALUE_BYTES, block_in_place, spawn};
 use crate::scripts::Scripts;
@@ -46,7 +46,7 @@ pub(super) struct Executor {
 /// One attempt of one operation.
 struct Job {
     operation: Operation,
-    request: streams::Request,
+    request: logs::Request,
     deadline: Instant,
     answer: Answer,
 }

@@ -17,7 +17,7 @@ use super::error::{Failure, NodeError, unexpected};
 use super::message::{Found, Query, Reply, Request, SlotsReply};
 use super::scan::{self, Scanner};
 use crate::link::SILENCE_TIMEOUT;
-use crate::replication::{Instance, streams};
+use crate::replication::{Instance, logs};
 use crate::replication_driver::{Answer, Attempt, Replicas, Retry, Sink};
 use crate::types::{Database, Filter, Listing, Position, Scope, Slot, SlotSet};
 
@@ -154,7 +154,7 @@ impl Keyspace {
         }
     }
 
-    fn flush_slot(&self, request: streams::Request, scopes: Arc<[Scope]>, sink: Arc<dyn Sink>) {
+    fn flush_slot(&self, request: logs::Request, scopes: Arc<[Scope]>, sink: Arc<dyn Sink>) {
         let answer = Answer::new(sink, request.slot.index());
         self.replicas.when_free(request.slot, move |shard| shard.flush(request, scopes, answer));
     }

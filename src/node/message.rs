@@ -19,7 +19,7 @@ pub use super::transaction::message::{CommitRequest, LockReply, LockRequest, Par
 use crate::link::{Carries, Lane, LinkReply, Message, Pool};
 pub use crate::membership::{Admission, Echo, Heartbeat, JoinResult, Unreachable};
 pub use crate::pubsub::{Batch, Census};
-use crate::replication::streams::{self, RequestId};
+use crate::replication::logs::{self, RequestId};
 use crate::replication::transaction::Step;
 use crate::replication::{Epoch, Instance};
 pub use crate::replication_driver::{Attempt, Envelope, Refusal};
@@ -173,9 +173,9 @@ pub struct Origin {
 }
 
 impl Origin {
-    pub(super) fn request(self, slot: Slot, epoch: Epoch, number: u64) -> streams::Request {
+    pub(super) fn request(self, slot: Slot, epoch: Epoch, number: u64) -> logs::Request {
         let id = RequestId { coordinator: self.coordinator, number };
-        streams::Request { slot, epoch, id, watermark: self.watermark }
+        logs::Request { slot, epoch, id, watermark: self.watermark }
     }
 }
 

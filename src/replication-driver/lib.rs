@@ -6,7 +6,7 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | `shard` | reads and writes under one lock, and the outputs of `Streams` |
+//! | `shard` | reads and writes under one lock, and the outputs of `Logs` |
 //! | `control` | runs `Control` on the control thread |
 //! | `outbox` | one ordered stream of packets for each peer and lane |
 //! | `transfer`, `pieces` | digests and chunks, and their rate limit |

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use shoal_commands::Write;
 use shoal_link::BULK_BYTES;
-use shoal_replication::streams::{Change, Wire};
+use shoal_replication::logs::{Change, Wire};
 use shoal_replication::transaction::{Signal, TransactionId, Verdict};
-use shoal_replication::{Payload, control, streams};
+use shoal_replication::{Payload, control, logs};
 use shoal_types::{Delta, Entry, Key, Kind, Position, Scope, Slot, Splice, Version, splitmix};
 use smallvec::SmallVec;
 
@@ -35,17 +35,17 @@ pub enum ControlMessage {
 /// A message between shards.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum DataMessage {
-    /// For `Streams`.
-    Protocol(streams::Message<Cache>),
+    /// For `Logs`.
+    Protocol(logs::Message<Cache>),
     /// A client has read this key at the sender, so the receiver should not evict it.
     Used(Key),
     /// For a transaction that the receiver coordinates.
     Signal(Slot, TransactionId, Signal),
-    /// See [`streams::Input::Unlock`].
+    /// See [`logs::Input::Unlock`].
     Unlock(Slot, TransactionId),
-    /// See [`streams::Input::Open`]. It is for all shards.
+    /// See [`logs::Input::Open`]. It is for all shards.
     Open(Arc<[TransactionId]>),
-    /// See [`streams::Output::Poll`].
+    /// See [`logs::Output::Poll`].
     Poll,
     /// See [`Replicas::has_bulk_script`](crate::Replicas::has_bulk_script).
     BulkScript,
@@ -71,8 +71,8 @@ impl DataMessage {
             | DataMessage::Poll
             | DataMessage::BulkScript => None,
             DataMessage::Protocol(message) => match &message.body {
-                streams::Body::Evict(victim) => Some(&victim.key),
-                streams::Body::Append(record, _) => match &record.change {
+                logs::Body::Evict(victim) => Some(&victim.key),
+                logs::Body::Append(record, _) => match &record.change {
                     Change::Effects(Effects::Writes(effects)) => Some(&effects.first()?.key),
                     Change::Remove(victim) => Some(&victim.key),
                     Change::Prepare(intent) => Some(&intent.locks.first()?.0),

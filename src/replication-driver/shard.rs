@@ -1,6 +1,6 @@
-//! One shard of the store together with its [`Streams`]: reads, writes, and what the state machine asks for.
+//! One shard of the store together with its [`Logs`]: reads, writes, and what the state machine asks for.
 //!
-//! Invariant: between two calls on a [`Shard`], the store has every record. `Streams` knows of an eviction before a
+//! Invariant: between two calls on a [`Shard`], the store has every record. `Logs` knows of an eviction before a
 //! request, a scan or a learner finds the key missing.
 
 use std::collections::{BTreeMap, HashMap};
@@ -15,12 +15,12 @@ use serde::{Deserialize, Serialize};
 use shoal_commands::{Access, Snapshot, Write};
 use shoal_link::{BATCH_BYTES_MAX, Lane, Packet, PacketError};
 use shoal_replication::local::Command;
-use shoal_replication::streams::{self, Body, Change, Input, Output, Permit, Request, RequestId};
+use shoal_replication::logs::{self, Body, Change, Input, Output, Permit, Request, RequestId};
 use shoal_replication::timing::SILENCE_MS;
 use shoal_replication::transaction::{
     CommitId, Evidence, Grant, Intent, Mode, Step, Token, TransactionId, Verdict,
 };
-use shoal_replication::{Instance, Keys, Streams, WriteSet, control};
+use shoal_replication::{Instance, Keys, Logs, WriteSet, control};
 use shoal_runtime::SMALL_VALUE_BYTES;
 use shoal_store::{Dropped, ShardGuard, Sweep, cost_of};
 use shoal_types::{
@@ -61,7 +61,7 @@ pub(crate) struct Shards {
 }
 
 struct State {
-    streams: Streams<Cache>,
+    logs: Logs<Cache>,
     outputs: Vec<Output<Cache>>,
     dropped: Vec<Dropped>,
     /// The writes and barriers that wait for acknowledgments.
@@ -128,7 +128,7 @@ impl Shards {
             Mutex::new(State {
                 activated: vec![0; slots.len()].into(),
                 first_slot: slots.start,
-                streams: Streams::new(context.config, slots),
+                logs: Logs::new(context.config, slots),
                 outputs: Vec::new(),
                 dropped: Vec::new(),
                 answers: HashMap::default(),
@@ -210,7 +210,7 @@ impl Shards {
             let next = messages.as_slice()[..count].iter();
             let steps = next.clone().filter(|message| matches!(message, DataMessage::Protocol(_)));
             shard.prefetch(steps.clone().map(DataMessage::slot), next.filter_map(DataMessage::key));
-            steps.for_each(|step| shard.state.streams.prefetch_backlog(step.slot()));
+            steps.for_each(|step| shard.state.logs.prefetch_backlog(step.slot()));
             for message in messages.by_ref().take(count) {
                 match message {
                     DataMessage::Protocol(message) => shard.receive(from, message),
@@ -273,7 +273,7 @@ impl Shard<'_> {
         if self.store.has_deferred() {
             self.version(key);
         }
-        if self.state.streams.can_read(self.now, &self.shards.context.routes.read(), key.slot(), key) {
+        if self.state.logs.can_read(self.now, &self.shards.context.routes.read(), key.slot(), key) {
             Ok(self.get(key))
         } else {
             Err(self.not_serving(key.slot()))
@@ -282,7 +282,7 @@ impl Shard<'_> {
 
     /// Loads what the next operations need into the CPU's cache, so that their misses overlap.
     pub fn prefetch<'k>(&self, slots: impl Iterator<Item = Slot>, keys: impl Iterator<Item = &'k Key>) {
-        slots.for_each(|slot| self.state.streams.prefetch(slot));
+        slots.for_each(|slot| self.state.logs.prefetch(slot));
         self.store.prefetch(&SmallVec::<[_; MESSAGES_PER_LOCK]>::from_iter(keys));
     }
 
@@ -318,7 +318,7 @@ impl Shard<'_> {
     /// Any [`Retry`] but `Interrupted`.
     pub fn admit(&mut self, request: Request) -> Result<(Permit, Version), Retry> {
         let Context { routes, clock, .. } = &*self.shards.context;
-        let permit = self.state.streams.admit(self.now, &routes.read(), request);
+        let permit = self.state.logs.admit(self.now, &routes.read(), request);
         let permit = permit.map_err(|refusal| self.retry(request.slot, refusal))?;
         let wall = *self.wall.get_or_insert_with(|| clock.wall());
         let time = self.state.version_time.saturating_add(1).max(Version::first_at(wall).time());
@@ -353,7 +353,7 @@ impl Shard<'_> {
         let mut effects = SmallVec::with_capacity(writes.len());
         writes.drain(..).for_each(|write| effects.push(Effect::from(write)));
         let effects = if effects.is_empty() { None } else { Some(Effects::Writes(effects)) };
-        self.order(permit, streams::Write { keys, effects, adds_data, reply: Recorded(result) }, answer);
+        self.order(permit, logs::Write { keys, effects, adds_data, reply: Recorded(result) }, answer);
     }
 
     /// Deletes the keys of the request's slot that are in one of `scopes`.
@@ -362,11 +362,7 @@ impl Shard<'_> {
             Ok((permit, version)) => {
                 let effects = Some(Effects::Flush(scopes, version));
                 let reply = Recorded(Ok(Outcome::Miss));
-                self.order(
-                    permit,
-                    streams::Write { keys: Keys::All, effects, adds_data: false, reply },
-                    answer,
-                );
+                self.order(permit, logs::Write { keys: Keys::All, effects, adds_data: false, reply }, answer);
             }
             Err(retry) => answer.send(Err(retry)),
         }
@@ -378,7 +374,7 @@ impl Shard<'_> {
     /// # Errors
     /// [`Retry::NotServing`].
     pub fn validate(&self, slot: Slot, since: u64) -> Result<(), Retry> {
-        let is_valid = self.state.streams.is_primary(slot)
+        let is_valid = self.state.logs.is_primary(slot)
             && self.state.activated[slot.index() - self.state.first_slot] <= since
             && self.shards.context.routes.read().is_current(self.now, slot);
         if is_valid { Ok(()) } else { Err(self.not_serving(slot)) }
@@ -389,7 +385,7 @@ impl Shard<'_> {
         if let Err(retry) = self.validate(slot, since) {
             return answer.send(Err(retry));
         }
-        if self.store.has_deferred() && self.state.streams.backlog_bytes() > 2 * self.delete_bytes_max() {
+        if self.store.has_deferred() && self.state.logs.backlog_bytes() > 2 * self.delete_bytes_max() {
             return answer.send(Err(Retry::Busy));
         }
         self.report_evictions(slot);
@@ -397,7 +393,7 @@ impl Shard<'_> {
         state.last_barrier += 1;
         let id = RequestId { coordinator: Instance(0), number: state.last_barrier };
         if state
-            .streams
+            .logs
             .barrier(self.now, &self.shards.context.routes.read(), slot, id, &mut state.outputs)
             .is_ok()
         {
@@ -475,25 +471,25 @@ impl Shard<'_> {
             && !row.iter().flat_map(|row| row.isr.iter()).any(|member| outbox.is_too_large(*member, bytes))
     }
 
-    fn order(&mut self, permit: Permit, write: streams::Write<Cache>, answer: Answer) {
+    fn order(&mut self, permit: Permit, write: logs::Write<Cache>, answer: Answer) {
         let Request { id, slot, .. } = *permit.request();
-        let State { streams, outputs, answers, .. } = &mut *self.state;
+        let State { logs, outputs, answers, .. } = &mut *self.state;
         let ordered =
-            streams.write(self.now, &self.shards.context.routes.read(), permit.clone(), write, outputs);
+            logs.write(self.now, &self.shards.context.routes.read(), permit.clone(), write, outputs);
         match ordered {
             Ok(()) => _ = answers.insert((id, slot), answer),
-            Err(streams::Refusal::Full) => self.commit(permit, Refusal::OutOfMemory.into(), answer),
+            Err(logs::Refusal::Full) => self.commit(permit, Refusal::OutOfMemory.into(), answer),
             Err(refusal) => answer.send(Err(self.retry(slot, refusal))),
         }
         self.settle();
         self.computed.clear();
     }
 
-    fn retry(&self, slot: Slot, refusal: streams::Refusal) -> Retry {
+    fn retry(&self, slot: Slot, refusal: logs::Refusal) -> Retry {
         match refusal {
-            streams::Refusal::NotPrimary | streams::Refusal::Finished => self.not_serving(slot),
-            streams::Refusal::NoQuorum => Retry::NoQuorum,
-            streams::Refusal::Backlog | streams::Refusal::Full => Retry::Busy,
+            logs::Refusal::NotPrimary | logs::Refusal::Finished => self.not_serving(slot),
+            logs::Refusal::NoQuorum => Retry::NoQuorum,
+            logs::Refusal::Backlog | logs::Refusal::Full => Retry::Busy,
         }
     }
 
@@ -513,15 +509,15 @@ impl Shard<'_> {
         mut keys: impl Iterator<Item = &'k Key>,
         is_write: bool,
     ) -> Result<(), Refusal> {
-        let streams = &self.state.streams;
-        if !streams.has_locks() {
+        let logs = &self.state.logs;
+        if !logs.has_locks() {
             return Ok(());
         }
         let locked = keys.find(|key| {
             if is_write {
-                streams.blocks_write(key)
+                logs.blocks_write(key)
             } else {
-                streams.blocks_read(&self.shards.context.routes.read(), key)
+                logs.blocks_read(&self.shards.context.routes.read(), key)
             }
         });
         locked.map_or(Ok(()), |key| Err(Refusal::Locked(key.clone())))
@@ -552,7 +548,7 @@ impl Shard<'_> {
     ) -> Result<Grant<Key>, Retry> {
         let slot = claims[0].key.slot();
         let state = &mut *self.state;
-        let grant = state.streams.lock(
+        let grant = state.logs.lock(
             &self.shards.context.routes.read(),
             slot,
             id,
@@ -572,21 +568,21 @@ impl Shard<'_> {
         grant.map_err(|refusal| self.retry(slot, refusal))
     }
 
-    /// See [`Streams::confirm`].
+    /// See [`Logs::confirm`].
     pub fn confirm(&mut self, slot: Slot, id: TransactionId, token: Option<Token>, answer: Answer) {
         let state = &mut *self.state;
         let has_lasted =
-            state.streams.confirm(&self.shards.context.routes.read(), slot, id, token, &mut state.outputs);
+            state.logs.confirm(&self.shards.context.routes.read(), slot, id, token, &mut state.outputs);
         self.settle();
         let verdict = Ok(Outcome::Verdict(if has_lasted { Verdict::Committed } else { Verdict::Aborted }));
-        if has_lasted && !self.state.streams.is_settled(self.now, &self.shards.context.routes.read(), slot) {
+        if has_lasted && !self.state.logs.is_settled(self.now, &self.shards.context.routes.read(), slot) {
             self.barrier(slot, u64::MAX, answer.holding(verdict));
         } else {
             answer.send(Ok(verdict));
         }
     }
 
-    /// See [`Streams::prepare`]. After a refusal, the transaction must abort.
+    /// See [`Logs::prepare`]. After a refusal, the transaction must abort.
     pub fn prepare(
         &mut self,
         request: Request,
@@ -607,23 +603,22 @@ impl Shard<'_> {
             Ok(Some(intent)) => intent,
             failed => return answer.send(Ok(failed.map(|_| Outcome::Verdict(Verdict::Aborted)))),
         };
-        let State { streams, outputs, .. } = &mut *self.state;
+        let State { logs, outputs, .. } = &mut *self.state;
         let evidence = Evidence { token, has_same_versions };
         let ordered =
-            streams.prepare(self.now, &self.shards.context.routes.read(), permit, intent, evidence, outputs);
+            logs.prepare(self.now, &self.shards.context.routes.read(), permit, intent, evidence, outputs);
         self.await_verdict(request, ordered, answer);
     }
 
-    /// See [`Streams::end`].
+    /// See [`Logs::end`].
     pub fn end(&mut self, request: Request, commit: &CommitId, step: Step, answer: Answer) {
-        let State { streams, outputs, .. } = &mut *self.state;
-        let ordered =
-            streams.end(self.now, &self.shards.context.routes.read(), request, commit, step, outputs);
+        let State { logs, outputs, .. } = &mut *self.state;
+        let ordered = logs.end(self.now, &self.shards.context.routes.read(), request, commit, step, outputs);
         self.await_verdict(request, ordered, answer);
     }
 
     pub(crate) fn lock_bytes(&self) -> usize {
-        self.state.streams.lock_bytes()
+        self.state.logs.lock_bytes()
     }
 
     /// Returns `None` if the base of a delta is gone.
@@ -671,12 +666,12 @@ impl Shard<'_> {
     fn await_verdict(
         &mut self,
         Request { id, slot, .. }: Request,
-        ordered: Result<(), streams::Refusal>,
+        ordered: Result<(), logs::Refusal>,
         answer: Answer,
     ) {
         match ordered {
             Ok(()) => _ = self.state.answers.insert((id, slot), answer),
-            Err(streams::Refusal::Full) => answer.send(Ok(Err(Refusal::OutOfMemory))),
+            Err(logs::Refusal::Full) => answer.send(Ok(Err(Refusal::OutOfMemory))),
             Err(refusal) => answer.send(Err(self.retry(slot, refusal))),
         }
         self.settle();
@@ -702,7 +697,7 @@ impl Shard<'_> {
         // A backlog that clients keep long must not defer evictions forever.
         self.store.recall_some();
         self.settle();
-        let spare = if self.state.streams.is_idle() {
+        let spare = if self.state.logs.is_idle() {
             SPARE_OUTPUTS
         } else {
             self.step(Input::Tick);
@@ -710,11 +705,11 @@ impl Shard<'_> {
         };
         self.state.answers.shrink_to(spare);
         let Context { view, config, routes, .. } = &*self.shards.context;
-        let State { prefixes, streams, .. } = &mut *self.state;
-        prefixes.retain(|key| streams.has_replica(key.slot()) && !routes.read().is_serving(key.slot()));
+        let State { prefixes, logs, .. } = &mut *self.state;
+        prefixes.retain(|key| logs.has_replica(key.slot()) && !routes.read().is_serving(key.slot()));
         self.store.set_partial(prefixes.memory_bytes());
         for slot in mem::take(&mut self.state.released).iter() {
-            match (self.state.streams.has_replica(slot), view.load().owners(slot).contains(&config.me)) {
+            match (self.state.logs.has_replica(slot), view.load().owners(slot).contains(&config.me)) {
                 (true, _) => {}
                 (false, true) if !self.shards.memory.is_exhausted() => self.state.released.insert(slot),
                 (false, _) => self.store.clear(slot),
@@ -751,7 +746,7 @@ impl Shard<'_> {
         cost
     }
 
-    fn receive(&mut self, from: Instance, mut message: streams::Message<Cache>) {
+    fn receive(&mut self, from: Instance, mut message: logs::Message<Cache>) {
         if let Body::Chunk(chunk, _) = &mut message.body {
             if !self.shards.memory.admits(chunk, &self.store, self.now) {
                 return;
@@ -776,7 +771,7 @@ impl Shard<'_> {
             self.state.activated[index] = self.shards.activations.fetch_add(1, Relaxed) + 1;
         }
         self.step(Input::Command(slot, command));
-        self.store.set_primary(slot, self.state.streams.is_primary(slot));
+        self.store.set_primary(slot, self.state.logs.is_primary(slot));
     }
 
     /// Each delete is a record, and clients need room for theirs.
@@ -785,7 +780,7 @@ impl Shard<'_> {
     }
 
     fn has_room_for_deletes(&self) -> bool {
-        self.state.streams.backlog_bytes() <= self.delete_bytes_max()
+        self.state.logs.backlog_bytes() <= self.delete_bytes_max()
     }
 
     /// Reports the evictions that the store has deferred in a slot.
@@ -801,7 +796,7 @@ impl Shard<'_> {
 
     fn feed(&mut self, input: Input<Cache>) {
         let state = &mut *self.state;
-        state.streams.step(input, &mut state.outputs);
+        state.logs.step(input, &mut state.outputs);
     }
 
     /// Carries out the outputs, and reports the evictions that they cause, until there are no more of either.
@@ -816,13 +811,13 @@ impl Shard<'_> {
             if self.store.has_deferred() && self.has_room_for_deletes() && !is_injected("late-evictions") {
                 self.store.recall_some();
             }
-            let State { streams, outputs, dropped, .. } = &mut *self.state;
+            let State { logs, outputs, dropped, .. } = &mut *self.state;
             self.store.take_dropped(dropped);
             if dropped.is_empty() {
-                return self.store.set_reserved(streams.reserved_bytes());
+                return self.store.set_reserved(logs.reserved_bytes());
             }
             for Dropped { key, version, idle_ms } in dropped.drain(..) {
-                streams.step(Input::Evicted(key.slot(), Victim { key, version, idle_ms }), outputs);
+                logs.step(Input::Evicted(key.slot(), Victim { key, version, idle_ms }), outputs);
             }
         }
     }
@@ -831,7 +826,7 @@ impl Shard<'_> {
         let context = &*self.shards.context;
         match output {
             Output::Send(to, lane, message) => {
-                let lane = if lane == streams::Lane::Small { Lane::Requests } else { Lane::Replication };
+                let lane = if lane == logs::Lane::Small { Lane::Requests } else { Lane::Replication };
                 if self.is_eviction || matches!(message.body, Body::Evict(_)) {
                     context.outbox.piggyback(to, lane, &DataMessage::Protocol(message));
                 } else {

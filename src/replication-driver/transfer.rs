@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use shoal_link::Lane;
 use shoal_replication::Instance;
 use shoal_replication::control::{Input, Memory};
-use shoal_replication::streams::{Chunk, Cursor};
+use shoal_replication::logs::{Chunk, Cursor};
 use shoal_store::{EvictionPolicy, Listed, ShardGuard, cost_of};
 use shoal_types::{Kind, Moment, Position, Slot, UptimeMs, is_injected};
 use tokio::sync::mpsc::UnboundedReceiver;

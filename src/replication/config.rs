@@ -1,5 +1,5 @@
 //! The settings and bounds of one node. [`Control`](crate::Control), [`Routes`](crate::Routes) and every
-//! [`Streams`](crate::Streams) of a node get the same ones.
+//! [`Logs`](crate::Logs) of a node get the same ones.
 
 use std::num::NonZeroU8;
 

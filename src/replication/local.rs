@@ -1,4 +1,4 @@
-//! The messages between the [`Control`](crate::Control) of a node and its [`Streams`](crate::Streams).
+//! The messages between the [`Control`](crate::Control) of a node and its [`Logs`](crate::Logs).
 //!
 //! The driver only carries them. Invariant: between `Control` and one shard, they may be late, but they are never
 //! lost or reordered.

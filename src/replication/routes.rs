@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use shoal_types::{Slot, UptimeMs, prefetch, splitmix};
 
-use crate::streams::Refusal;
+use crate::logs::Refusal;
 use crate::{Condition, Config, Instance, Row};
 
 /// [`Routes::recent`] has one place for this many slots. A cluster of 40 has 1560 distinct ISRs.
@@ -98,7 +98,7 @@ impl Routes {
     }
 
     /// Returns whether this node's replica has every acknowledged write. To read a key, use
-    /// [`Streams::can_read`](crate::Streams::can_read), which also knows about the log and evictions.
+    /// [`Logs::can_read`](crate::Logs::can_read), which also knows about the log and evictions.
     pub fn is_current(&self, now: UptimeMs, slot: Slot) -> bool {
         let (Some(row), Access::Read | Access::Write) = &self.slots[slot.index()] else { return false };
         let needs_all = self.config.has(Condition::LeaseFromAll) || row.primary() == self.config.me;

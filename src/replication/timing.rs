@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The interval between two leases to one node, two polls, two retransmissions, and two ticks of
-/// [`Streams`](crate::Streams).
+/// [`Logs`](crate::Logs).
 pub const HEARTBEAT_MS: u64 = 200;
 
 /// How long a lease lasts, from the holder's timestamp that it echoes.

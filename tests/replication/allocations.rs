@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 use std::num::NonZeroU8;
 use std::sync::Arc;
 
-use shoal_replication::streams::{Request, RequestId, Write};
+use shoal_replication::logs::{Request, RequestId, Write};
 use shoal_replication::timing::HEARTBEAT_MS;
 use shoal_replication::transaction::Verdict;
 use shoal_replication::{
-    Config, Control, Instance, Keys, Payload, Routes, Status, Streams, View, control, streams,
+    Config, Control, Instance, Keys, Logs, Payload, Routes, Status, View, control, logs,
 };
 use shoal_types::{Slot, UptimeMs};
 
@@ -37,19 +37,19 @@ struct Cluster {
     nodes: Vec<Node>,
     inputs: VecDeque<(Instance, Input)>,
     control_outputs: Vec<control::Output>,
-    shard_outputs: Vec<streams::Output<Empty>>,
+    shard_outputs: Vec<logs::Output<Empty>>,
     replies: u64,
 }
 
 struct Node {
     control: Control,
     routes: Routes,
-    shard: Streams<Empty>,
+    shard: Logs<Empty>,
 }
 
 enum Input {
     Control(control::Input),
-    Shard(streams::Input<Empty>),
+    Shard(logs::Input<Empty>),
 }
 
 impl Cluster {
@@ -68,7 +68,7 @@ impl Cluster {
         for me in owners {
             let config = Config { slots: SLOTS.into(), ..Config::new(me, copies) };
             let control = Control::new(config, cluster.now, view.clone(), &mut cluster.control_outputs);
-            let shard = Streams::new(config, 0..config.slots);
+            let shard = Logs::new(config, 0..config.slots);
             cluster.nodes.push(Node { control, routes: Routes::new(config), shard });
             cluster.flush_control(me);
         }
@@ -82,7 +82,7 @@ impl Cluster {
             self.now = self.now + HEARTBEAT_MS;
             for node in (0..self.nodes.len() as u64).map(Instance) {
                 self.inputs.push_back((node, Input::Control(control::Input::Tick)));
-                self.inputs.push_back((node, Input::Shard(streams::Input::Tick)));
+                self.inputs.push_back((node, Input::Shard(logs::Input::Tick)));
             }
             self.deliver();
         }
@@ -102,7 +102,7 @@ impl Cluster {
             shard.write(self.now, routes, permit, write, &mut self.shard_outputs).expect("no refusal");
         }
         self.flush_shard(Instance(0));
-        self.inputs.push_back((Instance(0), Input::Shard(streams::Input::Tick)));
+        self.inputs.push_back((Instance(0), Input::Shard(logs::Input::Tick)));
         self.deliver();
         assert_eq!(self.replies, watermark + PIPELINE);
     }
@@ -126,27 +126,27 @@ impl Cluster {
             match output {
                 Output::Send(to, message) => send(to, Input::Control(control::Input::Message(me, message))),
                 Output::Command(slot, command) => {
-                    send(me, Input::Shard(streams::Input::Command(slot, command)));
+                    send(me, Input::Shard(logs::Input::Command(slot, command)));
                 }
-                Output::Notify(notice) => send(me, Input::Shard(streams::Input::Notice(notice))),
+                Output::Notify(notice) => send(me, Input::Shard(logs::Input::Notice(notice))),
                 Output::Publish(update) => self.nodes[me.0 as usize].routes.apply(update),
             }
         }
     }
 
     fn flush_shard(&mut self, me: Instance) {
-        use streams::Output;
+        use logs::Output;
         let mut send = |to, input| self.inputs.push_back((to, input));
         for output in self.shard_outputs.drain(..) {
             match output {
-                Output::Send(to, _, message) => send(to, Input::Shard(streams::Input::Message(me, message))),
+                Output::Send(to, _, message) => send(to, Input::Shard(logs::Input::Message(me, message))),
                 Output::Event(slot, event) => send(me, Input::Control(control::Input::Event(slot, event))),
                 Output::Digest(slot, cursor) => {
-                    send(me, Input::Shard(streams::Input::Digest(slot, cursor, ())));
+                    send(me, Input::Shard(logs::Input::Digest(slot, cursor, ())));
                 }
                 Output::ReadChunk(slot, learner, cursor, ()) => {
-                    let chunk = streams::Chunk { cursor, next: None, entries: () };
-                    send(me, Input::Shard(streams::Input::Chunk(slot, learner, chunk)));
+                    let chunk = logs::Chunk { cursor, next: None, entries: () };
+                    send(me, Input::Shard(logs::Input::Chunk(slot, learner, chunk)));
                 }
                 Output::Reply(..) => self.replies += 1,
                 _ => {}
@@ -171,7 +171,7 @@ impl Payload for Empty {
         std::iter::empty()
     }
 
-    fn trim((): &mut (), _: &streams::Change<Empty>) {}
+    fn trim((): &mut (), _: &logs::Change<Empty>) {}
 
     fn reply_of(_: Verdict) {}
 

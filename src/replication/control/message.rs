@@ -104,7 +104,7 @@ pub enum Step {
     Promise(Promise),
     /// The receiver has the best replica, so it should call the next election.
     Yield,
-    /// The answer to [`Body::Start`](crate::streams::Body::Start).
+    /// The answer to [`Body::Start`](crate::logs::Body::Start).
     Started,
     /// The ISR of the new row. If the receiver's promise was not counted, it also gets the epochs that the row
     /// is known to descend from.

@@ -37,13 +37,13 @@ pub struct Commit {
 /// A request of a [`Commit`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Step {
-    /// See [`Streams::confirm`](crate::Streams::confirm).
+    /// See [`Logs::confirm`](crate::Logs::confirm).
     Confirm,
-    /// See [`Streams::prepare`](crate::Streams::prepare).
+    /// See [`Logs::prepare`](crate::Logs::prepare).
     Prepare,
     /// `End` at the home slot, whose answer is the decision.
     Decide(Verdict),
-    /// See [`Streams::end`](crate::Streams::end).
+    /// See [`Logs::end`](crate::Logs::end).
     End(Verdict),
 }
 

@@ -7,7 +7,7 @@ use shoal_types::Slot;
 use smallvec::SmallVec;
 
 pub use self::coordinator::{Commit, Locking, Step};
-use crate::streams::{Request, RequestId, Wire};
+use crate::logs::{Request, RequestId, Wire};
 use crate::{Epoch, Instance, Keys, Payload};
 
 /// One attempt of a transaction. The order is the priority: the oldest comes first.

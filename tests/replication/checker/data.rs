@@ -2,7 +2,7 @@
 //!
 //! Beside its value, each key carries the evidence that the invariants need. The protocol never sees it.
 
-use shoal_replication::streams::{Change, Chunk, Cursor, Record, Write};
+use shoal_replication::logs::{Change, Chunk, Cursor, Record, Write};
 use shoal_replication::transaction::{CommitId, Intent, Mode, Verdict};
 use shoal_replication::{Keys, Payload, Position};
 use shoal_types::Slot;

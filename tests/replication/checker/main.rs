@@ -28,7 +28,7 @@ use std::sync::Mutex;
 use std::time::Instant;
 use std::{env, fs, thread};
 
-use shoal_replication::streams::{Request, RequestId};
+use shoal_replication::logs::{Request, RequestId};
 use shoal_replication::{Condition, History, Instance};
 
 use self::action::Action;

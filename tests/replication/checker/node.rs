@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use shoal_replication::streams::{self, Permit, Request, RequestId, Write};
+use shoal_replication::logs::{self, Permit, Request, RequestId, Write};
 use shoal_replication::transaction::{Commit, CommitId, Evidence, Step, TransactionId, Verdict};
-use shoal_replication::{Config, Control, Instance, Routes, Streams, View, control};
+use shoal_replication::{Config, Control, Instance, Logs, Routes, View, control};
 use shoal_types::{Slot, UptimeMs};
 
 use crate::data::{self, INITIAL, Reply, Store, slot_of};
@@ -18,7 +18,7 @@ pub(crate) struct Node {
     pub(crate) view: Arc<View>,
     pub(crate) control: Control,
     pub(crate) routes: Routes,
-    pub(crate) shards: Vec<Streams<Store>>,
+    pub(crate) shards: Vec<Logs<Store>>,
     pub(crate) store: Store,
     /// What each scan that waits for its barrier has seen, oldest first.
     scans: Vec<(u64, Reply)>,
@@ -37,7 +37,7 @@ pub(crate) struct Io {
     /// The unanswered polls, each with its sender and its coordinator.
     pub(crate) polls: BTreeSet<(Instance, Instance)>,
     control: Vec<control::Output>,
-    streams: Vec<streams::Output<Store>>,
+    logs: Vec<logs::Output<Store>>,
 }
 
 impl Node {
@@ -48,9 +48,7 @@ impl Node {
             control: Control::new(config, io.now, view.clone(), &mut io.control),
             view,
             routes: Routes::new(config),
-            shards: (0..shards)
-                .map(|shard| Streams::new(config, shard * width..(shard + 1) * width))
-                .collect(),
+            shards: (0..shards).map(|shard| Logs::new(config, shard * width..(shard + 1) * width)).collect(),
             store: Store::default(),
             scans: Vec::new(),
             unanswered: 0,
@@ -82,7 +80,7 @@ impl Node {
         self.step_control(io, control::Input::Tick);
         for shard in 0..self.shards.len() {
             if !self.shards[shard].is_idle() {
-                self.step_shard(io, shard, streams::Input::Tick);
+                self.step_shard(io, shard, logs::Input::Tick);
             }
         }
     }
@@ -91,21 +89,21 @@ impl Node {
         match content {
             Content::Control(message) => self.step_control(io, control::Input::Message(from, message)),
             Content::Event(slot, event) => self.step_control(io, control::Input::Event(slot, event)),
-            Content::Stream(message) => {
-                self.step_slot(io, message.slot, streams::Input::Message(from, message));
+            Content::Log(message) => {
+                self.step_slot(io, message.slot, logs::Input::Message(from, message));
             }
             Content::Command(slot, command) => {
-                self.step_slot(io, slot, streams::Input::Command(slot, command));
+                self.step_slot(io, slot, logs::Input::Command(slot, command));
             }
             Content::Notice(notice) => {
                 (0..self.shards.len())
-                    .for_each(|shard| self.step_shard(io, shard, streams::Input::Notice(notice.clone())));
+                    .for_each(|shard| self.step_shard(io, shard, logs::Input::Notice(notice.clone())));
             }
             Content::ReadChunk(slot, to, cursor, digest) => {
                 self.step_slot(
                     io,
                     slot,
-                    streams::Input::Chunk(slot, to, self.store.chunk(slot, cursor, digest)),
+                    logs::Input::Chunk(slot, to, self.store.chunk(slot, cursor, digest)),
                 );
             }
             Content::Ask(ask) => self.serve(io, from, ask),
@@ -125,7 +123,7 @@ impl Node {
 
     pub(crate) fn write(&mut self, io: &mut Io, slot: Slot, permit: Permit, write: Write<Store>) {
         let shard = self.shard_of(slot);
-        if self.shards[shard].write(io.now, &self.routes, permit, write, &mut io.streams).is_ok() {
+        if self.shards[shard].write(io.now, &self.routes, permit, write, &mut io.logs).is_ok() {
             self.unanswered += 1;
             self.drain_shard(io, shard);
         }
@@ -138,8 +136,7 @@ impl Node {
 
     pub(crate) fn scan(&mut self, io: &mut Io, request: Request, seen: Reply) {
         let shard = self.shard_of(request.slot);
-        if self.shards[shard].barrier(io.now, &self.routes, request.slot, request.id, &mut io.streams).is_ok()
-        {
+        if self.shards[shard].barrier(io.now, &self.routes, request.slot, request.id, &mut io.logs).is_ok() {
             self.unanswered += 1;
             self.scans.push((request.id.number, seen));
             self.drain_shard(io, shard);
@@ -148,12 +145,12 @@ impl Node {
 
     pub(crate) fn evict(&mut self, io: &mut Io, key: u8) {
         self.store.evict(key);
-        self.step_slot(io, slot_of(key), streams::Input::Evicted(slot_of(key), key));
+        self.step_slot(io, slot_of(key), logs::Input::Evicted(slot_of(key), key));
     }
 
     /// The entry's time is up on this node's clock, though perhaps not on the primary's.
     pub(crate) fn expire(&mut self, io: &mut Io, key: u8) {
-        self.step_slot(io, slot_of(key), streams::Input::Remove(slot_of(key), key));
+        self.step_slot(io, slot_of(key), logs::Input::Remove(slot_of(key), key));
     }
 
     pub(crate) fn step_control(&mut self, io: &mut Io, input: control::Input) {
@@ -173,13 +170,12 @@ impl Node {
     }
 
     pub(crate) fn renew(&mut self, io: &mut Io, open: &Arc<[TransactionId]>) {
-        (0..self.shards.len())
-            .for_each(|shard| self.step_shard(io, shard, streams::Input::Open(open.clone())));
+        (0..self.shards.len()).for_each(|shard| self.step_shard(io, shard, logs::Input::Open(open.clone())));
     }
 
     fn serve(&mut self, io: &mut Io, from: Instance, ask: Ask) {
         match ask {
-            Ask::Unlock(id, slot) => self.step_slot(io, slot, streams::Input::Unlock(slot, id)),
+            Ask::Unlock(id, slot) => self.step_slot(io, slot, logs::Input::Unlock(slot, id)),
             Ask::Lock(id, key, mode) => {
                 let shard = self.shard_of(slot_of(key));
                 if let Ok(grant) = self.shards[shard].lock(
@@ -187,7 +183,7 @@ impl Node {
                     slot_of(key),
                     id,
                     [(&key, mode)].into_iter(),
-                    &mut io.streams,
+                    &mut io.logs,
                 ) {
                     let content = Content::Tell(id, Tell::Grant(key, grant, self.store.entry(key)));
                     io.sent.push_back(Packet { from: self.me, to: from, content });
@@ -217,25 +213,18 @@ impl Node {
         let shard = &mut shards[shard];
         let accepted = match (step, sender) {
             (Step::Decide(_) | Step::End(_), _) => {
-                shard.end(io.now, routes, request, &commit, step, &mut io.streams)
+                shard.end(io.now, routes, request, &commit, step, &mut io.logs)
             }
             (Step::Prepare, Sender::Coordinator(key, read, token)) => {
                 let evidence =
                     Evidence { token, has_same_versions: store.entry(key).digest() == read.digest() };
                 let permit = shard.admit(io.now, routes, request).ok()?;
-                shard.prepare(
-                    io.now,
-                    routes,
-                    permit,
-                    data::intent(commit, key, read),
-                    evidence,
-                    &mut io.streams,
-                )
+                shard.prepare(io.now, routes, permit, data::intent(commit, key, read), evidence, &mut io.logs)
             }
             (_, Sender::Coordinator(.., token))
-                if shard.confirm(routes, slot, commit.id, token, &mut io.streams) =>
+                if shard.confirm(routes, slot, commit.id, token, &mut io.logs) =>
             {
-                shard.barrier(io.now, routes, slot, request.id, &mut io.streams)
+                shard.barrier(io.now, routes, slot, request.id, &mut io.logs)
             }
             _ => {
                 let content = Content::Tell(commit.id, Tell::Verdict(step, slot, Verdict::Aborted));
@@ -274,25 +263,25 @@ impl Node {
         Some(Packet { from: self.me, to, content })
     }
 
-    fn step_slot(&mut self, io: &mut Io, slot: Slot, input: streams::Input<Store>) {
+    fn step_slot(&mut self, io: &mut Io, slot: Slot, input: logs::Input<Store>) {
         self.step_shard(io, self.shard_of(slot), input);
     }
 
-    fn step_shard(&mut self, io: &mut Io, shard: usize, input: streams::Input<Store>) {
-        self.shards[shard].step(input, &mut io.streams);
+    fn step_shard(&mut self, io: &mut Io, shard: usize, input: logs::Input<Store>) {
+        self.shards[shard].step(input, &mut io.logs);
         self.drain_shard(io, shard);
     }
 
     fn drain_shard(&mut self, io: &mut Io, shard: usize) {
-        use streams::{Input, Output};
+        use logs::{Input, Output};
         let me = self.me;
         let mut answers = Vec::new();
-        for output in io.streams.drain(..) {
+        for output in io.logs.drain(..) {
             self.unanswered -=
                 usize::from(matches!(output, Output::Reply(..) | Output::Passed(..) | Output::Retry(..)));
             let mut send = |to, content| io.sent.push_back(Packet { from: me, to, content });
             match output {
-                Output::Send(to, _, message) => send(to, Content::Stream(message)),
+                Output::Send(to, _, message) => send(to, Content::Log(message)),
                 Output::Event(slot, event) => send(me, Content::Event(slot, event)),
                 Output::Apply(slot, record) => self.store.apply(slot, &record),
                 Output::Signal(slot, id, signal) => send(me, Content::Tell(id, Tell::Signal(slot, signal))),

@@ -3,7 +3,7 @@
 use shoal_replication::Instance;
 use shoal_replication::control::{self, Step};
 use shoal_replication::local::{Command, Event, Notice};
-use shoal_replication::streams::{self, Body, Cursor, Permit, Request};
+use shoal_replication::logs::{self, Body, Cursor, Permit, Request};
 use shoal_replication::transaction::{self, CommitId, TransactionId, Verdict};
 use shoal_types::Slot;
 
@@ -29,7 +29,7 @@ pub(crate) struct Packet {
 #[derive(Clone, Debug, Hash)]
 pub(crate) enum Content {
     Control(control::Message),
-    Stream(streams::Message<Store>),
+    Log(logs::Message<Store>),
     Command(Slot, Command),
     Notice(Notice),
     Event(Slot, Event),
@@ -87,7 +87,7 @@ impl Content {
                 Step::Abstain => "Abstain",
                 Step::Report => "Report",
             },
-            Content::Stream(message) => match message.body {
+            Content::Log(message) => match message.body {
                 Body::Append(..) => "Append",
                 Body::Ack(_) => "Ack",
                 Body::Resend(_) => "Resend",

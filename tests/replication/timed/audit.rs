@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use shoal_replication::control::Message;
 use shoal_replication::timing::{HEARTBEAT_MS, SILENCE_MS};
-use shoal_replication::{Instance, Streams};
+use shoal_replication::{Instance, Logs};
 use shoal_types::Slot;
 
 use crate::network::{Frame, Packet};
@@ -47,7 +47,7 @@ fn assert_idle(run: &mut Run) {
         run.wait(1);
         for node in run.cluster.nodes() {
             assert!(node.control.is_idle());
-            assert!(node.shards.iter().all(Streams::is_idle));
+            assert!(node.shards.iter().all(Logs::is_idle));
         }
     }
     let packets = run.cluster.world.network.capture.take().unwrap_or_default();

@@ -3,7 +3,7 @@
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use shoal_replication::Epoch;
-use shoal_replication::streams::RequestId;
+use shoal_replication::logs::RequestId;
 
 use crate::cluster::Cluster;
 use crate::coordinator::Operation;

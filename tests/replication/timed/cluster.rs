@@ -9,7 +9,7 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use shoal_replication::control::Input;
-use shoal_replication::streams::RequestId;
+use shoal_replication::logs::RequestId;
 use shoal_replication::timing::HEARTBEAT_MS;
 use shoal_replication::{Config, Instance, Status, View};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use shoal_replication::streams::{Refusal, Request, RequestId};
+use shoal_replication::logs::{Refusal, Request, RequestId};
 use shoal_replication::{Instance, Routes, Row};
 use shoal_types::Slot;
 

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use shoal_replication::control::{self, Message, Step};
-use shoal_replication::streams::{self, Change};
+use shoal_replication::logs::{self, Change};
 use shoal_replication::{Access, Epoch, Instance, Routes, Row, Update};
 use shoal_types::Slot;
 
@@ -81,10 +81,10 @@ impl Monitor {
         }
     }
 
-    pub(crate) fn on_shard_output(&mut self, now: Ms, output: &streams::Output<Store>) {
+    pub(crate) fn on_shard_output(&mut self, now: Ms, output: &logs::Output<Store>) {
         match output {
-            streams::Output::Install(..) => self.report.last_transfer = now,
-            streams::Output::Apply(_, record) if matches!(record.change, Change::None) => {
+            logs::Output::Install(..) => self.report.last_transfer = now,
+            logs::Output::Apply(_, record) if matches!(record.change, Change::None) => {
                 self.report.replays += 1;
             }
             _ => {}

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::mem;
 
-use shoal_replication::streams::{self, Lane, Request};
+use shoal_replication::logs::{self, Lane, Request};
 use shoal_replication::{Instance, control};
 
 use crate::coordinator::{Answer, Operation};
@@ -24,7 +24,7 @@ pub(crate) struct Packet {
 #[derive(Clone, Debug)]
 pub(crate) enum Frame {
     Control(control::Message),
-    Stream(Lane, streams::Message<Store>),
+    Log(Lane, logs::Message<Store>),
     Execute(Request, Operation),
     /// The answer to the request with this number.
     Answer(u64, Answer),
@@ -74,7 +74,7 @@ impl Network {
         match (self.fault(host_of(packet.from), host_of(packet.to)), &packet.frame) {
             (Some(Fault::Drop), _) => {}
             (Some(Fault::HoldData), Frame::Control(_)) => self.enqueue(now, packet),
-            (Some(Fault::HoldBulk), Frame::Stream(Lane::Bulk, _))
+            (Some(Fault::HoldBulk), Frame::Log(Lane::Bulk, _))
             | (Some(Fault::Hold | Fault::HoldData | Fault::Relay | Fault::Delay(_)), _) => {
                 self.held.push_back((now, packet));
             }

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::sync::Arc;
 
-use shoal_replication::streams::{Cursor, Refusal, Request, RequestId};
+use shoal_replication::logs::{Cursor, Refusal, Request, RequestId};
 use shoal_replication::timing::HEARTBEAT_MS;
-use shoal_replication::{Config, Control, Instance, Routes, Streams, Update, View, control, streams};
+use shoal_replication::{Config, Control, Instance, Logs, Routes, Update, View, control, logs};
 use shoal_types::{Slot, UptimeMs};
 
 use crate::coordinator::{Coordinator, Operation, Outcome};
@@ -20,13 +20,13 @@ pub(crate) struct Node {
     pub(crate) me: Instance,
     pub(crate) control: Control,
     pub(crate) routes: Routes,
-    pub(crate) shards: Vec<Streams<Store>>,
+    pub(crate) shards: Vec<Logs<Store>>,
     pub(crate) store: Store,
     pub(crate) coordinator: Coordinator,
     /// What `Control` gets in the next turn.
     pub(crate) inputs: VecDeque<control::Input>,
     control_outputs: Vec<control::Output>,
-    shard_outputs: Vec<streams::Output<Store>>,
+    shard_outputs: Vec<logs::Output<Store>>,
     /// The chunks that wait for the rate limit, and until when.
     chunks: VecDeque<(Ms, Slot, Instance, Cursor)>,
     started: Ms,
@@ -41,7 +41,7 @@ impl Node {
             me: config.me,
             control: Control::new(config, UptimeMs(0), view, &mut control_outputs),
             routes: Routes::new(config),
-            shards: (0..shards).map(|shard| Streams::new(config, shard * size..(shard + 1) * size)).collect(),
+            shards: (0..shards).map(|shard| Logs::new(config, shard * size..(shard + 1) * size)).collect(),
             store: Store::default(),
             coordinator: Coordinator::new(config.me),
             inputs: VecDeque::new(),
@@ -85,8 +85,8 @@ impl Node {
     fn receive(&mut self, world: &mut World, from: Instance, frame: Frame) {
         match frame {
             Frame::Control(message) => self.step_control(world, control::Input::Message(from, message)),
-            Frame::Stream(_, message) => {
-                self.step_shard(world, message.slot, streams::Input::Message(from, message));
+            Frame::Log(_, message) => {
+                self.step_shard(world, message.slot, logs::Input::Message(from, message));
             }
             Frame::Execute(request, Operation::Read(key)) => {
                 let outcome = self.read(world.now, key).ok_or(Refusal::NotPrimary);
@@ -123,7 +123,7 @@ impl Node {
         }
         if self.next_shard_tick <= world.now {
             self.next_shard_tick = world.now + HEARTBEAT_MS;
-            self.step_all_shards(world, &streams::Input::Tick);
+            self.step_all_shards(world, &logs::Input::Tick);
             self.inputs.push_back(control::Input::Watermark(self.coordinator.watermark()));
         }
     }
@@ -141,9 +141,9 @@ impl Node {
             match output {
                 Output::Send(to, message) => world.send(self.me, to, Frame::Control(message)),
                 Output::Command(slot, command) => {
-                    self.step_shard(world, slot, streams::Input::Command(slot, command));
+                    self.step_shard(world, slot, logs::Input::Command(slot, command));
                 }
-                Output::Notify(notice) => self.step_all_shards(world, &streams::Input::Notice(notice)),
+                Output::Notify(notice) => self.step_all_shards(world, &logs::Input::Notice(notice)),
                 Output::Publish(update) => {
                     if let Update::Row(slot, _) = update {
                         self.coordinator.on_new_row(slot);
@@ -155,24 +155,24 @@ impl Node {
         self.control_outputs = outputs;
     }
 
-    fn step_shard(&mut self, world: &mut World, slot: Slot, input: streams::Input<Store>) {
+    fn step_shard(&mut self, world: &mut World, slot: Slot, input: logs::Input<Store>) {
         let index = self.shard_of(slot);
         self.shards[index].step(input, &mut self.shard_outputs);
         self.flush_shard(world);
     }
 
-    fn step_all_shards(&mut self, world: &mut World, input: &streams::Input<Store>) {
+    fn step_all_shards(&mut self, world: &mut World, input: &logs::Input<Store>) {
         self.shards.iter_mut().for_each(|shard| shard.step(input.clone(), &mut self.shard_outputs));
         self.flush_shard(world);
     }
 
     fn flush_shard(&mut self, world: &mut World) {
-        use streams::{Input, Output};
+        use logs::{Input, Output};
         let mut outputs = mem::take(&mut self.shard_outputs);
         for output in outputs.drain(..) {
             world.monitor.on_shard_output(world.now, &output);
             match output {
-                Output::Send(to, lane, message) => world.send(self.me, to, Frame::Stream(lane, message)),
+                Output::Send(to, lane, message) => world.send(self.me, to, Frame::Log(lane, message)),
                 Output::Event(slot, event) => self.inputs.push_back(control::Input::Event(slot, event)),
                 Output::Apply(slot, record) => self.store.apply(slot, &record.change),
                 Output::Reply(slot, id, count) => self.answer(world, slot, id, Ok(count)),
@@ -197,7 +197,7 @@ impl Node {
 
     fn send_chunk(&mut self, world: &mut World, slot: Slot, learner: Instance, cursor: Cursor) {
         let chunk = self.store.read_chunk(slot, cursor);
-        self.step_shard(world, slot, streams::Input::Chunk(slot, learner, chunk));
+        self.step_shard(world, slot, logs::Input::Chunk(slot, learner, chunk));
     }
 
     fn shard_of(&self, slot: Slot) -> usize {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use shoal_replication::streams::{Change, Chunk, Cursor, Write};
+use shoal_replication::logs::{Change, Chunk, Cursor, Write};
 use shoal_replication::transaction::Verdict;
 use shoal_replication::{Keys, Payload};
 use shoal_types::Slot;

@@ -2,7 +2,7 @@
 //! the primary.
 
 use shoal_replication::Condition;
-use shoal_replication::streams::{Request, RequestId, Write};
+use shoal_replication::logs::{Request, RequestId, Write};
 use shoal_replication::transaction::{self, TransactionId};
 
 use super::{CLIENT, World};

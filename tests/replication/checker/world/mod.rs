@@ -341,7 +341,7 @@ impl<'a> World<'a> {
     fn is_obsolete(&self, packet: &Packet) -> bool {
         let (slot, epoch) = match &packet.content {
             Content::Control(control::Message::Slot(slot, epoch, _)) => (*slot, *epoch),
-            Content::Stream(message) => (message.slot, message.epoch),
+            Content::Log(message) => (message.slot, message.epoch),
             _ => return false,
         };
         let mut ends = self.running().filter(|node| [packet.from, packet.to].contains(&node.me));

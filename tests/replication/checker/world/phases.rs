@@ -5,7 +5,7 @@ use std::sync::Arc;
 use shoal_replication::Instance;
 use shoal_replication::control::Memory;
 use shoal_replication::local::Notice;
-use shoal_replication::streams::{Request, RequestId};
+use shoal_replication::logs::{Request, RequestId};
 use shoal_replication::timing::HEARTBEAT_MS;
 use shoal_types::Slot;
 

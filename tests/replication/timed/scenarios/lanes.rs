@@ -1,6 +1,6 @@
 //! Some lanes of a link are blocked, while the others work.
 
-use shoal_replication::streams::{Body, Lane};
+use shoal_replication::logs::{Body, Lane};
 use shoal_replication::timing::{HEARTBEAT_MS, LAG_MS, LEASE_MS};
 
 use crate::cluster::Setup;
@@ -76,7 +76,7 @@ fn lanes_of(run: &mut Run, writes: &[Increment]) -> Vec<Lane> {
     run.wait(10);
     let packets = run.cluster.world.network.capture.take().unwrap_or_default();
     let lanes = packets.into_iter().filter_map(|(_, packet)| {
-        let Frame::Stream(lane, message) = packet.frame else { return None };
+        let Frame::Log(lane, message) = packet.frame else { return None };
         (message.slot == writes[0].key.slot && matches!(message.body, Body::Append(..))).then_some(lane)
     });
     lanes.collect()

@@ -1,6 +1,6 @@
 //! Transfers to nodes that lack memory. None evicts for the slots of a node that may only be restarting.
 
-use shoal_replication::Streams;
+use shoal_replication::Logs;
 use shoal_replication::control::{Input, Memory};
 use shoal_replication::timing::{HEARTBEAT_MS, REPAIR_DELAY_MS};
 
@@ -75,7 +75,7 @@ fn primary_keeps_no_backlog_for_learner_that_gave_up() {
         tell_all(run, &Input::Memory(Memory::Evicting));
         run.fill();
         run.wait(2 * HEARTBEAT_MS);
-        assert!(run.cluster.nodes().flat_map(|node| &node.shards).all(Streams::is_idle));
+        assert!(run.cluster.nodes().flat_map(|node| &node.shards).all(Logs::is_idle));
 
         tell_all(run, &Input::RepairNow);
         run.wait_until(|run| run.cluster.node(1).control.is_drained());

@@ -1,6 +1,6 @@
 //! Other values of `--copies` and `--quorum`.
 
-use shoal_replication::streams::Refusal;
+use shoal_replication::logs::Refusal;
 
 use super::failures::{assert_failover, crash};
 use super::membership::{add_node, rolling_restart};

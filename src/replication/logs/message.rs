@@ -1,4 +1,4 @@
-//! The inputs and outputs of [`Streams`](super::Streams), and its messages to other nodes.
+//! The inputs and outputs of [`Logs`](super::Logs), and its messages to other nodes.
 
 use std::borrow::Borrow;
 use std::fmt::Debug;
@@ -56,7 +56,7 @@ pub trait Wire:
 {
 }
 
-/// What happens to a [`Streams`](super::Streams), apart from client requests.
+/// What happens to a [`Logs`](super::Logs), apart from client requests.
 #[derive(Clone, Debug)]
 pub enum Input<P: Payload> {
     /// Due every [`HEARTBEAT_MS`](crate::timing::HEARTBEAT_MS), unless the shard is idle. Missed ticks are
@@ -95,7 +95,7 @@ pub enum Output<P: Payload> {
     Apply(Slot, Arc<Record<P>>),
     /// Answer a write.
     Reply(Slot, RequestId, P::Reply),
-    /// Answer the request that waits for a [barrier](super::Streams::barrier).
+    /// Answer the request that waits for a [barrier](super::Logs::barrier).
     Passed(Slot, RequestId),
     /// An election has interrupted a request. Its coordinator must send it again, with the same ID.
     Retry(Slot, RequestId),

@@ -31,7 +31,7 @@ use crate::{Condition, Config, Epoch, Instance, Routes};
 
 /// The data plane of one shard of the store. It runs under that shard's lock, on any thread.
 #[derive(Clone, Debug, Hash)]
-pub struct Streams<P: Payload> {
+pub struct Logs<P: Payload> {
     shard: Shard<P>,
     first_slot: usize,
     replicas: Vec<Option<Box<Replica<P>>>>,
@@ -49,7 +49,7 @@ struct Activity {
     has_replica: bool,
 }
 
-/// The permission to run a request, from [`Streams::admit`].
+/// The permission to run a request, from [`Logs::admit`].
 #[derive(Clone, Debug, Hash)]
 pub struct Permit(Request);
 
@@ -60,10 +60,10 @@ impl Permit {
     }
 }
 
-impl<P: Payload> Streams<P> {
+impl<P: Payload> Logs<P> {
     /// Creates the machine for the slots with the given numbers. Its methods panic for any other slot.
     pub fn new(config: Config, slots: Range<usize>) -> Self {
-        Streams {
+        Logs {
             shard: Shard {
                 config,
                 results: Results::new(),
@@ -80,7 +80,7 @@ impl<P: Payload> Streams<P> {
     }
 
     /// Returns whether the store's answer for `key`, a hit or a miss, may go to a client (rules 1, 2 and 9). If not,
-    /// another member may be able to answer, unless a transaction [blocks](Streams::blocks_read) the key.
+    /// another member may be able to answer, unless a transaction [blocks](Logs::blocks_read) the key.
     pub fn can_read(&self, now: UptimeMs, routes: &Routes, slot: Slot, key: &P::Name) -> bool {
         let config = &self.shard.config;
         let is_in_doubt = |replica: &Replica<P>| {
@@ -95,7 +95,7 @@ impl<P: Payload> Streams<P> {
     }
 
     /// Checks that this node may run a write now. The caller then runs it without changing the store, and passes
-    /// the outcome to [`Streams::write`]. It may release the lock in between, if it keeps other writes and
+    /// the outcome to [`Logs::write`]. It may release the lock in between, if it keeps other writes and
     /// barriers away from the slot, and sends no delta to an entry that has been evicted since.
     ///
     /// # Errors
@@ -167,7 +167,7 @@ impl<P: Payload> Streams<P> {
         Ok(())
     }
 
-    /// Returns whether a [barrier](Streams::barrier) at the slot's primary would pass at once.
+    /// Returns whether a [barrier](Logs::barrier) at the slot's primary would pass at once.
     pub fn is_settled(&self, now: UptimeMs, routes: &Routes, slot: Slot) -> bool {
         !self.activity[slot.index() - self.first_slot].is_busy && routes.is_current(now, slot)
     }
@@ -205,7 +205,7 @@ impl<P: Payload> Streams<P> {
         self.replica(slot).into_iter().for_each(prefetch);
     }
 
-    /// Like [`Streams::prefetch`], which should come first, for the record that the next acknowledgment frees.
+    /// Like [`Logs::prefetch`], which should come first, for the record that the next acknowledgment frees.
     pub fn prefetch_backlog(&self, slot: Slot) {
         self.replica(slot).into_iter().for_each(Replica::prefetch_backlog);
     }

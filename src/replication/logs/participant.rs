@@ -8,7 +8,7 @@ use std::sync::Arc;
 use shoal_types::{Slot, UptimeMs};
 
 use super::replica::Replica;
-use super::{Change, Completion, Output, Payload, Permit, Refusal, Request, Streams};
+use super::{Change, Completion, Logs, Output, Payload, Permit, Refusal, Request};
 use crate::transaction::{CommitId, Evidence, Grant, Intent, Mode, Step, Token, TransactionId, Verdict};
 use crate::{Condition, Keys, Routes};
 
@@ -17,7 +17,7 @@ const NO_LOCKS: u64 = 0;
 /// Stands in the write set for a decision that changes no key of its home, so that a merge notices its loss.
 const DECISION_HASH: u16 = u16::MAX;
 
-impl<P: Payload> Streams<P> {
+impl<P: Payload> Logs<P> {
     /// Returns whether a write within one slot must not use `key` now (rule 1). It can wait with [`Mode::Plain`].
     pub fn blocks_write(&self, key: &P::Name) -> bool {
         self.shard.locks.is_locked(key, Mode::Plain, None) && self.shard.config.has(Condition::WriteWaits)
@@ -70,7 +70,7 @@ impl<P: Payload> Streams<P> {
     }
 
     /// Releases the locks of a transaction that writes nothing, and returns whether they have lasted (rule 4). If so,
-    /// it has committed in this slot once it has passed a [barrier](Streams::barrier).
+    /// it has committed in this slot once it has passed a [barrier](Logs::barrier).
     pub fn confirm(
         &mut self,
         routes: &Routes,
@@ -95,7 +95,7 @@ impl<P: Payload> Streams<P> {
     ///
     /// # Errors
     ///
-    /// Like [`Streams::write`].
+    /// Like [`Logs::write`].
     pub fn prepare(
         &mut self,
         now: UptimeMs,

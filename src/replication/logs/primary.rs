@@ -1,4 +1,4 @@
-//! The primary's side of a slot's stream (rules 1 and 8): how far each follower is, and what can be answered.
+//! The primary's side of a slot's log (rules 1 and 8): how far each follower is, and what can be answered.
 //!
 //! Invariant: the backlog has every record that a follower has not acknowledged.
 
