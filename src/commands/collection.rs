@@ -22,7 +22,7 @@ use bytes::Bytes;
 use shoal_types::{Database, Key, Kind, Sequence, Splice, Value, glob, packed, splitmix};
 
 use crate::zset::{SCORE_BYTES, decode_score};
-use crate::{Call, Error, Layout, Reply, Txn, format_double};
+use crate::{Call, Draft, Error, Layout, Reply, format_double};
 
 /// The number of members, and the size, up to which a collection has no index.
 const SMALL_MEMBERS_MAX: usize = 128;
@@ -31,7 +31,7 @@ const CODE_BYTES: usize = size_of::<u32>();
 /// The maximum number of random members with repetitions.
 const SAMPLES_MAX: u64 = 50_000;
 /// The work of finding or changing one member, of visiting the next one, and of matching one byte of a pattern
-/// with one byte of a name; see [`Txn::work_bytes`].
+/// with one byte of a name; see [`Draft::work_bytes`].
 pub(crate) const LOOKUP_WORK_BYTES: usize = 256;
 pub(crate) const VISIT_WORK_BYTES: usize = 64;
 const MATCH_WORK_BYTES: usize = 4;
@@ -57,37 +57,37 @@ impl Collection {
     }
 
     /// Opens the call's first key, and accounts for a lookup and a change for each further argument.
-    pub(crate) fn open(txn: &mut Txn, call: &Call, kind: Kind) -> Result<Collection, Error> {
-        txn.spend(2 * LOOKUP_WORK_BYTES * call.from(2).len())?;
-        Collection::open_nth(txn, call, 0, &[kind])
+    pub(crate) fn open(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Collection, Error> {
+        draft.spend(2 * LOOKUP_WORK_BYTES * call.from(2).len())?;
+        Collection::open_nth(draft, call, 0, &[kind])
     }
 
     /// Opens the call's key number `index`, which must have one of `kinds`. A missing key is empty.
     pub(crate) fn open_nth(
-        txn: &mut Txn,
+        draft: &mut Draft,
         call: &Call,
         index: usize,
         kinds: &[Kind],
     ) -> Result<Collection, Error> {
-        txn.check_time()?;
-        let stored = txn.get(&call.keys()[index]).map(|entry| (entry.kind, entry.value.clone()));
+        draft.check_time()?;
+        let stored = draft.get(&call.keys()[index]).map(|entry| (entry.kind, entry.value.clone()));
         let (kind, value) = stored.unwrap_or((kinds[0], Value::default()));
         if !kinds.contains(&kind) {
             return Err(Error::WRONG_TYPE);
         }
         if let Value::Flat(packed) = &value {
-            txn.spend(packed.len().saturating_sub(Sequence::LEAF_BYTES_MAX))?;
+            draft.spend(packed.len().saturating_sub(Sequence::LEAF_BYTES_MAX))?;
         }
         Ok(Collection::new(kind, value.to_sequence()))
     }
 
     /// Stores the changes in `key`, from which the collection was opened.
-    pub(crate) fn save(self, txn: &mut Txn, key: &Key) -> Result<(), Error> {
+    pub(crate) fn save(self, draft: &mut Draft, key: &Key) -> Result<(), Error> {
         if self.splices.is_empty() {
             return Ok(());
         }
         let sequence = if self.is_empty() { Sequence::default() } else { self.sequence };
-        txn.edit(key, self.kind, sequence, self.splices)
+        draft.edit(key, self.kind, sequence, self.splices)
     }
 
     /// The number of members.
@@ -217,16 +217,17 @@ impl Collection {
     }
 
     /// Chooses `count` distinct members, or all of them, by a Fisher-Yates shuffle that records only its swaps.
-    pub(crate) fn choose(&self, txn: &mut Txn, count: usize) -> Result<Vec<Member<'_>>, Error> {
-        txn.spend(2 * LOOKUP_WORK_BYTES * count.min(self.len()))?;
+    pub(crate) fn choose(&self, draft: &mut Draft, count: usize) -> Result<Vec<Member<'_>>, Error> {
+        draft.spend(2 * LOOKUP_WORK_BYTES * count.min(self.len()))?;
         if count >= self.len() {
             return Ok(self.all().collect());
         }
         let mut swapped = BTreeMap::new();
         let mut chosen = Vec::with_capacity(count);
         for next in 0..count {
-            txn.check_time()?;
-            let (other, own) = (next + txn.random(self.len() - next), swapped.remove(&next).unwrap_or(next));
+            draft.check_time()?;
+            let (other, own) =
+                (next + draft.random(self.len() - next), swapped.remove(&next).unwrap_or(next));
             let index = if other == next { own } else { swapped.insert(other, own).unwrap_or(other) };
             chosen.extend(self.members(index..index + 1, false).next());
         }
@@ -234,8 +235,8 @@ impl Collection {
     }
 
     /// Looks up the value of each of the call's further arguments.
-    pub(crate) fn get_each(&self, txn: &mut Txn, call: &Call) -> Result<Vec<Option<&[u8]>>, Error> {
-        call.from(2).map(|name| txn.check_time().map(|()| self.get(name))).collect()
+    pub(crate) fn get_each(&self, draft: &mut Draft, call: &Call) -> Result<Vec<Option<&[u8]>>, Error> {
+        call.from(2).map(|name| draft.check_time().map(|()| self.get(name))).collect()
     }
 
     /// Returns a member's name, followed by its value or score as text if `has_value` is set.
@@ -257,12 +258,12 @@ impl Collection {
     /// Builds a reply of `members`, with their values if the layout has pairs.
     pub(crate) fn reply<'a>(
         &self,
-        txn: &mut Txn,
+        draft: &mut Draft,
         layout: Layout,
         members: impl IntoIterator<Item = Member<'a>>,
     ) -> Result<Reply, Error> {
         let has_values = !matches!(layout, Layout::Array | Layout::Set);
-        strings(txn, layout, members.into_iter().flat_map(|member| self.strings(member, has_values)))
+        strings(draft, layout, members.into_iter().flat_map(|member| self.strings(member, has_values)))
     }
 }
 
@@ -337,23 +338,23 @@ fn decode(element: &[u8]) -> Member<'_> {
 
 /// Copies strings into one reply.
 pub(crate) fn strings(
-    txn: &mut Txn,
+    draft: &mut Draft,
     layout: Layout,
     strings: impl IntoIterator<Item = impl AsRef<[u8]>>,
 ) -> Result<Reply, Error> {
     let mut out = Vec::new();
     for string in strings {
         let string = string.as_ref();
-        txn.spend(VISIT_WORK_BYTES + string.len())?;
-        txn.check_reply(out.len() + string.len())?;
+        draft.spend(VISIT_WORK_BYTES + string.len())?;
+        draft.check_reply(out.len() + string.len())?;
         packed::push(&mut out, &[string]);
     }
     Ok(Reply::Packed(layout, out.into_boxed_slice().into()))
 }
 
 /// Copies a string into a reply.
-pub(crate) fn bulk(txn: &mut Txn, string: Option<&[u8]>) -> Result<Reply, Error> {
-    txn.spend(string.map_or(0, <[u8]>::len)).map(|()| string.map(Bytes::copy_from_slice).into())
+pub(crate) fn bulk(draft: &mut Draft, string: Option<&[u8]>) -> Result<Reply, Error> {
+    draft.spend(string.map_or(0, <[u8]>::len)).map(|()| string.map(Bytes::copy_from_slice).into())
 }
 
 /// Converts inclusive indexes, of which negative ones count from the end, to a range within `len`.
@@ -373,32 +374,32 @@ pub(crate) fn pop_count(call: &Call) -> Result<Option<usize>, Error> {
 }
 
 /// `HLEN`, `LLEN`, `SCARD` and `ZCARD`.
-pub(crate) fn len(txn: &mut Txn, call: &Call, kind: Kind) -> Result<Reply, Error> {
-    Ok(Reply::count(Collection::open(txn, call, kind)?.len()))
+pub(crate) fn len(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Reply, Error> {
+    Ok(Reply::count(Collection::open(draft, call, kind)?.len()))
 }
 
 /// `SADD`, `SREM`, `HDEL` and `ZREM`: applies `change` to each argument, and counts how often it had an effect.
 pub(crate) fn change_each(
-    txn: &mut Txn,
+    draft: &mut Draft,
     call: &Call,
     kind: Kind,
     change: fn(&mut Collection, &[u8]) -> bool,
 ) -> Result<Reply, Error> {
-    let mut collection = Collection::open(txn, call, kind)?;
+    let mut collection = Collection::open(draft, call, kind)?;
     let mut count = 0;
     for name in call.from(2) {
-        txn.check_time()?;
+        draft.check_time()?;
         count += usize::from(change(&mut collection, name));
     }
-    collection.save(txn, call.key()).map(|()| Reply::count(count))
+    collection.save(draft, call.key()).map(|()| Reply::count(count))
 }
 
 /// `LMPOP` and `ZMPOP`: `numkeys key… end [COUNT count]`. `pop` gets the count, and whether the end is `ends[1]`.
 pub(crate) fn pop_first(
-    txn: &mut Txn,
+    draft: &mut Draft,
     call: &Call,
     (kind, ends): (Kind, [&str; 2]),
-    pop: fn(&mut Txn, &mut Collection, usize, bool) -> Result<Reply, Error>,
+    pop: fn(&mut Draft, &mut Collection, usize, bool) -> Result<Reply, Error>,
 ) -> Result<Reply, Error> {
     let end = 2 + call.keys().len();
     let (is_last, has_count) =
@@ -408,26 +409,26 @@ pub(crate) fn pop_first(
         return Err(Error::SYNTAX);
     }
     for (index, key) in call.keys().iter().enumerate() {
-        let mut collection = Collection::open_nth(txn, call, index, &[kind])?;
+        let mut collection = Collection::open_nth(draft, call, index, &[kind])?;
         if !collection.is_empty() {
             let reply = vec![
                 Reply::bulk(Database::strip(key.as_bytes())),
-                pop(txn, &mut collection, count, is_last)?,
+                pop(draft, &mut collection, count, is_last)?,
             ];
-            return collection.save(txn, key).map(|()| Reply::Array(reply));
+            return collection.save(draft, key).map(|()| Reply::Array(reply));
         }
     }
     Ok(Reply::NullArray)
 }
 
 /// `HSCAN`, `SSCAN` and `ZSCAN`: `key cursor [MATCH pattern] [COUNT count]`. A small collection is one page.
-pub(crate) fn scan(txn: &mut Txn, call: &Call, kind: Kind) -> Result<Reply, Error> {
+pub(crate) fn scan(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Reply, Error> {
     // phpredis sends an empty cursor for a null one.
     let cursor = str::from_utf8(call.get(2))
         .ok()
         .and_then(|text| if text.is_empty() { Some(0) } else { text.parse::<i128>().ok() });
     let cursor = cursor.ok_or(Error::new("invalid cursor"))?;
-    let collection = Collection::open(txn, call, kind)?;
+    let collection = Collection::open(draft, call, kind)?;
     let (mut pattern, mut count, mut has_values) = (&b"*"[..], 10, kind != Kind::Set);
     let mut indexes = (3..call.len()).filter(|_| !collection.is_empty());
     while let Some(index) = indexes.next() {
@@ -446,7 +447,7 @@ pub(crate) fn scan(txn: &mut Txn, call: &Call, kind: Kind) -> Result<Reply, Erro
         return Err(Error::too_large(format!("pattern too long: limit is {} bytes", glob::BYTES_MAX)));
     }
     let (sequence, len) = (&collection.sequence, collection.len());
-    txn.spend(VISIT_WORK_BYTES * count.min(len))?;
+    draft.spend(VISIT_WORK_BYTES * count.min(len))?;
     let (page, next): (Vec<Member<'_>>, u32) = if len <= SMALL_MEMBERS_MAX {
         (collection.all().collect(), 0)
     } else {
@@ -455,15 +456,15 @@ pub(crate) fn scan(txn: &mut Txn, call: &Call, kind: Kind) -> Result<Reply, Erro
         let end = sequence.partition_point(start..len, |element| Some(code_of(element)) <= last);
         (sequence.iter(start..end).map(decode).collect(), sequence.iter(end..len).next().map_or(0, code_of))
     };
-    txn.spend(MATCH_WORK_BYTES * pattern.len() * page.iter().map(|(name, _)| name.len()).sum::<usize>())?;
+    draft.spend(MATCH_WORK_BYTES * pattern.len() * page.iter().map(|(name, _)| name.len()).sum::<usize>())?;
     let matching = page.into_iter().filter(|(name, _)| glob::matches(pattern, name));
     let page =
-        strings(txn, Layout::Array, matching.flat_map(|member| collection.strings(member, has_values)))?;
+        strings(draft, Layout::Array, matching.flat_map(|member| collection.strings(member, has_values)))?;
     Ok(Reply::Array(vec![Reply::bulk(next.to_string()), page]))
 }
 
 /// `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER`: `key [count [WITHVALUES]]`. A negative count allows repetitions.
-pub(crate) fn sample(txn: &mut Txn, call: &Call, kind: Kind) -> Result<Reply, Error> {
+pub(crate) fn sample(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Reply, Error> {
     let count = match call.len() {
         2 => None,
         4.. if kind == Kind::Set => return Err(Error::SYNTAX),
@@ -475,22 +476,24 @@ pub(crate) fn sample(txn: &mut Txn, call: &Call, kind: Kind) -> Result<Reply, Er
         (4, Kind::SortedSet, "withscores") => Layout::Scores,
         _ => return Err(Error::SYNTAX),
     };
-    let collection = Collection::open(txn, call, kind)?;
+    let collection = Collection::open(draft, call, kind)?;
     let chosen = match count {
         None => {
-            let chosen = collection.choose(txn, 1)?;
-            return bulk(txn, chosen.first().map(|(name, _)| *name));
+            let chosen = collection.choose(draft, 1)?;
+            return bulk(draft, chosen.first().map(|(name, _)| *name));
         }
-        Some(count @ 0..) => collection.choose(txn, count as usize)?,
+        Some(count @ 0..) => collection.choose(draft, count as usize)?,
         Some(count) if count.unsigned_abs() > SAMPLES_MAX => {
             return Err(Error::too_large(format!(
                 "value is out of range: the minimum count is -{SAMPLES_MAX}"
             )));
         }
         Some(_) if collection.is_empty() => Vec::new(),
-        Some(count) => (count..0).map(|_| Ok(collection.choose(txn, 1)?[0])).collect::<Result<_, Error>>()?,
+        Some(count) => {
+            (count..0).map(|_| Ok(collection.choose(draft, 1)?[0])).collect::<Result<_, Error>>()?
+        }
     };
-    collection.reply(txn, layout, chosen)
+    collection.reply(draft, layout, chosen)
 }
 
 #[cfg(test)]

@@ -6,9 +6,9 @@
 use serde::{Deserialize, Serialize};
 use shoal_types::{Delta, Entry, Expiry, Key, Value};
 
-use crate::Write;
+use crate::KeyUpdate;
 use crate::collection::LOOKUP_WORK_BYTES;
-use crate::txn::{SPLICE_BYTES, WRITE_BYTES};
+use crate::draft::{SPLICE_BYTES, WRITE_BYTES};
 
 /// The changes to one key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -38,8 +38,8 @@ impl Edit {
     /// Returns what the changes make of the `stored` entry. Returns `None` if they are a delta to another version, or
     /// would make a string longer than `value_bytes_max`.
     #[must_use]
-    pub fn apply(self, key: Key, stored: Option<Entry>, value_bytes_max: usize) -> Option<Write> {
-        let Some(mut entry) = self.entry else { return Some(Write { key, entry: None, delta: None }) };
+    pub fn apply(self, key: Key, stored: Option<Entry>, value_bytes_max: usize) -> Option<KeyUpdate> {
+        let Some(mut entry) = self.entry else { return Some(KeyUpdate { key, entry: None, delta: None }) };
         if let Some(stored) = stored.as_ref().filter(|_| self.keeps_expiry) {
             entry.expiry = stored.expiry;
         }
@@ -50,7 +50,7 @@ impl Edit {
             };
             entry.value = delta.apply(entry.kind, base, value_bytes_max)?;
         }
-        Some(Write { key, entry: Some(entry), delta: self.delta.map(|delta| *delta) })
+        Some(KeyUpdate { key, entry: Some(entry), delta: self.delta.map(|delta| *delta) })
     }
 
     /// The size of the data.
@@ -67,7 +67,7 @@ impl Edit {
         WRITE_BYTES + content_type.map_or(0, |text| text.as_str().len()) + SPLICE_BYTES * self.splices()
     }
 
-    /// The work of [`Edit::apply`]; see [`Txn::work_bytes`](crate::Txn::work_bytes).
+    /// The work of [`Edit::apply`]; see [`Draft::work_bytes`](crate::Draft::work_bytes).
     pub(crate) fn work_bytes(&self, stored: Option<&Entry>) -> usize {
         let copied = stored.and_then(Entry::string).filter(|_| self.splices() > 0);
         copied.map_or(0, bytes::Bytes::len) + LOOKUP_WORK_BYTES * self.splices()

@@ -9,18 +9,18 @@ use std::cmp::Ordering;
 use shoal_types::{Expiry, UnixMs};
 
 use crate::table::commands;
-use crate::{Call, Error, Reply, Txn, excerpt};
+use crate::{Call, Draft, Error, Reply, excerpt};
 
 commands! {
-    "expire"      -3 [READ WRITE] FIRST |txn, call| expire(txn, call, EX);
-    "pexpire"     -3 [READ WRITE] FIRST |txn, call| expire(txn, call, PX);
-    "expireat"    -3 [READ WRITE] FIRST |txn, call| expire(txn, call, EXAT);
-    "pexpireat"   -3 [READ WRITE] FIRST |txn, call| expire(txn, call, PXAT);
+    "expire"      -3 [READ WRITE] FIRST |draft, call| expire(draft, call, EX);
+    "pexpire"     -3 [READ WRITE] FIRST |draft, call| expire(draft, call, PX);
+    "expireat"    -3 [READ WRITE] FIRST |draft, call| expire(draft, call, EXAT);
+    "pexpireat"   -3 [READ WRITE] FIRST |draft, call| expire(draft, call, PXAT);
     "persist"      2 [READ WRITE] FIRST persist;
-    "ttl"          2 [READ]       FIRST |txn, call| ttl(txn, call, EX);
-    "pttl"         2 [READ]       FIRST |txn, call| ttl(txn, call, PX);
-    "expiretime"   2 [READ]       FIRST |txn, call| ttl(txn, call, EXAT);
-    "pexpiretime"  2 [READ]       FIRST |txn, call| ttl(txn, call, PXAT);
+    "ttl"          2 [READ]       FIRST |draft, call| ttl(draft, call, EX);
+    "pttl"         2 [READ]       FIRST |draft, call| ttl(draft, call, PX);
+    "expiretime"   2 [READ]       FIRST |draft, call| ttl(draft, call, EXAT);
+    "pexpiretime"  2 [READ]       FIRST |draft, call| ttl(draft, call, PXAT);
 }
 
 /// The time unit of an argument.
@@ -66,8 +66,8 @@ impl Deadline {
         if call.integer(index)? > 0 { Deadline::parse(call, index, unit, wall) } else { Err(invalid(call)) }
     }
 
-    pub(crate) fn expiry(self, txn: &Txn) -> Expiry {
-        Expiry { at: txn.now() + self.left_ms, unix_time: self.unix_time }
+    pub(crate) fn expiry(self, draft: &Draft) -> Expiry {
+        Expiry { at: draft.now() + self.left_ms, unix_time: self.unix_time }
     }
 }
 
@@ -76,7 +76,7 @@ fn invalid(call: &Call) -> Error {
 }
 
 /// `EXPIRE key time [NX | XX | GT | LT]`
-fn expire(txn: &mut Txn, call: &Call, unit: Unit) -> Result<Reply, Error> {
+fn expire(draft: &mut Draft, call: &Call, unit: Unit) -> Result<Reply, Error> {
     let mut given = [false; 4];
     for index in 3..call.len() {
         let option = ["nx", "xx", "gt", "lt"].iter().position(|option| *option == call.keyword(index));
@@ -90,8 +90,8 @@ fn expire(txn: &mut Txn, call: &Call, unit: Unit) -> Result<Reply, Error> {
     if gt && lt {
         return Err(Error::new("GT and LT options at the same time are not compatible"));
     }
-    let new = Deadline::parse(call, 2, unit, txn.wall())?.expiry(txn);
-    let is_allowed = match txn.get(call.key()).map(|entry| entry.expiry) {
+    let new = Deadline::parse(call, 2, unit, draft.wall())?.expiry(draft);
+    let is_allowed = match draft.get(call.key()).map(|entry| entry.expiry) {
         None => false,
         Some(None) => !xx && !gt,
         Some(Some(old)) => {
@@ -102,25 +102,25 @@ fn expire(txn: &mut Txn, call: &Call, unit: Unit) -> Result<Reply, Error> {
         }
     };
     if is_allowed {
-        txn.expire(call.key(), Some(new));
+        draft.expire(call.key(), Some(new));
     }
     Ok(is_allowed.into())
 }
 
-fn persist(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let has_ttl = txn.get(call.key()).is_some_and(|entry| entry.expiry.is_some());
+fn persist(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let has_ttl = draft.get(call.key()).is_some_and(|entry| entry.expiry.is_some());
     if has_ttl {
-        txn.expire(call.key(), None);
+        draft.expire(call.key(), None);
     }
     Ok(has_ttl.into())
 }
 
 /// Replies with -2 if the key does not exist, or -1 if it has no TTL.
-fn ttl(txn: &mut Txn, call: &Call, unit: Unit) -> Result<Reply, Error> {
-    let Some(entry) = txn.get(call.key()) else { return Ok(Reply::Integer(-2)) };
+fn ttl(draft: &mut Draft, call: &Call, unit: Unit) -> Result<Reply, Error> {
+    let Some(entry) = draft.get(call.key()) else { return Ok(Reply::Integer(-2)) };
     let Some(expiry) = entry.expiry else { return Ok(Reply::Integer(-1)) };
-    let left = expiry.at.since(txn.now());
-    let ms = if unit.is_absolute { expiry.unix_time.unwrap_or(txn.wall() + left).0 } else { left };
+    let left = expiry.at.since(draft.now());
+    let ms = if unit.is_absolute { expiry.unix_time.unwrap_or(draft.wall() + left).0 } else { left };
     Ok(Reply::Integer(i64::try_from(ms).unwrap_or(i64::MAX).saturating_add(unit.ms / 2) / unit.ms))
 }
 

@@ -6,80 +6,80 @@ use shoal_types::integer;
 use crate::collection::{self, Collection, bulk};
 use crate::string::{NOT_FLOAT, float, float_sum, integer_sum};
 use crate::table::commands;
-use crate::{Call, Error, Layout, Reply, Txn};
+use crate::{Call, Draft, Error, Layout, Reply};
 
 commands! {
-    "hget"          3 [READ DATA]  FIRST |txn, call| open(txn, call).and_then(|hash| bulk(txn, hash.get(call.get(2))));
+    "hget"          3 [READ DATA]  FIRST |draft, call| open(draft, call).and_then(|hash| bulk(draft, hash.get(call.get(2))));
     "hmget"        -3 [READ DATA]  FIRST hmget;
-    "hgetall"       2 [READ DATA]  FIRST |txn, call| open(txn, call).and_then(|hash| hash.reply(txn, Layout::Map, hash.all()));
-    "hkeys"         2 [READ DATA]  FIRST |txn, call| open(txn, call).and_then(|hash| hash.reply(txn, Layout::Array, hash.all()));
+    "hgetall"       2 [READ DATA]  FIRST |draft, call| open(draft, call).and_then(|hash| hash.reply(draft, Layout::Map, hash.all()));
+    "hkeys"         2 [READ DATA]  FIRST |draft, call| open(draft, call).and_then(|hash| hash.reply(draft, Layout::Array, hash.all()));
     "hvals"         2 [READ DATA]  FIRST hvals;
-    "hexists"       3 [READ]       FIRST |txn, call| Ok(open(txn, call)?.get(call.get(2)).is_some().into());
-    "hlen"          2 [READ]       FIRST |txn, call| collection::len(txn, call, Hash);
-    "hstrlen"       3 [READ]       FIRST |txn, call| Ok(Reply::count(open(txn, call)?.get(call.get(2)).map_or(0, <[u8]>::len)));
-    "hscan"        -3 [READ DATA]  FIRST |txn, call| collection::scan(txn, call, Hash);
-    "hrandfield"   -2 [READ DATA]  FIRST |txn, call| collection::sample(txn, call, Hash);
-    "hset"         -4 [READ WRITE] FIRST |txn, call| hset(txn, call).map(Reply::count);
-    "hmset"        -4 [READ WRITE] FIRST |txn, call| hset(txn, call).map(|_| Reply::OK);
+    "hexists"       3 [READ]       FIRST |draft, call| Ok(open(draft, call)?.get(call.get(2)).is_some().into());
+    "hlen"          2 [READ]       FIRST |draft, call| collection::len(draft, call, Hash);
+    "hstrlen"       3 [READ]       FIRST |draft, call| Ok(Reply::count(open(draft, call)?.get(call.get(2)).map_or(0, <[u8]>::len)));
+    "hscan"        -3 [READ DATA]  FIRST |draft, call| collection::scan(draft, call, Hash);
+    "hrandfield"   -2 [READ DATA]  FIRST |draft, call| collection::sample(draft, call, Hash);
+    "hset"         -4 [READ WRITE] FIRST |draft, call| hset(draft, call).map(Reply::count);
+    "hmset"        -4 [READ WRITE] FIRST |draft, call| hset(draft, call).map(|_| Reply::OK);
     "hsetnx"        4 [READ WRITE] FIRST hsetnx;
-    "hdel"         -3 [READ WRITE] FIRST |txn, call| collection::change_each(txn, call, Hash, Collection::remove);
+    "hdel"         -3 [READ WRITE] FIRST |draft, call| collection::change_each(draft, call, Hash, Collection::remove);
     "hincrby"       4 [READ WRITE] FIRST hincrby;
     "hincrbyfloat"  4 [READ WRITE] FIRST hincrbyfloat;
 }
 
-fn open(txn: &mut Txn, call: &Call) -> Result<Collection, Error> {
-    Collection::open(txn, call, Hash)
+fn open(draft: &mut Draft, call: &Call) -> Result<Collection, Error> {
+    Collection::open(draft, call, Hash)
 }
 
-fn hmget(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let hash = open(txn, call)?;
-    let values = hash.get_each(txn, call)?;
-    txn.check_reply(values.iter().flatten().map(|value| value.len()).sum())?;
-    values.into_iter().map(|value| bulk(txn, value)).collect::<Result<_, _>>().map(Reply::Array)
+fn hmget(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let hash = open(draft, call)?;
+    let values = hash.get_each(draft, call)?;
+    draft.check_reply(values.iter().flatten().map(|value| value.len()).sum())?;
+    values.into_iter().map(|value| bulk(draft, value)).collect::<Result<_, _>>().map(Reply::Array)
 }
 
-fn hvals(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let hash = open(txn, call)?;
-    collection::strings(txn, Layout::Array, hash.all().map(|(_, value)| value))
+fn hvals(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let hash = open(draft, call)?;
+    collection::strings(draft, Layout::Array, hash.all().map(|(_, value)| value))
 }
 
 /// Returns the number of new fields.
-fn hset(txn: &mut Txn, call: &Call) -> Result<usize, Error> {
+fn hset(draft: &mut Draft, call: &Call) -> Result<usize, Error> {
     if !call.len().is_multiple_of(2) {
         return Err(call.wrong_arity());
     }
-    let mut hash = open(txn, call)?;
+    let mut hash = open(draft, call)?;
     let mut added = 0;
     for index in (2..call.len()).step_by(2) {
-        txn.check_time()?;
+        draft.check_time()?;
         added += usize::from(hash.insert(call.get(index), call.get(index + 1)));
     }
-    hash.save(txn, call.key()).map(|()| added)
+    hash.save(draft, call.key()).map(|()| added)
 }
 
-fn hsetnx(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let exists = open(txn, call)?.get(call.get(2)).is_some();
-    if exists { Ok(false.into()) } else { hset(txn, call).map(Reply::count) }
+fn hsetnx(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let exists = open(draft, call)?.get(call.get(2)).is_some();
+    if exists { Ok(false.into()) } else { hset(draft, call).map(Reply::count) }
 }
 
-fn hincrby(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let (step, mut hash) = (call.integer(3)?, open(txn, call)?);
+fn hincrby(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let (step, mut hash) = (call.integer(3)?, open(draft, call)?);
     let old = hash.get(call.get(2)).map_or(Some(0), integer);
     let (sum, digits) = integer_sum(old.ok_or(Error::new("hash value is not an integer"))?, step)?;
     hash.insert(call.get(2), &digits);
-    hash.save(txn, call.key()).map(|()| Reply::Integer(sum))
+    hash.save(draft, call.key()).map(|()| Reply::Integer(sum))
 }
 
-fn hincrbyfloat(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+fn hincrbyfloat(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let step = float(call.get(3)).ok_or(NOT_FLOAT)?;
     if step.is_infinite() {
         return Err(Error::new("value is NaN or Infinity"));
     }
-    let mut hash = open(txn, call)?;
+    let mut hash = open(draft, call)?;
     let old = hash.get(call.get(2)).map_or(Some(0.0), float);
     let sum = float_sum(old.ok_or(Error::new("hash value is not a float"))?, step)?;
     hash.insert(call.get(2), &sum);
-    hash.save(txn, call.key()).map(|()| Reply::Bulk(sum))
+    hash.save(draft, call.key()).map(|()| Reply::Bulk(sum))
 }
 
 #[cfg(test)]

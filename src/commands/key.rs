@@ -3,7 +3,7 @@
 use shoal_types::{Database, Entry, Kind, Value};
 
 use crate::table::commands;
-use crate::{Call, Error, Page, Reply, Txn};
+use crate::{Call, Draft, Error, Page, Reply};
 
 commands! {
     "del"       -2 [WRITE DELETE]  ALL    del;
@@ -11,8 +11,8 @@ commands! {
     "exists"    -2 [READ]          ALL    exists;
     "touch"     -2 [READ]          ALL    exists;
     "type"       2 [READ]          FIRST  kind;
-    "rename"     3 [READ WRITE]    TWO    |txn, call| rename(txn, call, true).map(|_| Reply::OK);
-    "renamenx"   3 [READ WRITE]    TWO    |txn, call| rename(txn, call, false).map(Reply::from);
+    "rename"     3 [READ WRITE]    TWO    |draft, call| rename(draft, call, true).map(|_| Reply::OK);
+    "renamenx"   3 [READ WRITE]    TWO    |draft, call| rename(draft, call, false).map(Reply::from);
     "copy"      -3 [READ WRITE]    TWO    copy;
     "object"    -2 [READ]          SECOND object;
     "memory"    -2 [READ]          SECOND memory;
@@ -24,53 +24,53 @@ commands! {
 /// The memory that the store needs for an entry besides its key and value, before the allocator rounds it up.
 const ENTRY_OVERHEAD_BYTES: usize = 72;
 
-fn del(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    Ok(Reply::count(call.keys().iter().filter(|key| txn.delete(key)).count()))
+fn del(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    Ok(Reply::count(call.keys().iter().filter(|key| draft.delete(key)).count()))
 }
 
-fn exists(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    Ok(Reply::count(call.keys().iter().filter_map(|key| txn.get(key)).count()))
+fn exists(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    Ok(Reply::count(call.keys().iter().filter_map(|key| draft.get(key)).count()))
 }
 
-fn kind(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    Ok(Reply::status(txn.get(call.key()).map_or("none", |entry| entry.kind.name())))
+fn kind(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    Ok(Reply::status(draft.get(call.key()).map_or("none", |entry| entry.kind.name())))
 }
 
 /// Returns whether the key was renamed.
-fn rename(txn: &mut Txn, call: &Call, replaces: bool) -> Result<bool, Error> {
+fn rename(draft: &mut Draft, call: &Call, replaces: bool) -> Result<bool, Error> {
     let (source, destination) = (call.key(), &call.keys()[1]);
-    let entry = txn.get(source).cloned().ok_or(Error::NO_SUCH_KEY)?;
-    if source == destination || !replaces && txn.get(destination).is_some() {
+    let entry = draft.get(source).cloned().ok_or(Error::NO_SUCH_KEY)?;
+    if source == destination || !replaces && draft.get(destination).is_some() {
         return Ok(false);
     }
-    txn.spend(entry.value.len())?;
-    txn.insert(destination, entry)?;
-    Ok(txn.delete(source))
+    draft.spend(entry.value.len())?;
+    draft.insert(destination, entry)?;
+    Ok(draft.delete(source))
 }
 
 /// Returns the encoded value of a key of any type.
-fn export(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let value = txn.get(call.key()).map(|entry| entry.value.clone());
+fn export(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let value = draft.get(call.key()).map(|entry| entry.value.clone());
     if let Some(Value::Tree(tree)) = &value {
-        if !txn.fits_in_frame(tree.packed_bytes()) {
+        if !draft.fits_in_frame(tree.packed_bytes()) {
             return Err(Error::too_large(format!(
                 "collection of {} bytes is too large to use with keys of other slots; give them the same hash tag",
                 tree.packed_bytes()
             )));
         }
-        txn.spend(tree.packed_bytes())?;
+        draft.spend(tree.packed_bytes())?;
     }
     Ok(value.map(Value::into_bytes).into())
 }
 
 /// `page key cursor`: returns an encoded [`Page`] of a collection, other than the first.
-fn page(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+fn page(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let cursor = call.at_least(2, 1, "invalid cursor")? as u64;
-    let Some(entry) = txn.get(call.key()) else { return Ok(Reply::Null) };
+    let Some(entry) = draft.get(call.key()) else { return Ok(Reply::Null) };
     let page = Page::at(entry, cursor).ok_or(Error::new(
         "cursor is no longer valid: the key was replaced, or the items of the list have moved",
     ))?;
-    txn.spend(page.len()).map(|()| Reply::Bulk(page))
+    draft.spend(page.len()).map(|()| Reply::Bulk(page))
 }
 
 /// The options of `COPY source destination [DB number] [REPLACE]`.
@@ -101,21 +101,21 @@ impl CopyOptions {
     }
 }
 
-fn copy(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+fn copy(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let (source, destination, options) = (call.key(), &call.keys()[1], CopyOptions::of(call)?);
     if source == destination {
         return Err(Error::new("source and destination objects are the same"));
     }
-    match txn.get(source).filter(|_| options.replaces || txn.get(destination).is_none()).cloned() {
+    match draft.get(source).filter(|_| options.replaces || draft.get(destination).is_none()).cloned() {
         Some(entry) => {
-            txn.spend(entry.value.len())?;
-            txn.insert(destination, entry).map(|()| true.into())
+            draft.spend(entry.value.len())?;
+            draft.insert(destination, entry).map(|()| true.into())
         }
         None => Ok(false.into()),
     }
 }
 
-fn object(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+fn object(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let describe: fn(&Entry) -> Reply = match (&*call.keyword(1), call.len()) {
         ("encoding", 3) => |entry| Reply::bulk(encoding(entry)),
         ("refcount", 3) => |_| Reply::Integer(1),
@@ -131,7 +131,7 @@ fn object(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
         }
         _ => return Err(call.unknown_subcommand()),
     };
-    Ok(txn.get(call.key()).map_or(Reply::Null, describe))
+    Ok(draft.get(call.key()).map_or(Reply::Null, describe))
 }
 
 /// The name of the closest encoding in Redis.
@@ -146,7 +146,7 @@ fn encoding(entry: &Entry) -> &'static str {
 }
 
 /// `MEMORY USAGE key [SAMPLES count]`: the bytes that one replica takes.
-fn memory(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+fn memory(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     if call.keyword(1) != "usage" {
         return Err(call.unknown_subcommand());
     }
@@ -159,12 +159,12 @@ fn memory(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
         |value: &Value| if let Value::Tree(tree) = value { tree.memory_bytes() } else { value.len() };
     let bytes =
         |entry: &Entry| ENTRY_OVERHEAD_BYTES + call.key().as_bytes().len() + value_bytes(&entry.value);
-    Ok(txn.get(call.key()).map_or(Reply::Null, |entry| Reply::count(bytes(entry))))
+    Ok(draft.get(call.key()).map_or(Reply::Null, |entry| Reply::count(bytes(entry))))
 }
 
 /// Returns a key's version, TTL and types, for `WATCH` and for HTTP responses.
-fn metadata(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    Ok(txn.get(call.key()).map_or(Reply::Null, |entry| Reply::Metadata(entry.without_value().into())))
+fn metadata(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    Ok(draft.get(call.key()).map_or(Reply::Null, |entry| Reply::Metadata(entry.without_value().into())))
 }
 
 #[cfg(test)]

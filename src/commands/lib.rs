@@ -1,11 +1,11 @@
 //! The data commands. A command is a pure function over its keys:
 //!
 //! ```text
-//! fn strlen(txn: &mut Txn, call: &Call) -> Result<Reply, Error>
+//! fn strlen(draft: &mut Draft, call: &Call) -> Result<Reply, Error>
 //! ```
 //!
 //! A [`Call`] is a command with its arguments, and a [`Program`] is a list of calls that run atomically. The
-//! primary of the slot loads the keys into a [`Txn`], runs the program on it, and replicates the [`Write`]s.
+//! primary of the slot loads the keys into a [`Draft`], runs the program on it, and replicates the [`KeyUpdate`]s.
 //!
 //! A transaction across slots runs the same functions at its coordinator, in a [`Workspace`].
 //!
@@ -18,6 +18,7 @@
 
 mod call;
 mod collection;
+mod draft;
 mod edit;
 mod expiry;
 mod hash;
@@ -33,11 +34,11 @@ mod table;
 mod tally;
 #[cfg(test)]
 mod testing;
-mod txn;
 mod workspace;
 mod zset;
 
 pub use self::call::{Argument, Call};
+pub use self::draft::{Allowance, CommandContext, Draft, KeyUpdate};
 pub use self::edit::Edit;
 pub use self::page::Page;
 pub use self::program::{Abort, Program, Replies, RunScript};
@@ -45,5 +46,4 @@ pub use self::reply::{Error, Layout, Reply, ReplySize, excerpt, format_double};
 pub use self::script::{Invocation, Rights};
 pub use self::table::{Flags, KeyPositions, Spec, accepts_arity};
 pub use self::tally::{Lookups, Tally, TallyRow};
-pub use self::txn::{Allowance, Context, Txn, Write};
 pub use self::workspace::{Access, BULK_DELETES, Move, Snapshot, Uncommitted, Workspace};

@@ -5,34 +5,34 @@ use shoal_types::packed;
 
 use crate::collection::{self, Collection, LOOKUP_WORK_BYTES, VISIT_WORK_BYTES, bulk, index_range};
 use crate::table::commands;
-use crate::{Call, Error, Layout, Reply, Txn};
+use crate::{Call, Draft, Error, Layout, Reply};
 
 commands! {
-    "llen"       2 [READ]            FIRST   |txn, call| collection::len(txn, call, List);
+    "llen"       2 [READ]            FIRST   |draft, call| collection::len(draft, call, List);
     "lindex"     3 [READ DATA]       FIRST   lindex;
     "lrange"     4 [READ DATA]       FIRST   lrange;
     "lpos"      -3 [READ DATA]       FIRST   lpos;
-    "lpush"     -3 [READ WRITE]      FIRST   |txn, call| push(txn, call, LEFT);
-    "rpush"     -3 [READ WRITE]      FIRST   |txn, call| push(txn, call, RIGHT);
-    "lpushx"    -3 [READ WRITE]      FIRST   |txn, call| pushx(txn, call, LEFT);
-    "rpushx"    -3 [READ WRITE]      FIRST   |txn, call| pushx(txn, call, RIGHT);
+    "lpush"     -3 [READ WRITE]      FIRST   |draft, call| push(draft, call, LEFT);
+    "rpush"     -3 [READ WRITE]      FIRST   |draft, call| push(draft, call, RIGHT);
+    "lpushx"    -3 [READ WRITE]      FIRST   |draft, call| pushx(draft, call, LEFT);
+    "rpushx"    -3 [READ WRITE]      FIRST   |draft, call| pushx(draft, call, RIGHT);
     "linsert"    5 [READ WRITE]      FIRST   linsert;
     "lset"       4 [READ WRITE]      FIRST   lset;
     "lrem"       4 [READ WRITE]      FIRST   lrem;
     "ltrim"      4 [READ WRITE]      FIRST   ltrim;
-    "lpop"      -2 [READ WRITE DATA] FIRST   |txn, call| pop(txn, call, LEFT);
-    "rpop"      -2 [READ WRITE DATA] FIRST   |txn, call| pop(txn, call, RIGHT);
-    "lmpop"     -4 [READ WRITE DATA] COUNTED |txn, call| collection::pop_first(txn, call, (List, ENDS), take);
-    "lmove"      5 [READ WRITE DATA] TWO     |txn, call| lmove(txn, call, call.choice(3, ENDS)?, call.choice(4, ENDS)?);
-    "rpoplpush"  3 [READ WRITE DATA] TWO     |txn, call| lmove(txn, call, RIGHT, LEFT);
+    "lpop"      -2 [READ WRITE DATA] FIRST   |draft, call| pop(draft, call, LEFT);
+    "rpop"      -2 [READ WRITE DATA] FIRST   |draft, call| pop(draft, call, RIGHT);
+    "lmpop"     -4 [READ WRITE DATA] COUNTED |draft, call| collection::pop_first(draft, call, (List, ENDS), take);
+    "lmove"      5 [READ WRITE DATA] TWO     |draft, call| lmove(draft, call, call.choice(3, ENDS)?, call.choice(4, ENDS)?);
+    "rpoplpush"  3 [READ WRITE DATA] TWO     |draft, call| lmove(draft, call, RIGHT, LEFT);
 }
 
 pub(crate) const ENDS: [&str; 2] = ["left", "right"];
 const LEFT: bool = false;
 const RIGHT: bool = true;
 
-fn open(txn: &mut Txn, call: &Call) -> Result<Collection, Error> {
-    Collection::open(txn, call, List)
+fn open(draft: &mut Draft, call: &Call) -> Result<Collection, Error> {
+    Collection::open(draft, call, List)
 }
 
 /// Parses the index in the call's second argument. Returns `None` if it is outside the list.
@@ -40,15 +40,15 @@ fn position(list: &Collection, call: &Call) -> Result<Option<usize>, Error> {
     Ok(index_range([call.integer(2)?; 2], list.len()).next())
 }
 
-fn lindex(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let list = open(txn, call)?;
+fn lindex(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let list = open(draft, call)?;
     let index = if list.is_empty() { None } else { position(&list, call)? };
-    bulk(txn, index.and_then(|index| list.sequence.get(index)))
+    bulk(draft, index.and_then(|index| list.sequence.get(index)))
 }
 
-fn lrange(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let (ends, list) = ([call.integer(2)?, call.integer(3)?], open(txn, call)?);
-    list.reply(txn, Layout::Array, list.members(index_range(ends, list.len()), false))
+fn lrange(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let (ends, list) = ([call.integer(2)?, call.integer(3)?], open(draft, call)?);
+    list.reply(draft, Layout::Array, list.members(index_range(ends, list.len()), false))
 }
 
 /// A linear search for an item. A limit of zero means no limit.
@@ -62,14 +62,14 @@ struct Search {
 
 impl Search {
     /// Returns the indexes of the matches, in the order of the search.
-    fn run(mut self, txn: &mut Txn, list: &Collection, wanted: &[u8]) -> Result<Vec<usize>, Error> {
+    fn run(mut self, draft: &mut Draft, list: &Collection, wanted: &[u8]) -> Result<Vec<usize>, Error> {
         let mut found = Vec::new();
         for (visited, (item, _)) in (1..).zip(list.members(0..list.len(), self.is_reversed)) {
-            txn.spend(VISIT_WORK_BYTES + item.len().min(wanted.len()))?;
+            draft.spend(VISIT_WORK_BYTES + item.len().min(wanted.len()))?;
             if item == wanted && self.skipped > 0 {
                 self.skipped -= 1;
             } else if item == wanted {
-                txn.spend(2 * LOOKUP_WORK_BYTES)?;
+                draft.spend(2 * LOOKUP_WORK_BYTES)?;
                 found.push(if self.is_reversed { list.len() - visited } else { visited - 1 });
             }
             if visited == self.visits_max || !found.is_empty() && found.len() == self.matches_max {
@@ -81,7 +81,7 @@ impl Search {
 }
 
 /// `LPOS key item [RANK rank] [COUNT count] [MAXLEN length]`
-fn lpos(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+fn lpos(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let (mut search, mut count) = (Search::default(), None);
     for index in (4..=call.len()).step_by(2) {
         match &*call.keyword(index - 1) {
@@ -99,16 +99,16 @@ fn lpos(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
             _ => return Err(Error::SYNTAX),
         }
     }
-    let (list, search) = (open(txn, call)?, Search { matches_max: count.unwrap_or(1), ..search });
-    let found = search.run(txn, &list, call.get(2))?;
-    txn.spend_on_reply(found.len())?;
+    let (list, search) = (open(draft, call)?, Search { matches_max: count.unwrap_or(1), ..search });
+    let found = search.run(draft, &list, call.get(2))?;
+    draft.spend_on_reply(found.len())?;
     let mut found = found.into_iter().map(Reply::count);
     Ok(if count.is_some() { Reply::Array(found.collect()) } else { found.next().unwrap_or(Reply::Null) })
 }
 
 /// Inserts a packed list before `index`, and replies with the new length.
 fn insert(
-    txn: &mut Txn,
+    draft: &mut Draft,
     call: &Call,
     mut list: Collection,
     index: usize,
@@ -116,95 +116,95 @@ fn insert(
 ) -> Result<Reply, Error> {
     list.splice(index..index, items);
     let len = list.len();
-    list.save(txn, call.key()).map(|()| Reply::count(len))
+    list.save(draft, call.key()).map(|()| Reply::count(len))
 }
 
-fn push(txn: &mut Txn, call: &Call, end: bool) -> Result<Reply, Error> {
-    let list = Collection::open_nth(txn, call, 0, &[List])?;
+fn push(draft: &mut Draft, call: &Call, end: bool) -> Result<Reply, Error> {
+    let list = Collection::open_nth(draft, call, 0, &[List])?;
     let (index, items) = match end {
         LEFT => (0, packed::from_iter(call.from(2).rev())),
         RIGHT => (list.len(), packed::from_iter(call.from(2))),
     };
-    insert(txn, call, list, index, items)
+    insert(draft, call, list, index, items)
 }
 
-fn pushx(txn: &mut Txn, call: &Call, end: bool) -> Result<Reply, Error> {
-    if txn.get(call.key()).is_some() { push(txn, call, end) } else { Ok(Reply::Integer(0)) }
+fn pushx(draft: &mut Draft, call: &Call, end: bool) -> Result<Reply, Error> {
+    if draft.get(call.key()).is_some() { push(draft, call, end) } else { Ok(Reply::Integer(0)) }
 }
 
 /// `LINSERT key BEFORE|AFTER pivot item`
-fn linsert(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let (is_after, list) = (call.choice(2, ["before", "after"])?, open(txn, call)?);
+fn linsert(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let (is_after, list) = (call.choice(2, ["before", "after"])?, open(draft, call)?);
     let search = Search { matches_max: 1, ..Search::default() };
-    match search.run(txn, &list, call.get(3))?.first() {
+    match search.run(draft, &list, call.get(3))?.first() {
         Some(pivot) => {
-            insert(txn, call, list, pivot + usize::from(is_after), packed::from_iter(call.from(4)))
+            insert(draft, call, list, pivot + usize::from(is_after), packed::from_iter(call.from(4)))
         }
         None => Ok(Reply::Integer(if list.is_empty() { 0 } else { -1 })),
     }
 }
 
-fn lset(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let mut list = Some(open(txn, call)?).filter(|list| !list.is_empty()).ok_or(Error::NO_SUCH_KEY)?;
+fn lset(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let mut list = Some(open(draft, call)?).filter(|list| !list.is_empty()).ok_or(Error::NO_SUCH_KEY)?;
     let index = position(&list, call)?.ok_or(Error::new("index out of range"))?;
     list.splice(index..index + 1, packed::from_iter(call.from(3)));
-    list.save(txn, call.key()).map(|()| Reply::OK)
+    list.save(draft, call.key()).map(|()| Reply::OK)
 }
 
 /// `LREM key count item`. A negative count starts at the right, and zero removes all.
-fn lrem(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let (count, mut list) = (call.integer(2)?, open(txn, call)?);
+fn lrem(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let (count, mut list) = (call.integer(2)?, open(draft, call)?);
     let search =
         Search { is_reversed: count < 0, matches_max: count.unsigned_abs() as usize, ..Search::default() };
-    let mut found = search.run(txn, &list, call.get(3))?;
+    let mut found = search.run(draft, &list, call.get(3))?;
     found.sort_unstable();
     for run in found.chunk_by(|index, next| index + 1 == *next).rev() {
-        txn.check_time()?;
+        draft.check_time()?;
         list.splice(run[0]..run[0] + run.len(), Vec::new());
     }
-    list.save(txn, call.key()).map(|()| Reply::count(found.len()))
+    list.save(draft, call.key()).map(|()| Reply::count(found.len()))
 }
 
-fn ltrim(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let (ends, mut list) = ([call.integer(2)?, call.integer(3)?], open(txn, call)?);
+fn ltrim(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let (ends, mut list) = ([call.integer(2)?, call.integer(3)?], open(draft, call)?);
     let kept = index_range(ends, list.len());
     list.splice(kept.end..list.len(), Vec::new());
     list.splice(0..kept.start, Vec::new());
-    list.save(txn, call.key()).map(|()| Reply::OK)
+    list.save(draft, call.key()).map(|()| Reply::OK)
 }
 
 /// Removes up to `count` items from one end, and returns them as an array.
-fn take(txn: &mut Txn, list: &mut Collection, count: usize, end: bool) -> Result<Reply, Error> {
+fn take(draft: &mut Draft, list: &mut Collection, count: usize, end: bool) -> Result<Reply, Error> {
     let range =
         if end == RIGHT { list.len().saturating_sub(count)..list.len() } else { 0..count.min(list.len()) };
-    let reply = list.reply(txn, Layout::Array, list.members(range.clone(), end))?;
+    let reply = list.reply(draft, Layout::Array, list.members(range.clone(), end))?;
     if !range.is_empty() {
         list.splice(range, Vec::new());
     }
     Ok(reply)
 }
 
-fn take_one(txn: &mut Txn, list: &mut Collection, end: bool) -> Result<Reply, Error> {
+fn take_one(draft: &mut Draft, list: &mut Collection, end: bool) -> Result<Reply, Error> {
     let index = if end == RIGHT { list.len().saturating_sub(1) } else { 0 };
-    bulk(txn, list.sequence.get(index)).inspect(|_| list.splice(index..index + 1, Vec::new()))
+    bulk(draft, list.sequence.get(index)).inspect(|_| list.splice(index..index + 1, Vec::new()))
 }
 
-fn pop(txn: &mut Txn, call: &Call, end: bool) -> Result<Reply, Error> {
+fn pop(draft: &mut Draft, call: &Call, end: bool) -> Result<Reply, Error> {
     if call.len() > 3 {
         return Err(call.wrong_arity());
     }
-    let (count, mut list) = (collection::pop_count(call)?, open(txn, call)?);
+    let (count, mut list) = (collection::pop_count(call)?, open(draft, call)?);
     let reply = match count {
-        None => take_one(txn, &mut list, end)?,
+        None => take_one(draft, &mut list, end)?,
         Some(_) if list.is_empty() => Reply::NullArray,
-        Some(count) => take(txn, &mut list, count, end)?,
+        Some(count) => take(draft, &mut list, count, end)?,
     };
-    list.save(txn, call.key()).map(|()| reply)
+    list.save(draft, call.key()).map(|()| reply)
 }
 
-fn lmove(txn: &mut Txn, call: &Call, from: bool, to: bool) -> Result<Reply, Error> {
-    let mut source = open(txn, call)?;
-    let Reply::Bulk(item) = take_one(txn, &mut source, from)? else { return Ok(Reply::Null) };
+fn lmove(draft: &mut Draft, call: &Call, from: bool, to: bool) -> Result<Reply, Error> {
+    let mut source = open(draft, call)?;
+    let Reply::Bulk(item) = take_one(draft, &mut source, from)? else { return Ok(Reply::Null) };
     let push = |list: &mut Collection| {
         let index = if to == RIGHT { list.len() } else { 0 };
         list.splice(index..index, packed::from_iter([&item]));
@@ -212,11 +212,11 @@ fn lmove(txn: &mut Txn, call: &Call, from: bool, to: bool) -> Result<Reply, Erro
     if call.keys()[1] == *call.key() {
         push(&mut source);
     } else {
-        let mut destination = Collection::open_nth(txn, call, 1, &[List])?;
+        let mut destination = Collection::open_nth(draft, call, 1, &[List])?;
         push(&mut destination);
-        destination.save(txn, &call.keys()[1])?;
+        destination.save(draft, &call.keys()[1])?;
     }
-    source.save(txn, call.key()).map(|()| Reply::Bulk(item))
+    source.save(draft, call.key()).map(|()| Reply::Bulk(item))
 }
 
 #[cfg(test)]

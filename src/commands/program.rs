@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 use shoal_types::{Condition, Key, Slot, UnixMs, Version};
 use smallvec::SmallVec;
 
-use crate::{Allowance, Call, Edit, Error, Flags, Invocation, Reply, Txn};
+use crate::{Allowance, Call, Draft, Edit, Error, Flags, Invocation, Reply};
 
 /// The replies to a program's calls, in order.
 pub type Replies = SmallVec<[Reply; 1]>;
 
-/// Runs a script. It can add keys with [`Txn::load`], and run commands with [`Txn::run`].
-pub type RunScript<'a> = &'a mut dyn FnMut(&mut Txn, &Arc<Invocation>) -> Result<Reply, Abort>;
+/// Runs a script. It can add keys with [`Draft::load`], and run commands with [`Draft::run`].
+pub type RunScript<'a> = &'a mut dyn FnMut(&mut Draft, &Arc<Invocation>) -> Result<Reply, Abort>;
 
 /// Calls on the keys of one slot, which run in order, in isolation, and with one reading of the clock.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -66,19 +66,19 @@ struct Unchecked {
 /// The reason a program did not complete.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Abort {
-    /// A watched key does not meet its condition. The [`Txn`] is unchanged.
+    /// A watched key does not meet its condition. The [`Draft`] is unchanged.
     #[error("{0}")]
     ConditionFailed(String),
-    /// The writes or the replies exceed a limit. The [`Txn`] must be discarded.
+    /// The writes or the replies exceed a limit. The [`Draft`] must be discarded.
     #[error("{0}")]
     TooLarge(String),
-    /// The program needs more work than it was allowed. The [`Txn`] must be discarded.
+    /// The program needs more work than it was allowed. The [`Draft`] must be discarded.
     #[error("the commands exceed their work allowance")]
     OverAllowance,
-    /// A script has kept others waiting for too long. The [`Txn`] must be discarded.
+    /// A script has kept others waiting for too long. The [`Draft`] must be discarded.
     #[error("the node is overloaded")]
     Overloaded,
-    /// A script needs more than its slot. The [`Txn`] must be discarded.
+    /// A script needs more than its slot. The [`Draft`] must be discarded.
     #[error("the script uses several slots")]
     CrossSlot,
 }
@@ -193,53 +193,53 @@ impl Program {
         self.summary.flags.contains(flag)
     }
 
-    /// Runs the program on `txn`, which must hold all of its keys. As in Redis, a call that fails does not
+    /// Runs the program on `draft`, which must hold all of its keys. As in Redis, a call that fails does not
     /// stop the others. `id` determines the versions of the writes, and its time must be above all loaded versions.
     ///
     /// # Errors
     /// See [`Abort`].
     pub fn run(
         &self,
-        txn: &mut Txn,
+        draft: &mut Draft,
         id: Version,
         allowance: Allowance,
         run_script: RunScript<'_>,
     ) -> Result<Replies, Abort> {
         for (key, condition) in &self.watched {
-            condition.check(txn.get(key).map(|entry| entry.version)).map_err(Abort::ConditionFailed)?;
+            condition.check(draft.get(key).map(|entry| entry.version)).map_err(Abort::ConditionFailed)?;
         }
-        txn.begin(id, self.wall);
-        txn.allow(allowance);
+        draft.begin(id, self.wall);
+        draft.allow(allowance);
         if let Some(dry_run) = &self.dry_run {
-            let expiry = txn.get(self.key()).and_then(|entry| entry.expiry);
-            dry_run.earlier.iter().try_for_each(|edit| txn.redo(self.key(), edit.clone()))?;
-            let mut replies = self.run_calls(txn, run_script)?;
+            let expiry = draft.get(self.key()).and_then(|entry| entry.expiry);
+            dry_run.earlier.iter().try_for_each(|edit| draft.redo(self.key(), edit.clone()))?;
+            let mut replies = self.run_calls(draft, run_script)?;
             replies
-                .push(txn.edit_of(self.key(), expiry).map_or(Reply::Null, |edit| Reply::Edit(edit.into())));
+                .push(draft.edit_of(self.key(), expiry).map_or(Reply::Null, |edit| Reply::Edit(edit.into())));
             return Ok(replies);
         }
-        self.run_calls(txn, run_script)
+        self.run_calls(draft, run_script)
     }
 
     #[inline]
-    fn run_calls(&self, txn: &mut Txn, run_script: RunScript<'_>) -> Result<Replies, Abort> {
+    fn run_calls(&self, draft: &mut Draft, run_script: RunScript<'_>) -> Result<Replies, Abort> {
         let mut replies = Replies::with_capacity(self.calls.len());
         for call in &self.calls {
-            let stored_bytes = txn.stored_bytes(call);
+            let stored_bytes = draft.stored_bytes(call);
             let mut reply = match (replies.last(), &call.script) {
                 (Some(error @ Reply::Error(_)), _) if call.is_dependent => error.clone(),
-                (_, Some(script)) => run_script(txn, script)?,
-                _ => txn.check_time().and_then(|()| txn.execute(call)).unwrap_or_else(Reply::Error),
+                (_, Some(script)) => run_script(draft, script)?,
+                _ => draft.check_time().and_then(|()| draft.execute(call)).unwrap_or_else(Reply::Error),
             };
             // A reply may be a slice of a value. A small one must not keep the whole value in memory.
-            let reply_bytes = txn.count_reply(&reply);
-            if reply_bytes < stored_bytes / 2 && txn.spend(reply_bytes).is_ok() {
+            let reply_bytes = draft.count_reply(&reply);
+            if reply_bytes < stored_bytes / 2 && draft.spend(reply_bytes).is_ok() {
                 reply.for_each_value(&mut |value| *value = Bytes::copy_from_slice(value));
             }
-            txn.check_size()?;
+            draft.check_size()?;
             replies.push(reply);
         }
-        txn.tally.value_bytes = txn.get(self.key()).map_or(0, |entry| entry.value.len());
+        draft.tally.value_bytes = draft.get(self.key()).map_or(0, |entry| entry.value.len());
         Ok(replies)
     }
 }

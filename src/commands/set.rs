@@ -10,26 +10,26 @@ use self::Operator::{Difference, Intersection, Union};
 use crate::collection::{self, Collection, LOOKUP_WORK_BYTES, bulk};
 use crate::table::commands;
 use crate::zset::{decode_score, encode_score, sort_by_score};
-use crate::{Call, Error, Layout, Reply, Txn};
+use crate::{Call, Draft, Error, Layout, Reply};
 
 commands! {
-    "sadd"        -3 [READ WRITE]          FIRST   |txn, call| collection::change_each(txn, call, Set, add);
-    "srem"        -3 [READ WRITE]          FIRST   |txn, call| collection::change_each(txn, call, Set, Collection::remove);
+    "sadd"        -3 [READ WRITE]          FIRST   |draft, call| collection::change_each(draft, call, Set, add);
+    "srem"        -3 [READ WRITE]          FIRST   |draft, call| collection::change_each(draft, call, Set, Collection::remove);
     "spop"        -2 [READ WRITE DATA]     FIRST   spop;
     "smove"        4 [READ WRITE]          TWO     smove;
-    "scard"        2 [READ]                FIRST   |txn, call| collection::len(txn, call, Set);
-    "sismember"    3 [READ]                FIRST   |txn, call| Ok(open(txn, call)?.get(call.get(2)).is_some().into());
+    "scard"        2 [READ]                FIRST   |draft, call| collection::len(draft, call, Set);
+    "sismember"    3 [READ]                FIRST   |draft, call| Ok(open(draft, call)?.get(call.get(2)).is_some().into());
     "smismember"  -3 [READ DATA]           FIRST   smismember;
     "smembers"     2 [READ DATA]           FIRST   smembers;
-    "srandmember" -2 [READ DATA]           FIRST   |txn, call| collection::sample(txn, call, Set);
-    "sscan"       -3 [READ DATA]           FIRST   |txn, call| collection::scan(txn, call, Set);
-    "sunion"      -2 [READ DATA COMBINES]  ALL     |txn, call| read(txn, call, Union);
-    "sinter"      -2 [READ DATA COMBINES]  ALL     |txn, call| read(txn, call, Intersection);
-    "sdiff"       -2 [READ DATA COMBINES]  ALL     |txn, call| read(txn, call, Difference);
-    "sunionstore" -3 [READ WRITE COMBINES] ALL     |txn, call| write(txn, call, Union);
-    "sinterstore" -3 [READ WRITE COMBINES] ALL     |txn, call| write(txn, call, Intersection);
-    "sdiffstore"  -3 [READ WRITE COMBINES] ALL     |txn, call| write(txn, call, Difference);
-    "sintercard"  -3 [READ COMBINES]       COUNTED |txn, call| limit(call).and_then(|_| intercard(txn, call, &[Set]));
+    "srandmember" -2 [READ DATA]           FIRST   |draft, call| collection::sample(draft, call, Set);
+    "sscan"       -3 [READ DATA]           FIRST   |draft, call| collection::scan(draft, call, Set);
+    "sunion"      -2 [READ DATA COMBINES]  ALL     |draft, call| read(draft, call, Union);
+    "sinter"      -2 [READ DATA COMBINES]  ALL     |draft, call| read(draft, call, Intersection);
+    "sdiff"       -2 [READ DATA COMBINES]  ALL     |draft, call| read(draft, call, Difference);
+    "sunionstore" -3 [READ WRITE COMBINES] ALL     |draft, call| write(draft, call, Union);
+    "sinterstore" -3 [READ WRITE COMBINES] ALL     |draft, call| write(draft, call, Intersection);
+    "sdiffstore"  -3 [READ WRITE COMBINES] ALL     |draft, call| write(draft, call, Difference);
+    "sintercard"  -3 [READ COMBINES]       COUNTED |draft, call| limit(call).and_then(|_| intercard(draft, call, &[Set]));
 }
 
 /// The size up to which Redis returns a set of integers in ascending order.
@@ -55,19 +55,24 @@ pub(crate) struct Sources {
 
 impl Sources {
     /// Opens the call's keys from number `first` on.
-    pub(crate) fn open(txn: &mut Txn, call: &Call, first: usize, kinds: &[Kind]) -> Result<Sources, Error> {
+    pub(crate) fn open(
+        draft: &mut Draft,
+        call: &Call,
+        first: usize,
+        kinds: &[Kind],
+    ) -> Result<Sources, Error> {
         // Without scores, repeating one of the further keys changes nothing. The copy of another slot's key does not
         // have that key's name.
         let mut seen = HashSet::new();
         let is_needed = |&index: &usize| index == first || kinds != [Set] || seen.insert(&call.keys()[index]);
-        let open = |index| Ok((Collection::open_nth(txn, call, index, kinds)?, 1.0));
+        let open = |index| Ok((Collection::open_nth(draft, call, index, kinds)?, 1.0));
         Ok(Sources {
             weighted: (first..call.keys().len()).filter(is_needed).map(open).collect::<Result<_, Error>>()?,
             aggregate: |left, right| left + right,
         })
     }
 
-    pub(crate) fn combine(&self, txn: &mut Txn, operator: Operator) -> Result<Vec<Scored<'_>>, Error> {
+    pub(crate) fn combine(&self, draft: &mut Draft, operator: Operator) -> Result<Vec<Scored<'_>>, Error> {
         // As in Redis, infinities that cancel out give zero.
         let number = |score: f64| if score.is_nan() { 0.0 } else { score };
         let weigh =
@@ -79,9 +84,9 @@ impl Sources {
         if operator == Union {
             let mut union = BTreeMap::new();
             for (source, weight) in sources {
-                txn.spend(LOOKUP_WORK_BYTES * source.len() + source.sequence.packed_bytes())?;
+                draft.spend(LOOKUP_WORK_BYTES * source.len() + source.sequence.packed_bytes())?;
                 for (name, score) in source.all().map(|(name, value)| (name, number(weigh(value, *weight)))) {
-                    txn.check_time()?;
+                    draft.check_time()?;
                     union
                         .entry(name)
                         .and_modify(|sum| *sum = number((self.aggregate)(*sum, score)))
@@ -91,13 +96,13 @@ impl Sources {
             return Ok(union.into_iter().collect());
         }
         let (first, weight) = sources[0];
-        txn.spend(collection::VISIT_WORK_BYTES * first.len())?;
+        draft.spend(collection::VISIT_WORK_BYTES * first.len())?;
         let mut result =
             Vec::from_iter(first.all().map(|(name, value)| (name, number(weigh(value, *weight)))));
         for (other, weight) in &sources[1..] {
-            txn.spend(result.iter().map(|(name, _)| LOOKUP_WORK_BYTES + name.len()).sum())?;
+            draft.spend(result.iter().map(|(name, _)| LOOKUP_WORK_BYTES + name.len()).sum())?;
             for (name, score) in std::mem::take(&mut result) {
-                txn.check_time()?;
+                draft.check_time()?;
                 match (other.get(name), operator) {
                     (Some(value), Intersection) => {
                         result.push((name, number((self.aggregate)(score, weigh(value, *weight)))));
@@ -113,14 +118,14 @@ impl Sources {
 
 /// Replaces `key` with a set or sorted set of distinct `members`, and replies with their number.
 pub(crate) fn store(
-    txn: &mut Txn,
+    draft: &mut Draft,
     key: &Key,
     kind: Kind,
     mut members: Vec<Scored<'_>>,
 ) -> Result<Reply, Error> {
     let name_bytes: usize = members.iter().map(|(name, _)| name.len()).sum();
-    txn.check_length(kind, name_bytes + members.len())?;
-    txn.spend(LOOKUP_WORK_BYTES / 2 * members.len() + 4 * name_bytes)?;
+    draft.check_length(kind, name_bytes + members.len())?;
+    draft.spend(LOOKUP_WORK_BYTES / 2 * members.len() + 4 * name_bytes)?;
     let mut scores = Vec::new();
     if kind != Set {
         sort_by_score(&mut members);
@@ -129,13 +134,13 @@ pub(crate) fn store(
     let values = scores.iter().map(|score| &score[..]).chain(std::iter::repeat(&[][..]));
     let members = Vec::from_iter(members.into_iter().map(|(name, _)| name).zip(values));
     let elements = collection::pack(kind, &members);
-    txn.replace(key, kind, Sequence::new(&elements.into())).map(|()| Reply::count(members.len()))
+    draft.replace(key, kind, Sequence::new(&elements.into())).map(|()| Reply::count(members.len()))
 }
 
 /// `SINTERCARD` and `ZINTERCARD`: `numkeys key… [LIMIT limit]`.
-pub(crate) fn intercard(txn: &mut Txn, call: &Call, kinds: &[Kind]) -> Result<Reply, Error> {
-    let (sources, limit) = (Sources::open(txn, call, 0, kinds)?, limit(call)?);
-    let count = sources.combine(txn, Intersection)?.len();
+pub(crate) fn intercard(draft: &mut Draft, call: &Call, kinds: &[Kind]) -> Result<Reply, Error> {
+    let (sources, limit) = (Sources::open(draft, call, 0, kinds)?, limit(call)?);
+    let count = sources.combine(draft, Intersection)?.len();
     Ok(Reply::count(if limit == 0 { count } else { count.min(limit) }))
 }
 
@@ -146,66 +151,66 @@ fn limit(call: &Call) -> Result<usize, Error> {
     })
 }
 
-fn read(txn: &mut Txn, call: &Call, operator: Operator) -> Result<Reply, Error> {
-    let sources = Sources::open(txn, call, 0, &[Set])?;
-    let members = sources.combine(txn, operator)?;
-    reply(txn, members.into_iter().map(|(name, _)| name))
+fn read(draft: &mut Draft, call: &Call, operator: Operator) -> Result<Reply, Error> {
+    let sources = Sources::open(draft, call, 0, &[Set])?;
+    let members = sources.combine(draft, operator)?;
+    reply(draft, members.into_iter().map(|(name, _)| name))
 }
 
-fn write(txn: &mut Txn, call: &Call, operator: Operator) -> Result<Reply, Error> {
-    let sources = Sources::open(txn, call, 1, &[Set])?;
-    sources.combine(txn, operator).and_then(|members| store(txn, call.key(), Set, members))
+fn write(draft: &mut Draft, call: &Call, operator: Operator) -> Result<Reply, Error> {
+    let sources = Sources::open(draft, call, 1, &[Set])?;
+    sources.combine(draft, operator).and_then(|members| store(draft, call.key(), Set, members))
 }
 
-fn reply<'a>(txn: &mut Txn, mut names: impl Iterator<Item = &'a [u8]>) -> Result<Reply, Error> {
+fn reply<'a>(draft: &mut Draft, mut names: impl Iterator<Item = &'a [u8]>) -> Result<Reply, Error> {
     let mut first = Vec::from_iter(names.by_ref().take(SORTED_INTEGERS_MAX));
     if first.iter().all(|name| integer(name).is_some()) {
         first.sort_by_cached_key(|name| integer(name));
     }
-    collection::strings(txn, Layout::Set, first.into_iter().chain(names))
+    collection::strings(draft, Layout::Set, first.into_iter().chain(names))
 }
 
-fn open(txn: &mut Txn, call: &Call) -> Result<Collection, Error> {
-    Collection::open(txn, call, Set)
+fn open(draft: &mut Draft, call: &Call) -> Result<Collection, Error> {
+    Collection::open(draft, call, Set)
 }
 
 fn add(set: &mut Collection, name: &[u8]) -> bool {
     set.get(name).is_none() && set.insert(name, &[])
 }
 
-fn smembers(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let set = open(txn, call)?;
-    reply(txn, set.all().map(|(name, _)| name))
+fn smembers(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let set = open(draft, call)?;
+    reply(draft, set.all().map(|(name, _)| name))
 }
 
-fn smismember(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let set = open(txn, call)?;
-    Ok(Reply::Array(set.get_each(txn, call)?.iter().map(|value| value.is_some().into()).collect()))
+fn smismember(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let set = open(draft, call)?;
+    Ok(Reply::Array(set.get_each(draft, call)?.iter().map(|value| value.is_some().into()).collect()))
 }
 
-fn spop(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let (count, before, mut set) = (collection::pop_count(call)?, open(txn, call)?, open(txn, call)?);
+fn spop(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let (count, before, mut set) = (collection::pop_count(call)?, open(draft, call)?, open(draft, call)?);
     if count >= Some(set.len()) {
-        return smembers(txn, call).inspect(|_| _ = txn.delete(call.key()));
+        return smembers(draft, call).inspect(|_| _ = draft.delete(call.key()));
     }
-    let chosen = before.choose(txn, count.unwrap_or(1))?;
+    let chosen = before.choose(draft, count.unwrap_or(1))?;
     let names = || chosen.iter().map(|(name, _)| *name);
-    let reply = if count.is_some() { reply(txn, names())? } else { bulk(txn, names().next())? };
-    names().try_for_each(|name| txn.check_time().map(|()| _ = set.remove(name)))?;
-    set.save(txn, call.key()).map(|()| reply)
+    let reply = if count.is_some() { reply(draft, names())? } else { bulk(draft, names().next())? };
+    names().try_for_each(|name| draft.check_time().map(|()| _ = set.remove(name)))?;
+    set.save(draft, call.key()).map(|()| reply)
 }
 
-fn smove(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let (mut source, name) = (open(txn, call)?, call.get(3));
+fn smove(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let (mut source, name) = (open(draft, call)?, call.get(3));
     if source.is_empty() {
         return Ok(false.into());
     }
-    let mut destination = Collection::open_nth(txn, call, 1, &[Set])?;
+    let mut destination = Collection::open_nth(draft, call, 1, &[Set])?;
     let is_moved = source.remove(name);
     if is_moved && call.keys()[1] != *call.key() {
         add(&mut destination, name);
-        destination.save(txn, &call.keys()[1])?;
-        source.save(txn, call.key())?;
+        destination.save(draft, &call.keys()[1])?;
+        source.save(draft, call.key())?;
     }
     Ok(is_moved.into())
 }

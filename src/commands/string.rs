@@ -8,21 +8,21 @@ use smallvec::SmallVec;
 
 use crate::expiry::{Deadline, EX, PX, Unit};
 use crate::table::commands;
-use crate::{Call, Error, Flags, Reply, Txn};
+use crate::{Call, Draft, Error, Flags, Reply};
 
 commands! {
     "get"          2 [READ DATA]              FIRST get;
     "set"         -3 [WRITE]                  FIRST set;
     "mget"        -2 [READ DATA]              ALL   mget;
-    "incr"         2 [READ WRITE]             FIRST |txn, call| add(txn, call.key(), 1);
-    "decr"         2 [READ WRITE]             FIRST |txn, call| add(txn, call.key(), -1);
-    "incrby"       3 [READ WRITE]             FIRST |txn, call| add(txn, call.key(), call.integer(2)?);
+    "incr"         2 [READ WRITE]             FIRST |draft, call| add(draft, call.key(), 1);
+    "decr"         2 [READ WRITE]             FIRST |draft, call| add(draft, call.key(), -1);
+    "incrby"       3 [READ WRITE]             FIRST |draft, call| add(draft, call.key(), call.integer(2)?);
     "decrby"       3 [READ WRITE]             FIRST decrby;
     "incrbyfloat"  3 [READ WRITE]             FIRST incrbyfloat;
-    "setex"        4 [WRITE]                  FIRST |txn, call| setex(txn, call, EX);
-    "psetex"       4 [WRITE]                  FIRST |txn, call| setex(txn, call, PX);
+    "setex"        4 [WRITE]                  FIRST |draft, call| setex(draft, call, EX);
+    "psetex"       4 [WRITE]                  FIRST |draft, call| setex(draft, call, PX);
     "setnx"        3 [WRITE]                  FIRST msetnx;
-    "mset"        -3 [WRITE]                  PAIRS |txn, call| set_pairs(txn, call).map(|()| Reply::OK);
+    "mset"        -3 [WRITE]                  PAIRS |draft, call| set_pairs(draft, call).map(|()| Reply::OK);
     "msetnx"      -3 [WRITE]                  PAIRS msetnx;
     "getset"       3 [READ WRITE DATA]        FIRST getset;
     "getdel"       2 [READ WRITE DELETE DATA] FIRST getdel;
@@ -30,31 +30,31 @@ commands! {
     "delifeq"      3 [READ WRITE DELETE]      FIRST delifeq;
     "append"       3 [READ WRITE]             FIRST append;
     "setrange"     4 [READ WRITE]             FIRST setrange;
-    "strlen"       2 [READ]                   FIRST |txn, call| length(txn, call.key()).map(Reply::count);
+    "strlen"       2 [READ]                   FIRST |draft, call| length(draft, call.key()).map(Reply::count);
     "getrange"     4 [READ DATA]              FIRST getrange;
     "substr"       4 [READ DATA]              FIRST getrange;
 }
 
 pub(crate) const NOT_FLOAT: Error = Error::from_static("ERR", "value is not a valid float");
 
-fn get(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    Ok(txn.string(call.key())?.cloned().into())
+fn get(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    Ok(draft.string(call.key())?.cloned().into())
 }
 
 /// `MGET` returns nil rather than an error for a key of another type.
-fn mget(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let value = |key| txn.string(key).unwrap_or_default().cloned().into();
+fn mget(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let value = |key| draft.string(key).unwrap_or_default().cloned().into();
     Ok(Reply::Array(call.keys().iter().map(value).collect()))
 }
 
-fn length(txn: &Txn, key: &Key) -> Result<usize, Error> {
-    Ok(txn.string(key)?.map_or(0, Bytes::len))
+fn length(draft: &Draft, key: &Key) -> Result<usize, Error> {
+    Ok(draft.string(key)?.map_or(0, Bytes::len))
 }
 
 /// Both offsets are inclusive, and negative offsets count from the end.
-fn getrange(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+fn getrange(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let (first, last) = (call.integer(2)?, call.integer(3)?);
-    let value = txn.string(call.key())?.cloned().unwrap_or_default();
+    let value = draft.string(call.key())?.cloned().unwrap_or_default();
     let offset = |end: i64| if end < 0 { (value.len() as i64 + end).max(0) } else { end } as usize;
     let range = offset(first)..offset(last).saturating_add(1).min(value.len());
     let is_empty = range.is_empty() || first < 0 && last < first;
@@ -121,23 +121,25 @@ pub(crate) fn option_flags(call: &Call) -> Flags {
     }
 }
 
-fn set(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+fn set(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let (key, SetOptions { guard, ttl, returns_old_value }) = (call.key(), SetOptions::parse(call, 3)?);
     let expiry = match ttl {
         None => None,
         Some(Ttl::Remove) => return Err(Error::SYNTAX),
-        Some(Ttl::Keep) => txn.get(key).and_then(|entry| entry.expiry),
-        Some(Ttl::Set(unit, index)) => Some(Deadline::positive(call, index, unit, txn.wall())?.expiry(txn)),
+        Some(Ttl::Keep) => draft.get(key).and_then(|entry| entry.expiry),
+        Some(Ttl::Set(unit, index)) => {
+            Some(Deadline::positive(call, index, unit, draft.wall())?.expiry(draft))
+        }
     };
-    let old = if returns_old_value { Some(get(txn, call)?) } else { None };
+    let old = if returns_old_value { Some(get(draft, call)?) } else { None };
     let is_allowed = match guard {
         None => true,
-        Some(Guard::Absent) => txn.get(key).is_none(),
-        Some(Guard::Present) => txn.get(key).is_some(),
-        Some(Guard::Equals(expected)) => txn.string(key)? == Some(expected),
+        Some(Guard::Absent) => draft.get(key).is_none(),
+        Some(Guard::Present) => draft.get(key).is_some(),
+        Some(Guard::Equals(expected)) => draft.string(key)? == Some(expected),
     };
     if is_allowed {
-        store(txn, key, call.get(2), expiry)?;
+        store(draft, key, call.get(2), expiry)?;
     }
     Ok(old.unwrap_or(if is_allowed { Reply::OK } else { Reply::Null }))
 }
@@ -171,94 +173,94 @@ impl Call {
     }
 }
 
-fn store(txn: &mut Txn, key: &Key, value: &Bytes, expiry: Option<Expiry>) -> Result<(), Error> {
-    txn.insert(
+fn store(draft: &mut Draft, key: &Key, value: &Bytes, expiry: Option<Expiry>) -> Result<(), Error> {
+    draft.insert(
         key,
         Entry { value: value.clone().into(), expiry, ..Entry::empty(Kind::String, Version::new(0, 0)) },
     )
 }
 
-fn setex(txn: &mut Txn, call: &Call, unit: Unit) -> Result<Reply, Error> {
-    let expiry = Deadline::positive(call, 2, unit, txn.wall())?.expiry(txn);
-    store(txn, call.key(), call.get(3), Some(expiry)).map(|()| Reply::OK)
+fn setex(draft: &mut Draft, call: &Call, unit: Unit) -> Result<Reply, Error> {
+    let expiry = Deadline::positive(call, 2, unit, draft.wall())?.expiry(draft);
+    store(draft, call.key(), call.get(3), Some(expiry)).map(|()| Reply::OK)
 }
 
-fn msetnx(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    if call.len() % 2 == 1 && call.keys().iter().any(|key| txn.get(key).is_some()) {
+fn msetnx(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    if call.len() % 2 == 1 && call.keys().iter().any(|key| draft.get(key).is_some()) {
         return Ok(false.into());
     }
-    set_pairs(txn, call).map(|()| true.into())
+    set_pairs(draft, call).map(|()| true.into())
 }
 
-fn set_pairs(txn: &mut Txn, call: &Call) -> Result<(), Error> {
+fn set_pairs(draft: &mut Draft, call: &Call) -> Result<(), Error> {
     if call.len().is_multiple_of(2) {
         return Err(call.wrong_arity());
     }
     let values = || call.from(2).step_by(2);
-    values().try_for_each(|value| txn.check_length(Kind::String, value.len()))?;
-    call.keys().iter().zip(values()).try_for_each(|(key, value)| store(txn, key, value, None))
+    values().try_for_each(|value| draft.check_length(Kind::String, value.len()))?;
+    call.keys().iter().zip(values()).try_for_each(|(key, value)| store(draft, key, value, None))
 }
 
-fn getset(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let old = get(txn, call)?;
-    store(txn, call.key(), call.get(2), None).map(|()| old)
+fn getset(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let old = get(draft, call)?;
+    store(draft, call.key(), call.get(2), None).map(|()| old)
 }
 
-fn getdel(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    get(txn, call).inspect(|_| _ = txn.delete(call.key()))
+fn getdel(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    get(draft, call).inspect(|_| _ = draft.delete(call.key()))
 }
 
 /// `GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`
-fn getex(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+fn getex(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let (key, options) = (call.key(), SetOptions::parse(call, 2)?);
     if options.guard.is_some() || options.returns_old_value || options.ttl == Some(Ttl::Keep) {
         return Err(Error::SYNTAX);
     }
-    let value = get(txn, call)?;
-    match (txn.get(key), options.ttl) {
+    let value = get(draft, call)?;
+    match (draft.get(key), options.ttl) {
         (Some(_), Some(Ttl::Set(unit, index))) => {
-            txn.expire(key, Some(Deadline::positive(call, index, unit, txn.wall())?.expiry(txn)));
+            draft.expire(key, Some(Deadline::positive(call, index, unit, draft.wall())?.expiry(draft)));
         }
-        (Some(Entry { expiry: Some(_), .. }), Some(Ttl::Remove)) => txn.expire(key, None),
+        (Some(Entry { expiry: Some(_), .. }), Some(Ttl::Remove)) => draft.expire(key, None),
         _ => {}
     }
     Ok(value)
 }
 
-fn delifeq(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    Ok((txn.string(call.key())? == Some(call.get(2)) && txn.delete(call.key())).into())
+fn delifeq(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    Ok((draft.string(call.key())? == Some(call.get(2)) && draft.delete(call.key())).into())
 }
 
-fn append(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let end = length(txn, call.key())?;
-    txn.splice(call.key(), Splice::new(end..end, call.get(2).clone())).map(Reply::count)
+fn append(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let end = length(draft, call.key())?;
+    draft.splice(call.key(), Splice::new(end..end, call.get(2).clone())).map(Reply::count)
 }
 
-fn setrange(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+fn setrange(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let offset = usize::try_from(call.integer(2)?).map_err(|_| Error::new("offset is out of range"))?;
-    let (old_length, bytes) = (length(txn, call.key())?, call.get(3));
+    let (old_length, bytes) = (length(draft, call.key())?, call.get(3));
     if bytes.is_empty() {
         return Ok(Reply::count(old_length));
     }
     let end = offset.saturating_add(bytes.len());
-    txn.check_length(Kind::String, end)?;
-    txn.splice(call.key(), Splice::new(offset..end, bytes.clone())).map(Reply::count)
+    draft.check_length(Kind::String, end)?;
+    draft.splice(call.key(), Splice::new(offset..end, bytes.clone())).map(Reply::count)
 }
 
-pub(crate) fn add(txn: &mut Txn, key: &Key, step: i64) -> Result<Reply, Error> {
-    let old = txn.string(key)?.map_or(Some(0), |digits| integer(digits));
+pub(crate) fn add(draft: &mut Draft, key: &Key, step: i64) -> Result<Reply, Error> {
+    let old = draft.string(key)?.map_or(Some(0), |digits| integer(digits));
     let (sum, digits) = integer_sum(old.ok_or(Error::NOT_INTEGER)?, step)?;
-    txn.update(key, digits).map(|()| Reply::Integer(sum))
+    draft.update(key, digits).map(|()| Reply::Integer(sum))
 }
 
-fn decrby(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    add(txn, call.key(), call.integer(2)?.checked_neg().ok_or(Error::new("decrement would overflow"))?)
+fn decrby(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    add(draft, call.key(), call.integer(2)?.checked_neg().ok_or(Error::new("decrement would overflow"))?)
 }
 
-fn incrbyfloat(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let old = txn.string(call.key())?.map_or(Some(0.0), |digits| float(digits));
+fn incrbyfloat(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let old = draft.string(call.key())?.map_or(Some(0.0), |digits| float(digits));
     let sum = float_sum(old.ok_or(NOT_FLOAT)?, float(call.get(2)).ok_or(NOT_FLOAT)?)?;
-    txn.update(call.key(), sum.clone()).map(|()| Reply::Bulk(sum))
+    draft.update(call.key(), sum.clone()).map(|()| Reply::Bulk(sum))
 }
 
 /// Returns the sum and its decimal digits.

@@ -7,7 +7,7 @@ use std::ops::Range;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use shoal_types::integer;
 
-use crate::{Call, Error, Reply, Txn, expiry, hash, key, list, script, set, string, zset};
+use crate::{Call, Draft, Error, Reply, expiry, hash, key, list, script, set, string, zset};
 
 /// A row of the command table.
 pub struct Spec {
@@ -19,7 +19,7 @@ pub struct Spec {
     pub flags: Flags,
     /// Which arguments are keys.
     pub keys: KeyPositions,
-    pub(crate) run: fn(&mut Txn, &Call) -> Result<Reply, Error>,
+    pub(crate) run: fn(&mut Draft, &Call) -> Result<Reply, Error>,
 }
 
 /// Defines the rows of a data type: name, arity, flags, key positions and function.

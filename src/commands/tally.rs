@@ -9,7 +9,7 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Call, Error, Flags, Reply, Txn};
+use crate::{Call, Draft, Error, Flags, Reply};
 
 /// The limit on the rows of a tally. Only a script that calls made-up commands reaches it.
 const ROWS_MAX: usize = 128;
@@ -98,8 +98,8 @@ fn is_shown_by_reply(command: &str) -> bool {
     matches!(command, "get" | "getex" | "mget" | "exists" | "touch")
 }
 
-/// Adds the lookups of `call`, which is about to run, to the tally of `txn`.
-pub(crate) fn count_lookups(txn: &mut Txn, call: &Call) {
+/// Adds the lookups of `call`, which is about to run, to the tally of `draft`.
+pub(crate) fn count_lookups(draft: &mut Draft, call: &Call) {
     let flags = call.flags();
     let keys = match call.spec.name {
         name if is_shown_by_reply(name) || name == "memory" || flags.contains(Flags::INTERNAL) => return,
@@ -109,9 +109,9 @@ pub(crate) fn count_lookups(txn: &mut Txn, call: &Call) {
         "getset" | "getdel" | "copy" => 0..1,
         _ => return,
     };
-    let exists = |index: &usize| txn.get(&call.keys()[*index]).is_some();
+    let exists = |index: &usize| draft.get(&call.keys()[*index]).is_some();
     let lookups = Lookups::of(keys.len(), keys.filter(exists).count());
-    txn.tally.add(TallyRow { command: call.spec.name.into(), lookups, ..TallyRow::default() });
+    draft.tally.add(TallyRow { command: call.spec.name.into(), lookups, ..TallyRow::default() });
 }
 
 #[cfg(test)]

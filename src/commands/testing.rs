@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use shoal_types::{Database, Elapsed, Entry, Key, UnixMs, UptimeMs, Version, packed};
 
-use crate::{Abort, Allowance, Call, Context, Error, Program, Replies, Reply, Spec, Txn, Write};
+use crate::{Abort, Allowance, Call, CommandContext, Draft, Error, KeyUpdate, Program, Replies, Reply, Spec};
 
 pub(crate) const WALL: UnixMs = UnixMs(1_000_000_000);
 pub(crate) const VALUE_BYTES_MAX: usize = 20_000;
@@ -39,7 +39,7 @@ pub(crate) fn call(line: &str) -> Result<Call, Error> {
 #[derive(Default)]
 pub(crate) struct Keyspace {
     entries: HashMap<Key, Entry>,
-    last_writes: Vec<Write>,
+    last_writes: Vec<KeyUpdate>,
     requests: u64,
     pub(crate) allowance: Option<Allowance>,
 }
@@ -64,7 +64,7 @@ impl Keyspace {
     }
 
     /// Runs a command and returns its writes.
-    pub(crate) fn writes(&mut self, line: &str) -> Vec<Write> {
+    pub(crate) fn writes(&mut self, line: &str) -> Vec<KeyUpdate> {
         self.run(&Program::new(call(line).unwrap(), WALL).unwrap()).unwrap();
         self.last_writes.clone()
     }
@@ -74,7 +74,7 @@ impl Keyspace {
     pub(crate) fn run(&mut self, program: &Program) -> Result<Replies, Abort> {
         self.requests += 1;
         let (value_bytes_max, total_bytes_max) = (VALUE_BYTES_MAX, 2 * VALUE_BYTES_MAX);
-        let context = Context {
+        let context = CommandContext {
             now: UptimeMs(5),
             seed: self.requests << 32,
             value_bytes_max,
@@ -82,17 +82,17 @@ impl Keyspace {
             total_bytes_max,
             clock,
         };
-        let mut txn =
-            Txn::new(program.keys().map(|key| (key.clone(), self.entries.get(key).cloned())), context);
+        let mut draft =
+            Draft::new(program.keys().map(|key| (key.clone(), self.entries.get(key).cloned())), context);
         let replies = program.run(
-            &mut txn,
+            &mut draft,
             Version::new(self.requests, 1),
             self.allowance.unwrap_or(Allowance::UNLIMITED),
             &mut |_, _| unreachable!(),
         )?;
-        self.last_writes = txn.finish().0.into_vec();
+        self.last_writes = draft.finish().0.into_vec();
         assert!(self.last_writes.is_empty() || !matches!(replies[..], [Reply::Error(_)]));
-        for Write { key, entry, delta } in &self.last_writes {
+        for KeyUpdate { key, entry, delta } in &self.last_writes {
             let before = self.entries.remove(key).map(|entry| entry.value).unwrap_or_default();
             let Some(entry) = entry else { continue };
             self.entries.insert(key.clone(), entry.clone());

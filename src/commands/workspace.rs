@@ -17,11 +17,13 @@ use serde::{Deserialize, Serialize};
 use shoal_types::{Condition, Delta, Entry, Key, Kind, Scope, UnixMs, Value, Version, packed};
 use smallvec::SmallVec;
 
+use crate::draft::{self, is_shorter};
 use crate::list::ENDS;
 use crate::program::DryRun;
 use crate::string::float;
-use crate::txn::{self, is_shorter};
-use crate::{Abort, Allowance, Call, Context, Edit, Program, Replies, Reply, Tally, Txn, format_double};
+use crate::{
+    Abort, Allowance, Call, CommandContext, Draft, Edit, Program, Replies, Reply, Tally, format_double,
+};
 
 /// A script that deletes more keys than this is a *bulk* script. Its further deletes take no lock, and are applied in
 /// batches of this size.
@@ -50,7 +52,7 @@ pub struct Workspace {
     /// For each assumed key, whether its first command was other than a delete.
     needs_value: Vec<bool>,
     /// Runs one command at a time.
-    txn: Txn,
+    draft: Draft,
     bytes: usize,
     bytes_max: usize,
     trials: u32,
@@ -112,13 +114,13 @@ pub struct Move {
 impl Workspace {
     /// Creates an empty workspace that may grow to `bytes_max`. `wall` is the current time.
     #[must_use]
-    pub fn new(context: Context, wall: UnixMs, bytes_max: usize) -> Workspace {
+    pub fn new(context: CommandContext, wall: UnixMs, bytes_max: usize) -> Workspace {
         Workspace {
             rows: Vec::new(),
             indexes: HashMap::new(),
             locked: 0,
             needs_value: Vec::new(),
-            txn: begin(context, wall),
+            draft: begin(context, wall),
             bytes: 0,
             bytes_max,
             trials: 0,
@@ -162,19 +164,19 @@ impl Workspace {
     }
 
     /// Sets the clocks, which stand still during a run.
-    pub fn set_time(&mut self, context: Context, wall: UnixMs) {
-        self.txn = begin(context, wall);
+    pub fn set_time(&mut self, context: CommandContext, wall: UnixMs) {
+        self.draft = begin(context, wall);
     }
 
     /// Limits the work of the next commands.
     pub fn allow(&mut self, allowance: Allowance) {
-        self.txn.renew(allowance);
+        self.draft.renew(allowance);
     }
 
-    /// See [`Txn::work_bytes`]. It counts from the last [`Workspace::allow`].
+    /// See [`Draft::work_bytes`]. It counts from the last [`Workspace::allow`].
     #[must_use]
     pub fn work_bytes(&self) -> usize {
-        self.txn.work_bytes()
+        self.draft.work_bytes()
     }
 
     /// The memory of the keys and values.
@@ -199,7 +201,7 @@ impl Workspace {
 
     /// The statistics of the run.
     pub fn tally(&mut self) -> &mut Tally {
-        &mut self.txn.tally
+        &mut self.draft.tally
     }
 
     /// Whether `key` is loaded.
@@ -229,11 +231,11 @@ impl Workspace {
         indexes.sort_unstable_by_key(|index| &self.rows[*index].key);
         indexes.dedup();
         self.bytes -= indexes.iter().map(|index| self.rows[*index].bytes()).sum::<usize>();
-        let lent = indexes.iter().map(|index| self.rows[*index].lend(&self.txn)).collect();
-        self.txn.swap_rows(lent);
-        let mut reply = self.txn.execute(call).unwrap_or_else(Reply::Error);
+        let lent = indexes.iter().map(|index| self.rows[*index].lend(&self.draft)).collect();
+        self.draft.swap_rows(lent);
+        let mut reply = self.draft.execute(call).unwrap_or_else(Reply::Error);
         let written = call.written_keys();
-        for (index, lent) in indexes.into_iter().zip(self.txn.swap_rows(SmallVec::new())) {
+        for (index, lent) in indexes.into_iter().zip(self.draft.swap_rows(SmallVec::new())) {
             let row = &mut self.rows[index];
             row.is_written |= written.len() == call.keys().len() || written.contains(&row.key);
             row.take_back(lent);
@@ -245,7 +247,7 @@ impl Workspace {
                 *part = Bytes::copy_from_slice(part);
             }
         }
-        self.txn.check_work()?;
+        self.draft.check_work()?;
         self.check_size(0).map(|()| Some(reply))
     }
 
@@ -415,7 +417,7 @@ impl Workspace {
     #[must_use]
     pub fn is_omitted(&self, key: &Key) -> bool {
         let row = self.row(key);
-        row.is_omitted() && row.entry(&self.txn).is_some()
+        row.is_omitted() && row.entry(&self.draft).is_some()
     }
 
     /// Whether the dry runs of `key` have cost as much as its value would.
@@ -424,7 +426,7 @@ impl Workspace {
         let row = self.row(key);
         let bytes = row.stored.omitted_bytes;
         // The stored and the changed value both count.
-        row.rent_bytes >= bytes && 2 * bytes < self.bytes_max && self.txn.fits_in_frame(bytes)
+        row.rent_bytes >= bytes && 2 * bytes < self.bytes_max && self.draft.fits_in_frame(bytes)
     }
 
     /// Returns the program that runs `calls`, which all have the same single key, at its primary.
@@ -463,8 +465,8 @@ impl Workspace {
             Some(Reply::Error(error)) => return Err(Abort::TooLarge(error.message.into())),
             _ => return Ok(()),
         };
-        _ = self.txn.spend(bytes.len());
-        self.txn.check_work()?;
+        _ = self.draft.spend(bytes.len());
+        self.draft.check_work()?;
         let mut value = Value::Flat(bytes);
         self.update(key, |row| {
             let Some(stored) = &mut row.stored.entry else { return };
@@ -484,7 +486,7 @@ impl Workspace {
     /// command, and for one that fails for its syntax or the type of its destination.
     #[must_use]
     pub fn as_move(&self, call: &Call) -> Option<Move> {
-        let kind_of = |key| self.row(key).entry(&self.txn).map(|entry| entry.kind);
+        let kind_of = |key| self.row(key).entry(&self.draft).map(|entry| entry.kind);
         let by_end =
             |index, names: [&'static str; 2]| Some(names[usize::from(call.choice(index, ENDS).ok()?)]);
         let (kind, take, put) = match call.spec.name {
@@ -519,11 +521,11 @@ impl Workspace {
         };
         let is_small = |key: &&Key| {
             !self.is_omitted(key)
-                && self.row(key).entry(&self.txn).is_none_or(|entry| entry.value.len() <= COPIED_BYTES_MAX)
+                && self.row(key).entry(&self.draft).is_none_or(|entry| entry.value.len() <= COPIED_BYTES_MAX)
         };
         let members = self.members(bounds.iter().find(is_small)?)?;
         let lookup = |key: &Key| {
-            let command = match self.row(key).entry(&self.txn)?.kind {
+            let command = match self.row(key).entry(&self.draft)?.kind {
                 _ if call.written_keys().contains(key) => return None,
                 Kind::Set => "smismember",
                 Kind::SortedSet if name.starts_with('z') => "zmscore",
@@ -575,7 +577,7 @@ impl Workspace {
 
     /// Returns the members of a set or a sorted set. An absent key gets an arbitrary one, because a lookup needs one.
     fn members(&mut self, key: &Key) -> Option<Vec<Bytes>> {
-        let list = match self.row(key).entry(&self.txn).map(|entry| entry.kind) {
+        let list = match self.row(key).entry(&self.draft).map(|entry| entry.kind) {
             None => return Some(vec![Bytes::new()]),
             Some(Kind::Set) => Call::new("smembers", key.clone(), []),
             Some(_) => Call::new("zrange", key.clone(), ["0".into(), "-1".into()]),
@@ -585,7 +587,7 @@ impl Workspace {
     }
 
     fn program(&self, row: &Row, calls: Vec<Call>, earlier: Option<Edit>) -> Program {
-        let mut program = Program::of(calls, self.txn.wall()).expect("a dry run should have one key");
+        let mut program = Program::of(calls, self.draft.wall()).expect("a dry run should have one key");
         program.watch(row.key.clone(), Condition::Versions(row.stored.version().into_iter().collect()));
         program.dry_run = Some(Box::new(DryRun { earlier }));
         program
@@ -632,10 +634,10 @@ impl Row {
         Row { key, stored, changed: None, is_written: false, rent_bytes: 0 }
     }
 
-    fn entry(&self, txn: &Txn) -> Option<&Entry> {
+    fn entry(&self, draft: &Draft) -> Option<&Entry> {
         match &self.changed {
             Some(changed) => changed.entry.as_ref(),
-            None => self.stored.entry.as_ref().filter(|entry| !entry.is_expired(txn.now())),
+            None => self.stored.entry.as_ref().filter(|entry| !entry.is_expired(draft.now())),
         }
     }
 
@@ -645,21 +647,21 @@ impl Row {
     }
 
     /// Moves a changed value out, so that a command can change it in place.
-    fn lend(&mut self, txn: &Txn) -> txn::Row {
+    fn lend(&mut self, draft: &Draft) -> draft::Row {
         let key = self.key.clone();
         match &mut self.changed {
-            Some(changed) => txn::Row {
+            Some(changed) => draft::Row {
                 key,
                 entry: changed.entry.take(),
                 version: None,
                 delta: changed.delta.take(),
                 spliced_bytes: 0,
             },
-            None => txn::Row::new((key, self.entry(txn).cloned())),
+            None => draft::Row::new((key, self.entry(draft).cloned())),
         }
     }
 
-    fn take_back(&mut self, txn::Row { entry, version, delta, .. }: txn::Row) {
+    fn take_back(&mut self, draft::Row { entry, version, delta, .. }: draft::Row) {
         if version.is_some() || self.changed.is_some() {
             **self.changed.get_or_insert_with(Changed::deleted) = Changed { entry, delta };
         }
@@ -691,8 +693,8 @@ impl Changed {
 }
 
 /// The primary assigns the versions, so any will do here.
-fn begin(context: Context, wall: UnixMs) -> Txn {
-    let mut txn = Txn::new([], context);
-    txn.begin(Version::new(0, 0), wall);
-    txn
+fn begin(context: CommandContext, wall: UnixMs) -> Draft {
+    let mut draft = Draft::new([], context);
+    draft.begin(Version::new(0, 0), wall);
+    draft
 }

@@ -11,41 +11,41 @@ use crate::set::Operator::{self, Difference, Intersection, Union};
 use crate::set::{self, Scored, Sources};
 use crate::string::{NOT_FLOAT, float};
 use crate::table::commands;
-use crate::{Call, Error, Flags, Layout, Reply, Txn, format_double};
+use crate::{Call, Draft, Error, Flags, Layout, Reply, format_double};
 
 commands! {
-    "zadd"             -4 [READ WRITE]          FIRST   |txn, call| zadd(txn, call, false);
-    "zincrby"           4 [READ WRITE]          FIRST   |txn, call| zadd(txn, call, true);
-    "zrem"             -3 [READ WRITE]          FIRST   |txn, call| collection::change_each(txn, call, SortedSet, remove);
-    "zremrangebyrank"   4 [READ WRITE]          FIRST   |txn, call| zremrange(txn, call, By::Rank);
-    "zremrangebyscore"  4 [READ WRITE]          FIRST   |txn, call| zremrange(txn, call, By::Score);
-    "zremrangebylex"    4 [READ WRITE]          FIRST   |txn, call| zremrange(txn, call, By::Name);
-    "zpopmin"          -2 [READ WRITE DATA]     FIRST   |txn, call| zpop(txn, call, false);
-    "zpopmax"          -2 [READ WRITE DATA]     FIRST   |txn, call| zpop(txn, call, true);
+    "zadd"             -4 [READ WRITE]          FIRST   |draft, call| zadd(draft, call, false);
+    "zincrby"           4 [READ WRITE]          FIRST   |draft, call| zadd(draft, call, true);
+    "zrem"             -3 [READ WRITE]          FIRST   |draft, call| collection::change_each(draft, call, SortedSet, remove);
+    "zremrangebyrank"   4 [READ WRITE]          FIRST   |draft, call| zremrange(draft, call, By::Rank);
+    "zremrangebyscore"  4 [READ WRITE]          FIRST   |draft, call| zremrange(draft, call, By::Score);
+    "zremrangebylex"    4 [READ WRITE]          FIRST   |draft, call| zremrange(draft, call, By::Name);
+    "zpopmin"          -2 [READ WRITE DATA]     FIRST   |draft, call| zpop(draft, call, false);
+    "zpopmax"          -2 [READ WRITE DATA]     FIRST   |draft, call| zpop(draft, call, true);
     "zmpop"            -4 [READ WRITE DATA]     COUNTED zmpop;
-    "zcard"             2 [READ]                FIRST   |txn, call| collection::len(txn, call, SortedSet);
-    "zscore"            3 [READ]                FIRST   |txn, call| Ok(score_reply(open(txn, call)?.get(call.get(2))));
+    "zcard"             2 [READ]                FIRST   |draft, call| collection::len(draft, call, SortedSet);
+    "zscore"            3 [READ]                FIRST   |draft, call| Ok(score_reply(open(draft, call)?.get(call.get(2))));
     "zmscore"          -3 [READ DATA]           FIRST   zmscore;
-    "zrank"            -3 [READ]                FIRST   |txn, call| zrank(txn, call, false);
-    "zrevrank"         -3 [READ]                FIRST   |txn, call| zrank(txn, call, true);
-    "zcount"            4 [READ]                FIRST   |txn, call| zcount(txn, call, By::Score);
-    "zlexcount"         4 [READ]                FIRST   |txn, call| zcount(txn, call, By::Name);
-    "zrange"           -4 [READ DATA]           FIRST   |txn, call| zrange(txn, call, None);
-    "zrevrange"        -4 [READ DATA]           FIRST   |txn, call| zrange(txn, call, Some((By::Rank, true)));
-    "zrangebyscore"    -4 [READ DATA]           FIRST   |txn, call| zrange(txn, call, Some((By::Score, false)));
-    "zrevrangebyscore" -4 [READ DATA]           FIRST   |txn, call| zrange(txn, call, Some((By::Score, true)));
-    "zrangebylex"      -4 [READ DATA]           FIRST   |txn, call| zrange(txn, call, Some((By::Name, false)));
-    "zrevrangebylex"   -4 [READ DATA]           FIRST   |txn, call| zrange(txn, call, Some((By::Name, true)));
+    "zrank"            -3 [READ]                FIRST   |draft, call| zrank(draft, call, false);
+    "zrevrank"         -3 [READ]                FIRST   |draft, call| zrank(draft, call, true);
+    "zcount"            4 [READ]                FIRST   |draft, call| zcount(draft, call, By::Score);
+    "zlexcount"         4 [READ]                FIRST   |draft, call| zcount(draft, call, By::Name);
+    "zrange"           -4 [READ DATA]           FIRST   |draft, call| zrange(draft, call, None);
+    "zrevrange"        -4 [READ DATA]           FIRST   |draft, call| zrange(draft, call, Some((By::Rank, true)));
+    "zrangebyscore"    -4 [READ DATA]           FIRST   |draft, call| zrange(draft, call, Some((By::Score, false)));
+    "zrevrangebyscore" -4 [READ DATA]           FIRST   |draft, call| zrange(draft, call, Some((By::Score, true)));
+    "zrangebylex"      -4 [READ DATA]           FIRST   |draft, call| zrange(draft, call, Some((By::Name, false)));
+    "zrevrangebylex"   -4 [READ DATA]           FIRST   |draft, call| zrange(draft, call, Some((By::Name, true)));
     "zrangestore"      -5 [READ WRITE COMBINES] TWO     zrangestore;
-    "zrandmember"      -2 [READ DATA]           FIRST   |txn, call| collection::sample(txn, call, SortedSet);
-    "zscan"            -3 [READ DATA]           FIRST   |txn, call| collection::scan(txn, call, SortedSet);
-    "zunion"           -3 [READ DATA COMBINES]  COUNTED |txn, call| combine(txn, call, Union);
-    "zinter"           -3 [READ DATA COMBINES]  COUNTED |txn, call| combine(txn, call, Intersection);
-    "zdiff"            -3 [READ DATA COMBINES]  COUNTED |txn, call| combine(txn, call, Difference);
-    "zintercard"       -3 [READ COMBINES]       COUNTED |txn, call| set::intercard(txn, call, SOURCES);
-    "zunionstore"      -4 [READ WRITE COMBINES] STORE   |txn, call| combine(txn, call, Union);
-    "zinterstore"      -4 [READ WRITE COMBINES] STORE   |txn, call| combine(txn, call, Intersection);
-    "zdiffstore"       -4 [READ WRITE COMBINES] STORE   |txn, call| combine(txn, call, Difference);
+    "zrandmember"      -2 [READ DATA]           FIRST   |draft, call| collection::sample(draft, call, SortedSet);
+    "zscan"            -3 [READ DATA]           FIRST   |draft, call| collection::scan(draft, call, SortedSet);
+    "zunion"           -3 [READ DATA COMBINES]  COUNTED |draft, call| combine(draft, call, Union);
+    "zinter"           -3 [READ DATA COMBINES]  COUNTED |draft, call| combine(draft, call, Intersection);
+    "zdiff"            -3 [READ DATA COMBINES]  COUNTED |draft, call| combine(draft, call, Difference);
+    "zintercard"       -3 [READ COMBINES]       COUNTED |draft, call| set::intercard(draft, call, SOURCES);
+    "zunionstore"      -4 [READ WRITE COMBINES] STORE   |draft, call| combine(draft, call, Union);
+    "zinterstore"      -4 [READ WRITE COMBINES] STORE   |draft, call| combine(draft, call, Intersection);
+    "zdiffstore"       -4 [READ WRITE COMBINES] STORE   |draft, call| combine(draft, call, Difference);
 }
 
 pub(crate) const SCORE_BYTES: usize = size_of::<f64>();
@@ -70,8 +70,8 @@ pub(crate) fn sort_by_score(members: &mut [Scored<'_>]) {
     members.sort_unstable_by_key(|(name, score)| (u64::from_be_bytes(encode_score(*score)), *name));
 }
 
-fn open(txn: &mut Txn, call: &Call) -> Result<Collection, Error> {
-    Collection::open(txn, call, SortedSet)
+fn open(draft: &mut Draft, call: &Call) -> Result<Collection, Error> {
+    Collection::open(draft, call, SortedSet)
 }
 
 /// Counts the first members whose score and name satisfy `is_before`.
@@ -111,35 +111,35 @@ fn remove(set: &mut Collection, name: &[u8]) -> bool {
     set.remove(name)
 }
 
-fn remove_range(txn: &mut Txn, set: &mut Collection, ranks: Range<usize>) -> Result<(), Error> {
+fn remove_range(draft: &mut Draft, set: &mut Collection, ranks: Range<usize>) -> Result<(), Error> {
     if ranks.is_empty() {
         return Ok(());
     }
     if set.has_index() {
-        remove_from_index(txn, set, &ranks)?;
+        remove_from_index(draft, set, &ranks)?;
     }
     let first = set.order().start;
     set.splice(first + ranks.start..first + ranks.end, Vec::new());
     Ok(())
 }
 
-fn remove_from_index(txn: &mut Txn, set: &mut Collection, ranks: &Range<usize>) -> Result<(), Error> {
+fn remove_from_index(draft: &mut Draft, set: &mut Collection, ranks: &Range<usize>) -> Result<(), Error> {
     let (before, len) = (Collection::new(SortedSet, set.sequence.clone()), set.len());
     let removed = |is_reversed| before.members(ranks.clone(), is_reversed).map(|(name, score)| (score, name));
     let kept_bytes = set.sequence.packed_bytes() / len * (len - ranks.len());
-    if ranks.len() > REBUILD_SHARE.max(len / REBUILD_SHARE) && txn.fits_in_frame(kept_bytes) {
-        txn.spend(VISIT_WORK_BYTES * len + set.sequence.packed_bytes())?;
+    if ranks.len() > REBUILD_SHARE.max(len / REBUILD_SHARE) && draft.fits_in_frame(kept_bytes) {
+        draft.spend(VISIT_WORK_BYTES * len + set.sequence.packed_bytes())?;
         let ends = removed(false).next()..=removed(true).next();
         set.retain(|(name, score)| !ends.contains(&Some((score, name))));
     } else {
-        txn.spend(removed(false).map(|(_, name)| 2 * LOOKUP_WORK_BYTES + name.len()).sum())?;
-        removed(false).try_for_each(|(_, name)| txn.check_time().map(|()| _ = set.remove(name)))?;
+        draft.spend(removed(false).map(|(_, name)| 2 * LOOKUP_WORK_BYTES + name.len()).sum())?;
+        removed(false).try_for_each(|(_, name)| draft.check_time().map(|()| _ = set.remove(name)))?;
     }
     Ok(())
 }
 
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member…`
-fn zadd(txn: &mut Txn, call: &Call, is_increment: bool) -> Result<Reply, Error> {
+fn zadd(draft: &mut Draft, call: &Call, is_increment: bool) -> Result<Reply, Error> {
     const OPTIONS: [&[u8]; 6] = [b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"];
     let (mut options, mut first) = ([false, false, false, false, false, is_increment], 2);
     while let Some(option) = OPTIONS.iter().position(|option| call.get(first).eq_ignore_ascii_case(option)) {
@@ -158,9 +158,10 @@ fn zadd(txn: &mut Txn, call: &Call, is_increment: bool) -> Result<Reply, Error> 
         _ => {}
     }
     let scores: Option<Vec<f64>> = call.from(first).step_by(2).map(|score| float(score)).collect();
-    let (scores, mut set, mut count, mut last) = (scores.ok_or(NOT_FLOAT)?, open(txn, call)?, 0, Reply::Null);
+    let (scores, mut set, mut count, mut last) =
+        (scores.ok_or(NOT_FLOAT)?, open(draft, call)?, 0, Reply::Null);
     for (name, score) in call.from(first + 1).step_by(2).zip(scores) {
-        txn.check_time()?;
+        draft.check_time()?;
         let old = set.get(name).map(decode_score);
         let score = score + old.filter(|_| is_increment).unwrap_or_default();
         if old.map_or(xx, |old| nx || gt && score <= old || lt && score >= old) {
@@ -176,27 +177,27 @@ fn zadd(txn: &mut Txn, call: &Call, is_increment: bool) -> Result<Reply, Error> 
             count += usize::from(old.is_none() || counts_changes);
         }
     }
-    set.save(txn, call.key()).map(|()| if is_increment { last } else { Reply::count(count) })
+    set.save(draft, call.key()).map(|()| if is_increment { last } else { Reply::count(count) })
 }
 
 fn score_reply(score: Option<&[u8]>) -> Reply {
     score.map(decode_score).map_or(Reply::Null, Reply::Double)
 }
 
-fn zmscore(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let set = open(txn, call)?;
-    Ok(Reply::Array(set.get_each(txn, call)?.into_iter().map(score_reply).collect()))
+fn zmscore(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let set = open(draft, call)?;
+    Ok(Reply::Array(set.get_each(draft, call)?.into_iter().map(score_reply).collect()))
 }
 
 /// `ZRANK key member [WITHSCORE]`
-fn zrank(txn: &mut Txn, call: &Call, is_reversed: bool) -> Result<Reply, Error> {
+fn zrank(draft: &mut Draft, call: &Call, is_reversed: bool) -> Result<Reply, Error> {
     let has_score = match (call.len(), &*call.keyword(3)) {
         (3, _) => false,
         (4, "withscore") => true,
         (4, _) => return Err(Error::SYNTAX),
         _ => return Err(call.wrong_arity()),
     };
-    let (set, name) = (open(txn, call)?, call.get(2));
+    let (set, name) = (open(draft, call)?, call.get(2));
     let Some(score) = set.get(name).map(decode_score) else {
         return Ok(if has_score { Reply::NullArray } else { Reply::Null });
     };
@@ -319,32 +320,33 @@ impl Selection<'_> {
     }
 }
 
-fn zrange(txn: &mut Txn, call: &Call, implied: Option<(By, bool)>) -> Result<Reply, Error> {
-    let (selection, set) = (Selection::parse(call, implied)?, open(txn, call)?);
-    set.reply(txn, selection.layout, set.members(selection.ranks(&set), selection.is_reversed))
+fn zrange(draft: &mut Draft, call: &Call, implied: Option<(By, bool)>) -> Result<Reply, Error> {
+    let (selection, set) = (Selection::parse(call, implied)?, open(draft, call)?);
+    set.reply(draft, selection.layout, set.members(selection.ranks(&set), selection.is_reversed))
 }
 
-fn zrangestore(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let (selection, set) = (Selection::parse(call, None)?, Collection::open_nth(txn, call, 1, &[SortedSet])?);
+fn zrangestore(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let (selection, set) =
+        (Selection::parse(call, None)?, Collection::open_nth(draft, call, 1, &[SortedSet])?);
     let ranks = selection.ranks(&set);
-    txn.spend(VISIT_WORK_BYTES * ranks.len())?;
+    draft.spend(VISIT_WORK_BYTES * ranks.len())?;
     set::store(
-        txn,
+        draft,
         call.key(),
         SortedSet,
         set.members(ranks, false).map(|(name, score)| (name, decode_score(score))).collect(),
     )
 }
 
-fn zcount(txn: &mut Txn, call: &Call, by: By) -> Result<Reply, Error> {
-    Ok(Reply::count(Interval::parse(call, by, [2, 3])?.ranks(&open(txn, call)?).len()))
+fn zcount(draft: &mut Draft, call: &Call, by: By) -> Result<Reply, Error> {
+    Ok(Reply::count(Interval::parse(call, by, [2, 3])?.ranks(&open(draft, call)?).len()))
 }
 
-fn zremrange(txn: &mut Txn, call: &Call, by: By) -> Result<Reply, Error> {
-    let (interval, mut set) = (Interval::parse(call, by, [2, 3])?, open(txn, call)?);
+fn zremrange(draft: &mut Draft, call: &Call, by: By) -> Result<Reply, Error> {
+    let (interval, mut set) = (Interval::parse(call, by, [2, 3])?, open(draft, call)?);
     let ranks = interval.ranks(&set);
-    remove_range(txn, &mut set, ranks.clone())?;
-    set.save(txn, call.key()).map(|()| Reply::count(ranks.len()))
+    remove_range(draft, &mut set, ranks.clone())?;
+    set.save(draft, call.key()).map(|()| Reply::count(ranks.len()))
 }
 
 /// The ranks of up to `count` members at one end.
@@ -352,31 +354,31 @@ fn end_ranks(set: &Collection, count: usize, is_max: bool) -> Range<usize> {
     if is_max { set.len().saturating_sub(count)..set.len() } else { 0..count.min(set.len()) }
 }
 
-fn zpop(txn: &mut Txn, call: &Call, is_max: bool) -> Result<Reply, Error> {
-    let (count, mut set) = (collection::pop_count(call)?, open(txn, call)?);
+fn zpop(draft: &mut Draft, call: &Call, is_max: bool) -> Result<Reply, Error> {
+    let (count, mut set) = (collection::pop_count(call)?, open(draft, call)?);
     let ranks = end_ranks(&set, count.unwrap_or(1), is_max);
     let reply = match (count, set.members(ranks.clone(), false).next()) {
         (None, Some((name, score))) => {
-            Reply::Array(vec![bulk(txn, Some(name))?, Reply::Double(decode_score(score))])
+            Reply::Array(vec![bulk(draft, Some(name))?, Reply::Double(decode_score(score))])
         }
-        _ => set.reply(txn, Layout::Scores, set.members(ranks.clone(), is_max))?,
+        _ => set.reply(draft, Layout::Scores, set.members(ranks.clone(), is_max))?,
     };
-    remove_range(txn, &mut set, ranks)?;
-    set.save(txn, call.key()).map(|()| reply)
+    remove_range(draft, &mut set, ranks)?;
+    set.save(draft, call.key()).map(|()| reply)
 }
 
-fn zmpop(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    collection::pop_first(txn, call, (SortedSet, ["min", "max"]), |txn, set, count, is_max| {
+fn zmpop(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    collection::pop_first(draft, call, (SortedSet, ["min", "max"]), |draft, set, count, is_max| {
         let ranks = end_ranks(set, count, is_max);
-        let reply = set.reply(txn, Layout::NestedScores, set.members(ranks.clone(), is_max))?;
-        remove_range(txn, set, ranks).map(|()| reply)
+        let reply = set.reply(draft, Layout::NestedScores, set.members(ranks.clone(), is_max))?;
+        remove_range(draft, set, ranks).map(|()| reply)
     })
 }
 
 /// `ZUNION [destination] numkeys key… [WEIGHTS weight…] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`, and its relatives.
-fn combine(txn: &mut Txn, call: &Call, operator: Operator) -> Result<Reply, Error> {
+fn combine(draft: &mut Draft, call: &Call, operator: Operator) -> Result<Reply, Error> {
     let is_store = call.flags().contains(Flags::WRITE);
-    let mut sources = Sources::open(txn, call, is_store.into(), SOURCES)?;
+    let mut sources = Sources::open(draft, call, is_store.into(), SOURCES)?;
     let (mut layout, mut indexes) = (Layout::Array, 2 + call.keys().len()..call.len());
     while let Some(index) = indexes.next() {
         match &*call.keyword(index) {
@@ -397,15 +399,15 @@ fn combine(txn: &mut Txn, call: &Call, operator: Operator) -> Result<Reply, Erro
             _ => return Err(Error::SYNTAX),
         }
     }
-    let mut members = sources.combine(txn, operator)?;
+    let mut members = sources.combine(draft, operator)?;
     if is_store {
-        return set::store(txn, call.key(), SortedSet, members);
+        return set::store(draft, call.key(), SortedSet, members);
     }
     sort_by_score(&mut members);
     let strings = |(name, score): Scored<'_>| {
         [Some(name.to_vec()), (layout == Layout::Scores).then(|| format_double(score + 0.0).into_bytes())]
     };
-    collection::strings(txn, layout, members.into_iter().flat_map(strings).flatten())
+    collection::strings(draft, layout, members.into_iter().flat_map(strings).flatten())
 }
 
 #[cfg(test)]

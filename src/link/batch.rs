@@ -83,17 +83,17 @@ impl FrameBudget {
 
 /// Accumulates items until a frame is full.
 #[derive(Debug)]
-pub struct Batch<T> {
+pub struct FrameBatch<T> {
     limits: BatchLimits,
     budget: FrameBudget,
     items: Vec<T>,
 }
 
-impl<T> Batch<T> {
+impl<T> FrameBatch<T> {
     /// Creates an empty batch.
     #[must_use]
-    pub fn new(limits: BatchLimits) -> Batch<T> {
-        Batch { limits, budget: FrameBudget::new(limits), items: Vec::new() }
+    pub fn new(limits: BatchLimits) -> FrameBatch<T> {
+        FrameBatch { limits, budget: FrameBudget::new(limits), items: Vec::new() }
     }
 
     /// Adds an item. If the item does not fit, returns the full batch and starts a new batch with the item.
@@ -128,7 +128,7 @@ pub fn into_batches<T>(
     limits: BatchLimits,
     measure: impl Fn(&T) -> ItemSize,
 ) -> SmallVec<[Vec<T>; 1]> {
-    let (items, mut batch) = (items.into_iter(), Batch::new(limits));
+    let (items, mut batch) = (items.into_iter(), FrameBatch::new(limits));
     batch.items.reserve(items.size_hint().0.min(limits.items));
     let mut batches = SmallVec::new();
     for item in items {

@@ -18,14 +18,14 @@ use super::frame::{self, Frame, FrameError, READ_BYTES_MIN, Tag};
 use super::memory::{Flow, FrameMemory, Reservation};
 use super::transit::Transit;
 
-/// The size of a full batch of frames. An empty [`Outbox`] may keep this capacity.
+/// The size of a full batch of frames. An empty [`FrameQueue`] may keep this capacity.
 const BATCH_BYTES: usize = 1 << 20;
 /// The size of a full batch if memory is scarce. A node has several outboxes for each peer.
 const SMALL_BATCH_BYTES: usize = 256 << 10;
 
 /// A queue of frames waiting to be written. Large values are queued by reference instead of being copied.
 #[derive(Debug, Default)]
-pub(super) struct Outbox {
+pub(super) struct FrameQueue {
     /// The queued large frames, in order. A frame is large if its values add up to more than `BULK_BYTES`.
     large: Vec<LargeFrame>,
     large_bytes: usize,
@@ -40,7 +40,7 @@ struct LargeFrame {
     values: Values,
 }
 
-impl Outbox {
+impl FrameQueue {
     pub(super) fn len(&self) -> usize {
         self.large_bytes + self.rest.len()
     }
@@ -74,7 +74,7 @@ impl Outbox {
         true
     }
 
-    /// Writes all queued frames. Call [`Outbox::clear`] before pushing more.
+    /// Writes all queued frames. Call [`FrameQueue::clear`] before pushing more.
     ///
     /// # Errors
     /// Fails on an I/O or encryption error. The connection must then be closed.
@@ -237,13 +237,13 @@ mod tests {
             [1, 0, 3 * BULK_BYTES, 2, BULK_BYTES, BULK_BYTES, 3].map(|bytes| Bytes::from(vec![7; bytes]));
         let oversized = Message(vec![7; BYTES_MAX].into());
         for step in [1, 1000, BYTES_MAX] {
-            let ((mut encryptor, decryptor), mut outbox, mut sent) =
-                (ciphers(), Outbox::default(), Vec::new());
+            let ((mut encryptor, decryptor), mut queue, mut sent) =
+                (ciphers(), FrameQueue::default(), Vec::new());
             for value in &values {
-                assert!(outbox.push(Tag::for_reply(1), &Message(value.clone()), NOW, BYTES_MAX));
-                assert!(!outbox.push(Tag::for_reply(2), &oversized, NOW, BYTES_MAX));
+                assert!(queue.push(Tag::for_reply(1), &Message(value.clone()), NOW, BYTES_MAX));
+                assert!(!queue.push(Tag::for_reply(2), &oversized, NOW, BYTES_MAX));
             }
-            outbox.write_to(&mut sent, Some(&mut encryptor)).now_or_never().unwrap().unwrap();
+            queue.write_to(&mut sent, Some(&mut encryptor)).now_or_never().unwrap().unwrap();
             let (mut inbox, mut buffer) =
                 (Inbox::new(Some(decryptor), BYTES_MAX, FrameMemory::default(), None), BytesMut::new());
             let mut received = Vec::new();

@@ -19,7 +19,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Duration, Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::buffers::{Inbox, Outbox};
+use super::buffers::{FrameQueue, Inbox};
 use super::config::{BULK_BYTES, LinkConfig, ONE_WAY_ID, OUTSTANDING_MAX, QUEUED_BYTES_MAX};
 use super::error::LinkError;
 use super::frame::Tag;
@@ -68,7 +68,7 @@ pub(super) struct Connection<M: Message> {
 type Delivery<M> = (<M as Message>::Reply, Option<Reservation>);
 
 struct Queue<M: Message> {
-    out: Outbox,
+    out: FrameQueue,
     last_id: u32,
     has_sent_one_way: bool,
     outstanding: BTreeMap<u32, oneshot::Sender<Delivery<M>>>,
@@ -86,7 +86,7 @@ impl<M: Message> Connection<M> {
         let Upgraded { stream, buffered, session, authenticated, ciphers, protocol, peer_frame_bytes_max } =
             upgraded;
         let (encryptor, decryptor) = ciphers.unzip();
-        let out = Outbox::default();
+        let out = FrameQueue::default();
         let connection = Arc::new(Connection {
             address,
             lane,

@@ -41,7 +41,7 @@ mod transit;
 mod upgrade;
 mod window;
 
-pub use self::batch::{Batch, BatchLimits, FrameBudget, ItemSize, into_batches};
+pub use self::batch::{BatchLimits, FrameBatch, FrameBudget, ItemSize, into_batches};
 pub use self::config::{
     BATCH_BYTES_MAX, BULK_BYTES, CLUSTER_HEADER, FRAME_BYTES_MIN, FRAME_HEADER, LinkConfig, PATH, PROTOCOL,
     SILENCE_TIMEOUT, configure_socket,

@@ -21,7 +21,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::buffers::{Inbox, Outbox};
+use super::buffers::{FrameQueue, Inbox};
 use super::config::{BULK_BYTES, LinkConfig, ONE_WAY_ID, OUTSTANDING_MAX, SILENCE_TIMEOUT};
 use super::frame::{Frame, FrameError, Tag};
 use super::handshake::Ciphers;
@@ -147,7 +147,7 @@ pub async fn serve<S: Service>(
         config.frame_memory_of(lane),
         Flow::of_requests(lane),
     );
-    let out = Outbox::default();
+    let out = FrameQueue::default();
     let clock = config.clock.clone();
     let now = clock.now().ms();
     let mut connection = ServerConnection {
@@ -212,7 +212,7 @@ struct ServerConnection<S: Service> {
     deferred: mpsc::Sender<Finished<ReplyOf<S>>>,
     deferred_count: usize,
     encryptor: Option<Encryptor>,
-    out: Outbox,
+    out: FrameQueue,
     /// This node's uptime, cached after each socket read.
     now: UptimeMs,
 }

@@ -17,10 +17,12 @@ use tokio::time::Instant;
 use super::message::{Attempts, Execute, Item, Request};
 use super::operation::{Operation, first_page};
 use super::throttle::Throttle;
-use crate::commands::{Context, Error, Flags, Program, Reply, ReplySize, RunScript, Txn, Write};
+use crate::commands::{CommandContext, Draft, Error, Flags, KeyUpdate, Program, Reply, ReplySize, RunScript};
 use crate::lua::Vm;
 use crate::replication::logs;
-use crate::replication_driver::{Answer, Attempt, Evaluated, Outcome, Refusal, Replicas, Retry, Shard, Sink};
+use crate::replication_driver::{
+    Answer, Attempt, Evaluated, LockedShard, Outcome, Refusal, Replicas, Retry, Sink,
+};
 use crate::runtime::{NodeClock, SMALL_VALUE_BYTES, block_in_place, spawn};
 use crate::scripts::Scripts;
 use crate::types::{Condition, Entry, Key, Slot, UptimeMs, Version, is_injected, prefetch, splitmix};
@@ -112,11 +114,11 @@ impl Executor {
                 Ok(entries) => entries,
                 Err(retry) => return refuse_read(&shard, operation, retry),
             };
-        let mut txn = Txn::new(entries, self.context(shard.now()));
+        let mut draft = Draft::new(entries, self.context(shard.now()));
         drop(shard);
         Ok(
             match self
-                .run(program, &mut txn, UNUSED_VERSION, &mut |_, _| unreachable!("a script is slow"))
+                .run(program, &mut draft, UNUSED_VERSION, &mut |_, _| unreachable!("a script is slow"))
                 .result
             {
                 Err(Refusal::TooLarge(reason)) if !program.has_several_keys() && !program.is_watching() => {
@@ -151,7 +153,7 @@ impl Executor {
         }
     }
 
-    fn write(self: &Arc<Self>, shard: &mut Shard<'_>, job: Job) {
+    fn write(self: &Arc<Self>, shard: &mut LockedShard<'_>, job: Job) {
         let slot = job.request.slot;
         if shard.is_held(slot) {
             let this = self.clone();
@@ -175,8 +177,8 @@ impl Executor {
             }
             Operation::Delete(key, condition) => replace(shard, key, None, &condition),
             Operation::Run(program) => {
-                let mut txn = self.load(shard, &program);
-                self.run(&program, &mut txn, version, &mut |_, _| unreachable!("a script is slow"))
+                let mut draft = self.load(shard, &program);
+                self.run(&program, &mut draft, version, &mut |_, _| unreachable!("a script is slow"))
             }
             Operation::Get(_) => unreachable!("a read is not a write"),
         };
@@ -238,7 +240,7 @@ impl Executor {
             Ok(admitted) => admitted,
             Err(retry) => return job.answer.send(Err(retry)),
         };
-        let txn =
+        let draft =
             shard.check_unlocked(program.keys(), admitted.is_some()).map(|()| self.load(&mut shard, program));
         let started = shard.now();
         drop(shard);
@@ -246,10 +248,12 @@ impl Executor {
         let version = admitted.as_ref().map_or(UNUSED_VERSION, |(_, version)| *version);
         // After the check of the locks, so that the time is later than that of a transaction whose writes it sees.
         let mut times = self.scripts.reserve_times(program.scripts().count());
-        let run = |mut txn| {
-            self.run(program, &mut txn, version, &mut |txn, script| scripts.run(txn, script, times.take_us()))
+        let run = |mut draft| {
+            self.run(program, &mut draft, version, &mut |draft, script| {
+                scripts.run(draft, script, times.take_us())
+            })
         };
-        let mut evaluated = txn.map_or_else(Evaluated::from, run);
+        let mut evaluated = draft.map_or_else(Evaluated::from, run);
 
         let mut shard = self.replicas.lock(slot, bytes);
         // Only now are the keys of a script known.
@@ -269,19 +273,19 @@ impl Executor {
         }
     }
 
-    fn load(&self, shard: &mut Shard<'_>, program: &Program) -> Txn {
+    fn load(&self, shard: &mut LockedShard<'_>, program: &Program) -> Draft {
         let context = self.context(shard.now());
-        Txn::new(distinct_keys(program).map(|key| (key.clone(), shard.peek(key))), context)
+        Draft::new(distinct_keys(program).map(|key| (key.clone(), shard.peek(key))), context)
     }
 
     fn run(
         &self,
         program: &Program,
-        txn: &mut Txn,
+        draft: &mut Draft,
         version: Version,
         run_script: RunScript<'_>,
     ) -> Evaluated {
-        let replies = match self.throttle.run(program, txn, version, run_script) {
+        let replies = match self.throttle.run(program, draft, version, run_script) {
             Ok(replies) => replies,
             Err(refusal) => return refusal.into(),
         };
@@ -292,15 +296,15 @@ impl Executor {
                 return Refusal::NeedsMemory(bytes).into();
             }
         }
-        let tally = std::mem::take(&mut txn.tally);
-        let (writes, unchanged) = txn.finish();
+        let tally = std::mem::take(&mut draft.tally);
+        let (writes, unchanged) = draft.finish();
         let outcome = Outcome::Ran { replies, is_written: !writes.is_empty(), degraded: false, tally };
         Evaluated { result: Ok(outcome), writes, unchanged }
     }
 
-    pub(super) fn context(&self, now: UptimeMs) -> Context {
+    pub(super) fn context(&self, now: UptimeMs) -> CommandContext {
         let value_bytes_max = self.replicas.store().value_bytes_max();
-        Context {
+        CommandContext {
             now,
             seed: splitmix::mix(now.0 << 32 ^ self.programs.fetch_add(1, Relaxed)),
             value_bytes_max,
@@ -317,12 +321,12 @@ pub(super) fn collector(count: usize, reply: impl FnOnce(Attempts) + Send + 'sta
 }
 
 /// Returns the result of a read that `shard` has refused.
-fn refuse_read(shard: &Shard<'_>, operation: &Operation, retry: Retry) -> Attempt {
+fn refuse_read(shard: &LockedShard<'_>, operation: &Operation, retry: Retry) -> Attempt {
     shard.check_unlocked(operation.keys(), false).map_or_else(|locked| Ok(Err(locked)), |()| Err(retry))
 }
 
 /// Evaluates a `Put`, or a `Delete` if there is no `entry`.
-fn replace(shard: &mut Shard<'_>, key: Key, entry: Option<Entry>, condition: &Condition) -> Evaluated {
+fn replace(shard: &mut LockedShard<'_>, key: Key, entry: Option<Entry>, condition: &Condition) -> Evaluated {
     let is_blind = entry.is_some() && *condition == Condition::Always;
     let current = if is_blind { None } else { shard.version(&key) };
     let result = condition.check(current).map_err(Refusal::PreconditionFailed).map(|()| match &entry {
@@ -330,7 +334,11 @@ fn replace(shard: &mut Shard<'_>, key: Key, entry: Option<Entry>, condition: &Co
         None => Outcome::Deleted { found: current.is_some(), degraded: false },
     });
     if result.is_ok() && (entry.is_some() || current.is_some()) {
-        Evaluated { result, writes: smallvec![Write { key, entry, delta: None }], unchanged: SmallVec::new() }
+        Evaluated {
+            result,
+            writes: smallvec![KeyUpdate { key, entry, delta: None }],
+            unchanged: SmallVec::new(),
+        }
     } else {
         Evaluated { result, writes: SmallVec::new(), unchanged: smallvec![key] }
     }

@@ -17,14 +17,14 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
 
 use super::error::NodeError;
-use crate::commands::{Abort, Allowance, Program, Replies, RunScript, Txn};
+use crate::commands::{Abort, Allowance, Draft, Program, Replies, RunScript};
 use crate::replication_driver::Refusal;
 use crate::runtime::{NodeClock, TimeQuota};
 use crate::types::{Elapsed, Version, splitmix};
 
 /// The CPU time that a program or a script may take without having waited for its turn.
 pub(crate) const SHORT_TIME: Duration = Duration::from_millis(2);
-/// The work that any program may do, and how much more for each call, in bytes; see [`Txn::work_bytes`]. It
+/// The work that any program may do, and how much more for each call, in bytes; see [`Draft::work_bytes`]. It
 /// costs about as much as handling the request does.
 const FREE_BYTES: usize = 32 << 10;
 const FREE_BYTES_PER_CALL: usize = 1 << 10;
@@ -78,15 +78,15 @@ impl Throttle {
     pub(crate) fn run(
         &self,
         program: &Program,
-        txn: &mut Txn,
+        draft: &mut Draft,
         id: Version,
         run_script: RunScript<'_>,
     ) -> Result<Replies, Refusal> {
         if program.turn.is_some() {
-            return self.expensive(|allowance| program.run(txn, id, allowance, run_script));
+            return self.expensive(|allowance| program.run(draft, id, allowance, run_script));
         }
         self.cheap(program.calls().len(), |allowance| {
-            (program.run(txn, id, allowance, run_script), txn.work_bytes())
+            (program.run(draft, id, allowance, run_script), draft.work_bytes())
         })
     }
 

@@ -1,7 +1,7 @@
 //! A node's replicas: the store, joined to the state machines of [`shoal_replication`] and to the other nodes.
 //!
 //! This crate is the protocol's *driver*. It carries messages, applies records and keeps time, but it decides
-//! nothing about who may read or write. Invariant: an entry changes only under its [`Shard`]'s lock, by a record, a
+//! nothing about who may read or write. Invariant: an entry changes only under its [`LockedShard`]'s lock, by a record, a
 //! chunk, or an eviction that the state machine is told about before it can affect a read or a write.
 //!
 //! | module | responsibility |
@@ -61,7 +61,7 @@ pub use self::outbox::{Envelope, Peer, Transport};
 pub use self::outcome::{Answer, Attempt, Outcome, Refusal, Retry, Sink};
 pub use self::payload::{ControlMessage, DataMessage};
 use self::shard::Shards;
-pub use self::shard::{Claim, Evaluated, Shard};
+pub use self::shard::{Claim, Evaluated, LockedShard};
 
 /// A shard's backlog may take `1 / BACKLOG_SHARE` of its memory, within this range.
 const BACKLOG_BYTES: [usize; 2] = [1 << 20, 2 << 20];
@@ -237,12 +237,12 @@ impl Replicas {
     }
 
     /// Locks the shard of `slot`. `bytes` is the size of the values that the caller may store.
-    pub fn lock(&self, slot: Slot, bytes: usize) -> Shard<'_> {
+    pub fn lock(&self, slot: Slot, bytes: usize) -> LockedShard<'_> {
         self.shards.lock_for(slot, bytes)
     }
 
-    /// Runs `job` once no program [holds](Shard::hold) the slot, on this thread or on that of the program.
-    pub fn when_free(self: &Arc<Self>, slot: Slot, job: impl FnOnce(&mut Shard<'_>) + Send + 'static) {
+    /// Runs `job` once no program [holds](LockedShard::hold) the slot, on this thread or on that of the program.
+    pub fn when_free(self: &Arc<Self>, slot: Slot, job: impl FnOnce(&mut LockedShard<'_>) + Send + 'static) {
         let mut shard = self.lock(slot, 0);
         if shard.is_held(slot) {
             let this = self.clone();
@@ -252,7 +252,7 @@ impl Replicas {
         }
     }
 
-    /// Like [`Shard::validate`] for each of `slots`, but a slot succeeds only once all replicas have its present
+    /// Like [`LockedShard::validate`] for each of `slots`, but a slot succeeds only once all replicas have its present
     /// state. The results go to `sink`, indexed by slot.
     pub fn barrier(self: &Arc<Self>, slots: &SlotSet, since: u64, sink: &Arc<dyn Sink>) {
         for slot in slots.iter() {
@@ -313,7 +313,7 @@ impl Replicas {
         self.context.config.me
     }
 
-    /// The store, for its statistics and limits. Its entries are current only as a [`Shard`] says.
+    /// The store, for its statistics and limits. Its entries are current only as a [`LockedShard`] says.
     pub fn store(&self) -> &Store {
         &self.context.store
     }
@@ -338,7 +338,7 @@ impl Replicas {
         self.context.routes.read()
     }
 
-    /// Like [`Shard::prefetch`], for the routes of `slots`.
+    /// Like [`LockedShard::prefetch`], for the routes of `slots`.
     pub fn prefetch(&self, slots: impl Iterator<Item = Slot>) {
         let routes = self.context.routes.read();
         slots.for_each(|slot| routes.prefetch(slot));
@@ -389,7 +389,7 @@ impl Replicas {
         })
     }
 
-    /// Returns how often this node has begun to serve a slot; see [`Shard::validate`].
+    /// Returns how often this node has begun to serve a slot; see [`LockedShard::validate`].
     pub fn activations(&self) -> u64 {
         self.shards.activations.load(Relaxed)
     }

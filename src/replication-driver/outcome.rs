@@ -198,7 +198,7 @@ impl Answer {
         self.sink.set(self.index, Err(retry));
     }
 
-    /// Returns an answer for a [barrier](crate::Shard::barrier), which delivers `result` if that is passed.
+    /// Returns an answer for a [barrier](crate::LockedShard::barrier), which delivers `result` if that is passed.
     #[must_use]
     pub fn holding(self, result: Result<Outcome, Refusal>) -> Answer {
         Answer::new(Arc::new(Held(Mutex::new(Some((self, result))))), 0)

@@ -8,7 +8,7 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use shoal_commands::Write;
+use shoal_commands::KeyUpdate;
 use shoal_link::BULK_BYTES;
 use shoal_replication::logs::{Change, Wire};
 use shoal_replication::transaction::{Signal, TransactionId, Verdict};
@@ -224,8 +224,8 @@ impl Effect {
     }
 }
 
-impl From<Write> for Effect {
-    fn from(Write { key, entry, delta }: Write) -> Effect {
+impl From<KeyUpdate> for Effect {
+    fn from(KeyUpdate { key, entry, delta }: KeyUpdate) -> Effect {
         let entry = if delta.is_some() { entry.as_ref().map(Entry::without_value) } else { entry };
         Effect { key, entry, delta: delta.map(Box::new) }
     }

@@ -1,6 +1,6 @@
 //! One shard of the store together with its [`Logs`]: reads, writes, and what the state machine asks for.
 //!
-//! Invariant: between two calls on a [`Shard`], the store has every record. `Logs` knows of an eviction before a
+//! Invariant: between two calls on a [`LockedShard`], the store has every record. `Logs` knows of an eviction before a
 //! request, a scan or a learner finds the key missing.
 
 use std::collections::{BTreeMap, HashMap};
@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use foldhash::fast::FixedState;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use shoal_commands::{Access, Snapshot, Write};
+use shoal_commands::{Access, KeyUpdate, Snapshot};
 use shoal_link::{BATCH_BYTES_MAX, Lane, Packet, PacketError};
 use shoal_replication::local::Command;
 use shoal_replication::logs::{self, Body, Change, Input, Output, Permit, Request, RequestId};
@@ -66,7 +66,7 @@ struct State {
     dropped: Vec<Dropped>,
     /// The writes and barriers that wait for acknowledgments.
     answers: HashMap<(RequestId, Slot), Answer, FixedState>,
-    /// The slots that a program [holds](Shard::hold), each with what waits for it.
+    /// The slots that a program [holds](LockedShard::hold), each with what waits for it.
     held: BTreeMap<Slot, Vec<Box<dyn FnOnce() + Send>>>,
     /// The slots that may have entries, but no replica.
     released: SlotSet,
@@ -77,12 +77,12 @@ struct State {
     /// The latest [`Version::time`] of any slot.
     version_time: u64,
     last_barrier: u64,
-    /// The latest [`Shard::now`]. An entry that has expired for one holder of the lock must not be live for the next.
+    /// The latest [`LockedShard::now`]. An entry that has expired for one holder of the lock must not be live for the next.
     now: UptimeMs,
 }
 
 /// A locked shard. Its methods panic for the slots of other shards.
-pub struct Shard<'a> {
+pub struct LockedShard<'a> {
     shards: &'a Shards,
     now: UptimeMs,
     /// The wall clock at the first write.
@@ -105,7 +105,7 @@ pub struct Evaluated {
     /// The result for the client.
     pub result: Result<Outcome, Refusal>,
     /// The keys that it changes.
-    pub writes: SmallVec<[Write; 1]>,
+    pub writes: SmallVec<[KeyUpdate; 1]>,
     /// The other keys that it could have changed.
     pub unchanged: SmallVec<[Key; 1]>,
 }
@@ -151,12 +151,12 @@ impl Shards {
         }
     }
 
-    pub(crate) fn lock(&self, number: usize) -> Shard<'_> {
+    pub(crate) fn lock(&self, number: usize) -> LockedShard<'_> {
         self.lock_at(number, self.context.clock.uptime_ms())
     }
 
-    fn lock_at(&self, number: usize, now: UptimeMs) -> Shard<'_> {
-        let mut shard = Shard {
+    fn lock_at(&self, number: usize, now: UptimeMs) -> LockedShard<'_> {
+        let mut shard = LockedShard {
             shards: self,
             wall: None,
             computed: Vec::new(),
@@ -174,7 +174,7 @@ impl Shards {
     }
 
     /// Locks the shard of `slot`, after making room for a copy of `bytes` bytes.
-    pub(crate) fn lock_for(&self, slot: Slot, bytes: usize) -> Shard<'_> {
+    pub(crate) fn lock_for(&self, slot: Slot, bytes: usize) -> LockedShard<'_> {
         let Context { store, clock, .. } = &*self.context;
         let now = clock.uptime_ms();
         let _copy = store.reserve_copy(bytes, now);
@@ -182,7 +182,7 @@ impl Shards {
     }
 
     /// Locks one shard after the other.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = Shard<'_>> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = LockedShard<'_>> {
         (0..self.states.len()).map(|number| self.lock(number))
     }
 
@@ -258,7 +258,7 @@ impl Shards {
 }
 
 /// Requests.
-impl Shard<'_> {
+impl LockedShard<'_> {
     /// The time at which the lock was requested, or later. It never decreases.
     pub fn now(&self) -> UptimeMs {
         self.now
@@ -287,7 +287,7 @@ impl Shard<'_> {
     }
 
     /// Returns whether the writes so far are too small to need the evictions that follow the release of the lock,
-    /// and [`Shard::now`] is still current.
+    /// and [`LockedShard::now`] is still current.
     pub fn may_stay_locked(&self) -> bool {
         self.store.grown_bytes() <= SMALL_VALUE_BYTES && self.shards.context.clock.uptime_ms() <= self.now
     }
@@ -304,15 +304,15 @@ impl Shard<'_> {
         entry
     }
 
-    /// Like [`Shard::peek`], for the version alone.
+    /// Like [`LockedShard::peek`], for the version alone.
     pub fn version(&mut self, key: &Key) -> Option<Version> {
         let version = self.store.version(key, self.now);
         self.settle();
         version
     }
 
-    /// Checks that this node may run a write, and returns the version for its entries. [`Shard::peek`] is current
-    /// from then on, provided that [`Shard::commit`] accepts the permit.
+    /// Checks that this node may run a write, and returns the version for its entries. [`LockedShard::peek`] is current
+    /// from then on, provided that [`LockedShard::commit`] accepts the permit.
     ///
     /// # Errors
     /// Any [`Retry`] but `Interrupted`.
@@ -335,7 +335,7 @@ impl Shard<'_> {
         Evaluated { result, mut writes, unchanged }: Evaluated,
         answer: Answer,
     ) {
-        for Write { key, delta, .. } in &mut writes {
+        for KeyUpdate { key, delta, .. } in &mut writes {
             // The base can be evicted or expire while a program runs without the lock.
             delta.take_if(|delta| delta.base.is_some() && delta.base != self.version(key));
         }
@@ -344,7 +344,7 @@ impl Shard<'_> {
             Err(refusal) => return self.commit(permit, refusal.into(), answer),
         };
         unchanged.iter().for_each(|key| self.touch(key));
-        for Write { entry, delta, .. } in writes.iter().rev() {
+        for KeyUpdate { entry, delta, .. } in writes.iter().rev() {
             self.computed.extend(entry.iter().filter(|_| delta.is_some()).map(|entry| entry.value.clone()));
         }
         let keys = writes.iter().map(|write| &write.key).chain(&unchanged);
@@ -380,7 +380,7 @@ impl Shard<'_> {
         if is_valid { Ok(()) } else { Err(self.not_serving(slot)) }
     }
 
-    /// Like [`Shard::validate`], but answers only once all replicas have the slot's present state.
+    /// Like [`LockedShard::validate`], but answers only once all replicas have the slot's present state.
     pub fn barrier(&mut self, slot: Slot, since: u64, answer: Answer) {
         if let Err(retry) = self.validate(slot, since) {
             return answer.send(Err(retry));
@@ -402,7 +402,7 @@ impl Shard<'_> {
         self.settle();
     }
 
-    /// Returns whether a program runs in the slot without the lock. Other writes must [wait](Shard::wait) for it.
+    /// Returns whether a program runs in the slot without the lock. Other writes must [wait](LockedShard::wait) for it.
     pub fn is_held(&self, slot: Slot) -> bool {
         self.state.held.contains_key(&slot)
     }
@@ -444,10 +444,10 @@ impl Shard<'_> {
     }
 
     /// Checks that the entries fit in the store and in the frames to each member. Returns whether they add data.
-    fn check(&mut self, slot: Slot, writes: &[Write]) -> Result<bool, Refusal> {
+    fn check(&mut self, slot: Slot, writes: &[KeyUpdate]) -> Result<bool, Refusal> {
         let entries = writes.iter().filter_map(|write| Some((&write.key, write.entry.as_ref()?)));
         let adds_data = self.store.check(entries)?;
-        let sent_bytes = |write: &Write| match (&write.entry, &write.delta) {
+        let sent_bytes = |write: &KeyUpdate| match (&write.entry, &write.delta) {
             (Some(entry), Some(delta)) if entry.kind != Kind::String => delta.value_bytes(),
             (entry, _) => entry.as_ref().map_or(0, |entry| entry.value.len()),
         };
@@ -499,7 +499,7 @@ impl Shard<'_> {
 }
 
 /// Transactions.
-impl Shard<'_> {
+impl LockedShard<'_> {
     /// Checks that no transaction blocks an operation on `keys`.
     ///
     /// # Errors
@@ -631,7 +631,7 @@ impl Shard<'_> {
     ) -> Result<Option<Intent<Cache>>, Refusal> {
         let mut locks = SmallVec::with_capacity(accesses.len());
         let mut hashes = SmallVec::new();
-        let mut writes = SmallVec::<[Write; 1]>::new();
+        let mut writes = SmallVec::<[KeyUpdate; 1]>::new();
         for (index, Access { key, is_written, edit, .. }) in (0..).zip(accesses) {
             locks.push((key.clone(), if is_written { Mode::Exclusive } else { Mode::Shared }));
             hashes.extend(is_written.then(|| key_hash(key.position())));
@@ -679,7 +679,7 @@ impl Shard<'_> {
 }
 
 /// The inputs and outputs of the state machine.
-impl Shard<'_> {
+impl LockedShard<'_> {
     /// Deletes the expired entries of one LRU list. Returns how many entries it has visited, or `None` if there is
     /// nothing to do now.
     pub(crate) fn sweep(&mut self, sweep: Sweep) -> Option<usize> {

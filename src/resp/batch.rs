@@ -24,7 +24,7 @@ use crate::types::{Condition, Entry, Kind, UnixMs, prefetch};
 const FILTER_WORDS: usize = 16;
 
 #[derive(Default)]
-pub(super) struct Batch {
+pub(super) struct PipelineBatch {
     pub(super) operations: Vec<Operation>,
     /// Where each pushed operation went. A command has a range of these.
     places: Vec<Place>,
@@ -46,7 +46,7 @@ pub(super) struct Executed {
     pub(super) memory: Option<Box<ReadBudget>>,
 }
 
-impl Batch {
+impl PipelineBatch {
     /// The number of operations pushed so far, before merging.
     pub(super) fn pushed(&self) -> usize {
         self.places.len()
@@ -138,7 +138,7 @@ impl Batch {
     /// Empties the batch. Keeps its buffers if they have room for at most `capacity` operations.
     pub(super) fn clear(&mut self, capacity: usize) {
         if self.operations.capacity().max(self.places.capacity()) > capacity {
-            *self = Batch::default();
+            *self = PipelineBatch::default();
         }
         self.operations.clear();
         self.places.clear();
@@ -162,20 +162,21 @@ pub(super) fn is_data_read(operation: &Operation) -> bool {
 
 /// The kind of a write. A delete waits for earlier updates, so that "write, then unlock" is safe.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Write {
+pub(super) enum WriteKind {
     Update,
     Delete,
 }
 
 /// The kind of each of an operation's writes, in order.
-pub(super) fn writes(operation: &Operation) -> impl DoubleEndedIterator<Item = Write> {
+pub(super) fn writes(operation: &Operation) -> impl DoubleEndedIterator<Item = WriteKind> {
     let (plain, calls) = match operation {
         Operation::Get(_) => (None, &[][..]),
-        Operation::Put(..) => (Some(Write::Update), &[][..]),
-        Operation::Delete(..) => (Some(Write::Delete), &[][..]),
+        Operation::Put(..) => (Some(WriteKind::Update), &[][..]),
+        Operation::Delete(..) => (Some(WriteKind::Delete), &[][..]),
         Operation::Run(program) => (None, program.calls()),
     };
-    let kind = |flags: Flags| if flags.contains(Flags::DELETE) { Write::Delete } else { Write::Update };
+    let kind =
+        |flags: Flags| if flags.contains(Flags::DELETE) { WriteKind::Delete } else { WriteKind::Update };
     plain
         .into_iter()
         .chain(calls.iter().map(Call::flags).filter(|flags| flags.contains(Flags::WRITE)).map(kind))

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Resp;
 use super::clients::Activity;
-use super::commands::transaction::{Transaction, Watched};
+use super::commands::transaction::{MultiState, Watched};
 use super::commands::{self, Job, OPERATION_OVERHEAD_BYTES, Plan, Spec, cluster, names};
 use super::error::{CANCELED, CommandResult};
 use super::eval::Eval;
@@ -292,8 +292,8 @@ impl<'a> Connection<'a> {
     /// Refuses a command that has not been planned.
     async fn refuse(&mut self, command: &'static CommandName, error: Error) -> io::Result<()> {
         match command.name {
-            "exec" | "discard" => self.session.transaction = Transaction::default(),
-            "multi" => self.session.transaction = Transaction::failed(),
+            "exec" | "discard" => self.session.transaction = MultiState::default(),
+            "multi" => self.session.transaction = MultiState::failed(),
             _ => self.session.transaction.fail(),
         }
         let mode = self.session.next_reply_mode(Some(Received::rejected(command)));

@@ -15,7 +15,7 @@ use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::batch::{Batch, Executed, Write, is_data_read, writes};
+use super::batch::{Executed, PipelineBatch, WriteKind, is_data_read, writes};
 use super::commands::{self, Finish, Operations};
 use super::error::CommandResult;
 use super::record::Received;
@@ -70,8 +70,8 @@ impl ReplyMode {
 /// A batch of commands that are waiting to be executed and replied to.
 #[derive(Default)]
 pub(super) struct Pipeline {
-    pending: Vec<(Pending, ReplyMode)>,
-    batch: Batch,
+    pending: Vec<(PendingReply, ReplyMode)>,
+    batch: PipelineBatch,
     messages: Vec<Message>,
     /// Whether the batch has a write that is not a delete.
     has_updates: bool,
@@ -84,7 +84,7 @@ pub(super) struct Pipeline {
     memory: MemoryPermit,
 }
 
-enum Pending {
+enum PendingReply {
     /// The reply is ready, but must wait until the replies to earlier commands are sent.
     Ready(CommandResult),
     /// The reply will be built from the results of the command's operations, which have this range of places
@@ -132,7 +132,7 @@ impl Pipeline {
             && self.pending.len() < OPERATIONS_MAX
             && self.batch.pushed() + new.len() <= OPERATIONS_MAX
             && !((self.has_updates || is_last && earlier.iter().any(Operation::is_write))
-                && new.iter().flat_map(writes).any(|write| write == Write::Delete))
+                && new.iter().flat_map(writes).any(|write| write == WriteKind::Delete))
             && !new.iter().filter(|operation| operation.is_write()).any(was_read)
     }
 
@@ -145,17 +145,17 @@ impl Pipeline {
         let place = self.batch.pushed();
         self.has_reads = true;
         self.batch.push(Operation::Get(key));
-        self.pending.push((Pending::Keys(place..place + 1, Box::new(commands::first)), mode));
+        self.pending.push((PendingReply::Keys(place..place + 1, Box::new(commands::first)), mode));
     }
 
     pub(super) fn push_reply(&mut self, result: CommandResult, mode: ReplyMode) {
-        self.pending.push((Pending::Ready(result), mode));
+        self.pending.push((PendingReply::Ready(result), mode));
     }
 
     pub(super) fn push_message(&mut self, message: Message, mode: ReplyMode) {
         self.has_updates = true;
         self.messages.push(message);
-        self.pending.push((Pending::Message, mode));
+        self.pending.push((PendingReply::Message, mode));
     }
 
     pub(super) fn push(&mut self, edge: &Edge, operations: Operations, finish: Finish, mode: ReplyMode) {
@@ -176,7 +176,7 @@ impl Pipeline {
             self.pending.reserve(self.previous_length);
         }
         for operation in operations {
-            self.has_updates = self.has_updates || writes(&operation).any(|write| write == Write::Update);
+            self.has_updates = self.has_updates || writes(&operation).any(|write| write == WriteKind::Update);
             self.has_reads = self.has_reads || is_data_read(&operation);
             let mut candidates = self.batch.candidates_for(&operation).iter().take(earlier).enumerate();
             let previous = is_mergeable(&operation)
@@ -191,7 +191,7 @@ impl Pipeline {
                 _ => self.batch.push(operation),
             }
         }
-        self.pending.push((Pending::Keys(first..self.batch.pushed(), finish), mode));
+        self.pending.push((PendingReply::Keys(first..self.batch.pushed(), finish), mode));
         self.pending.spare_capacity_mut().first().into_iter().for_each(prefetch);
     }
 
@@ -216,22 +216,22 @@ impl Pipeline {
         let elapsed = edge.node.clock.now().since(started);
         self.previous_length = self.pending.len();
         for (pending, mut mode) in self.pending.drain(..) {
-            if !matches!(pending, Pending::Ready(_)) {
+            if !matches!(pending, PendingReply::Ready(_)) {
                 mode.add_time(elapsed);
             }
             // Holds the memory of a repeated read until its reply is sent.
             let mut retried = None;
             let result = match pending {
-                Pending::Ready(result) => result,
-                Pending::Message => receivers(&mut published),
-                Pending::Keys(places, finish) => {
+                PendingReply::Ready(result) => result,
+                PendingReply::Message => receivers(&mut published),
+                PendingReply::Keys(places, finish) => {
                     match (retries_reads && !wire.is_disconnected)
                         .then(|| batch.repeatable(places.clone()))
                         .flatten()
                     {
                         None => batch.reply(edge, &mut executed.results, places, finish),
                         Some(reads) => {
-                            let mut own = Batch::default();
+                            let mut own = PipelineBatch::default();
                             reads.into_iter().for_each(|read| own.push(read));
                             let executed = retried.insert(
                                 Box::pin(Executed::execute(edge, &wire.tenant, &own.operations)).await,

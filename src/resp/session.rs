@@ -9,7 +9,7 @@ use tracing::warn;
 
 use super::clients::Client;
 use super::commands::cluster::Redirects;
-use super::commands::transaction::Transaction;
+use super::commands::transaction::MultiState;
 use super::commands::{self, Plan, Spec};
 use super::parser::Command;
 use super::parser::CommandLimits;
@@ -36,7 +36,7 @@ pub(super) struct Session<'a> {
     pub(super) database: Database,
     pub(super) resp_version: RespVersion,
     pub(super) replies: Replies,
-    pub(super) transaction: Transaction,
+    pub(super) transaction: MultiState,
     /// `None` while there is no subscription.
     pub(super) subscriptions: Option<Box<Subscriptions>>,
     /// The name of the master that the client has asked this sentinel for.
@@ -109,7 +109,7 @@ impl<'a> Session<'a> {
             database: Database::default(),
             resp_version: RespVersion::default(),
             replies: Replies::All,
-            transaction: Transaction::default(),
+            transaction: MultiState::default(),
             subscriptions: None,
             master_name: None,
             redirects: Redirects::default(),

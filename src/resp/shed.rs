@@ -9,7 +9,7 @@
 use bytes::BytesMut;
 
 use super::commands::names;
-use super::commands::transaction::Transaction;
+use super::commands::transaction::MultiState;
 use super::parser::{CommandLimits, Parser};
 use super::session::Session;
 use crate::commands::Error;
@@ -70,7 +70,7 @@ impl Shed {
     pub(super) fn finish(self, session: &mut Session<'_>) {
         session.is_closing |= self.must_close || self.is_malformed;
         if let Some(is_open) = self.is_in_transaction {
-            session.transaction = if is_open { Transaction::failed() } else { Transaction::default() };
+            session.transaction = if is_open { MultiState::failed() } else { MultiState::default() };
         }
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::engine::Engine;
-use crate::commands::{Abort, BULK_DELETES, Invocation, Program, Reply, Txn};
+use crate::commands::{Abort, BULK_DELETES, Draft, Invocation, Program, Reply};
 use crate::lua::{Execution, Limit, Request, Step, TimeLimit, Vm};
 use crate::types::{Entry, Key};
 
@@ -28,7 +28,7 @@ impl AtomicRun<'_> {
     /// Runs one script, for which `TIME` starts at `time_us`. Call this on a script thread, unless there is an `inline_vm`.
     pub(crate) fn run(
         &mut self,
-        txn: &mut Txn,
+        draft: &mut Draft,
         invocation: &Arc<Invocation>,
         time_us: u64,
     ) -> Result<Reply, Abort> {
@@ -49,7 +49,7 @@ impl AtomicRun<'_> {
                         .as_ref()
                         .filter(|call| call.is_delete())
                         .map_or(0, |call| call.keys().len());
-                    reply = self.serve(txn, request);
+                    reply = self.serve(draft, request);
                     has_large_reply |=
                         reply.as_ref().is_ok_and(|reply| reply.size().memory_bytes() >= LARGE_REPLY_BYTES);
                 }
@@ -61,7 +61,7 @@ impl AtomicRun<'_> {
             }
         };
 
-        txn.tally.append(std::mem::take(&mut execution.tally));
+        draft.tally.append(std::mem::take(&mut execution.tally));
         engine.release(tenant, execution.into_vm());
         match result {
             // It may be invalidating a large tag. In a transaction, it holds no slot, and may take longer.
@@ -70,14 +70,14 @@ impl AtomicRun<'_> {
         }
     }
 
-    fn serve(&self, txn: &mut Txn, request: Request) -> Result<Reply, Abort> {
+    fn serve(&self, draft: &mut Draft, request: Request) -> Result<Reply, Abort> {
         let call =
             request.call.filter(|call| call.keys().iter().all(|key| key.slot() == self.program.slot()));
         let call = call.ok_or(Abort::CrossSlot)?;
         for key in call.keys() {
-            txn.load(key, || (self.read)(key))?;
+            draft.load(key, || (self.read)(key))?;
         }
-        txn.run(&call)
+        draft.run(&call)
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use super::example::start_alone;
 use crate::commands::{Call, Invocation, Program, Reply, Rights};
 use crate::node::{Node, NodeError, Operation, Outcome};
-use crate::replication_driver::Shard;
+use crate::replication_driver::LockedShard;
 use crate::runtime::Threads;
 use crate::types::{Key, Slot};
 
@@ -60,7 +60,7 @@ async fn tenant_whose_program_has_kept_others_waiting_lets_them_go_first() {
     run(node, Call::new("sadd", set.clone(), members), Some(1)).await.unwrap();
     let long = run(node, Call::new("srem", set, vec![Bytes::new(); 500_000]), Some(1));
     let append = |turn| run(node, Call::new("append", key(), ["x".into()]), turn);
-    let until = async |condition: fn(&Shard<'_>, Slot) -> bool| {
+    let until = async |condition: fn(&LockedShard<'_>, Slot) -> bool| {
         while !condition(&node.replicas.lock(key().slot(), 0), key().slot()) {
             tokio::task::yield_now().await;
         }

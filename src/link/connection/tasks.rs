@@ -15,7 +15,7 @@ use tokio::sync::Mutex;
 use tracing::debug;
 
 use super::Connection;
-use crate::buffers::{Inbox, Outbox};
+use crate::buffers::{FrameQueue, Inbox};
 use crate::config::BULK_BYTES;
 use crate::frame::{Frame, FrameError};
 use crate::message::Message;
@@ -30,7 +30,7 @@ const READ_AHEAD_BYTES: usize = 1 << 20;
 pub(super) struct Writer {
     stream: Box<dyn AsyncWrite + Send + Unpin>,
     encryptor: Option<Encryptor>,
-    batch: Outbox,
+    batch: FrameQueue,
     metrics: Arc<Metrics>,
 }
 
@@ -41,7 +41,7 @@ impl<M: Message> Connection<M> {
         encryptor: Option<Encryptor>,
         metrics: Arc<Metrics>,
     ) {
-        let writer = Writer { stream: Box::new(stream), encryptor, batch: Outbox::default(), metrics };
+        let writer = Writer { stream: Box::new(stream), encryptor, batch: FrameQueue::default(), metrics };
         let writer = Arc::new(Mutex::new(writer));
         self.writer.get_or_init(|| Arc::downgrade(&writer));
         while !self.closed.is_cancelled() {

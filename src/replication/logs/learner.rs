@@ -3,7 +3,7 @@
 //! Invariant: below the cursor, the learner has the primary's entries as of the learner's position.
 
 use super::message::{Body, Chunk, Cursor, Output, Payload};
-use super::shard::Turn;
+use super::shared::Turn;
 use crate::local::Event;
 use crate::timing::{REFETCH_TICKS, REPEAT_TICKS_MAX};
 use crate::{Condition, Instance};
@@ -27,10 +27,10 @@ enum Stage {
 
 impl Learner {
     pub(super) fn begin<P: Payload>(turn: &mut Turn<P>, primary: Instance) -> Learner {
-        turn.shard.last_transfer += u64::from(turn.shard.config.has(Condition::TransferId));
+        turn.shared.last_transfer += u64::from(turn.shared.config.has(Condition::TransferId));
         let mut learner = Learner {
             primary,
-            transfer: turn.shard.last_transfer,
+            transfer: turn.shared.last_transfer,
             stage: Stage::Subscribing,
             waited_ticks: 0,
             timeout_ticks: 0,

@@ -11,7 +11,7 @@ mod participant;
 mod primary;
 mod replica;
 mod results;
-mod shard;
+mod shared;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,14 +25,14 @@ pub use self::message::{
 };
 use self::replica::Replica;
 use self::results::Results;
-use self::shard::{Progress, Shard, Turn};
+use self::shared::{Progress, SharedState, Turn};
 use crate::local::{Command, Event, Notice};
 use crate::{Condition, Config, Epoch, Instance, Routes};
 
 /// The data plane of one shard of the store. It runs under that shard's lock, on any thread.
 #[derive(Clone, Debug, Hash)]
 pub struct Logs<P: Payload> {
-    shard: Shard<P>,
+    shared: SharedState<P>,
     first_slot: usize,
     replicas: Vec<Option<Box<Replica<P>>>>,
     /// The slots that have been busy since the last tick.
@@ -64,7 +64,7 @@ impl<P: Payload> Logs<P> {
     /// Creates the machine for the slots with the given numbers. Its methods panic for any other slot.
     pub fn new(config: Config, slots: Range<usize>) -> Self {
         Logs {
-            shard: Shard {
+            shared: SharedState {
                 config,
                 results: Results::new(),
                 locks: Locks::new(config),
@@ -82,7 +82,7 @@ impl<P: Payload> Logs<P> {
     /// Returns whether the store's answer for `key`, a hit or a miss, may go to a client (rules 1, 2 and 9). If not,
     /// another member may be able to answer, unless a transaction [blocks](Logs::blocks_read) the key.
     pub fn can_read(&self, now: UptimeMs, routes: &Routes, slot: Slot, key: &P::Name) -> bool {
-        let config = &self.shard.config;
+        let config = &self.shared.config;
         let is_in_doubt = |replica: &Replica<P>| {
             (replica.is_dirty() && config.has(Condition::NoDirtyRead))
                 || (replica.is_pending(key) && config.has(Condition::PendingIsNoMiss))
@@ -106,12 +106,12 @@ impl<P: Payload> Logs<P> {
         // A coordinator's oldest request must not wait for memory: finishing it is what frees the results.
         let is_oldest = request.id.number == request.watermark;
         let is_in_oldest_batch =
-            request.id.number.saturating_sub(request.watermark) < self.shard.config.batch_requests;
+            request.id.number.saturating_sub(request.watermark) < self.shared.config.batch_requests;
         let bytes_max =
-            self.shard.config.backlog_bytes_max.saturating_mul(if is_in_oldest_batch { 2 } else { 1 });
-        let has_room = self.shard.backlog_bytes < bytes_max
-            && self.shard.results.has_room(request.id.coordinator, bytes_max);
-        if (self.shard.is_crowded() && has_backlog) || !(has_room || is_oldest) {
+            self.shared.config.backlog_bytes_max.saturating_mul(if is_in_oldest_batch { 2 } else { 1 });
+        let has_room = self.shared.backlog_bytes < bytes_max
+            && self.shared.results.has_room(request.id.coordinator, bytes_max);
+        if (self.shared.is_crowded() && has_backlog) || !(has_room || is_oldest) {
             return Err(Refusal::Backlog);
         }
         Ok(Permit(request))
@@ -133,7 +133,7 @@ impl<P: Payload> Logs<P> {
     ) -> Result<(), Refusal> {
         self.check_request(now, routes, &request)?;
         let Request { slot, id, watermark, .. } = request;
-        if write.adds_data && routes.has_full_member(slot) && self.shard.results.get(slot, id).is_none() {
+        if write.adds_data && routes.has_full_member(slot) && self.shared.results.get(slot, id).is_none() {
             return Err(Refusal::Full);
         }
         let change = write.effects.map_or(Change::None, Change::Effects);
@@ -179,10 +179,10 @@ impl<P: Payload> Logs<P> {
             Input::Message(from, message) => self.receive(from, message, outputs),
             Input::Command(slot, command) => self.obey(slot, command, outputs),
             Input::Notice(Notice::Watermark(node, number)) => {
-                self.shard.results.raise_watermark(node, number);
-                self.shard.results.shrink(node);
+                self.shared.results.raise_watermark(node, number);
+                self.shared.results.shrink(node);
             }
-            Input::Notice(Notice::Known(nodes)) => self.shard.results.sweep(&nodes),
+            Input::Notice(Notice::Known(nodes)) => self.shared.results.sweep(&nodes),
             Input::Evicted(slot, key) => {
                 self.with_replica(slot, outputs, |replica, turn| replica.evicted(turn, key));
             }
@@ -194,8 +194,8 @@ impl<P: Payload> Logs<P> {
             Input::Chunk(slot, to, chunk) => {
                 self.with_replica(slot, outputs, |replica, turn| replica.send_chunk(turn, to, chunk));
             }
-            Input::Unlock(slot, id) => self.shard.locks.unlock(slot, id, outputs),
-            Input::Open(ids) => self.shard.locks.renew(&ids),
+            Input::Unlock(slot, id) => self.shared.locks.unlock(slot, id, outputs),
+            Input::Open(ids) => self.shared.locks.renew(&ids),
         }
     }
 
@@ -222,17 +222,17 @@ impl<P: Payload> Logs<P> {
 
     /// Returns whether a tick has nothing to do.
     pub fn is_idle(&self) -> bool {
-        self.watched.is_empty() && self.shard.locks.is_empty()
+        self.watched.is_empty() && self.shared.locks.is_empty()
     }
 
     /// Returns the memory that counts against [`Config::backlog_bytes_max`].
     pub fn backlog_bytes(&self) -> usize {
-        self.shard.backlog_bytes
+        self.shared.backlog_bytes
     }
 
     /// Returns the memory of all backlogs, results, locks and keys pending eviction.
     pub fn bytes(&self) -> usize {
-        self.shard.backlog_bytes + self.shard.results.bytes() + self.lock_bytes()
+        self.shared.backlog_bytes + self.shared.results.bytes() + self.lock_bytes()
     }
 
     fn check_request(
@@ -241,8 +241,8 @@ impl<P: Payload> Logs<P> {
         routes: &Routes,
         request: &Request,
     ) -> Result<&Replica<P>, Refusal> {
-        let watermark = self.shard.results.raise_watermark(request.id.coordinator, request.watermark);
-        let config = &self.shard.config;
+        let watermark = self.shared.results.raise_watermark(request.id.coordinator, request.watermark);
+        let config = &self.shared.config;
         if request.id.number < watermark && config.has(Condition::Watermark) {
             return Err(Refusal::Finished);
         }
@@ -267,8 +267,8 @@ impl<P: Payload> Logs<P> {
         completion: Completion<P>,
         outputs: &mut Vec<Output<P>>,
     ) {
-        let (change, completion) = match self.shard.results.get(slot, completion.id) {
-            Some(recorded) if self.shard.config.has(Condition::Results) => (Change::None, recorded.clone()),
+        let (change, completion) = match self.shared.results.get(slot, completion.id) {
+            Some(recorded) if self.shared.config.has(Condition::Results) => (Change::None, recorded.clone()),
             _ => (change, completion),
         };
         self.with_replica(slot, outputs, |replica, turn| replica.order(turn, change, Some(completion)));
@@ -279,7 +279,7 @@ impl<P: Payload> Logs<P> {
     }
 
     fn tick(&mut self, outputs: &mut Vec<Output<P>>) {
-        self.shard.progress.tick(self.shard.config.lag_ms);
+        self.shared.progress.tick(self.shared.config.lag_ms);
         let due = self.watched.len();
         for index in 0..due {
             let slot = self.watched[index];
@@ -293,7 +293,7 @@ impl<P: Payload> Logs<P> {
         let is_primary = |slot: Slot| {
             self.replicas[slot.index() - self.first_slot].as_deref().is_some_and(Replica::is_primary)
         };
-        self.shard.locks.tick(is_primary, outputs);
+        self.shared.locks.tick(is_primary, outputs);
     }
 
     fn receive(
@@ -311,7 +311,7 @@ impl<P: Payload> Logs<P> {
                 self.with_replica(slot, outputs, |replica, turn| replica.start(turn, plan, after, &records));
             }
             Body::Append(..) | Body::Probe(_) if own.is_none() => {
-                Turn { slot, epoch, shard: &mut self.shard, outputs }.send(from, Body::Unsubscribe);
+                Turn { slot, epoch, shared: &mut self.shared, outputs }.send(from, Body::Unsubscribe);
             }
             body if own == Some(epoch) => {
                 self.with_replica(slot, outputs, |replica, turn| replica.receive(turn, from, body));
@@ -358,7 +358,7 @@ impl<P: Payload> Logs<P> {
         new: impl FnOnce(&mut Turn<P>) -> Replica<P>,
     ) {
         self.with_replica(slot, outputs, Replica::clear);
-        let replica = new(&mut Turn { slot, epoch, shard: &mut self.shard, outputs });
+        let replica = new(&mut Turn { slot, epoch, shared: &mut self.shared, outputs });
         self.replicas[slot.index() - self.first_slot] = Some(Box::new(replica));
         self.activity[slot.index() - self.first_slot].has_replica = true;
         self.set_busy(slot, true);
@@ -383,7 +383,7 @@ impl<P: Payload> Logs<P> {
     ) {
         let Some(replica) = &mut self.replicas[slot.index() - self.first_slot] else { return };
         let epoch = replica.row().epoch;
-        step(replica, &mut Turn { slot, epoch, shard: &mut self.shard, outputs });
+        step(replica, &mut Turn { slot, epoch, shared: &mut self.shared, outputs });
         let is_busy = replica.needs_ticks();
         self.set_busy(slot, is_busy);
     }

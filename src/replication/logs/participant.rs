@@ -20,29 +20,29 @@ const DECISION_HASH: u16 = u16::MAX;
 impl<P: Payload> Logs<P> {
     /// Returns whether a write within one slot must not use `key` now (rule 1). It can wait with [`Mode::Plain`].
     pub fn blocks_write(&self, key: &P::Name) -> bool {
-        self.shard.locks.is_locked(key, Mode::Plain, None) && self.shard.config.has(Condition::WriteWaits)
+        self.shared.locks.is_locked(key, Mode::Plain, None) && self.shared.config.has(Condition::WriteWaits)
     }
 
     /// Returns whether any transaction has a lock in this shard. If not, nothing is blocked.
     pub fn has_locks(&self) -> bool {
-        !self.shard.locks.is_empty()
+        !self.shared.locks.is_empty()
     }
 
     /// Returns whether a read outside a transaction must not use `key` now (rule 4). It can wait with [`Mode::Shared`].
     pub fn blocks_read(&self, routes: &Routes, key: &P::Name) -> bool {
-        self.shard.locks.is_in_doubt(key)
-            && self.shard.config.has(Condition::ReadWaits)
+        self.shared.locks.is_in_doubt(key)
+            && self.shared.config.has(Condition::ReadWaits)
             && !self.ignores_locks(routes)
     }
 
     /// Returns the memory that the store must keep free for intents.
     pub fn reserved_bytes(&self) -> usize {
-        self.shard.locks.added_bytes()
+        self.shared.locks.added_bytes()
     }
 
     /// Returns the memory of all locks and intents.
     pub fn lock_bytes(&self) -> usize {
-        self.shard.locks.bytes()
+        self.shared.locks.bytes()
     }
 
     /// Locks keys of `slot`, or queues for them (rules 1 and 2). Once they are held, the store has their values. This
@@ -66,7 +66,7 @@ impl<P: Payload> Logs<P> {
         if self.ignores_locks(routes) {
             return Ok(Grant::Held(Token { epoch, serial: NO_LOCKS }));
         }
-        Ok(self.shard.locks.lock(slot, epoch, id, keys, outputs))
+        Ok(self.shared.locks.lock(slot, epoch, id, keys, outputs))
     }
 
     /// Releases the locks of a transaction that writes nothing, and returns whether they have lasted (rule 4). If so,
@@ -85,8 +85,8 @@ impl<P: Payload> Logs<P> {
         };
         let has_lasted = self.has_token(slot, id, token)
             || self.primary(slot).is_ok_and(is_frozen)
-            || !self.shard.config.has(Condition::ReaderConfirms);
-        self.shard.locks.unlock(slot, id, outputs);
+            || !self.shared.config.has(Condition::ReaderConfirms);
+        self.shared.locks.unlock(slot, id, outputs);
         has_lasted
     }
 
@@ -110,14 +110,14 @@ impl<P: Payload> Logs<P> {
             return Err(Refusal::Full);
         }
         let id = intent.commit.id;
-        let shard = &self.shard;
+        let shared = &self.shared;
         let is_current = evidence.has_same_versions || self.has_token(request.slot, id, evidence.token);
-        let is_free = !intent.locks.iter().any(|(key, mode)| shard.locks.is_locked(key, *mode, Some(id)));
-        let has_ended = shard.results.get(request.slot, intent.commit.end()).is_some();
-        let may_have_ended = (has_ended && shard.config.has(Condition::EndIsFinal))
+        let is_free = !intent.locks.iter().any(|(key, mode)| shared.locks.is_locked(key, *mode, Some(id)));
+        let has_ended = shared.results.get(request.slot, intent.commit.end()).is_some();
+        let may_have_ended = (has_ended && shared.config.has(Condition::EndIsFinal))
             || self.may_have_lost_decision(request.slot, &intent.commit);
-        if (is_current || !shard.config.has(Condition::PrepareValidates))
-            && (is_free || !shard.config.has(Condition::PrepareLocks))
+        if (is_current || !shared.config.has(Condition::PrepareValidates))
+            && (is_free || !shared.config.has(Condition::PrepareLocks))
             && !may_have_ended
         {
             let completion = completion(&request, intent.written.clone(), Verdict::Prepared);
@@ -148,14 +148,14 @@ impl<P: Payload> Logs<P> {
         step: Step,
         outputs: &mut Vec<Output<P>>,
     ) -> Result<(), Refusal> {
-        let watermark = self.shard.results.raise_watermark(request.id.coordinator, request.watermark);
+        let watermark = self.shared.results.raise_watermark(request.id.coordinator, request.watermark);
         self.primary(request.slot)?;
         routes.check_write(now, request.slot)?;
-        let intent = self.shard.locks.intent(request.slot, commit.id);
+        let intent = self.shared.locks.intent(request.slot, commit.id);
         let may_be_decided = self.may_have_lost_decision(request.slot, commit)
             || (intent.is_none()
                 && request.id.number < watermark
-                && self.shard.config.has(Condition::LostDecisionDeletes));
+                && self.shared.config.has(Condition::LostDecisionDeletes));
         let verdict = match (intent, step) {
             (_, Step::Decide(Verdict::Aborted)) if may_be_decided => Verdict::Unknown,
             (_, Step::Decide(Verdict::Aborted) | Step::End(Verdict::Aborted)) => Verdict::Aborted,
@@ -181,15 +181,15 @@ impl<P: Payload> Logs<P> {
     fn may_have_lost_decision(&self, slot: Slot, commit: &CommitId) -> bool {
         slot == commit.home
             && self.replica(slot).is_some_and(|replica| !replica.is_whole_since(commit.since))
-            && self.shard.config.has(Condition::LostDecisionDeletes)
+            && self.shared.config.has(Condition::LostDecisionDeletes)
     }
 
     fn ignores_locks(&self, routes: &Routes) -> bool {
-        !routes.has_quorum() && self.shard.config.has(Condition::NoWaitBelowQuorum)
+        !routes.has_quorum() && self.shared.config.has(Condition::NoWaitBelowQuorum)
     }
 
     fn has_token(&self, slot: Slot, id: TransactionId, token: Option<Token>) -> bool {
-        let current = |replica: &Replica<P>| self.shard.locks.token(slot, replica.row().epoch, id);
+        let current = |replica: &Replica<P>| self.shared.locks.token(slot, replica.row().epoch, id);
         token.is_some() && token == self.primary(slot).ok().and_then(current)
     }
 }

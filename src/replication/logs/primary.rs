@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use super::log::Log;
 use super::message::{Body, Change, Chunk, Lane, Output, Payload, Record, RequestId};
-use super::shard::Turn;
+use super::shared::Turn;
 use crate::local::Event;
 use crate::timing::{BULK_LAG_FACTOR, HEARTBEAT_MS, LEARNER_TICKS, RESEND_TICKS};
 use crate::{Condition, Instance, Row};
@@ -89,8 +89,8 @@ impl Primary {
                 if index.is_none() {
                     self.followers.push(Follower::new(from, false, log.end()));
                 }
-                let results = turn.shard.results.of_slot(turn.slot).cloned().collect();
-                let intents = turn.shard.locks.intents(turn.slot).cloned().collect();
+                let results = turn.shared.results.of_slot(turn.slot).cloned().collect();
+                let intents = turn.shared.locks.intents(turn.slot).cloned().collect();
                 turn.send_on(Lane::Bulk, from, Body::Subscribed(transfer, log.position(), results, intents));
             }
             (Body::Unsubscribe, _) => {
@@ -129,12 +129,15 @@ impl Primary {
     pub(super) fn tick<P: Payload>(&mut self, turn: &mut Turn<P>, log: &mut Log<P>) {
         for follower in self.followers.iter_mut().filter(|follower| follower.acknowledged < log.end()) {
             let lane = follower.lane(log);
-            let lag_ms =
-                turn.shard.config.lag_ms.saturating_mul(if lane == Lane::Bulk { BULK_LAG_FACTOR } else { 1 });
+            let lag_ms = turn.shared.config.lag_ms.saturating_mul(if lane == Lane::Bulk {
+                BULK_LAG_FACTOR
+            } else {
+                1
+            });
             // A lane keeps its order, so progress in another slot means that this one is only queued.
             if follower.is_member
                 && u64::from(follower.waited_ticks) * HEARTBEAT_MS >= lag_ms
-                && !turn.shard.progress.contains(follower.node, lane)
+                && !turn.shared.progress.contains(follower.node, lane)
             {
                 turn.tell(Event::Lagging(follower.node));
             }
@@ -144,7 +147,7 @@ impl Primary {
                 turn.send_on(lane, follower.node, Body::Probe(log.end()));
             }
         }
-        let ticks_max = if turn.shard.is_crowded() { RESEND_TICKS } else { LEARNER_TICKS };
+        let ticks_max = if turn.shared.is_crowded() { RESEND_TICKS } else { LEARNER_TICKS };
         self.followers.retain(|follower| follower.is_member || follower.waited_ticks <= ticks_max);
         self.advance(turn, log);
     }
@@ -153,7 +156,7 @@ impl Primary {
         let follower = &mut self.followers[index];
         let is_progress = sequence > follower.acknowledged;
         if is_progress {
-            turn.shard.progress.record(follower.node, follower.lane(log));
+            turn.shared.progress.record(follower.node, follower.lane(log));
             follower.acknowledged = sequence;
             follower.waited_ticks = 0;
             follower.has_resent = false;
@@ -192,7 +195,7 @@ impl Primary {
         let passed = self.barriers.partition_point(|(sequence, _)| *sequence <= committed);
         turn.outputs.extend(self.barriers.drain(..passed).map(|(_, id)| Output::Passed(turn.slot, id)));
         self.committed = committed;
-        turn.shard.backlog_bytes -= log.trim(self.acknowledged_by(log, |_| true));
+        turn.shared.backlog_bytes -= log.trim(self.acknowledged_by(log, |_| true));
     }
 
     fn acknowledged_by<P: Payload>(&self, log: &Log<P>, counts: impl Fn(&&Follower) -> bool) -> u64 {
@@ -206,7 +209,7 @@ impl Follower {
     }
 
     fn delays_replies<P: Payload>(&self, turn: &Turn<P>) -> bool {
-        self.is_member && turn.shard.config.has(Condition::AckFromAll)
+        self.is_member && turn.shared.config.has(Condition::AckFromAll)
     }
 
     /// Returns whether a record that replaces or deletes `key` is on its way.

@@ -9,7 +9,7 @@ use super::learner::Learner;
 use super::log::Log;
 use super::message::{Body, Change, Chunk, Completion, Lane, Output, Payload, Record, RequestId};
 use super::primary::Primary;
-use super::shard::Turn;
+use super::shared::Turn;
 use crate::lineage::Lineage;
 use crate::local::{Event, Plan, Summary};
 use crate::transaction::{TransactionId, Verdict};
@@ -130,11 +130,11 @@ impl<P: Payload> Replica<P> {
 
     pub(super) fn evicted(&mut self, turn: &mut Turn<P>, key: P::Key) {
         if self.is_primary() {
-            if turn.shard.config.has(Condition::EvictionIsWrite) {
+            if turn.shared.config.has(Condition::EvictionIsWrite) {
                 self.order(turn, Change::Remove(key), None);
             }
         } else if self.pending.insert(key.clone()) {
-            turn.shard.backlog_bytes += P::key_bytes(&key);
+            turn.shared.backlog_bytes += P::key_bytes(&key);
             if self.is_following(turn) {
                 turn.send(self.primary, Body::Evict(key));
             }
@@ -146,7 +146,7 @@ impl<P: Payload> Replica<P> {
         let is_following = self.is_following(turn);
         let end = self.log.end();
         let is_at =
-            |sequence| sequence == end || (sequence > end && !turn.shard.config.has(Condition::InOrder));
+            |sequence| sequence == end || (sequence > end && !turn.shared.config.has(Condition::InOrder));
         match (&mut self.role, body) {
             (Role::Primary(primary), body) => primary.receive(turn, &mut self.log, from, body),
             (Role::Learner(learner), Body::Subscribed(transfer, position, results, intents))
@@ -155,9 +155,9 @@ impl<P: Payload> Replica<P> {
                 learner.fetch_first(turn);
                 self.clear(turn);
                 self.log = Log::at(position);
-                results.iter().for_each(|completion| turn.shard.results.insert(turn.slot, completion));
-                if turn.shard.config.has(Condition::IntentsMove) {
-                    intents.into_iter().for_each(|intent| turn.shard.locks.prepare(turn.slot, intent));
+                results.iter().for_each(|completion| turn.shared.results.insert(turn.slot, completion));
+                if turn.shared.config.has(Condition::IntentsMove) {
+                    intents.into_iter().for_each(|intent| turn.shared.locks.prepare(turn.slot, intent));
                 }
             }
             _ if !is_following => {}
@@ -199,7 +199,11 @@ impl<P: Payload> Replica<P> {
             && epoch > self.row.epoch
         {
             primary.step_down(turn.slot, &self.log, turn.outputs);
-            turn.shard.locks.clear(turn.slot, turn.shard.config.has(Condition::IntentsSurvive), turn.outputs);
+            turn.shared.locks.clear(
+                turn.slot,
+                turn.shared.config.has(Condition::IntentsSurvive),
+                turn.outputs,
+            );
             self.role = Role::Member;
         }
     }
@@ -216,7 +220,7 @@ impl<P: Payload> Replica<P> {
 
     /// Sends a plan that continues this replica to a node that has the log up to `after`.
     pub(super) fn send_start(&mut self, turn: &mut Turn<P>, plan: Arc<Plan>, to: Instance, after: Position) {
-        if to == turn.shard.config.me {
+        if to == turn.shared.config.me {
             return self.start(turn, plan, after, &[]);
         }
         let last = plan.position.unwrap_or_default().sequence;
@@ -250,7 +254,7 @@ impl<P: Payload> Replica<P> {
 
     pub(super) fn activate(&mut self, turn: &mut Turn<P>) {
         self.trim(turn, self.started_at);
-        if self.primary == turn.shard.config.me {
+        if self.primary == turn.shared.config.me {
             self.role = Role::Primary(Primary::new(&self.row, self.started_at));
             self.pending.clone().into_iter().for_each(|key| self.evicted(turn, key));
         }
@@ -259,10 +263,10 @@ impl<P: Payload> Replica<P> {
     /// Frees everything that counts against the shard's bound.
     pub(super) fn clear(&mut self, turn: &mut Turn<P>) {
         self.trim(turn, u64::MAX);
-        turn.shard.backlog_bytes -= self.pending.iter().map(P::key_bytes).sum::<usize>();
+        turn.shared.backlog_bytes -= self.pending.iter().map(P::key_bytes).sum::<usize>();
         self.pending.clear();
-        turn.shard.results.remove_slot(turn.slot);
-        turn.shard.locks.clear(turn.slot, false, turn.outputs);
+        turn.shared.results.remove_slot(turn.slot);
+        turn.shared.locks.clear(turn.slot, false, turn.outputs);
     }
 
     fn adopt(&mut self, turn: &mut Turn<P>, plan: Arc<Plan>) {
@@ -284,14 +288,14 @@ impl<P: Payload> Replica<P> {
 
     fn apply(&mut self, turn: &mut Turn<P>, record: Arc<Record<P>>) {
         if let Some(completion) = &record.completion {
-            turn.shard.results.insert(turn.slot, completion);
-            if !matches!(record.change, Change::None) || turn.shard.config.has(Condition::NoOpCounts) {
+            turn.shared.results.insert(turn.slot, completion);
+            if !matches!(record.change, Change::None) || turn.shared.config.has(Condition::NoOpCounts) {
                 self.lineage.record(&completion.keys);
             }
         }
-        turn.shard.backlog_bytes += self.log.push(record.clone());
+        turn.shared.backlog_bytes += self.log.push(record.clone());
         match &record.change {
-            Change::Prepare(intent) => turn.shard.locks.prepare(turn.slot, intent.clone()),
+            Change::Prepare(intent) => turn.shared.locks.prepare(turn.slot, intent.clone()),
             Change::End(id, verdict) => {
                 let change = end_intent(turn, *id, *verdict);
                 self.change_store(
@@ -307,7 +311,7 @@ impl<P: Payload> Replica<P> {
         if let (Change::Purge(_), _) | (Change::Effects(_), Some(Completion { keys: Keys::All, .. })) =
             (&record.change, &record.completion)
         {
-            turn.shard.locks.override_by(turn.slot, &record.change);
+            turn.shared.locks.override_by(turn.slot, &record.change);
         }
         match &record.change {
             Change::Remove(key) => self.resolve(turn, key),
@@ -322,7 +326,7 @@ impl<P: Payload> Replica<P> {
     /// Notes that the entry of `key` agrees with the log again.
     fn resolve(&mut self, turn: &mut Turn<P>, key: &P::Key) {
         if self.pending.remove::<P::Key>(key) {
-            turn.shard.backlog_bytes -= P::key_bytes(key);
+            turn.shared.backlog_bytes -= P::key_bytes(key);
             // An emptied tree keeps a node, which is larger than the replica.
             if self.pending.is_empty() {
                 self.pending = BTreeSet::new();
@@ -337,12 +341,12 @@ impl<P: Payload> Replica<P> {
     }
 
     fn trim(&mut self, turn: &mut Turn<P>, sequence: u64) {
-        turn.shard.backlog_bytes -= self.log.trim(sequence);
+        turn.shared.backlog_bytes -= self.log.trim(sequence);
     }
 
     /// Returns whether this replica takes records from another node.
     fn is_following(&self, turn: &Turn<P>) -> bool {
-        let config = &turn.shard.config;
+        let config = &turn.shared.config;
         match &self.role {
             Role::Learner(learner) => learner.is_subscribed(),
             _ if self.primary == config.me => false,
@@ -357,7 +361,7 @@ impl<P: Payload> Replica<P> {
 
 /// Releases the locks of a transaction, and returns what its verdict does to the store.
 fn end_intent<P: Payload>(turn: &mut Turn<P>, id: TransactionId, verdict: Verdict) -> Change<P> {
-    match (turn.shard.locks.end(turn.slot, id, turn.outputs), verdict) {
+    match (turn.shared.locks.end(turn.slot, id, turn.outputs), verdict) {
         (Some(intent), Verdict::Committed) => {
             Arc::unwrap_or_clone(intent).effects.map_or(Change::None, Change::Effects)
         }

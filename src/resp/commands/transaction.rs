@@ -23,7 +23,7 @@ const QUEUE_OVERHEAD_BYTES: usize = 3 * size_of::<(&Spec, Command)>() / 2;
 
 /// The transaction state of one connection.
 #[derive(Default)]
-pub(crate) struct Transaction {
+pub(crate) struct MultiState {
     /// The commands queued since `MULTI`, or `None` outside a transaction.
     queued: Option<Vec<(&'static Spec, Command)>>,
     /// Whether a command was rejected since `MULTI`. If so, `EXEC` aborts the transaction.
@@ -43,7 +43,7 @@ pub(crate) struct Watched {
     bytes: usize,
 }
 
-impl Transaction {
+impl MultiState {
     pub(crate) fn is_open(&self) -> bool {
         self.queued.is_some()
     }
@@ -72,12 +72,12 @@ impl Transaction {
 
     /// Frees the queued commands and the watched keys, and makes the next `EXEC` abort.
     pub(crate) fn abandon(&mut self) {
-        *self = Transaction { queued: self.is_open().then(Vec::new), ..Transaction::failed() };
+        *self = MultiState { queued: self.is_open().then(Vec::new), ..MultiState::failed() };
     }
 
     /// Returns an open transaction that `EXEC` will abort.
-    pub(crate) fn failed() -> Transaction {
-        Transaction { queued: Some(Vec::new()), has_failed: true, ..Transaction::default() }
+    pub(crate) fn failed() -> MultiState {
+        MultiState { queued: Some(Vec::new()), has_failed: true, ..MultiState::default() }
     }
 
     /// The number of queued commands, or `None` outside a transaction.
@@ -157,7 +157,7 @@ pub(super) fn multi(call: &mut Call<'_, '_>) -> Planned {
 }
 
 pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
-    let Transaction { queued, watched, has_failed, .. } = end(call)?;
+    let MultiState { queued, watched, has_failed, .. } = end(call)?;
     if has_failed {
         return Err(Error::from_static("EXECABORT", "Transaction discarded because of previous errors."));
     }
@@ -188,7 +188,7 @@ pub(super) fn discard(call: &mut Call<'_, '_>) -> Planned {
     end(call).and_then(|_| reply(Reply::OK))
 }
 
-fn end(call: &mut Call<'_, '_>) -> Result<Transaction, Error> {
+fn end(call: &mut Call<'_, '_>) -> Result<MultiState, Error> {
     if !call.session.transaction.is_open() {
         return Err(Error::new(format!("{} without MULTI", call.spec.name.to_ascii_uppercase())));
     }
@@ -203,6 +203,6 @@ pub(super) fn watch(call: &mut Call<'_, '_>) -> Planned {
 }
 
 pub(super) fn unwatch(call: &mut Call<'_, '_>) -> Planned {
-    call.session.transaction = Transaction::default();
+    call.session.transaction = MultiState::default();
     reply(Reply::OK)
 }

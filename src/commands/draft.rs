@@ -1,6 +1,6 @@
 //! The keys of one slot as commands see them: a private copy, with a log of changes.
 //!
-//! A `Txn` serves one request.
+//! A `Draft` serves one request.
 //!
 //! Invariant: the versions of the changed keys are distinct, and all have the time of the request's ID.
 
@@ -19,12 +19,12 @@ const WHOLE_BYTES_MAX: usize = 512;
 const SPLICES_MAX: usize = 16_384;
 /// The limit on everything but values in a record or a reply, each of which must fit in one frame.
 const OVERHEAD_BYTES_MAX: usize = 2 << 20;
-/// The limit on [`Txn::work_bytes`]. It refuses a step that would take too long before that step starts, because the
+/// The limit on [`Draft::work_bytes`]. It refuses a step that would take too long before that step starts, because the
 /// CPU time is checked only between steps.
 const WORK_BYTES_MAX: usize = 256 << 20;
 /// The work after which the CPU clock is read again, which takes a system call.
 const UNTIMED_BYTES_MAX: usize = 32 << 10;
-/// The work that one call of [`Txn::check_time`] stands for.
+/// The work that one call of [`Draft::check_time`] stands for.
 const STEP_BYTES: usize = 512;
 /// The work of building, encoding and decoding one element of a reply.
 const ELEMENT_WORK_BYTES: usize = 512;
@@ -36,7 +36,7 @@ pub(crate) const SPLICE_BYTES: usize = 16;
 
 /// What commands need to know about the node that runs them.
 #[derive(Clone, Copy, Debug)]
-pub struct Context {
+pub struct CommandContext {
     /// The current time.
     pub now: UptimeMs,
     /// The seed for commands that choose at random.
@@ -54,7 +54,7 @@ pub struct Context {
 /// The work that one program may do.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowance {
-    /// What it may add to [`Txn::work_bytes`]. That is an estimate, which refuses work before it is done.
+    /// What it may add to [`Draft::work_bytes`]. That is an estimate, which refuses work before it is done.
     pub bytes: usize,
     /// The time that it may take. This is the bound, because the estimate can be many times too low.
     pub time: Elapsed,
@@ -77,10 +77,10 @@ struct Timer {
 
 /// A private copy of some keys.
 #[derive(Debug)]
-pub struct Txn {
+pub struct Draft {
     /// Sorted by key.
     rows: SmallVec<[Row; 1]>,
-    context: Context,
+    context: CommandContext,
     /// The request's ID and wall clock.
     id: Version,
     wall: UnixMs,
@@ -104,13 +104,13 @@ pub(crate) struct Row {
     pub(crate) version: Option<Version>,
     /// The changes to the value so far, or `None` if they are not worth tracking.
     pub(crate) delta: Option<Delta>,
-    /// The bytes that this `Txn` has added to the delta.
+    /// The bytes that this `Draft` has added to the delta.
     pub(crate) spliced_bytes: usize,
 }
 
 /// The new state of a key.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Write {
+pub struct KeyUpdate {
     /// The key.
     pub key: Key,
     /// The entry, with the whole value. `None` deletes the key.
@@ -119,11 +119,11 @@ pub struct Write {
     pub delta: Option<Delta>,
 }
 
-impl Txn {
+impl Draft {
     /// Loads the entries of some keys. An expired entry must be passed as `None`. A key may be repeated.
-    pub fn new(entries: impl IntoIterator<Item = (Key, Option<Entry>)>, context: Context) -> Txn {
+    pub fn new(entries: impl IntoIterator<Item = (Key, Option<Entry>)>, context: CommandContext) -> Draft {
         let (written, returned, work_bytes) = Default::default();
-        let mut txn = Txn {
+        let mut draft = Draft {
             rows: SmallVec::new(),
             context,
             id: Version::new(0, 0),
@@ -138,10 +138,10 @@ impl Txn {
         };
         // A row is large, and `collect` would copy it several times.
         for entry in entries {
-            txn.rows.push(Row::new(entry));
+            draft.rows.push(Row::new(entry));
         }
-        sort(&mut txn.rows);
-        txn
+        sort(&mut draft.rows);
+        draft
     }
 
     /// Starts the request `id`, whose clock shows `wall`. The time of `id` must be above all loaded versions.
@@ -160,7 +160,7 @@ impl Txn {
     /// Adds a key with the entry that `read` returns, unless the key is loaded.
     ///
     /// # Errors
-    /// Same as [`Txn::check_size`].
+    /// Same as [`Draft::check_size`].
     pub fn load(&mut self, key: &Key, read: impl FnOnce() -> Option<Entry>) -> Result<(), Abort> {
         if let Err(index) = self.rows.binary_search_by(|row| row.key.cmp(key)) {
             self.work_bytes += size_of_val(&self.rows[index..]) / MOVE_DISCOUNT;
@@ -172,7 +172,7 @@ impl Txn {
     /// Runs a command for a script. Its keys must be loaded.
     ///
     /// # Errors
-    /// Same as [`Txn::check_size`]. The command's own error is a reply.
+    /// Same as [`Draft::check_size`]. The command's own error is a reply.
     pub fn run(&mut self, call: &Call) -> Result<Reply, Abort> {
         let reply = self.execute(call).unwrap_or_else(Reply::Error);
         self.check_size().map(|()| reply)
@@ -234,7 +234,7 @@ impl Txn {
 
     /// Unloads all keys. Returns the writes, and the keys that were not changed.
     #[must_use]
-    pub fn finish(&mut self) -> (SmallVec<[Write; 1]>, SmallVec<[Key; 1]>) {
+    pub fn finish(&mut self) -> (SmallVec<[KeyUpdate; 1]>, SmallVec<[Key; 1]>) {
         let mut writes = SmallVec::new();
         let mut unchanged = SmallVec::new();
         for Row { key, entry, version, delta, .. } in self.rows.drain(..) {
@@ -242,7 +242,11 @@ impl Txn {
                 unchanged.push(key);
                 continue;
             }
-            writes.push(Write { key, delta: delta.filter(|delta| is_shorter(delta, entry.as_ref())), entry });
+            writes.push(KeyUpdate {
+                key,
+                delta: delta.filter(|delta| is_shorter(delta, entry.as_ref())),
+                entry,
+            });
         }
         (writes, unchanged)
     }
@@ -259,12 +263,12 @@ impl Txn {
         std::mem::replace(&mut self.rows, rows)
     }
 
-    /// Repeats the changes that a key has undergone in another `Txn`.
+    /// Repeats the changes that a key has undergone in another `Draft`.
     pub(crate) fn redo(&mut self, key: &Key, edit: Edit) -> Result<(), Abort> {
         self.work_bytes += edit.work_bytes(self.get(key));
         self.check_work()?;
         let write = edit.apply(key.clone(), self.get(key).cloned(), self.context.value_bytes_max);
-        let Write { entry, delta, .. } =
+        let KeyUpdate { entry, delta, .. } =
             write.ok_or_else(|| Abort::ConditionFailed("the key has changed".into()))?;
         self.change(key, |row| (row.entry, row.delta) = (entry, delta));
         Ok(())

@@ -11,7 +11,7 @@ use crate::timing::HEARTBEAT_MS;
 use crate::{Config, Epoch, Instance};
 
 #[derive(Clone, Debug, Hash)]
-pub(super) struct Shard<P: Payload> {
+pub(super) struct SharedState<P: Payload> {
     pub(super) config: Config,
     pub(super) results: Results<P>,
     pub(super) locks: Locks<P>,
@@ -44,7 +44,7 @@ impl Progress {
     }
 }
 
-impl<P: Payload> Shard<P> {
+impl<P: Payload> SharedState<P> {
     /// Returns whether half of the bound is in use. The other half is for the slots that keep up.
     pub(super) fn is_crowded(&self) -> bool {
         self.backlog_bytes >= self.config.backlog_bytes_max / 2
@@ -56,7 +56,7 @@ pub(super) struct Turn<'a, P: Payload> {
     pub(super) slot: Slot,
     /// The epoch of the messages that the step sends.
     pub(super) epoch: Epoch,
-    pub(super) shard: &'a mut Shard<P>,
+    pub(super) shared: &'a mut SharedState<P>,
     pub(super) outputs: &'a mut Vec<Output<P>>,
 }
 
