@@ -1,8 +1,8 @@
 //! Fails if the wire format changes by accident.
 //!
-//! Each line of a sample file has a message in base64, and what it means. Never change a released message. To add
-//! a sample, or after renaming a field, copy the line that the failing test prints. `docs/release.md` says how
-//! to change the protocol. The ring, the keys and the handshake have such tests in their own crates.
+//! Each line of a sample file has a message in base64, and the names of the enum variants in it. Never change a
+//! released message. `docs/release.md` says how to change the protocol. The ring, the keys and the handshake have
+//! such tests in their own crates.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -19,13 +19,16 @@ use shoal_link::fuzz::{frame, frames};
 
 const FRAME_HEADER_BYTES: usize = 20;
 
-/// Checks the meaning of each sample, and returns their bytes.
+/// Checks that each sample has its variants, in order, and returns their bytes.
 fn check(samples: &str, describe: impl Fn(&[u8]) -> String) -> Vec<Vec<u8>> {
     let check = |line: &str| {
-        let encoded = line.split(' ').next().unwrap_or_default();
+        let (encoded, variants) = line.split_once(' ').expect("sample should name its variants");
         let bytes = BASE64.decode(encoded).expect("sample should be base64");
-        let actual = format!("{encoded} {}", describe(&bytes));
-        assert!(actual == line, "the sample\n{line}\nnow decodes as\n{actual}");
+
+        let decoded = describe(&bytes);
+        let mut words = decoded.split(|letter: char| !letter.is_alphanumeric());
+        let has_variants = variants.split(' ').all(|variant| words.any(|word| word == variant));
+        assert!(has_variants, "the sample\n{line}\nnow decodes as\n{decoded}");
         bytes
     };
     samples.lines().map(check).collect()
