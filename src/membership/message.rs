@@ -6,10 +6,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::heartbeat::Heartbeat;
-use crate::types::{NodeId, UnixMs};
+use crate::types::{NodeId, UnixMs, wire};
 
 /// A request about membership.
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Request {
     /// The sender's state.
     Heartbeat(Heartbeat),
@@ -34,7 +34,7 @@ pub enum Request {
 }
 
 /// The reply to a [`Request`].
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
     /// Reply to [`Request::Heartbeat`].
     Ack,
@@ -46,7 +46,7 @@ pub enum Reply {
         boot_id: u64,
     },
     /// The member list in gossip's encoding.
-    Members(Bytes),
+    Members(#[serde(with = "wire::value")] Bytes),
     /// Reply to [`Request::CallBack`].
     JoinChecked(JoinResult),
     /// Reply to [`Request::UdpReceived`].

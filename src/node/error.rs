@@ -6,7 +6,7 @@
 //!
 //! Invariant: every error indicates whether the write may have been applied.
 
-use super::message::{Reply, refusal_of};
+use super::message::Reply;
 use crate::link::LinkError;
 use crate::membership::MembershipError;
 use crate::pubsub::{self, PublishError};
@@ -108,7 +108,11 @@ impl From<PublishError> for NodeError {
 
 impl From<pubsub::Refusal> for NodeError {
     fn from(refusal: pubsub::Refusal) -> NodeError {
-        refusal_of(refusal).into()
+        NodeError::from(match refusal {
+            pubsub::Refusal::TooLarge(reason) => Refusal::TooLarge(reason),
+            pubsub::Refusal::Overloaded => Refusal::Overloaded,
+            pubsub::Refusal::Invalid(reason) => Refusal::Invalid(reason),
+        })
     }
 }
 

@@ -1,11 +1,12 @@
 //! Fuzz targets for the messages that a node receives from its peers; see [`crate::fuzzing`].
 
 use super::Operation;
-use super::message::{Execute, Item, JoinResult, Origin, Reply, Request};
+use super::message::{Execute, Item, Origin, Reply, Request};
 use crate::commands::{Call, Program};
 use crate::gossip::live_identities;
 use crate::link::fuzz::{frame, frames};
 use crate::link::{Lane, Packet};
+use crate::membership::{self, JoinResult};
 use crate::replication::{Epoch, Instance};
 use crate::replication_driver::{ControlMessage, DataMessage, Envelope};
 use crate::types::{Condition, ContentType, Key, NewValue, UnixMs, UptimeMs};
@@ -47,16 +48,16 @@ pub(crate) fn corpus() -> Vec<Vec<u8>> {
             lane: Lane::Replication,
             packet,
         }),
-        Request::Members,
-        Request::Ping,
+        Request::Membership(membership::Request::Members),
+        Request::Membership(membership::Request::Ping),
     ];
     let mut corpus: Vec<Vec<u8>> = requests.iter().map(frame).collect();
     corpus.push(corpus.concat());
     let replies = [
-        Reply::Members("list".into()),
-        Reply::JoinChecked(JoinResult::Isolated("why".into())),
-        Reply::Leaving,
+        membership::Reply::Members("list".into()),
+        membership::Reply::JoinChecked(JoinResult::Isolated("why".into())),
+        membership::Reply::Leaving,
     ];
-    corpus.extend(replies.iter().map(frame));
+    corpus.extend(replies.map(|reply| frame(&Reply::Membership(reply))));
     corpus
 }

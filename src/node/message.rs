@@ -7,7 +7,6 @@
 //! bytes after the message; see [`wire`]. Invariant: the order of variants and fields defines the wire
 //! format, so any change to the order requires a new protocol version in `types/protocols.rs`.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,14 +16,12 @@ use smallvec::SmallVec;
 use super::operation::Operation;
 pub use super::transaction::message::{CommitRequest, LockReply, LockRequest, Part};
 use crate::link::{Carries, Lane, LinkReply, Message, Pool};
-pub use crate::membership::{Admission, Echo, Heartbeat, JoinResult, Unreachable};
-pub use crate::pubsub::{Batch, Census};
 use crate::replication::logs::{self, RequestId};
 use crate::replication::transaction::Step;
 use crate::replication::{Epoch, Instance};
 pub use crate::replication_driver::{Attempt, Envelope, Refusal};
 pub use crate::scripts::{Script, ScriptRequest};
-use crate::types::{Filter, Key, NodeId, Position, Scope, Slot, SlotSet, UnixMs, UptimeMs, wire};
+use crate::types::{Filter, Key, NodeId, Position, Scope, Slot, SlotSet, UptimeMs, wire};
 use crate::{membership, pubsub};
 
 /// A node's connection pool for its peers.
@@ -41,21 +38,8 @@ pub enum Request {
     Slots(Box<Query>),
     /// Asks whether the receiver's store has a key, current or not.
     Holds(Key),
-    /// The sender's state.
-    Heartbeat(Heartbeat),
-    /// Requests the receiver's node ID and boot ID.
-    Ping,
-    /// Requests the receiver's member list.
-    Members,
-    /// Asks the receiver to check that the sender is reachable at the sender's advertised address.
-    CallBack {
-        /// The sender's node ID.
-        node_id: NodeId,
-        /// The address that the sender advertises.
-        address: SocketAddr,
-    },
-    /// Asks the receiver to leave the cluster gracefully.
-    Leave,
+    /// Heartbeats, joins and leaves.
+    Membership(membership::Request),
     /// Relays a request to a member that the sender cannot reach.
     Relay {
         /// The final destination, and how to send this request to the relay node.
@@ -70,11 +54,6 @@ pub enum Request {
         #[serde(with = "wire::age")]
         sent_at: UptimeMs,
     },
-    /// Asks the receiver for the size of the largest UDP probe that it recently received from the sender.
-    UdpReceived {
-        /// The address that the sender advertises.
-        address: SocketAddr,
-    },
     /// Runs a GET request against the receiver's admin API, as if an operator had sent it.
     Admin {
         /// The path and query.
@@ -82,10 +61,8 @@ pub enum Request {
     },
     /// Reads or changes the receiver's cache of Lua scripts.
     Scripts(ScriptRequest),
-    /// Delivers messages to the receiver's subscribers.
-    Publish(Batch),
-    /// Counts the receiver's subscribers.
-    Subscriptions(Census),
+    /// Delivers messages, or counts subscribers.
+    PubSub(pubsub::Request),
     /// Locks keys for a transaction.
     Lock(LockRequest),
     /// Confirms, prepares or ends a transaction.
@@ -101,17 +78,8 @@ pub enum Reply {
     Slots(SlotsReply),
     /// Reply to `Request::Holds`.
     Holds(bool),
-    /// Reply to `Request::Ping`.
-    Pong {
-        /// The responder's node ID.
-        node_id: NodeId,
-        /// The responder's boot ID.
-        boot_id: u64,
-    },
-    /// Reply to `Request::Members`: the member list in gossip's encoding.
-    Members(#[serde(with = "wire::value")] Bytes),
-    /// Reply to `Request::CallBack`.
-    JoinChecked(JoinResult),
+    /// Reply to `Request::Membership`. Its `Leaving` also rejects other requests while the responder shuts down.
+    Membership(membership::Reply),
     /// Reply to a request that returns nothing.
     Ack,
     /// Reply to `Request::Relay` if the destination did not respond.
@@ -119,20 +87,10 @@ pub enum Reply {
         /// Whether the request may have reached the destination anyway.
         may_be_applied: bool,
     },
-    /// Acknowledges `Request::Leave`. Also sent to reject other requests while the responder is leaving the
-    /// cluster.
-    Leaving,
     /// The sender should retry on another lane; see [`LinkReply::RetryOnBulk`].
     RetryOnBulk,
     /// The request was refused.
     Refused(Refusal),
-    /// Reply to `Request::UdpReceived`.
-    UdpReceived {
-        /// The size of the largest payload received, or zero if none arrived.
-        bytes: u32,
-        /// The responder's wall clock, in Unix milliseconds.
-        now: UnixMs,
-    },
     /// Reply to `Request::Admin`.
     Admin {
         /// The HTTP response body.
@@ -143,10 +101,8 @@ pub enum Reply {
     },
     /// Reply to `Request::Scripts`.
     Scripts(Vec<Script>),
-    /// Reply to `Request::Publish`: how often each message was delivered.
-    Delivered(Vec<u32>),
-    /// Reply to `Request::Subscriptions`: a packed list of names, and the number of subscribers of each.
-    Subscriptions(#[serde(with = "wire::value")] Bytes, Vec<u32>),
+    /// Reply to `Request::PubSub`.
+    PubSub(pubsub::Reply),
     /// Reply to `Request::Lock`.
     Locked(LockReply),
 }
@@ -265,12 +221,7 @@ impl Message for Request {
     fn lane(&self) -> Lane {
         match self {
             Request::Relay { route, .. } => route.lane,
-            Request::Heartbeat(_)
-            | Request::Ping
-            | Request::Members
-            | Request::CallBack { .. }
-            | Request::UdpReceived { .. }
-            | Request::Leave => Lane::Control,
+            Request::Membership(_) => Lane::Control,
             Request::Replication(envelope) => envelope.lane,
             _ => Lane::Requests,
         }
@@ -299,7 +250,7 @@ impl Message for Request {
     }
 
     fn is_relayable(&self) -> bool {
-        !matches!(self, Request::Relay { .. } | Request::CallBack { .. })
+        !matches!(self, Request::Relay { .. } | Request::Membership(membership::Request::CallBack { .. }))
     }
 
     fn span(&self) -> Option<&'static str> {
@@ -313,7 +264,7 @@ impl Message for Request {
     }
 
     fn probe() -> Request {
-        Request::Ping
+        Request::Membership(membership::Request::Ping)
     }
 
     fn relay(&self, to: &NodeId, head: Vec<u8>, values: Bytes) -> Request {
@@ -339,78 +290,36 @@ impl Message for Request {
 
 impl Carries<membership::Request, membership::Reply> for Request {
     fn embed(request: membership::Request) -> Request {
-        match request {
-            membership::Request::Heartbeat(heartbeat) => Request::Heartbeat(heartbeat),
-            membership::Request::Ping => Request::Ping,
-            membership::Request::Members => Request::Members,
-            membership::Request::CallBack { node_id, address } => Request::CallBack { node_id, address },
-            membership::Request::UdpReceived { address } => Request::UdpReceived { address },
-            membership::Request::Leave => Request::Leave,
-        }
+        Request::Membership(request)
     }
 
     fn extract(reply: Reply) -> Option<membership::Reply> {
-        Some(match reply {
-            Reply::Pong { node_id, boot_id } => membership::Reply::Pong { node_id, boot_id },
-            Reply::Members(list) => membership::Reply::Members(list),
-            Reply::JoinChecked(result) => membership::Reply::JoinChecked(result),
-            Reply::UdpReceived { bytes, now } => membership::Reply::UdpReceived { bytes, now },
-            Reply::Leaving => membership::Reply::Leaving,
-            _ => return None,
-        })
+        if let Reply::Membership(reply) = reply { Some(reply) } else { None }
     }
 }
 
 impl From<membership::Reply> for Reply {
     fn from(reply: membership::Reply) -> Reply {
-        match reply {
-            membership::Reply::Pong { node_id, boot_id } => Reply::Pong { node_id, boot_id },
-            membership::Reply::Members(list) => Reply::Members(list),
-            membership::Reply::JoinChecked(result) => Reply::JoinChecked(result),
-            membership::Reply::UdpReceived { bytes, now } => Reply::UdpReceived { bytes, now },
-            membership::Reply::Leaving => Reply::Leaving,
-            membership::Reply::Ack => Reply::Ack,
-        }
+        Reply::Membership(reply)
     }
 }
 
 impl Carries<pubsub::Request, pubsub::Reply> for Request {
     fn embed(request: pubsub::Request) -> Request {
-        match request {
-            pubsub::Request::Publish(batch) => Request::Publish(batch),
-            pubsub::Request::Subscriptions(census) => Request::Subscriptions(census),
-        }
+        Request::PubSub(request)
     }
 
     fn extract(reply: Reply) -> Option<pubsub::Reply> {
-        Some(match reply {
-            Reply::Delivered(counts) => pubsub::Reply::Delivered(counts),
-            Reply::Subscriptions(names, counts) => pubsub::Reply::Subscriptions(names, counts),
-            Reply::Refused(refusal) => pubsub::Reply::Refused(match refusal {
+        match reply {
+            Reply::PubSub(reply) => Some(reply),
+            // The link itself has refused the request.
+            Reply::Refused(refusal) => Some(pubsub::Reply::Refused(match refusal {
                 Refusal::TooLarge(reason) => pubsub::Refusal::TooLarge(reason),
                 Refusal::Overloaded => pubsub::Refusal::Overloaded,
                 other => pubsub::Refusal::Invalid(other.to_string()),
-            }),
-            _ => return None,
-        })
-    }
-}
-
-impl From<pubsub::Reply> for Reply {
-    fn from(reply: pubsub::Reply) -> Reply {
-        match reply {
-            pubsub::Reply::Delivered(counts) => Reply::Delivered(counts),
-            pubsub::Reply::Subscriptions(names, counts) => Reply::Subscriptions(names, counts),
-            pubsub::Reply::Refused(refusal) => Reply::Refused(refusal_of(refusal)),
+            })),
+            _ => None,
         }
-    }
-}
-
-pub(super) fn refusal_of(refusal: pubsub::Refusal) -> Refusal {
-    match refusal {
-        pubsub::Refusal::TooLarge(reason) => Refusal::TooLarge(reason),
-        pubsub::Refusal::Overloaded => Refusal::Overloaded,
-        pubsub::Refusal::Invalid(reason) => Refusal::Invalid(reason),
     }
 }
 
@@ -464,7 +373,8 @@ mod tests {
     #[test]
     fn relayed_request_keeps_its_properties_and_is_not_relayed_again() {
         let [get, delete] = get_and_delete();
-        for request in [request(&delete, &[]), request(&get, &[]), Request::Members] {
+        let members = Request::Membership(membership::Request::Members);
+        for request in [request(&delete, &[]), request(&get, &[]), members] {
             let relayed = request.relay(&NodeId::parse("n1").unwrap(), Vec::new(), Bytes::new());
             let properties =
                 |request: &Request| (request.lane(), request.waits_for_deadline(), request.is_idempotent());

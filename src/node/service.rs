@@ -10,14 +10,13 @@ use super::assembly::Node;
 use super::message::{Attempt, Attempts, Execute, Refusal, Reply, Request};
 use super::operation::{FIELDS_BYTES, Operation};
 use crate::link::{BatchLimits, FrameBudget, ItemSize, Service, ServiceReply};
+use crate::membership;
 use crate::replication_driver::Outcome;
-use crate::{membership, pubsub};
 
 impl Service for Node {
     type Request = Request;
 
     fn call(&self, request: Request, deadline: Instant) -> ServiceReply<Reply> {
-        let membership = |request| self.membership.handle(request, self);
         match request {
             Request::Execute(execute) => self.execute(execute, deadline),
             Request::Replication(envelope) => {
@@ -38,12 +37,7 @@ impl Service for Node {
             }
             Request::Holds(key) => ServiceReply::Ready(Reply::Holds(self.holds(&key))),
             Request::Scripts(request) => ServiceReply::Ready(Reply::Scripts(self.scripts.handle(request))),
-            Request::Publish(batch) => {
-                ServiceReply::Ready(self.pubsub.handle(pubsub::Request::Publish(batch)).into())
-            }
-            Request::Subscriptions(census) => {
-                ServiceReply::Ready(self.pubsub.handle(pubsub::Request::Subscriptions(census)).into())
-            }
+            Request::PubSub(request) => ServiceReply::Ready(Reply::PubSub(self.pubsub.handle(request))),
             Request::Relay { route, request, values, sent_at } => {
                 let Some(address) = self.membership.view().addresses.get(&route.to).copied() else {
                     return ServiceReply::Ready(Reply::NotRelayed { may_be_applied: false });
@@ -56,19 +50,18 @@ impl Service for Node {
                 let (respond_to, response) = oneshot::channel();
                 // Sending fails only if the admin task has exited during shutdown.
                 let _ = node.admin_requests.send((target, respond_to)).await;
-                response.await.unwrap_or(Reply::Leaving)
+                response.await.unwrap_or(Reply::Membership(membership::Reply::Leaving))
             }),
-            Request::Heartbeat(heartbeat) => {
-                self.pubsub.broker().observe(&heartbeat.node_id, heartbeat.boot_id, heartbeat.next_message);
-                membership(membership::Request::Heartbeat(heartbeat))
+            Request::Membership(request) => {
+                if let membership::Request::Heartbeat(heartbeat) = &request {
+                    self.pubsub.broker().observe(
+                        &heartbeat.node_id,
+                        heartbeat.boot_id,
+                        heartbeat.next_message,
+                    );
+                }
+                self.membership.handle(request, self)
             }
-            Request::Ping => membership(membership::Request::Ping),
-            Request::Members => membership(membership::Request::Members),
-            Request::CallBack { node_id, address } => {
-                membership(membership::Request::CallBack { node_id, address })
-            }
-            Request::UdpReceived { address } => membership(membership::Request::UdpReceived { address }),
-            Request::Leave => membership(membership::Request::Leave),
         }
     }
 }

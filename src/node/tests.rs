@@ -99,5 +99,6 @@ fn oversized_messages_are_not_sent() {
     );
     // Each zero is encoded as one byte, so this message fits in a frame. It still exceeds the decoder's size
     // limit, because the decoder counts the bytes that the integers occupy in memory.
-    assert!(round_trip(&Reply::Delivered(vec![0; 1 << 20]), FRAME_BYTES_MIN).is_none());
+    let counts = Reply::PubSub(crate::pubsub::Reply::Delivered(vec![0; 1 << 20]));
+    assert!(round_trip(&counts, FRAME_BYTES_MIN).is_none());
 }

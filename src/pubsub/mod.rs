@@ -88,7 +88,8 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
 }
 
 /// A pub/sub request from one node to another.
-pub(crate) enum Request {
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Request {
     /// Delivers messages to the receiver's subscribers.
     Publish(Batch),
     /// Counts the receiver's subscribers.
@@ -96,18 +97,19 @@ pub(crate) enum Request {
 }
 
 /// The reply to a [`Request`].
-#[derive(Debug, PartialEq)]
-pub(crate) enum Reply {
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Reply {
     /// How often each message was delivered.
     Delivered(Vec<u32>),
     /// A packed list of names, and the number of subscribers of each.
-    Subscriptions(Bytes, Vec<u32>),
+    Subscriptions(#[serde(with = "wire::value")] Bytes, Vec<u32>),
+    /// The request was refused.
     Refused(Refusal),
 }
 
 /// The reason a node refused a request or a subscription. Nothing changed.
-#[derive(Debug, PartialEq)]
-pub(crate) enum Refusal {
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Refusal {
     /// It exceeds a limit, which the message names.
     TooLarge(String),
     /// The link has too many requests in flight.

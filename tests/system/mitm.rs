@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection, StreamOwned};
+use shoal::membership::Request::{Leave, Members, Ping};
 use shoal::node::Operation;
 use shoal::node::message::{Reply, Request};
 use shoal::types::{Condition, Key, NewValue, UptimeMs, wire};
@@ -119,7 +120,8 @@ fn send_forged_requests(stream: &mut TcpStream) -> Vec<Reply> {
     let get = execute(Operation::Get(key.clone()));
     let put =
         execute(Operation::Put(key, NewValue::string("1000000".into(), None).into(), Condition::Always));
-    let requests = [Request::Ping, Request::Members, get, put, Request::Leave];
+    let [ping, members, leave] = [Ping, Members, Leave].map(Request::Membership);
+    let requests = [ping, members, get, put, leave];
     requests.iter().filter_map(|request| call(stream, request).ok()).collect()
 }
 
@@ -251,7 +253,7 @@ fn certificate_without_the_secret_cannot_relay_a_link() {
             ClientConnection::new(client.clone(), name).expect("TLS client config should be valid");
         let mut responder = StreamOwned::new(connection, connect(first.address));
         let relayed = relay(&mut initiator, &mut responder, str::to_string);
-        assert!(relayed.is_err(), "{:?}", call(&mut responder, &Request::Members));
+        assert!(relayed.is_err(), "{:?}", call(&mut responder, &Request::Membership(Members)));
     }
     let logs_error = || first.log().text().contains("link handshake failed");
     assert!(poll(WAIT_TIMEOUT, logs_error), "{}", first.log().tail(5));

@@ -73,12 +73,20 @@ fn assert_variants_are_sampled<T: DeserializeOwned + Debug>(samples: &str, path:
 
 #[test]
 fn requests_keep_their_encoding() {
-    check_frames::<Request>(include_str!("requests.txt"));
+    let samples = include_str!("requests.txt");
+    check_frames::<Request>(samples);
+    for path in [r#"{"Membership": "?"}"#, r#"{"PubSub": "?"}"#] {
+        assert_variants_are_sampled::<Request>(samples, path);
+    }
 }
 
 #[test]
 fn replies_keep_their_encoding() {
-    check_frames::<Reply>(include_str!("replies.txt"));
+    let samples = include_str!("replies.txt");
+    check_frames::<Reply>(samples);
+    for path in [r#"{"Membership": "?"}"#, r#"{"PubSub": "?"}"#] {
+        assert_variants_are_sampled::<Reply>(samples, path);
+    }
 }
 
 #[test]
