@@ -34,16 +34,28 @@ struct Subject {
 
 impl Subject {
     fn new(name: &'static str) -> Subject {
-        Subject { name, rounds: Vec::new() }
+        Subject {
+            name,
+            rounds: Vec::new(),
+        }
     }
 
     /// Measures one round. `work` returns the number of keys that it read.
-    async fn measure(&mut self, servers: &[u32], work: impl AsyncFnOnce() -> Result<usize>) -> Result<()> {
+    async fn measure(
+        &mut self,
+        servers: &[u32],
+        work: impl AsyncFnOnce() -> Result<usize>,
+    ) -> Result<()> {
         let this = [std::process::id()];
         let (started, before, own) = (Instant::now(), cpu_seconds(servers), cpu_seconds(&this));
         let count = work().await?;
         let took = started.elapsed().as_secs_f64();
-        self.rounds.push([took, count as f64, cpu_seconds(servers) - before, cpu_seconds(&this) - own]);
+        self.rounds.push([
+            took,
+            count as f64,
+            cpu_seconds(servers) - before,
+            cpu_seconds(&this) - own,
+        ]);
         Ok(())
     }
 
@@ -74,7 +86,10 @@ fn print(title: &str, subjects: &[Subject]) {
 
 /// Runs one round with `callers` concurrent callers, each of which issues one read at a time. Returns the
 /// total number of reads.
-async fn run_callers(callers: usize, read: impl AsyncFn(usize, usize) -> Result<()>) -> Result<usize> {
+async fn run_callers(
+    callers: usize,
+    read: impl AsyncFn(usize, usize) -> Result<()>,
+) -> Result<usize> {
     let until = Instant::now() + ROUND;
     let tasks = (0..callers).map(async |caller| {
         let mut count = 0;
@@ -92,7 +107,10 @@ fn key(number: usize) -> String {
 }
 
 async fn preload(client: &Client) -> Result<()> {
-    for stored in client.batch_set((0..KEYS).map(|number| (key(number), VALUE)), None).await {
+    for stored in client
+        .batch_set((0..KEYS).map(|number| (key(number), VALUE)), None)
+        .await
+    {
         stored?;
     }
     Ok(())
@@ -106,7 +124,11 @@ async fn main() -> Result<()> {
 }
 
 fn addresses(cluster: &Cluster) -> Vec<String> {
-    cluster.addresses().iter().map(ToString::to_string).collect()
+    cluster
+        .addresses()
+        .iter()
+        .map(ToString::to_string)
+        .collect()
 }
 
 fn pids(cluster: &Cluster) -> Vec<u32> {
@@ -142,8 +164,9 @@ async fn node_failure() -> Result<()> {
         }
     }
     latencies.sort_unstable();
-    let percentile_ms =
-        |quantile: f64| latencies[((latencies.len() - 1) as f64 * quantile) as usize].as_secs_f64() * 1e3;
+    let percentile_ms = |quantile: f64| {
+        latencies[((latencies.len() - 1) as f64 * quantile) as usize].as_secs_f64() * 1e3
+    };
     println!(
         "\nKill 1 of 3 nodes ({ROUNDS} trials, 64 callers), first 2 s: {} calls, {failed} failed; \
          p50 {:.1} ms, p99 {:.1} ms, p99.9 {:.1} ms, max {:.0} ms",
@@ -167,8 +190,12 @@ async fn many_callers() -> Result<()> {
         connections_per_node: 1,
         ..ClientConfig::default()
     });
-    let mut subjects =
-        ["one client", "one client per caller", "one client, one connection per node"].map(Subject::new);
+    let mut subjects = [
+        "one client",
+        "one client per caller",
+        "one client, one connection per node",
+    ]
+    .map(Subject::new);
     for _ in 0..=ROUNDS {
         let [shared_subject, per_caller_subject, queued] = &mut subjects;
         shared_subject
@@ -186,7 +213,10 @@ async fn many_callers() -> Result<()> {
             .await?;
         queued
             .measure(&nodes, async || {
-                run_callers(CALLERS, async |_, iteration| read(&single_connection, iteration).await).await
+                run_callers(CALLERS, async |_, iteration| {
+                    read(&single_connection, iteration).await
+                })
+                .await
             })
             .await?;
     }
@@ -195,7 +225,11 @@ async fn many_callers() -> Result<()> {
     let first = NodeClient::new(&addresses[0], &Access::default());
     let mut remote_keys = Vec::new();
     for number in 0..KEYS / 10 {
-        if cluster[1].get(&format!("/internal/cache/{}", key(number))).status != 200 {
+        if cluster[1]
+            .get(&format!("/internal/cache/{}", key(number)))
+            .status
+            != 200
+        {
             remote_keys.push(number);
         }
     }
@@ -205,14 +239,22 @@ async fn many_callers() -> Result<()> {
         let number = |iteration| remote_keys[iteration % remote_keys.len()];
         direct
             .measure(&nodes, async || {
-                run_callers(8, async |_, iteration| read(&shared, number(iteration)).await).await
+                run_callers(8, async |_, iteration| {
+                    read(&shared, number(iteration)).await
+                })
+                .await
             })
             .await?;
         let read_forwarded =
             async |_, iteration| expect_found(first.get(&key(number(iteration))).await?.is_some());
-        forwarded.measure(&nodes, async || run_callers(8, read_forwarded).await).await?;
+        forwarded
+            .measure(&nodes, async || run_callers(8, read_forwarded).await)
+            .await?;
     }
-    print("Three nodes, 8 callers, GET of keys that the first node does not own", &subjects);
+    print(
+        "Three nodes, 8 callers, GET of keys that the first node does not own",
+        &subjects,
+    );
     Ok(())
 }
 
@@ -221,7 +263,11 @@ async fn read(client: &Client, number: usize) -> Result<()> {
 }
 
 fn expect_found(is_found: bool) -> Result<()> {
-    if is_found { Ok(()) } else { Err("a key is missing".into()) }
+    if is_found {
+        Ok(())
+    } else {
+        Err("a key is missing".into())
+    }
 }
 
 async fn many_keys() -> Result<()> {
@@ -235,12 +281,18 @@ async fn many_keys() -> Result<()> {
             let client = redis::Client::open(format!("redis://{address}"))?;
             let mut connection = client.get_multiplexed_async_connection().await?;
             let pairs: Vec<(&String, &str)> = keys.iter().map(|key| (key, VALUE)).collect();
-            redis::cmd("MSET").arg(pairs).exec_async(&mut connection).await?;
+            redis::cmd("MSET")
+                .arg(pairs)
+                .exec_async(&mut connection)
+                .await?;
             Some(connection)
         }
         None => None,
     };
-    let mut subjects = vec![Subject::new("batch_get"), Subject::new("single gets, 64 callers")];
+    let mut subjects = vec![
+        Subject::new("batch_get"),
+        Subject::new("single gets, 64 callers"),
+    ];
     subjects.extend(redis.is_some().then(|| Subject::new("MGET, one redis")));
     for _ in 0..=ROUNDS {
         subjects[0]
@@ -265,8 +317,10 @@ async fn many_keys() -> Result<()> {
                 .measure(&[redis.id()], async || {
                     let mut count = 0;
                     for _ in 0..10 {
-                        let values: Vec<Vec<u8>> =
-                            redis::cmd("MGET").arg(&keys).query_async(connection).await?;
+                        let values: Vec<Vec<u8>> = redis::cmd("MGET")
+                            .arg(&keys)
+                            .query_async(connection)
+                            .await?;
                         expect_found(values.iter().all(|value| value.len() == VALUE.len()))?;
                         count += values.len();
                     }

@@ -20,9 +20,16 @@ const SIZES: [usize; 2] = [5, 20];
 fn main() {
     let (trials, profile) = (flag("--trials", 20), flag("--detection", "lan".to_string()));
     let one_size = flag("--nodes", 0);
-    let sizes = if one_size == 0 { SIZES.to_vec() } else { vec![one_size] };
+    let sizes = if one_size == 0 {
+        SIZES.to_vec()
+    } else {
+        vec![one_size]
+    };
     println!("seconds from kill -9 until every survivor reports member_down; profile {profile}");
-    println!("{:>6}{:>8}{:>8}{:>8}{:>8}{:>16}", "nodes", "trials", "p50", "p99", "max", "first node p50");
+    println!(
+        "{:>6}{:>8}{:>8}{:>8}{:>8}{:>16}",
+        "nodes", "trials", "p50", "p99", "max", "first node p50"
+    );
     for size in sizes {
         let mut cluster = Cluster::start_with(size, &["--detection", &profile]);
         let (mut all, mut first) = (Measurements::default(), Measurements::default());
@@ -32,7 +39,9 @@ fn main() {
             first.add(after.min());
             all.add(after.max());
             cluster.restart(victim);
-            cluster.wait_until("the cluster is ready", WAIT_TIMEOUT, || cluster.is_replicated());
+            cluster.wait_until("the cluster is ready", WAIT_TIMEOUT, || {
+                cluster.is_replicated()
+            });
         }
         println!(
             "{size:>6}{trials:>8}{:>8.2}{:>8.2}{:>8.2}{:>16.2}",
@@ -48,7 +57,11 @@ fn main() {
 fn kill(cluster: &mut Cluster, victim: usize, trial: usize) -> Measurements {
     let (sender, receiver) = mpsc::channel();
     let id = cluster[victim].id.clone();
-    let survivors: Vec<_> = cluster.running().filter(|node| node.id != id).map(|node| node.address).collect();
+    let survivors: Vec<_> = cluster
+        .running()
+        .filter(|node| node.id != id)
+        .map(|node| node.address)
+        .collect();
     for node in &survivors {
         let stream = listen(*node);
         let (sender, id) = (sender.clone(), id.clone());
@@ -65,20 +78,33 @@ fn kill(cluster: &mut Cluster, victim: usize, trial: usize) -> Measurements {
     let killed = Instant::now();
     cluster.kill(victim);
     let receive = |_| {
-        receiver.recv_timeout(WAIT_TIMEOUT).unwrap_or_else(|_| panic!("a node never reported {id} as dead"))
+        receiver
+            .recv_timeout(WAIT_TIMEOUT)
+            .unwrap_or_else(|_| panic!("a node never reported {id} as dead"))
     };
-    survivors.iter().map(receive).map(|detected_at| (detected_at - killed).as_secs_f64()).collect()
+    survivors
+        .iter()
+        .map(receive)
+        .map(|detected_at| (detected_at - killed).as_secs_f64())
+        .collect()
 }
 
 /// Opens a node's event stream and waits for the initial snapshot.
 fn listen(address: SocketAddr) -> BufReader<TcpStream> {
     let mut stream = http::connect(address).expect("node should accept connections");
-    write!(stream, "GET /admin/events HTTP/1.1\r\nhost: {address}\r\n\r\n").expect("request should be sent");
+    write!(
+        stream,
+        "GET /admin/events HTTP/1.1\r\nhost: {address}\r\n\r\n"
+    )
+    .expect("request should be sent");
     let mut lines = BufReader::new(stream);
     let mut line = String::new();
     while !line.starts_with("event: snapshot") {
         line.clear();
-        assert!(lines.read_line(&mut line).is_ok_and(|read| read > 0), "{address} closed its event stream");
+        assert!(
+            lines.read_line(&mut line).is_ok_and(|read| read > 0),
+            "{address} closed its event stream"
+        );
     }
     lines
 }

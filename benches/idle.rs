@@ -20,11 +20,20 @@ fn main() {
     let (rounds, seconds) = (flag("--rounds", 3), flag("--seconds", 20));
     let (this, base) = (binary(), flag("--base", String::new()));
     let one_size = flag("--nodes", 0);
-    let sizes = if one_size == 0 { SIZES.to_vec() } else { vec![one_size] };
-    let builds: Vec<(&str, &str)> =
-        [("this", &*this), ("base", &base)].into_iter().filter(|(_, binary)| !binary.is_empty()).collect();
+    let sizes = if one_size == 0 {
+        SIZES.to_vec()
+    } else {
+        vec![one_size]
+    };
+    let builds: Vec<(&str, &str)> = [("this", &*this), ("base", &base)]
+        .into_iter()
+        .filter(|(_, binary)| !binary.is_empty())
+        .collect();
     println!("CPU per idle node, in % of a core; {rounds} rounds of {seconds} s");
-    println!("{:>6}{:>8}{:>8}{:>8}{:>8}{:>14}", "nodes", "build", "median", "min", "max", "ready after");
+    println!(
+        "{:>6}{:>8}{:>8}{:>8}{:>8}{:>14}",
+        "nodes", "build", "median", "min", "max", "ready after"
+    );
     for size in sizes {
         let mut results = vec![(Measurements::default(), Measurements::default()); builds.len()];
         for _ in 0..rounds {
@@ -36,7 +45,10 @@ fn main() {
         }
         for ((build, _), (shares, starts)) in builds.iter().zip(&results) {
             let [median, min, max] = [shares.median(), shares.min(), shares.max()];
-            println!("{size:>6}{build:>8}{median:>8.2}{min:>8.2}{max:>8.2}{:>12.1} s", starts.median());
+            println!(
+                "{size:>6}{build:>8}{median:>8.2}{min:>8.2}{max:>8.2}{:>12.1} s",
+                starts.median()
+            );
         }
         if let [(this, _), (base, _)] = &results[..] {
             let ratios = this.divided_by(base);
@@ -62,5 +74,8 @@ fn measure_idle(binary: &str, size: usize, time: Duration) -> (f64, Duration) {
     let (idle_start, before) = (Instant::now(), cpu_seconds(&pids));
     thread::sleep(time);
     let (idle_time, after) = (idle_start.elapsed(), cpu_seconds(&pids));
-    ((after - before) / idle_time.as_secs_f64() / size as f64 * 100.0, start)
+    (
+        (after - before) / idle_time.as_secs_f64() / size as f64 * 100.0,
+        start,
+    )
 }

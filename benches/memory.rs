@@ -36,38 +36,68 @@ const CASES: [Case; 11] = [
     ("million", million),
     ("million-ttl", million_with_ttl),
     ("small", || bounded("16 B + 64 B", 4 * BUDGET, |_| 64)),
-    ("mixed", || bounded("1 B to 16 KiB", 4 * BUDGET, |random| 1 + random % (16 << 10))),
-    ("skewed", || {
-        bounded("1 B to 1 MiB, mostly small", 4 * BUDGET, |random| ((random >> 32) % MIB) >> (random % 20))
+    ("mixed", || {
+        bounded("1 B to 16 KiB", 4 * BUDGET, |random| {
+            1 + random % (16 << 10)
+        })
     }),
-    ("large", || bounded("64 KiB to 1 MiB", 8 * BUDGET, |random| (64 << 10) + random % (MIB - (64 << 10)))),
+    ("skewed", || {
+        bounded("1 B to 1 MiB, mostly small", 4 * BUDGET, |random| {
+            ((random >> 32) % MIB) >> (random % 20)
+        })
+    }),
+    ("large", || {
+        bounded("64 KiB to 1 MiB", 8 * BUDGET, |random| {
+            (64 << 10) + random % (MIB - (64 << 10))
+        })
+    }),
     ("threads", threads),
-    ("node-small", || fill_node(&start_node()?, "64 B", 4 * BUDGET, |_| 64)),
-    ("node-1000", || fill_node(&start_node()?, "1000 B", 4 * BUDGET, |_| 1000)),
+    ("node-small", || {
+        fill_node(&start_node()?, "64 B", 4 * BUDGET, |_| 64)
+    }),
+    ("node-1000", || {
+        fill_node(&start_node()?, "1000 B", 4 * BUDGET, |_| 1000)
+    }),
     ("node-mixed", || {
-        fill_node(&start_node()?, "1 B to 16 KiB", 4 * BUDGET, |random| 1 + random % (16 << 10))
+        fill_node(&start_node()?, "1 B to 16 KiB", 4 * BUDGET, |random| {
+            1 + random % (16 << 10)
+        })
     }),
     ("node-churn", churn),
 ];
 
 fn main() -> Outcome {
-    let selected = env::args().skip(1).find(|argument| !argument.starts_with('-'));
+    let selected = env::args()
+        .skip(1)
+        .find(|argument| !argument.starts_with('-'));
     if let Some(run) = env::var("MEMORY_CASE").ok().and_then(|name| find(&name)) {
         return run();
     }
     let mut failed = Vec::new();
-    for (name, _) in
-        CASES.iter().filter(|(name, _)| selected.as_deref().is_none_or(|selected| *name == selected))
+    for (name, _) in CASES
+        .iter()
+        .filter(|(name, _)| selected.as_deref().is_none_or(|selected| *name == selected))
     {
-        if !Command::new(env::current_exe()?).env("MEMORY_CASE", name).status()?.success() {
+        if !Command::new(env::current_exe()?)
+            .env("MEMORY_CASE", name)
+            .status()?
+            .success()
+        {
             failed.push(*name);
         }
     }
-    if failed.is_empty() { Ok(()) } else { Err(format!("memory limit exceeded in: {failed:?}").into()) }
+    if failed.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("memory limit exceeded in: {failed:?}").into())
+    }
 }
 
 fn find(name: &str) -> Option<fn() -> Outcome> {
-    CASES.iter().find(|(case, _)| *case == name).map(|(_, run)| *run)
+    CASES
+        .iter()
+        .find(|(case, _)| *case == name)
+        .map(|(_, run)| *run)
 }
 
 fn million() -> Outcome {
@@ -84,8 +114,18 @@ fn million_entries(name: &str, ttl_ms: Option<u64>) -> Outcome {
     let empty = resident("self")?;
     let start = Instant::now();
     for number in 0..ENTRIES {
-        let expiry = |ttl_ms| Expiry { at: UptimeMs(ttl_ms + number as u64 / 100), unix_time: None };
-        put(&store, &key(number)?, &Entry { expiry: ttl_ms.map(expiry), ..entry(number, 64) });
+        let expiry = |ttl_ms| Expiry {
+            at: UptimeMs(ttl_ms + number as u64 / 100),
+            unix_time: None,
+        };
+        put(
+            &store,
+            &key(number)?,
+            &Entry {
+                expiry: ttl_ms.map(expiry),
+                ..entry(number, 64)
+            },
+        );
     }
     let took = start.elapsed().as_nanos() as usize / ENTRIES;
     let per_entry = |bytes: usize| bytes as f64 / ENTRIES as f64;
@@ -95,8 +135,13 @@ fn million_entries(name: &str, ttl_ms: Option<u64>) -> Outcome {
         per_entry(store.bytes()),
     );
     let start = Instant::now();
-    let hits = (0..ENTRIES).filter(|number| hit(&store, number * 7919 % ENTRIES)).count();
-    println!("  {} ns per random get, {hits} hits", start.elapsed().as_nanos() as usize / ENTRIES);
+    let hits = (0..ENTRIES)
+        .filter(|number| hit(&store, number * 7919 % ENTRIES))
+        .count();
+    println!(
+        "  {} ns per random get, {hits} hits",
+        start.elapsed().as_nanos() as usize / ENTRIES
+    );
     Ok(())
 }
 
@@ -142,7 +187,9 @@ fn threads() -> Outcome {
     };
     thread::scope(|scope| {
         let run = &run;
-        let threads: Vec<_> = (1..=THREADS).map(|thread| scope.spawn(move || run(thread))).collect();
+        let threads: Vec<_> = (1..=THREADS)
+            .map(|thread| scope.spawn(move || run(thread)))
+            .collect();
         filled.wait();
         let outcome = report("1 B to 16 KiB from four threads", &store, empty, size);
         measured.wait();
@@ -182,14 +229,18 @@ fn fill_node(
                 random ^= random << 17;
                 let value = "v".repeat(size(random >> 1));
                 bytes += value.len() + 16;
-                operations.push(json!({"op": "put", "key": format!("{random:016x}"), "value": value}));
+                operations
+                    .push(json!({"op": "put", "key": format!("{random:016x}"), "value": value}));
             }
             filled += bytes;
-            node.post("/api/v1/batch", &json!({"operations": operations})).expect(200);
+            node.post("/api/v1/batch", &json!({"operations": operations}))
+                .expect(200);
         }
     };
     let put = &put;
-    thread::scope(|scope| (0..CONNECTIONS).for_each(|number| drop(scope.spawn(move || put(number)))));
+    thread::scope(|scope| {
+        (0..CONNECTIONS).for_each(|number| drop(scope.spawn(move || put(number))))
+    });
     let ratio = (resident(&process)? - empty) as f64 / BUDGET as f64;
     let verdict = if ratio <= RATIO_MAX { "" } else { " TOO MUCH" };
     let (peak, limit) = (peak_mib(&process)?, memory_limit_mib(&node.log().text()));
@@ -199,7 +250,11 @@ fn fill_node(
          limit {limit} MiB{peak_verdict}",
         empty / MIB
     );
-    if verdict.is_empty() && peak_verdict.is_empty() { Ok(()) } else { Err(name.into()) }
+    if verdict.is_empty() && peak_verdict.is_empty() {
+        Ok(())
+    } else {
+        Err(name.into())
+    }
 }
 
 /// Prints the ratio of resident memory to the budget twice: immediately, and after a few seconds of light
@@ -212,7 +267,11 @@ fn report(name: &str, store: &Store, empty: usize, size: fn(usize) -> usize) -> 
         fill(store, (1 << 60) + (pause << 32), BUDGET / 256, size)?;
     }
     let settled = ratio()?;
-    let verdict = if settled <= RATIO_MAX { "" } else { " TOO MUCH" };
+    let verdict = if settled <= RATIO_MAX {
+        ""
+    } else {
+        " TOO MUCH"
+    };
     println!(
         "{name}: resident ÷ budget {initial:.3} immediately, {settled:.3} settled{verdict}; {:.3} counted, \
          {} entries in {} shards",
@@ -220,7 +279,11 @@ fn report(name: &str, store: &Store, empty: usize, size: fn(usize) -> usize) -> 
         store.len(),
         store.shards(),
     );
-    if verdict.is_empty() { Ok(()) } else { Err(name.into()) }
+    if verdict.is_empty() {
+        Ok(())
+    } else {
+        Err(name.into())
+    }
 }
 
 fn fill(store: &Store, first: usize, total: usize, size: fn(usize) -> usize) -> Outcome {
@@ -278,14 +341,20 @@ fn hit(store: &Store, number: usize) -> bool {
 /// The peak resident memory of a process, in MiB.
 fn peak_mib(process: &str) -> Result<usize, Box<dyn Error>> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))?;
-    let line =
-        status.lines().find_map(|line| line.strip_prefix("VmHWM:")).ok_or("status has no VmHWM line")?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmHWM:"))
+        .ok_or("status has no VmHWM line")?;
     Ok(line.trim().trim_end_matches(" kB").parse::<usize>()? >> 10)
 }
 
 /// The resident memory of a process in bytes, from the second field of `/proc/PID/statm` (in 4 KiB pages).
 fn resident(process: &str) -> Result<usize, Box<dyn Error>> {
     let statm = fs::read_to_string(format!("/proc/{process}/statm"))?;
-    let pages: usize = statm.split(' ').nth(1).ok_or("statm has no second field")?.parse()?;
+    let pages: usize = statm
+        .split(' ')
+        .nth(1)
+        .ok_or("statm has no second field")?
+        .parse()?;
     Ok(pages * 4096)
 }

@@ -23,7 +23,10 @@ static ALLOCATOR: block_cache::BlockCache<tikv_jemallocator::Jemalloc> =
 ///   hundreds of records in flight.
 /// - `tcache_gc_incr_bytes:8388608`: trim those caches after 8 MiB of allocations instead of 64 KiB, which is less than
 ///   one round of pipelines.
-#[expect(unsafe_code, reason = "jemalloc reads its options from this symbol, which nothing else defines")]
+#[expect(
+    unsafe_code,
+    reason = "jemalloc reads its options from this symbol, which nothing else defines"
+)]
 #[unsafe(export_name = "_rjem_malloc_conf")]
 static SETTINGS: &[u8; 173] =
     b"dirty_decay_ms:0,muzzy_decay_ms:0,narenas:1,cache_oblivious:false,tcache_nslots_small_min:64,\

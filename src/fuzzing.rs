@@ -16,12 +16,36 @@ pub struct Target {
 
 /// All fuzz targets.
 pub const TARGETS: [Target; 6] = [
-    Target { name: "gossip", run: crate::gossip::fuzz::gossip, corpus: crate::gossip::fuzz::corpus },
-    Target { name: "link", run: link, corpus: link_corpus },
-    Target { name: "batch", run: crate::http::fuzz::batch, corpus: crate::http::fuzz::corpus },
-    Target { name: "request", run: crate::http::fuzz::request, corpus: crate::http::fuzz::corpus },
-    Target { name: "resp", run: crate::resp::fuzz::resp, corpus: crate::resp::fuzz::corpus },
-    Target { name: "config", run: crate::config::fuzz::config, corpus: crate::config::fuzz::corpus },
+    Target {
+        name: "gossip",
+        run: crate::gossip::fuzz::gossip,
+        corpus: crate::gossip::fuzz::corpus,
+    },
+    Target {
+        name: "link",
+        run: link,
+        corpus: link_corpus,
+    },
+    Target {
+        name: "batch",
+        run: crate::http::fuzz::batch,
+        corpus: crate::http::fuzz::corpus,
+    },
+    Target {
+        name: "request",
+        run: crate::http::fuzz::request,
+        corpus: crate::http::fuzz::corpus,
+    },
+    Target {
+        name: "resp",
+        run: crate::resp::fuzz::resp,
+        corpus: crate::resp::fuzz::corpus,
+    },
+    Target {
+        name: "config",
+        run: crate::config::fuzz::config,
+        corpus: crate::config::fuzz::corpus,
+    },
 ];
 
 /// Fuzzes the node-to-node RPC frames and the messages that they carry.
@@ -39,7 +63,10 @@ fn link_corpus() -> Vec<Vec<u8>> {
 /// # Panics
 /// Panics if there is no such target, or if one of its assertions fails.
 pub fn run(name: &str, bytes: &[u8]) {
-    let target = TARGETS.iter().find(|target| target.name == name).expect("fuzz target should exist");
+    let target = TARGETS
+        .iter()
+        .find(|target| target.name == name)
+        .expect("fuzz target should exist");
     (target.run)(bytes);
 }
 
@@ -94,7 +121,11 @@ mod tests {
             for seed in 0..INPUTS {
                 let bytes = mutate(&corpus, &mut StdRng::seed_from_u64(seed));
                 let outcome = std::panic::catch_unwind(|| (target.run)(&bytes));
-                assert!(outcome.is_ok(), "{} with seed {seed}: {bytes:?}", target.name);
+                assert!(
+                    outcome.is_ok(),
+                    "{} with seed {seed}: {bytes:?}",
+                    target.name
+                );
             }
         }
     }

@@ -22,16 +22,22 @@ fn collect_sources(dir: &Path, text: &mut String) {
 fn is_test_name(word: &str) -> bool {
     !word.starts_with("shoal_")
         && word.matches('_').count() >= 3
-        && word.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
+        && word
+            .bytes()
+            .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
 }
 
 #[test]
 fn systemd_template_unit_matches_the_single_node_unit() {
     let unit = |name| {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/systemd").join(name);
+        let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("deploy/systemd")
+            .join(name);
         fs::read_to_string(path).expect("file should be readable")
     };
-    let expected = unit("shoal.service").replace("cache\n", "cache (%i)\n").replace("shoal.toml", "%i.toml");
+    let expected = unit("shoal.service")
+        .replace("cache\n", "cache (%i)\n")
+        .replace("shoal.toml", "%i.toml");
     assert_eq!(unit("shoal@.service"), expected);
 }
 
@@ -43,9 +49,15 @@ fn chart_and_openapi_document_have_the_workspace_version() {
             include_str!("../deploy/helm/shoal/Chart.yaml"),
             format!("version: {version}\nappVersion: {version}\n"),
         ),
-        (include_str!("../src/http/openapi.json"), format!(r#""version": "{version}""#)),
+        (
+            include_str!("../src/http/openapi.json"),
+            format!(r#""version": "{version}""#),
+        ),
     ] {
-        assert!(text.contains(&expected), "{expected:?} is missing; run `make version`");
+        assert!(
+            text.contains(&expected),
+            "{expected:?} is missing; run `make version`"
+        );
     }
 }
 
@@ -55,10 +67,16 @@ fn release_workflow_pins_its_actions_and_has_one_destination_per_job() {
     for line in workflow.lines() {
         if let Some((_, action)) = line.split_once("uses: ") {
             let revision = action.split(['@', ' ']).nth(1).unwrap_or_default();
-            assert!(revision.len() == 40 && revision.bytes().all(|byte| byte.is_ascii_hexdigit()), "{line}");
+            assert!(
+                revision.len() == 40 && revision.bytes().all(|byte| byte.is_ascii_hexdigit()),
+                "{line}"
+            );
         }
         let writes = ["contents: write", "packages: write", "id-token: write"];
-        assert!(writes.iter().filter(|write| line.contains(**write)).count() <= 1, "{line}");
+        assert!(
+            writes.iter().filter(|write| line.contains(**write)).count() <= 1,
+            "{line}"
+        );
     }
 }
 
@@ -66,16 +84,29 @@ fn release_workflow_pins_its_actions_and_has_one_destination_per_job() {
 fn every_test_cited_in_the_docs_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut text = String::new();
-    ["src", "tests"].iter().for_each(|dir| collect_sources(&root.join(dir), &mut text));
-    let names: Vec<&str> = GUARANTEE_TESTS.split('`').filter(|word| is_test_name(word)).collect();
+    ["src", "tests"]
+        .iter()
+        .for_each(|dir| collect_sources(&root.join(dir), &mut text));
+    let names: Vec<&str> = GUARANTEE_TESTS
+        .split('`')
+        .filter(|word| is_test_name(word))
+        .collect();
     assert!(names.len() > 20, "{names:?}");
-    let missing: Vec<_> = names.iter().filter(|name| !text.contains(&format!("fn {name}("))).collect();
-    assert!(missing.is_empty(), "docs cite tests that do not exist: {missing:?}");
+    let missing: Vec<_> = names
+        .iter()
+        .filter(|name| !text.contains(&format!("fn {name}(")))
+        .collect();
+    assert!(
+        missing.is_empty(),
+        "docs cite tests that do not exist: {missing:?}"
+    );
 }
 
 #[test]
 fn every_guarantee_has_a_test() {
-    let (promises, _) = include_str!("../docs/guarantees.md").split_once("## What is not promised").unwrap();
+    let (promises, _) = include_str!("../docs/guarantees.md")
+        .split_once("## What is not promised")
+        .unwrap();
     for item in promises.split("\n- **").skip(1) {
         let promise = item.split("**").next().unwrap().trim_end_matches('.');
         assert!(
@@ -87,27 +118,48 @@ fn every_guarantee_has_a_test() {
 
 #[test]
 fn readmes_have_the_ratios_of_the_benchmarks() {
-    let ratios =
-        |page: &'static str| page.split('×').rev().skip(1).filter_map(|text| text.rsplit([' ', '*']).next());
+    let ratios = |page: &'static str| {
+        page.split('×')
+            .rev()
+            .skip(1)
+            .filter_map(|text| text.rsplit([' ', '*']).next())
+    };
     let measured = Vec::from_iter(ratios(include_str!("../docs/benchmarks.md")).chain(["1"]));
     let stated = Vec::from_iter(ratios(include_str!("../README.md")));
-    assert!(stated.len() > 5 && stated.iter().all(|ratio| measured.contains(ratio)), "{stated:?}");
-    assert_eq!(Vec::from_iter(ratios(include_str!("../README.zh-CN.md"))), stated);
+    assert!(
+        stated.len() > 5 && stated.iter().all(|ratio| measured.contains(ratio)),
+        "{stated:?}"
+    );
+    assert_eq!(
+        Vec::from_iter(ratios(include_str!("../README.zh-CN.md"))),
+        stated
+    );
 }
 
 #[test]
 fn stated_limits_are_those_of_the_code() {
-    let read = |path: String| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap();
-    for line in include_str!("constants.txt").lines().filter(|line| !line.starts_with('#')) {
+    let read = |path: String| {
+        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
+    };
+    for line in include_str!("constants.txt")
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+    {
         let words = Vec::from_iter(line.split_whitespace());
-        let [file, name, page, phrase @ ..] = &words[..] else { panic!("incomplete line: {line}") };
+        let [file, name, page, phrase @ ..] = &words[..] else {
+            panic!("incomplete line: {line}")
+        };
         let source = read(format!("src/{file}.rs"));
         let (_, definition) = source.split_once(&format!("const {name}:")).expect(line);
-        let phrase = phrase
-            .join(" ")
-            .replace("{}", &as_documented(name, definition.split(['=', ';']).nth(1).unwrap()));
+        let phrase = phrase.join(" ").replace(
+            "{}",
+            &as_documented(name, definition.split(['=', ';']).nth(1).unwrap()),
+        );
         let text = Vec::from_iter(read(format!("docs/{page}.md")).split_whitespace()).join(" ");
-        assert!(text.contains(&phrase), "docs/{page}.md should say {phrase:?}");
+        assert!(
+            text.contains(&phrase),
+            "docs/{page}.md should say {phrase:?}"
+        );
     }
 }
 
@@ -115,8 +167,15 @@ fn stated_limits_are_those_of_the_code() {
 fn as_documented(name: &str, expression: &str) -> String {
     let expression = expression.trim().trim_end_matches(')');
     let sizes = [(" << 10", "KiB"), (" << 20", "MiB"), (" * MIB", "MiB")];
-    let times = [("Duration::from_millis(", "ms"), ("Duration::from_secs(", "s")];
-    match sizes.iter().chain(&times).find(|(syntax, _)| expression.contains(syntax)) {
+    let times = [
+        ("Duration::from_millis(", "ms"),
+        ("Duration::from_secs(", "s"),
+    ];
+    match sizes
+        .iter()
+        .chain(&times)
+        .find(|(syntax, _)| expression.contains(syntax))
+    {
         Some((syntax, unit)) => format!("{} {unit}", expression.replace(syntax, "")),
         None if name.ends_with("_MS") => format!("{expression} ms").replace("_000 ms", " s"),
         None => expression.replace('_', ","),
@@ -143,11 +202,16 @@ fn doc_links_resolve_and_readme_is_short() {
         .expect("directory should be readable")
         .map(|entry| entry.expect("directory should be readable").path());
     pages.extend(docs.filter(|path| path.extension().is_some_and(|extension| extension == "md")));
-    let read =
-        |path: &Path| fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    let read = |path: &Path| {
+        fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+    };
     assert!(read(&pages[0]).lines().count() <= 150);
     for page in &pages {
-        for link in read(page).split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+        for link in read(page)
+            .split("](")
+            .skip(1)
+            .filter_map(|rest| rest.split(')').next())
+        {
             if link.starts_with("http") {
                 continue;
             }
@@ -155,9 +219,15 @@ fn doc_links_resolve_and_readme_is_short() {
             let target = if file.is_empty() {
                 page.clone()
             } else {
-                page.parent().expect("page should have a parent directory").join(file)
+                page.parent()
+                    .expect("page should have a parent directory")
+                    .join(file)
             };
-            assert!(target.exists(), "{} has a broken link to {link}", page.display());
+            assert!(
+                target.exists(),
+                "{} has a broken link to {link}",
+                page.display()
+            );
             // Converts a heading to an anchor the way GitHub does.
             let anchor = |line: &str| {
                 let is_kept = |c: &char| c.is_alphanumeric() || " -_".contains(*c);
@@ -170,7 +240,9 @@ fn doc_links_resolve_and_readme_is_short() {
                     .replace(' ', "-")
             };
             let has_heading = |text: String| {
-                text.lines().filter(|line| line.starts_with('#')).any(|line| anchor(line) == heading)
+                text.lines()
+                    .filter(|line| line.starts_with('#'))
+                    .any(|line| anchor(line) == heading)
             };
             assert!(
                 heading.is_empty() || has_heading(read(&target)),

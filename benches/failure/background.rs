@@ -29,7 +29,14 @@ impl Writer {
             let mut numbers = 0..;
             while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 // Ignore errors, because some scenarios stop the node that receives these writes.
-                let _ = batch(node, &numbers.by_ref().take(WRITES_PER_INTERVAL).map(put).collect::<Vec<_>>());
+                let _ = batch(
+                    node,
+                    &numbers
+                        .by_ref()
+                        .take(WRITES_PER_INTERVAL)
+                        .map(put)
+                        .collect::<Vec<_>>(),
+                );
             }
         });
         Writer { _stop: stop }

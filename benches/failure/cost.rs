@@ -45,7 +45,10 @@ pub(super) fn sync() -> Vec<String> {
         latencies(samples.iter().filter(is_within))
     };
     let (without, with) = (within(&steady), within(&syncing));
-    let seconds: f64 = syncing.iter().map(|span| (span.end - span.start).as_secs_f64()).sum();
+    let seconds: f64 = syncing
+        .iter()
+        .map(|span| (span.end - span.start).as_secs_f64())
+        .sum();
     println!(
         "  p99 {:.2} ms without sync, {:.2} ms with ({:.2}x); p50 {:.2} and {:.2} ms",
         without.quantile(0.99),
@@ -54,13 +57,19 @@ pub(super) fn sync() -> Vec<String> {
         without.median(),
         with.median(),
     );
-    println!("  {ROUNDS} syncs took {seconds:.1} s and moved {} MB in total", bytes / 1_000_000);
+    println!(
+        "  {ROUNDS} syncs took {seconds:.1} s and moved {} MB in total",
+        bytes / 1_000_000
+    );
     checks.check_no_errors(&samples, "no request fails");
     checks.0
 }
 
 fn synced_bytes(cluster: &Cluster) -> u64 {
-    cluster.running().map(|node| node.metric("shoal_sync_bytes_total")).sum()
+    cluster
+        .running()
+        .map(|node| node.metric("shoal_sync_bytes_total"))
+        .sum()
 }
 
 /// Compares the cluster-wide CPU time per PUT with one and with two replicas.
@@ -81,8 +90,10 @@ pub(super) fn copies() -> Vec<String> {
         ratio.max()
     );
     let mut checks = Checks::default();
-    checks
-        .check(ratio.median() <= REPLICATION_COST_MAX, "two replicas cost at most 2.2 times as much as one");
+    checks.check(
+        ratio.median() <= REPLICATION_COST_MAX,
+        "two replicas cost at most 2.2 times as much as one",
+    );
     checks.0
 }
 
@@ -97,14 +108,21 @@ async fn put_cost(cluster: &Cluster) -> f64 {
 }
 
 async fn put_loop(node: SocketAddr, client: usize) -> usize {
-    let mut connection = Connection::open(node).await.expect("node should accept connections");
-    let (until, body) = (Instant::now() + STEADY_PERIOD, format!("{{\"value\":\"{}\"}}", "v".repeat(100)));
+    let mut connection = Connection::open(node)
+        .await
+        .expect("node should accept connections");
+    let (until, body) = (
+        Instant::now() + STEADY_PERIOD,
+        format!("{{\"value\":\"{}\"}}", "v".repeat(100)),
+    );
     let json = [("content-type", "application/json")];
     let mut puts = 0;
     while Instant::now() < until {
         let path = key_path(&name(client * 1000 + puts % 1000));
-        let response =
-            connection.request("PUT", &path, &json, body.as_bytes()).await.expect("node should respond");
+        let response = connection
+            .request("PUT", &path, &json, body.as_bytes())
+            .await
+            .expect("node should respond");
         response.expect(200);
         puts += 1;
     }

@@ -59,8 +59,10 @@ const SCENARIOS: [Scenario; 11] = [
 ];
 
 fn main() {
-    let chosen: Vec<String> =
-        std::env::args().skip(1).filter(|argument| !argument.starts_with('-')).collect();
+    let chosen: Vec<String> = std::env::args()
+        .skip(1)
+        .filter(|argument| !argument.starts_with('-'))
+        .collect();
     let mut failed = 0;
     for (name, run) in SCENARIOS {
         if !chosen.is_empty() && !chosen.iter().any(|chosen| chosen == name) {
@@ -90,10 +92,15 @@ impl Checks {
 
     /// Checks that no request failed or returned data older than an acknowledged write.
     fn check_no_errors(&mut self, samples: &[Sample], description: &str) {
-        let faults: Vec<_> =
-            samples.iter().filter_map(|sample| Some((sample.due, sample.fault()?))).collect();
+        let faults: Vec<_> = samples
+            .iter()
+            .filter_map(|sample| Some((sample.due, sample.fault()?)))
+            .collect();
         println!("  {} requests, {} failed", samples.len(), faults.len());
-        faults.iter().take(5).for_each(|(due, fault)| println!("  {:.3} s: {fault}", due.as_secs_f64()));
+        faults
+            .iter()
+            .take(5)
+            .for_each(|(due, fault)| println!("  {:.3} s: {fault}", due.as_secs_f64()));
         self.check(faults.is_empty(), description);
     }
 
@@ -102,7 +109,9 @@ impl Checks {
     fn check_load(&mut self, samples: &[Sample], faults: &[Duration]) {
         let is_after_fault = |sample: &&Sample| {
             let due = sample.due + Duration::from_millis(100);
-            faults.iter().any(|fault| (*fault..*fault + FAULT_WINDOW).contains(&due))
+            faults
+                .iter()
+                .any(|fault| (*fault..*fault + FAULT_WINDOW).contains(&due))
         };
         let steady = latencies(samples.iter().filter(|sample| !is_after_fault(sample)));
         let after_fault = latencies(samples.iter().filter(is_after_fault));
@@ -125,8 +134,14 @@ impl Checks {
         const STEP: usize = 50;
         let node = cluster.running().next().expect("a node should be running");
         let lost = keys.stale_at(node.address).len();
-        let under_replicated = (0..KEYS).step_by(STEP).filter(|key| holders(node, *key).len() != 2).count();
-        println!("  {lost} of {KEYS} keys lost; {under_replicated} of {} without two replicas", KEYS / STEP);
+        let under_replicated = (0..KEYS)
+            .step_by(STEP)
+            .filter(|key| holders(node, *key).len() != 2)
+            .count();
+        println!(
+            "  {lost} of {KEYS} keys lost; {under_replicated} of {} without two replicas",
+            KEYS / STEP
+        );
         self.check(lost == 0, "no key is lost");
         self.check(under_replicated == 0, "every key has two replicas");
     }
@@ -155,20 +170,31 @@ fn is_full() -> bool {
 fn memory_flag(nodes: usize, keys: usize) -> String {
     const REPLICA_BYTES: usize = 300;
     let verified_bytes = 2 * keys * REPLICA_BYTES / (nodes - 1);
-    let mib = if is_full() { ((2 * verified_bytes) >> 20).max(16) } else { 256 };
+    let mib = if is_full() {
+        ((2 * verified_bytes) >> 20).max(16)
+    } else {
+        256
+    };
     format!("--max-memory={mib}MiB")
 }
 
 fn wait_until_replicated(cluster: &Cluster) {
-    cluster.wait_until("all keys are fully replicated", TIMEOUT, || cluster.is_replicated());
+    cluster.wait_until("all keys are fully replicated", TIMEOUT, || {
+        cluster.is_replicated()
+    });
 }
 
 /// Restores the replicas of nodes that have exited, without waiting for the repair delay.
 fn repair(cluster: &Cluster) {
-    cluster.wait_until("the remaining nodes form a ring", TIMEOUT, || cluster.has_one_ring());
+    cluster.wait_until("the remaining nodes form a ring", TIMEOUT, || {
+        cluster.has_one_ring()
+    });
     thread::scope(|scope| {
         for node in cluster.running() {
-            scope.spawn(|| node.request("POST", "/admin/cluster/rebalance", &[], b"").expect(200));
+            scope.spawn(|| {
+                node.request("POST", "/admin/cluster/rebalance", &[], b"")
+                    .expect(200)
+            });
         }
     });
     wait_until_replicated(cluster);
@@ -176,10 +202,14 @@ fn repair(cluster: &Cluster) {
 
 /// Returns the IDs of the nodes that both own the key and currently store it.
 fn holders(node: &Node, key: usize) -> BTreeSet<String> {
-    let located = node.get(&format!("/admin/locate/{}", name(key))).expect(200);
+    let located = node
+        .get(&format!("/admin/locate/{}", name(key)))
+        .expect(200);
     let owners = located["owners"].as_array().expect("owners").iter();
     let holding = owners.filter(|owner| owner["holds"] == true);
-    holding.filter_map(|owner| owner["node_id"].as_str().map(str::to_string)).collect()
+    holding
+        .filter_map(|owner| owner["node_id"].as_str().map(str::to_string))
+        .collect()
 }
 
 #[derive(Clone, Copy)]
@@ -195,7 +225,12 @@ fn one_fault(fault: Fault) -> Vec<String> {
     const VICTIM: usize = 3;
     let (mut cluster, keys, _writer) = preloaded_cluster(5, KEYS);
     let mut checks = Checks::default();
-    let load = Load::start(&keys, &cluster.addresses_except(VICTIM), PER_SECOND, GETS_AND_PUTS);
+    let load = Load::start(
+        &keys,
+        &cluster.addresses_except(VICTIM),
+        PER_SECOND,
+        GETS_AND_PUTS,
+    );
     sleep(STEADY_PERIOD);
     let mut faults = Vec::new();
     let mut counters = Workload::new("", COUNTERS);
@@ -217,13 +252,19 @@ fn one_fault(fault: Fault) -> Vec<String> {
             Fault::Kill => cluster.kill(VICTIM),
             Fault::Term => {
                 cluster.terminate(VICTIM);
-                println!("  exited after {:.2} s", injected_at.elapsed().as_secs_f64());
+                println!(
+                    "  exited after {:.2} s",
+                    injected_at.elapsed().as_secs_f64()
+                );
             }
         }
         repair(&cluster);
         let took = injected_at.elapsed();
         println!("  fully replicated again after {:.2} s", took.as_secs_f64());
-        checks.check(took <= REPLICATED_WITHIN, "fully replicated again within 10 s");
+        checks.check(
+            took <= REPLICATED_WITHIN,
+            "fully replicated again within 10 s",
+        );
         sleep(STEADY_PERIOD);
     });
     checks.check_counters(&mut counters);
@@ -255,7 +296,10 @@ fn rolling() -> Vec<String> {
         load.set_targets(&cluster.addresses());
     }
     checks.check_counters(&mut counters);
-    println!("  five restarts took {:.1} s", started.elapsed().as_secs_f64());
+    println!(
+        "  five restarts took {:.1} s",
+        started.elapsed().as_secs_f64()
+    );
     sleep(STEADY_PERIOD);
     checks.check_load(&load.stop(), &faults);
     checks.check_keys(&cluster, &keys);
@@ -269,8 +313,9 @@ fn double_failure() -> Vec<String> {
     let (mut cluster, keys, _writer) = preloaded_cluster(5, KEY_COUNT);
     let mut checks = Checks::default();
     let victims = ["n2", "n4"].map(str::to_string).into();
-    let expected_lost: Vec<usize> =
-        (0..KEY_COUNT).filter(|key| holders(&cluster[1], *key) == victims).collect();
+    let expected_lost: Vec<usize> = (0..KEY_COUNT)
+        .filter(|key| holders(&cluster[1], *key) == victims)
+        .collect();
     [4, 2].into_iter().for_each(|number| cluster.kill(number));
     repair(&cluster);
     let lost = keys.stale_at(cluster[1].address);
@@ -279,7 +324,10 @@ fn double_failure() -> Vec<String> {
         lost.len(),
         expected_lost.len()
     );
-    checks.check(lost == expected_lost, "exactly the keys with both replicas on the killed nodes are lost");
+    checks.check(
+        lost == expected_lost,
+        "exactly the keys with both replicas on the killed nodes are lost",
+    );
     checks.0
 }
 
@@ -289,7 +337,10 @@ fn join() -> Vec<String> {
     let (mut cluster, keys, _writer) = preloaded_cluster(5, KEYS);
     let mut checks = Checks::default();
     let owners = |cluster: &Cluster| -> Vec<BTreeSet<String>> {
-        (0..KEYS).step_by(STEP).map(|key| holders(&cluster[1], key)).collect()
+        (0..KEYS)
+            .step_by(STEP)
+            .map(|key| holders(&cluster[1], key))
+            .collect()
     };
     let before = owners(&cluster);
     let load = Load::start(&keys, &cluster.addresses(), PER_SECOND, GETS_AND_PUTS);
@@ -301,26 +352,40 @@ fn join() -> Vec<String> {
         let started = Instant::now();
         let new_node = cluster.add(&[&memory_flag(5, KEYS)]);
         // Wait for the node to become healthy, as a load balancer would.
-        cluster.wait_until("the new node is healthy", TIMEOUT, || cluster[new_node].is_healthy());
+        cluster.wait_until("the new node is healthy", TIMEOUT, || {
+            cluster[new_node].is_healthy()
+        });
         load.set_targets(&cluster.addresses());
         wait_until_replicated(&cluster);
-        println!("  joined and synced within {:.2} s", started.elapsed().as_secs_f64());
+        println!(
+            "  joined and synced within {:.2} s",
+            started.elapsed().as_secs_f64()
+        );
         new_node
     });
     checks.check_counters(&mut counters);
     sleep(STEADY_PERIOD);
     checks.check_load(&load.stop(), &faults);
     let after = owners(&cluster);
-    let moved: usize =
-        after.iter().zip(&before).map(|(after, before)| after.difference(before).count()).sum();
-    let on_new_node = after.iter().filter(|owners| owners.contains(&cluster[new_node].id)).count();
+    let moved: usize = after
+        .iter()
+        .zip(&before)
+        .map(|(after, before)| after.difference(before).count())
+        .sum();
+    let on_new_node = after
+        .iter()
+        .filter(|owners| owners.contains(&cluster[new_node].id))
+        .count();
     let minimum = (2 * before.len()) as f64 / 6.0;
     println!(
         "  of {} replicas, {moved} moved, {on_new_node} of them to the new node; the minimum is {minimum:.0}, ratio {:.3}",
         2 * before.len(),
         moved as f64 / minimum
     );
-    checks.check(moved as f64 <= 1.10 * minimum, "at most 1.10 times the minimum number of replicas move");
+    checks.check(
+        moved as f64 <= 1.10 * minimum,
+        "at most 1.10 times the minimum number of replicas move",
+    );
     checks.check_keys(&cluster, &keys);
     checks.0
 }
@@ -341,10 +406,18 @@ fn long_transfer() -> Vec<String> {
         cluster.terminate(2);
         faults.push(load.now());
         cluster.restart(2);
-        cluster.wait_until("the transfer has ended", 2 * TIMEOUT, || cluster.is_replicated())
+        cluster.wait_until("the transfer has ended", 2 * TIMEOUT, || {
+            cluster.is_replicated()
+        })
     });
-    println!("  moved {} MiB in {took:.1?}", cluster[2].metric("shoal_store_bytes") >> 20);
-    checks.check(took >= Duration::from_secs(10), "the transfer takes at least 10 s");
+    println!(
+        "  moved {} MiB in {took:.1?}",
+        cluster[2].metric("shoal_store_bytes") >> 20
+    );
+    checks.check(
+        took >= Duration::from_secs(10),
+        "the transfer takes at least 10 s",
+    );
     checks.check_counters(&mut counters);
     checks.check_load(&load.stop(), &faults);
     checks.check_keys(&cluster, &keys);
@@ -362,7 +435,11 @@ fn slowloris() -> Vec<String> {
     let attack_end = load.now();
     sleep(STEADY_PERIOD);
     let samples = load.stop();
-    let during = latencies(samples.iter().filter(|sample| (attack_start..attack_end).contains(&sample.due)));
+    let during = latencies(
+        samples
+            .iter()
+            .filter(|sample| (attack_start..attack_end).contains(&sample.due)),
+    );
     let before = latencies(samples.iter().filter(|sample| sample.due < attack_start));
     println!("  {opened} slow connections opened, {closed} closed by the node");
     println!(
@@ -373,8 +450,14 @@ fn slowloris() -> Vec<String> {
         before.quantile(0.99),
     );
     checks.check_no_errors(&samples, "no request fails");
-    checks.check(opened == 500 && closed == 500, "all slow connections are closed");
-    checks.check(during.quantile(0.99) <= SLOWLORIS_P99_MS_MAX, "p99 is at most 20 ms during the attack");
+    checks.check(
+        opened == 500 && closed == 500,
+        "all slow connections are closed",
+    );
+    checks.check(
+        during.quantile(0.99) <= SLOWLORIS_P99_MS_MAX,
+        "p99 is at most 20 ms during the attack",
+    );
     checks.0
 }
 
@@ -385,8 +468,13 @@ async fn send_slow_headers(node: SocketAddr, time: Duration) -> (usize, usize) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let mut streams = Vec::new();
     for _ in 0..500 {
-        let mut stream = tokio::net::TcpStream::connect(node).await.expect("node should accept connections");
-        stream.write_all(b"GET /api/v1/health HTTP/1.1\r\nx: ").await.expect("request should be sent");
+        let mut stream = tokio::net::TcpStream::connect(node)
+            .await
+            .expect("node should accept connections");
+        stream
+            .write_all(b"GET /api/v1/health HTTP/1.1\r\nx: ")
+            .await
+            .expect("request should be sent");
         streams.push(stream);
     }
     let (opened, started, mut closed) = (streams.len(), Instant::now(), 0);

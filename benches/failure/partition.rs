@@ -24,7 +24,13 @@ pub(super) fn run() -> Vec<String> {
     if !is_in_private_network("partition") {
         return Vec::new();
     }
-    let net = Net::start(4, NetOptions { without_secret: true, ..NetOptions::default() });
+    let net = Net::start(
+        4,
+        NetOptions {
+            without_secret: true,
+            ..NetOptions::default()
+        },
+    );
     let cluster = &net.cluster;
     let mut checks = Checks::default();
     // The version of each key's last write.
@@ -33,14 +39,18 @@ pub(super) fn run() -> Vec<String> {
         // The first writes after the partition starts are slow, because they block until the node detects
         // that the other side is not responding.
         let response = cluster[node].request("PUT", &key_path(&name(key)), &[], value.as_bytes());
-        let version =
-            response.header("etag").unwrap_or_else(|| panic!("{} {}", response.status, response.text()));
+        let version = response
+            .header("etag")
+            .unwrap_or_else(|| panic!("{} {}", response.status, response.text()));
         newest.insert(key, version.to_string());
     };
     (0..KEYS).for_each(|key| write(1 + key % 4, key, "before"));
     let may_miss = Vec::from_iter((0..KEYS).map(|key| may_lose(&net, key)));
 
-    for (left, right) in SIDES[0].iter().flat_map(|left| SIDES[1].map(|right| (*left, right))) {
+    for (left, right) in SIDES[0]
+        .iter()
+        .flat_map(|left| SIDES[1].map(|right| (*left, right)))
+    {
         net.drop_packets(left, Direction::Both, &[], right);
     }
     let until = Instant::now() + PARTITION_DURATION;
@@ -48,17 +58,29 @@ pub(super) fn run() -> Vec<String> {
     while Instant::now() < until {
         let key = iteration * 7 % KEYS;
         let side = key % 2;
-        write(SIDES[side][iteration / 2 % 2], key, &format!("{side} {iteration}"));
+        write(
+            SIDES[side][iteration / 2 % 2],
+            key,
+            &format!("{side} {iteration}"),
+        );
         written[side] += 1;
         iteration += 1;
         sleep(Duration::from_millis(5));
     }
-    println!("  {} writes on the left side and {} on the right during the partition", written[0], written[1]);
-    checks.check(written[0] > KEYS && written[1] > KEYS, "both sides accept writes");
+    println!(
+        "  {} writes on the left side and {} on the right during the partition",
+        written[0], written[1]
+    );
+    checks.check(
+        written[0] > KEYS && written[1] > KEYS,
+        "both sides accept writes",
+    );
 
     net.clear_rules();
     let healed = Instant::now();
-    cluster.wait_until("all nodes use the same ring", TIMEOUT, || cluster.is_converged());
+    cluster.wait_until("all nodes use the same ring", TIMEOUT, || {
+        cluster.is_converged()
+    });
     let one_ring = healed.elapsed();
     cluster.wait_until("all replicas have converged", TIMEOUT, || {
         cluster.is_replicated() && (0..KEYS).all(|key| has_converged(&net, key))
@@ -67,7 +89,11 @@ pub(super) fn run() -> Vec<String> {
     let reads = (0..KEYS).flat_map(|key| cluster.running().map(move |node| (key, node)));
     let is_stale = |(key, node): &(usize, &Node)| {
         let response = node.get(&key_path(&name(*key)));
-        if response.status == 404 { !may_miss[*key] } else { response.header("etag") != Some(&newest[key]) }
+        if response.status == 404 {
+            !may_miss[*key]
+        } else {
+            response.header("etag") != Some(&newest[key])
+        }
     };
     let stale = reads.filter(is_stale).count();
     println!(
@@ -76,9 +102,18 @@ pub(super) fn run() -> Vec<String> {
         converged.as_secs_f64(),
         4 * KEYS
     );
-    checks.check(one_ring <= ONE_RING_WITHIN, "all nodes use the same ring within 5 s");
-    checks.check(converged <= CONVERGED_WITHIN, "replicas converge within 15 s");
-    checks.check(stale == 0, "each key has its last value, unless its side has lost the merge");
+    checks.check(
+        one_ring <= ONE_RING_WITHIN,
+        "all nodes use the same ring within 5 s",
+    );
+    checks.check(
+        converged <= CONVERGED_WITHIN,
+        "replicas converge within 15 s",
+    );
+    checks.check(
+        stale == 0,
+        "each key has its last value, unless its side has lost the merge",
+    );
     checks.0
 }
 
@@ -88,7 +123,9 @@ fn may_lose(net: &Net, key: usize) -> bool {
     let side = key % 2;
     let owners = net.cluster.owners_of(&name(key));
     let slot = |key| Slot::of(name(key).as_bytes());
-    !SIDES[side].iter().any(|number| owners.contains(&net.cluster[*number].id))
+    !SIDES[side]
+        .iter()
+        .any(|number| owners.contains(&net.cluster[*number].id))
         || (0..KEYS).any(|other| other % 2 != side && slot(other) == slot(key))
 }
 
@@ -99,7 +136,12 @@ fn etag(node: &Node, path: &str) -> Option<String> {
 /// Returns whether both owners of `key` store the same version of it, or none.
 fn has_converged(net: &Net, key: usize) -> bool {
     let owners = net.cluster.owners_of(&name(key));
-    let nodes = net.cluster.running().filter(|node| owners.contains(&node.id));
-    let versions: Vec<_> = nodes.map(|node| etag(node, &format!("/internal/cache/{}", name(key)))).collect();
+    let nodes = net
+        .cluster
+        .running()
+        .filter(|node| owners.contains(&node.id));
+    let versions: Vec<_> = nodes
+        .map(|node| etag(node, &format!("/internal/cache/{}", name(key))))
+        .collect();
     versions.len() == 2 && versions[0] == versions[1]
 }

@@ -24,10 +24,21 @@ const BARE: &str = "--bare";
 
 /// Starts a minimal hyper server with the same runtime and allocator as a node.
 pub(crate) fn bare(canned: &CannedResponse) -> Subject {
-    let mut server = Command::new(std::env::current_exe().expect("executable path should be known"));
-    let process = Process::of(server.args([BARE, &canned.etag, &canned.body]).stdout(Stdio::piped()));
-    assert!(poll(WAIT_TIMEOUT, || !process.output().text().is_empty()), "the bare server did not start");
-    let (url, pids) = (format!("http://{}/", process.output().text()), vec![process.id()]);
+    let mut server =
+        Command::new(std::env::current_exe().expect("executable path should be known"));
+    let process = Process::of(
+        server
+            .args([BARE, &canned.etag, &canned.body])
+            .stdout(Stdio::piped()),
+    );
+    assert!(
+        poll(WAIT_TIMEOUT, || !process.output().text().is_empty()),
+        "the bare server did not start"
+    );
+    let (url, pids) = (
+        format!("http://{}/", process.output().text()),
+        vec![process.id()],
+    );
     Subject::new("bare hyper GET", "GET", url, pids).with_processes(vec![process])
 }
 
@@ -35,13 +46,23 @@ pub(crate) fn bare(canned: &CannedResponse) -> Subject {
 pub(crate) fn bare_response_from_args() -> Option<CannedResponse> {
     let mut arguments = std::env::args().skip(1);
     (arguments.next()? == BARE).then_some(())?;
-    Some(CannedResponse { etag: arguments.next()?, body: arguments.next()? })
+    Some(CannedResponse {
+        etag: arguments.next()?,
+        body: arguments.next()?,
+    })
 }
 
 #[tokio::main]
 pub(crate) async fn serve_bare(canned: CannedResponse) {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port should be free");
-    println!("{}", listener.local_addr().expect("bound socket should have an address"));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("a port should be free");
+    println!(
+        "{}",
+        listener
+            .local_addr()
+            .expect("bound socket should have an address")
+    );
     let (etag, body) = (
         HeaderValue::from_str(&canned.etag).expect("ETag should be a valid header value"),
         Bytes::from(canned.body),
@@ -53,12 +74,16 @@ pub(crate) async fn serve_bare(canned: CannedResponse) {
         tokio::spawn(async move {
             let service = service_fn(|_: Request<hyper::body::Incoming>| {
                 let mut response = Response::new(Full::new(body.clone()));
-                response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+                response
+                    .headers_mut()
+                    .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
                 response.headers_mut().insert(ETAG, etag.clone());
                 async { Ok::<_, Infallible>(response) }
             });
             // Ignore client disconnects.
-            let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
+            let _ = http1::Builder::new()
+                .serve_connection(TokioIo::new(stream), service)
+                .await;
         });
     }
 }
@@ -68,7 +93,11 @@ pub(crate) async fn serve_bare(canned: CannedResponse) {
 ///
 /// Both run in single-process mode, because killing a master process would leave its workers running.
 pub(crate) fn nginx_pair(canned: &CannedResponse) -> Option<Subject> {
-    Command::new("nginx").arg("-v").stderr(Stdio::null()).status().ok()?;
+    Command::new("nginx")
+        .arg("-v")
+        .stderr(Stdio::null())
+        .status()
+        .ok()?;
     let (origin, proxy) = (unused_address(), unused_address());
     let fixed = format!(
         "server {{ listen {origin}; default_type application/json; \
@@ -81,11 +110,21 @@ pub(crate) fn nginx_pair(canned: &CannedResponse) -> Option<Subject> {
          proxy_set_header Connection ''; }} }}"
     );
     let processes = vec![nginx("origin", &fixed), nginx("proxy", &forwarding)];
-    let responds = || http::request(proxy, "GET", "/", &[], b"").is_ok_and(|got| got.text() == canned.body);
-    assert!(poll(WAIT_TIMEOUT, responds), "the nginx proxy did not respond");
+    let responds =
+        || http::request(proxy, "GET", "/", &[], b"").is_ok_and(|got| got.text() == canned.body);
+    assert!(
+        poll(WAIT_TIMEOUT, responds),
+        "the nginx proxy did not respond"
+    );
     let pids = processes.iter().map(Process::id).collect();
     Some(
-        Subject::new("nginx to nginx GET", "GET", format!("http://{proxy}/"), pids).with_processes(processes),
+        Subject::new(
+            "nginx to nginx GET",
+            "GET",
+            format!("http://{proxy}/"),
+            pids,
+        )
+        .with_processes(processes),
     )
 }
 
@@ -103,5 +142,11 @@ fn nginx(name: &str, server: &str) -> Process {
          http {{ access_log off; keepalive_requests 1000000000; {temporary}{server} }}\n"
     );
     fs::write(&file, config).expect("nginx.conf should be writable");
-    Process::of(Command::new("nginx").arg("-p").arg(&home).arg("-c").arg(&file))
+    Process::of(
+        Command::new("nginx")
+            .arg("-p")
+            .arg(&home)
+            .arg("-c")
+            .arg(&file),
+    )
 }

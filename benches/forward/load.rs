@@ -32,18 +32,32 @@ pub(crate) struct Load {
 impl Load {
     pub(crate) fn new(seconds: u32) -> Load {
         let is_installed = Command::new("wrk").arg("-v").output().is_ok();
-        assert!(is_installed, "wrk is not on PATH; install it with: apt-get install wrk");
+        assert!(
+            is_installed,
+            "wrk is not on PATH; install it with: apt-get install wrk"
+        );
         let script = std::env::temp_dir().join("load.lua");
         let (value_bytes, connections) = (value_bytes(), flag("--connections", 64));
         let is_raw = value_bytes >= RAW_BYTES_MIN;
-        fs::write(&script, script_text(value_bytes, is_raw)).expect("wrk script should be writable");
-        Load { seconds, connections, is_raw, script }
+        fs::write(&script, script_text(value_bytes, is_raw))
+            .expect("wrk script should be writable");
+        Load {
+            seconds,
+            connections,
+            is_raw,
+            script,
+        }
     }
 
     pub(crate) fn run(&self, subject: &Subject) -> Round {
         let before = cpu_seconds(&subject.pids);
         let output = Command::new("wrk")
-            .args(["--threads", "1", "--connections", &self.connections.to_string()])
+            .args([
+                "--threads",
+                "1",
+                "--connections",
+                &self.connections.to_string(),
+            ])
             .args(["--duration", &self.seconds.to_string(), "--script"])
             .arg(&self.script)
             .args([&subject.url, "--", subject.method])
@@ -51,15 +65,33 @@ impl Load {
             .expect("wrk should run");
         let spent = cpu_seconds(&subject.pids) - before;
         let text = String::from_utf8_lossy(&output.stdout);
-        let line = text.lines().find_map(|line| line.strip_prefix("measured ")).unwrap_or_default();
-        let numbers: Vec<f64> = line.split(' ').filter_map(|number| number.parse().ok()).collect();
+        let line = text
+            .lines()
+            .find_map(|line| line.strip_prefix("measured "))
+            .unwrap_or_default();
+        let numbers: Vec<f64> = line
+            .split(' ')
+            .filter_map(|number| number.parse().ok())
+            .collect();
         let [requests, duration_us, p50_us, p99_us, errors] = numbers[..] else {
             let stderr = String::from_utf8_lossy(&output.stderr);
-            panic!("wrk produced no measurement for {}: {}, {text}{stderr}", subject.name, output.status);
+            panic!(
+                "wrk produced no measurement for {}: {}, {text}{stderr}",
+                subject.name, output.status
+            );
         };
-        assert!(requests > 0.0 && errors == 0.0, "{}: {errors} of {requests} requests failed", subject.name);
+        assert!(
+            requests > 0.0 && errors == 0.0,
+            "{}: {errors} of {requests} requests failed",
+            subject.name
+        );
         let cpu_us = spent * 1e6 / requests;
-        Round { cpu_us, per_second: requests / (duration_us / 1e6), p50_us, p99_us }
+        Round {
+            cpu_us,
+            per_second: requests / (duration_us / 1e6),
+            p50_us,
+            p99_us,
+        }
     }
 }
 

@@ -62,7 +62,10 @@ fn main() {
     let base = flag("--base", String::new());
     let mut bases = Vec::new();
     if !base.is_empty() {
-        for (name, flags) in [("base ", &[][..]), ("base encrypted ", &files.secret_flags())] {
+        for (name, flags) in [
+            ("base ", &[][..]),
+            ("base encrypted ", &files.secret_flags()),
+        ] {
             let pair = Pair::start(&base, flags);
             subjects.extend(pair.subjects(name));
             bases.push(pair);
@@ -84,7 +87,11 @@ fn main() {
         }
     }
     eprintln!();
-    println!("{rounds} rounds of {seconds} s, {} connections, {} B values", load.connections, value_bytes());
+    println!(
+        "{rounds} rounds of {seconds} s, {} connections, {} B values",
+        load.connections,
+        value_bytes()
+    );
     print_subjects(&subjects);
     print_ratios(&subjects);
 }
@@ -101,8 +108,20 @@ pub(crate) struct Subject {
 }
 
 impl Subject {
-    pub(crate) fn new(name: impl Into<String>, method: &'static str, url: String, pids: Vec<u32>) -> Subject {
-        Subject { name: name.into(), method, url, pids, rounds: Vec::new(), _processes: Vec::new() }
+    pub(crate) fn new(
+        name: impl Into<String>,
+        method: &'static str,
+        url: String,
+        pids: Vec<u32>,
+    ) -> Subject {
+        Subject {
+            name: name.into(),
+            method,
+            url,
+            pids,
+            rounds: Vec::new(),
+            _processes: Vec::new(),
+        }
     }
 
     pub(crate) fn with_processes(mut self, processes: Vec<Process>) -> Subject {
@@ -135,19 +154,35 @@ impl Pair {
         let key = cluster.key_owned_by(1);
         cluster[1].put(&key, &"v".repeat(value_bytes()));
         let located = cluster[2].get(&format!("/admin/locate/{key}")).expect(200);
-        assert_eq!(located["owners"], serde_json::json!([{"node_id": "n1", "holds": true}]));
+        assert_eq!(
+            located["owners"],
+            serde_json::json!([{"node_id": "n1", "holds": true}])
+        );
         let hit = cluster[1].read(&key);
         let response = CannedResponse {
-            etag: hit.header("etag").expect("response should have an ETag").into(),
+            etag: hit
+                .header("etag")
+                .expect("response should have an ETag")
+                .into(),
             body: hit.text(),
         };
-        Pair { cluster, scheme: "http", key, response }
+        Pair {
+            cluster,
+            scheme: "http",
+            key,
+            response,
+        }
     }
 
     fn subjects(&self, prefix: &str) -> Vec<Subject> {
         let pids = [1, 2].map(|number| self.cluster[number].pid());
         let subject = |name: &str, method, number: usize, pids: &[u32]| {
-            let url = format!("{}://{}{}", self.scheme, self.cluster[number].address, key_path(&self.key));
+            let url = format!(
+                "{}://{}{}",
+                self.scheme,
+                self.cluster[number].address,
+                key_path(&self.key)
+            );
             Subject::new(format!("{prefix}{name}"), method, url, pids.to_vec())
         };
         vec![
@@ -165,7 +200,14 @@ fn print_subjects(subjects: &[Subject]) {
         "", "CPU µs/request", "min–max", "requests/s", "p50 µs", "p99 µs"
     );
     for subject in subjects {
-        let median = |of: fn(&Round) -> f64| subject.rounds.iter().map(of).collect::<Measurements>().median();
+        let median = |of: fn(&Round) -> f64| {
+            subject
+                .rounds
+                .iter()
+                .map(of)
+                .collect::<Measurements>()
+                .median()
+        };
         let cpu = subject.cpu();
         println!(
             "{:<28}{:>16.2}{:>16}{:>12.0}{:>10.0}{:>10.0}",
@@ -182,7 +224,10 @@ fn print_subjects(subjects: &[Subject]) {
 /// Compares the CPU time of pairs of setups. For each pair, prints the median and range of the per-round
 /// ratios.
 fn print_ratios(subjects: &[Subject]) {
-    println!("\n{:<44}{:>8}{:>16}", "CPU ratio per round", "median", "min–max");
+    println!(
+        "\n{:<44}{:>8}{:>16}",
+        "CPU ratio per round", "median", "min–max"
+    );
     let pairs = [
         ("local GET", "bare hyper GET"),
         ("forwarded GET", "local GET"),
@@ -201,9 +246,16 @@ fn print_ratios(subjects: &[Subject]) {
     let over_base = over_base.filter_map(|name| Some((name.strip_prefix("base ")?, name)));
     let find = |name: &str| subjects.iter().find(|subject| subject.name == name);
     for (of, over) in pairs.into_iter().chain(over_base) {
-        let (Some(of), Some(over)) = (find(of), find(over)) else { continue };
+        let (Some(of), Some(over)) = (find(of), find(over)) else {
+            continue;
+        };
         let ratio = of.cpu().divided_by(&over.cpu());
         let range = format!("{:.2}–{:.2}", ratio.min(), ratio.max());
-        println!("{:<44}{:>8.3}{:>16}", format!("{} ÷ {}", of.name, over.name), ratio.median(), range);
+        println!(
+            "{:<44}{:>8.3}{:>16}",
+            format!("{} ÷ {}", of.name, over.name),
+            ratio.median(),
+            range
+        );
     }
 }

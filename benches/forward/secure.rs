@@ -23,9 +23,13 @@ impl Files {
             KeyPair::generate().expect("key generation should succeed"),
             KeyPair::generate().expect("key generation should succeed"),
         );
-        let mut params = CertificateParams::new([]).expect("certificate parameters should be valid");
+        let mut params =
+            CertificateParams::new([]).expect("certificate parameters should be valid");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let ca = params.self_signed(&issuer_key).expect("CA certificate should be signed").pem();
+        let ca = params
+            .self_signed(&issuer_key)
+            .expect("CA certificate should be signed")
+            .pem();
         let cert = CertificateParams::new(["127.0.0.1".to_string()])
             .expect("certificate parameters should be valid");
         let cert = cert
@@ -35,7 +39,12 @@ impl Files {
         let tls = [("cert", &cert), ("key", &key.serialize_pem()), ("ca", &ca)];
         let tls = tls.map(|(name, pem)| format!("--tls-{name}={}", dir.write(name, pem)));
         let secret = format!("--cluster-secret-file={}", dir.write("secret", &secret()));
-        Files { _dir: dir, secret, tls, ca }
+        Files {
+            _dir: dir,
+            secret,
+            tls,
+            ca,
+        }
     }
 
     pub(crate) fn secret_flags(&self) -> [&str; 1] {
@@ -53,7 +62,10 @@ pub(crate) async fn start_tls(files: &Files, other: &Pair) -> Pair {
         cluster.add(&[&ONE_REPLICA[..], &[&files.secret, cert, key, ca]].concat());
     }
     let tls = ClientTls::from_pem(&files.ca, None).expect("CA certificate should be valid");
-    let access = Access { tls: Some(tls), ..Access::default() };
+    let access = Access {
+        tls: Some(tls),
+        ..Access::default()
+    };
     let client = NodeClient::new(cluster[2].address.to_string(), &access);
     let runtime = tokio::runtime::Handle::current();
     let is_formed = || {
@@ -62,9 +74,23 @@ pub(crate) async fn start_tls(files: &Files, other: &Pair) -> Pair {
         cluster.is_ok_and(|cluster| cluster.cluster_status.healthy_nodes == 2)
             && get_health().is_ok_and(|health| health.status == "healthy")
     };
-    assert!(poll(WAIT_TIMEOUT, is_formed), "the two TLS nodes did not form a cluster");
+    assert!(
+        poll(WAIT_TIMEOUT, is_formed),
+        "the two TLS nodes did not form a cluster"
+    );
     let value = "v".repeat(value_bytes());
-    client.put(&other.key, value, "text/plain; charset=utf-8", None).await.expect("PUT should succeed");
-    let response = CannedResponse { etag: other.response.etag.clone(), body: other.response.body.clone() };
-    Pair { cluster, scheme: "https", key: other.key.clone(), response }
+    client
+        .put(&other.key, value, "text/plain; charset=utf-8", None)
+        .await
+        .expect("PUT should succeed");
+    let response = CannedResponse {
+        etag: other.response.etag.clone(),
+        body: other.response.body.clone(),
+    };
+    Pair {
+        cluster,
+        scheme: "https",
+        key: other.key.clone(),
+        response,
+    }
 }

@@ -33,7 +33,12 @@ pub(super) fn misses(report: &mut Report) {
     let mgets: Vec<_> = absent.chunks_exact(100).map(mget).collect();
     let nils = |count| "$-1\r\n".repeat(count);
     let rows = [
-        ("MGET of 100 misses", mgets, format!("*100\r\n{}", nils(100)), 6.0),
+        (
+            "MGET of 100 misses",
+            mgets,
+            format!("*100\r\n{}", nils(100)),
+            6.0,
+        ),
         ("16 pipelined misses", gets(&absent, 16), nils(16), 4.0),
     ];
     for state in ["not full", "full"] {
@@ -42,9 +47,16 @@ pub(super) fn misses(report: &mut Report) {
         }
         wait_until_replicated(&cluster);
         for (name, pipelines, replies, limit) in &rows {
-            compare(report, &format!("{name}, {state} ÷ Redis"), *limit, 5, &targets, |(address, pids)| {
-                cpu_per_pipeline(*address, pids, pipelines, replies.as_bytes(), ROUND)
-            });
+            compare(
+                report,
+                &format!("{name}, {state} ÷ Redis"),
+                *limit,
+                5,
+                &targets,
+                |(address, pids)| {
+                    cpu_per_pipeline(*address, pids, pipelines, replies.as_bytes(), ROUND)
+                },
+            );
         }
     }
 }
@@ -54,13 +66,24 @@ pub(super) fn scan(report: &mut Report) {
     let (cluster, redis) = (Cluster::start(3), Pair::start());
     let targets = [target(&cluster), (redis.primary.address, redis.pids())];
     store(&targets, &keys("key", 0..count));
-    compare(report, "SCAN with COUNT 100, per key ÷ Redis", 10.0, 3, &targets, |(address, pids)| {
-        let before = cpu_seconds(pids);
-        let listed = Client::connect(*address).scan("COUNT 100");
-        let used = cpu_seconds(pids) - before;
-        assert_eq!(BTreeSet::from_iter(listed).len(), count, "SCAN should return every key");
-        used * 1e6 / count as f64
-    });
+    compare(
+        report,
+        "SCAN with COUNT 100, per key ÷ Redis",
+        10.0,
+        3,
+        &targets,
+        |(address, pids)| {
+            let before = cpu_seconds(pids);
+            let listed = Client::connect(*address).scan("COUNT 100");
+            let used = cpu_seconds(pids) - before;
+            assert_eq!(
+                BTreeSet::from_iter(listed).len(),
+                count,
+                "SCAN should return every key"
+            );
+            used * 1e6 / count as f64
+        },
+    );
 }
 
 pub(super) fn hit(report: &mut Report) {
@@ -68,7 +91,10 @@ pub(super) fn hit(report: &mut Report) {
     if base.is_empty() {
         return println!("  skipped: needs --base BINARY");
     }
-    let clusters = [Cluster::start_with(3, FLAGS), Cluster::start_with_binary(&base, 3, FLAGS)];
+    let clusters = [
+        Cluster::start_with(3, FLAGS),
+        Cluster::start_with_binary(&base, 3, FLAGS),
+    ];
     let (targets, stored) = (clusters.each_ref().map(target), keys("key", 0..KEYS));
     for state in ["not full", "full"] {
         if state == "full" {
@@ -77,10 +103,18 @@ pub(super) fn hit(report: &mut Report) {
         store(&targets, &stored);
         for (name, depth) in [("a hit", 1), ("16 pipelined hits", 16)] {
             let pipelines = gets(&stored, depth);
-            let replies = format!("${VALUE_BYTES}\r\n{}\r\n", "v".repeat(VALUE_BYTES)).repeat(depth);
-            compare(report, &format!("{name}, {state} ÷ base"), 1.10, 7, &targets, |(address, pids)| {
-                cpu_per_pipeline(*address, pids, &pipelines, replies.as_bytes(), ROUND)
-            });
+            let replies =
+                format!("${VALUE_BYTES}\r\n{}\r\n", "v".repeat(VALUE_BYTES)).repeat(depth);
+            compare(
+                report,
+                &format!("{name}, {state} ÷ base"),
+                1.10,
+                7,
+                &targets,
+                |(address, pids)| {
+                    cpu_per_pipeline(*address, pids, &pipelines, replies.as_bytes(), ROUND)
+                },
+            );
         }
     }
 }
@@ -101,13 +135,22 @@ fn compare(
         baseline_us.add(measure(baseline));
     }
     let ratios = own_us.divided_by(&baseline_us);
-    let (own_us, baseline_us, min, max) = (own_us.median(), baseline_us.median(), ratios.min(), ratios.max());
-    let details = format!("{own_us:.1} µs against {baseline_us:.1} µs; ratios {min:.2} to {max:.2}");
+    let (own_us, baseline_us, min, max) = (
+        own_us.median(),
+        baseline_us.median(),
+        ratios.min(),
+        ratios.max(),
+    );
+    let details =
+        format!("{own_us:.1} µs against {baseline_us:.1} µs; ratios {min:.2} to {max:.2}");
     report.at_most(name, ratios.median(), limit, &details);
 }
 
 fn target(cluster: &Cluster) -> Target {
-    (cluster[1].address, cluster.running().map(Node::pid).collect())
+    (
+        cluster[1].address,
+        cluster.running().map(Node::pid).collect(),
+    )
 }
 
 fn store(targets: &[Target], keys: &[String]) {
@@ -118,5 +161,7 @@ fn store(targets: &[Target], keys: &[String]) {
 
 /// Splits `keys` into pipelines of `depth` `GET` commands, and returns each pipeline encoded as RESP.
 fn gets(keys: &[String], depth: usize) -> Vec<Vec<u8>> {
-    keys.chunks_exact(depth).map(|keys| keys.iter().flat_map(|key| encode(&["GET", key])).collect()).collect()
+    keys.chunks_exact(depth)
+        .map(|keys| keys.iter().flat_map(|key| encode(&["GET", key])).collect())
+        .collect()
 }

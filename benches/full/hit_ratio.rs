@@ -32,8 +32,12 @@ const HOT_KEYS: usize = 1000;
 pub(super) fn kill(report: &mut Report) {
     type Connect = fn(&Cluster) -> Application;
     let setups: [(&str, Connect); 3] = [
-        ("one node", |cluster| Application::new(&[cluster[1].address], VALUE_BYTES)),
-        ("all nodes", |cluster| Application::new(&cluster.addresses(), VALUE_BYTES)),
+        ("one node", |cluster| {
+            Application::new(&[cluster[1].address], VALUE_BYTES)
+        }),
+        ("all nodes", |cluster| {
+            Application::new(&cluster.addresses(), VALUE_BYTES)
+        }),
         ("the cluster port", Application::at_cluster_port),
     ];
     for (name, connect) in setups {
@@ -50,17 +54,23 @@ pub(super) fn kill(report: &mut Report) {
         );
     }
     let mut redis = Pair::with_memory(3 * NODE_MIB * MIB);
-    let (lost, ratios) = across_failure(Application::new(&[redis.primary.address], VALUE_BYTES), || {
-        redis.fail_over();
-        vec![redis.replica.address]
-    });
+    let (lost, ratios) = across_failure(
+        Application::new(&[redis.primary.address], VALUE_BYTES),
+        || {
+            redis.fail_over();
+            vec![redis.replica.address]
+        },
+    );
     println!("  Redis with a replica lost {lost} hot keys; {ratios}");
 }
 
 /// Warms up the cache, then kills a server by calling `fail`, which returns the surviving servers' addresses.
 ///
 /// Returns the number of hot keys lost, and a summary of the hit ratios before and after the failure.
-fn across_failure(mut application: Application, fail: impl FnOnce() -> Vec<SocketAddr>) -> (usize, String) {
+fn across_failure(
+    mut application: Application,
+    fail: impl FnOnce() -> Vec<SocketAddr>,
+) -> (usize, String) {
     let mut zipf = Zipf::new();
     application.replay(&zipf.sample(WARM_UP_READS));
     let before = application.replay(&zipf.sample(MEASURED_READS));
@@ -86,7 +96,8 @@ pub(super) fn pause(report: &mut Report) {
     let mut application = Application::new(&[cluster[1].address], VALUE_BYTES);
     application.replay(&zipf.sample(WARM_UP_READS));
     wait_until_replicated(&cluster);
-    let (sent_before, writes_before) = (total(&cluster, "shoal_sync_keys_total"), application.writes);
+    let (sent_before, writes_before) =
+        (total(&cluster, "shoal_sync_keys_total"), application.writes);
     cluster.stop(3);
     let started = Instant::now();
     while started.elapsed() < PAUSE {
@@ -103,7 +114,12 @@ pub(super) fn pause(report: &mut Report) {
         cluster.is_replicated() && sent() == earlier
     });
     let details = format!("{} entries for {missed:.0} missed writes", sent());
-    report.at_most("entries sent per missed write", sent() as f64 / missed, 3.0, &details);
+    report.at_most(
+        "entries sent per missed write",
+        sent() as f64 / missed,
+        3.0,
+        &details,
+    );
 }
 
 /// Replays each access trace in the `--traces` directory. A trace is an xz-compressed sequence of keys. Each
@@ -116,21 +132,37 @@ pub(super) fn traces(report: &mut Report) {
     if directory.is_empty() {
         return println!("  skipped: needs --traces DIR");
     }
-    let files = std::fs::read_dir(&directory).expect("--traces should be a directory").flatten();
-    let names =
-        files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".trace.xz")?.to_owned()));
+    let files = std::fs::read_dir(&directory)
+        .expect("--traces should be a directory")
+        .flatten();
+    let names = files.filter_map(|file| {
+        Some(
+            file.file_name()
+                .to_str()?
+                .strip_suffix(".trace.xz")?
+                .to_owned(),
+        )
+    });
     let names: BTreeSet<String> = names.collect();
     assert!(!names.is_empty(), "no *.trace.xz files in {directory}");
     let memory = format!("--max-memory={NODE_MIB}MiB");
     let base = flag("--base", String::new());
-    let (other, limit) = if base.is_empty() { ("Redis", 2.0) } else { ("base", 1.0) };
+    let (other, limit) = if base.is_empty() {
+        ("Redis", 2.0)
+    } else {
+        ("base", 1.0)
+    };
     for name in names {
         let trace = read_trace(&Path::new(&directory).join(format!("{name}.trace.xz")));
         let replay = |address| {
             let hit_ratio = Application::new(&[address], VALUE_BYTES).replay(&trace);
-            (hit_ratio, Client::connect(address).query("DBSIZE").integer())
+            (
+                hit_ratio,
+                Client::connect(address).query("DBSIZE").integer(),
+            )
         };
-        let replay_on = |binary: &str| replay(Cluster::start_with_binary(binary, 3, &[&memory])[1].address);
+        let replay_on =
+            |binary: &str| replay(Cluster::start_with_binary(binary, 3, &[&memory])[1].address);
         let (own, own_keys) = replay_on(&binary());
         let (baseline, baseline_keys) = if base.is_empty() {
             replay(Pair::with_memory(3 * NODE_MIB * MIB).primary.address)
@@ -152,14 +184,32 @@ pub(super) fn traces(report: &mut Report) {
 
 fn read_trace(path: &Path) -> Vec<String> {
     let reads = flag("--reads", 500_000);
-    let output = Command::new("xz").arg("-dc").arg(path).output().expect("xz should be installed");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = Command::new("xz")
+        .arg("-dc")
+        .arg(path)
+        .output()
+        .expect("xz should be installed");
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let (numbers, _) = output.stdout.as_chunks();
-    numbers.iter().take(reads).map(|bytes| format!("key:{}", u32::from_be_bytes(*bytes))).collect()
+    numbers
+        .iter()
+        .take(reads)
+        .map(|bytes| format!("key:{}", u32::from_be_bytes(*bytes)))
+        .collect()
 }
 
 fn start() -> Cluster {
-    Cluster::start_with(3, &[&format!("--max-memory={NODE_MIB}MiB"), "--redis-cluster-listen=127.0.0.1:0"])
+    Cluster::start_with(
+        3,
+        &[
+            &format!("--max-memory={NODE_MIB}MiB"),
+            "--redis-cluster-listen=127.0.0.1:0",
+        ],
+    )
 }
 
 struct Application {
@@ -175,7 +225,12 @@ impl Application {
     fn new(addresses: &[SocketAddr], value_bytes: usize) -> Application {
         let clients = addresses.iter().copied().map(Client::connect).collect();
         let value = format!("{} EX 3600", "v".repeat(value_bytes));
-        Application { clients, routes: Vec::new(), value, writes: 0 }
+        Application {
+            clients,
+            routes: Vec::new(),
+            value,
+            writes: 0,
+        }
     }
 
     /// Creates an application that routes each key according to `CLUSTER SLOTS`, as a Redis Cluster client
@@ -183,8 +238,14 @@ impl Application {
     fn at_cluster_port(cluster: &Cluster) -> Application {
         let table = slot_table(redis_port(&cluster[1], "cluster"), 3);
         let addresses = Vec::from_iter(BTreeSet::from_iter(table.iter().copied()));
-        let routes = table.iter().filter_map(|address| addresses.binary_search(address).ok()).collect();
-        Application { routes, ..Application::new(&addresses, VALUE_BYTES) }
+        let routes = table
+            .iter()
+            .filter_map(|address| addresses.binary_search(address).ok())
+            .collect();
+        Application {
+            routes,
+            ..Application::new(&addresses, VALUE_BYTES)
+        }
     }
 
     /// Reads `keys` in pipelines, and stores a value after each miss. Returns the hit ratio as a percentage.
@@ -203,9 +264,15 @@ impl Application {
                 // pipelining, the application would store the key after the first miss, and the later reads
                 // would hit.
                 let mut seen = BTreeSet::new();
-                let misses = keys.into_iter().zip(replies).filter(|(_, reply)| *reply == Reply::Nil);
-                let misses: Vec<_> =
-                    misses.map(|(key, _)| key).filter(|key| seen.insert(*key)).cloned().collect();
+                let misses = keys
+                    .into_iter()
+                    .zip(replies)
+                    .filter(|(_, reply)| *reply == Reply::Nil);
+                let misses: Vec<_> = misses
+                    .map(|(key, _)| key)
+                    .filter(|key| seen.insert(*key))
+                    .cloned()
+                    .collect();
                 client.set_all(&misses, &self.value);
                 self.writes += misses.len();
             }
@@ -227,7 +294,10 @@ impl Zipf {
             *sum += f64::from(rank).powf(-0.9);
             Some(*sum)
         });
-        Zipf { cumulative_weights: sums.collect(), random: 0x5eed }
+        Zipf {
+            cumulative_weights: sums.collect(),
+            random: 0x5eed,
+        }
     }
 
     fn sample(&mut self, count: usize) -> Vec<String> {

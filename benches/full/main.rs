@@ -39,17 +39,27 @@ fn main() {
             arguments.next();
         } else {
             let row = ROWS.iter().find(|(name, _)| *name == argument);
-            chosen.push(*row.unwrap_or_else(|| panic!("{argument} is not in {:?}", ROWS.map(|row| row.0))));
+            chosen.push(
+                *row.unwrap_or_else(|| panic!("{argument} is not in {:?}", ROWS.map(|row| row.0))),
+            );
         }
     }
     let mut report = Report::default();
-    for (name, run) in if chosen.is_empty() { ROWS.to_vec() } else { chosen } {
+    for (name, run) in if chosen.is_empty() {
+        ROWS.to_vec()
+    } else {
+        chosen
+    } {
         println!("{name}");
         let started = Instant::now();
         run(&mut report);
         println!("  took {:.0} s", started.elapsed().as_secs_f64());
     }
-    assert!(report.exceeded.is_empty(), "limits exceeded: {:#?}", report.exceeded);
+    assert!(
+        report.exceeded.is_empty(),
+        "limits exceeded: {:#?}",
+        report.exceeded
+    );
 }
 
 /// Prints measurements and remembers those that exceed their limits.

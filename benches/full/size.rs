@@ -24,19 +24,33 @@ pub(super) fn million(report: &mut Report) {
     const TTL_SECONDS: u64 = 30;
     const MIB: f64 = (1 << 20) as f64;
     let (count, cluster) = (flag("--keys", 1_000_000), Cluster::start(3));
-    let resident = || cluster.running().map(|node| status_bytes(node.pid(), "VmRSS:")).sum::<u64>() as f64;
+    let resident = || {
+        cluster
+            .running()
+            .map(|node| status_bytes(node.pid(), "VmRSS:"))
+            .sum::<u64>() as f64
+    };
     let empty = resident();
     store(cluster[1].address, count, TTL_SECONDS);
     let filled = resident() - empty;
     let replicas = total(&cluster, "shoal_store_entries") as f64;
     let counted = total(&cluster, "shoal_store_bytes") as f64 / replicas;
     let details = format!("{counted:.0} B count toward --max-memory");
-    report.at_most("resident bytes per replica", filled / replicas, 190.0, &details);
+    report.at_most(
+        "resident bytes per replica",
+        filled / replicas,
+        190.0,
+        &details,
+    );
 
     let mut client = Client::connect(cluster[1].address);
     let dbsize_ms = |_| {
         let started = Instant::now();
-        assert_eq!(client.query("DBSIZE").integer(), count as i64, "DBSIZE is wrong, or keys have expired");
+        assert_eq!(
+            client.query("DBSIZE").integer(),
+            count as i64,
+            "DBSIZE is wrong, or keys have expired"
+        );
         started.elapsed().as_secs_f64() * 1e3
     };
     let took: Measurements = (0..3).map(dbsize_ms).collect();
@@ -61,10 +75,19 @@ pub(super) fn join(report: &mut Report) {
     let many = flag("--keys", 5_000_000);
     // Take the median of three runs. With so few keys, a join uses too little CPU time to measure precisely
     // in one run.
-    let few_us = (0..3).map(|_| join_us(FEW)).collect::<Measurements>().median();
+    let few_us = (0..3)
+        .map(|_| join_us(FEW))
+        .collect::<Measurements>()
+        .median();
     let (many_us, redis_us) = (join_us(many), new_replica_us(many));
-    let details = format!("{many_us:.1} µs against {few_us:.1} µs; a new Redis replica {redis_us:.1} µs");
-    report.at_most(&format!("CPU per moved key, {many} keys ÷ {FEW}"), many_us / few_us, 1.5, &details);
+    let details =
+        format!("{many_us:.1} µs against {few_us:.1} µs; a new Redis replica {redis_us:.1} µs");
+    report.at_most(
+        &format!("CPU per moved key, {many} keys ÷ {FEW}"),
+        many_us / few_us,
+        1.5,
+        &details,
+    );
 }
 
 /// Adds a node to a three-node cluster that holds `count` keys. Returns the combined CPU time of all nodes
@@ -74,15 +97,22 @@ fn join_us(count: usize) -> f64 {
     let mut cluster = Cluster::start_with(3, FLAGS);
     store(cluster[1].address, count, 3600);
     wait_until_replicated(&cluster);
-    let cpu = |cluster: &Cluster| cpu_seconds(&cluster.running().map(Node::pid).collect::<Vec<_>>());
+    let cpu =
+        |cluster: &Cluster| cpu_seconds(&cluster.running().map(Node::pid).collect::<Vec<_>>());
     let (sent_before, before) = (total(&cluster, "shoal_sync_keys_total"), cpu(&cluster));
     let new = cluster.add(FLAGS);
-    let took =
-        cluster.wait_until("the former owners have handed off and dropped their replicas", TIMEOUT, || {
+    let took = cluster.wait_until(
+        "the former owners have handed off and dropped their replicas",
+        TIMEOUT,
+        || {
             sleep(POLL_INTERVAL);
             total(&cluster, "shoal_store_entries") == 2 * count as u64 && cluster.is_replicated()
-        });
-    let (used, moved) = (cpu(&cluster) - before, cluster[new].metric("shoal_store_entries"));
+        },
+    );
+    let (used, moved) = (
+        cpu(&cluster) - before,
+        cluster[new].metric("shoal_store_entries"),
+    );
     let sent = total(&cluster, "shoal_sync_keys_total") - sent_before;
     println!("  {count} keys: {moved} moved, {sent} sent, in {took:.1?} with {used:.2} s of CPU");
     used * 1e6 / moved as f64

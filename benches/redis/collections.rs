@@ -19,7 +19,10 @@ const BYTES_RATIO_MAX: f64 = 1.6;
 
 pub(super) fn run() -> bool {
     let cluster = Cluster::start_with(3, &["--max-memory=1GiB", "--max-value-size=64MiB"]);
-    let (pids, tag) = (Vec::from_iter(cluster.running().map(Node::pid)), cluster.key_owned_by(2));
+    let (pids, tag) = (
+        Vec::from_iter(cluster.running().map(Node::pid)),
+        cluster.key_owned_by(2),
+    );
     let (mut client, mut passed) = (Client::connect(cluster[1].address), true);
     for (add, remove) in [("SADD", "SREM"), ("ZADD", "ZREM"), ("HSET", "HDEL")] {
         let mut send = |command: &str, size: usize, first: usize, count: usize| {
@@ -30,13 +33,17 @@ pub(super) fn run() -> bool {
             };
             let members = String::from_iter((first..first + count).map(member));
             assert_eq!(
-                client.query(&format!("{command} {{{tag}}}{add}{size}{members}")).integer(),
+                client
+                    .query(&format!("{command} {{{tag}}}{add}{size}{members}"))
+                    .integer(),
                 count as i64
             );
         };
-        SIZES
-            .into_iter()
-            .for_each(|size| (0..size).step_by(100).for_each(|first| send(add, size, first, 100)));
+        SIZES.into_iter().for_each(|size| {
+            (0..size)
+                .step_by(100)
+                .for_each(|first| send(add, size, first, 100))
+        });
         let mut cpu_us: [Measurements; 2] = Default::default();
         for first in (SIZES[1]..).step_by(ADDED).take(ROUNDS) {
             for (size, cpu_us) in SIZES.into_iter().zip(&mut cpu_us) {
@@ -61,22 +68,32 @@ pub(super) fn run() -> bool {
 pub(super) fn bytes() -> bool {
     const KEYS: usize = 100_000;
     let set = String::from_iter((0..10).map(|number| format!(" member:{number}")));
-    let sorted = String::from_iter((0..10).map(|number| format!(" 170000000{number} member:{number}")));
+    let sorted =
+        String::from_iter((0..10).map(|number| format!(" 170000000{number} member:{number}")));
     let string = format!(" {} EX 600", "v".repeat(64));
     let mut passed = true;
     for (command, arguments) in [("SADD", set), ("ZADD", sorted), ("SET", string)] {
         let cluster = Cluster::start(1);
         let server = Server::start_with(&flag("--server", "redis-server".to_string()), &[]);
-        let commands =
-            Vec::from_iter((0..KEYS).map(|number| format!("{command} key:{number:012}{arguments}")));
-        let [shoal, other] =
-            [(cluster[1].address, cluster[1].pid()), (server.address, server.pid())].map(|(address, pid)| {
-                let mut client = Client::connect(address);
-                let before = status_bytes(pid, "RssAnon:");
-                commands.chunks(100).for_each(|commands| client.set_up(commands));
-                (status_bytes(pid, "RssAnon:") - before) as f64 / KEYS as f64
-            });
-        println!("  {command}: {shoal:.0} and {other:.0} B per key; ratio {:.2}", shoal / other);
+        let commands = Vec::from_iter(
+            (0..KEYS).map(|number| format!("{command} key:{number:012}{arguments}")),
+        );
+        let [shoal, other] = [
+            (cluster[1].address, cluster[1].pid()),
+            (server.address, server.pid()),
+        ]
+        .map(|(address, pid)| {
+            let mut client = Client::connect(address);
+            let before = status_bytes(pid, "RssAnon:");
+            commands
+                .chunks(100)
+                .for_each(|commands| client.set_up(commands));
+            (status_bytes(pid, "RssAnon:") - before) as f64 / KEYS as f64
+        });
+        println!(
+            "  {command}: {shoal:.0} and {other:.0} B per key; ratio {:.2}",
+            shoal / other
+        );
         passed &= shoal / other <= BYTES_RATIO_MAX;
     }
     passed

@@ -44,10 +44,19 @@ struct Memory {
     filler_bytes: Option<usize>,
 }
 
-const SMALL: Memory = Memory { mib: 16, filler_bytes: Some(100) };
+const SMALL: Memory = Memory {
+    mib: 16,
+    filler_bytes: Some(100),
+};
 /// For the rows whose own values would not fit in `SMALL`.
-const LARGE: Memory = Memory { mib: 64, filler_bytes: Some(10_000) };
-const AMPLE: Memory = Memory { mib: 512, filler_bytes: None };
+const LARGE: Memory = Memory {
+    mib: 64,
+    filler_bytes: Some(10_000),
+};
+const AMPLE: Memory = Memory {
+    mib: 512,
+    filler_bytes: None,
+};
 
 impl Memory {
     fn start(self, binary: &str) -> Cluster {
@@ -57,7 +66,9 @@ impl Memory {
 
     /// Writes new keys until they cause about as many evictions, so that every shard is full.
     fn fill(self, address: SocketAddr) {
-        let Some(filler_bytes) = self.filler_bytes else { return };
+        let Some(filler_bytes) = self.filler_bytes else {
+            return;
+        };
         let batch = (self.mib << 20) / filler_bytes / 32;
         let value = format!("{} EX 600", "v".repeat(filler_bytes));
         let mut client = Client::connect(address);
@@ -117,8 +128,7 @@ const fn row(name: &'static str, setup: &'static str, commands: &'static str) ->
 
 const STORE: &str = "SET key:# *100";
 const LIMITER: &str = "MULTI,INCR rate:#,EXPIRE rate:# 600,EXEC";
-const SCRIPT: &str =
-    "local\tn=redis.call('incr',KEYS[1])if(n==1)then\tredis.call('expire',KEYS[1],600)end\treturn(n)";
+const SCRIPT: &str = "local\tn=redis.call('incr',KEYS[1])if(n==1)then\tredis.call('expire',KEYS[1],600)end\treturn(n)";
 
 const SCRIPT_HASH: &str = "ce4fdabaa276960f824748e83ea0005a41913397";
 
@@ -135,63 +145,184 @@ const MIX: [(usize, &str); 8] = [
 ];
 
 const CORE_ROWS: &[Row] = &[
-    Row { limit: 1.7 * TOLERANCE, ..row("GET", STORE, "GET key:#") },
-    Row { limit: 2.0, ..row("GET miss", "", "GET none:#") },
-    Row { depth: 16, limit: 1.9 * TOLERANCE, ..row("GET × 16", STORE, "GET key:#") },
-    Row { width: 100, limit: 2.2 * TOLERANCE, ..row("MGET 100, hits", STORE, "MGET key:#") },
-    Row { has_new_keys: true, limit: 2.1 * TOLERANCE, ..row("SET EX, new key", "", "SET new:# *100 EX 600") },
+    Row {
+        limit: 1.7 * TOLERANCE,
+        ..row("GET", STORE, "GET key:#")
+    },
+    Row {
+        limit: 2.0,
+        ..row("GET miss", "", "GET none:#")
+    },
+    Row {
+        depth: 16,
+        limit: 1.9 * TOLERANCE,
+        ..row("GET × 16", STORE, "GET key:#")
+    },
+    Row {
+        width: 100,
+        limit: 2.2 * TOLERANCE,
+        ..row("MGET 100, hits", STORE, "MGET key:#")
+    },
+    Row {
+        has_new_keys: true,
+        limit: 2.1 * TOLERANCE,
+        ..row("SET EX, new key", "", "SET new:# *100 EX 600")
+    },
     Row {
         has_new_keys: true,
         limit: 2.6 * TOLERANCE,
         ..row("SET NX EX, new key", "", "SET lock:# token NX EX 600")
     },
-    Row { has_new_keys: true, limit: 2.6 * TOLERANCE, ..row("DEL", STORE, "DEL key:#") },
-    Row { keys: 2000, limit: 2.6 * TOLERANCE, ..row("INCR, 2000 keys", "", "INCR count:#") },
-    Row { keys: 2000, depth: 16, limit: 2.6 * TOLERANCE, ..row("INCR, 2000 keys × 16", "", "INCR count:#") },
-    Row { limit: 2.6 * TOLERANCE, ..row("MULTI INCR EXPIRE EXEC", "", LIMITER) },
-    Row { limit: 3.8 * TOLERANCE, ..row("EVALSHA of a rate limit", "", "EVALSHA HASH 1 rate:#") },
-    Row { limit: 2.3 * TOLERANCE, ..row("Mix", STORE, "MIX key:#") },
+    Row {
+        has_new_keys: true,
+        limit: 2.6 * TOLERANCE,
+        ..row("DEL", STORE, "DEL key:#")
+    },
+    Row {
+        keys: 2000,
+        limit: 2.6 * TOLERANCE,
+        ..row("INCR, 2000 keys", "", "INCR count:#")
+    },
+    Row {
+        keys: 2000,
+        depth: 16,
+        limit: 2.6 * TOLERANCE,
+        ..row("INCR, 2000 keys × 16", "", "INCR count:#")
+    },
+    Row {
+        limit: 2.6 * TOLERANCE,
+        ..row("MULTI INCR EXPIRE EXEC", "", LIMITER)
+    },
+    Row {
+        limit: 3.8 * TOLERANCE,
+        ..row("EVALSHA of a rate limit", "", "EVALSHA HASH 1 rate:#")
+    },
+    Row {
+        limit: 2.3 * TOLERANCE,
+        ..row("Mix", STORE, "MIX key:#")
+    },
 ];
 
 const OTHER_ROWS: &[Row] = &[
     row("SET", "", STORE),
-    Row { clients: 1, ..row("SET, one client", "", STORE) },
+    Row {
+        clients: 1,
+        ..row("SET, one client", "", STORE)
+    },
     row("INCR, one key", "", "INCR HOT"),
-    Row { depth: 16, ..row("EVALSHA × 16", "", "EVALSHA HASH 1 rate:#") },
-    Row { keys: 1000, ..row("ZADD, 1000 members", "", "ZADD {HOT}zset INCR 1 member:#") },
-    Row { keys: 1000, ..row("HSET, 1000 fields", "", "HSET {HOT}hash field:# *20") },
-    Row { keys: 1000, ..row("HGET, 1000 fields", "HSET {HOT}hash field:# *20", "HGET {HOT}hash field:#") },
-    Row { width: 100, ..row("MGET 100, misses", "", "MGET none:#") },
-    Row { depth: 16, ..row("GET miss × 16", "", "GET none:#") },
-    Row { depth: 16, ..row("SET × 16", "", STORE) },
-    Row { depth: 16, limit: 6.0, ..row("INCR, one key × 16", "", "INCR HOT") },
-    Row { depth: 16, ..row("MULTI … × 16", "", LIMITER) },
+    Row {
+        depth: 16,
+        ..row("EVALSHA × 16", "", "EVALSHA HASH 1 rate:#")
+    },
+    Row {
+        keys: 1000,
+        ..row("ZADD, 1000 members", "", "ZADD {HOT}zset INCR 1 member:#")
+    },
+    Row {
+        keys: 1000,
+        ..row("HSET, 1000 fields", "", "HSET {HOT}hash field:# *20")
+    },
+    Row {
+        keys: 1000,
+        ..row(
+            "HGET, 1000 fields",
+            "HSET {HOT}hash field:# *20",
+            "HGET {HOT}hash field:#",
+        )
+    },
+    Row {
+        width: 100,
+        ..row("MGET 100, misses", "", "MGET none:#")
+    },
+    Row {
+        depth: 16,
+        ..row("GET miss × 16", "", "GET none:#")
+    },
+    Row {
+        depth: 16,
+        ..row("SET × 16", "", STORE)
+    },
+    Row {
+        depth: 16,
+        limit: 6.0,
+        ..row("INCR, one key × 16", "", "INCR HOT")
+    },
+    Row {
+        depth: 16,
+        ..row("MULTI … × 16", "", LIMITER)
+    },
     Row {
         keys: 1,
         limit: 12.0,
         memory: LARGE,
-        ..row("APPEND to 100 KB, one key", "SET {HOT}log *100000", "APPEND {HOT}log *10")
+        ..row(
+            "APPEND to 100 KB, one key",
+            "SET {HOT}log *100000",
+            "APPEND {HOT}log *10",
+        )
     },
     Row {
         keys: 100,
         limit: 12.0,
         memory: LARGE,
-        ..row("APPEND to 100 KB, many keys", "SET log:# *100000", "APPEND log:# *10")
+        ..row(
+            "APPEND to 100 KB, many keys",
+            "SET log:# *100000",
+            "APPEND log:# *10",
+        )
     },
-    Row { width: 100, clients: 16, memory: LARGE, ..row("MSET 100", "", "MSET key:# *100") },
+    Row {
+        width: 100,
+        clients: 16,
+        memory: LARGE,
+        ..row("MSET 100", "", "MSET key:# *100")
+    },
     Row {
         width: 100,
         clients: 16,
         memory: LARGE,
         ..row("MULTI of 100 SETs", "", "MULTI,SET key:# *100,EXEC")
     },
-    Row { width: 100, clients: 16, memory: LARGE, ..row("MULTI of 100 GETs", STORE, "MULTI,GET key:#,EXEC") },
-    Row { width: 2, clients: 16, memory: LARGE, ..row("MULTI of 2 SETs", "", "MULTI,SET key:# *100,EXEC") },
-    Row { keys: 1000, memory: LARGE, ..row("GET 10 KB", "SET big:# *10000", "GET big:#") },
-    Row { keys: 1000, memory: LARGE, ..row("SET 10 KB", "", "SET big:# *10000") },
-    Row { keys: 100, limit: 5.0, memory: LARGE, ..row("SET 100 KB", "", "SET big:# *100000") },
-    Row { keys: 20, clients: 8, memory: LARGE, ..row("GET 1 MiB", "SET big:# *1048576", "GET big:#") },
-    Row { keys: 20, clients: 8, memory: LARGE, ..row("SET 1 MiB", "", "SET big:# *1048576") },
+    Row {
+        width: 100,
+        clients: 16,
+        memory: LARGE,
+        ..row("MULTI of 100 GETs", STORE, "MULTI,GET key:#,EXEC")
+    },
+    Row {
+        width: 2,
+        clients: 16,
+        memory: LARGE,
+        ..row("MULTI of 2 SETs", "", "MULTI,SET key:# *100,EXEC")
+    },
+    Row {
+        keys: 1000,
+        memory: LARGE,
+        ..row("GET 10 KB", "SET big:# *10000", "GET big:#")
+    },
+    Row {
+        keys: 1000,
+        memory: LARGE,
+        ..row("SET 10 KB", "", "SET big:# *10000")
+    },
+    Row {
+        keys: 100,
+        limit: 5.0,
+        memory: LARGE,
+        ..row("SET 100 KB", "", "SET big:# *100000")
+    },
+    Row {
+        keys: 20,
+        clients: 8,
+        memory: LARGE,
+        ..row("GET 1 MiB", "SET big:# *1048576", "GET big:#")
+    },
+    Row {
+        keys: 20,
+        clients: 8,
+        memory: LARGE,
+        ..row("SET 1 MiB", "", "SET big:# *1048576")
+    },
 ];
 
 /// A set of servers, and how clients use them.
@@ -205,15 +336,25 @@ struct Target {
 
 impl Target {
     fn at(address: SocketAddr, pids: Vec<u32>) -> Target {
-        Target { routes: vec![address; Slot::COUNT.into()], pids, waits: false }
+        Target {
+            routes: vec![address; Slot::COUNT.into()],
+            pids,
+            waits: false,
+        }
     }
 
     fn plain_port(cluster: &Cluster) -> Target {
-        Target::at(cluster[1].address, cluster.running().map(Node::pid).collect())
+        Target::at(
+            cluster[1].address,
+            cluster.running().map(Node::pid).collect(),
+        )
     }
 
     fn cluster_port(cluster: &Cluster) -> Target {
-        Target { routes: slot_table(redis_port(&cluster[1], "cluster"), 3), ..Target::plain_port(cluster) }
+        Target {
+            routes: slot_table(redis_port(&cluster[1], "cluster"), 3),
+            ..Target::plain_port(cluster)
+        }
     }
 
     fn address_for(&self, key: &str) -> SocketAddr {
@@ -250,11 +391,21 @@ pub(super) fn run() -> bool {
             let servers = Server::start_cluster(&server);
             let routes = slot_table(servers[0].address, 3);
             let pids = servers.iter().map(Server::pid).collect();
-            let targets = [Target::cluster_port(&cluster), Target { routes, pids, waits: false }];
+            let targets = [
+                Target::cluster_port(&cluster),
+                Target {
+                    routes,
+                    pids,
+                    waits: false,
+                },
+            ];
             compare(rows, &targets.map(|target| (target, "hot".into())));
         } else {
             let clusters = [&cluster, &rows[0].memory.start(&base)];
-            compare(rows, &clusters.map(|cluster| (Target::plain_port(cluster), cluster.key_owned_by(2))));
+            compare(
+                rows,
+                &clusters.map(|cluster| (Target::plain_port(cluster), cluster.key_owned_by(2))),
+            );
         }
     }
     true
@@ -264,31 +415,62 @@ pub(super) fn run() -> bool {
 pub(super) fn sweep() -> bool {
     let mut setup = "";
     let mut rows = Vec::new();
-    for line in include_str!("sweep.txt").lines().filter(|line| !line.is_empty() && !line.starts_with("//")) {
+    for line in include_str!("sweep.txt")
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with("//"))
+    {
         match line.strip_prefix("given ") {
             Some(command) => setup = command,
-            None => rows.push(Row { keys: 500, ..row(line, setup, line) }),
+            None => rows.push(Row {
+                keys: 500,
+                ..row(line, setup, line)
+            }),
         }
     }
     // Redis 7.0 has no `DELIFEQ`.
-    for spec in Spec::all().filter(|spec| !spec.flags.contains(Flags::INTERNAL) && spec.name != "delifeq") {
+    for spec in
+        Spec::all().filter(|spec| !spec.flags.contains(Flags::INTERNAL) && spec.name != "delifeq")
+    {
         let mut words = rows.iter().flat_map(|row| row.commands.split([' ', ',']));
-        assert!(words.any(|word| word.eq_ignore_ascii_case(spec.name)), "sweep.txt lacks {}", spec.name);
+        assert!(
+            words.any(|word| word.eq_ignore_ascii_case(spec.name)),
+            "sweep.txt lacks {}",
+            spec.name
+        );
     }
     let redis = Pair::with_memory((3 * SMALL.mib) << 20);
     let cluster = SMALL.start(&binary());
-    let targets = [Target::at(redis.primary.address, redis.pids()), Target::plain_port(&cluster)];
-    targets.iter().for_each(|target| SMALL.fill(target.routes[0]));
+    let targets = [
+        Target::at(redis.primary.address, redis.pids()),
+        Target::plain_port(&cluster),
+    ];
+    targets
+        .iter()
+        .for_each(|target| SMALL.fill(target.routes[0]));
     let mut ratios = Measurements::default();
     println!("| Command | Redis, µs | shoal ÷ Redis |\n| --- | --- | --- |");
     for (number, row) in rows.iter().enumerate() {
         let mut results: [Results; 2] = Default::default();
-        for index in [0, 1, 1, 0].into_iter().cycle().take(2 * flag("--rounds", 3)) {
-            round(row, &number.to_string(), &targets[index], SHORT_ROUND, &mut results[index]);
+        for index in [0, 1, 1, 0]
+            .into_iter()
+            .cycle()
+            .take(2 * flag("--rounds", 3))
+        {
+            round(
+                row,
+                &number.to_string(),
+                &targets[index],
+                SHORT_ROUND,
+                &mut results[index],
+            );
         }
         let ratio = results[1].cpu_us.divided_by(&results[0].cpu_us).median();
         if ratio > CLIFF {
-            println!("| {} | {:.1} | {ratio:.1} |", row.name, results[0].cpu_us.median());
+            println!(
+                "| {} | {:.1} | {ratio:.1} |",
+                row.name,
+                results[0].cpu_us.median()
+            );
         }
         ratios.add(ratio);
     }
@@ -316,22 +498,40 @@ fn compare_with_redis(rows: &[Row]) -> bool {
         let at_redis = || Target::at(redis.primary.address, redis.pids());
         let targets = [
             Some(at_redis()),
-            (has_all_columns && !row.commands.contains("GET")).then(|| Target { waits: true, ..at_redis() }),
-            has_all_columns.then(|| Target::at(proxy.address, [redis.pids(), vec![proxy.pid()]].concat())),
+            (has_all_columns && !row.commands.contains("GET")).then(|| Target {
+                waits: true,
+                ..at_redis()
+            }),
+            has_all_columns
+                .then(|| Target::at(proxy.address, [redis.pids(), vec![proxy.pid()]].concat())),
             Some(Target::plain_port(&cluster)),
-            (has_all_columns && row.width == 1 && !row.has_scripts()).then(|| Target::cluster_port(&cluster)),
+            (has_all_columns && row.width == 1 && !row.has_scripts())
+                .then(|| Target::cluster_port(&cluster)),
         ];
         let mut results: [Results; 5] = Default::default();
         for _ in 0..flag("--rounds", 5) {
             for (target, results) in targets.iter().zip(&mut results) {
-                target.iter().for_each(|target| round(row, &hot, target, ROUND, results));
+                target
+                    .iter()
+                    .for_each(|target| round(row, &hot, target, ROUND, results));
             }
         }
         let [redis, waiting, proxied, shoal, cluster_port] = &results;
-        let cell = |ratio: f64| if ratio.is_finite() { format!("{ratio:.2}") } else { "–".into() };
+        let cell = |ratio: f64| {
+            if ratio.is_finite() {
+                format!("{ratio:.2}")
+            } else {
+                "–".into()
+            }
+        };
         let cpu = |of: &Results, to: &Results| cell(of.cpu_us.divided_by(&to.cpu_us).median());
-        let latency =
-            |of: &Results| format!("{:.1} / {:.1}", of.latency_ms.median(), of.latency_ms.quantile(0.99));
+        let latency = |of: &Results| {
+            format!(
+                "{:.1} / {:.1}",
+                of.latency_ms.median(),
+                of.latency_ms.quantile(0.99)
+            )
+        };
         let ratios = shoal.cpu_us.divided_by(&redis.cpu_us);
         let cells = [
             row.name.into(),
@@ -357,23 +557,34 @@ fn compare_with_redis(rows: &[Row]) -> bool {
 fn compare(rows: &[Row], targets: &[(Target, String); 2]) {
     let rounds = flag("--rounds", 60);
     for row in rows {
-        targets.iter().for_each(|(target, hot)| row.memory.fill(target.address_for(hot)));
+        targets
+            .iter()
+            .for_each(|(target, hot)| row.memory.fill(target.address_for(hot)));
         let mut results: [Results; 2] = Default::default();
         for index in [0, 1, 1, 0].into_iter().cycle().take(2 * rounds) {
             let (target, hot) = &targets[index];
             round(row, hot, target, SHORT_ROUND, &mut results[index]);
         }
-        let (ratios, margin) =
-            (results[0].cpu_us.divided_by(&results[1].cpu_us), 0.98 / (rounds as f64).sqrt());
-        let [median, low, high] = [0.0, -margin, margin].map(|offset| ratios.quantile(0.5 + offset));
+        let (ratios, margin) = (
+            results[0].cpu_us.divided_by(&results[1].cpu_us),
+            0.98 / (rounds as f64).sqrt(),
+        );
+        let [median, low, high] =
+            [0.0, -margin, margin].map(|offset| ratios.quantile(0.5 + offset));
         println!("| {} | {median:.3} | {low:.3} to {high:.3} |", row.name);
     }
 }
 
 fn selected_rows() -> Vec<Row> {
     let selected = flag("--rows", String::new());
-    let mut rows = if has_flag("--core") { CORE_ROWS.to_vec() } else { [CORE_ROWS, OTHER_ROWS].concat() };
-    rows.retain(|row| row.name.contains(&selected) || selected.split(';').any(|name| name == row.name));
+    let mut rows = if has_flag("--core") {
+        CORE_ROWS.to_vec()
+    } else {
+        [CORE_ROWS, OTHER_ROWS].concat()
+    };
+    rows.retain(|row| {
+        row.name.contains(&selected) || selected.split(';').any(|name| name == row.name)
+    });
     if has_flag("--not-full") || has_flag("--cluster") {
         rows.iter_mut().for_each(|row| row.memory = AMPLE);
     }
@@ -390,26 +601,39 @@ fn unused_numbers(count: usize) -> Range<usize> {
 /// The CPU time of the running threads of these processes. The kernel reports that of a whole process only in
 /// steps of 10 ms.
 pub(super) fn cpu_seconds(pids: &[u32]) -> f64 {
-    let threads =
-        pids.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task")).expect("process should exist"));
+    let threads = pids
+        .iter()
+        .flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task")).expect("process should exist"));
     let nanoseconds = |thread: fs::DirEntry| {
-        let text =
-            fs::read_to_string(thread.path().join("schedstat")).expect("thread should have statistics");
-        text.split(' ').next().and_then(|time| time.parse::<f64>().ok()).expect("run time should be a number")
+        let text = fs::read_to_string(thread.path().join("schedstat"))
+            .expect("thread should have statistics");
+        text.split(' ')
+            .next()
+            .and_then(|time| time.parse::<f64>().ok())
+            .expect("run time should be a number")
     };
     threads.flatten().map(nanoseconds).sum::<f64>() / 1e9
 }
 
 /// Keeps one pipeline in flight on each connection for one round, and adds the measurements to `results`.
 fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mut Results) {
-    let numbers = if row.has_new_keys { unused_numbers(row.keys) } else { 0..row.keys };
+    let numbers = if row.has_new_keys {
+        unused_numbers(row.keys)
+    } else {
+        0..row.keys
+    };
     if !row.setup.is_empty() {
         let mut setups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for number in numbers.clone() {
             let address = target.address_for(&first_key(row.setup, hot, number));
-            setups.entry(address).or_default().push(expand(row.setup, hot, number));
+            setups
+                .entry(address)
+                .or_default()
+                .push(expand(row.setup, hot, number));
         }
-        setups.into_iter().for_each(|(address, commands)| _ = Client::connect(address).retrying(commands));
+        setups
+            .into_iter()
+            .for_each(|(address, commands)| _ = Client::connect(address).retrying(commands));
     }
     if row.has_scripts() {
         Client::connect(target.routes[0]).query(&format!("SCRIPT LOAD {SCRIPT}"));
@@ -419,10 +643,14 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
         Some(fewest) if row.has_new_keys => fewest / row.clients.div_ceil(pipelines.len()),
         _ => usize::MAX,
     };
-    let mut next: Vec<_> = pipelines.values().map(|pipelines| pipelines.iter().cycle()).collect();
+    let mut next: Vec<_> = pipelines
+        .values()
+        .map(|pipelines| pipelines.iter().cycle())
+        .collect();
     let servers = pipelines.keys().enumerate().cycle().take(row.clients);
-    let mut clients: Vec<_> =
-        servers.map(|(server, address)| (server, Client::connect(*address), None)).collect();
+    let mut clients: Vec<_> = servers
+        .map(|(server, address)| (server, Client::connect(*address), None))
+        .collect();
 
     let (started, before, mut commands) = (Instant::now(), cpu_seconds(&target.pids), 0.0);
     for turn in 0.. {
@@ -432,11 +660,15 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
                 for reply in (0..replies).map(|_| client.reply()) {
                     assert!(!matches!(reply, Reply::Error(_)), "{}: {reply:?}", row.name);
                 }
-                results.latency_ms.add(sent_at.elapsed().as_secs_f64() * 1e3);
+                results
+                    .latency_ms
+                    .add(sent_at.elapsed().as_secs_f64() * 1e3);
                 commands += row.depth as f64;
             }
             if is_running {
-                let (bytes, replies) = next[*server].next().expect("each server should have a pipeline");
+                let (bytes, replies) = next[*server]
+                    .next()
+                    .expect("each server should have a pipeline");
                 *sent = Some((Instant::now(), *replies));
                 client.send(bytes);
             }
@@ -445,8 +677,12 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
             break;
         }
     }
-    results.cpu_us.add((cpu_seconds(&target.pids) - before) * 1e6 / commands);
-    results.per_second.add(commands / started.elapsed().as_secs_f64());
+    results
+        .cpu_us
+        .add((cpu_seconds(&target.pids) - before) * 1e6 / commands);
+    results
+        .per_second
+        .add(commands / started.elapsed().as_secs_f64());
 }
 
 /// Encodes the row's pipelines for each of the target's addresses. Each comes with its number of replies.
@@ -464,7 +700,11 @@ fn pipelines(
             .push(unit(row, hot, first));
     }
     let join = |units: &[Vec<String>]| {
-        let commands = units.iter().flatten().map(String::as_str).chain(target.waits.then_some("WAIT 1 0"));
+        let commands = units
+            .iter()
+            .flatten()
+            .map(String::as_str)
+            .chain(target.waits.then_some("WAIT 1 0"));
         let encoded = Vec::from_iter(commands.map(|text| encode(&Vec::from_iter(text.split(' ')))));
         (encoded.concat(), encoded.len())
     };
@@ -477,23 +717,39 @@ fn pipelines(
 /// Returns the commands that count as one, from the key number `first` on.
 fn unit(row: &Row, hot: &str, first: usize) -> Vec<String> {
     if row.commands.starts_with("MIX") {
-        let mut choices =
-            MIX.into_iter().flat_map(|(percent, commands)| std::iter::repeat_n(commands, percent));
-        let commands =
-            choices.nth(splitmix::mix(first as u64) as usize % 100).expect("percentages should add up");
+        let mut choices = MIX
+            .into_iter()
+            .flat_map(|(percent, commands)| std::iter::repeat_n(commands, percent));
+        let commands = choices
+            .nth(splitmix::mix(first as u64) as usize % 100)
+            .expect("percentages should add up");
         return unit(&Row { commands, ..*row }, hot, first);
     }
-    let repeat = |text| Vec::from_iter((first..first + row.width).map(|number| expand(text, hot, number)));
-    let commands = row.commands.split(',').flat_map(|text| match text.split_once(' ') {
-        None => vec![text.into()],
-        Some(_) if row.commands.starts_with("MULTI") => repeat(text),
-        Some((name, arguments)) => vec![format!("{name} {}", repeat(arguments).join(" "))],
-    });
+    let repeat =
+        |text| Vec::from_iter((first..first + row.width).map(|number| expand(text, hot, number)));
+    let commands = row
+        .commands
+        .split(',')
+        .flat_map(|text| match text.split_once(' ') {
+            None => vec![text.into()],
+            Some(_) if row.commands.starts_with("MULTI") => repeat(text),
+            Some((name, arguments)) => vec![format!("{name} {}", repeat(arguments).join(" "))],
+        });
     commands.collect()
 }
 
 fn first_key(commands: &str, hot: &str, number: usize) -> String {
-    expand(commands.split(' ').nth(1).unwrap_or_default().split(',').next().unwrap_or_default(), hot, number)
+    expand(
+        commands
+            .split(' ')
+            .nth(1)
+            .unwrap_or_default()
+            .split(',')
+            .next()
+            .unwrap_or_default(),
+        hot,
+        number,
+    )
 }
 
 fn expand(command: &str, hot: &str, number: usize) -> String {

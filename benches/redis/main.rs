@@ -36,7 +36,10 @@ fn main() -> ExitCode {
     let is_named = |name: &str| std::env::args().any(|argument| argument == name);
     let runs_all = !BENCHMARKS.iter().any(|(name, _)| is_named(name));
     let mut failed = Vec::new();
-    for (name, run) in BENCHMARKS.into_iter().filter(|(name, _)| runs_all || is_named(name)) {
+    for (name, run) in BENCHMARKS
+        .into_iter()
+        .filter(|(name, _)| runs_all || is_named(name))
+    {
         if !namespace::is_rerun() {
             println!("{name}");
         }
@@ -52,11 +55,16 @@ fn main() -> ExitCode {
 /// Sends `commands` and asserts that the server returns exactly `replies`.
 fn expect(stream: &mut TcpStream, commands: &[u8], replies: &[u8]) {
     let mut read = vec![0; replies.len()];
-    stream.write_all(commands).and_then(|()| stream.read_exact(&mut read)).expect("server should reply");
+    stream
+        .write_all(commands)
+        .and_then(|()| stream.read_exact(&mut read))
+        .expect("server should reply");
     assert!(read == replies, "{:.300}", String::from_utf8_lossy(&read));
 }
 
 fn client(address: SocketAddr) -> redis::Connection {
     let client = redis::Client::open(format!("redis://{address}"));
-    client.and_then(|client| client.get_connection()).expect("node should accept connections")
+    client
+        .and_then(|client| client.get_connection())
+        .expect("node should accept connections")
 }

@@ -17,18 +17,34 @@ pub(super) fn run() -> bool {
     let (redis, cluster) = (Pair::start(), Cluster::start(3));
     let servers = [
         (vec![redis.primary.address], redis.pids()),
-        (cluster.addresses(), cluster.running().map(Node::pid).collect()),
+        (
+            cluster.addresses(),
+            cluster.running().map(Node::pid).collect(),
+        ),
     ];
-    let (command, mut cpu_us) = (format!("PUBLISH news {}", "v".repeat(100)), <[Measurements; 2]>::default());
+    let (command, mut cpu_us) = (
+        format!("PUBLISH news {}", "v".repeat(100)),
+        <[Measurements; 2]>::default(),
+    );
     for _ in 0..ROUNDS {
         for ((addresses, pids), cpu_us) in servers.iter().zip(&mut cpu_us) {
-            let mut subscribers =
-                Vec::from_iter(addresses.iter().cycle().take(SUBSCRIBERS).copied().map(Client::connect));
-            subscribers.iter_mut().for_each(|subscriber| _ = subscriber.query("SUBSCRIBE news"));
+            let mut subscribers = Vec::from_iter(
+                addresses
+                    .iter()
+                    .cycle()
+                    .take(SUBSCRIBERS)
+                    .copied()
+                    .map(Client::connect),
+            );
+            subscribers
+                .iter_mut()
+                .for_each(|subscriber| _ = subscriber.query("SUBSCRIBE news"));
             let (mut publisher, before) = (Client::connect(addresses[0]), cpu_seconds(pids));
             for _ in 0..MESSAGES {
                 assert_eq!(publisher.query(&command).integer(), SUBSCRIBERS as i64);
-                subscribers.iter_mut().for_each(|subscriber| _ = subscriber.reply());
+                subscribers
+                    .iter_mut()
+                    .for_each(|subscriber| _ = subscriber.reply());
             }
             cpu_us.add((cpu_seconds(pids) - before) * 1e6 / MESSAGES as f64);
         }

@@ -27,7 +27,10 @@ const INVALIDATIONS: [(&str, &str); 3] = [
         "by tag",
         "for _, key in ipairs(redis.call('smembers', 'tag')) do redis.call('del', key) end redis.call('del', 'tag')",
     ),
-    ("with KEYS", "for _, key in ipairs(redis.call('keys', 'entry*')) do redis.call('del', key) end"),
+    (
+        "with KEYS",
+        "for _, key in ipairs(redis.call('keys', 'entry*')) do redis.call('del', key) end",
+    ),
     (
         "with SCAN",
         "local cursor = '0' repeat
@@ -59,10 +62,25 @@ fn contend(cluster: &Cluster, name: &str, script: &str) -> (f64, Duration) {
     let times: Vec<Duration> = thread::scope(|scope| {
         let start = |address| {
             let mut client = Client::connect(address);
-            scope.spawn(move || repeat(|| started.elapsed() < ROUND, |_| _ = client.eval(script).integer()))
+            scope.spawn(move || {
+                repeat(
+                    || started.elapsed() < ROUND,
+                    |_| _ = client.eval(script).integer(),
+                )
+            })
         };
-        let clients = Vec::from_iter(cluster.addresses().into_iter().cycle().take(CLIENTS).map(start));
-        clients.into_iter().flat_map(|client| client.join().expect("client should not panic")).collect()
+        let clients = Vec::from_iter(
+            cluster
+                .addresses()
+                .into_iter()
+                .cycle()
+                .take(CLIENTS)
+                .map(start),
+        );
+        clients
+            .into_iter()
+            .flat_map(|client| client.join().expect("client should not panic"))
+            .collect()
     });
     let rate = times.len() as f64 / started.elapsed().as_secs_f64();
     let slowest = times.iter().copied().max().unwrap_or_default();
@@ -84,7 +102,10 @@ fn read_computed_keys(cluster: &Cluster) -> f64 {
         assert_eq!(client.eval(script).integer(), 2000);
         seconds.add(started.elapsed().as_secs_f64());
     }
-    println!("a script that reads 1000 computed keys: {:.1} ms", seconds.median() * 1e3);
+    println!(
+        "a script that reads 1000 computed keys: {:.1} ms",
+        seconds.median() * 1e3
+    );
     seconds.median()
 }
 
@@ -101,15 +122,29 @@ fn invalidate(cluster: &Cluster, name: &str, script: &str) -> Duration {
             let mut client = Client::connect(address);
             let fill = move |count: usize| {
                 let key = &keys[(first + 7919 * count) % ENTRIES];
-                client.pipeline(&["MULTI", &format!("SET {key} new"), &format!("SADD tag {key}"), "EXEC"])[3]
+                client.pipeline(&[
+                    "MULTI",
+                    &format!("SET {key} new"),
+                    &format!("SADD tag {key}"),
+                    "EXEC",
+                ])[3]
                     .array();
             };
             scope.spawn(move || repeat(is_running, fill))
         };
-        let refills = Vec::from_iter(cluster.addresses().repeat(2).into_iter().enumerate().map(refill));
+        let refills = Vec::from_iter(
+            cluster
+                .addresses()
+                .repeat(2)
+                .into_iter()
+                .enumerate()
+                .map(refill),
+        );
         let mut other = Client::connect(cluster[1].address);
         let other = scope.spawn(move || {
-            repeat(is_running, |count| _ = other.query(&format!("INCR other{count}")).integer())
+            repeat(is_running, |count| {
+                _ = other.query(&format!("INCR other{count}")).integer()
+            })
         });
         let started = Instant::now();
         let reply = client.eval(script);
@@ -127,7 +162,10 @@ fn invalidate(cluster: &Cluster, name: &str, script: &str) -> Duration {
     });
     for key in client.existing(keys) {
         let replies = client.pipeline(&[format!("GET {key}"), format!("SISMEMBER tag {key}")]);
-        assert!(replies[0].text() == "new" && replies[1].integer() == 1, "{key} remains: {replies:?}");
+        assert!(
+            replies[0].text() == "new" && replies[1].integer() == 1,
+            "{key} remains: {replies:?}"
+        );
     }
     println!(
         "deleting {ENTRIES} entries {name}: {elapsed:.2?}; refills wait at most {refills:.0?}, and other keys {others:.0?}"

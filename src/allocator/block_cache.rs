@@ -46,7 +46,14 @@ impl Blocks {
 impl<A> BlockCache<A> {
     pub(crate) const fn new(inner: A) -> BlockCache<A> {
         let list = [(std::ptr::null_mut(), Layout::new::<u8>()); BLOCKS_MAX];
-        BlockCache { inner, blocks: Mutex::new(Blocks { list, count: 0, bytes: 0 }) }
+        BlockCache {
+            inner,
+            blocks: Mutex::new(Blocks {
+                list,
+                count: 0,
+                bytes: 0,
+            }),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Blocks> {
@@ -59,7 +66,11 @@ impl<A> BlockCache<A> {
 #[inline]
 fn size_class(layout: Layout) -> Option<Layout> {
     let bytes = Some(layout.size()).filter(|bytes| BLOCK_BYTES.contains(bytes))?;
-    Layout::from_size_align(bytes.next_multiple_of(bytes.next_power_of_two() / 8), layout.align()).ok()
+    Layout::from_size_align(
+        bytes.next_multiple_of(bytes.next_power_of_two() / 8),
+        layout.align(),
+    )
+    .ok()
 }
 
 // SAFETY: every method passes the inner allocator the size class of a cached layout, and any other layout
@@ -71,7 +82,10 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for BlockCache<A> {
         let class = size_class(layout);
         if let Some(class) = class {
             let mut blocks = self.lock();
-            if let Some(index) = blocks.list[..blocks.count].iter().rposition(|(_, other)| *other == class) {
+            if let Some(index) = blocks.list[..blocks.count]
+                .iter()
+                .rposition(|(_, other)| *other == class)
+            {
                 return blocks.remove(index).0;
             }
         }
@@ -82,13 +96,18 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for BlockCache<A> {
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller guarantees that the size is not zero.
-        unsafe { self.inner.alloc_zeroed(size_class(layout).unwrap_or(layout)) }
+        unsafe {
+            self.inner
+                .alloc_zeroed(size_class(layout).unwrap_or(layout))
+        }
     }
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         // SAFETY: the caller guarantees that the block was allocated with this layout.
-        let Some(class) = size_class(layout) else { return unsafe { self.inner.dealloc(block, layout) } };
+        let Some(class) = size_class(layout) else {
+            return unsafe { self.inner.dealloc(block, layout) };
+        };
         loop {
             let mut blocks = self.lock();
             if blocks.bytes + class.size() <= CACHE_BYTES_MAX {
@@ -154,12 +173,25 @@ mod tests {
 
     #[test]
     fn blocks_are_reused_within_the_limit_and_keep_their_contents() {
-        let (cache, layout) =
-            (BlockCache::new(Checked::default()), |bytes| Layout::array::<u8>(bytes).unwrap());
-        let sizes = [1, 14 << 10, (14 << 10) + 1, 40 << 10, 100_000, 100_010, 2 << 20, (2 << 20) + 1];
+        let (cache, layout) = (BlockCache::new(Checked::default()), |bytes| {
+            Layout::array::<u8>(bytes).unwrap()
+        });
+        let sizes = [
+            1,
+            14 << 10,
+            (14 << 10) + 1,
+            40 << 10,
+            100_000,
+            100_010,
+            2 << 20,
+            (2 << 20) + 1,
+        ];
         // SAFETY: each block is used within its size, and freed once.
         unsafe {
-            for (old, new) in sizes.into_iter().flat_map(|old| sizes.map(|new| (old, new))) {
+            for (old, new) in sizes
+                .into_iter()
+                .flat_map(|old| sizes.map(|new| (old, new)))
+            {
                 let block = cache.alloc(layout(old));
                 block.write_bytes(7, old);
                 let block = cache.realloc(block, layout(old), new);
@@ -168,9 +200,21 @@ mod tests {
                 cache.dealloc(block, layout(new));
             }
             let blocks: Vec<_> = (0..200).map(|_| cache.alloc(layout(33_000))).collect();
-            blocks.iter().for_each(|block| cache.dealloc(*block, layout(33_000)));
-            let held: usize = cache.inner.0.lock().unwrap().values().map(Layout::size).sum();
-            assert!((CACHE_BYTES_MAX / 2..=CACHE_BYTES_MAX).contains(&held), "{held}");
+            blocks
+                .iter()
+                .for_each(|block| cache.dealloc(*block, layout(33_000)));
+            let held: usize = cache
+                .inner
+                .0
+                .lock()
+                .unwrap()
+                .values()
+                .map(Layout::size)
+                .sum();
+            assert!(
+                (CACHE_BYTES_MAX / 2..=CACHE_BYTES_MAX).contains(&held),
+                "{held}"
+            );
             assert_eq!(cache.alloc(layout(40_000)), blocks[199]);
         }
     }

@@ -21,7 +21,8 @@ impl Heap for Jemalloc {
     /// Asks the kernel, because jemalloc does not know which pages were written; see proc_pid_statm(5).
     fn resident_bytes(&self) -> Option<usize> {
         let text = std::fs::read_to_string("/proc/self/statm").ok()?;
-        let [resident, files] = [1, 2].map(|index| text.split(' ').nth(index)?.parse::<usize>().ok());
+        let [resident, files] =
+            [1, 2].map(|index| text.split(' ').nth(index)?.parse::<usize>().ok());
         Some(resident?.saturating_sub(files?) * rustix::param::page_size())
     }
 
@@ -46,14 +47,29 @@ impl Heap for Jemalloc {
 fn read(name: &CStr) -> usize {
     let (mut value, mut bytes) = (0_usize, size_of::<usize>());
     // SAFETY: jemalloc writes at most `bytes` bytes to `value`.
-    let status = unsafe { mallctl(name.as_ptr(), (&raw mut value).cast(), &raw mut bytes, null_mut(), 0) };
+    let status = unsafe {
+        mallctl(
+            name.as_ptr(),
+            (&raw mut value).cast(),
+            &raw mut bytes,
+            null_mut(),
+            0,
+        )
+    };
     assert_eq!(status, 0, "jemalloc should report {name:?}");
     value
 }
 
 fn write<T: Into<u64>>(name: &CStr, mut value: T) {
     // SAFETY: jemalloc checks the size of `value`, and none of the settings in this module is a pointer.
-    let status =
-        unsafe { mallctl(name.as_ptr(), null_mut(), null_mut(), (&raw mut value).cast(), size_of::<T>()) };
+    let status = unsafe {
+        mallctl(
+            name.as_ptr(),
+            null_mut(),
+            null_mut(),
+            (&raw mut value).cast(),
+            size_of::<T>(),
+        )
+    };
     assert_eq!(status, 0, "jemalloc should accept {name:?}");
 }

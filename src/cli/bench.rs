@@ -31,8 +31,13 @@ const TTL_AFTER_RUN: Duration = Duration::from_secs(300);
 const PRELOAD_BATCH_SIZE: usize = 10_000;
 /// Upper bound of the latency histograms, in microseconds. No request takes this long.
 const LATENCY_US_MAX: u64 = 60_000_000;
-const PERCENTILES: [(&str, f64); 5] =
-    [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999), ("max", 1.0)];
+const PERCENTILES: [(&str, f64); 5] = [
+    ("p50", 0.5),
+    ("p90", 0.9),
+    ("p99", 0.99),
+    ("p99.9", 0.999),
+    ("max", 1.0),
+];
 
 #[derive(Args, Debug)]
 pub(super) struct BenchArgs {
@@ -69,12 +74,18 @@ pub(super) struct BenchArgs {
 }
 
 fn parse_fraction(text: &str) -> Result<f64, String> {
-    let fraction = text.parse().ok().filter(|fraction| (0.0..=1.0).contains(fraction));
+    let fraction = text
+        .parse()
+        .ok()
+        .filter(|fraction| (0.0..=1.0).contains(fraction));
     fraction.ok_or_else(|| "must be a number from 0 to 1".into())
 }
 
 fn parse_exponent(text: &str) -> Result<f64, String> {
-    let exponent = text.parse().ok().filter(|exponent: &f64| exponent.is_finite() && *exponent > 0.0);
+    let exponent = text
+        .parse()
+        .ok()
+        .filter(|exponent: &f64| exponent.is_finite() && *exponent > 0.0);
     exponent.ok_or_else(|| "must be a number greater than 0".into())
 }
 
@@ -105,13 +116,16 @@ pub(super) async fn run(args: &BenchArgs) -> Result<(), Failure> {
     let (warm_up, duration) = (args.warm_up.duration(), args.duration.duration());
     let keys = args.keys.get();
     // Use random bytes, so that network compression cannot skew the result.
-    let value: Bytes = StdRng::seed_from_u64(1).random_iter::<u8>().take(args.value_size.bytes()).collect();
+    let value: Bytes = StdRng::seed_from_u64(1)
+        .random_iter::<u8>()
+        .take(args.value_size.bytes())
+        .collect();
     let ttl = warm_up + duration + TTL_AFTER_RUN;
     preload(&client, keys, &value, ttl).await?;
     let start = Instant::now();
-    let zipf = args
-        .zipf
-        .map(|exponent| Zipf::new(keys as f64, exponent).expect("key count and exponent should be positive"));
+    let zipf = args.zipf.map(|exponent| {
+        Zipf::new(keys as f64, exponent).expect("key count and exponent should be positive")
+    });
     let workload = Arc::new(Workload {
         client,
         value,
@@ -123,8 +137,9 @@ pub(super) async fn run(args: &BenchArgs) -> Result<(), Failure> {
         rate: args.rate.map(|rate| rate.get() as f64),
         times: [start, start + warm_up, start + warm_up + duration],
     });
-    let mut callers: JoinSet<Stats> =
-        (0..workload.callers).map(|number| run_caller(workload.clone(), number)).collect();
+    let mut callers: JoinSet<Stats> = (0..workload.callers)
+        .map(|number| run_caller(workload.clone(), number))
+        .collect();
     let mut total = Stats::new();
     let bar = progress_bar("running", (warm_up + duration).as_millis() as u64);
     loop {
@@ -148,7 +163,9 @@ pub(super) async fn run(args: &BenchArgs) -> Result<(), Failure> {
 fn progress_bar(label: &str, length: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{prefix} {wide_bar} {percent} %")
         .expect("progress bar template should be valid");
-    ProgressBar::new(length).with_style(style).with_prefix(label.to_string())
+    ProgressBar::new(length)
+        .with_style(style)
+        .with_prefix(label.to_string())
 }
 
 fn key(number: usize) -> String {
@@ -156,7 +173,12 @@ fn key(number: usize) -> String {
 }
 
 /// Preloads every key so that reads hit.
-async fn preload(client: &Client, keys: usize, value: &Bytes, ttl: Duration) -> Result<(), Failure> {
+async fn preload(
+    client: &Client,
+    keys: usize,
+    value: &Bytes,
+    ttl: Duration,
+) -> Result<(), Failure> {
     let bar = progress_bar("preloading", keys as u64);
     for first in (0..keys).step_by(PRELOAD_BATCH_SIZE) {
         let batch = first..keys.min(first + PRELOAD_BATCH_SIZE);
@@ -179,7 +201,8 @@ async fn run_caller(workload: Arc<Workload>, number: usize) -> Stats {
             None => Instant::now(),
             // Stagger the callers' send times, so that requests are evenly spaced across all callers.
             Some(rate) => {
-                start + Duration::from_secs_f64((iteration * workload.callers + number) as f64 / rate)
+                start
+                    + Duration::from_secs_f64((iteration * workload.callers + number) as f64 / rate)
             }
         };
         if due >= end {
@@ -194,7 +217,12 @@ async fn run_caller(workload: Arc<Workload>, number: usize) -> Stats {
         let result = if is_read {
             workload.client.get(&key).await.map(|hit| hit.is_some())
         } else {
-            workload.client.put(&key, workload.value.clone()).ttl(workload.ttl).await.map(|_| true)
+            workload
+                .client
+                .put(&key, workload.value.clone())
+                .ttl(workload.ttl)
+                .await
+                .map(|_| true)
         };
         if due >= measure_from {
             stats.record(is_read, due.elapsed(), result);
@@ -205,16 +233,26 @@ async fn run_caller(workload: Arc<Workload>, number: usize) -> Stats {
 
 impl Stats {
     fn new() -> Stats {
-        let latencies =
-            || Histogram::new_with_max(LATENCY_US_MAX, 3).expect("histogram bounds should be valid");
-        Stats { reads: latencies(), writes: latencies(), misses: 0, errors: BTreeMap::new() }
+        let latencies = || {
+            Histogram::new_with_max(LATENCY_US_MAX, 3).expect("histogram bounds should be valid")
+        };
+        Stats {
+            reads: latencies(),
+            writes: latencies(),
+            misses: 0,
+            errors: BTreeMap::new(),
+        }
     }
 
     fn record(&mut self, is_read: bool, latency: Duration, result: Result<bool, ClientError>) {
         match result {
             Ok(is_found) => {
                 self.misses += u64::from(!is_found);
-                let latencies = if is_read { &mut self.reads } else { &mut self.writes };
+                let latencies = if is_read {
+                    &mut self.reads
+                } else {
+                    &mut self.writes
+                };
                 latencies.saturating_record(latency.as_micros() as u64);
             }
             Err(error) => *self.errors.entry(kind(&error)).or_default() += 1,
@@ -226,7 +264,10 @@ impl Stats {
         let _ = self.reads.add(other.reads);
         let _ = self.writes.add(other.writes);
         self.misses += other.misses;
-        other.errors.into_iter().for_each(|(kind, count)| *self.errors.entry(kind).or_default() += count);
+        other
+            .errors
+            .into_iter()
+            .for_each(|(kind, count)| *self.errors.entry(kind).or_default() += count);
     }
 
     fn kinds(&self) -> [(&'static str, &Histogram<u64>); 2] {
@@ -234,11 +275,13 @@ impl Stats {
     }
 
     fn to_json(&self, duration: Duration) -> serde_json::Value {
-        let mut report =
-            json!({"duration_s": duration.as_secs_f64(), "misses": self.misses, "errors": self.errors});
+        let mut report = json!({"duration_s": duration.as_secs_f64(), "misses": self.misses, "errors": self.errors});
         for (name, latencies) in self.kinds() {
             let at = PERCENTILES.map(|(percentile, quantile)| {
-                (percentile.to_string(), latencies.value_at_quantile(quantile).into())
+                (
+                    percentile.to_string(),
+                    latencies.value_at_quantile(quantile).into(),
+                )
             });
             let at: serde_json::Map<_, _> = at.into_iter().collect();
             report[name] = json!({
@@ -252,17 +295,27 @@ impl Stats {
 
     fn to_text(&self, duration: Duration) -> String {
         let mut text = format!("{:8}{:>10}{:>10}", "", "count", "req/s");
-        PERCENTILES.iter().for_each(|(percentile, _)| text += &format!("{percentile:>10}"));
+        PERCENTILES
+            .iter()
+            .for_each(|(percentile, _)| text += &format!("{percentile:>10}"));
         for (name, latencies) in self.kinds() {
             let per_second = latencies.len() as f64 / duration.as_secs_f64();
             text += &format!("\n{name:8}{:>10}{per_second:>10.0}", latencies.len());
             for (_, quantile) in PERCENTILES {
-                text += &format!("{:>7.2} ms", latencies.value_at_quantile(quantile) as f64 / 1000.0);
+                text += &format!(
+                    "{:>7.2} ms",
+                    latencies.value_at_quantile(quantile) as f64 / 1000.0
+                );
             }
         }
-        text +=
-            &format!("\nmisses  {:>10}\nerrors  {:>10}\n", self.misses, self.errors.values().sum::<u64>());
-        self.errors.iter().for_each(|(kind, count)| text += &format!("  {count} x {kind}\n"));
+        text += &format!(
+            "\nmisses  {:>10}\nerrors  {:>10}\n",
+            self.misses,
+            self.errors.values().sum::<u64>()
+        );
+        self.errors
+            .iter()
+            .for_each(|(kind, count)| text += &format!("  {count} x {kind}\n"));
         text
     }
 }
@@ -299,10 +352,19 @@ mod tests {
             stats.merge(other);
         }
         let result = stats.to_json(Duration::from_secs(2));
-        assert_eq!((&result["reads"]["count"], &result["reads"]["per_second"]), (&json!(6), &json!(3.0)));
-        assert_eq!((&result["writes"]["count"], &result["misses"]), (&json!(3), &json!(3)));
+        assert_eq!(
+            (&result["reads"]["count"], &result["reads"]["per_second"]),
+            (&json!(6), &json!(3.0))
+        );
+        assert_eq!(
+            (&result["writes"]["count"], &result["misses"]),
+            (&json!(3), &json!(3))
+        );
         assert_eq!(result["errors"], json!({"overloaded": 3}));
         let text = stats.to_text(Duration::from_secs(2));
-        assert!(text.contains("2.00 ms") && text.ends_with("3 x overloaded\n"), "{text}");
+        assert!(
+            text.contains("2.00 ms") && text.ends_with("3 x overloaded\n"),
+            "{text}"
+        );
     }
 }

@@ -34,15 +34,27 @@ pub(super) async fn run(args: &ConfigArgs, settings: &Settings) -> Result<(), Fa
     }
     let mut text = String::new();
     let (derived, command) = (config.derived(), Cli::command());
-    let node = command.find_subcommand("node").expect("the `node` subcommand should exist");
-    for flag in node.get_arguments().filter(|flag| !FILE_FLAGS.contains(&flag.get_id().as_str())) {
+    let node = command
+        .find_subcommand("node")
+        .expect("the `node` subcommand should exist");
+    for flag in node
+        .get_arguments()
+        .filter(|flag| !FILE_FLAGS.contains(&flag.get_id().as_str()))
+    {
         let Some(key) = flag.get_long() else { continue };
-        let derived = derived.iter().find(|(name, _)| *name == key).map(|(_, value)| &**value);
+        let derived = derived
+            .iter()
+            .find(|(name, _)| *name == key)
+            .map(|(_, value)| &**value);
         text.push_str(&line(key, flag, settings, derived));
     }
     text.push_str(match secret {
-        Some(SecretSource::Environment(_)) => "# The cluster secret is set by SHOAL_CLUSTER_SECRET.\n",
-        Some(SecretSource::Credential(_)) => "# The cluster secret is provided by the service manager.\n",
+        Some(SecretSource::Environment(_)) => {
+            "# The cluster secret is set by SHOAL_CLUSTER_SECRET.\n"
+        }
+        Some(SecretSource::Credential(_)) => {
+            "# The cluster secret is provided by the service manager.\n"
+        }
         Some(SecretSource::File(_)) => "",
         None => "# No cluster secret is configured.\n",
     });
@@ -66,7 +78,11 @@ fn line(key: &str, flag: &Arg, settings: &Settings, derived: Option<&str>) -> St
 /// Formats a value as TOML.
 fn to_toml(flag: &Arg, text: String) -> String {
     let is_bare = matches!(flag.get_action(), ArgAction::SetTrue) || text.parse::<i64>().is_ok();
-    if is_bare { text } else { Value::String(text).to_string() }
+    if is_bare {
+        text
+    } else {
+        Value::String(text).to_string()
+    }
 }
 
 #[cfg(test)]
@@ -80,9 +96,15 @@ mod tests {
         let mut text = String::new();
         let mut section = None;
         for flag in node.get_arguments() {
-            let Some(name) = flag.get_long() else { continue };
+            let Some(name) = flag.get_long() else {
+                continue;
+            };
             let variable = format!("SHOAL_{}", name.to_uppercase().replace('-', "_"));
-            assert_eq!(flag.get_env().and_then(|env| env.to_str()), Some(&*variable), "--{name}");
+            assert_eq!(
+                flag.get_env().and_then(|env| env.to_str()),
+                Some(&*variable),
+                "--{name}"
+            );
             let heading = flag.get_help_heading().unwrap_or("General");
             if section != Some(heading) {
                 text.push_str(&format!(
@@ -98,10 +120,17 @@ mod tests {
     /// Formats one table row. If the flag's default is computed at run time, the row shows the
     /// `[default: ...]` part of its help text.
     fn row(name: &str, flag: &Arg) -> String {
-        let help = flag.get_help().expect("every flag should have help text").to_string();
+        let help = flag
+            .get_help()
+            .expect("every flag should have help text")
+            .to_string();
         let (before, rest) = help.split_once(" [default: ").unwrap_or((&help, ""));
         let (derived, after) = rest.split_once(']').unwrap_or_default();
-        let fixed: Vec<_> = flag.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
+        let fixed: Vec<_> = flag
+            .get_default_values()
+            .iter()
+            .map(|value| value.to_string_lossy())
+            .collect();
         let is_switch = matches!(flag.get_action(), ArgAction::SetTrue);
         let default = match &fixed[..] {
             _ if is_switch => "off".into(),
@@ -109,7 +138,10 @@ mod tests {
             [] => derived.into(),
             values => format!("`{}`", values.join(",")),
         };
-        let values = flag.get_value_names().filter(|_| !is_switch).unwrap_or_default();
+        let values = flag
+            .get_value_names()
+            .filter(|_| !is_switch)
+            .unwrap_or_default();
         let value_names: String = values.iter().map(|value| format!(" {value}")).collect();
         format!("| `--{name}{value_names}` | {default} | {before}{after}. |\n")
     }
@@ -120,7 +152,10 @@ mod tests {
         let page = fs::read_to_string(path).unwrap();
         let introduction = page.split("\n## ").next().unwrap();
         let command = Cli::command();
-        let expected = format!("{introduction}{}", tables(command.find_subcommand("node").unwrap()));
+        let expected = format!(
+            "{introduction}{}",
+            tables(command.find_subcommand("node").unwrap())
+        );
         if page != expected {
             fs::write(path, expected).unwrap();
             panic!("docs/configuration.md was out of date and has been regenerated; commit it");

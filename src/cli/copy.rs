@@ -14,8 +14,11 @@ use crate::copy::{Endpoint, Error, Key, Options, Outcome, Progress, copy};
 use crate::security;
 
 /// Where Debian, Red Hat and macOS keep the system's CA certificates.
-const SYSTEM_CA_FILES: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
+const SYSTEM_CA_FILES: [&str; 3] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/cert.pem",
+];
 
 // clap does not parse the URLs, because its errors would print their passwords.
 #[derive(Args, Debug)]
@@ -43,22 +46,45 @@ pub(super) struct CopyArgs {
     #[arg(long, value_name = "FILE", env = "SHOAL_TLS_CA")]
     tls_ca: Option<PathBuf>,
     /// Client certificate in PEM format, for servers that require one
-    #[arg(long, value_name = "FILE", env = "SHOAL_TLS_CERT", requires = "tls_key")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "SHOAL_TLS_CERT",
+        requires = "tls_key"
+    )]
     tls_cert: Option<PathBuf>,
     /// Private key for --tls-cert, in PEM format
-    #[arg(long, value_name = "FILE", env = "SHOAL_TLS_KEY", requires = "tls_cert")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "SHOAL_TLS_KEY",
+        requires = "tls_cert"
+    )]
     tls_key: Option<PathBuf>,
 }
 
 pub(super) async fn run(args: CopyArgs) -> Result<(), Failure> {
     let source = endpoint("source", &args.source, args.source_key_file.as_ref())?;
     let target = endpoint("target", &args.target, args.target_key_file.as_ref())?;
-    let uses_tls =
-        [&source, &target].iter().any(|side| matches!(side, Endpoint::Server(server) if server.uses_tls));
-    let ca = args.tls_ca.as_deref().or_else(|| SYSTEM_CA_FILES.iter().map(Path::new).find(|ca| ca.exists()));
+    let uses_tls = [&source, &target]
+        .iter()
+        .any(|side| matches!(side, Endpoint::Server(server) if server.uses_tls));
+    let ca = args
+        .tls_ca
+        .as_deref()
+        .or_else(|| SYSTEM_CA_FILES.iter().map(Path::new).find(|ca| ca.exists()));
     let identity = args.tls_cert.as_deref().zip(args.tls_key.as_deref());
-    let tls = ca.filter(|_| uses_tls).map(|ca| target::read_tls(ca, identity)).transpose().map_err(usage)?;
-    let options = Options { pattern: args.pattern, replaces: args.replace, keys_per_second: args.rate, tls };
+    let tls = ca
+        .filter(|_| uses_tls)
+        .map(|ca| target::read_tls(ca, identity))
+        .transpose()
+        .map_err(usage)?;
+    let options = Options {
+        pattern: args.pattern,
+        replaces: args.replace,
+        keys_per_second: args.rate,
+        tls,
+    };
     let report = Report::new(&options);
     let result = tokio::select! {
         result = copy(&source, &target, &options, &report) => result.map_err(Failure::from),
@@ -77,10 +103,15 @@ pub(super) async fn run(args: CopyArgs) -> Result<(), Failure> {
 }
 
 fn endpoint(side: &str, text: &str, key_file: Option<&PathBuf>) -> Result<Endpoint, Failure> {
-    let mut endpoint = text.parse().map_err(|error| usage(format!("invalid {side}: {error}")))?;
+    let mut endpoint = text
+        .parse()
+        .map_err(|error| usage(format!("invalid {side}: {error}")))?;
     check_is_path(&format!("--{side}-key-file"), key_file).map_err(usage)?;
     if let (Endpoint::Server(server), Some(path)) = (&mut endpoint, key_file) {
-        server.password = security::read_private_file(path).map_err(usage)?.trim().into();
+        server.password = security::read_private_file(path)
+            .map_err(usage)?
+            .trim()
+            .into();
     }
     Ok(endpoint)
 }
@@ -120,8 +151,12 @@ impl Report {
             Some(_) => "{spinner} {human_pos} keys",
             None => "{wide_bar} {human_pos} of {human_len} keys, {eta} left",
         };
-        let style = ProgressStyle::with_template(template).expect("progress bar template should be valid");
-        Report { bar: ProgressBar::no_length().with_style(style), counts: Counts::default() }
+        let style =
+            ProgressStyle::with_template(template).expect("progress bar template should be valid");
+        Report {
+            bar: ProgressBar::no_length().with_style(style),
+            counts: Counts::default(),
+        }
     }
 
     fn summary(&self) -> String {
@@ -156,6 +191,8 @@ impl Progress for Report {
     }
 
     fn warn(&self, message: &str) {
-        let _ = self.bar.suspend(|| writeln!(io::stderr(), "shoal: {}", output::escaped(message)));
+        let _ = self
+            .bar
+            .suspend(|| writeln!(io::stderr(), "shoal: {}", output::escaped(message)));
     }
 }

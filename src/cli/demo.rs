@@ -54,12 +54,23 @@ impl DemoArgs {
     /// Returns the command-line arguments for one node. `--join` lists all the other nodes, so that a
     /// restarted node can rejoin through any of them.
     fn arguments(&self, index: u16) -> Vec<String> {
-        let others = (0..self.nodes).filter(|other| *other != index).map(|other| self.address(other));
-        let mut arguments: Vec<String> =
-            ["node", "--listen", &self.address(index), "--id", &format!("node{}", index + 1)]
-                .map(String::from)
-                .into();
-        arguments.extend(self.zone(index).into_iter().flat_map(|zone| ["--zone".into(), zone]));
+        let others = (0..self.nodes)
+            .filter(|other| *other != index)
+            .map(|other| self.address(other));
+        let mut arguments: Vec<String> = [
+            "node",
+            "--listen",
+            &self.address(index),
+            "--id",
+            &format!("node{}", index + 1),
+        ]
+        .map(String::from)
+        .into();
+        arguments.extend(
+            self.zone(index)
+                .into_iter()
+                .flat_map(|zone| ["--zone".into(), zone]),
+        );
         let join = others.collect::<Vec<_>>().join(",");
         if !join.is_empty() {
             arguments.extend(["--join".to_string(), join]);
@@ -76,7 +87,11 @@ impl DemoArgs {
 pub(super) async fn run(args: &DemoArgs) -> Result<(), Failure> {
     check_zones(args)?;
     check_ports(args)?;
-    let logs = if args.logs { Logs::Terminal } else { Logs::Files(create_log_dir()?) };
+    let logs = if args.logs {
+        Logs::Terminal
+    } else {
+        Logs::Files(create_log_dir()?)
+    };
     let mut nodes = Vec::new();
     let result = tokio::select! {
         // Poll `shutdown_signal` first, so that the signal handlers are installed before any node starts.
@@ -139,7 +154,9 @@ async fn run_cluster(args: &DemoArgs, nodes: &mut Vec<Node>, logs: &Logs) -> Res
 /// Prints cluster events until stdout is closed. Never stops trying to reconnect, even if all nodes are down.
 async fn follow_events(args: &DemoArgs) -> Failure {
     for index in (0..args.nodes).cycle() {
-        if let Err(Failure::OutputClosed) = watch::follow(&args.address(index), &Access::default()).await {
+        if let Err(Failure::OutputClosed) =
+            watch::follow(&args.address(index), &Access::default()).await
+        {
             break;
         }
         sleep(Duration::from_secs(1)).await;
@@ -161,7 +178,9 @@ fn check_ports(args: &DemoArgs) -> Result<(), Failure> {
         let address = args.address(index);
         if TcpListener::bind(&address).is_err() || UdpSocket::bind(&address).is_err() {
             let port = args.port + index;
-            return Err(Failure::Usage(format!("port {port} is in use; choose another range with --port")));
+            return Err(Failure::Usage(format!(
+                "port {port} is in use; choose another range with --port"
+            )));
         }
     }
     Ok(())
@@ -172,8 +191,12 @@ fn check_ports(args: &DemoArgs) -> Result<(), Failure> {
 fn create_log_dir() -> Result<PathBuf, Failure> {
     let dir = std::env::temp_dir().join(format!("shoal-demo-{:08x}", rand::random::<u32>()));
     let created = DirBuilder::new().mode(0o700).create(&dir);
-    created
-        .map_err(|error| Failure::Usage(format!("cannot create log directory {}: {error}", dir.display())))?;
+    created.map_err(|error| {
+        Failure::Usage(format!(
+            "cannot create log directory {}: {error}",
+            dir.display()
+        ))
+    })?;
     Ok(dir)
 }
 
@@ -181,10 +204,14 @@ fn start(args: &DemoArgs, index: u16, logs: &Logs) -> Result<Node, Failure> {
     let name = format!("node{}", index + 1);
     let start = || {
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(args.arguments(index)).args(["--log-format", "text"]);
+        command
+            .args(args.arguments(index))
+            .args(["--log-format", "text"]);
         // An inherited `SHOAL_ADVERTISE` would make all nodes advertise the same address. An inherited
         // `SHOAL_JOIN` could make them join another cluster.
-        command.env_remove("SHOAL_ADVERTISE").env_remove("SHOAL_JOIN");
+        command
+            .env_remove("SHOAL_ADVERTISE")
+            .env_remove("SHOAL_JOIN");
         // Start each node in its own process group, so that Ctrl-C reaches only the demo process. The demo
         // then stops the nodes itself.
         command
@@ -195,20 +222,33 @@ fn start(args: &DemoArgs, index: u16, logs: &Logs) -> Result<Node, Failure> {
             .kill_on_drop(true)
             .spawn()
     };
-    let process =
-        start().map_err(|error: io::Error| Failure::Usage(format!("cannot start {name}: {error}")))?;
-    Ok(Node { name, process, has_exited: false })
+    let process = start()
+        .map_err(|error: io::Error| Failure::Usage(format!("cannot start {name}: {error}")))?;
+    Ok(Node {
+        name,
+        process,
+        has_exited: false,
+    })
 }
 
 /// Waits until every node reports that all members are healthy and have been assigned slots.
-async fn wait_until_formed(args: &DemoArgs, nodes: &mut [Node], logs: &Logs) -> Result<(), Failure> {
+async fn wait_until_formed(
+    args: &DemoArgs,
+    nodes: &mut [Node],
+    logs: &Logs,
+) -> Result<(), Failure> {
     let deadline = Instant::now() + FORMATION_TIMEOUT;
     for index in 0..args.nodes {
         let client = NodeClient::new(args.address(index), &Access::default());
         while !is_up(&client, nodes.len()).await {
-            let exited = nodes.iter_mut().find_map(|node| Some((node.process.try_wait().ok()??, &node.name)));
+            let exited = nodes
+                .iter_mut()
+                .find_map(|node| Some((node.process.try_wait().ok()??, &node.name)));
             if let Some((status, name)) = exited {
-                return Err(Failure::Refused(format!("{name} exited ({status}); {}", logs.hint())));
+                return Err(Failure::Refused(format!(
+                    "{name} exited ({status}); {}",
+                    logs.hint()
+                )));
             }
             if Instant::now() > deadline {
                 return Err(Failure::Unreachable(format!(
@@ -224,24 +264,40 @@ async fn wait_until_formed(args: &DemoArgs, nodes: &mut [Node], logs: &Logs) -> 
 
 /// Whether the node is ready and sees `count` healthy members.
 async fn is_up(client: &NodeClient, count: usize) -> bool {
-    client.cluster().await.is_ok_and(|cluster| is_fully_formed(&cluster, count))
-        && client.why_not_ready().await.is_ok_and(|reasons| reasons.is_empty())
+    client
+        .cluster()
+        .await
+        .is_ok_and(|cluster| is_fully_formed(&cluster, count))
+        && client
+            .why_not_ready()
+            .await
+            .is_ok_and(|reasons| reasons.is_empty())
 }
 
 fn is_fully_formed(cluster: &Cluster, count: usize) -> bool {
     let nodes = &cluster.cluster_status.nodes;
-    nodes.len() == count && nodes.iter().all(|node| node.status == "healthy" && node.slots > 0)
+    nodes.len() == count
+        && nodes
+            .iter()
+            .all(|node| node.status == "healthy" && node.slots > 0)
 }
 
 fn introduction(args: &DemoArgs, nodes: &[Node], logs: &Logs) -> String {
-    let pid = |node: &Node| node.process.id().map_or_else(|| "?".into(), |pid| pid.to_string());
+    let pid = |node: &Node| {
+        node.process
+            .id()
+            .map_or_else(|| "?".into(), |pid| pid.to_string())
+    };
     let greeting = match nodes.len() {
         1 => "1 node is up:".to_string(),
         count => format!("{count} nodes are up and have formed a cluster:"),
     };
     let mut text = format!("Web console: http://{}/\n\n{greeting}\n\n", args.address(0));
     for (index, node) in (0..).zip(nodes) {
-        let zone = args.zone(index).map(|zone| format!("   {zone}")).unwrap_or_default();
+        let zone = args
+            .zone(index)
+            .map(|zone| format!("   {zone}"))
+            .unwrap_or_default();
         text.push_str(&format!(
             "  {:7} http://{}{zone}   pid {}\n",
             node.name,
@@ -250,14 +306,20 @@ fn introduction(args: &DemoArgs, nodes: &[Node], logs: &Logs) -> String {
         ));
     }
     if let Logs::Files(dir) = logs {
-        text.push_str(&format!("\nLogs are in {} until the demo exits.\n", dir.display()));
+        text.push_str(&format!(
+            "\nLogs are in {} until the demo exits.\n",
+            dir.display()
+        ));
     }
     let last = args.nodes - 1;
     let [first, second, third] = [0, 1, 2].map(|index: u16| args.address(index.min(last)));
     let port = args.port;
     let Node { name, .. } = &nodes[usize::from(last)];
-    let (pid, program, arguments) =
-        (pid(&nodes[usize::from(last)]), program(), args.arguments(last).join(" "));
+    let (pid, program, arguments) = (
+        pid(&nodes[usize::from(last)]),
+        program(),
+        args.arguments(last).join(" "),
+    );
     text.push_str(&format!(
         r#"
 Try these commands in another terminal:
@@ -342,7 +404,12 @@ mod tests {
 
     #[test]
     fn every_node_uses_all_others_as_seeds() {
-        let args = DemoArgs { nodes: 3, zones: Some(2), port: 8001, logs: false };
+        let args = DemoArgs {
+            nodes: 3,
+            zones: Some(2),
+            port: 8001,
+            logs: false,
+        };
         assert_eq!(
             args.arguments(1).join(" "),
             "node --listen 127.0.0.1:8002 --id node2 --zone zone2 --join 127.0.0.1:8001,127.0.0.1:8003 \
@@ -352,19 +419,35 @@ mod tests {
 
     #[test]
     fn every_zone_needs_a_node() {
-        let check = |zones| check_zones(&DemoArgs { nodes: 2, zones: Some(zones), port: 8001, logs: false });
+        let check = |zones| {
+            check_zones(&DemoArgs {
+                nodes: 2,
+                zones: Some(zones),
+                port: 8001,
+                logs: false,
+            })
+        };
         assert!(check(2).is_ok());
-        assert!(matches!(check(3), Err(Failure::Usage(reason)) if reason.contains("at most --zones 2")));
+        assert!(
+            matches!(check(3), Err(Failure::Usage(reason)) if reason.contains("at most --zones 2"))
+        );
     }
 
     #[test]
     fn error_names_the_port_in_use() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
-        let Err(Failure::Usage(reason)) = check_ports(&DemoArgs { nodes: 1, zones: None, port, logs: false })
-        else {
+        let Err(Failure::Usage(reason)) = check_ports(&DemoArgs {
+            nodes: 1,
+            zones: None,
+            port,
+            logs: false,
+        }) else {
             panic!("port {port} should be reported as in use");
         };
-        assert_eq!(reason, format!("port {port} is in use; choose another range with --port"));
+        assert_eq!(
+            reason,
+            format!("port {port} is in use; choose another range with --port")
+        );
     }
 }

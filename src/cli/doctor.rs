@@ -30,7 +30,11 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
     let client = target.client().await?;
     let (first, cluster) = (client.diagnose().await?, client.cluster().await?);
     let mut findings = Vec::new();
-    let others = cluster.cluster_status.nodes.iter().filter(|member| member.node_id != cluster.current_node);
+    let others = cluster
+        .cluster_status
+        .nodes
+        .iter()
+        .filter(|member| member.node_id != cluster.current_node);
     let mut nodes = vec![first];
     for member in others {
         if member.status == "unhealthy" {
@@ -45,7 +49,10 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
             }),
         }
     }
-    findings.extend(find_problems(&nodes, jiff::Timestamp::now().as_millisecond() as u64));
+    findings.extend(find_problems(
+        &nodes,
+        jiff::Timestamp::now().as_millisecond() as u64,
+    ));
     let names: Vec<_> = nodes.iter().map(|node| &*node.node_id).collect();
     let mut text = if findings.is_empty() {
         format!("no problems found on {}\n", names.join(", "))
@@ -62,7 +69,10 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
         return Ok(());
     }
     let problems = output::count(findings.len() as u64, "problem");
-    Err(Failure::Refused(format!("found {problems} after checking {}", names.join(", "))))
+    Err(Failure::Refused(format!(
+        "found {problems} after checking {}",
+        names.join(", ")
+    )))
 }
 
 /// Returns what is worth knowing, but is normal in development, passes by itself, or may have passed.
@@ -74,14 +84,22 @@ fn notes(nodes: &[Diagnosis]) -> Vec<String> {
     for node in nodes.iter().filter(|node| node.joining.is_none()) {
         let name = &node.node_id;
         if !node.not_ready.is_empty() {
-            notes.push(format!("{name} is not ready, so stop no other node: {}", node.not_ready.join("; ")));
+            notes.push(format!(
+                "{name} is not ready, so stop no other node: {}",
+                node.not_ready.join("; ")
+            ));
         }
     }
-    if let Some((name, us)) =
-        nodes.iter().filter_map(|node| node.slowest_command.as_ref()).max_by_key(|(_, us)| us)
+    if let Some((name, us)) = nodes
+        .iter()
+        .filter_map(|node| node.slowest_command.as_ref())
+        .max_by_key(|(_, us)| us)
     {
         let duration = output::duration(*us as f64 / 1e6);
-        notes.push(format!("{} has taken {duration}; see `shoal slowlog`", output::command("redis", name)));
+        notes.push(format!(
+            "{} has taken {duration}; see `shoal slowlog`",
+            output::command("redis", name)
+        ));
     }
     notes
 }
@@ -91,13 +109,29 @@ fn client_errors(nodes: &[Diagnosis]) -> Vec<Finding> {
     let mut grouped: BTreeMap<_, Vec<(&str, &Problem)>> = BTreeMap::new();
     for node in nodes {
         for problem in &node.problems {
-            grouped.entry((&problem.code, &problem.command)).or_default().push((&node.node_id, problem));
+            grouped
+                .entry((&problem.code, &problem.command))
+                .or_default()
+                .push((&node.node_id, problem));
         }
     }
     let describe = |group: Vec<(&str, &Problem)>| {
         let (_, latest) = group.iter().min_by_key(|(_, problem)| problem.age_ms)?;
-        let Problem { cause, command, code, message, client, api_key, age_ms, .. } = latest;
-        let command = if command == "other" { "a command".into() } else { output::command("redis", command) };
+        let Problem {
+            cause,
+            command,
+            code,
+            message,
+            client,
+            api_key,
+            age_ms,
+            ..
+        } = latest;
+        let command = if command == "other" {
+            "a command".into()
+        } else {
+            output::command("redis", command)
+        };
         let what = match &**cause {
             "closed" => "a client was disconnected".into(),
             "failed" => format!("{command} failed with {code}"),
@@ -109,11 +143,22 @@ fn client_errors(nodes: &[Diagnosis]) -> Vec<Finding> {
         }
         let times = output::count(count, "time");
         let names = Vec::from_iter(group.iter().map(|(name, _)| *name)).join(", ");
-        let client = client.as_ref().map(|address| format!(" for {address}")).unwrap_or_default();
-        let api_key = api_key.as_ref().map(|name| format!(" (API key {name})")).unwrap_or_default();
-        let problem =
-            format!("{what} {times} on {names}, last {} s ago{client}{api_key}: {message}", age_ms / 1000);
-        Some(Finding { problem, remedy: remedy_for_error(latest).into() })
+        let client = client
+            .as_ref()
+            .map(|address| format!(" for {address}"))
+            .unwrap_or_default();
+        let api_key = api_key
+            .as_ref()
+            .map(|name| format!(" (API key {name})"))
+            .unwrap_or_default();
+        let problem = format!(
+            "{what} {times} on {names}, last {} s ago{client}{api_key}: {message}",
+            age_ms / 1000
+        );
+        Some(Finding {
+            problem,
+            remedy: remedy_for_error(latest).into(),
+        })
     };
     grouped.into_values().filter_map(describe).collect()
 }
@@ -123,11 +168,15 @@ fn remedy_for_error(problem: &Problem) -> &'static str {
         (_, "OOM" | "out_of_memory") => {
             "keys without a TTL fill the memory (`shoal memory`); give them a TTL, add memory, or use --eviction-policy allkeys-lru"
         }
-        (_, "TOOLARGE" | "too_large") => "send less at once, or raise the limit that the error names",
+        (_, "TOOLARGE" | "too_large") => {
+            "send less at once, or raise the limit that the error names"
+        }
         ("refused", _) => {
             "turn off the feature in the application, or keep it on Redis; docs/compatibility.md lists the commands"
         }
-        ("denied", _) => "give the client a current API key with the rights and prefixes that it needs",
+        ("denied", _) => {
+            "give the client a current API key with the rights and prefixes that it needs"
+        }
         ("closed", _) => {
             "if this recurs, raise the limit that the reason names, or find the client with CLIENT LIST"
         }
@@ -156,8 +205,9 @@ fn waiting_repair(node: &Diagnosis) -> Option<Finding> {
 }
 
 fn uneven_memory(node: &Diagnosis, nodes: &[Diagnosis]) -> Option<Finding> {
-    let settled =
-        nodes.iter().filter(|other| other.not_ready.is_empty() && !node.excluded.contains(&other.node_id));
+    let settled = nodes
+        .iter()
+        .filter(|other| other.not_ready.is_empty() && !node.excluded.contains(&other.node_id));
     let emptiest = settled.min_by_key(|other| other.used_percent)?;
     if node.used_percent < FULL_PERCENT.max(emptiest.used_percent + UNEVEN_PERCENT) {
         return None;
@@ -168,33 +218,51 @@ fn uneven_memory(node: &Diagnosis, nodes: &[Diagnosis]) -> Option<Finding> {
     );
     Some(match &node.largest_tag {
         Some((tag, percent @ LARGE_TAG_PERCENT..)) => Finding {
-            problem: format!("{problem}: the hash tag or key {{{tag}}} takes {percent}% of {}", node.node_id),
+            problem: format!(
+                "{problem}: the hash tag or key {{{tag}}} takes {percent}% of {}",
+                node.node_id
+            ),
             remedy: "remove the tag from the keys; transactions and scripts do not need it".into(),
         },
-        _ => Finding { problem, remedy: "if this persists, give all nodes the same --max-memory".into() },
+        _ => Finding {
+            problem,
+            remedy: "if this persists, give all nodes the same --max-memory".into(),
+        },
     })
 }
 
 /// Finds all problems in the diagnostics that the nodes reported.
 fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let mut report =
-        |problem: String, remedy: &str| findings.push(Finding { problem, remedy: remedy.into() });
+    let mut report = |problem: String, remedy: &str| {
+        findings.push(Finding {
+            problem,
+            remedy: remedy.into(),
+        })
+    };
     for node in nodes {
         let name = &node.node_id;
         if let Some(reason) = &node.joining {
-            report(format!("{name} has not joined: {reason}"), remedy_for(reason));
+            report(
+                format!("{name} has not joined: {reason}"),
+                remedy_for(reason),
+            );
         } else if let Some(reason) = &node.incompatible {
             report(
                 format!("{name} is incompatible with a node listed in --join: {reason}"),
                 remedy_for(reason),
             );
         } else if let Some(reason) = &node.alone {
-            report(format!("{name} has no peers although --join is set: {reason}"), remedy_for(reason));
+            report(
+                format!("{name} has no peers although --join is set: {reason}"),
+                remedy_for(reason),
+            );
         }
         if let Some(error) = &node.reload_error {
             report(
-                format!("{name} failed to reload its configuration, and cannot restart with it: {error}"),
+                format!(
+                    "{name} failed to reload its configuration, and cannot restart with it: {error}"
+                ),
                 "fix the file, then run `shoal reload`; until then, the node keeps its previous configuration",
             );
         }
@@ -209,7 +277,10 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
         }
         for fault in &node.faults {
             report(
-                format!("communication problem between {name} and {}: {}", fault.node_id, fault.reason),
+                format!(
+                    "communication problem between {name} and {}: {}",
+                    fault.node_id, fault.reason
+                ),
                 remedy_for(&fault.reason),
             );
         }
@@ -217,20 +288,31 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             // If A is ahead of B, then B is behind A. Ignore negative offsets to report each pair once.
             if *offset_ms > CLOCK_OFFSET_MS_MAX {
                 let skew_s = *offset_ms as f64 / 1000.0;
-                report(format!("clock skew: {member} is {skew_s:.1} s ahead of {name}"), CLOCK_SKEW_REMEDY);
+                report(
+                    format!("clock skew: {member} is {skew_s:.1} s ahead of {name}"),
+                    CLOCK_SKEW_REMEDY,
+                );
             }
         }
-        if let Some(days) =
-            node.certificate_expiry_ms.map(|at| days_until(at, now_ms)).filter(|days| *days < RENEWAL_DAYS)
+        if let Some(days) = node
+            .certificate_expiry_ms
+            .map(|at| days_until(at, now_ms))
+            .filter(|days| *days < RENEWAL_DAYS)
         {
             report(
                 format!("the certificate or CA certificate of {name} expires in {days} day(s)"),
                 "renew the certificate; see docs/security.md for how to rotate certificates without downtime",
             );
         }
-        if let Some(max) = node.open_files.max.filter(|max| *max < node.open_files.wanted) {
-            let problem =
-                format!("{name} has an open file limit of {max} but needs {}", node.open_files.wanted);
+        if let Some(max) = node
+            .open_files
+            .max
+            .filter(|max| *max < node.open_files.wanted)
+        {
+            let problem = format!(
+                "{name} has an open file limit of {max} but needs {}",
+                node.open_files.wanted
+            );
             report(
                 problem,
                 "raise the limit (ulimit -n, or LimitNOFILE= in the systemd unit), or lower --max-connections",
@@ -238,19 +320,31 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
         }
         if let Some(max) = node.memory.max.filter(|max| *max < node.memory.wanted) {
             let [wanted, max] = [node.memory.wanted, max].map(|bytes| bytes >> 20);
-            let problem = format!("{name} may use up to {wanted}MiB of memory but is limited to {max}MiB");
-            report(problem, "raise the memory limit of the container or systemd unit, or lower --max-memory");
+            let problem =
+                format!("{name} may use up to {wanted}MiB of memory but is limited to {max}MiB");
+            report(
+                problem,
+                "raise the memory limit of the container or systemd unit, or lower --max-memory",
+            );
         }
     }
     for name in BTreeSet::from_iter(nodes.iter().flat_map(|node| &node.excluded)) {
         report(
-            format!("{name} is excluded from the ring and owns no slots, because it is slow or unreachable"),
+            format!(
+                "{name} is excluded from the ring and owns no slots, because it is slow or unreachable"
+            ),
             "check its CPU limit, its host's load and its network; it returns by itself once it responds in time",
         );
     }
-    let members = nodes.iter().map(|node| node.ring_members).max().unwrap_or_default();
-    if let Some(quorum) =
-        nodes.iter().map(|node| node.quorum).find(|quorum| (1..=members / 2).contains(quorum))
+    let members = nodes
+        .iter()
+        .map(|node| node.ring_members)
+        .max()
+        .unwrap_or_default();
+    if let Some(quorum) = nodes
+        .iter()
+        .map(|node| node.quorum)
+        .find(|quorum| (1..=members / 2).contains(quorum))
     {
         report(
             format!(
@@ -259,8 +353,9 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             &format!("set --quorum to a majority ({})", members / 2 + 1),
         );
     }
-    if let Some(node) =
-        nodes.iter().find(|node| node.zones > 1 && node.copies > 1 && node.single_zone_slots > 0)
+    if let Some(node) = nodes
+        .iter()
+        .find(|node| node.zones > 1 && node.copies > 1 && node.single_zone_slots > 0)
     {
         report(
             format!(
@@ -272,11 +367,20 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
     }
     for (problem, setting, remedy) in MUST_MATCH {
         let mut nodes_by_value: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-        nodes.iter().for_each(|node| nodes_by_value.entry(setting(node)).or_default().push(&node.node_id));
+        nodes.iter().for_each(|node| {
+            nodes_by_value
+                .entry(setting(node))
+                .or_default()
+                .push(&node.node_id)
+        });
         if nodes_by_value.len() > 1 {
-            let groups =
-                nodes_by_value.iter().map(|(value, nodes)| format!("{value} on {}", nodes.join(", ")));
-            report(format!("{problem}: {}", groups.collect::<Vec<_>>().join("; ")), remedy);
+            let groups = nodes_by_value
+                .iter()
+                .map(|(value, nodes)| format!("{value} on {}", nodes.join(", ")));
+            report(
+                format!("{problem}: {}", groups.collect::<Vec<_>>().join("; ")),
+                remedy,
+            );
         }
     }
     findings.extend(nodes.iter().filter_map(waiting_repair));
@@ -296,7 +400,11 @@ type Setting = fn(&Diagnosis) -> String;
 
 /// The settings that must match on all nodes. Each tuple is (problem message, getter, suggested fix).
 const MUST_MATCH: [(&str, Setting, &str); 6] = [
-    ("quorum mismatch", |node| node.quorum.to_string(), "use the same --quorum on all nodes"),
+    (
+        "quorum mismatch",
+        |node| node.quorum.to_string(),
+        "use the same --quorum on all nodes",
+    ),
     (
         "maximum value size mismatch",
         |node| format!("{} bytes", node.max_value_size),
@@ -304,7 +412,13 @@ const MUST_MATCH: [(&str, Setting, &str); 6] = [
     ),
     (
         "cluster secret mismatch",
-        |node| if node.secrets.is_empty() { "none".into() } else { node.secrets.join(",") },
+        |node| {
+            if node.secrets.is_empty() {
+                "none".into()
+            } else {
+                node.secrets.join(",")
+            }
+        },
         "use the same cluster secret file on all nodes",
     ),
     (
@@ -312,7 +426,11 @@ const MUST_MATCH: [(&str, Setting, &str); 6] = [
         |node| node.open_to.clone(),
         "use the same --api-keys-file, --anonymous-clients, --insecure and --tls-client-ca on all nodes",
     ),
-    ("version mismatch", |node| node.version.clone(), "upgrade all nodes to the same version"),
+    (
+        "version mismatch",
+        |node| node.version.clone(),
+        "upgrade all nodes to the same version",
+    ),
     (
         "ring mismatch",
         |node| node.ring.clone(),
@@ -324,17 +442,34 @@ const MUST_MATCH: [(&str, Setting, &str); 6] = [
 fn remedy_for(reason: &str) -> &'static str {
     let remedies = [
         ("--copies", "use the same --copies on all nodes"),
-        ("MTU", "lower the MTU of the nodes' network interfaces to the path MTU, or allow ICMP"),
-        ("certificate", "renew the certificates, or use the same --tls-ca on all nodes"),
+        (
+            "MTU",
+            "lower the MTU of the nodes' network interfaces to the path MTU, or allow ICMP",
+        ),
+        (
+            "certificate",
+            "renew the certificates, or use the same --tls-ca on all nodes",
+        ),
         ("clock", CLOCK_SKEW_REMEDY),
         ("UDP", "allow UDP on the --listen port in both directions"),
         ("secret", "use the same cluster secret file on all nodes"),
-        ("cannot be resolved", "check the host names in --join and the DNS configuration"),
+        (
+            "cannot be resolved",
+            "check the host names in --join and the DNS configuration",
+        ),
         ("duplicate node ID", "give each node a unique --id"),
-        ("cannot reach this node", "set --advertise to an address that the other nodes can reach"),
-        ("quorum", "start more nodes, and check that --join points to them"),
+        (
+            "cannot reach this node",
+            "set --advertise to an address that the other nodes can reach",
+        ),
+        (
+            "quorum",
+            "start more nodes, and check that --join points to them",
+        ),
     ];
-    let matched = remedies.iter().find(|(keyword, _)| reason.contains(keyword));
+    let matched = remedies
+        .iter()
+        .find(|(keyword, _)| reason.contains(keyword));
     let fallback = "allow TCP and UDP on the --listen port, and check --join and --advertise";
     matched.map_or(fallback, |(_, remedy)| remedy)
 }
@@ -359,7 +494,10 @@ mod tests {
         let mut modified = node("b");
         modified[field] = value;
         let nodes: Vec<Diagnosis> = serde_json::from_value(json!([node("a"), modified])).unwrap();
-        find_problems(&nodes, 0).into_iter().map(|finding| finding.problem).collect()
+        find_problems(&nodes, 0)
+            .into_iter()
+            .map(|finding| finding.problem)
+            .collect()
     }
 
     #[test]
@@ -373,41 +511,91 @@ mod tests {
             let mut node = node("a");
             (node["ring_members"], node["quorum"]) = (json!(members), json!(quorum));
             let findings = find_problems(&[serde_json::from_value(node).unwrap()], 0);
-            findings.into_iter().map(|finding| finding.problem).collect::<String>()
+            findings
+                .into_iter()
+                .map(|finding| finding.problem)
+                .collect::<String>()
         };
-        assert_eq!([problems(3, 2), problems(2, 2), problems(4, 0)], ["", "", ""]);
-        assert_eq!(problems(1, 2), "a is below quorum: its ring has 1 of the 2 required members");
-        assert!(problems(4, 2).starts_with("both sides of a partition could reach the quorum of 2"));
+        assert_eq!(
+            [problems(3, 2), problems(2, 2), problems(4, 0)],
+            ["", "", ""]
+        );
+        assert_eq!(
+            problems(1, 2),
+            "a is below quorum: its ring has 1 of the 2 required members"
+        );
+        assert!(
+            problems(4, 2).starts_with("both sides of a partition could reach the quorum of 2")
+        );
     }
 
     #[test]
     fn denials_are_a_problem_only_if_they_recur() {
         let denied = |count| json!([{"cause": "denied", "command": "auth", "code": "WRONGPASS", "message": "", "count": count, "age_ms": 0}]);
-        assert_eq!([1, 5].map(|count| problems_with("problems", denied(count)).len()), [0, 1]);
+        assert_eq!(
+            [1, 5].map(|count| problems_with("problems", denied(count)).len()),
+            [0, 1]
+        );
     }
 
     #[test]
     fn each_problem_is_reported_once() {
         for (field, value, problem) in [
-            ("secrets", json!(["b", "a"]), "cluster secret mismatch: a on a; b,a on b"),
+            (
+                "secrets",
+                json!(["b", "a"]),
+                "cluster secret mismatch: a on a; b,a on b",
+            ),
             (
                 "certificate_expiry_ms",
                 json!(86_400_001),
                 "the certificate or CA certificate of b expires in 1 day(s)",
             ),
-            ("open_to", json!("clients"), "access policy mismatch: clients on b; everyone on a"),
-            ("version", json!("1.1.0"), "version mismatch: 1.0.0 on a; 1.1.0 on b"),
-            ("clock_offsets_ms", json!({"a": 20_000}), "clock skew: a is 20.0 s ahead of b"),
-            ("open_files", json!({"wanted": 10, "max": 9}), "b has an open file limit of 9 but needs 10"),
+            (
+                "open_to",
+                json!("clients"),
+                "access policy mismatch: clients on b; everyone on a",
+            ),
+            (
+                "version",
+                json!("1.1.0"),
+                "version mismatch: 1.0.0 on a; 1.1.0 on b",
+            ),
+            (
+                "clock_offsets_ms",
+                json!({"a": 20_000}),
+                "clock skew: a is 20.0 s ahead of b",
+            ),
+            (
+                "open_files",
+                json!({"wanted": 10, "max": 9}),
+                "b has an open file limit of 9 but needs 10",
+            ),
             (
                 "memory",
                 json!({"wanted": 9 << 20, "max": 8 << 20}),
                 "b may use up to 9MiB of memory but is limited to 8MiB",
             ),
-            ("joining", json!("duplicate node ID"), "b has not joined: duplicate node ID"),
-            ("alone", json!("nothing listens"), "b has no peers although --join is set: nothing listens"),
-            ("incompatible", json!("--copies"), "b is incompatible with a node listed in --join: --copies"),
-            ("repair_waiting_slots", json!(7), "b has no free memory to repair 7 slots"),
+            (
+                "joining",
+                json!("duplicate node ID"),
+                "b has not joined: duplicate node ID",
+            ),
+            (
+                "alone",
+                json!("nothing listens"),
+                "b has no peers although --join is set: nothing listens",
+            ),
+            (
+                "incompatible",
+                json!("--copies"),
+                "b is incompatible with a node listed in --join: --copies",
+            ),
+            (
+                "repair_waiting_slots",
+                json!(7),
+                "b has no free memory to repair 7 slots",
+            ),
             ("quorum", json!(2), "quorum mismatch: 0 on a; 2 on b"),
         ] {
             assert_eq!(problems_with(field, value), [problem]);

@@ -22,7 +22,13 @@ pub(super) fn without_empty(command: Command) -> Command {
         let name = arg.get_env().and_then(OsStr::to_str).unwrap_or_default();
         is_file_path(name) || !std::env::var_os(name).is_some_and(|value| value.is_empty())
     };
-    let command = command.mut_args(|arg| if should_keep(&arg) { arg } else { arg.env(None::<&str>) });
+    let command = command.mut_args(|arg| {
+        if should_keep(&arg) {
+            arg
+        } else {
+            arg.env(None::<&str>)
+        }
+    });
     command.mut_subcommands(without_empty)
 }
 
@@ -40,16 +46,23 @@ pub(super) fn check(command: &Command) -> Result<(), String> {
     let mut known = BTreeSet::from([SECRET_VARIABLE.to_string()]);
     collect(command, &mut known);
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    match names.filter(|name| name.starts_with(PREFIX)).find(|name| !is_known(name, &known)) {
+    match names
+        .filter(|name| name.starts_with(PREFIX))
+        .find(|name| !is_known(name, &known))
+    {
         Some(unknown) => Err(unknown_variable_error(&unknown, &known)),
         None => Ok(()),
     }
 }
 
 fn collect(command: &Command, known: &mut BTreeSet<String>) {
-    let names = command.get_arguments().filter_map(|arg| arg.get_env()?.to_str());
+    let names = command
+        .get_arguments()
+        .filter_map(|arg| arg.get_env()?.to_str());
     known.extend(names.map(str::to_string));
-    command.get_subcommands().for_each(|command| collect(command, known));
+    command
+        .get_subcommands()
+        .for_each(|command| collect(command, known));
 }
 
 fn is_known(name: &str, known: &BTreeSet<String>) -> bool {
@@ -63,14 +76,22 @@ fn is_set_by_kubernetes(name: &str) -> bool {
     let is_port = |rest: &str| {
         let mut words = rest.split('_');
         let is_number = words.next().is_some_and(|port| port.parse::<u16>().is_ok());
-        let is_protocol = words.next().is_some_and(|protocol| ["TCP", "UDP", "SCTP"].contains(&protocol));
-        is_number && is_protocol && words.next().is_none_or(|part| ["PROTO", "PORT", "ADDR"].contains(&part))
+        let is_protocol = words
+            .next()
+            .is_some_and(|protocol| ["TCP", "UDP", "SCTP"].contains(&protocol));
+        is_number
+            && is_protocol
+            && words
+                .next()
+                .is_none_or(|part| ["PROTO", "PORT", "ADDR"].contains(&part))
     };
     name.ends_with("_SERVICE_HOST")
         || name.ends_with("_SERVICE_PORT")
         || name.contains("_SERVICE_PORT_")
         || name.ends_with("_PORT")
-        || name.rsplit_once("_PORT_").is_some_and(|(_, rest)| is_port(rest))
+        || name
+            .rsplit_once("_PORT_")
+            .is_some_and(|(_, rest)| is_port(rest))
 }
 
 fn unknown_variable_error(unknown: &str, known: &BTreeSet<String>) -> String {
@@ -82,7 +103,9 @@ fn unknown_variable_error(unknown: &str, known: &BTreeSet<String>) -> String {
 
 /// Returns the known name with the smallest Damerau-Levenshtein distance to `unknown`.
 pub(super) fn nearest<'a>(unknown: &str, known: impl Iterator<Item = &'a str>) -> &'a str {
-    known.min_by_key(|name| strsim::damerau_levenshtein(unknown, name)).unwrap_or_default()
+    known
+        .min_by_key(|name| strsim::damerau_levenshtein(unknown, name))
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -90,16 +113,21 @@ mod tests {
     use super::*;
 
     fn known() -> BTreeSet<String> {
-        ["SHOAL_MAX_MEMORY", "SHOAL_JOIN", SECRET_VARIABLE].map(str::to_string).into()
+        ["SHOAL_MAX_MEMORY", "SHOAL_JOIN", SECRET_VARIABLE]
+            .map(str::to_string)
+            .into()
     }
 
     #[test]
     fn misspelled_variable_suggests_the_closest_name() {
         assert!(!is_known("SHOAL_MAX_MEMRY", &known()));
         assert!(
-            unknown_variable_error("SHOAL_MAX_MEMRY", &known()).contains("did you mean SHOAL_MAX_MEMORY?")
+            unknown_variable_error("SHOAL_MAX_MEMRY", &known())
+                .contains("did you mean SHOAL_MAX_MEMORY?")
         );
-        assert!(unknown_variable_error("SHOAL_JION", &known()).contains("did you mean SHOAL_JOIN?"));
+        assert!(
+            unknown_variable_error("SHOAL_JION", &known()).contains("did you mean SHOAL_JOIN?")
+        );
     }
 
     #[test]
@@ -115,7 +143,12 @@ mod tests {
         ] {
             assert!(is_known(name, &known()), "{name}");
         }
-        for name in ["SHOAL_PORT_TCP", "SHOAL_PORTS", "SHOAL_SERVICE", "SHOAL_PORT_8001_HTTP"] {
+        for name in [
+            "SHOAL_PORT_TCP",
+            "SHOAL_PORTS",
+            "SHOAL_SERVICE",
+            "SHOAL_PORT_8001_HTTP",
+        ] {
             assert!(!is_known(name, &known()), "{name}");
         }
     }

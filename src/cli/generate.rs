@@ -24,5 +24,7 @@ pub(super) fn run(GenerateArgs { directory }: &GenerateArgs) -> Result<(), Failu
             clap_complete::generate_to(*shell, &mut Cli::command(), "shoal", directory).map(drop)
         })
     };
-    write().map_err(|error: std::io::Error| Failure::Refused(format!("{}: {error}", directory.display())))
+    write().map_err(|error: std::io::Error| {
+        Failure::Refused(format!("{}: {error}", directory.display()))
+    })
 }

@@ -21,6 +21,9 @@ pub(super) async fn run(args: &HealthArgs) -> Result<(), Failure> {
     }
     match &client.why_not_ready().await?[..] {
         [] => Ok(()),
-        reasons => Err(Failure::Refused(format!("not ready: {}", reasons.join("; ")))),
+        reasons => Err(Failure::Refused(format!(
+            "not ready: {}",
+            reasons.join("; ")
+        ))),
     }
 }

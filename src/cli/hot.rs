@@ -17,7 +17,12 @@ pub(super) struct HotArgs {
 pub(super) async fn run(args: &HotArgs) -> Result<(), Failure> {
     let mut text = format!("{:>12}{:>12}  KEY\n", "REQUESTS/S", "BYTES");
     for key in args.target.cluster()?.hot_keys(args.limit.get()).await? {
-        text += &format!("{:>12.1}{:>12}  {}\n", key.rate, key.bytes, output::escaped(&key.key));
+        text += &format!(
+            "{:>12.1}{:>12}  {}\n",
+            key.rate,
+            key.bytes,
+            output::escaped(&key.key)
+        );
     }
     output::write(text).await
 }

@@ -22,8 +22,10 @@ const API_KEYS: &str = "api-keys";
 const PRIVATE: u32 = 0o600;
 /// The initial API keys, as (file name, client name, rights, file mode). The metrics key is world-readable,
 /// because Prometheus often runs as another user and the key only grants access to metrics.
-const KEYS: [(&str, &str, &[Right], u32); 2] =
-    [("admin-key", "admin", &Right::ALL, PRIVATE), ("metrics-key", "metrics", &[Right::Metrics], 0o644)];
+const KEYS: [(&str, &str, &[Right], u32); 2] = [
+    ("admin-key", "admin", &Right::ALL, PRIVATE),
+    ("metrics-key", "metrics", &[Right::Metrics], 0o644),
+];
 
 #[derive(Args, Debug)]
 pub(super) struct InitArgs {
@@ -33,8 +35,8 @@ pub(super) struct InitArgs {
 
 pub(super) async fn run(args: &InitArgs) -> Result<(), Failure> {
     let dir = args.directory.display();
-    let created =
-        create_missing(&args.directory).map_err(|error| Failure::Usage(format!("{dir}: {error}")))?;
+    let created = create_missing(&args.directory)
+        .map_err(|error| Failure::Usage(format!("{dir}: {error}")))?;
     let text = if created {
         format!(
             "Install the first two files on every node:\n\n  \
@@ -67,7 +69,12 @@ fn create_missing(dir: &Path) -> io::Result<bool> {
         write_atomically(dir, API_KEYS, PRIVATE, &lines.concat())?;
     }
     if secret_missing {
-        write_atomically(dir, SECRET, PRIVATE, &Secret::generate(&mut rand::rng()).to_text())?;
+        write_atomically(
+            dir,
+            SECRET,
+            PRIVATE,
+            &Secret::generate(&mut rand::rng()).to_text(),
+        )?;
     }
     Ok(keys_missing || secret_missing)
 }
@@ -75,7 +82,12 @@ fn create_missing(dir: &Path) -> io::Result<bool> {
 /// Writes a file atomically, by renaming a temporary file.
 fn write_atomically(dir: &Path, name: &str, mode: u32, text: &str) -> io::Result<()> {
     let temp_path = dir.join(format!(".{name}"));
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&temp_path)?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(mode)
+        .open(&temp_path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
     fs::rename(temp_path, dir.join(name))

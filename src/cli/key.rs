@@ -16,7 +16,12 @@ pub(super) struct KeyArgs {
     /// additional key
     name: String,
     /// Comma-separated rights to grant: read, write, metrics, operate
-    #[arg(long, value_name = "RIGHTS", value_delimiter = ',', default_value = "read,write")]
+    #[arg(
+        long,
+        value_name = "RIGHTS",
+        value_delimiter = ',',
+        default_value = "read,write"
+    )]
     rights: Vec<Right>,
     /// Allow the client to access only the cache keys that start with this prefix; repeatable [default: all
     /// keys]
@@ -50,16 +55,30 @@ pub(super) async fn run(args: KeyArgs) -> Result<(), Failure> {
 /// Fails if the file cannot be read or written, or if the new entry would make it invalid. The file is then
 /// left unchanged.
 fn add(file: &Path, grant: &Grant) -> Result<(), FileError> {
-    let unreadable = |source| FileError::Unreadable { path: file.into(), source };
+    let unreadable = |source| FileError::Unreadable {
+        path: file.into(),
+        source,
+    };
     let text = match fs::read_to_string(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
         read => read.map_err(unreadable)?,
     };
-    let separator = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
+    let separator = if text.is_empty() || text.ends_with('\n') {
+        ""
+    } else {
+        "\n"
+    };
     let added = format!("{separator}{grant}\n");
     ApiKeys::parse(&format!("{text}{added}")).map_err(|error| FileError::contents(file, error))?;
-    let opened = OpenOptions::new().append(true).create(true).mode(0o600).open(file);
+    let opened = OpenOptions::new()
+        .append(true)
+        .create(true)
+        .mode(0o600)
+        .open(file);
     opened
-        .and_then(|mut file| file.write_all(added.as_bytes()).and_then(|()| file.sync_all()))
+        .and_then(|mut file| {
+            file.write_all(added.as_bytes())
+                .and_then(|()| file.sync_all())
+        })
         .map_err(unreadable)
 }

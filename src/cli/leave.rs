@@ -17,8 +17,10 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
     let node_id = client.leave().await?;
     // The bar is hidden if stderr is not a terminal.
     let bar = ProgressBar::new(0).with_style(
-        ProgressStyle::with_template("{prefix} is handing off entries {wide_bar} {pos}/{len} slots")
-            .expect("progress bar template should be valid"),
+        ProgressStyle::with_template(
+            "{prefix} is handing off entries {wide_bar} {pos}/{len} slots",
+        )
+        .expect("progress bar template should be valid"),
     );
     bar.set_prefix(node_id.clone());
     let mut remaining = 0;
@@ -35,7 +37,9 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
     }
     bar.finish_and_clear();
     if remaining > 0 {
-        let reason = format!("{node_id} stopped before finishing its handoff (slots remaining: {remaining})");
+        let reason = format!(
+            "{node_id} stopped before finishing its handoff (slots remaining: {remaining})"
+        );
         return Err(Failure::Refused(reason));
     }
     output::line(&format!("{node_id} left the cluster and stopped")).await

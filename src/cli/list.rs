@@ -29,7 +29,11 @@ pub(super) async fn run(args: &ListArgs) -> Result<(), Failure> {
             lines.push(0);
         } else {
             for part in key.utf8_chunks() {
-                lines.extend(output::escaped(part.valid()).bytes().chain(part.invalid().escape_ascii()));
+                lines.extend(
+                    output::escaped(part.valid())
+                        .bytes()
+                        .chain(part.invalid().escape_ascii()),
+                );
             }
             lines.push(b'\n');
         }

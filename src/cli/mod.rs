@@ -55,7 +55,12 @@ use crate::store::Heap;
 
 /// Exit code for usage errors, including problems with the environment that the user must fix.
 const EXIT_USAGE: u8 = 2;
-const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("BUILD_COMMIT"), ")");
+const VERSION: &str = concat!(
+    env!("CARGO_PKG_VERSION"),
+    " (commit ",
+    env!("BUILD_COMMIT"),
+    ")"
+);
 
 /// A gossip-based peer-to-peer cache. Every node serves HTTP and Redis on a single address.
 #[derive(Debug, Parser)]
@@ -74,10 +79,12 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a node
-    #[command(after_help = "Examples:\n  shoal node --listen 127.0.0.1:8001 --id node1\n  \
+    #[command(
+        after_help = "Examples:\n  shoal node --listen 127.0.0.1:8001 --id node1\n  \
         shoal node --listen 127.0.0.1:8002 --id node2 --join 127.0.0.1:8001\n  \
         shoal node --listen 0.0.0.0:8001 --advertise 10.0.0.5:8001 --join cache.internal:8001 \
-        --cluster-secret-file secret")]
+        --cluster-secret-file secret"
+    )]
     Node(Box<NodeArgs>),
     /// Print the effective node configuration and the source of each setting
     #[command(
@@ -88,11 +95,15 @@ enum Command {
     #[command(after_help = "Examples:\n  shoal demo\n  shoal demo --nodes 5 --port 9001")]
     Demo(demo::DemoArgs),
     /// Print the value of a key
-    #[command(after_help = "Examples:\n  shoal get greeting\n  shoal get 'photos/1 2.png' > 12.png")]
+    #[command(
+        after_help = "Examples:\n  shoal get greeting\n  shoal get 'photos/1 2.png' > 12.png"
+    )]
     Get(get::GetArgs),
     /// Set the value of a key
-    #[command(after_help = "Examples:\n  shoal put greeting hello\n  shoal put greeting hello --ttl 60\n  \
-        shoal put photo --content-type image/png - < photo.png")]
+    #[command(
+        after_help = "Examples:\n  shoal put greeting hello\n  shoal put greeting hello --ttl 60\n  \
+        shoal put photo --content-type image/png - < photo.png"
+    )]
     Put(put::PutArgs),
     /// Delete a key
     #[command(after_help = "Example:\n  shoal delete greeting")]
@@ -105,15 +116,19 @@ enum Command {
     List(list::ListArgs),
     /// Copy keys with their TTLs between shoal, Redis and files
     #[cfg(feature = "copy")]
-    #[command(after_help = "Examples:\n  shoal copy redis://:PASSWORD@old:6379 redis://:KEY@cache:8001\n  \
+    #[command(
+        after_help = "Examples:\n  shoal copy redis://:PASSWORD@old:6379 redis://:KEY@cache:8001\n  \
         shoal copy redis://127.0.0.1:8001 sessions.keys --match 'session:*'\n  \
-        shoal copy sessions.keys rediss://cache:8001 --target-key-file app-key --tls-ca ca.pem")]
+        shoal copy sessions.keys rediss://cache:8001 --target-key-file app-key --tls-ca ca.pem"
+    )]
     Copy(copy::CopyArgs),
     /// Publish a message, and print the number of its receivers
     #[command(after_help = "Example:\n  shoal publish news hello")]
     Publish(pubsub::PublishArgs),
     /// Print the channel and text of each message, one per line; fails if a message may have been lost
-    #[command(after_help = "Examples:\n  shoal subscribe news\n  shoal subscribe --pattern 'changed:*'")]
+    #[command(
+        after_help = "Examples:\n  shoal subscribe news\n  shoal subscribe --pattern 'changed:*'"
+    )]
     Subscribe(pubsub::SubscribeArgs),
     /// Benchmark a cluster's throughput and latency
     #[command(
@@ -136,7 +151,9 @@ enum Command {
     #[command(after_help = "Examples:\n  shoal memory\n  shoal memory session:")]
     Memory(memory::MemoryArgs),
     /// Check a node's liveness or readiness; no API key required
-    #[command(after_help = "Examples:\n  shoal health\n  shoal health --ready --node 127.0.0.1:8002")]
+    #[command(
+        after_help = "Examples:\n  shoal health\n  shoal health --ready --node 127.0.0.1:8002"
+    )]
     Health(health::HealthArgs),
     /// Wait until a node is ready and a given number of nodes are serving
     #[command(after_help = "Example:\n  shoal wait --healthy 3 --timeout 30s")]
@@ -209,7 +226,8 @@ impl From<ClientError> for Failure {
 pub fn main(heap: Option<&'static dyn Heap>) -> ExitCode {
     let command = environment::without_empty(Cli::command());
     let read = Settings::read(&command);
-    let parsed = read.and_then(|settings| Ok((Cli::from_arg_matches(&settings.matches)?.command, settings)));
+    let parsed =
+        read.and_then(|settings| Ok((Cli::from_arg_matches(&settings.matches)?.command, settings)));
     let (parsed, settings) = match parsed {
         Ok(parsed) => parsed,
         Err(message) => return print_clap_message(&message),
@@ -256,7 +274,11 @@ async fn run(command: Command, settings: &Settings) -> ExitCode {
     // commands treat a closed stdout as a failure.
     let is_interactive = matches!(
         command,
-        Command::Demo(_) | Command::List(_) | Command::Nodes(_) | Command::Watch(_) | Command::Subscribe(_)
+        Command::Demo(_)
+            | Command::List(_)
+            | Command::Nodes(_)
+            | Command::Watch(_)
+            | Command::Subscribe(_)
     );
     let result = match command {
         Command::Node(_) => unreachable!("`main` should have handled the `node` command"),

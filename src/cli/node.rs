@@ -22,18 +22,28 @@ use crate::server;
 use crate::store::Heap;
 use crate::telemetry::{self, Logs, Traces};
 
-pub(super) fn run(args: &NodeArgs, settings: Settings, heap: Option<&'static dyn Heap>) -> ExitCode {
+pub(super) fn run(
+    args: &NodeArgs,
+    settings: Settings,
+    heap: Option<&'static dyn Heap>,
+) -> ExitCode {
     // Start the non-blocking logger first, so that writing a log message never blocks the node.
     let logs = match Logs::start() {
         Ok(logs) => logs,
         Err(error) => return super::fail(&runtime::spawn_error_message(&error)),
     };
-    let NodeRuntime { runtime, threads, shortage } =
-        match runtime::for_node(args.threads.map(crate::config::Count::get)) {
-            Ok(started) => started,
-            Err(reason) => return fail(&reason),
-        };
-    let code = runtime.block_on(critical("main", serve(args, settings, &logs, threads, shortage, heap)));
+    let NodeRuntime {
+        runtime,
+        threads,
+        shortage,
+    } = match runtime::for_node(args.threads.map(crate::config::Count::get)) {
+        Ok(started) => started,
+        Err(reason) => return fail(&reason),
+    };
+    let code = runtime.block_on(critical(
+        "main",
+        serve(args, settings, &logs, threads, shortage, heap),
+    ));
     // Exit without waiting for pending DNS lookups.
     runtime.shutdown_background();
     code
@@ -88,15 +98,31 @@ async fn start(
 ) -> Result<(server::Server, MemoryWatch, Option<Traces>), String> {
     let config = Config::try_from(args).map_err(|error| error.to_string())?;
     let security = Security::load(config.security.clone()).map_err(|error| error.to_string())?;
-    let bound = server::bind(&config, threads).await.map_err(|error| error.to_string())?;
+    let bound = server::bind(&config, threads)
+        .await
+        .map_err(|error| error.to_string())?;
     let node_id = config.node_id(bound.address());
-    logs.init(args.log_format, &args.log, &node_id).map_err(|error| error.to_string())?;
-    let traces = args.otlp_endpoint.as_ref().map(|endpoint| Traces::init(endpoint, &node_id)).transpose();
+    logs.init(args.log_format, &args.log, &node_id)
+        .map_err(|error| error.to_string())?;
+    let traces = args
+        .otlp_endpoint
+        .as_ref()
+        .map(|endpoint| Traces::init(endpoint, &node_id))
+        .transpose();
     let traces = traces.map_err(|error| format!("--otlp-endpoint: {error}"))?;
     let open_to = Some(config.security.open_to).filter(|_| !config.listen.ip().is_loopback());
     let (files, entry_memory) = (config.limits.open_files(), config.entry_memory);
-    let memory = MemoryWatch { flags: config.memory_flags, limits: config.memory_limits };
-    let started = server::start(config, Arc::new(security), bound, NodeClock::system(), &mut rand::rng());
+    let memory = MemoryWatch {
+        flags: config.memory_flags,
+        limits: config.memory_limits,
+    };
+    let started = server::start(
+        config,
+        Arc::new(security),
+        bound,
+        NodeClock::system(),
+        &mut rand::rng(),
+    );
     info!(limits = %entry_memory, "memory limits configured");
     raise_file_limit(files);
     if let Some(shortage) = shortage {
@@ -130,7 +156,9 @@ impl MemoryWatch {
     async fn follow(mut self, server: &server::Server) -> Infallible {
         loop {
             sleep(MemoryWatch::POLL_INTERVAL).await;
-            let Some(available) = AvailableMemory::try_read() else { continue };
+            let Some(available) = AvailableMemory::try_read() else {
+                continue;
+            };
             let limits = self.flags.resolve(available);
             if std::mem::replace(&mut self.limits, limits) != limits {
                 let (max_memory, max_body_memory) = (limits.entry_bytes, limits.body_bytes);
@@ -146,9 +174,19 @@ impl MemoryWatch {
 fn raise_file_limit(wanted: usize) {
     let limit = getrlimit(Resource::Nofile);
     // Ignore errors: if the limit is still too low, a warning is logged below.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
+    let _ = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: limit.maximum,
+            maximum: limit.maximum,
+        },
+    );
     if let Some(files) = open_files_max().filter(|files| *files < wanted as u64) {
-        warn!(limit = files, required = wanted, "open file limit is too low for --max-connections");
+        warn!(
+            limit = files,
+            required = wanted,
+            "open file limit is too low for --max-connections"
+        );
     }
 }
 

@@ -8,14 +8,28 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
 }
 
 fn render(cluster: &Cluster) -> String {
-    let header = ["NODE", "ADDRESS", "ZONE", "STATUS", "SLOTS", "RTT", "LAST SEEN"];
+    let header = [
+        "NODE",
+        "ADDRESS",
+        "ZONE",
+        "STATUS",
+        "SLOTS",
+        "RTT",
+        "LAST SEEN",
+    ];
     let table = output::table(header, cluster.cluster_status.nodes.iter().map(row));
-    format!("{table}ring {}, as seen by {}\n", cluster.ring, cluster.current_node)
+    format!(
+        "{table}ring {}, as seen by {}\n",
+        cluster.ring, cluster.current_node
+    )
 }
 
 fn row(member: &Member) -> [String; 7] {
-    let rtt =
-        if member.rtt_us == 0 { "-".into() } else { format!("{:.2} ms", member.rtt_us as f64 / 1000.0) };
+    let rtt = if member.rtt_us == 0 {
+        "-".into()
+    } else {
+        format!("{:.2} ms", member.rtt_us as f64 / 1000.0)
+    };
     let seen = member.last_seen.clone().unwrap_or_else(|| "-".into());
     [
         member.node_id.clone(),

@@ -38,7 +38,11 @@ pub(super) async fn stderr_line(text: &str) -> Result<(), Failure> {
 /// command failed.
 pub(super) async fn print_error(reason: &str) {
     let text = format!("shoal: {reason}\n");
-    let _ = timeout(ERROR_WRITE_TIMEOUT, write_to(&mut tokio::io::stderr(), text.as_bytes())).await;
+    let _ = timeout(
+        ERROR_WRITE_TIMEOUT,
+        write_to(&mut tokio::io::stderr(), text.as_bytes()),
+    )
+    .await;
 }
 
 /// Escapes line breaks and terminal control characters, so that client-supplied text is safe to print on one
@@ -47,25 +51,36 @@ pub(super) fn escaped(text: &str) -> String {
     // Matches the Unicode line and paragraph separators, and the `Bidi_Control` characters that can reorder
     // displayed text.
     let is_separator_or_bidi = |c| matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    text.chars().fold(String::with_capacity(text.len()), |mut line, c| {
-        if c.is_control() || is_separator_or_bidi(c) {
-            line.extend(c.escape_default());
-        } else {
-            line.push(c);
-        }
-        line
-    })
+    text.chars()
+        .fold(String::with_capacity(text.len()), |mut line, c| {
+            if c.is_control() || is_separator_or_bidi(c) {
+                line.extend(c.escape_default());
+            } else {
+                line.push(c);
+            }
+            line
+        })
 }
 
 /// Aligns `rows` below `header`, and [escapes](escaped) their cells.
-pub(super) fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+pub(super) fn table<const N: usize>(
+    header: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
     let rows = rows.map(|row| row.map(|cell| escaped(&cell)));
     let rows = Vec::from_iter([header.map(String::from)].into_iter().chain(rows));
     let widths: [usize; N] = std::array::from_fn(|column| {
-        rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default()
+        rows.iter()
+            .map(|row| row[column].chars().count())
+            .max()
+            .unwrap_or_default()
     });
     let line = |row: &[String; N]| {
-        let cells: Vec<_> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
+        let cells: Vec<_> = row
+            .iter()
+            .zip(widths)
+            .map(|(cell, width)| format!("{cell:width$}"))
+            .collect();
         format!("{}\n", cells.join("  ").trim_end())
     };
     rows.iter().map(line).collect()
@@ -74,7 +89,11 @@ pub(super) fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item 
 /// Formats a size, such as `1.5 MiB`.
 pub(super) fn size(bytes: f64) -> String {
     let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
-    match units.map(|(bits, unit)| (bytes / 2_f64.powi(bits), unit)).iter().find(|(count, _)| *count >= 1.0) {
+    match units
+        .map(|(bits, unit)| (bytes / 2_f64.powi(bits), unit))
+        .iter()
+        .find(|(count, _)| *count >= 1.0)
+    {
         Some((count, unit)) => format!("{count:.1} {unit}"),
         None => format!("{bytes} B"),
     }
@@ -94,13 +113,21 @@ pub(super) fn duration(seconds: f64) -> String {
 
 /// Formats a ratio, such as `25.0 %`. NaN is `-`.
 pub(super) fn percent(ratio: f64) -> String {
-    if ratio.is_finite() { format!("{:.1} %", 100.0 * ratio) } else { "-".into() }
+    if ratio.is_finite() {
+        format!("{:.1} %", 100.0 * ratio)
+    } else {
+        "-".into()
+    }
 }
 
 /// Formats the labels of a command, such as `CLIENT LIST` or `GET (http)`.
 pub(super) fn command(protocol: &str, name: &str) -> String {
     let name = name.to_ascii_uppercase().replace('|', " ");
-    if protocol == "redis" { name } else { format!("{name} ({protocol})") }
+    if protocol == "redis" {
+        name
+    } else {
+        format!("{name} ({protocol})")
+    }
 }
 
 /// Formats a number with its noun, such as `1 key` or `2 keys`.
@@ -129,7 +156,13 @@ mod tests {
     #[test]
     fn control_characters_and_line_breaks_are_escaped() {
         assert_eq!(escaped("user:1 \u{e9} \\n"), "user:1 \u{e9} \\n");
-        assert_eq!(escaped("a\nb\r\u{1b}]0;title\u{7}"), "a\\nb\\r\\u{1b}]0;title\\u{7}");
-        assert_eq!(escaped("\u{9b}1m\u{202e}\u{2028}\u{7f}"), "\\u{9b}1m\\u{202e}\\u{2028}\\u{7f}");
+        assert_eq!(
+            escaped("a\nb\r\u{1b}]0;title\u{7}"),
+            "a\\nb\\r\\u{1b}]0;title\\u{7}"
+        );
+        assert_eq!(
+            escaped("\u{9b}1m\u{202e}\u{2028}\u{7f}"),
+            "\\u{9b}1m\\u{202e}\\u{2028}\\u{7f}"
+        );
     }
 }

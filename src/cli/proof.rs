@@ -28,25 +28,35 @@ pub(super) struct ProofArgs {
     #[arg(long, value_name = "FILE", env = "SHOAL_CLUSTER_SECRET_FILE")]
     cluster_secret_file: Option<PathBuf>,
     /// Cluster name
-    #[arg(long, value_name = "NAME", default_value = "shoal", env = "SHOAL_CLUSTER")]
+    #[arg(
+        long,
+        value_name = "NAME",
+        default_value = "shoal",
+        env = "SHOAL_CLUSTER"
+    )]
     cluster: String,
 }
 
 pub(super) async fn run(args: ProofArgs) -> Result<(), Failure> {
     let usage = |error: &dyn std::fmt::Display| Failure::Usage(error.to_string());
-    let security = SecurityArgs { cluster_secret_file: args.cluster_secret_file, ..SecurityArgs::default() };
+    let security = SecurityArgs {
+        cluster_secret_file: args.cluster_secret_file,
+        ..SecurityArgs::default()
+    };
     let source = security.secret().map_err(|error| usage(&error))?;
     let source = source.ok_or_else(|| {
         Failure::Usage(
-            "a cluster secret is required: set --cluster-secret-file or SHOAL_CLUSTER_SECRET".into(),
+            "a cluster secret is required: set --cluster-secret-file or SHOAL_CLUSTER_SECRET"
+                .into(),
         )
     })?;
     let keyring = security::keyring(&source).map_err(|error| usage(&error))?;
     let body = args.body.as_ref().map(|path| {
-        fs::read(path).map_err(|error| Failure::Usage(format!("cannot read {}: {error}", path.display())))
+        fs::read(path)
+            .map_err(|error| Failure::Usage(format!("cannot read {}: {error}", path.display())))
     });
-    let node =
-        NodeId::parse(&args.to).map_err(|error| Failure::Usage(format!("--to {:?}: {error}", args.to)))?;
+    let node = NodeId::parse(&args.to)
+        .map_err(|error| Failure::Usage(format!("--to {:?}: {error}", args.to)))?;
     let call = SignedRequest {
         cluster: &args.cluster,
         node: &node,
@@ -54,6 +64,11 @@ pub(super) async fn run(args: ProofArgs) -> Result<(), Failure> {
         target: &args.path,
     };
     let now = WallClock::system().now();
-    let signature = call.sign(&keyring, &body.transpose()?.unwrap_or_default(), now, rand::rng().random());
+    let signature = call.sign(
+        &keyring,
+        &body.transpose()?.unwrap_or_default(),
+        now,
+        rand::rng().random(),
+    );
     output::line(&format!("{PROOF_HEADER}: {signature}")).await
 }

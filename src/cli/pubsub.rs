@@ -27,19 +27,26 @@ pub(super) struct SubscribeArgs {
 }
 
 pub(super) async fn publish(args: PublishArgs) -> Result<(), Failure> {
-    let receivers =
-        args.target.cluster()?.publish(&args.channel, put::argument_or_stdin(args.message)?).await?;
+    let receivers = args
+        .target
+        .cluster()?
+        .publish(&args.channel, put::argument_or_stdin(args.message)?)
+        .await?;
     output::line(&receivers.to_string()).await
 }
 
 pub(super) async fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
-    let [channels, patterns] =
-        [&args.channels, &args.patterns].map(|names| Vec::from_iter(names.iter().map(String::as_str)));
-    let mut subscription = args.target.cluster()?.subscribe(&channels, &patterns).await?;
+    let [channels, patterns] = [&args.channels, &args.patterns]
+        .map(|names| Vec::from_iter(names.iter().map(String::as_str)));
+    let mut subscription = args
+        .target
+        .cluster()?
+        .subscribe(&channels, &patterns)
+        .await?;
     loop {
         let message = subscription.next().await?;
-        let [channel, data] =
-            [message.channel, message.data].map(|bytes| output::escaped(&String::from_utf8_lossy(&bytes)));
+        let [channel, data] = [message.channel, message.data]
+            .map(|bytes| output::escaped(&String::from_utf8_lossy(&bytes)));
         output::write(format!("{channel}\t{data}\n")).await?;
     }
 }

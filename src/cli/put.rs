@@ -38,11 +38,18 @@ pub(super) async fn run(args: PutArgs) -> Result<(), Failure> {
         Some(content_type) => (value, content_type.as_str()),
         // Only a JSON body stores a value without a content type.
         None => (
-            json!({"value": BASE64.encode(value), "encoding": "base64"}).to_string().into(),
+            json!({"value": BASE64.encode(value), "encoding": "base64"})
+                .to_string()
+                .into(),
             "application/json",
         ),
     };
-    Ok(args.target.client().await?.put(&args.key, body, content_type, args.ttl).await?)
+    Ok(args
+        .target
+        .client()
+        .await?
+        .put(&args.key, body, content_type, args.ttl)
+        .await?)
 }
 
 /// Returns the bytes of `argument`, or of stdin if it is `-`.

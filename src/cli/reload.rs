@@ -63,17 +63,24 @@ pub(super) async fn reload_loop(
 }
 
 fn reload(server: &Server, logs: &Logs, old: &Settings) -> Result<Settings, String> {
-    let new =
-        Settings::read(&environment::without_empty(Cli::command())).map_err(|error| error.to_string())?;
-    let args = NodeArgs::from_arg_matches(new.subcommand_matches()).map_err(|error| error.to_string())?;
+    let new = Settings::read(&environment::without_empty(Cli::command()))
+        .map_err(|error| error.to_string())?;
+    let args =
+        NodeArgs::from_arg_matches(new.subcommand_matches()).map_err(|error| error.to_string())?;
     server.reload().map_err(|error| error.to_string())?;
     logs.set_filter(&args.log);
     server.set_access_log(args.access_log);
     server.node().set_quorum(args.quorum.get());
-    let need_restart: Vec<_> =
-        old.changed(&new).into_iter().filter(|id| !RELOADABLE.contains(&&**id)).collect();
+    let need_restart: Vec<_> = old
+        .changed(&new)
+        .into_iter()
+        .filter(|id| !RELOADABLE.contains(&&**id))
+        .collect();
     if !need_restart.is_empty() {
-        warn!(settings = need_restart.join(", "), "changed settings require a restart to take effect");
+        warn!(
+            settings = need_restart.join(", "),
+            "changed settings require a restart to take effect"
+        );
     }
     Ok(new)
 }
@@ -87,7 +94,11 @@ type FileState = (u64, u64, u64, (i64, i64));
 
 impl WatchedFiles {
     fn new(paths: impl Iterator<Item = PathBuf>) -> WatchedFiles {
-        WatchedFiles(paths.map(|path| (path.clone(), file_state(&path))).collect())
+        WatchedFiles(
+            paths
+                .map(|path| (path.clone(), file_state(&path)))
+                .collect(),
+        )
     }
 
     /// Waits for a watched file to change, then keeps polling until a poll finds no more changes. The extra
@@ -113,5 +124,10 @@ impl WatchedFiles {
 /// Returns the state of the file at `path`, or `None` if the file does not exist.
 fn file_state(path: &Path) -> Option<FileState> {
     let file = fs::metadata(path).ok()?;
-    Some((file.dev(), file.ino(), file.len(), (file.ctime(), file.ctime_nsec())))
+    Some((
+        file.dev(),
+        file.ino(),
+        file.len(),
+        (file.ctime(), file.ctime_nsec()),
+    ))
 }

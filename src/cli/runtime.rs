@@ -45,14 +45,21 @@ pub(super) fn for_node(workers: Option<usize>) -> Result<NodeRuntime, String> {
     let workers = allowed.saturating_sub(2);
     let shortage = match error {
         Some(error) if workers == 0 => return Err(spawn_error_message(&error)),
-        Some(error) => Some(format!("started only {workers} of {wanted} worker threads: {error}; {HINT}")),
+        Some(error) => Some(format!(
+            "started only {workers} of {wanted} worker threads: {error}; {HINT}"
+        )),
         None => None,
     };
     let mut builder = Builder::new_multi_thread();
     Standby::install(&mut builder, workers);
     let runtime = build(builder)?;
-    let threads = Threads::start(runtime.handle().clone()).map_err(|error| spawn_error_message(&error))?;
-    Ok(NodeRuntime { runtime, threads, shortage })
+    let threads =
+        Threads::start(runtime.handle().clone()).map_err(|error| spawn_error_message(&error))?;
+    Ok(NodeRuntime {
+        runtime,
+        threads,
+        shortage,
+    })
 }
 
 /// Builds the single-threaded runtime used by every command except `node`.
@@ -77,8 +84,11 @@ fn build(mut builder: Builder) -> Result<Runtime, String> {
         log_fatal(&spawn_error_message(&io::ErrorKind::WouldBlock.into()));
         std::process::exit(EXIT_USAGE.into());
     }));
-    let runtime =
-        builder.enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).thread_keep_alive(FOREVER).build();
+    let runtime = builder
+        .enable_all()
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .thread_keep_alive(FOREVER)
+        .build();
     let runtime = runtime.map_err(|error| format!("cannot create the tokio runtime: {error}"))?;
     let started = runtime
         .block_on(async { timeout(START_TIMEOUT, tokio::task::spawn_blocking(|| ())).await })

@@ -19,8 +19,14 @@ impl Samples {
     pub(super) async fn fetch(client: &Client) -> Result<Samples, Failure> {
         let samples = Samples::parse(&client.metrics().await?);
         let responding = samples.values_of("shoal_store_bytes", &[], "node");
-        for member in samples.values_of("shoal_peer_silence_seconds", &[], "member").difference(&responding) {
-            output::stderr_line(&format!("warning: {member} did not respond, and is left out")).await?;
+        for member in samples
+            .values_of("shoal_peer_silence_seconds", &[], "member")
+            .difference(&responding)
+        {
+            output::stderr_line(&format!(
+                "warning: {member} did not respond, and is left out"
+            ))
+            .await?;
         }
         Ok(samples)
     }
@@ -28,17 +34,27 @@ impl Samples {
     /// Parses the Prometheus text format. No label value of shoal has a comma or a quote.
     pub(super) fn parse(text: &str) -> Samples {
         let mut samples = Samples::default();
-        for (name, labels, value) in text.lines().filter(|line| !line.starts_with('#')).filter_map(parse_line)
+        for (name, labels, value) in text
+            .lines()
+            .filter(|line| !line.starts_with('#'))
+            .filter_map(parse_line)
         {
-            samples.0.entry(name.into()).or_default().insert(labels, value);
+            samples
+                .0
+                .entry(name.into())
+                .or_default()
+                .insert(labels, value);
         }
         samples
     }
 
     /// Replaces each counter with its increase since `earlier`. Gauges keep their values.
     pub(super) fn since(mut self, earlier: &Samples) -> Samples {
-        let is_counter =
-            |name: &str| ["_total", "_bucket", "_sum", "_count"].iter().any(|end| name.ends_with(end));
+        let is_counter = |name: &str| {
+            ["_total", "_bucket", "_sum", "_count"]
+                .iter()
+                .any(|end| name.ends_with(end))
+        };
         for (name, series) in self.0.iter_mut().filter(|(name, _)| is_counter(name)) {
             for (labels, value) in series {
                 let before = earlier.0.get(name).and_then(|series| series.get(labels));
@@ -51,12 +67,21 @@ impl Samples {
 
     pub(super) fn sum(&self, name: &str, selector: Selector<'_>) -> f64 {
         // An empty `sum` would be -0.
-        self.select(name, selector).fold(0.0, |sum, (_, value)| sum + value)
+        self.select(name, selector)
+            .fold(0.0, |sum, (_, value)| sum + value)
     }
 
     /// Returns the values that `label` has in the selected time series.
-    pub(super) fn values_of(&self, name: &str, selector: Selector<'_>, label: &str) -> BTreeSet<&str> {
-        self.select(name, selector).filter_map(|(labels, _)| labels.get(label)).map(String::as_str).collect()
+    pub(super) fn values_of(
+        &self,
+        name: &str,
+        selector: Selector<'_>,
+        label: &str,
+    ) -> BTreeSet<&str> {
+        self.select(name, selector)
+            .filter_map(|(labels, _)| labels.get(label))
+            .map(String::as_str)
+            .collect()
     }
 
     /// The number of commands that clients have sent.
@@ -73,10 +98,17 @@ impl Samples {
     /// The 99th percentile of the commands' latency, in seconds. NaN if there was none.
     pub(super) fn p99(&self, selector: Selector<'_>) -> f64 {
         let name = "shoal_command_duration_seconds_bucket";
-        let bucket =
-            |bound: &str| Some((bound.parse().ok()?, self.sum(name, &[selector, &[("le", bound)]].concat())));
-        let mut histogram: Vec<(f64, f64)> =
-            self.values_of(name, selector, "le").into_iter().filter_map(bucket).collect();
+        let bucket = |bound: &str| {
+            Some((
+                bound.parse().ok()?,
+                self.sum(name, &[selector, &[("le", bound)]].concat()),
+            ))
+        };
+        let mut histogram: Vec<(f64, f64)> = self
+            .values_of(name, selector, "le")
+            .into_iter()
+            .filter_map(bucket)
+            .collect();
         histogram.sort_by(|left, right| left.0.total_cmp(&right.0));
         quantile(&histogram, 0.99).unwrap_or(f64::NAN)
     }
@@ -86,9 +118,15 @@ impl Samples {
         name: &str,
         selector: Selector<'_>,
     ) -> impl Iterator<Item = (&'a Labels, &'a f64)> {
-        self.0.get(name).into_iter().flatten().filter(move |(labels, _)| {
-            selector.iter().all(|(label, value)| labels.get(*label).is_some_and(|own| own == value))
-        })
+        self.0
+            .get(name)
+            .into_iter()
+            .flatten()
+            .filter(move |(labels, _)| {
+                selector
+                    .iter()
+                    .all(|(label, value)| labels.get(*label).is_some_and(|own| own == value))
+            })
     }
 }
 
@@ -96,7 +134,9 @@ fn parse_line(line: &str) -> Option<(&str, Labels, f64)> {
     let (name, rest) = line.split_once('{')?;
     let (labels, value) = rest.rsplit_once("} ")?;
     let pairs = labels.split(',').filter_map(|pair| pair.split_once('='));
-    let labels = pairs.map(|(label, value)| (label.into(), value.trim_matches('"').into())).collect();
+    let labels = pairs
+        .map(|(label, value)| (label.into(), value.trim_matches('"').into()))
+        .collect();
     Some((name, labels, value.parse().ok()?))
 }
 
@@ -112,7 +152,10 @@ mod tests {
             ))
         };
         let change = samples([15, 2, 7]).since(&samples([10, 90, 3]));
-        assert_eq!(["a", "b"].map(|node| change.sum("x_total", &[("node", node)])), [5.0, 2.0]);
+        assert_eq!(
+            ["a", "b"].map(|node| change.sum("x_total", &[("node", node)])),
+            [5.0, 2.0]
+        );
         assert_eq!(change.sum("y", &[]), 7.0);
     }
 }

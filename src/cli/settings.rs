@@ -43,40 +43,61 @@ impl Settings {
             let path = |flag| given.try_get_one::<PathBuf>(flag).ok().flatten();
             Some((name, given, FILE_FLAGS.into_iter().find_map(path)?.clone()))
         });
-        let Some((name, given, path)) = named else { return Ok(Settings { matches, file: None }) };
-        let invalid =
-            |reason: String| Error::raw(ErrorKind::ValueValidation, format!("{reason}\n")).with_cmd(command);
+        let Some((name, given, path)) = named else {
+            return Ok(Settings {
+                matches,
+                file: None,
+            });
+        };
+        let invalid = |reason: String| {
+            Error::raw(ErrorKind::ValueValidation, format!("{reason}\n")).with_cmd(command)
+        };
         // `read_public_file` also checks the file's permissions. The check is needed because anyone who can
         // modify the configuration file could make the node load a different secret.
         let text = security::read_public_file(&path).map_err(|error| invalid(error.to_string()))?;
-        let flags = command.find_subcommand(name).into_iter().flat_map(Command::get_arguments);
+        let flags = command
+            .find_subcommand(name)
+            .into_iter()
+            .flat_map(Command::get_arguments);
         let flags = flags.filter(|flag| !FILE_FLAGS.contains(&flag.get_id().as_str()));
-        let flags = flags.filter_map(|flag| Some((flag.get_long()?, flag))).collect();
-        let found =
-            parse(&text, &flags).map_err(|reason| invalid(format!("{}: {reason}", path.display())))?;
+        let flags = flags
+            .filter_map(|flag| Some((flag.get_long()?, flag)))
+            .collect();
+        let found = parse(&text, &flags)
+            .map_err(|reason| invalid(format!("{}: {reason}", path.display())))?;
         let mut from_file = BTreeSet::new();
         for (flag, args) in found {
             let id = flag.get_id().as_str();
-            let is_given =
-                matches!(given.value_source(id), Some(ValueSource::CommandLine | ValueSource::EnvVariable));
+            let is_given = matches!(
+                given.value_source(id),
+                Some(ValueSource::CommandLine | ValueSource::EnvVariable)
+            );
             if !is_given {
                 from_file.insert(id.to_string());
                 arguments.extend(args);
             }
         }
         let matches = command.clone().try_get_matches_from(&arguments)?;
-        Ok(Settings { matches, file: Some((path, from_file)) })
+        Ok(Settings {
+            matches,
+            file: Some((path, from_file)),
+        })
     }
 
     /// The parsed arguments of the subcommand.
     pub(super) fn subcommand_matches(&self) -> &ArgMatches {
-        self.matches.subcommand().map_or(&self.matches, |(_, matches)| matches)
+        self.matches
+            .subcommand()
+            .map_or(&self.matches, |(_, matches)| matches)
     }
 
     /// The raw, unparsed values of a subcommand flag.
     pub(super) fn values(&self, id: &str) -> Vec<String> {
         let raw = self.subcommand_matches().try_get_raw(id).ok().flatten();
-        raw.into_iter().flatten().map(|value| value.to_string_lossy().into_owned()).collect()
+        raw.into_iter()
+            .flatten()
+            .map(|value| value.to_string_lossy().into_owned())
+            .collect()
     }
 
     /// Returns the path of the configuration file, if any.
@@ -98,7 +119,11 @@ impl Settings {
     /// configuration file or the default), or `None` if the flag has no value.
     pub(super) fn source(&self, flag: &Arg) -> Option<String> {
         let id = flag.get_id().as_str();
-        if let Some((path, _)) = self.file.as_ref().filter(|(_, from_file)| from_file.contains(id)) {
+        if let Some((path, _)) = self
+            .file
+            .as_ref()
+            .filter(|(_, from_file)| from_file.contains(id))
+        {
             return Some(path.display().to_string());
         }
         match self.subcommand_matches().value_source(id)? {
@@ -114,11 +139,15 @@ type Flags<'a> = BTreeMap<&'a str, &'a Arg>;
 /// Parses a configuration file. Returns each flag that the file sets, together with the equivalent
 /// command-line arguments.
 fn parse<'a>(text: &str, flags: &Flags<'a>) -> Result<Vec<(&'a Arg, Vec<OsString>)>, String> {
-    let table: Table = text.parse().map_err(|error: toml::de::Error| error.to_string())?;
+    let table: Table = text
+        .parse()
+        .map_err(|error: toml::de::Error| error.to_string())?;
     let entries = table.into_iter().map(|(key, value)| {
         let flag = *flags.get(&*key).ok_or_else(|| {
             let nearest = nearest(&key, flags.keys().copied());
-            format!("unknown key {key:?}; did you mean {nearest}? Run `shoal config` to list all keys")
+            format!(
+                "unknown key {key:?}; did you mean {nearest}? Run `shoal config` to list all keys"
+            )
         })?;
         let args = to_args(&key, flag, value)?;
         check(flag, &args)?;
@@ -149,7 +178,9 @@ fn to_args(key: &str, flag: &Arg, value: Value) -> Result<Vec<OsString>, String>
 /// Validates one setting from the configuration file. After the setting is merged into the command line, an
 /// error can no longer be traced to the file.
 fn check(flag: &Arg, args: &[OsString]) -> Result<(), String> {
-    let single_flag = Command::new("shoal").no_binary_name(true).arg(flag.clone().env(None::<&str>));
+    let single_flag = Command::new("shoal")
+        .no_binary_name(true)
+        .arg(flag.clone().env(None::<&str>));
     let parsed = single_flag.try_get_matches_from(args);
     parsed.map(drop).map_err(|error| {
         let text = error.to_string();
@@ -183,23 +214,36 @@ mod tests {
 
     #[test]
     fn file_supplies_settings_not_set_by_flags_or_variables() {
-        let text = "copies = 3\nmax-memory = \"1GiB\"\njoin = [\"a:1\", \"b:2\"]\naccess-log = true\n";
+        let text =
+            "copies = 3\nmax-memory = \"1GiB\"\njoin = [\"a:1\", \"b:2\"]\naccess-log = true\n";
         let settings = parse(text, &["--copies", "1"]).unwrap();
         assert_eq!(settings.values("copies"), ["1"]);
         assert_eq!(settings.values("max_memory"), ["1GiB"]);
         assert_eq!(settings.values("join"), ["a:1", "b:2"]);
         assert_eq!(settings.values("access_log"), ["true"]);
         let (_, from_file) = settings.file.unwrap();
-        assert_eq!(from_file.into_iter().collect::<Vec<_>>(), ["access_log", "join", "max_memory"]);
+        assert_eq!(
+            from_file.into_iter().collect::<Vec<_>>(),
+            ["access_log", "join", "max_memory"]
+        );
     }
 
     #[test]
     fn file_error_names_the_file_key_and_accepted_values() {
         for (text, expected) in [
-            ("max-memry = 1", "unknown key \"max-memry\"; did you mean max-memory?"),
+            (
+                "max-memry = 1",
+                "unknown key \"max-memry\"; did you mean max-memory?",
+            ),
             ("config = \"other\"", "unknown key \"config\""),
-            ("copies = 9", "invalid value '9' for '--copies <N>': must be an integer from 1 to 8"),
-            ("detection = \"psychic\"", "possible values: lan, fast, relaxed"),
+            (
+                "copies = 9",
+                "invalid value '9' for '--copies <N>': must be an integer from 1 to 8",
+            ),
+            (
+                "detection = \"psychic\"",
+                "possible values: lan, fast, relaxed",
+            ),
             ("copies = [1, 2]", "copies must be a string or an integer"),
             ("access-log = \"on\"", "access-log must be true or false"),
             ("copies = ", "line 1"),

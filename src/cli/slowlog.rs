@@ -24,16 +24,24 @@ pub(super) async fn run(args: &SlowlogArgs) -> Result<(), Failure> {
     if commands.is_empty() {
         return output::line("no command has taken as long as --slow-log-threshold").await;
     }
-    let header = ["DURATION", "COMMAND", "CLIENT", "API KEY", "NODE", "TIME", "KEY"];
+    let header = [
+        "DURATION", "COMMAND", "CLIENT", "API KEY", "NODE", "TIME", "KEY",
+    ];
     output::write(output::table(header, commands.into_iter().map(row))).await
 }
 
 fn row(slow: SlowCommand) -> [String; 7] {
-    let calls = if slow.calls > 1 { format!(" ({} calls)", slow.calls) } else { String::new() };
+    let calls = if slow.calls > 1 {
+        format!(" ({} calls)", slow.calls)
+    } else {
+        String::new()
+    };
     [
         output::duration(slow.duration_us as f64 / 1e6),
         output::command(&slow.protocol, &slow.command) + &calls,
-        format!("{} {}", slow.client, slow.client_name).trim_end().into(),
+        format!("{} {}", slow.client, slow.client_name)
+            .trim_end()
+            .into(),
         slow.api_key.unwrap_or_else(|| "-".into()),
         slow.node_id,
         slow.time,

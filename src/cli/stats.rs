@@ -38,14 +38,36 @@ fn nodes(samples: &Samples) -> String {
             node.into(),
             samples.requests(selector).to_string(),
             percent(samples.hit_ratio(selector)),
-            format!("{} of {}", size(sum("shoal_store_bytes")), size(sum("shoal_store_max_bytes"))),
+            format!(
+                "{} of {}",
+                size(sum("shoal_store_bytes")),
+                size(sum("shoal_store_max_bytes"))
+            ),
             sum("shoal_expirations_total").to_string(),
             evictions.to_string(),
-            if evictions > 0.0 { duration(sum("shoal_evicted_age_seconds")) } else { "-".into() },
+            if evictions > 0.0 {
+                duration(sum("shoal_evicted_age_seconds"))
+            } else {
+                "-".into()
+            },
         ]
     };
-    let header = ["NODE", "REQUESTS", "HIT RATIO", "MEMORY", "EXPIRED", "EVICTED", "EVICTED AGE"];
-    table(header, samples.values_of("shoal_store_bytes", &[], "node").into_iter().map(row))
+    let header = [
+        "NODE",
+        "REQUESTS",
+        "HIT RATIO",
+        "MEMORY",
+        "EXPIRED",
+        "EVICTED",
+        "EVICTED AGE",
+    ];
+    table(
+        header,
+        samples
+            .values_of("shoal_store_bytes", &[], "node")
+            .into_iter()
+            .map(row),
+    )
 }
 
 /// Lists the commands by their total time.
@@ -54,21 +76,38 @@ fn commands(samples: &Samples) -> String {
     for protocol in samples.values_of(CALLS, &[], "protocol") {
         for command in samples.values_of(CALLS, &[("protocol", protocol)], "command") {
             let selector = &[("protocol", protocol), ("command", command)];
-            let [calls, errors, time] =
-                [CALLS, "shoal_command_errors_total", "shoal_command_duration_seconds_sum"]
-                    .map(|name| samples.sum(name, selector));
+            let [calls, errors, time] = [
+                CALLS,
+                "shoal_command_errors_total",
+                "shoal_command_duration_seconds_sum",
+            ]
+            .map(|name| samples.sum(name, selector));
             let cells = [
                 output::command(protocol, command),
                 calls.to_string(),
                 errors.to_string(),
                 percent(samples.hit_ratio(selector)),
                 duration(samples.p99(selector)),
-                if time > 0.0 { duration(time) } else { "-".into() },
+                if time > 0.0 {
+                    duration(time)
+                } else {
+                    "-".into()
+                },
             ];
             rows.extend((calls + errors > 0.0).then_some((time, cells)));
         }
     }
-    table(["COMMAND", "CALLS", "ERRORS", "HIT RATIO", "P99", "TOTAL TIME"], descending(rows))
+    table(
+        [
+            "COMMAND",
+            "CALLS",
+            "ERRORS",
+            "HIT RATIO",
+            "P99",
+            "TOTAL TIME",
+        ],
+        descending(rows),
+    )
 }
 
 fn api_keys(samples: &Samples) -> String {
@@ -78,7 +117,10 @@ fn api_keys(samples: &Samples) -> String {
         (requests > 0.0).then(|| (requests, [name.into(), requests.to_string()]))
     };
     let names = samples.values_of("shoal_api_key_requests_total", &[], "api_key");
-    table(["API KEY", "REQUESTS"], descending(names.into_iter().filter_map(row).collect()))
+    table(
+        ["API KEY", "REQUESTS"],
+        descending(names.into_iter().filter_map(row).collect()),
+    )
 }
 
 fn descending<T>(mut rows: Vec<(f64, T)>) -> impl Iterator<Item = T> {

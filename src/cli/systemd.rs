@@ -14,7 +14,9 @@ use crate::node::Node;
 pub(super) async fn notify_loop(node: &Node) -> Infallible {
     node.lifecycle().joined().await;
     notify(&[NotifyState::Ready]);
-    let Some(watchdog_timeout) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
+    let Some(watchdog_timeout) = sd_notify::watchdog_enabled() else {
+        return std::future::pending().await;
+    };
     loop {
         node.ping_components().await;
         notify(&[NotifyState::Watchdog]);

@@ -39,10 +39,20 @@ pub(super) struct Target {
     #[arg(long, value_name = "FILE", env = "SHOAL_TLS_CERT", requires_all = ["tls_ca", "tls_key"])]
     tls_cert: Option<PathBuf>,
     /// Private key for --tls-cert, in PEM format
-    #[arg(long, value_name = "FILE", env = "SHOAL_TLS_KEY", requires = "tls_cert")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "SHOAL_TLS_KEY",
+        requires = "tls_cert"
+    )]
     tls_key: Option<PathBuf>,
     /// Server name to expect in the node's certificate [default: the host in --node]
-    #[arg(long, value_name = "NAME", env = "SHOAL_TLS_SERVER_NAME", requires = "tls_ca")]
+    #[arg(
+        long,
+        value_name = "NAME",
+        env = "SHOAL_TLS_SERVER_NAME",
+        requires = "tls_ca"
+    )]
     #[arg(value_parser = server_name)]
     tls_server_name: Option<ServerName<'static>>,
 }
@@ -55,13 +65,22 @@ impl Target {
         let (addresses, access) = (self.addresses()?, self.access()?);
         let mut responding = None;
         for address in addresses.iter().filter(|_| addresses.len() > 1) {
-            match NodeClient::new(address, &access).with_timeout(ATTEMPT_TIMEOUT).health().await {
-                Ok(health) if health.status == "healthy" => return Ok(NodeClient::new(address, &access)),
+            match NodeClient::new(address, &access)
+                .with_timeout(ATTEMPT_TIMEOUT)
+                .health()
+                .await
+            {
+                Ok(health) if health.status == "healthy" => {
+                    return Ok(NodeClient::new(address, &access));
+                }
                 Ok(_) => responding = responding.or(Some(address)),
                 Err(_) => {}
             }
         }
-        Ok(NodeClient::new(responding.unwrap_or(&addresses[0]), &access))
+        Ok(NodeClient::new(
+            responding.unwrap_or(&addresses[0]),
+            &access,
+        ))
     }
 
     /// Returns a client for the specified node. Fails if several nodes are specified, because a command that
@@ -84,12 +103,19 @@ impl Target {
     /// Like [`Self::cluster`], but for high request rates. The returned client does not encrypt the API key,
     /// because nodes rate-limit requests that carry an encrypted key.
     pub(super) fn high_rate_cluster(&self) -> Result<Client, Failure> {
-        self.cluster_with(Access { encrypts_key: false, ..self.access()? })
+        self.cluster_with(Access {
+            encrypts_key: false,
+            ..self.access()?
+        })
     }
 
     fn cluster_with(&self, access: Access) -> Result<Client, Failure> {
         let addresses = self.addresses()?;
-        Ok(Client::with_config(ClientConfig { addresses, access, ..ClientConfig::default() }))
+        Ok(Client::with_config(ClientConfig {
+            addresses,
+            access,
+            ..ClientConfig::default()
+        }))
     }
 
     /// Returns the node addresses; the list is never empty. Without `--node`, uses the address in
@@ -99,12 +125,14 @@ impl Target {
         if let Some(List(nodes)) = &self.node {
             let addresses: Vec<String> = nodes.iter().map(|node| node.as_str().into()).collect();
             let none = || Failure::Usage("--node requires at least one host:port".into());
-            return Some(addresses).filter(|addresses| !addresses.is_empty()).ok_or_else(none);
+            return Some(addresses)
+                .filter(|addresses| !addresses.is_empty())
+                .ok_or_else(none);
         }
         let listen = match std::env::var(LISTEN_VARIABLE) {
-            Ok(listen) if !listen.is_empty() => {
-                listen.parse().map_err(|error| Failure::Usage(format!("{LISTEN_VARIABLE}: {error}")))?
-            }
+            Ok(listen) if !listen.is_empty() => listen
+                .parse()
+                .map_err(|error| Failure::Usage(format!("{LISTEN_VARIABLE}: {error}")))?,
             _ => Listen::default(),
         };
         Ok(vec![listen.local_address().as_str().into()])
@@ -115,7 +143,8 @@ impl Target {
         check_is_path("--key-file", self.key_file.as_ref())
             .map_err(|error| Failure::Usage(error.to_string()))?;
         let package_key = || {
-            Some(Path::new(PACKAGE_ADMIN_KEY)).filter(|path| self.node.is_none() && File::open(path).is_ok())
+            Some(Path::new(PACKAGE_ADMIN_KEY))
+                .filter(|path| self.node.is_none() && File::open(path).is_ok())
         };
         let api_key = self
             .key_file
@@ -125,7 +154,11 @@ impl Target {
             .transpose()
             .map_err(usage)?;
         let tls = self.tls_ca.as_deref().map(|ca| self.tls(ca)).transpose();
-        Ok(Access { encrypts_key: true, api_key, tls: tls.map_err(usage)? })
+        Ok(Access {
+            encrypts_key: true,
+            api_key,
+            tls: tls.map_err(usage)?,
+        })
     }
 
     fn tls(&self, ca: &Path) -> Result<ClientTls, FileError> {
@@ -138,10 +171,16 @@ impl Target {
 }
 
 /// Reads the CA certificates, and the client certificate and private key in `identity`.
-pub(super) fn read_tls(ca: &Path, identity: Option<(&Path, &Path)>) -> Result<ClientTls, FileError> {
+pub(super) fn read_tls(
+    ca: &Path,
+    identity: Option<(&Path, &Path)>,
+) -> Result<ClientTls, FileError> {
     let ca_pem = security::read_public_file(ca)?;
     let read = |(cert, key)| {
-        Ok::<_, FileError>((security::read_public_file(cert)?, security::read_private_file(key)?))
+        Ok::<_, FileError>((
+            security::read_public_file(cert)?,
+            security::read_private_file(key)?,
+        ))
     };
     let pems = identity.map(read).transpose()?;
     let tls = ClientTls::from_pem(&ca_pem, pems.as_ref().map(|(cert, key)| (&**cert, &**key)));

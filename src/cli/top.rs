@@ -45,8 +45,10 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
     view.refresh(&client, REFRESH_INTERVAL).await?;
     let mut terminal = ratatui::try_init()
         .map_err(|error| Failure::Refused(format!("cannot initialize the terminal: {error}")))?;
-    let result =
-        event_loop(&client, &mut view, |view| terminal.draw(|frame| draw(view, frame)).map(drop)).await;
+    let result = event_loop(&client, &mut view, |view| {
+        terminal.draw(|frame| draw(view, frame)).map(drop)
+    })
+    .await;
     ratatui::restore();
     result.map_err(|error| Failure::Refused(format!("terminal error: {error}")))
 }
@@ -95,7 +97,10 @@ fn quit_key() -> mpsc::Receiver<()> {
     let (pressed, keys) = mpsc::channel(1);
     std::thread::spawn(move || {
         while let Ok(event) = event::read() {
-            let Some(key) = event.as_key_event().filter(|key| key.kind == KeyEventKind::Press) else {
+            let Some(key) = event
+                .as_key_event()
+                .filter(|key| key.kind == KeyEventKind::Press)
+            else {
                 continue;
             };
             let is_interrupt =
@@ -111,12 +116,17 @@ fn quit_key() -> mpsc::Receiver<()> {
 
 impl View {
     async fn refresh(&mut self, client: &Client, elapsed: Duration) -> Result<(), ClientError> {
-        let (cluster, metrics, hot_keys) =
-            tokio::join!(client.cluster(), client.metrics(), client.hot_keys(HOT_KEYS));
+        let (cluster, metrics, hot_keys) = tokio::join!(
+            client.cluster(),
+            client.metrics(),
+            client.hot_keys(HOT_KEYS)
+        );
         self.cluster = Some(cluster?);
         self.hot_keys = hot_keys?;
         let totals = Samples::parse(&metrics?);
-        self.change = totals.clone().since(self.totals.as_ref().unwrap_or(&totals));
+        self.change = totals
+            .clone()
+            .since(self.totals.as_ref().unwrap_or(&totals));
         self.totals = Some(totals);
         self.elapsed = elapsed;
         Ok(())
@@ -134,12 +144,24 @@ impl View {
 fn draw(view: &View, frame: &mut Frame<'_>) {
     let Some(cluster) = &view.cluster else { return };
     let status = &cluster.cluster_status;
-    let members = u16::try_from(status.nodes.len()).unwrap_or(u16::MAX).saturating_add(2);
-    let [head, table, below] =
-        Layout::vertical([Constraint::Length(1), Constraint::Max(members.min(16)), Constraint::Fill(1)])
-            .areas(frame.area());
-    let health = format!("healthy nodes: {} of {}", status.healthy_nodes, status.total_nodes);
-    let color = if status.healthy_nodes == status.total_nodes { Color::Green } else { Color::Red };
+    let members = u16::try_from(status.nodes.len())
+        .unwrap_or(u16::MAX)
+        .saturating_add(2);
+    let [head, table, below] = Layout::vertical([
+        Constraint::Length(1),
+        Constraint::Max(members.min(16)),
+        Constraint::Fill(1),
+    ])
+    .areas(frame.area());
+    let health = format!(
+        "healthy nodes: {} of {}",
+        status.healthy_nodes, status.total_nodes
+    );
+    let color = if status.healthy_nodes == status.total_nodes {
+        Color::Green
+    } else {
+        Color::Red
+    };
     let text = match &view.error {
         Some(error) => Line::from(format!("shoal  {error}")).red(),
         None => Line::from(vec![
@@ -149,19 +171,43 @@ fn draw(view: &View, frame: &mut Frame<'_>) {
         ]),
     };
     frame.render_widget(text, head);
-    let id_width = status.nodes.iter().map(|member| member.node_id.len()).fold("NODE".len(), usize::max);
+    let id_width = status
+        .nodes
+        .iter()
+        .map(|member| member.node_id.len())
+        .fold("NODE".len(), usize::max);
     let others = [8, 8, 17, 6, 7, 7, 7].map(Constraint::Length);
     let widths = [Constraint::Max(id_width as u16)].into_iter().chain(others);
-    let names = ["NODE", "STATUS", "ENTRIES", "MEMORY", "REQ/S", "HITS", "P99", "EVICT/S"];
+    let names = [
+        "NODE", "STATUS", "ENTRIES", "MEMORY", "REQ/S", "HITS", "P99", "EVICT/S",
+    ];
     let rows = status.nodes.iter().map(|member| row(member, view));
-    frame.render_widget(Table::new(rows, widths).header(Row::new(names).bold()), table);
-    let [events, keys] = Layout::horizontal([Constraint::Fill(3), Constraint::Fill(2)]).areas(below);
+    frame.render_widget(
+        Table::new(rows, widths).header(Row::new(names).bold()),
+        table,
+    );
+    let [events, keys] =
+        Layout::horizontal([Constraint::Fill(3), Constraint::Fill(2)]).areas(below);
     let titled = |title: &'static str| Block::new().borders(Borders::TOP).title(title);
-    let lines: Vec<Line<'_>> = view.events.iter().map(|event| event.as_str().into()).collect();
-    frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }).block(titled("Events ")), events);
-    let hot = view.hot_keys.iter().map(|key| Line::from(format!("{:>8.1}  {}", key.rate, key.key)));
-    frame
-        .render_widget(Paragraph::new(hot.collect::<Vec<_>>()).block(titled("Hot keys (requests/s) ")), keys);
+    let lines: Vec<Line<'_>> = view
+        .events
+        .iter()
+        .map(|event| event.as_str().into())
+        .collect();
+    frame.render_widget(
+        Paragraph::new(lines)
+            .wrap(Wrap { trim: false })
+            .block(titled("Events ")),
+        events,
+    );
+    let hot = view
+        .hot_keys
+        .iter()
+        .map(|key| Line::from(format!("{:>8.1}  {}", key.rate, key.key)));
+    frame.render_widget(
+        Paragraph::new(hot.collect::<Vec<_>>()).block(titled("Hot keys (requests/s) ")),
+        keys,
+    );
 }
 
 fn row<'a>(member: &'a Member, view: &View) -> Row<'a> {
@@ -177,7 +223,11 @@ fn row<'a>(member: &'a Member, view: &View) -> Row<'a> {
     let limit = sum("shoal_store_max_bytes");
     let cells = [
         sum("shoal_store_entries").to_string(),
-        format!("{:.0}% of {}", 100.0 * sum("shoal_store_bytes") / limit, output::size(limit)),
+        format!(
+            "{:.0}% of {}",
+            100.0 * sum("shoal_store_bytes") / limit,
+            output::size(limit)
+        ),
         rate(view.change.requests(selector)),
         output::percent(view.change.hit_ratio(selector)),
         output::duration(view.change.p99(selector)),
@@ -185,7 +235,12 @@ fn row<'a>(member: &'a Member, view: &View) -> Row<'a> {
     ];
     // A member that has not responded has no metrics.
     let cells = cells.map(|cell| if limit > 0.0 { cell } else { "-".into() });
-    Row::new([member.node_id.clone(), status.into()].into_iter().chain(cells)).style(Style::new().fg(color))
+    Row::new(
+        [member.node_id.clone(), status.into()]
+            .into_iter()
+            .chain(cells),
+    )
+    .style(Style::new().fg(color))
 }
 
 #[cfg(test)]
@@ -217,7 +272,12 @@ shoal_evictions_total{node="n1"} 6"#;
             change: Samples::parse(metrics),
             elapsed: Duration::from_secs(2),
             events: vec!["12:00:00.000  n2 (127.0.0.1:8002) is dead".into()],
-            hot_keys: vec![HotKey { key: "user:7".into(), rate: 12.5, bytes: 3, node_id: "n1".into() }],
+            hot_keys: vec![HotKey {
+                key: "user:7".into(),
+                rate: 12.5,
+                bytes: 3,
+                node_id: "n1".into(),
+            }],
             error: None,
         };
         let mut terminal = Terminal::new(TestBackend::new(80, 24)).unwrap();

@@ -48,7 +48,10 @@ pub(super) async fn run(args: &WaitArgs) -> Result<(), Failure> {
 ///
 /// - The node is ready.
 /// - At least `wanted` members are serving and agree with the node on the ring.
-async fn unmet_condition(client: &NodeClient, wanted: usize) -> Result<Option<String>, ClientError> {
+async fn unmet_condition(
+    client: &NodeClient,
+    wanted: usize,
+) -> Result<Option<String>, ClientError> {
     let reasons = client.why_not_ready().await?;
     if !reasons.is_empty() {
         return Ok(Some(format!("not ready: {}", reasons.join("; "))));
@@ -60,6 +63,14 @@ async fn unmet_condition(client: &NodeClient, wanted: usize) -> Result<Option<St
             && member.ring.as_ref() == Some(&cluster.ring)
             && member.slots > 0
     };
-    let serving = cluster.cluster_status.nodes.iter().filter(is_serving).count();
-    Ok((serving < wanted).then(|| format!("{serving} of {wanted} members are healthy and serving")))
+    let serving = cluster
+        .cluster_status
+        .nodes
+        .iter()
+        .filter(is_serving)
+        .count();
+    Ok(
+        (serving < wanted)
+            .then(|| format!("{serving} of {wanted} members are healthy and serving")),
+    )
 }

@@ -69,8 +69,9 @@ async fn reconnect(known: &mut KnownNodes, access: &Access) -> Result<EventStrea
             Err(error) => last_error = Some(error),
         }
     }
-    Err(last_error
-        .unwrap_or_else(|| ClientError::Protocol("cannot reconnect: no known node addresses".into())))
+    Err(last_error.unwrap_or_else(|| {
+        ClientError::Protocol("cannot reconnect: no known node addresses".into())
+    }))
 }
 
 async fn print_status(message: &str) -> Result<(), Failure> {
@@ -86,14 +87,20 @@ struct KnownNodes {
 
 impl KnownNodes {
     fn new(address: &str) -> KnownNodes {
-        KnownNodes { current: address.to_string(), addresses: BTreeMap::new() }
+        KnownNodes {
+            current: address.to_string(),
+            addresses: BTreeMap::new(),
+        }
     }
 
     fn update(&mut self, event: &Event) {
-        let members = event.data["members"].as_array().map_or(&[][..], Vec::as_slice);
+        let members = event.data["members"]
+            .as_array()
+            .map_or(&[][..], Vec::as_slice);
         let is_gone = ["member_down", "member_left"].contains(&event.kind.as_str());
         for member in members.iter().chain([&event.data]) {
-            let (Some(node_id), Some(address)) = (member["node_id"].as_str(), member["address"].as_str())
+            let (Some(node_id), Some(address)) =
+                (member["node_id"].as_str(), member["address"].as_str())
             else {
                 continue;
             };
@@ -102,13 +109,18 @@ impl KnownNodes {
             if is_gone || member["status"] == "unhealthy" {
                 self.addresses.remove(node_id);
             } else {
-                self.addresses.insert(node_id.to_string(), address.to_string());
+                self.addresses
+                    .insert(node_id.to_string(), address.to_string());
             }
         }
     }
 
     fn candidates(&self) -> Vec<String> {
-        let others = self.addresses.values().filter(|address| **address != self.current).cloned();
+        let others = self
+            .addresses
+            .values()
+            .filter(|address| **address != self.current)
+            .cloned();
         others.chain([self.current.clone()]).collect()
     }
 }
@@ -120,7 +132,12 @@ pub(super) fn render(event: &Event, zone: &TimeZone) -> Vec<String> {
     let member = || format!("{} ({})", text(data, "node_id"), text(data, "address"));
     // Older releases omit `node_id` from `sync_started` and `sync_done` events.
     let reporter = || data["node_id"].as_str().unwrap_or("the node");
-    let detail = || data["detail"].as_str().map(|detail| format!(", {detail}")).unwrap_or_default();
+    let detail = || {
+        data["detail"]
+            .as_str()
+            .map(|detail| format!(", {detail}"))
+            .unwrap_or_default()
+    };
     let protocol = || text(data, "protocol").to_ascii_uppercase();
     let line = match event.kind.as_str() {
         "snapshot" => return snapshot(data, &time),
@@ -138,7 +155,8 @@ pub(super) fn render(event: &Event, zone: &TimeZone) -> Vec<String> {
         ),
         "sync_started" => format!("{} started a sync", reporter()),
         "sync_done" => {
-            let [keys, bytes, ms] = ["keys", "bytes", "duration_ms"].map(|field| data[field].as_u64());
+            let [keys, bytes, ms] =
+                ["keys", "bytes", "duration_ms"].map(|field| data[field].as_u64());
             match keys {
                 Some(0) => format!("{} finished a sync; no keys were missing", reporter()),
                 _ => format!(
@@ -184,12 +202,18 @@ fn number(number: Option<u64>) -> String {
 }
 
 fn count(amount: Option<u64>, noun: &str) -> String {
-    amount.map_or_else(|| format!("? {noun}s"), |amount| output::count(amount, noun))
+    amount.map_or_else(
+        || format!("? {noun}s"),
+        |amount| output::count(amount, noun),
+    )
 }
 
 fn local_time(rfc3339: &str, zone: &TimeZone) -> String {
     match rfc3339.parse::<Timestamp>() {
-        Ok(time) => time.to_zoned(zone.clone()).strftime("%H:%M:%S.%3f").to_string(),
+        Ok(time) => time
+            .to_zoned(zone.clone())
+            .strftime("%H:%M:%S.%3f")
+            .to_string(),
         Err(_) => rfc3339.to_string(),
     }
 }
@@ -204,22 +228,42 @@ mod tests {
 
     fn lines(kind: &str, mut data: Value) -> Vec<String> {
         data["time"] = TIME.into();
-        render(&Event { kind: kind.into(), data, ..Event::default() }, &TimeZone::UTC)
+        render(
+            &Event {
+                kind: kind.into(),
+                data,
+                ..Event::default()
+            },
+            &TimeZone::UTC,
+        )
     }
 
     #[test]
     fn each_event_renders_as_one_line() {
-        let member = json!({"node_id": "node2", "address": "127.0.0.1:8002", "status": "unhealthy"});
-        assert_eq!(lines("member_down", member.clone()), ["22:30:00.120  node2 (127.0.0.1:8002) is dead"]);
+        let member =
+            json!({"node_id": "node2", "address": "127.0.0.1:8002", "status": "unhealthy"});
+        assert_eq!(
+            lines("member_down", member.clone()),
+            ["22:30:00.120  node2 (127.0.0.1:8002) is dead"]
+        );
         let mut restarted = member;
         restarted["detail"] = "restarted".into();
-        assert_eq!(lines("member_up", restarted), ["22:30:00.120  node2 (127.0.0.1:8002) is up, restarted"]);
         assert_eq!(
-            lines("ring_changed", json!({"ring": "00ff", "members": 2, "slots_moved": 5461})),
+            lines("member_up", restarted),
+            ["22:30:00.120  node2 (127.0.0.1:8002) is up, restarted"]
+        );
+        assert_eq!(
+            lines(
+                "ring_changed",
+                json!({"ring": "00ff", "members": 2, "slots_moved": 5461})
+            ),
             ["22:30:00.120  new ring 00ff: 2 members, 5461 slots changed primary"]
         );
         assert_eq!(
-            lines("sync_done", json!({"node_id": "node1", "keys": 1, "bytes": 100, "duration_ms": 7})),
+            lines(
+                "sync_done",
+                json!({"node_id": "node1", "keys": 1, "bytes": 100, "duration_ms": 7})
+            ),
             ["22:30:00.120  node1 synced 1 key (100 bytes) in 7 ms"]
         );
         assert_eq!(
@@ -232,8 +276,14 @@ mod tests {
     fn snapshot_has_one_line_per_member() {
         let member = json!({"node_id": "node1", "address": "127.0.0.1:8001", "status": "healthy"});
         assert_eq!(
-            lines("snapshot", json!({"node_id": "node1", "ring": "00ff", "members": [member]})),
-            ["22:30:00.120  node1 sees 1 member, ring 00ff", "              node1 (127.0.0.1:8001) healthy"]
+            lines(
+                "snapshot",
+                json!({"node_id": "node1", "ring": "00ff", "members": [member]})
+            ),
+            [
+                "22:30:00.120  node1 sees 1 member, ring 00ff",
+                "              node1 (127.0.0.1:8001) healthy"
+            ]
         );
     }
 
@@ -245,7 +295,10 @@ mod tests {
             ["22:30:00.120  new ring ?: ? members, ? slots changed primary"]
         );
         let unknown = lines("new_kind", json!({}));
-        assert_eq!(unknown, [format!("22:30:00.120  new_kind {{\"time\":\"{TIME}\"}}")]);
+        assert_eq!(
+            unknown,
+            [format!("22:30:00.120  new_kind {{\"time\":\"{TIME}\"}}")]
+        );
         assert_eq!(render(&Event::default(), &TimeZone::UTC), ["?   null"]);
     }
 
@@ -258,8 +311,7 @@ mod tests {
     #[test]
     fn reconnect_candidates_follow_membership_events() {
         let mut known = KnownNodes::new("127.0.0.1:1");
-        let members =
-            json!([{"node_id": "a", "address": "127.0.0.1:1"}, {"node_id": "b", "address": "127.0.0.1:2"}]);
+        let members = json!([{"node_id": "a", "address": "127.0.0.1:1"}, {"node_id": "b", "address": "127.0.0.1:2"}]);
         known.update(&Event {
             kind: "snapshot".into(),
             data: json!({"node_id": "a", "members": members}),
@@ -270,7 +322,10 @@ mod tests {
             data: json!({"node_id": "c", "address": "127.0.0.1:3"}),
             ..Event::default()
         });
-        assert_eq!(known.candidates(), ["127.0.0.1:2", "127.0.0.1:3", "127.0.0.1:1"]);
+        assert_eq!(
+            known.candidates(),
+            ["127.0.0.1:2", "127.0.0.1:3", "127.0.0.1:1"]
+        );
         known.update(&Event {
             kind: "member_down".into(),
             data: json!({"node_id": "b", "address": "127.0.0.1:2"}),

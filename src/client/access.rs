@@ -45,18 +45,33 @@ impl Access {
     pub fn from_env() -> super::Result<Access> {
         let api_key = read_env_file("SHOAL_KEY_FILE")?.map(|key| key.trim().to_string());
         let Some(ca) = read_env_file("SHOAL_TLS_CA")? else {
-            return Ok(Access { api_key, ..Access::default() });
+            return Ok(Access {
+                api_key,
+                ..Access::default()
+            });
         };
         let identity = read_env_file("SHOAL_TLS_CERT")?.zip(read_env_file("SHOAL_TLS_KEY")?);
         let invalid = |error: &dyn fmt::Display| ClientError::Invalid(format!("TLS: {error}"));
-        let tls =
-            ClientTls::from_pem(&ca, identity.as_ref().map(|(certificate, key)| (&**certificate, &**key)));
+        let tls = ClientTls::from_pem(
+            &ca,
+            identity
+                .as_ref()
+                .map(|(certificate, key)| (&**certificate, &**key)),
+        );
         let tls = tls.map_err(|error| invalid(&error))?;
         let Some(name) = env_var("SHOAL_TLS_SERVER_NAME") else {
-            return Ok(Access { api_key, tls: Some(tls), encrypts_key: false });
+            return Ok(Access {
+                api_key,
+                tls: Some(tls),
+                encrypts_key: false,
+            });
         };
         let name = ServerName::try_from(name).map_err(|error| invalid(&error))?;
-        Ok(Access { api_key, tls: Some(tls.with_server_name(name)), encrypts_key: false })
+        Ok(Access {
+            api_key,
+            tls: Some(tls.with_server_name(name)),
+            encrypts_key: false,
+        })
     }
 }
 
@@ -69,7 +84,9 @@ pub(super) fn env_var(name: &str) -> Option<String> {
 fn read_env_file(name: &str) -> super::Result<Option<String>> {
     let read = |path: String| {
         let text = std::fs::read_to_string(&path);
-        text.map_err(|error| ClientError::Invalid(format!("cannot read {path} (from {name}): {error}")))
+        text.map_err(|error| {
+            ClientError::Invalid(format!("cannot read {path} (from {name}): {error}"))
+        })
     };
     env_var(name).map(read).transpose()
 }
@@ -78,7 +95,10 @@ impl fmt::Debug for Access {
     /// Formats the settings with the API key redacted.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (api_key, tls) = (self.api_key.as_ref().map(|_| "…"), self.tls.is_some());
-        f.debug_struct("Access").field("api_key", &api_key).field("tls", &tls).finish()
+        f.debug_struct("Access")
+            .field("api_key", &api_key)
+            .field("tls", &tls)
+            .finish()
     }
 }
 
@@ -112,12 +132,16 @@ impl ClientTls {
     pub fn from_pem(ca: &str, identity: Option<(&str, &str)>) -> Result<ClientTls, TlsError> {
         let mut roots = RootCertStore::empty();
         for ca_certificate in certificates(ca).map_err(TlsError::Ca)? {
-            roots.add(ca_certificate).map_err(|error| TlsError::Ca(error.to_string()))?;
+            roots
+                .add(ca_certificate)
+                .map_err(|error| TlsError::Ca(error.to_string()))?;
         }
         let invalid = |error: rustls::Error| TlsError::Certificate(error.to_string());
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider);
-        let config = config.with_safe_default_protocol_versions().map_err(invalid)?;
+        let config = config
+            .with_safe_default_protocol_versions()
+            .map_err(invalid)?;
         let config = config.with_root_certificates(roots);
         let config = match identity {
             None => config.with_no_client_auth(),
@@ -128,13 +152,19 @@ impl ClientTls {
                 config.with_client_auth_cert(chain, key).map_err(invalid)?
             }
         };
-        Ok(ClientTls { connector: Arc::new(config).into(), server_name: None })
+        Ok(ClientTls {
+            connector: Arc::new(config).into(),
+            server_name: None,
+        })
     }
 
     /// Verifies node certificates against `name` instead of the host in the node's address.
     #[must_use]
     pub fn with_server_name(self, name: ServerName<'static>) -> ClientTls {
-        ClientTls { server_name: Some(name), ..self }
+        ClientTls {
+            server_name: Some(name),
+            ..self
+        }
     }
 
     /// Performs the TLS handshake with the node at `host`.

@@ -86,9 +86,15 @@ impl Client {
         keys: impl IntoIterator<Item = K>,
     ) -> Vec<Result<Option<Hit>>> {
         let keys: Vec<K> = keys.into_iter().collect();
-        let operations: Vec<_> = keys.iter().map(|key| JsonOperation::new("get", key.as_ref())).collect();
+        let operations: Vec<_> = keys
+            .iter()
+            .map(|key| JsonOperation::new("get", key.as_ref()))
+            .collect();
         let parse = |outcome: JsonResult<'_>| outcome.hit();
-        self.run_batch(&operations, parse, async |index| self.get(keys[index].as_ref()).await).await
+        self.run_batch(&operations, parse, async |index| {
+            self.get(keys[index].as_ref()).await
+        })
+        .await
     }
 
     /// Stores multiple values with the same TTL. Returns one result per entry, in input order.
@@ -115,23 +121,42 @@ impl Client {
         entries: impl IntoIterator<Item = (K, V)>,
         ttl: Option<Duration>,
     ) -> Vec<Result<Version>> {
-        let entries: Vec<(K, Bytes)> = entries.into_iter().map(|(key, value)| (key, value.into())).collect();
-        let operations: Vec<_> =
-            entries.iter().map(|(key, value)| JsonOperation::put(key.as_ref(), value, ttl)).collect();
+        let entries: Vec<(K, Bytes)> = entries
+            .into_iter()
+            .map(|(key, value)| (key, value.into()))
+            .collect();
+        let operations: Vec<_> = entries
+            .iter()
+            .map(|(key, value)| JsonOperation::put(key.as_ref(), value, ttl))
+            .collect();
         let single = async |index: usize| {
             let (key, value) = &entries[index];
             self.put(key.as_ref(), value.clone()).ttl(ttl).await
         };
-        self.run_batch(&operations, |outcome: JsonResult<'_>| outcome.version(), single).await
+        self.run_batch(
+            &operations,
+            |outcome: JsonResult<'_>| outcome.version(),
+            single,
+        )
+        .await
     }
 
     /// Deletes multiple keys. Returns one result per key, in input order. A result is `Ok(true)` if the key
     /// existed.
-    pub async fn batch_delete<K: AsRef<str>>(&self, keys: impl IntoIterator<Item = K>) -> Vec<Result<bool>> {
+    pub async fn batch_delete<K: AsRef<str>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+    ) -> Vec<Result<bool>> {
         let keys: Vec<K> = keys.into_iter().collect();
-        let operations: Vec<_> = keys.iter().map(|key| JsonOperation::new("delete", key.as_ref())).collect();
+        let operations: Vec<_> = keys
+            .iter()
+            .map(|key| JsonOperation::new("delete", key.as_ref()))
+            .collect();
         let parse = |outcome: JsonResult<'_>| outcome.found();
-        self.run_batch(&operations, parse, async |index| self.delete(keys[index].as_ref()).await).await
+        self.run_batch(&operations, parse, async |index| {
+            self.delete(keys[index].as_ref()).await
+        })
+        .await
     }
 
     /// Groups the operations by primary node and sends them in batches. `single(index)` retries one operation
@@ -145,14 +170,24 @@ impl Client {
         let ring = self.ring();
         let mut groups: BTreeMap<Option<u8>, Vec<usize>> = BTreeMap::new();
         for (index, operation) in operations.iter().enumerate() {
-            groups.entry(ring.primary_index(operation.slot())).or_default().push(index);
+            groups
+                .entry(ring.primary_index(operation.slot()))
+                .or_default()
+                .push(index);
         }
-        let chunks: Vec<&[usize]> =
-            groups.values().flat_map(|group| split_into_chunks(operations, group)).collect();
-        let requests = chunks.iter().map(|chunk| self.run_chunk(operations, chunk, &parse, &single));
+        let chunks: Vec<&[usize]> = groups
+            .values()
+            .flat_map(|group| split_into_chunks(operations, group))
+            .collect();
+        let requests = chunks
+            .iter()
+            .map(|chunk| self.run_chunk(operations, chunk, &parse, &single));
         let done = join_all(requests).await;
-        let mut results: Vec<(usize, Result<T>)> =
-            chunks.into_iter().zip(done).flat_map(|(chunk, done)| chunk.iter().copied().zip(done)).collect();
+        let mut results: Vec<(usize, Result<T>)> = chunks
+            .into_iter()
+            .zip(done)
+            .flat_map(|(chunk, done)| chunk.iter().copied().zip(done))
+            .collect();
         results.sort_unstable_by_key(|(index, _)| *index);
         results.into_iter().map(|(_, result)| result).collect()
     }
@@ -167,12 +202,19 @@ impl Client {
     ) -> Vec<Result<T>> {
         let selected: Vec<_> = chunk.iter().map(|index| &operations[*index]).collect();
         // Serializing strings and numbers cannot fail.
-        let body = serde_json::to_vec(&Body { operations: &selected }).unwrap_or_default();
+        let body = serde_json::to_vec(&Body {
+            operations: &selected,
+        })
+        .unwrap_or_default();
         let (slot, is_idempotent) = (
             selected.first().map(|operation| operation.slot()),
             selected.iter().all(|operation| operation.is_idempotent()),
         );
-        let call = Call { slot, is_idempotent, ..Call::post_json(PATH, body) };
+        let call = Call {
+            slot,
+            is_idempotent,
+            ..Call::post_json(PATH, body)
+        };
         let response = match self.call(&call).await.and_then(RawResponse::success) {
             // The batch exceeded the node's size limit, so split the chunk in half and retry each half.
             Err(error) if error.is_too_large() && chunk.len() > 1 => {
@@ -184,7 +226,8 @@ impl Client {
             Err(error) => return chunk.iter().map(|_| Err(error.clone())).collect(),
             Ok(response) => response,
         };
-        let parsed = serde_json::from_slice::<BatchResponse<'_>>(&response.body).map(|parsed| parsed.results);
+        let parsed = serde_json::from_slice::<BatchResponse<'_>>(&response.body)
+            .map(|parsed| parsed.results);
         let Some(outcomes) = parsed.ok().filter(|outcomes| outcomes.len() == chunk.len()) else {
             let error = ClientError::Protocol("malformed batch response".into());
             return chunk.iter().map(|_| Err(error.clone())).collect();
@@ -206,7 +249,14 @@ impl Client {
 
 impl<'a> JsonOperation<'a> {
     pub(super) fn new(op: &'static str, key: &'a str) -> JsonOperation<'a> {
-        JsonOperation { op, key, by: None, value: None, encoding: None, ttl: None }
+        JsonOperation {
+            op,
+            key,
+            by: None,
+            value: None,
+            encoding: None,
+            ttl: None,
+        }
     }
 
     pub(super) fn increment(key: &'a str, by: i64, ttl: Option<Duration>) -> JsonOperation<'a> {
@@ -219,7 +269,10 @@ impl<'a> JsonOperation<'a> {
 
     pub(super) fn expire(key: &'a str, ttl: Option<Duration>) -> JsonOperation<'a> {
         let op = if ttl.is_some() { "expire" } else { "persist" };
-        JsonOperation { ttl: ttl.map(|ttl| ttl.as_secs_f64()), ..JsonOperation::new(op, key) }
+        JsonOperation {
+            ttl: ttl.map(|ttl| ttl.as_secs_f64()),
+            ..JsonOperation::new(op, key)
+        }
     }
 
     fn is_idempotent(&self) -> bool {
@@ -232,7 +285,12 @@ impl<'a> JsonOperation<'a> {
             Err(_) => (BASE64.encode(value).into(), Some("base64")),
         };
         let ttl = ttl.map(|ttl| ttl.as_secs_f64());
-        JsonOperation { value: Some(value), encoding, ttl, ..JsonOperation::new("put", key) }
+        JsonOperation {
+            value: Some(value),
+            encoding,
+            ttl,
+            ..JsonOperation::new("put", key)
+        }
     }
 
     fn slot(&self) -> Slot {
@@ -254,7 +312,12 @@ fn split_into_chunks<'a>(operations: &[JsonOperation<'_>], group: &'a [usize]) -
             bytes <= VALUE_BYTES_MAX
         };
         // Always take at least one operation, even if its value exceeds `VALUE_BYTES_MAX`.
-        let count = rest.iter().take(OPERATIONS_MAX).take_while(fits).count().max(1);
+        let count = rest
+            .iter()
+            .take(OPERATIONS_MAX)
+            .take_while(fits)
+            .count()
+            .max(1);
         let (chunk, remaining) = rest.split_at(count);
         chunks.push(chunk);
         rest = remaining;
@@ -282,12 +345,17 @@ impl JsonResult<'_> {
 
     pub(super) fn hit(self) -> Result<Option<Hit>> {
         let mut outcome = self.success()?;
-        let value = match (outcome.value.take().filter(|_| outcome.found), outcome.encoding) {
+        let value = match (
+            outcome.value.take().filter(|_| outcome.found),
+            outcome.encoding,
+        ) {
             (None, _) => return Ok(None),
             (Some(Value::String(text)), None) => text.into(),
             (Some(Value::String(text)), Some(_)) => BASE64
                 .decode(text)
-                .map_err(|error| ClientError::Protocol(format!("invalid base64 value in response: {error}")))?
+                .map_err(|error| {
+                    ClientError::Protocol(format!("invalid base64 value in response: {error}"))
+                })?
                 .into(),
             (Some(page), _) => page.to_string().into(),
         };
@@ -303,7 +371,10 @@ impl JsonResult<'_> {
 
     fn version(self) -> Result<Version> {
         let outcome = self.success()?;
-        let version = outcome.etag.map(|etag| Version(format!("\"{etag}\"").into()));
-        version.ok_or_else(|| ClientError::Protocol("batch result is missing the etag field".into()))
+        let version = outcome
+            .etag
+            .map(|etag| Version(format!("\"{etag}\"").into()));
+        version
+            .ok_or_else(|| ClientError::Protocol("batch result is missing the etag field".into()))
     }
 }

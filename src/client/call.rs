@@ -14,7 +14,11 @@ use super::batch::JsonOperation;
 use super::{ClientError, Result, Version};
 
 /// The characters to percent-encode: everything except the unreserved characters of RFC 3986.
-pub(super) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+pub(super) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 pub(super) const OCTETS: &str = "application/octet-stream";
 pub(super) const JSON: &str = "application/json";
 
@@ -61,7 +65,10 @@ impl Call {
     fn for_key(method: Method, key: &str, accept: &'static str) -> Call {
         // A proxy may normalize the path, which would turn `a//b` into another key.
         let path = format!("/api/v1/cache/?key={}", utf8_percent_encode(key, ESCAPED));
-        Call { slot: Some(Slot::of(key.as_bytes())), ..Call::new(method, path, accept) }
+        Call {
+            slot: Some(Slot::of(key.as_bytes())),
+            ..Call::new(method, path, accept)
+        }
     }
 
     pub(super) fn get(key: &str) -> Call {
@@ -70,7 +77,10 @@ impl Call {
 
     pub(super) fn get_page(key: &str, cursor: u64) -> Call {
         let call = Call::get(key);
-        Call { path: format!("{}&cursor={cursor}", call.path), ..call }
+        Call {
+            path: format!("{}&cursor={cursor}", call.path),
+            ..call
+        }
     }
 
     pub(super) fn put(key: &str, value: Bytes, options: &WriteOptions) -> Result<Call> {
@@ -95,21 +105,29 @@ impl Call {
     /// Builds a read-modify-write request. The response has the same format as a GET response.
     pub(super) fn rmw(rmw: &JsonOperation<'_>) -> Call {
         let mut call = Call::for_key(Method::PATCH, rmw.key, OCTETS);
-        call.headers.push((CONTENT_TYPE, HeaderValue::from_static(JSON)));
-        call.body = serde_json::json!({"op": rmw.op, "by": rmw.by, "ttl": rmw.ttl}).to_string().into();
-        Call { is_idempotent: false, ..call }
+        call.headers
+            .push((CONTENT_TYPE, HeaderValue::from_static(JSON)));
+        call.body = serde_json::json!({"op": rmw.op, "by": rmw.by, "ttl": rmw.ttl})
+            .to_string()
+            .into();
+        Call {
+            is_idempotent: false,
+            ..call
+        }
     }
 
     pub(super) fn post_json(path: &str, body: Vec<u8>) -> Call {
         let mut call = Call::new(Method::POST, path, JSON);
-        call.headers.push((CONTENT_TYPE, HeaderValue::from_static(JSON)));
+        call.headers
+            .push((CONTENT_TYPE, HeaderValue::from_static(JSON)));
         call.body = body.into();
         call
     }
 
     pub(super) fn add_header(&mut self, name: HeaderName, value: &str) -> Result<()> {
-        let value = HeaderValue::try_from(value)
-            .map_err(|_| ClientError::Invalid(format!("invalid value {value:?} for header {name}")))?;
+        let value = HeaderValue::try_from(value).map_err(|_| {
+            ClientError::Invalid(format!("invalid value {value:?} for header {name}"))
+        })?;
         self.headers.push((name, value));
         Ok(())
     }
@@ -127,12 +145,19 @@ impl Call {
     }
 
     /// Builds the HTTP request, adding the per-node `headers`.
-    pub(super) fn to_request(&self, headers: &[(HeaderName, HeaderValue)]) -> Result<Request<Full<Bytes>>> {
+    pub(super) fn to_request(
+        &self,
+        headers: &[(HeaderName, HeaderValue)],
+    ) -> Result<Request<Full<Bytes>>> {
         let mut request = Request::new(Full::new(self.body.clone()));
         *request.method_mut() = self.method.clone();
-        *request.uri_mut() =
-            self.path.parse().map_err(|error| ClientError::Invalid(format!("{}: {error}", self.path)))?;
-        request.headers_mut().extend(headers.iter().chain(&self.headers).cloned());
+        *request.uri_mut() = self
+            .path
+            .parse()
+            .map_err(|error| ClientError::Invalid(format!("{}: {error}", self.path)))?;
+        request
+            .headers_mut()
+            .extend(headers.iter().chain(&self.headers).cloned());
         Ok(request)
     }
 }

@@ -33,7 +33,9 @@ pub struct Client(Arc<Inner>);
 
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Client").field(&self.0.router.config).finish()
+        f.debug_tuple("Client")
+            .field(&self.0.router.config)
+            .finish()
     }
 }
 
@@ -50,7 +52,10 @@ impl Client {
     #[must_use]
     pub fn new<A: Into<String>>(addresses: impl IntoIterator<Item = A>) -> Client {
         let addresses = addresses.into_iter().map(Into::into).collect();
-        Client::with_config(ClientConfig { addresses, ..ClientConfig::default() })
+        Client::with_config(ClientConfig {
+            addresses,
+            ..ClientConfig::default()
+        })
     }
 
     /// Creates a client from the environment variables that the `shoal` CLI uses. `SHOAL_NODE` is a
@@ -67,7 +72,10 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError::Invalid`](super::ClientError::Invalid) if a file is unreadable or invalid.
     pub fn from_env() -> Result<Client> {
-        let mut config = ClientConfig { access: Access::from_env()?, ..ClientConfig::default() };
+        let mut config = ClientConfig {
+            access: Access::from_env()?,
+            ..ClientConfig::default()
+        };
         if let Some(addresses) = env_var("SHOAL_NODE") {
             config.addresses = addresses
                 .split(',')
@@ -83,7 +91,11 @@ impl Client {
     #[must_use]
     pub fn with_config(config: ClientConfig) -> Client {
         let router = Arc::new(Router::new(config));
-        Client(Arc::new(Inner { router, ring_watcher: OnceLock::new(), loads: Loads::default() }))
+        Client(Arc::new(Inner {
+            router,
+            ring_watcher: OnceLock::new(),
+            loads: Loads::default(),
+        }))
     }
 
     /// Returns the client's configuration.
@@ -171,7 +183,9 @@ impl Client {
     /// # Errors
     /// See [`ClientError`](super::ClientError).
     pub async fn cluster(&self) -> Result<Cluster> {
-        self.call(&Call::new(Method::GET, "/admin/cluster", JSON)).await?.json()
+        self.call(&Call::new(Method::GET, "/admin/cluster", JSON))
+            .await?
+            .json()
     }
 
     /// Returns the most frequently requested keys in the cluster, up to `limit` (1 to 100). Requires an API
@@ -185,7 +199,10 @@ impl Client {
             keys: Vec<HotKey>,
         }
         let path = format!("/admin/hot-keys?cluster=true&limit={limit}");
-        self.call(&Call::new(Method::GET, path, JSON)).await?.json::<Ranking>().map(|ranking| ranking.keys)
+        self.call(&Call::new(Method::GET, path, JSON))
+            .await?
+            .json::<Ranking>()
+            .map(|ranking| ranking.keys)
     }
 
     /// Returns the metrics of all reachable members, in the Prometheus text format. Requires an API key with
@@ -194,8 +211,10 @@ impl Client {
     /// # Errors
     /// See [`ClientError`](super::ClientError).
     pub async fn metrics(&self) -> Result<String> {
-        let response =
-            self.call(&Call::new(Method::GET, "/metrics?cluster=true", OCTETS)).await?.success()?;
+        let response = self
+            .call(&Call::new(Method::GET, "/metrics?cluster=true", OCTETS))
+            .await?
+            .success()?;
         Ok(String::from_utf8_lossy(&response.body).into_owned())
     }
 
@@ -227,7 +246,9 @@ impl Client {
         while let Some(node) = self.0.router.choose(None, &tried) {
             let head_deadline = Instant::now() + self.0.router.config.attempt_timeout;
             match EventStream::open(&node.connections, path, head_deadline).await {
-                Err(error) if error.is_transient() || self.0.router.is_remote_rejection(&node, &error) => {
+                Err(error)
+                    if error.is_transient() || self.0.router.is_remote_rejection(&node, &error) =>
+                {
                     last_error = Some(error);
                 }
                 result => return result,
@@ -273,8 +294,9 @@ impl Client {
                 }
                 tried.clear();
                 let wait = jittered(backoff).max(retry_delay);
-                if let Some(error) =
-                    last_error.take().filter(|_| deadline.saturating_duration_since(Instant::now()) <= wait)
+                if let Some(error) = last_error
+                    .take()
+                    .filter(|_| deadline.saturating_duration_since(Instant::now()) <= wait)
                 {
                     return Err(ambiguous_error.unwrap_or(error));
                 }

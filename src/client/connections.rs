@@ -72,7 +72,10 @@ impl ConnectionPool {
         // address.
         let address = shoal_types::host_port(address).unwrap_or_else(|| address.into());
         ConnectionPool {
-            headers: headers(&address, access.api_key.as_deref().filter(|_| !access.encrypts_key)),
+            headers: headers(
+                &address,
+                access.api_key.as_deref().filter(|_| !access.encrypts_key),
+            ),
             address,
             access: access.clone(),
             idle: Mutex::default(),
@@ -93,29 +96,44 @@ impl ConnectionPool {
         deadline: Instant,
     ) -> Result<RawResponse> {
         let started = Instant::now();
-        timeout_at(deadline, self.exchange_inner(call, head_deadline)).await.unwrap_or_else(|_| {
-            let timeout = deadline.saturating_duration_since(started);
-            Err(ClientError::Timeout { address: self.address.clone(), timeout })
-        })
+        timeout_at(deadline, self.exchange_inner(call, head_deadline))
+            .await
+            .unwrap_or_else(|_| {
+                let timeout = deadline.saturating_duration_since(started);
+                Err(ClientError::Timeout {
+                    address: self.address.clone(),
+                    timeout,
+                })
+            })
     }
 
     async fn exchange_inner(&self, call: &Call, head_deadline: Instant) -> Result<RawResponse> {
         // If waiting for a permit times out, the request has not been sent, so report `Busy` rather than
         // `Timeout`.
         let permit = timeout_at(head_deadline, self.permits.acquire()).await;
-        let _permit = permit.map_err(|_| ClientError::Busy { address: self.address.clone() })?;
+        let _permit = permit.map_err(|_| ClientError::Busy {
+            address: self.address.clone(),
+        })?;
         // The node may close a pooled connection at any time, even just after the client has sent a request
         // on it. In that case, retry on another connection if the request is idempotent or was never sent.
         while let Some(mut pooled) = self.take_idle() {
             match self.send(&mut pooled, call, head_deadline).await {
                 Ok(response) => return self.finish(pooled, response).await,
-                Err(failure) if !failure.is_unsent && !call.is_idempotent => return Err(failure.error),
-                Err(Failure { error: error @ ClientError::Timeout { .. }, .. }) => return Err(error),
+                Err(failure) if !failure.is_unsent && !call.is_idempotent => {
+                    return Err(failure.error);
+                }
+                Err(Failure {
+                    error: error @ ClientError::Timeout { .. },
+                    ..
+                }) => return Err(error),
                 Err(_) => {}
             }
         }
         let mut sender = self.connect(head_deadline).await?;
-        let response = self.send(&mut sender, call, head_deadline).await.map_err(|failure| failure.error)?;
+        let response = self
+            .send(&mut sender, call, head_deadline)
+            .await
+            .map_err(|failure| failure.error)?;
         self.finish(sender, response).await
     }
 
@@ -145,23 +163,45 @@ impl ConnectionPool {
         call: &Call,
         head_deadline: Instant,
     ) -> std::result::Result<Response<Incoming>, Failure> {
-        let unsent = |error| Failure { error, is_unsent: true };
-        let headers = self.headers.as_deref().map_err(|error| unsent(error.clone()))?;
+        let unsent = |error| Failure {
+            error,
+            is_unsent: true,
+        };
+        let headers = self
+            .headers
+            .as_deref()
+            .map_err(|error| unsent(error.clone()))?;
         let mut request = call.to_request(headers).map_err(unsent)?;
-        let api_key = self.access.api_key.as_deref().filter(|_| self.access.encrypts_key);
+        let api_key = self
+            .access
+            .api_key
+            .as_deref()
+            .filter(|_| self.access.encrypts_key);
         if let Some(api_key) = api_key.filter(|_| !PROBES.contains(&&*call.path)) {
-            let authorization = Box::pin(self.encrypted_key(sender, api_key, call, head_deadline)).await;
-            request.headers_mut().insert(AUTHORIZATION, authorization.map_err(unsent)?);
+            let authorization =
+                Box::pin(self.encrypted_key(sender, api_key, call, head_deadline)).await;
+            request
+                .headers_mut()
+                .insert(AUTHORIZATION, authorization.map_err(unsent)?);
         }
         // Wait until the connection can accept a request. Even a healthy connection may not be ready
         // immediately after the previous response.
-        sender.ready().await.map_err(|error| unsent(self.unreachable(&error)))?;
+        sender
+            .ready()
+            .await
+            .map_err(|error| unsent(self.unreachable(&error)))?;
         let started = Instant::now();
         match timeout_at(head_deadline, sender.try_send_request(request)).await {
             Ok(Ok(response)) if is_gateway_error(&response) => {
                 let reason = format!("a proxy responded with {}", response.status());
-                let error = ClientError::Interrupted { address: self.address.clone(), reason };
-                Err(Failure { error, is_unsent: false })
+                let error = ClientError::Interrupted {
+                    address: self.address.clone(),
+                    reason,
+                };
+                Err(Failure {
+                    error,
+                    is_unsent: false,
+                })
             }
             Ok(Ok(response)) => Ok(response),
             Ok(Err(mut failed)) => {
@@ -169,12 +209,21 @@ impl ConnectionPool {
                     return Err(unsent(self.unreachable(failed.error())));
                 }
                 let (address, reason) = (self.address.clone(), cause(failed.error()));
-                Err(Failure { error: ClientError::Interrupted { address, reason }, is_unsent: false })
+                Err(Failure {
+                    error: ClientError::Interrupted { address, reason },
+                    is_unsent: false,
+                })
             }
             Err(_) => {
                 let timeout = head_deadline.saturating_duration_since(started);
-                let error = ClientError::Timeout { address: self.address.clone(), timeout };
-                Err(Failure { error, is_unsent: false })
+                let error = ClientError::Timeout {
+                    address: self.address.clone(),
+                    timeout,
+                };
+                Err(Failure {
+                    error,
+                    is_unsent: false,
+                })
             }
         }
     }
@@ -188,10 +237,15 @@ impl ConnectionPool {
         deadline: Instant,
     ) -> Result<RawResponse> {
         let (_sender, response) = self.open(call, head_deadline).await?;
-        timeout_at(deadline, read(response)).await.unwrap_or_else(|_| {
-            let timeout = deadline.saturating_duration_since(head_deadline);
-            Err(ClientError::Timeout { address: self.address.clone(), timeout })
-        })
+        timeout_at(deadline, read(response))
+            .await
+            .unwrap_or_else(|_| {
+                let timeout = deadline.saturating_duration_since(head_deadline);
+                Err(ClientError::Timeout {
+                    address: self.address.clone(),
+                    timeout,
+                })
+            })
     }
 
     /// Sends a request on a dedicated connection, and returns the response without reading its body.
@@ -201,28 +255,50 @@ impl ConnectionPool {
         head_deadline: Instant,
     ) -> Result<(Sender, Response<Incoming>)> {
         let mut sender = self.connect(head_deadline).await?;
-        let response = self.send(&mut sender, call, head_deadline).await.map_err(|failure| failure.error)?;
+        let response = self
+            .send(&mut sender, call, head_deadline)
+            .await
+            .map_err(|failure| failure.error)?;
         Ok((sender, response))
     }
 
     async fn connect(&self, deadline: Instant) -> Result<Sender> {
         let started = Instant::now();
-        timeout_at(deadline, self.connect_inner()).await.unwrap_or_else(|_| {
-            let waited = deadline.saturating_duration_since(started);
-            Err(self.unreachable_with(format!("connection timed out after {:.1} s", waited.as_secs_f64())))
-        })
+        timeout_at(deadline, self.connect_inner())
+            .await
+            .unwrap_or_else(|_| {
+                let waited = deadline.saturating_duration_since(started);
+                Err(self.unreachable_with(format!(
+                    "connection timed out after {:.1} s",
+                    waited.as_secs_f64()
+                )))
+            })
     }
 
     async fn connect_inner(&self) -> Result<Sender> {
-        let addresses = lookup_host(&self.address).await.map_err(|error| self.unreachable(&error))?;
-        let stream = connect_to_any(addresses).await.map_err(|error| self.unreachable(&error))?;
+        let addresses = lookup_host(&self.address)
+            .await
+            .map_err(|error| self.unreachable(&error))?;
+        let stream = connect_to_any(addresses)
+            .await
+            .map_err(|error| self.unreachable(&error))?;
         // `set_nodelay` fails only if the connection is already closed. In that case, the handshake reports
         // the error.
         let _ = stream.set_nodelay(true);
-        let Some(tls) = &self.access.tls else { return self.handshake(stream).await };
-        let host = self.address.rsplit_once(':').map_or(self.address.as_str(), |(host, _)| host);
+        let Some(tls) = &self.access.tls else {
+            return self.handshake(stream).await;
+        };
+        let host = self
+            .address
+            .rsplit_once(':')
+            .map_or(self.address.as_str(), |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']');
-        self.handshake(tls.connect(stream, host).await.map_err(|error| self.unreachable(&error))?).await
+        self.handshake(
+            tls.connect(stream, host)
+                .await
+                .map_err(|error| self.unreachable(&error))?,
+        )
+        .await
     }
 
     async fn handshake(
@@ -252,12 +328,20 @@ impl ConnectionPool {
         struct Alive {
             node_id: String,
         }
-        let response = self.send(sender, &Call::new(Method::GET, PROBES[0], JSON), deadline).await;
+        let response = self
+            .send(sender, &Call::new(Method::GET, PROBES[0], JSON), deadline)
+            .await;
         let alive = timeout_at(deadline, read(response.map_err(|failure| failure.error)?)).await;
-        let alive = alive.map_err(|_| self.unreachable_with("timed out waiting for a response".into()))??;
+        let alive = alive
+            .map_err(|_| self.unreachable_with("timed out waiting for a response".into()))??;
         // A node that is shutting down closes the connection after each response. In that case, open a new
         // connection for the caller's request.
-        if alive.head.headers.get(CONNECTION).is_some_and(|value| value == "close") {
+        if alive
+            .head
+            .headers
+            .get(CONNECTION)
+            .is_some_and(|value| value == "close")
+        {
             *sender = self.connect(deadline).await?;
         }
         let context = RequestContext {
@@ -265,10 +349,15 @@ impl ConnectionPool {
             method: call.method.as_str(),
             target: &call.path,
             // If the system clock is before 1970, send 0. The node then reports clock skew.
-            at_ms: UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64),
+            at_ms: UNIX_EPOCH
+                .elapsed()
+                .map_or(0, |since| since.as_millis() as u64),
             nonce: rand::random(),
         };
-        let value = HeaderValue::try_from(format!("{SCHEME} {}", encrypted_key::encrypt(api_key, context)));
+        let value = HeaderValue::try_from(format!(
+            "{SCHEME} {}",
+            encrypted_key::encrypt(api_key, context)
+        ));
         value.map_err(|error| ClientError::Invalid(error.to_string()))
     }
 
@@ -277,21 +366,30 @@ impl ConnectionPool {
     }
 
     fn unreachable_with(&self, reason: String) -> ClientError {
-        ClientError::Unreachable { address: self.address.clone(), reason }
+        ClientError::Unreachable {
+            address: self.address.clone(),
+            reason,
+        }
     }
 }
 
 /// Tries each address and returns the first successful connection. Attempts start at short intervals and run
 /// concurrently, so an unresponsive address causes only a brief delay.
-pub(super) async fn connect_to_any(mut addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
+pub(super) async fn connect_to_any(
+    mut addresses: impl Iterator<Item = SocketAddr>,
+) -> io::Result<TcpStream> {
     let mut attempts = FuturesUnordered::new();
     let mut last_error = None;
     loop {
         match addresses.next() {
             Some(address) => attempts.push(TcpStream::connect(address)),
             None if attempts.is_empty() => {
-                let no_address =
-                    || io::Error::new(io::ErrorKind::NotFound, "host name resolved to no addresses");
+                let no_address = || {
+                    io::Error::new(
+                        io::ErrorKind::NotFound,
+                        "host name resolved to no addresses",
+                    )
+                };
                 return Err(last_error.unwrap_or_else(no_address));
             }
             None => {}
@@ -305,11 +403,18 @@ pub(super) async fn connect_to_any(mut addresses: impl Iterator<Item = SocketAdd
 }
 
 fn headers(address: &str, api_key: Option<&str>) -> Result<Vec<(HeaderName, HeaderValue)>> {
-    let invalid =
-        |what| ClientError::Invalid(format!("{what} contains characters that are invalid in an HTTP header"));
-    let mut headers = vec![(HOST, HeaderValue::try_from(address).map_err(|_| invalid("address"))?)];
+    let invalid = |what| {
+        ClientError::Invalid(format!(
+            "{what} contains characters that are invalid in an HTTP header"
+        ))
+    };
+    let mut headers = vec![(
+        HOST,
+        HeaderValue::try_from(address).map_err(|_| invalid("address"))?,
+    )];
     if let Some(api_key) = api_key {
-        let mut value = HeaderValue::try_from(format!("Bearer {api_key}")).map_err(|_| invalid("API key"))?;
+        let mut value =
+            HeaderValue::try_from(format!("Bearer {api_key}")).map_err(|_| invalid("API key"))?;
         value.set_sensitive(true);
         headers.push((AUTHORIZATION, value));
     }
@@ -320,9 +425,10 @@ fn headers(address: &str, api_key: Option<&str>) -> Result<Vec<(HeaderName, Head
 fn is_gateway_error(response: &Response<Incoming>) -> bool {
     match response.status() {
         StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => true,
-        StatusCode::SERVICE_UNAVAILABLE => {
-            response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind != JSON)
-        }
+        StatusCode::SERVICE_UNAVAILABLE => response
+            .headers()
+            .get(CONTENT_TYPE)
+            .is_some_and(|kind| kind != JSON),
         _ => false,
     }
 }
@@ -330,14 +436,20 @@ fn is_gateway_error(response: &Response<Incoming>) -> bool {
 /// Returns the message of the error's source, or of the error itself if it has no source. This exposes the OS
 /// errors that hyper wraps in its own error type.
 fn cause(error: &dyn Error) -> String {
-    error.source().map_or_else(|| error.to_string(), ToString::to_string)
+    error
+        .source()
+        .map_or_else(|| error.to_string(), ToString::to_string)
 }
 
 /// Reads the whole body of a response.
 pub(super) async fn read(response: Response<Incoming>) -> Result<RawResponse> {
     let (head, body) = response.into_parts();
     let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
-    let body =
-        body.map_err(|error| ClientError::Protocol(format!("failed to read the response body: {error}")))?;
-    Ok(RawResponse { head, body: body.to_bytes() })
+    let body = body.map_err(|error| {
+        ClientError::Protocol(format!("failed to read the response body: {error}"))
+    })?;
+    Ok(RawResponse {
+        head,
+        body: body.to_bytes(),
+    })
 }

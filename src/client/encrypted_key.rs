@@ -59,20 +59,40 @@ pub fn decrypt(
     hash_of: impl FnOnce([u8; ID_BYTES]) -> Option<Hash>,
 ) -> Option<(String, u64, u128)> {
     let mut parts = text.split('.');
-    let id = URL_SAFE_NO_PAD.decode(parts.next()?).ok()?.try_into().ok()?;
+    let id = URL_SAFE_NO_PAD
+        .decode(parts.next()?)
+        .ok()?
+        .try_into()
+        .ok()?;
     let (at_ms, nonce_text) = (parts.next()?.parse().ok()?, parts.next()?);
-    let context =
-        RequestContext { node, method, target, at_ms, nonce: u128::from_str_radix(nonce_text, 16).ok()? };
+    let context = RequestContext {
+        node,
+        method,
+        target,
+        at_ms,
+        nonce: u128::from_str_radix(nonce_text, 16).ok()?,
+    };
     let mut ciphertext = URL_SAFE_NO_PAD.decode(parts.next()?).ok()?;
-    let plaintext =
-        cipher(&hash_of(id)?, context).open_in_place(nonce(), Aad::empty(), &mut ciphertext).ok()?;
-    Some((String::from_utf8(plaintext.to_vec()).ok()?, context.at_ms, context.nonce))
+    let plaintext = cipher(&hash_of(id)?, context)
+        .open_in_place(nonce(), Aad::empty(), &mut ciphertext)
+        .ok()?;
+    Some((
+        String::from_utf8(plaintext.to_vec()).ok()?,
+        context.at_ms,
+        context.nonce,
+    ))
 }
 
 /// Derives the encryption key for one request. Each encryption key is used only once, so a constant AEAD
 /// nonce is safe.
 fn cipher(hash: &[u8], context: RequestContext<'_>) -> LessSafeKey {
-    let RequestContext { node, method, target, at_ms, nonce } = context;
+    let RequestContext {
+        node,
+        method,
+        target,
+        at_ms,
+        nonce,
+    } = context;
     // No field can contain a newline, so joining the fields with newlines is unambiguous.
     let message = format!("shoal api key\n{node}\n{method}\n{target}\n{at_ms}\n{nonce}");
     let key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, hash), message.as_bytes());
@@ -91,23 +111,44 @@ mod tests {
     #[test]
     fn encrypted_key_decrypts_only_with_its_hash_and_request() {
         let key = "web.0123456789012345";
-        let hash: Hash = digest::digest(&digest::SHA256, key.as_bytes()).as_ref().try_into().unwrap();
-        let context =
-            RequestContext { node: "n1", method: "GET", target: "/a?b", at_ms: 7, nonce: u128::MAX };
+        let hash: Hash = digest::digest(&digest::SHA256, key.as_bytes())
+            .as_ref()
+            .try_into()
+            .unwrap();
+        let context = RequestContext {
+            node: "n1",
+            method: "GET",
+            target: "/a?b",
+            at_ms: 7,
+            nonce: u128::MAX,
+        };
         let text = encrypt(key, context);
         assert!(!text.contains("web") && !text.contains(&URL_SAFE_NO_PAD.encode(key)));
         let request = ("n1", "GET", "/a?b");
         let decrypt = |text: &str, request, hash: Hash| {
             decrypt(text, request, |id| hash.starts_with(&id).then_some(hash))
         };
-        assert_eq!(decrypt(&text, request, hash), Some((key.into(), 7, u128::MAX)));
-        for other in [("n1", "PUT", "/a?b"), ("n1", "GET", "/a"), ("n2", "GET", "/a?b")] {
+        assert_eq!(
+            decrypt(&text, request, hash),
+            Some((key.into(), 7, u128::MAX))
+        );
+        for other in [
+            ("n1", "PUT", "/a?b"),
+            ("n1", "GET", "/a"),
+            ("n2", "GET", "/a?b"),
+        ] {
             assert_eq!(decrypt(&text, other, hash), None);
         }
         let mut forged = hash;
         forged[31] ^= 1;
         assert_eq!(decrypt(&text, request, forged), None);
-        for wrong in ["", "a.b.c.d", &text[1..], &text[..text.len() - 1], &text.replace(".7.", ".8.")] {
+        for wrong in [
+            "",
+            "a.b.c.d",
+            &text[1..],
+            &text[..text.len() - 1],
+            &text.replace(".7.", ".8."),
+        ] {
             assert_eq!(decrypt(wrong, request, hash), None, "{wrong}");
         }
     }

@@ -65,8 +65,14 @@ pub enum ClientError {
 /// The error codes that indicate that a failed write may still have been applied.
 const AMBIGUOUS: [&str; 2] = ["forward_failed", "decode_failed"];
 /// The error codes for transient failures. Retrying later or on another node may succeed.
-const TRANSIENT: [&str; 6] =
-    ["joining", "overloaded", "undecided", "node_not_found", "forward_failed", "decode_failed"];
+const TRANSIENT: [&str; 6] = [
+    "joining",
+    "overloaded",
+    "undecided",
+    "node_not_found",
+    "forward_failed",
+    "decode_failed",
+];
 
 impl ClientError {
     /// Returns whether a write that failed with this error may have been applied, or may still be applied
@@ -86,7 +92,9 @@ impl ClientError {
     #[must_use]
     pub fn is_ambiguous(&self) -> bool {
         match self {
-            ClientError::Interrupted { .. } | ClientError::Timeout { .. } | ClientError::Protocol(_) => true,
+            ClientError::Interrupted { .. }
+            | ClientError::Timeout { .. }
+            | ClientError::Protocol(_) => true,
             ClientError::Refused { error, .. } => AMBIGUOUS.contains(&error.as_str()),
             ClientError::Unreachable { .. }
             | ClientError::Busy { .. }
@@ -130,9 +138,9 @@ impl ClientError {
     /// For example, a dead node's slots are reassigned within a second.
     pub(super) fn retry_delay(&self) -> Duration {
         match self {
-            ClientError::Refused { error, retry_after, .. } if error == "overloaded" => {
-                retry_after.unwrap_or_default()
-            }
+            ClientError::Refused {
+                error, retry_after, ..
+            } if error == "overloaded" => retry_after.unwrap_or_default(),
             _ => Duration::ZERO,
         }
     }

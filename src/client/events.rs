@@ -53,13 +53,17 @@ impl EventStream {
         path: &str,
         deadline: Instant,
     ) -> Result<EventStream, ClientError> {
-        let (sender, response) = node.open(&Call::new(Method::GET, path, EVENTS), deadline).await?;
+        let (sender, response) = node
+            .open(&Call::new(Method::GET, path, EVENTS), deadline)
+            .await?;
         if !response.status().is_success() {
             return Err(connections::read(response).await?.to_error());
         }
         let content_type = response.headers().get(CONTENT_TYPE);
         if !content_type.is_some_and(|value| value.as_bytes().starts_with(EVENTS.as_bytes())) {
-            return Err(ClientError::Protocol(format!("{path} did not return an event stream")));
+            return Err(ClientError::Protocol(format!(
+                "{path} did not return an event stream"
+            )));
         }
         Ok(EventStream {
             address: node.address().into(),
@@ -129,7 +133,11 @@ impl Parser {
     fn end_line(&mut self, out: &mut VecDeque<Event>) -> Result<(), EventError> {
         let line = String::from_utf8_lossy(&std::mem::take(&mut self.line)).into_owned();
         let first = !std::mem::replace(&mut self.started, true);
-        let line = if first { line.trim_start_matches(BYTE_ORDER_MARK) } else { &line };
+        let line = if first {
+            line.trim_start_matches(BYTE_ORDER_MARK)
+        } else {
+            &line
+        };
         if line.is_empty() {
             return self.dispatch(out);
         }
@@ -137,7 +145,9 @@ impl Parser {
         let value = value.strip_prefix(' ').unwrap_or(value);
         match field {
             "event" => self.kind = value.to_string(),
-            "data" if self.data.len() + value.len() > EVENT_BYTES_MAX => return Err(EventError::TooLarge),
+            "data" if self.data.len() + value.len() > EVENT_BYTES_MAX => {
+                return Err(EventError::TooLarge);
+            }
             "data" => {
                 self.data.push_str(value);
                 self.data.push('\n');
@@ -150,7 +160,10 @@ impl Parser {
     }
 
     fn dispatch(&mut self, out: &mut VecDeque<Event>) -> Result<(), EventError> {
-        let (mut kind, data) = (std::mem::take(&mut self.kind), std::mem::take(&mut self.data));
+        let (mut kind, data) = (
+            std::mem::take(&mut self.kind),
+            std::mem::take(&mut self.data),
+        );
         if data.is_empty() {
             return Ok(());
         }
@@ -158,7 +171,11 @@ impl Parser {
             kind.push_str("message");
         }
         let data = serde_json::from_str(&data)?;
-        out.push_back(Event { id: self.id.clone(), kind, data });
+        out.push_back(Event {
+            id: self.id.clone(),
+            kind,
+            data,
+        });
         Ok(())
     }
 }
@@ -179,13 +196,16 @@ mod tests {
     use super::*;
 
     fn event(id: &str, kind: &str, data: Value) -> Event {
-        Event { id: id.into(), kind: kind.into(), data }
+        Event {
+            id: id.into(),
+            kind: kind.into(),
+            data,
+        }
     }
 
     #[test]
     fn events_parse_with_any_chunking_and_line_ending() {
-        let text =
-            ": alive\n\nid: 1\nevent: member_up\ndata: {\"a\":\ndata: 1}\n\nevent:x\ndata:2\n\ndata:3\n\n";
+        let text = ": alive\n\nid: 1\nevent: member_up\ndata: {\"a\":\ndata: 1}\n\nevent:x\ndata:2\n\ndata:3\n\n";
         let expected = [
             event("1", "member_up", json!({"a": 1})),
             event("1", "x", json!(2)),
@@ -198,7 +218,10 @@ mod tests {
                 for part in text.as_bytes().chunks(step) {
                     parser.feed(part, &mut events).unwrap();
                 }
-                assert_eq!(events, expected, "line ending {end:?}, {step} bytes at a time");
+                assert_eq!(
+                    events, expected,
+                    "line ending {end:?}, {step} bytes at a time"
+                );
             }
         }
     }
@@ -206,7 +229,10 @@ mod tests {
     #[test]
     fn oversized_event_is_rejected_on_one_line_or_many() {
         let line = format!("data: {}\n", "x".repeat(1000));
-        for text in [line.repeat(EVENT_BYTES_MAX / 900), "x".repeat(EVENT_BYTES_MAX + 1)] {
+        for text in [
+            line.repeat(EVENT_BYTES_MAX / 900),
+            "x".repeat(EVENT_BYTES_MAX + 1),
+        ] {
             let result = Parser::default().feed(text.as_bytes(), &mut VecDeque::new());
             assert!(matches!(result, Err(EventError::TooLarge)), "{result:?}");
         }
@@ -214,6 +240,10 @@ mod tests {
 
     #[test]
     fn data_that_is_not_json_is_an_error() {
-        assert!(Parser::default().feed(b"data: nope\n\n", &mut VecDeque::new()).is_err());
+        assert!(
+            Parser::default()
+                .feed(b"data: nope\n\n", &mut VecDeque::new())
+                .is_err()
+        );
     }
 }

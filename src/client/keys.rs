@@ -59,7 +59,12 @@ impl Client {
     /// ```
     #[must_use]
     pub fn keys(&self, prefix: impl Into<String>) -> Keys {
-        Keys { client: self.clone(), prefix: prefix.into(), ready: Vec::new().into_iter(), cursor: Some(0) }
+        Keys {
+            client: self.clone(),
+            prefix: prefix.into(),
+            ready: Vec::new().into_iter(),
+            cursor: Some(0),
+        }
     }
 }
 
@@ -88,17 +93,28 @@ impl Keys {
             if let Some(key) = self.ready.next() {
                 return Ok(Some(key));
             }
-            let Some(cursor) = self.cursor else { return Ok(None) };
+            let Some(cursor) = self.cursor else {
+                return Ok(None);
+            };
             let prefix = utf8_percent_encode(&self.prefix, ESCAPED);
             let path = format!("/api/v1/keys?prefix={prefix}&cursor={cursor}&limit={PAGE_KEYS}");
-            let page: KeyList = self.client.call(&Call::new(Method::GET, path, JSON)).await?.json()?;
+            let page: KeyList = self
+                .client
+                .call(&Call::new(Method::GET, path, JSON))
+                .await?
+                .json()?;
             let binary = page.binary_keys.into_iter().map(|binary| {
                 BASE64.decode(binary.key).map_err(|error| {
                     ClientError::Protocol(format!("invalid base64 key in response: {error}"))
                 })
             });
-            let keys = page.keys.into_iter().map(|key| Ok(key.into_bytes())).chain(binary);
-            (self.ready, self.cursor) = (keys.collect::<Result<Vec<_>>>()?.into_iter(), page.cursor);
+            let keys = page
+                .keys
+                .into_iter()
+                .map(|key| Ok(key.into_bytes()))
+                .chain(binary);
+            (self.ready, self.cursor) =
+                (keys.collect::<Result<Vec<_>>>()?.into_iter(), page.cursor);
         }
     }
 }

@@ -26,7 +26,11 @@ struct Load<'a> {
 impl Loads {
     fn join<'a>(&'a self, key: &'a str) -> Load<'a> {
         let value = self.0.lock().entry(key.into()).or_default().clone();
-        Load { loads: self, key, value }
+        Load {
+            loads: self,
+            key,
+            value,
+        }
     }
 }
 
@@ -38,7 +42,11 @@ impl Drop for Load<'_> {
         // A reference count of 2 means that no other caller is waiting: the map holds one reference and
         // `self` holds the other.
         let is_finished = self.value.initialized() || Arc::strong_count(&self.value) == 2;
-        if is_finished && in_progress.get(self.key).is_some_and(|value| Arc::ptr_eq(value, &self.value)) {
+        if is_finished
+            && in_progress
+                .get(self.key)
+                .is_some_and(|value| Arc::ptr_eq(value, &self.value))
+        {
             in_progress.remove(self.key);
         }
     }

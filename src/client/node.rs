@@ -38,7 +38,10 @@ impl NodeClient {
     #[must_use]
     pub fn new(address: impl AsRef<str>, access: &Access) -> NodeClient {
         let connections = ConnectionPool::new(address.as_ref(), access, CONNECTIONS);
-        NodeClient { connections, timeout: Duration::from_secs(5) }
+        NodeClient {
+            connections,
+            timeout: Duration::from_secs(5),
+        }
     }
 
     /// Sets the timeout for each call.
@@ -81,8 +84,14 @@ impl NodeClient {
         content_type: &str,
         ttl: Option<Duration>,
     ) -> Result<()> {
-        let options = WriteOptions { ttl, content_type: Some(content_type.into()), condition: None };
-        self.call(&Call::put(key, value.into(), &options)?).await?.success()?;
+        let options = WriteOptions {
+            ttl,
+            content_type: Some(content_type.into()),
+            condition: None,
+        };
+        self.call(&Call::put(key, value.into(), &options)?)
+            .await?
+            .success()?;
         Ok(())
     }
 
@@ -94,7 +103,10 @@ impl NodeClient {
     /// # Errors
     /// See [`ClientError`](super::ClientError).
     pub async fn delete(&self, key: &str) -> Result<bool> {
-        self.call(&Call::delete(key, None)?).await?.json::<Deleted>().map(|deleted| deleted.found)
+        self.call(&Call::delete(key, None)?)
+            .await?
+            .json::<Deleted>()
+            .map(|deleted| deleted.found)
     }
 
     /// Returns the node's view of the cluster.
@@ -137,7 +149,10 @@ impl NodeClient {
         struct Readiness {
             reasons: Vec<String>,
         }
-        self.read("/readyz").await?.probe::<Readiness>().map(|readiness| readiness.reasons)
+        self.read("/readyz")
+            .await?
+            .probe::<Readiness>()
+            .map(|readiness| readiness.reasons)
     }
 
     /// Returns the number of under-replicated slots: those that this node holds, and whose in-sync replicas
@@ -197,7 +212,12 @@ impl NodeClient {
     /// # Errors
     /// See [`ClientError`](super::ClientError).
     pub async fn events(&self) -> Result<EventStream> {
-        EventStream::open(&self.connections, "/admin/events", Instant::now() + self.timeout).await
+        EventStream::open(
+            &self.connections,
+            "/admin/events",
+            Instant::now() + self.timeout,
+        )
+        .await
     }
 
     async fn read(&self, path: &str) -> Result<RawResponse> {

@@ -36,11 +36,18 @@ impl Client {
         struct Published {
             receivers: u64,
         }
-        let path = format!("/api/v1/publish?channel={}", utf8_percent_encode(channel, ESCAPED));
+        let path = format!(
+            "/api/v1/publish?channel={}",
+            utf8_percent_encode(channel, ESCAPED)
+        );
         // Messages stay in order if they go through the same node.
         let slot = Some(Slot::of(channel.as_bytes()));
-        let call =
-            Call { body: data.into(), slot, is_idempotent: false, ..Call::new(Method::POST, path, JSON) };
+        let call = Call {
+            body: data.into(),
+            slot,
+            is_idempotent: false,
+            ..Call::new(Method::POST, path, JSON)
+        };
         Ok(self.call(&call).await?.json::<Published>()?.receivers)
     }
 
@@ -63,10 +70,14 @@ impl Client {
         let mut query = Vec::new();
         for (parameter, names) in [("channel", channels), ("pattern", patterns)] {
             query.extend(
-                names.iter().map(|name| format!("{parameter}={}", utf8_percent_encode(name, ESCAPED))),
+                names
+                    .iter()
+                    .map(|name| format!("{parameter}={}", utf8_percent_encode(name, ESCAPED))),
             );
         }
-        self.open_stream(&format!("/api/v1/subscribe?{}", query.join("&"))).await.map(Subscription)
+        self.open_stream(&format!("/api/v1/subscribe?{}", query.join("&")))
+            .await
+            .map(Subscription)
     }
 }
 
@@ -88,7 +99,10 @@ impl Subscription {
                 }
                 "closed" => {
                     let reason = event.data["message"].as_str().unwrap_or_default().into();
-                    return Err(ClientError::Interrupted { address: self.0.address.clone(), reason });
+                    return Err(ClientError::Interrupted {
+                        address: self.0.address.clone(),
+                        reason,
+                    });
                 }
                 _ => {}
             }
@@ -97,8 +111,13 @@ impl Subscription {
 }
 
 fn decode(object: &Value, field: &str, encoding: &str) -> Result<Bytes> {
-    let decode =
-        |text: &str| if object[encoding].is_null() { Some(text.into()) } else { BASE64.decode(text).ok() };
+    let decode = |text: &str| {
+        if object[encoding].is_null() {
+            Some(text.into())
+        } else {
+            BASE64.decode(text).ok()
+        }
+    };
     let bytes = object[field].as_str().and_then(decode);
     bytes
         .map(Bytes::from)

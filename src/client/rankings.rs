@@ -55,7 +55,11 @@ impl Client {
             commands: Vec<SlowCommand>,
         }
         let path = format!("/admin/slow-commands?cluster=true&limit={limit}");
-        Ok(self.call(&Call::new(Method::GET, path, JSON)).await?.json::<Ranking>()?.commands)
+        Ok(self
+            .call(&Call::new(Method::GET, path, JSON))
+            .await?
+            .json::<Ranking>()?
+            .commands)
     }
 
     /// Groups the keys that start with `parent` by their next part, and returns up to `limit` (1 to 100) groups,
@@ -70,6 +74,10 @@ impl Client {
         }
         let parent = utf8_percent_encode(parent, ESCAPED);
         let path = format!("/admin/largest-prefixes?cluster=true&limit={limit}&prefix={parent}");
-        Ok(self.call(&Call::new(Method::GET, path, JSON)).await?.json::<Ranking>()?.prefixes)
+        Ok(self
+            .call(&Call::new(Method::GET, path, JSON))
+            .await?
+            .json::<Ranking>()?
+            .prefixes)
     }
 }

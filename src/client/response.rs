@@ -125,7 +125,11 @@ pub(super) struct RawResponse {
 impl RawResponse {
     /// Returns the response if its status code indicates success, and an error otherwise.
     pub(super) fn success(self) -> Result<RawResponse> {
-        if self.head.status.is_success() { Ok(self) } else { Err(self.to_error()) }
+        if self.head.status.is_success() {
+            Ok(self)
+        } else {
+            Err(self.to_error())
+        }
     }
 
     /// Parses the body of a successful response as JSON.
@@ -149,15 +153,22 @@ impl RawResponse {
         }
         let response = self.success()?;
         let ttl = response.header(CACHE_CONTROL).and_then(|directives| {
-            let age =
-                directives.split(',').find_map(|directive| directive.trim().strip_prefix("max-age="))?;
+            let age = directives
+                .split(',')
+                .find_map(|directive| directive.trim().strip_prefix("max-age="))?;
             age.parse().ok().map(Duration::from_secs)
         });
         let content_type = response.header(CONTENT_TYPE).map(str::to_string);
         let next_cursor = response
             .header(HeaderName::from_static("shoal-next-cursor"))
             .and_then(|cursor| cursor.parse().ok());
-        Ok(Some(Hit { content_type, next_cursor, version: response.version()?, ttl, value: response.body }))
+        Ok(Some(Hit {
+            content_type,
+            next_cursor,
+            version: response.version()?,
+            ttl,
+            value: response.body,
+        }))
     }
 
     /// Returns the version of the value that was read or written.
@@ -193,10 +204,18 @@ impl RawResponse {
                 ClientError::PreconditionFailed(message)
             }
             Ok(ErrorBody { error, message }) => {
-                let after =
-                    self.head.headers.get(RETRY_AFTER).and_then(|after| after.to_str().ok()?.parse().ok());
+                let after = self
+                    .head
+                    .headers
+                    .get(RETRY_AFTER)
+                    .and_then(|after| after.to_str().ok()?.parse().ok());
                 let retry_after = after.map(Duration::from_secs);
-                ClientError::Refused { status: status.as_u16(), error, message, retry_after }
+                ClientError::Refused {
+                    status: status.as_u16(),
+                    error,
+                    message,
+                    retry_after,
+                }
             }
             Err(_) => ClientError::Protocol(format!(
                 "unexpected response with status {status}; the server may not be a shoal node"

@@ -49,7 +49,10 @@ pub(super) struct Node {
 
 impl Node {
     pub(super) fn new(connections: ConnectionPool) -> Node {
-        Node { connections, is_failing: AtomicBool::new(false) }
+        Node {
+            connections,
+            is_failing: AtomicBool::new(false),
+        }
     }
 
     pub(super) fn is_failing(&self) -> bool {
@@ -64,8 +67,10 @@ impl Node {
 
 impl RingResponse {
     pub(super) fn primaries(&self) -> Result<Vec<u8>> {
-        let slots =
-            BASE64.decode(&self.primaries).ok().filter(|slots| slots.len() == usize::from(Slot::COUNT));
+        let slots = BASE64
+            .decode(&self.primaries)
+            .ok()
+            .filter(|slots| slots.len() == usize::from(Slot::COUNT));
         slots.ok_or_else(|| {
             ClientError::Protocol("ring response does not list a primary for every slot".into())
         })
@@ -74,12 +79,19 @@ impl RingResponse {
 
 impl Ring {
     pub(super) fn new(version: String, nodes: Vec<Arc<Node>>, primaries: Vec<u8>) -> Ring {
-        Ring { version, nodes, primaries }
+        Ring {
+            version,
+            nodes,
+            primaries,
+        }
     }
 
     /// Returns the index in `nodes` of the slot's primary, if known.
     pub(super) fn primary_index(&self, slot: Slot) -> Option<u8> {
-        self.primaries.get(slot.index()).copied().filter(|index| *index != UNKNOWN_PRIMARY)
+        self.primaries
+            .get(slot.index())
+            .copied()
+            .filter(|index| *index != UNKNOWN_PRIMARY)
     }
 
     /// Returns the slot's primary, if known.

@@ -31,7 +31,10 @@ impl Client {
     /// See [`ClientError`]. Fails with `wrong_value` if the value is not an integer or the result overflows
     /// 64 bits.
     pub async fn increment(&self, key: &str, by: i64, ttl: Option<Duration>) -> Result<i64> {
-        sum(self.call(&Call::rmw(&JsonOperation::increment(key, by, ttl))).await?.hit()?)
+        sum(self
+            .call(&Call::rmw(&JsonOperation::increment(key, by, ttl)))
+            .await?
+            .hit()?)
     }
 
     /// Sets a key's TTL, or removes the TTL if `ttl` is `None`. Returns `false` if the key does not exist.
@@ -39,8 +42,14 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn expire(&self, key: &str, ttl: Option<Duration>) -> Result<bool> {
-        let response = self.call(&Call::rmw(&JsonOperation::expire(key, ttl))).await?;
-        if response.is_miss() { Ok(false) } else { response.success().map(|_| true) }
+        let response = self
+            .call(&Call::rmw(&JsonOperation::expire(key, ttl)))
+            .await?;
+        if response.is_miss() {
+            Ok(false)
+        } else {
+            response.success().map(|_| true)
+        }
     }
 
     /// Atomically deletes a key and returns its value. If several callers race, only one gets the value.
@@ -59,7 +68,9 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn take(&self, key: &str) -> Result<Option<Hit>> {
-        self.call(&Call::rmw(&JsonOperation::new("take", key))).await?.hit()
+        self.call(&Call::rmw(&JsonOperation::new("take", key)))
+            .await?
+            .hit()
     }
 
     /// Runs [`Client::increment`] on multiple keys, each with its own delta. Returns one result per key, in
@@ -70,11 +81,20 @@ impl Client {
         ttl: Option<Duration>,
     ) -> Vec<Result<i64>> {
         let deltas: Vec<(K, i64)> = deltas.into_iter().collect();
-        let operations: Vec<_> =
-            deltas.iter().map(|(key, by)| JsonOperation::increment(key.as_ref(), *by, ttl)).collect();
-        let single =
-            async |index: usize| self.increment(deltas[index].0.as_ref(), deltas[index].1, ttl).await;
-        self.run_batch(&operations, |outcome: JsonResult<'_>| sum(outcome.hit()?), single).await
+        let operations: Vec<_> = deltas
+            .iter()
+            .map(|(key, by)| JsonOperation::increment(key.as_ref(), *by, ttl))
+            .collect();
+        let single = async |index: usize| {
+            self.increment(deltas[index].0.as_ref(), deltas[index].1, ttl)
+                .await
+        };
+        self.run_batch(
+            &operations,
+            |outcome: JsonResult<'_>| sum(outcome.hit()?),
+            single,
+        )
+        .await
     }
 
     /// Runs [`Client::expire`] on multiple keys. Returns one result per key, in input order.
@@ -84,9 +104,15 @@ impl Client {
         ttl: Option<Duration>,
     ) -> Vec<Result<bool>> {
         let keys: Vec<K> = keys.into_iter().collect();
-        let operations: Vec<_> = keys.iter().map(|key| JsonOperation::expire(key.as_ref(), ttl)).collect();
+        let operations: Vec<_> = keys
+            .iter()
+            .map(|key| JsonOperation::expire(key.as_ref(), ttl))
+            .collect();
         let parse = |outcome: JsonResult<'_>| outcome.found();
-        self.run_batch(&operations, parse, async |index| self.expire(keys[index].as_ref(), ttl).await).await
+        self.run_batch(&operations, parse, async |index| {
+            self.expire(keys[index].as_ref(), ttl).await
+        })
+        .await
     }
 
     /// Runs [`Client::take`] on multiple keys. Returns one result per key, in input order.
@@ -95,9 +121,15 @@ impl Client {
         keys: impl IntoIterator<Item = K>,
     ) -> Vec<Result<Option<Hit>>> {
         let keys: Vec<K> = keys.into_iter().collect();
-        let operations: Vec<_> = keys.iter().map(|key| JsonOperation::new("take", key.as_ref())).collect();
+        let operations: Vec<_> = keys
+            .iter()
+            .map(|key| JsonOperation::new("take", key.as_ref()))
+            .collect();
         let parse = |outcome: JsonResult<'_>| outcome.hit();
-        self.run_batch(&operations, parse, async |index| self.take(keys[index].as_ref()).await).await
+        self.run_batch(&operations, parse, async |index| {
+            self.take(keys[index].as_ref()).await
+        })
+        .await
     }
 
     /// Deletes all keys that start with `prefix`, across the whole cluster. An empty prefix deletes
@@ -117,8 +149,14 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]. A flush that times out may have removed some of the keys.
     pub async fn flush(&self, prefix: &str) -> Result<()> {
-        let path = format!("/api/v1/flush?prefix={}", utf8_percent_encode(prefix, ESCAPED));
-        let call = Call { is_idempotent: false, ..Call::new(Method::POST, path, JSON) };
+        let path = format!(
+            "/api/v1/flush?prefix={}",
+            utf8_percent_encode(prefix, ESCAPED)
+        );
+        let call = Call {
+            is_idempotent: false,
+            ..Call::new(Method::POST, path, JSON)
+        };
         self.call(&call).await?.success().map(drop)
     }
 }

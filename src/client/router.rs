@@ -49,7 +49,9 @@ impl Router {
             round_robin: AtomicUsize::new(0),
             node_failed: Notify::new(),
         };
-        router.ring.send_replace(Arc::new(router.build_ring(&[], String::new(), Vec::new())));
+        router
+            .ring
+            .send_replace(Arc::new(router.build_ring(&[], String::new(), Vec::new())));
         router
     }
 
@@ -68,7 +70,10 @@ impl Router {
             return Some(primary.clone());
         }
         let start = self.round_robin.fetch_add(1, Ordering::Relaxed) % ring.nodes.len().max(1);
-        let candidates = ring.nodes[start..].iter().chain(&ring.nodes[..start]).filter(is_untried);
+        let candidates = ring.nodes[start..]
+            .iter()
+            .chain(&ring.nodes[..start])
+            .filter(is_untried);
         candidates.min_by_key(|node| node.is_failing()).cloned()
     }
 
@@ -83,7 +88,10 @@ impl Router {
         let started = Instant::now();
         let upload_time = Duration::from_secs_f64(call.body.len() as f64 / BYTES_PER_SECOND_MIN);
         let head_deadline = deadline.min(started + self.config.attempt_timeout + upload_time);
-        let exchanged = node.connections.exchange(call, head_deadline, deadline).await;
+        let exchanged = node
+            .connections
+            .exchange(call, head_deadline, deadline)
+            .await;
         let result = exchanged.and_then(|response| {
             let status = response.head.status;
             if !status.is_server_error() && status != StatusCode::FORBIDDEN {
@@ -94,7 +102,10 @@ impl Router {
                 .filter(|error| error.is_transient() || self.is_remote_rejection(node, error))
                 .map_or(Ok(response), Err)
         });
-        if result.as_ref().is_err_and(|error| self.is_remote_rejection(node, error)) {
+        if result
+            .as_ref()
+            .is_err_and(|error| self.is_remote_rejection(node, error))
+        {
             // The node serves only local clients, so avoid it from now on. Do not probe it: it will keep
             // rejecting this client until an operator restarts it with different settings.
             node.set_failing(true);
@@ -119,7 +130,11 @@ impl Router {
     /// The ring lists such nodes too, so a remote client may send requests to them. Always returns `false`
     /// for a seed node: the application configured that address, so it should see the error.
     pub(super) fn is_remote_rejection(&self, node: &Node, error: &ClientError) -> bool {
-        let is_seed = self.config.addresses.iter().any(|seed| seed == node.connections.address());
+        let is_seed = self
+            .config
+            .addresses
+            .iter()
+            .any(|seed| seed == node.connections.address());
         error.is_local_only() && !is_seed
     }
 
@@ -142,7 +157,10 @@ impl Router {
         }
         let head_deadline = Instant::now() + RING_WAIT + self.config.attempt_timeout;
         let deadline = head_deadline + self.config.attempt_timeout;
-        let response = node.connections.exchange_dedicated(&call, head_deadline, deadline).await?;
+        let response = node
+            .connections
+            .exchange_dedicated(&call, head_deadline, deadline)
+            .await?;
         if response.head.status == StatusCode::NOT_MODIFIED {
             return Ok(None);
         }
@@ -153,22 +171,41 @@ impl Router {
         }
         let body = response.json::<RingResponse>()?;
         let addresses: Vec<String> = body.nodes.iter().map(|node| node.address.clone()).collect();
-        Ok(Some(self.build_ring(&addresses, version, body.primaries()?)))
+        Ok(Some(self.build_ring(
+            &addresses,
+            version,
+            body.primaries()?,
+        )))
     }
 
     /// Builds a ring from `addresses` and the seed addresses. Reuses the connection pools of nodes that are
     /// in the current ring.
     fn build_ring(&self, addresses: &[String], version: String, primaries: Vec<u8>) -> Ring {
         let old = self.ring.borrow().clone();
-        let configured = self.config.addresses.iter().filter(|configured| !addresses.contains(configured));
+        let configured = self
+            .config
+            .addresses
+            .iter()
+            .filter(|configured| !addresses.contains(configured));
         let node = |address: &String| {
-            let known = old.nodes.iter().find(|node| node.connections.address() == address);
+            let known = old
+                .nodes
+                .iter()
+                .find(|node| node.connections.address() == address);
             known.cloned().unwrap_or_else(|| {
                 let max_connections = self.config.connections_per_node;
-                Arc::new(Node::new(ConnectionPool::new(address, &self.config.access, max_connections)))
+                Arc::new(Node::new(ConnectionPool::new(
+                    address,
+                    &self.config.access,
+                    max_connections,
+                )))
             })
         };
-        Ring::new(version, addresses.iter().chain(configured).map(node).collect(), primaries)
+        Ring::new(
+            version,
+            addresses.iter().chain(configured).map(node).collect(),
+            primaries,
+        )
     }
 }
 
@@ -213,7 +250,10 @@ async fn probe(node: Weak<Node>) {
         let Some(node) = node.upgrade() else { return };
         let deadline = Instant::now() + PROBE_TIMEOUT;
         let health = Call::new(Method::GET, "/api/v1/health", JSON);
-        let response = node.connections.exchange_dedicated(&health, deadline, deadline).await;
+        let response = node
+            .connections
+            .exchange_dedicated(&health, deadline, deadline)
+            .await;
         if response.is_ok_and(|response| response.head.status.is_success()) {
             node.set_failing(false);
             return;

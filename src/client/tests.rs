@@ -12,7 +12,10 @@ use tokio::time::timeout;
 use super::*;
 
 fn client(listener: &TcpListener) -> NodeClient {
-    NodeClient::new(listener.local_addr().unwrap().to_string(), &Access::default())
+    NodeClient::new(
+        listener.local_addr().unwrap().to_string(),
+        &Access::default(),
+    )
 }
 
 /// Starts a server that responds to one request with `response`. The task returns the request that it
@@ -38,21 +41,37 @@ async fn hit_includes_the_value_and_its_metadata() {
     )
     .await;
     let hit = client.get("a/b ü").await.unwrap().unwrap();
-    assert_eq!((&hit.value[..], hit.content_type.as_deref()), (&b"abc"[..], Some("image/png")));
-    assert_eq!((hit.version.to_string(), hit.ttl), ("\"7\"".into(), Some(Duration::from_secs(60))));
-    assert!(received.await.unwrap().starts_with("GET /api/v1/cache/?key=a%2Fb%20%C3%BC HTTP/1.1\r\n"));
+    assert_eq!(
+        (&hit.value[..], hit.content_type.as_deref()),
+        (&b"abc"[..], Some("image/png"))
+    );
+    assert_eq!(
+        (hit.version.to_string(), hit.ttl),
+        ("\"7\"".into(), Some(Duration::from_secs(60)))
+    );
+    assert!(
+        received
+            .await
+            .unwrap()
+            .starts_with("GET /api/v1/cache/?key=a%2Fb%20%C3%BC HTTP/1.1\r\n")
+    );
 }
 
 #[tokio::test]
 async fn missing_key_is_a_miss_but_unknown_path_is_an_error() {
-    let (client, _) =
-        canned("HTTP/1.1 404 Not Found\r\ncontent-length: 25\r\n\r\n{\"key\":\"a\",\"found\":false}").await;
+    let (client, _) = canned(
+        "HTTP/1.1 404 Not Found\r\ncontent-length: 25\r\n\r\n{\"key\":\"a\",\"found\":false}",
+    )
+    .await;
     assert_eq!(client.get("a").await.unwrap(), None);
     let (client, _) = canned(
         "HTTP/1.1 404 Not Found\r\ncontent-length: 36\r\n\r\n{\"error\":\"not_found\",\"message\":\"no\"}  ",
     )
     .await;
-    assert!(matches!(client.get("a").await, Err(ClientError::Refused { status: 404, .. })));
+    assert!(matches!(
+        client.get("a").await,
+        Err(ClientError::Refused { status: 404, .. })
+    ));
 }
 
 /// Starts a server with canned responses. Each element of `connections` lists the responses to send on one
@@ -69,7 +88,11 @@ async fn canned_connections(
             for response in responses {
                 let mut request = vec![0; 4096];
                 let bytes = stream.read(&mut request).await.unwrap();
-                let line = String::from_utf8_lossy(&request[..bytes]).lines().next().unwrap_or("").into();
+                let line = String::from_utf8_lossy(&request[..bytes])
+                    .lines()
+                    .next()
+                    .unwrap_or("")
+                    .into();
                 received.push((connection, line));
                 stream.write_all(response.as_bytes()).await.unwrap();
             }
@@ -100,7 +123,10 @@ async fn client_reconnects_when_a_pooled_connection_closes() {
         client.put(key, "1", "text/plain", None).await.unwrap();
     }
     let line = |connection, key| (connection, format!("PUT /api/v1/cache/?key={key} HTTP/1.1"));
-    assert_eq!(received.await.unwrap(), [line(0, "a"), line(0, "b"), line(1, "b")]);
+    assert_eq!(
+        received.await.unwrap(),
+        [line(0, "a"), line(0, "b"), line(1, "b")]
+    );
 }
 
 #[tokio::test]
@@ -111,7 +137,15 @@ async fn long_idle_connection_is_not_reused() {
     tokio::time::advance(Duration::from_secs(61)).await;
     tokio::time::resume();
     client.put("b", "1", "text/plain", None).await.unwrap();
-    assert_eq!(received.await.unwrap().iter().map(|(connection, _)| *connection).collect::<Vec<_>>(), [0, 1]);
+    assert_eq!(
+        received
+            .await
+            .unwrap()
+            .iter()
+            .map(|(connection, _)| *connection)
+            .collect::<Vec<_>>(),
+        [0, 1]
+    );
 }
 
 #[tokio::test]
@@ -121,12 +155,16 @@ async fn blackholed_address_does_not_block_other_addresses() {
     let silent = full.listen(1).unwrap().local_addr().unwrap();
     let mut waiting = Vec::new();
     // Fill the listen backlog, so that the kernel drops further connection attempts.
-    while let Ok(Ok(stream)) = timeout(Duration::from_millis(50), TcpStream::connect(silent)).await {
+    while let Ok(Ok(stream)) = timeout(Duration::from_millis(50), TcpStream::connect(silent)).await
+    {
         waiting.push(stream);
     }
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let live = listener.local_addr().unwrap();
-    let connected = timeout(Duration::from_secs(2), connections::connect_to_any([silent, live].into_iter()));
+    let connected = timeout(
+        Duration::from_secs(2),
+        connections::connect_to_any([silent, live].into_iter()),
+    );
     assert_eq!(connected.await.unwrap().unwrap().peer_addr().unwrap(), live);
 }
 
@@ -156,13 +194,20 @@ async fn client_honors_retry_after_from_an_overloaded_node() {
     let started = Instant::now();
     let _ = client.put("a", "1").await;
     assert_eq!(writes.load(Ordering::Relaxed), 2);
-    assert!(started.elapsed() >= Duration::from_secs(1), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() >= Duration::from_secs(1),
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 #[tokio::test]
 async fn stopping_node_reports_its_health() {
     let body = r#"{"status":"stopping","node_id":"node1","timestamp":"now","uptime":7}"#;
-    let response = format!("HTTP/1.1 503 X\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    let response = format!(
+        "HTTP/1.1 503 X\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
     let (client, _) = canned(response.leak()).await;
     let health = client.health().await.unwrap();
     assert_eq!((health.status.as_str(), health.uptime), ("stopping", 7));
@@ -176,7 +221,10 @@ async fn events_arrive_until_the_node_closes_the_stream() {
     .await;
     let mut events = client.events().await.unwrap();
     assert_eq!(events.next().await.unwrap().kind, "member_up");
-    assert!(matches!(events.next().await, Err(ClientError::Interrupted { .. })));
+    assert!(matches!(
+        events.next().await,
+        Err(ClientError::Interrupted { .. })
+    ));
 }
 
 #[tokio::test]
@@ -184,9 +232,15 @@ async fn error_response_is_not_parsed_as_an_event_stream() {
     let (client, _) =
         canned("HTTP/1.1 503 X\r\ncontent-length: 39\r\n\r\n{\"error\":\"overloaded\",\"message\":\"full\"}")
             .await;
-    assert!(matches!(client.events().await, Err(ClientError::Refused { status: 503, .. })));
+    assert!(matches!(
+        client.events().await,
+        Err(ClientError::Refused { status: 503, .. })
+    ));
     let (client, _) = canned("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi").await;
-    assert!(matches!(client.events().await, Err(ClientError::Protocol(_))));
+    assert!(matches!(
+        client.events().await,
+        Err(ClientError::Protocol(_))
+    ));
 }
 
 #[tokio::test]
@@ -195,8 +249,14 @@ async fn call_to_an_unresponsive_node_times_out() {
     // response.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = client(&listener).with_timeout(Duration::from_millis(100));
-    assert!(matches!(client.get("a").await, Err(ClientError::Timeout { .. })));
-    assert!(matches!(client.events().await, Err(ClientError::Timeout { .. })));
+    assert!(matches!(
+        client.get("a").await,
+        Err(ClientError::Timeout { .. })
+    ));
+    assert!(matches!(
+        client.events().await,
+        Err(ClientError::Timeout { .. })
+    ));
 }
 
 #[tokio::test]
@@ -211,7 +271,9 @@ async fn closed_port_is_reported_as_unreachable() {
 /// Starts one fake node for each element of `responses`. Each node sends its canned response to every cache
 /// request, or closes the connection if its response is `None`. The fake nodes do not respond to ring
 /// requests.
-async fn cluster<const N: usize>(responses: [Option<&'static str>; N]) -> (Client, Arc<AtomicUsize>) {
+async fn cluster<const N: usize>(
+    responses: [Option<&'static str>; N],
+) -> (Client, Arc<AtomicUsize>) {
     let requests = Arc::new(AtomicUsize::new(0));
     let mut addresses = Vec::new();
     for response in responses {
@@ -222,7 +284,8 @@ async fn cluster<const N: usize>(responses: [Option<&'static str>; N]) -> (Clien
             while let Ok((mut stream, _)) = listener.accept().await {
                 let mut request = vec![0; 4096];
                 let bytes = stream.read(&mut request).await.unwrap();
-                let is_for_key = String::from_utf8_lossy(&request[..bytes]).contains("/api/v1/cache/");
+                let is_for_key =
+                    String::from_utf8_lossy(&request[..bytes]).contains("/api/v1/cache/");
                 requests.fetch_add(is_for_key.into(), Ordering::Relaxed);
                 if let Some(response) = response.filter(|_| is_for_key) {
                     stream.write_all(response.as_bytes()).await.unwrap();
@@ -240,7 +303,10 @@ const JOINING: &str = "HTTP/1.1 503 X\r\nconnection: close\r\ncontent-length: 36
 async fn write_fails_over_when_the_response_is_lost() {
     let (client, requests) = cluster([None, Some(WRITTEN)]).await;
     for _ in 0..4 {
-        assert_eq!(client.put("key", "value").await.unwrap().to_string(), "\"7\"");
+        assert_eq!(
+            client.put("key", "value").await.unwrap().to_string(),
+            "\"7\""
+        );
     }
     // The client stops using a node after its first failure, so the four writes need at most one retry.
     assert!(requests.load(Ordering::Relaxed) <= 5);
@@ -274,7 +340,10 @@ async fn ring_is_polled_slowly_if_a_proxy_strips_the_condition() {
     let client = Client::new([listener.local_addr().unwrap().to_string()]);
     let primaries = BASE64.encode([u8::MAX; shoal_types::Slot::COUNT as usize]);
     let ring = serde_json::json!({"nodes": [], "primaries": primaries}).to_string();
-    let response = format!("HTTP/1.1 200 OK\r\netag: \"1\"\r\ncontent-length: {}\r\n\r\n{ring}", ring.len());
+    let response = format!(
+        "HTTP/1.1 200 OK\r\netag: \"1\"\r\ncontent-length: {}\r\n\r\n{ring}",
+        ring.len()
+    );
     let mut requests = 0;
     let serve = async {
         while let Ok((mut stream, _)) = listener.accept().await {
@@ -290,10 +359,19 @@ async fn ring_is_polled_slowly_if_a_proxy_strips_the_condition() {
 #[tokio::test]
 async fn call_times_out_when_no_node_responds() {
     let (client, _) = cluster([None, None]).await;
-    let config = ClientConfig { call_timeout: Duration::from_millis(200), ..client.config().clone() };
+    let config = ClientConfig {
+        call_timeout: Duration::from_millis(200),
+        ..client.config().clone()
+    };
     let started = Instant::now();
-    let error = Client::with_config(config).put("key", "value").await.unwrap_err();
-    assert!(error.is_ambiguous() && started.elapsed() < Duration::from_secs(1), "{error}");
+    let error = Client::with_config(config)
+        .put("key", "value")
+        .await
+        .unwrap_err();
+    assert!(
+        error.is_ambiguous() && started.elapsed() < Duration::from_secs(1),
+        "{error}"
+    );
     let no_nodes = Client::new::<String>([]).get("key").await.unwrap_err();
     assert!(matches!(no_nodes, ClientError::Invalid(_)), "{no_nodes}");
 }

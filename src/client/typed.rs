@@ -103,7 +103,10 @@ impl Client {
     /// Returns a typed client that stores values with the codec `C`.
     #[must_use]
     pub fn typed<C: Codec>(&self) -> Typed<C> {
-        Typed { client: self.clone(), codec: std::marker::PhantomData }
+        Typed {
+            client: self.clone(),
+            codec: std::marker::PhantomData,
+        }
     }
 }
 
@@ -114,7 +117,11 @@ impl<C: Codec> Typed<C> {
     /// Returns [`ClientError::Protocol`] if the value cannot be decoded as `T`. See [`ClientError`] for other
     /// errors.
     pub async fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>> {
-        self.client.get(key).await?.map(|hit| decode::<C, T>(key, &hit.value)).transpose()
+        self.client
+            .get(key)
+            .await?
+            .map(|hit| decode::<C, T>(key, &hit.value))
+            .transpose()
     }
 
     /// Returns a builder that encodes and stores `value` when awaited. See [`Put`] for options.
@@ -161,10 +168,14 @@ impl<C: Codec> Typed<C> {
 
 fn encode<C: Codec, T: Serialize + ?Sized>(key: &str, value: &T) -> Result<Bytes> {
     let encoded = C::encode(value).map(Bytes::from);
-    encoded.map_err(|error| ClientError::Invalid(format!("failed to encode the value for {key:?}: {error}")))
+    encoded.map_err(|error| {
+        ClientError::Invalid(format!("failed to encode the value for {key:?}: {error}"))
+    })
 }
 
 fn decode<C: Codec, T: DeserializeOwned>(key: &str, bytes: &[u8]) -> Result<T> {
     let decoded = C::decode(bytes);
-    decoded.map_err(|error| ClientError::Protocol(format!("failed to decode the value of {key:?}: {error}")))
+    decoded.map_err(|error| {
+        ClientError::Protocol(format!("failed to decode the value of {key:?}: {error}"))
+    })
 }

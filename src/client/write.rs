@@ -28,7 +28,12 @@ pub struct Put<'a> {
 
 impl<'a> Put<'a> {
     pub(super) fn new(client: &'a Client, key: &'a str, value: Result<Bytes>) -> Put<'a> {
-        Put { client, key, value, options: WriteOptions::default() }
+        Put {
+            client,
+            key,
+            value,
+            options: WriteOptions::default(),
+        }
     }
 
     /// Sets the TTL. Without one, the value is kept until it is deleted or evicted.
@@ -115,7 +120,11 @@ pub struct Delete<'a> {
 
 impl<'a> Delete<'a> {
     pub(super) fn new(client: &'a Client, key: &'a str) -> Delete<'a> {
-        Delete { client, key, condition: None }
+        Delete {
+            client,
+            key,
+            condition: None,
+        }
     }
 
     /// Deletes the key only if its current version equals `version`. Otherwise the delete fails with
@@ -133,7 +142,11 @@ impl<'a> IntoFuture for Delete<'a> {
     fn into_future(self) -> WriteFuture<'a, bool> {
         Box::pin(async move {
             let call = Call::delete(self.key, self.condition.as_ref())?;
-            self.client.call(&call).await?.json::<Deleted>().map(|deleted| deleted.found)
+            self.client
+                .call(&call)
+                .await?
+                .json::<Deleted>()
+                .map(|deleted| deleted.found)
         })
     }
 }

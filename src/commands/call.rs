@@ -53,13 +53,20 @@ impl Call {
         arguments: impl Iterator<Item = Bytes>,
     ) -> Result<Call, Error> {
         let arguments = arguments.map(Argument).collect();
-        let mut call = Call { spec, keys: SmallVec::new(), arguments, is_dependent: false, script: None };
+        let mut call = Call {
+            spec,
+            keys: SmallVec::new(),
+            arguments,
+            is_dependent: false,
+            script: None,
+        };
         for index in spec.keys.indexes(call.len(), |index| call.get(index)) {
             let database = match (spec.name, index) {
                 ("copy", 2) => CopyOptions::of(&call)?.database.unwrap_or(database),
                 _ => database,
             };
-            call.keys.push(database.key(&std::mem::take(&mut call.arguments[index - 1]).0)?);
+            call.keys
+                .push(database.key(&std::mem::take(&mut call.arguments[index - 1]).0)?);
         }
         call.checked()
     }
@@ -70,23 +77,42 @@ impl Call {
     /// Panics if there is no such command, or if it takes a different number of arguments.
     pub fn new(name: &str, key: Key, arguments: impl IntoIterator<Item = Bytes>) -> Call {
         let spec = Spec::find(name).expect("command should exist");
-        let arguments = std::iter::once(Bytes::new()).chain(arguments).map(Argument).collect();
-        let call = Call { spec, keys: [key].into(), arguments, is_dependent: false, script: None };
+        let arguments = std::iter::once(Bytes::new())
+            .chain(arguments)
+            .map(Argument)
+            .collect();
+        let call = Call {
+            spec,
+            keys: [key].into(),
+            arguments,
+            is_dependent: false,
+            script: None,
+        };
         call.checked().expect("arguments should match the command")
     }
 
     /// Creates the call of a script whose first command is on `key`.
     #[must_use]
     pub fn script(key: Key, invocation: Arc<Invocation>) -> Call {
-        let name = if invocation.may_write() { "eval" } else { "eval_ro" };
-        Call { script: Some(invocation), ..Call::new(name, key, []) }
+        let name = if invocation.may_write() {
+            "eval"
+        } else {
+            "eval_ro"
+        };
+        Call {
+            script: Some(invocation),
+            ..Call::new(name, key, [])
+        }
     }
 
     /// Makes the call depend on the previous one in its program. If that one fails, this one is skipped and
     /// has the same error.
     #[must_use]
     pub fn if_ok(self) -> Call {
-        Call { is_dependent: true, ..self }
+        Call {
+            is_dependent: true,
+            ..self
+        }
     }
 
     /// An upper bound on the encoded size without the arguments' data, or `None` with a script.
@@ -96,19 +122,33 @@ impl Call {
         const FIELD_BYTES: usize = 5;
         let fields = 6 + self.keys.len() + self.arguments.len();
         let key_bytes: usize = self.keys.iter().map(|key| key.as_bytes().len()).sum();
-        self.script.is_none().then_some(FIELD_BYTES * fields + self.spec.name.len() + key_bytes)
+        self.script
+            .is_none()
+            .then_some(FIELD_BYTES * fields + self.spec.name.len() + key_bytes)
     }
 
     /// Whether the keys are in more than one slot.
     #[must_use]
     pub fn spans_slots(&self) -> bool {
-        self.keys[1..].iter().any(|key| key.slot() != self.key().slot())
+        self.keys[1..]
+            .iter()
+            .any(|key| key.slot() != self.key().slot())
     }
 
     fn checked(self) -> Result<Call, Error> {
         let is_complete = accepts_arity(self.spec.arity, self.len())
-            && self.keys.len() == self.spec.keys.indexes(self.len(), |index| self.get(index)).count();
-        if let Some(index) = self.spec.keys.count.filter(|index| is_complete && self.keys.len() < *index) {
+            && self.keys.len()
+                == self
+                    .spec
+                    .keys
+                    .indexes(self.len(), |index| self.get(index))
+                    .count();
+        if let Some(index) = self
+            .spec
+            .keys
+            .count
+            .filter(|index| is_complete && self.keys.len() < *index)
+        {
             return Err(self.invalid_key_count(index));
         }
         match self.keys.len() {
@@ -165,8 +205,17 @@ impl Call {
     /// Returns a command with [`KeyPositions::COUNTED`](crate::KeyPositions::COUNTED) for just one of its keys, unless
     /// that leaves too few arguments.
     pub(crate) fn narrowed_to(&self, key: &Key) -> Option<Call> {
-        let arguments = [&[Argument("1".into())], &self.arguments[self.keys.len()..]].concat().into();
-        Call { keys: [key.clone()].into(), arguments, script: None, ..*self }.checked().ok()
+        let arguments = [&[Argument("1".into())], &self.arguments[self.keys.len()..]]
+            .concat()
+            .into();
+        Call {
+            keys: [key.clone()].into(),
+            arguments,
+            script: None,
+            ..*self
+        }
+        .checked()
+        .ok()
     }
 
     /// The first key.
@@ -188,11 +237,16 @@ impl Call {
     /// The argument at `index`, where 1 follows the name. Empty if out of range.
     pub(crate) fn get(&self, index: usize) -> &Bytes {
         static EMPTY: Bytes = Bytes::new();
-        self.arguments.get(index - 1).map_or(&EMPTY, |argument| &argument.0)
+        self.arguments
+            .get(index - 1)
+            .map_or(&EMPTY, |argument| &argument.0)
     }
 
     /// The arguments from `first` on.
-    pub(crate) fn from(&self, first: usize) -> impl ExactSizeIterator<Item = &Bytes> + DoubleEndedIterator {
+    pub(crate) fn from(
+        &self,
+        first: usize,
+    ) -> impl ExactSizeIterator<Item = &Bytes> + DoubleEndedIterator {
         (first..self.len()).map(|index| self.get(index))
     }
 
@@ -206,7 +260,12 @@ impl Call {
     }
 
     /// Parses an integer of at least `min`. Anything else fails with `message`.
-    pub(crate) fn at_least(&self, index: usize, min: i64, message: &'static str) -> Result<usize, Error> {
+    pub(crate) fn at_least(
+        &self,
+        index: usize,
+        min: i64,
+        message: &'static str,
+    ) -> Result<usize, Error> {
         integer(self.get(index))
             .filter(|number| *number >= min)
             .map(|number| number as usize)
@@ -215,18 +274,23 @@ impl Call {
 
     /// Returns whether the argument at `index` is the second of two keywords.
     pub(crate) fn choice(&self, index: usize, keywords: [&str; 2]) -> Result<bool, Error> {
-        let position =
-            keywords.iter().position(|keyword| self.get(index).eq_ignore_ascii_case(keyword.as_bytes()));
+        let position = keywords
+            .iter()
+            .position(|keyword| self.get(index).eq_ignore_ascii_case(keyword.as_bytes()));
         Ok(position.ok_or(Error::SYNTAX)? == 1)
     }
 
     fn invalid_key_count(&self, index: usize) -> Error {
         match (self.spec.name, integer(self.get(index))) {
-            ("sintercard", Some(1..)) => Error::new("Number of keys can't be greater than number of args"),
+            ("sintercard", Some(1..)) => {
+                Error::new("Number of keys can't be greater than number of args")
+            }
             (_, Some(1..)) => Error::SYNTAX,
             ("sintercard" | "lmpop" | "zmpop", _) => Error::new("numkeys should be greater than 0"),
             (_, None) => Error::NOT_INTEGER,
-            (name, _) => Error::new(format!("at least 1 input key is needed for '{name}' command")),
+            (name, _) => Error::new(format!(
+                "at least 1 input key is needed for '{name}' command"
+            )),
         }
     }
 
@@ -242,8 +306,23 @@ impl Call {
 impl TryFrom<Unchecked> for Call {
     type Error = Error;
 
-    fn try_from(Unchecked { spec, keys, arguments, is_dependent, script }: Unchecked) -> Result<Call, Error> {
-        Call { spec, keys, arguments, is_dependent, script }.checked()
+    fn try_from(
+        Unchecked {
+            spec,
+            keys,
+            arguments,
+            is_dependent,
+            script,
+        }: Unchecked,
+    ) -> Result<Call, Error> {
+        Call {
+            spec,
+            keys,
+            arguments,
+            is_dependent,
+            script,
+        }
+        .checked()
     }
 }
 
@@ -256,8 +335,11 @@ mod tests {
     #[test]
     fn call_from_a_peer_must_have_its_keys() {
         let decode = |name, keys: &[&str], arguments: &[u32]| {
-            let text = json!({"spec": name, "keys": keys, "arguments": arguments, "is_dependent": false});
-            serde_json::from_str::<Call>(&text.to_string()).map(|call| call.spec.name).ok()
+            let text =
+                json!({"spec": name, "keys": keys, "arguments": arguments, "is_dependent": false});
+            serde_json::from_str::<Call>(&text.to_string())
+                .map(|call| call.spec.name)
+                .ok()
         };
         assert_eq!(decode("rename", &["a", "b"], &[0, 0]), Some("rename"));
         assert_eq!(decode("rename", &["a"], &[0, 0]), None);

@@ -50,10 +50,25 @@ pub(crate) struct Collection {
 
 impl Collection {
     pub(crate) fn new(kind: Kind, sequence: Sequence) -> Collection {
-        let is_marker = |last: &usize| *last >= SMALL_MEMBERS_MAX || sequence.get(*last) == Some(&[]);
-        let marker = sequence.len().checked_sub(1).filter(|last| kind != Kind::List && is_marker(last));
-        let indexed = marker.map(|marker| if kind == Kind::SortedSet { marker / 2 } else { marker });
-        Collection { kind, sequence, indexed, splices: Vec::new() }
+        let is_marker =
+            |last: &usize| *last >= SMALL_MEMBERS_MAX || sequence.get(*last) == Some(&[]);
+        let marker = sequence
+            .len()
+            .checked_sub(1)
+            .filter(|last| kind != Kind::List && is_marker(last));
+        let indexed = marker.map(|marker| {
+            if kind == Kind::SortedSet {
+                marker / 2
+            } else {
+                marker
+            }
+        });
+        Collection {
+            kind,
+            sequence,
+            indexed,
+            splices: Vec::new(),
+        }
     }
 
     /// Opens the call's first key, and accounts for a lookup and a change for each further argument.
@@ -70,7 +85,9 @@ impl Collection {
         kinds: &[Kind],
     ) -> Result<Collection, Error> {
         draft.check_time()?;
-        let stored = draft.get(&call.keys()[index]).map(|entry| (entry.kind, entry.value.clone()));
+        let stored = draft
+            .get(&call.keys()[index])
+            .map(|entry| (entry.kind, entry.value.clone()));
         let (kind, value) = stored.unwrap_or((kinds[0], Value::default()));
         if !kinds.contains(&kind) {
             return Err(Error::WRONG_TYPE);
@@ -86,7 +103,11 @@ impl Collection {
         if self.splices.is_empty() {
             return Ok(());
         }
-        let sequence = if self.is_empty() { Sequence::default() } else { self.sequence };
+        let sequence = if self.is_empty() {
+            Sequence::default()
+        } else {
+            self.sequence
+        };
         draft.edit(key, self.kind, sequence, self.splices)
     }
 
@@ -118,16 +139,28 @@ impl Collection {
     }
 
     /// Iterates over a range of members. Those of a sorted set are in the order of their scores.
-    pub(crate) fn members(&self, range: Range<usize>, is_reversed: bool) -> impl Iterator<Item = Member<'_>> {
+    pub(crate) fn members(
+        &self,
+        range: Range<usize>,
+        is_reversed: bool,
+    ) -> impl Iterator<Item = Member<'_>> {
         let order = self.order();
         let range = order.start + range.start..order.end.min(order.start + range.end);
-        let forward = (!is_reversed).then(|| self.sequence.iter(range.clone())).into_iter().flatten();
-        let backward = is_reversed.then(|| self.sequence.iter_back(range)).into_iter().flatten();
-        forward.chain(backward).map(|element| match (self.kind, element.split_at_checked(SCORE_BYTES)) {
-            (Kind::SortedSet, Some((score, name))) => (name, score),
-            _ if self.has_index() => decode(element),
-            (Kind::Hash, _) => packed::split_first(element).unwrap_or_default(),
-            _ => (element, &[][..]),
+        let forward = (!is_reversed)
+            .then(|| self.sequence.iter(range.clone()))
+            .into_iter()
+            .flatten();
+        let backward = is_reversed
+            .then(|| self.sequence.iter_back(range))
+            .into_iter()
+            .flatten();
+        forward.chain(backward).map(|element| {
+            match (self.kind, element.split_at_checked(SCORE_BYTES)) {
+                (Kind::SortedSet, Some((score, name))) => (name, score),
+                _ if self.has_index() => decode(element),
+                (Kind::Hash, _) => packed::split_first(element).unwrap_or_default(),
+                _ => (element, &[][..]),
+            }
         })
     }
 
@@ -137,16 +170,25 @@ impl Collection {
 
     /// Iterates over the members whose hash code is at least `first`, with their codes and in that order.
     pub(crate) fn by_code(&self, first: u32) -> impl Iterator<Item = (u32, Member<'_>)> {
-        let small = (!self.has_index()).then(|| self.all()).into_iter().flatten();
+        let small = (!self.has_index())
+            .then(|| self.all())
+            .into_iter()
+            .flatten();
         let mut small = Vec::from_iter(
-            small.map(|member| (hash_code(member.0), member)).filter(|(code, _)| *code >= first),
+            small
+                .map(|member| (hash_code(member.0), member))
+                .filter(|(code, _)| *code >= first),
         );
         small.sort_unstable();
         let end = self.indexed.unwrap_or(0);
-        let start = self.sequence.partition_point(0..end, |element| code_of(element) < first);
-        small
-            .into_iter()
-            .chain(self.sequence.iter(start..end).map(|element| (code_of(element), decode(element))))
+        let start = self
+            .sequence
+            .partition_point(0..end, |element| code_of(element) < first);
+        small.into_iter().chain(
+            self.sequence
+                .iter(start..end)
+                .map(|element| (code_of(element), decode(element))),
+        )
     }
 
     /// Looks up a member's value.
@@ -170,7 +212,9 @@ impl Collection {
     /// Adds a member, or replaces its value. Returns whether it is new. Of a sorted set, this changes only the index.
     pub(crate) fn insert(&mut self, name: &[u8], value: &[u8]) -> bool {
         self.grow_for((name, value));
-        let range = self.find(name).map_or_else(|index| index..index, |(index, _)| index..index + 1);
+        let range = self
+            .find(name)
+            .map_or_else(|index| index..index, |(index, _)| index..index + 1);
         let is_new = range.is_empty();
         let mut element = Vec::new();
         if let Some(indexed) = &mut self.indexed {
@@ -185,7 +229,9 @@ impl Collection {
 
     /// Removes a member, and returns whether it was there. Of a sorted set with an index, this changes only that.
     pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
-        let Ok((index, _)) = self.find(name) else { return false };
+        let Ok((index, _)) = self.find(name) else {
+            return false;
+        };
         self.splice(index..index + 1, Vec::new());
         self.indexed = self.indexed.map(|indexed| indexed - 1);
         true
@@ -194,8 +240,11 @@ impl Collection {
     /// Removes all other members from the index, in one pass.
     pub(crate) fn retain(&mut self, is_kept: impl Fn(Member<'_>) -> bool) {
         let Some(before) = self.indexed else { return };
-        let kept =
-            packed::from_iter(self.sequence.iter(0..before).filter(|element| is_kept(decode(element))));
+        let kept = packed::from_iter(
+            self.sequence
+                .iter(0..before)
+                .filter(|element| is_kept(decode(element))),
+        );
         self.indexed = Some(packed::iter(&kept).count());
         self.splice(0..before, kept);
     }
@@ -211,9 +260,13 @@ impl Collection {
                 .ok_or(self.len());
         };
         let key = index_key(name);
-        let index = self.sequence.partition_point(0..indexed, |element| is_less(element, &key));
+        let index = self
+            .sequence
+            .partition_point(0..indexed, |element| is_less(element, &key));
         let element = self.sequence.get(index).filter(|_| index < indexed);
-        element.and_then(|element| Some((index, element.strip_prefix(&key[..])?))).ok_or(index)
+        element
+            .and_then(|element| Some((index, element.strip_prefix(&key[..])?)))
+            .ok_or(index)
     }
 
     /// Chooses `count` distinct members, or all of them, by a Fisher-Yates shuffle that records only its swaps.
@@ -226,17 +279,29 @@ impl Collection {
         let mut chosen = Vec::with_capacity(count);
         for next in 0..count {
             draft.check_time()?;
-            let (other, own) =
-                (next + draft.random(self.len() - next), swapped.remove(&next).unwrap_or(next));
-            let index = if other == next { own } else { swapped.insert(other, own).unwrap_or(other) };
+            let (other, own) = (
+                next + draft.random(self.len() - next),
+                swapped.remove(&next).unwrap_or(next),
+            );
+            let index = if other == next {
+                own
+            } else {
+                swapped.insert(other, own).unwrap_or(other)
+            };
             chosen.extend(self.members(index..index + 1, false).next());
         }
         Ok(chosen)
     }
 
     /// Looks up the value of each of the call's further arguments.
-    pub(crate) fn get_each(&self, draft: &mut Draft, call: &Call) -> Result<Vec<Option<&[u8]>>, Error> {
-        call.from(2).map(|name| draft.check_time().map(|()| self.get(name))).collect()
+    pub(crate) fn get_each(
+        &self,
+        draft: &mut Draft,
+        call: &Call,
+    ) -> Result<Vec<Option<&[u8]>>, Error> {
+        call.from(2)
+            .map(|name| draft.check_time().map(|()| self.get(name)))
+            .collect()
     }
 
     /// Returns a member's name, followed by its value or score as text if `has_value` is set.
@@ -263,7 +328,13 @@ impl Collection {
         members: impl IntoIterator<Item = Member<'a>>,
     ) -> Result<Reply, Error> {
         let has_values = !matches!(layout, Layout::Array | Layout::Set);
-        strings(draft, layout, members.into_iter().flat_map(|member| self.strings(member, has_values)))
+        strings(
+            draft,
+            layout,
+            members
+                .into_iter()
+                .flat_map(|member| self.strings(member, has_values)),
+        )
     }
 }
 
@@ -290,7 +361,9 @@ fn pack_large(kind: Kind, members: &[Member<'_>]) -> Vec<u8> {
         }
     }
     if kind == Kind::SortedSet {
-        members.iter().for_each(|member| push_small(&mut elements, kind, *member));
+        members
+            .iter()
+            .for_each(|member| push_small(&mut elements, kind, *member));
     }
     packed::push(&mut elements, &[]);
     elements
@@ -333,7 +406,10 @@ fn is_less(left: &[u8], right: &[u8]) -> bool {
 }
 
 fn decode(element: &[u8]) -> Member<'_> {
-    element.get(CODE_BYTES..).and_then(packed::split_first).unwrap_or_default()
+    element
+        .get(CODE_BYTES..)
+        .and_then(packed::split_first)
+        .unwrap_or_default()
 }
 
 /// Copies strings into one reply.
@@ -354,12 +430,15 @@ pub(crate) fn strings(
 
 /// Copies a string into a reply.
 pub(crate) fn bulk(draft: &mut Draft, string: Option<&[u8]>) -> Result<Reply, Error> {
-    draft.spend(string.map_or(0, <[u8]>::len)).map(|()| string.map(Bytes::copy_from_slice).into())
+    draft
+        .spend(string.map_or(0, <[u8]>::len))
+        .map(|()| string.map(Bytes::copy_from_slice).into())
 }
 
 /// Converts inclusive indexes, of which negative ones count from the end, to a range within `len`.
 pub(crate) fn index_range([first, last]: [i64; 2], len: usize) -> Range<usize> {
-    let [first, last] = [first, last].map(|index| if index < 0 { index + len as i64 } else { index });
+    let [first, last] =
+        [first, last].map(|index| if index < 0 { index + len as i64 } else { index });
     let start = first.clamp(0, len as i64);
     start as usize..last.saturating_add(1).clamp(start, len as i64) as usize
 }
@@ -368,7 +447,9 @@ pub(crate) fn index_range([first, last]: [i64; 2], len: usize) -> Range<usize> {
 pub(crate) fn pop_count(call: &Call) -> Result<Option<usize>, Error> {
     match call.len() {
         2 => Ok(None),
-        3 => call.at_least(2, 0, "value is out of range, must be positive").map(Some),
+        3 => call
+            .at_least(2, 0, "value is out of range, must be positive")
+            .map(Some),
         _ => Err(Error::SYNTAX),
     }
 }
@@ -391,7 +472,9 @@ pub(crate) fn change_each(
         draft.check_time()?;
         count += usize::from(change(&mut collection, name));
     }
-    collection.save(draft, call.key()).map(|()| Reply::count(count))
+    collection
+        .save(draft, call.key())
+        .map(|()| Reply::count(count))
 }
 
 /// `LMPOP` and `ZMPOP`: `numkeys key… end [COUNT count]`. `pop` gets the count, and whether the end is `ends[1]`.
@@ -402,9 +485,15 @@ pub(crate) fn pop_first(
     pop: fn(&mut Draft, &mut Collection, usize, bool) -> Result<Reply, Error>,
 ) -> Result<Reply, Error> {
     let end = 2 + call.keys().len();
-    let (is_last, has_count) =
-        (call.choice(end, ends)?, call.keyword(end + 1) == "count" && call.len() > end + 2);
-    let count = if has_count { call.at_least(end + 2, 1, "count should be greater than 0")? } else { 1 };
+    let (is_last, has_count) = (
+        call.choice(end, ends)?,
+        call.keyword(end + 1) == "count" && call.len() > end + 2,
+    );
+    let count = if has_count {
+        call.at_least(end + 2, 1, "count should be greater than 0")?
+    } else {
+        1
+    };
     if call.len() != end + if has_count { 3 } else { 1 } {
         return Err(Error::SYNTAX);
     }
@@ -424,9 +513,13 @@ pub(crate) fn pop_first(
 /// `HSCAN`, `SSCAN` and `ZSCAN`: `key cursor [MATCH pattern] [COUNT count]`. A small collection is one page.
 pub(crate) fn scan(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Reply, Error> {
     // phpredis sends an empty cursor for a null one.
-    let cursor = str::from_utf8(call.get(2))
-        .ok()
-        .and_then(|text| if text.is_empty() { Some(0) } else { text.parse::<i128>().ok() });
+    let cursor = str::from_utf8(call.get(2)).ok().and_then(|text| {
+        if text.is_empty() {
+            Some(0)
+        } else {
+            text.parse::<i128>().ok()
+        }
+    });
     let cursor = cursor.ok_or(Error::new("invalid cursor"))?;
     let collection = Collection::open(draft, call, kind)?;
     let (mut pattern, mut count, mut has_values) = (&b"*"[..], 10, kind != Kind::Set);
@@ -436,30 +529,45 @@ pub(crate) fn scan(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Reply, 
         match &*call.keyword(index) {
             "match" => pattern = call.get(argument()?),
             "count" => {
-                count = Some(call.integer(argument()?)?).filter(|count| *count > 0).ok_or(Error::SYNTAX)?
-                    as usize;
+                count = Some(call.integer(argument()?)?)
+                    .filter(|count| *count > 0)
+                    .ok_or(Error::SYNTAX)? as usize;
             }
             "novalues" if kind == Kind::Hash => has_values = false,
             _ => return Err(Error::SYNTAX),
         }
     }
     if pattern.len() > glob::BYTES_MAX {
-        return Err(Error::too_large(format!("pattern too long: limit is {} bytes", glob::BYTES_MAX)));
+        return Err(Error::too_large(format!(
+            "pattern too long: limit is {} bytes",
+            glob::BYTES_MAX
+        )));
     }
     let (sequence, len) = (&collection.sequence, collection.len());
     draft.spend(VISIT_WORK_BYTES * count.min(len))?;
     let (page, next): (Vec<Member<'_>>, u32) = if len <= SMALL_MEMBERS_MAX {
         (collection.all().collect(), 0)
     } else {
-        let start = sequence.partition_point(0..len, |element| i128::from(code_of(element)) < cursor);
+        let start =
+            sequence.partition_point(0..len, |element| i128::from(code_of(element)) < cursor);
         let last = sequence.get(len.min(start + count) - 1).map(code_of);
         let end = sequence.partition_point(start..len, |element| Some(code_of(element)) <= last);
-        (sequence.iter(start..end).map(decode).collect(), sequence.iter(end..len).next().map_or(0, code_of))
+        (
+            sequence.iter(start..end).map(decode).collect(),
+            sequence.iter(end..len).next().map_or(0, code_of),
+        )
     };
-    draft.spend(MATCH_WORK_BYTES * pattern.len() * page.iter().map(|(name, _)| name.len()).sum::<usize>())?;
-    let matching = page.into_iter().filter(|(name, _)| glob::matches(pattern, name));
-    let page =
-        strings(draft, Layout::Array, matching.flat_map(|member| collection.strings(member, has_values)))?;
+    draft.spend(
+        MATCH_WORK_BYTES * pattern.len() * page.iter().map(|(name, _)| name.len()).sum::<usize>(),
+    )?;
+    let matching = page
+        .into_iter()
+        .filter(|(name, _)| glob::matches(pattern, name));
+    let page = strings(
+        draft,
+        Layout::Array,
+        matching.flat_map(|member| collection.strings(member, has_values)),
+    )?;
     Ok(Reply::Array(vec![Reply::bulk(next.to_string()), page]))
 }
 
@@ -489,9 +597,9 @@ pub(crate) fn sample(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Reply
             )));
         }
         Some(_) if collection.is_empty() => Vec::new(),
-        Some(count) => {
-            (count..0).map(|_| Ok(collection.choose(draft, 1)?[0])).collect::<Result<_, Error>>()?
-        }
+        Some(count) => (count..0)
+            .map(|_| Ok(collection.choose(draft, 1)?[0]))
+            .collect::<Result<_, Error>>()?,
     };
     collection.reply(draft, layout, chosen)
 }
@@ -505,12 +613,18 @@ mod tests {
 
     #[test]
     fn index_matches_a_map_on_both_sides_of_the_threshold() {
-        let (mut hash, mut model) = (Collection::new(Kind::Hash, Sequence::default()), BTreeMap::new());
+        let (mut hash, mut model) = (
+            Collection::new(Kind::Hash, Sequence::default()),
+            BTreeMap::new(),
+        );
         for random in (0..20_000).map(splitmix::mix) {
             let (name, value) = ([random as u8], random.to_be_bytes());
             assert_eq!(hash.get(&name), model.get(&name).map(<[u8; 8]>::as_slice));
             match random >> 63 {
-                0 => assert_eq!(hash.insert(&name, &value), model.insert(name, value).is_none()),
+                0 => assert_eq!(
+                    hash.insert(&name, &value),
+                    model.insert(name, value).is_none()
+                ),
                 _ => assert_eq!(hash.remove(&name), model.remove(&name).is_some()),
             }
         }
@@ -534,14 +648,19 @@ mod tests {
 
     #[test]
     fn scan_returns_every_lasting_member_while_others_come_and_go() {
-        let (mut keyspace, mut cursor, mut found) = (Keyspace::default(), "0".to_owned(), BTreeSet::new());
-        (0..300).for_each(|number| keyspace.expect(&format!("SADD s kept{number} old{number} => 2")));
+        let (mut keyspace, mut cursor, mut found) =
+            (Keyspace::default(), "0".to_owned(), BTreeSet::new());
+        (0..300)
+            .for_each(|number| keyspace.expect(&format!("SADD s kept{number} old{number} => 2")));
         for page in 0.. {
             let reply = keyspace.reply(&format!("SSCAN s {cursor} MATCH kept*"));
             let mut strings = reply.split('"').skip(1).step_by(2).map(str::to_owned);
             cursor = strings.next().unwrap();
             found.extend(strings);
-            keyspace.expect(&format!("SREM s old{page} old{} => 2\nSADD s new{page} => 1", page + 100));
+            keyspace.expect(&format!(
+                "SREM s old{page} old{} => 2\nSADD s new{page} => 1",
+                page + 100
+            ));
             if cursor == "0" {
                 return assert!(found.len() == 300 && page > 30);
             }

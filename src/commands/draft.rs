@@ -6,8 +6,8 @@
 
 use bytes::Bytes;
 use shoal_types::{
-    ContentType, Delta, Elapsed, Entry, Expiry, Key, Kind, NewValue, Sequence, Splice, UnixMs, UptimeMs,
-    Value, Version, splitmix,
+    ContentType, Delta, Elapsed, Entry, Expiry, Key, Kind, NewValue, Sequence, Splice, UnixMs,
+    UptimeMs, Value, Version, splitmix,
 };
 use smallvec::SmallVec;
 
@@ -62,7 +62,10 @@ pub struct Allowance {
 
 impl Allowance {
     /// No limit.
-    pub const UNLIMITED: Allowance = Allowance { bytes: usize::MAX, time: Elapsed::MAX };
+    pub const UNLIMITED: Allowance = Allowance {
+        bytes: usize::MAX,
+        time: Elapsed::MAX,
+    };
 }
 
 /// Measures the time of a program, from the first point at which it has done enough work for that to matter.
@@ -121,7 +124,10 @@ pub struct KeyUpdate {
 
 impl Draft {
     /// Loads the entries of some keys. An expired entry must be passed as `None`. A key may be repeated.
-    pub fn new(entries: impl IntoIterator<Item = (Key, Option<Entry>)>, context: CommandContext) -> Draft {
+    pub fn new(
+        entries: impl IntoIterator<Item = (Key, Option<Entry>)>,
+        context: CommandContext,
+    ) -> Draft {
         let (written, returned, work_bytes) = Default::default();
         let mut draft = Draft {
             rows: SmallVec::new(),
@@ -214,7 +220,8 @@ impl Draft {
         let bytes_max = self.context.total_bytes_max;
         for (size, what) in [(self.written, "written"), (self.returned, "returned")] {
             if size.value_bytes > bytes_max {
-                let reason = format!("the values {what} in one slot exceed {bytes_max} bytes in total");
+                let reason =
+                    format!("the values {what} in one slot exceed {bytes_max} bytes in total");
                 return Err(Abort::TooLarge(reason));
             }
             if size.overhead_bytes > OVERHEAD_BYTES_MAX {
@@ -237,7 +244,14 @@ impl Draft {
     pub fn finish(&mut self) -> (SmallVec<[KeyUpdate; 1]>, SmallVec<[Key; 1]>) {
         let mut writes = SmallVec::new();
         let mut unchanged = SmallVec::new();
-        for Row { key, entry, version, delta, .. } in self.rows.drain(..) {
+        for Row {
+            key,
+            entry,
+            version,
+            delta,
+            ..
+        } in self.rows.drain(..)
+        {
             if version.is_none() {
                 unchanged.push(key);
                 continue;
@@ -267,7 +281,11 @@ impl Draft {
     pub(crate) fn redo(&mut self, key: &Key, edit: Edit) -> Result<(), Abort> {
         self.work_bytes += edit.work_bytes(self.get(key));
         self.check_work()?;
-        let write = edit.apply(key.clone(), self.get(key).cloned(), self.context.value_bytes_max);
+        let write = edit.apply(
+            key.clone(),
+            self.get(key).cloned(),
+            self.context.value_bytes_max,
+        );
         let KeyUpdate { entry, delta, .. } =
             write.ok_or_else(|| Abort::ConditionFailed("the key has changed".into()))?;
         self.change(key, |row| (row.entry, row.delta) = (entry, delta));
@@ -276,8 +294,15 @@ impl Draft {
 
     /// Returns the changes to a key that was loaded with `expiry`, if there are any.
     pub(crate) fn edit_of(&self, key: &Key, expiry: Option<Expiry>) -> Option<Edit> {
-        let Row { entry, version, delta, .. } = &self.rows[self.index(key)];
-        let delta = delta.as_ref().filter(|delta| is_shorter(delta, entry.as_ref()));
+        let Row {
+            entry,
+            version,
+            delta,
+            ..
+        } = &self.rows[self.index(key)];
+        let delta = delta
+            .as_ref()
+            .filter(|delta| is_shorter(delta, entry.as_ref()));
         version.map(|_| Edit::new(entry.as_ref(), delta, expiry))
     }
 
@@ -297,7 +322,8 @@ impl Draft {
     pub(crate) fn spend(&mut self, bytes: usize) -> Result<(), Error> {
         self.work_bytes = self.work_bytes.saturating_add(bytes);
         self.timer.advance(bytes, self.context.clock);
-        self.check_work().map_err(|abort| Error::too_large(abort.to_string()))
+        self.check_work()
+            .map_err(|abort| Error::too_large(abort.to_string()))
     }
 
     /// Fails like `spend` once the program's time is used up. A loop that finds or changes members must call this
@@ -348,13 +374,22 @@ impl Draft {
 
     /// The total length of the strings that `call` may return parts of.
     pub(crate) fn stored_bytes(&self, call: &Call) -> usize {
-        let keys = if call.flags().contains(Flags::DATA) { call.keys() } else { &[] };
-        keys.iter().filter_map(|key| self.get(key)?.string()).map(Bytes::len).sum()
+        let keys = if call.flags().contains(Flags::DATA) {
+            call.keys()
+        } else {
+            &[]
+        };
+        keys.iter()
+            .filter_map(|key| self.get(key)?.string())
+            .map(Bytes::len)
+            .sum()
     }
 
     /// Returns a key's value, or `WRONGTYPE` if it is not a string.
     pub(crate) fn string(&self, key: &Key) -> Result<Option<&Bytes>, Error> {
-        self.get(key).map(|entry| entry.string().ok_or(Error::WRONG_TYPE)).transpose()
+        self.get(key)
+            .map(|entry| entry.string().ok_or(Error::WRONG_TYPE))
+            .transpose()
     }
 
     /// Replaces a key's entry, whose version is ignored. An expired entry deletes the key.
@@ -370,8 +405,16 @@ impl Draft {
 
     /// Replaces a string, and keeps its TTL and content type.
     pub(crate) fn update(&mut self, key: &Key, value: Bytes) -> Result<(), Error> {
-        let entry = self.get(key).map_or_else(|| Entry::empty(Kind::String, self.id), Entry::without_value);
-        self.insert(key, Entry { value: value.into(), ..entry })
+        let entry = self
+            .get(key)
+            .map_or_else(|| Entry::empty(Kind::String, self.id), Entry::without_value);
+        self.insert(
+            key,
+            Entry {
+                value: value.into(),
+                ..entry
+            },
+        )
     }
 
     /// Changes a part of a string, which is created if it does not exist. Returns the new length.
@@ -381,8 +424,12 @@ impl Draft {
         self.check_length(Kind::String, length)?;
         self.spend(before.map_or(length, |before| splice.cost(before)))?;
         self.change(key, |row| {
-            let entry = row.entry.get_or_insert_with(|| Entry::empty(Kind::String, id));
-            entry.value = splice.apply(std::mem::take(&mut entry.value).into_bytes()).into();
+            let entry = row
+                .entry
+                .get_or_insert_with(|| Entry::empty(Kind::String, id));
+            entry.value = splice
+                .apply(std::mem::take(&mut entry.value).into_bytes())
+                .into();
             row.track([splice]);
         });
         Ok(length)
@@ -400,24 +447,40 @@ impl Draft {
             return self.replace(key, kind, result);
         }
         // A collection from a node with more memory must be able to shrink.
-        if self.get(key).is_none_or(|entry| entry.value.len() < result.packed_bytes()) {
+        if self
+            .get(key)
+            .is_none_or(|entry| entry.value.len() < result.packed_bytes())
+        {
             self.check_length(kind, result.packed_bytes())?;
         }
         let id = self.id;
         self.change(key, |row| {
-            row.entry.get_or_insert_with(|| Entry::empty(kind, id)).value = result.into();
+            row.entry
+                .get_or_insert_with(|| Entry::empty(kind, id))
+                .value = result.into();
             row.track(splices);
         });
         Ok(())
     }
 
     /// Replaces a key with a new collection. An empty one deletes the key.
-    pub(crate) fn replace(&mut self, key: &Key, kind: Kind, elements: Sequence) -> Result<(), Error> {
+    pub(crate) fn replace(
+        &mut self,
+        key: &Key,
+        kind: Kind,
+        elements: Sequence,
+    ) -> Result<(), Error> {
         if elements.is_empty() {
             self.delete(key);
             return Ok(());
         }
-        self.insert(key, Entry { value: Value::from(elements), ..Entry::empty(kind, self.id) })
+        self.insert(
+            key,
+            Entry {
+                value: Value::from(elements),
+                ..Entry::empty(kind, self.id)
+            },
+        )
     }
 
     /// Replaces the expiry of a key that exists. An expiry in the past deletes the key.
@@ -425,7 +488,9 @@ impl Draft {
         if expiry.is_some_and(|expiry| expiry.at <= self.now()) {
             self.delete(key);
         } else {
-            self.change(key, |row| row.entry.iter_mut().for_each(|entry| entry.expiry = expiry));
+            self.change(key, |row| {
+                row.entry.iter_mut().for_each(|entry| entry.expiry = expiry)
+            });
         }
     }
 
@@ -455,7 +520,9 @@ impl Draft {
     pub(crate) fn check_reply(&self, bytes: usize) -> Result<(), Error> {
         match self.context.total_bytes_max {
             bytes_max if bytes <= bytes_max => Ok(()),
-            bytes_max => Err(Error::too_large(format!("reply exceeds {bytes_max} bytes; read it in parts"))),
+            bytes_max => Err(Error::too_large(format!(
+                "reply exceeds {bytes_max} bytes; read it in parts"
+            ))),
         }
     }
 
@@ -466,14 +533,18 @@ impl Draft {
         let before = row.size();
         change(row);
         if row.version.is_none() {
-            row.version = Some(Version::new(self.id.time(), self.id.tiebreaker().wrapping_add(self.changed)));
+            row.version = Some(Version::new(
+                self.id.time(),
+                self.id.tiebreaker().wrapping_add(self.changed),
+            ));
             self.changed += 1;
         }
         if let Some((entry, version)) = row.entry.as_mut().zip(row.version) {
             entry.version = version;
         }
         let (after, written) = (row.size(), &mut self.written);
-        written.overhead_bytes = written.overhead_bytes + after.overhead_bytes - before.overhead_bytes;
+        written.overhead_bytes =
+            written.overhead_bytes + after.overhead_bytes - before.overhead_bytes;
         written.value_bytes = written.value_bytes + after.value_bytes - before.value_bytes;
         written.heap_bytes = written.heap_bytes + after.heap_bytes - before.heap_bytes;
     }
@@ -481,21 +552,30 @@ impl Draft {
     fn index(&self, key: &Key) -> usize {
         match &self.rows[..] {
             [only] if only.key == *key => 0,
-            rows => rows.binary_search_by(|row| row.key.cmp(key)).expect("key should be declared"),
+            rows => rows
+                .binary_search_by(|row| row.key.cmp(key))
+                .expect("key should be declared"),
         }
     }
 }
 
 impl Timer {
     fn new(limit: Elapsed) -> Timer {
-        Timer { limit, started: None, untimed_bytes: 0, has_expired: false }
+        Timer {
+            limit,
+            started: None,
+            untimed_bytes: 0,
+            has_expired: false,
+        }
     }
 
     fn advance(&mut self, work_bytes: usize, clock: fn() -> Elapsed) {
         self.untimed_bytes = self.untimed_bytes.saturating_add(work_bytes);
         if self.untimed_bytes >= UNTIMED_BYTES_MAX {
             let now = clock();
-            self.has_expired = now.since(*self.started.get_or_insert(now)).exceeds(self.limit);
+            self.has_expired = now
+                .since(*self.started.get_or_insert(now))
+                .exceeds(self.limit);
             self.untimed_bytes = 0;
         }
     }
@@ -503,8 +583,17 @@ impl Timer {
 
 impl Row {
     pub(crate) fn new((key, entry): (Key, Option<Entry>)) -> Row {
-        let delta = Some(Delta { base: entry.as_ref().map(|entry| entry.version), splices: Vec::new() });
-        Row { key, entry, version: None, delta, spliced_bytes: 0 }
+        let delta = Some(Delta {
+            base: entry.as_ref().map(|entry| entry.version),
+            splices: Vec::new(),
+        });
+        Row {
+            key,
+            entry,
+            version: None,
+            delta,
+            spliced_bytes: 0,
+        }
     }
 
     /// Adds to the delta, unless the value is better replicated whole.
@@ -528,20 +617,37 @@ impl Row {
         if self.version.is_none() {
             return ReplySize::default();
         }
-        let content_type = self.entry.as_ref().and_then(|entry| entry.content_type.as_ref());
+        let content_type = self
+            .entry
+            .as_ref()
+            .and_then(|entry| entry.content_type.as_ref());
         let overhead_bytes = WRITE_BYTES
             + self.key.as_bytes().len()
             + content_type.map_or(0, |text| ContentType::as_str(text).len())
-            + self.delta.as_ref().map_or(0, |delta| SPLICE_BYTES * delta.splices.len());
+            + self
+                .delta
+                .as_ref()
+                .map_or(0, |delta| SPLICE_BYTES * delta.splices.len());
         let bytes = self.entry.as_ref().map_or(0, |entry| entry.value.len());
         match (&self.entry, &self.delta) {
             // A tree shares all but the changed leaves with its stored version.
-            (Some(Entry { value: Value::Tree(_), .. }), Some(delta)) => ReplySize {
+            (
+                Some(Entry {
+                    value: Value::Tree(_),
+                    ..
+                }),
+                Some(delta),
+            ) => ReplySize {
                 overhead_bytes,
                 value_bytes: bytes.min(self.spliced_bytes),
-                heap_bytes: bytes.min(self.spliced_bytes + delta.splices.len() * Sequence::LEAF_BYTES_MAX),
+                heap_bytes: bytes
+                    .min(self.spliced_bytes + delta.splices.len() * Sequence::LEAF_BYTES_MAX),
             },
-            _ => ReplySize { overhead_bytes, value_bytes: bytes, heap_bytes: bytes },
+            _ => ReplySize {
+                overhead_bytes,
+                value_bytes: bytes,
+                heap_bytes: bytes,
+            },
         }
     }
 }
@@ -579,7 +685,10 @@ mod tests {
             "ZADD zset 5 m7",
             "ZPOPMIN zset",
         ] {
-            let bytes = keyspace.writes(line)[0].delta.as_ref().map(shoal_types::Delta::value_bytes);
+            let bytes = keyspace.writes(line)[0]
+                .delta
+                .as_ref()
+                .map(shoal_types::Delta::value_bytes);
             assert!(bytes.is_some_and(|bytes| bytes < 40), "{line}: {bytes:?}");
         }
     }
@@ -587,7 +696,10 @@ mod tests {
     #[test]
     fn keys_of_one_request_get_distinct_versions() {
         let writes = Keyspace::default().writes("MSET a 1 b 2 a 3");
-        let versions: Vec<_> = writes.into_iter().map(|write| write.entry.unwrap().version).collect();
+        let versions: Vec<_> = writes
+            .into_iter()
+            .map(|write| write.entry.unwrap().version)
+            .collect();
         assert!(matches!(versions[..], [one, other] if one != other && one.time() == other.time()));
     }
 }

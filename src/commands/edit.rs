@@ -21,10 +21,18 @@ pub struct Edit {
 
 impl Edit {
     /// `expiry` is that of the stored entry.
-    pub(crate) fn new(entry: Option<&Entry>, delta: Option<&Delta>, expiry: Option<Expiry>) -> Edit {
+    pub(crate) fn new(
+        entry: Option<&Entry>,
+        delta: Option<&Delta>,
+        expiry: Option<Expiry>,
+    ) -> Edit {
         Edit {
             keeps_expiry: expiry.is_some() && entry.is_some_and(|entry| entry.expiry == expiry),
-            entry: if delta.is_some() { entry.map(Entry::without_value) } else { entry.cloned() },
+            entry: if delta.is_some() {
+                entry.map(Entry::without_value)
+            } else {
+                entry.cloned()
+            },
             delta: delta.cloned().map(Box::new),
         }
     }
@@ -38,8 +46,19 @@ impl Edit {
     /// Returns what the changes make of the `stored` entry. Returns `None` if they are a delta to another version, or
     /// would make a string longer than `value_bytes_max`.
     #[must_use]
-    pub fn apply(self, key: Key, stored: Option<Entry>, value_bytes_max: usize) -> Option<KeyUpdate> {
-        let Some(mut entry) = self.entry else { return Some(KeyUpdate { key, entry: None, delta: None }) };
+    pub fn apply(
+        self,
+        key: Key,
+        stored: Option<Entry>,
+        value_bytes_max: usize,
+    ) -> Option<KeyUpdate> {
+        let Some(mut entry) = self.entry else {
+            return Some(KeyUpdate {
+                key,
+                entry: None,
+                delta: None,
+            });
+        };
         if let Some(stored) = stored.as_ref().filter(|_| self.keeps_expiry) {
             entry.expiry = stored.expiry;
         }
@@ -50,7 +69,11 @@ impl Edit {
             };
             entry.value = delta.apply(entry.kind, base, value_bytes_max)?;
         }
-        Some(KeyUpdate { key, entry: Some(entry), delta: self.delta.map(|delta| *delta) })
+        Some(KeyUpdate {
+            key,
+            entry: Some(entry),
+            delta: self.delta.map(|delta| *delta),
+        })
     }
 
     /// The size of the data.
@@ -63,13 +86,20 @@ impl Edit {
     /// An upper bound on the encoded size of everything else.
     #[must_use]
     pub fn overhead_bytes(&self) -> usize {
-        let content_type = self.entry.as_ref().and_then(|entry| entry.content_type.as_ref());
-        WRITE_BYTES + content_type.map_or(0, |text| text.as_str().len()) + SPLICE_BYTES * self.splices()
+        let content_type = self
+            .entry
+            .as_ref()
+            .and_then(|entry| entry.content_type.as_ref());
+        WRITE_BYTES
+            + content_type.map_or(0, |text| text.as_str().len())
+            + SPLICE_BYTES * self.splices()
     }
 
     /// The work of [`Edit::apply`]; see [`Draft::work_bytes`](crate::Draft::work_bytes).
     pub(crate) fn work_bytes(&self, stored: Option<&Entry>) -> usize {
-        let copied = stored.and_then(Entry::string).filter(|_| self.splices() > 0);
+        let copied = stored
+            .and_then(Entry::string)
+            .filter(|_| self.splices() > 0);
         copied.map_or(0, bytes::Bytes::len) + LOOKUP_WORK_BYTES * self.splices()
     }
 

@@ -31,16 +31,31 @@ pub(crate) struct Unit {
     is_absolute: bool,
 }
 
-pub(crate) const EX: Unit = Unit { ms: 1000, is_absolute: false };
-pub(crate) const PX: Unit = Unit { ms: 1, is_absolute: false };
-const EXAT: Unit = Unit { ms: 1000, is_absolute: true };
-const PXAT: Unit = Unit { ms: 1, is_absolute: true };
+pub(crate) const EX: Unit = Unit {
+    ms: 1000,
+    is_absolute: false,
+};
+pub(crate) const PX: Unit = Unit {
+    ms: 1,
+    is_absolute: false,
+};
+const EXAT: Unit = Unit {
+    ms: 1000,
+    is_absolute: true,
+};
+const PXAT: Unit = Unit {
+    ms: 1,
+    is_absolute: true,
+};
 
 impl Unit {
     /// Parses a lowercase option such as `ex`.
     pub(crate) fn from_option(word: &str) -> Option<Unit> {
         let units = [("ex", EX), ("px", PX), ("exat", EXAT), ("pxat", PXAT)];
-        units.into_iter().find(|(name, _)| *name == word).map(|(_, unit)| unit)
+        units
+            .into_iter()
+            .find(|(name, _)| *name == word)
+            .map(|(_, unit)| unit)
     }
 }
 
@@ -54,41 +69,76 @@ pub(crate) struct Deadline {
 
 impl Deadline {
     /// Parses the argument at `index`. `wall` is the current time.
-    pub(crate) fn parse(call: &Call, index: usize, unit: Unit, wall: UnixMs) -> Result<Deadline, Error> {
+    pub(crate) fn parse(
+        call: &Call,
+        index: usize,
+        unit: Unit,
+        wall: UnixMs,
+    ) -> Result<Deadline, Error> {
         let (ms, now) = (call.integer(index)?.checked_mul(unit.ms), wall.0 as i64);
-        let end = ms.and_then(|ms| if unit.is_absolute { Some(ms) } else { ms.checked_add(now) });
+        let end = ms.and_then(|ms| {
+            if unit.is_absolute {
+                Some(ms)
+            } else {
+                ms.checked_add(now)
+            }
+        });
         let end = UnixMs(end.ok_or_else(|| invalid(call))?.max(0) as u64);
-        Ok(Deadline { left_ms: end.since(wall), unix_time: unit.is_absolute.then_some(end) })
+        Ok(Deadline {
+            left_ms: end.since(wall),
+            unix_time: unit.is_absolute.then_some(end),
+        })
     }
 
     /// Like `parse`, but rejects an argument that is zero or negative.
-    pub(crate) fn positive(call: &Call, index: usize, unit: Unit, wall: UnixMs) -> Result<Deadline, Error> {
-        if call.integer(index)? > 0 { Deadline::parse(call, index, unit, wall) } else { Err(invalid(call)) }
+    pub(crate) fn positive(
+        call: &Call,
+        index: usize,
+        unit: Unit,
+        wall: UnixMs,
+    ) -> Result<Deadline, Error> {
+        if call.integer(index)? > 0 {
+            Deadline::parse(call, index, unit, wall)
+        } else {
+            Err(invalid(call))
+        }
     }
 
     pub(crate) fn expiry(self, draft: &Draft) -> Expiry {
-        Expiry { at: draft.now() + self.left_ms, unix_time: self.unix_time }
+        Expiry {
+            at: draft.now() + self.left_ms,
+            unix_time: self.unix_time,
+        }
     }
 }
 
 fn invalid(call: &Call) -> Error {
-    Error::new(format!("invalid expire time in '{}' command", call.spec.name))
+    Error::new(format!(
+        "invalid expire time in '{}' command",
+        call.spec.name
+    ))
 }
 
 /// `EXPIRE key time [NX | XX | GT | LT]`
 fn expire(draft: &mut Draft, call: &Call, unit: Unit) -> Result<Reply, Error> {
     let mut given = [false; 4];
     for index in 3..call.len() {
-        let option = ["nx", "xx", "gt", "lt"].iter().position(|option| *option == call.keyword(index));
+        let option = ["nx", "xx", "gt", "lt"]
+            .iter()
+            .position(|option| *option == call.keyword(index));
         let unsupported = || Error::new(format!("Unsupported option {}", excerpt(call.get(index))));
         given[option.ok_or_else(unsupported)?] = true;
     }
     let [nx, xx, gt, lt] = given;
     if nx && (xx || gt || lt) {
-        return Err(Error::new("NX and XX, GT or LT options at the same time are not compatible"));
+        return Err(Error::new(
+            "NX and XX, GT or LT options at the same time are not compatible",
+        ));
     }
     if gt && lt {
-        return Err(Error::new("GT and LT options at the same time are not compatible"));
+        return Err(Error::new(
+            "GT and LT options at the same time are not compatible",
+        ));
     }
     let new = Deadline::parse(call, 2, unit, draft.wall())?.expiry(draft);
     let is_allowed = match draft.get(call.key()).map(|entry| entry.expiry) {
@@ -96,8 +146,10 @@ fn expire(draft: &mut Draft, call: &Call, unit: Unit) -> Result<Reply, Error> {
         Some(None) => !xx && !gt,
         Some(Some(old)) => {
             // Compare Unix times if both are known, so that clock skew cannot affect the result.
-            let order =
-                new.unix_time.zip(old.unix_time).map_or(new.at.cmp(&old.at), |(new, old)| new.cmp(&old));
+            let order = new
+                .unix_time
+                .zip(old.unix_time)
+                .map_or(new.at.cmp(&old.at), |(new, old)| new.cmp(&old));
             !nx && (!gt || order == Ordering::Greater) && (!lt || order == Ordering::Less)
         }
     };
@@ -108,7 +160,9 @@ fn expire(draft: &mut Draft, call: &Call, unit: Unit) -> Result<Reply, Error> {
 }
 
 fn persist(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    let has_ttl = draft.get(call.key()).is_some_and(|entry| entry.expiry.is_some());
+    let has_ttl = draft
+        .get(call.key())
+        .is_some_and(|entry| entry.expiry.is_some());
     if has_ttl {
         draft.expire(call.key(), None);
     }
@@ -117,11 +171,24 @@ fn persist(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
 
 /// Replies with -2 if the key does not exist, or -1 if it has no TTL.
 fn ttl(draft: &mut Draft, call: &Call, unit: Unit) -> Result<Reply, Error> {
-    let Some(entry) = draft.get(call.key()) else { return Ok(Reply::Integer(-2)) };
-    let Some(expiry) = entry.expiry else { return Ok(Reply::Integer(-1)) };
+    let Some(entry) = draft.get(call.key()) else {
+        return Ok(Reply::Integer(-2));
+    };
+    let Some(expiry) = entry.expiry else {
+        return Ok(Reply::Integer(-1));
+    };
     let left = expiry.at.since(draft.now());
-    let ms = if unit.is_absolute { expiry.unix_time.unwrap_or(draft.wall() + left).0 } else { left };
-    Ok(Reply::Integer(i64::try_from(ms).unwrap_or(i64::MAX).saturating_add(unit.ms / 2) / unit.ms))
+    let ms = if unit.is_absolute {
+        expiry.unix_time.unwrap_or(draft.wall() + left).0
+    } else {
+        left
+    };
+    Ok(Reply::Integer(
+        i64::try_from(ms)
+            .unwrap_or(i64::MAX)
+            .saturating_add(unit.ms / 2)
+            / unit.ms,
+    ))
 }
 
 #[cfg(test)]

@@ -35,7 +35,11 @@ fn hmget(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let hash = open(draft, call)?;
     let values = hash.get_each(draft, call)?;
     draft.check_reply(values.iter().flatten().map(|value| value.len()).sum())?;
-    values.into_iter().map(|value| bulk(draft, value)).collect::<Result<_, _>>().map(Reply::Array)
+    values
+        .into_iter()
+        .map(|value| bulk(draft, value))
+        .collect::<Result<_, _>>()
+        .map(Reply::Array)
 }
 
 fn hvals(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
@@ -59,7 +63,11 @@ fn hset(draft: &mut Draft, call: &Call) -> Result<usize, Error> {
 
 fn hsetnx(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let exists = open(draft, call)?.get(call.get(2)).is_some();
-    if exists { Ok(false.into()) } else { hset(draft, call).map(Reply::count) }
+    if exists {
+        Ok(false.into())
+    } else {
+        hset(draft, call).map(Reply::count)
+    }
 }
 
 fn hincrby(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {

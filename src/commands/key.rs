@@ -25,15 +25,23 @@ commands! {
 const ENTRY_OVERHEAD_BYTES: usize = 72;
 
 fn del(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    Ok(Reply::count(call.keys().iter().filter(|key| draft.delete(key)).count()))
+    Ok(Reply::count(
+        call.keys().iter().filter(|key| draft.delete(key)).count(),
+    ))
 }
 
 fn exists(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    Ok(Reply::count(call.keys().iter().filter_map(|key| draft.get(key)).count()))
+    Ok(Reply::count(
+        call.keys().iter().filter_map(|key| draft.get(key)).count(),
+    ))
 }
 
 fn kind(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    Ok(Reply::status(draft.get(call.key()).map_or("none", |entry| entry.kind.name())))
+    Ok(Reply::status(
+        draft
+            .get(call.key())
+            .map_or("none", |entry| entry.kind.name()),
+    ))
 }
 
 /// Returns whether the key was renamed.
@@ -66,7 +74,9 @@ fn export(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
 /// `page key cursor`: returns an encoded [`Page`] of a collection, other than the first.
 fn page(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let cursor = call.at_least(2, 1, "invalid cursor")? as u64;
-    let Some(entry) = draft.get(call.key()) else { return Ok(Reply::Null) };
+    let Some(entry) = draft.get(call.key()) else {
+        return Ok(Reply::Null);
+    };
     let page = Page::at(entry, cursor).ok_or(Error::new(
         "cursor is no longer valid: the key was replaced, or the items of the list have moved",
     ))?;
@@ -92,7 +102,8 @@ impl CopyOptions {
                 "db" => {
                     let number = call.integer(indexes.next().ok_or(Error::SYNTAX)?)?;
                     let database = u8::try_from(number).ok().and_then(Database::new);
-                    options.database = Some(database.ok_or(Error::new("DB index is out of range"))?);
+                    options.database =
+                        Some(database.ok_or(Error::new("DB index is out of range"))?);
                 }
                 _ => return Err(Error::SYNTAX),
             }
@@ -106,7 +117,11 @@ fn copy(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     if source == destination {
         return Err(Error::new("source and destination objects are the same"));
     }
-    match draft.get(source).filter(|_| options.replaces || draft.get(destination).is_none()).cloned() {
+    match draft
+        .get(source)
+        .filter(|_| options.replaces || draft.get(destination).is_none())
+        .cloned()
+    {
         Some(entry) => {
             draft.spend(entry.value.len())?;
             draft.insert(destination, entry).map(|()| true.into())
@@ -151,20 +166,33 @@ fn memory(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
         return Err(call.unknown_subcommand());
     }
     for index in (3..call.len()).step_by(2) {
-        if call.keyword(index) != "samples" || index + 1 == call.len() || call.integer(index + 1)? < 0 {
+        if call.keyword(index) != "samples"
+            || index + 1 == call.len()
+            || call.integer(index + 1)? < 0
+        {
             return Err(Error::SYNTAX);
         }
     }
-    let value_bytes =
-        |value: &Value| if let Value::Tree(tree) = value { tree.memory_bytes() } else { value.len() };
-    let bytes =
-        |entry: &Entry| ENTRY_OVERHEAD_BYTES + call.key().as_bytes().len() + value_bytes(&entry.value);
-    Ok(draft.get(call.key()).map_or(Reply::Null, |entry| Reply::count(bytes(entry))))
+    let value_bytes = |value: &Value| {
+        if let Value::Tree(tree) = value {
+            tree.memory_bytes()
+        } else {
+            value.len()
+        }
+    };
+    let bytes = |entry: &Entry| {
+        ENTRY_OVERHEAD_BYTES + call.key().as_bytes().len() + value_bytes(&entry.value)
+    };
+    Ok(draft
+        .get(call.key())
+        .map_or(Reply::Null, |entry| Reply::count(bytes(entry))))
 }
 
 /// Returns a key's version, TTL and types, for `WATCH` and for HTTP responses.
 fn metadata(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    Ok(draft.get(call.key()).map_or(Reply::Null, |entry| Reply::Metadata(entry.without_value().into())))
+    Ok(draft.get(call.key()).map_or(Reply::Null, |entry| {
+        Reply::Metadata(entry.without_value().into())
+    }))
 }
 
 #[cfg(test)]

@@ -42,13 +42,21 @@ fn position(list: &Collection, call: &Call) -> Result<Option<usize>, Error> {
 
 fn lindex(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let list = open(draft, call)?;
-    let index = if list.is_empty() { None } else { position(&list, call)? };
+    let index = if list.is_empty() {
+        None
+    } else {
+        position(&list, call)?
+    };
     bulk(draft, index.and_then(|index| list.sequence.get(index)))
 }
 
 fn lrange(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let (ends, list) = ([call.integer(2)?, call.integer(3)?], open(draft, call)?);
-    list.reply(draft, Layout::Array, list.members(index_range(ends, list.len()), false))
+    list.reply(
+        draft,
+        Layout::Array,
+        list.members(index_range(ends, list.len()), false),
+    )
 }
 
 /// A linear search for an item. A limit of zero means no limit.
@@ -62,7 +70,12 @@ struct Search {
 
 impl Search {
     /// Returns the indexes of the matches, in the order of the search.
-    fn run(mut self, draft: &mut Draft, list: &Collection, wanted: &[u8]) -> Result<Vec<usize>, Error> {
+    fn run(
+        mut self,
+        draft: &mut Draft,
+        list: &Collection,
+        wanted: &[u8],
+    ) -> Result<Vec<usize>, Error> {
         let mut found = Vec::new();
         for (visited, (item, _)) in (1..).zip(list.members(0..list.len(), self.is_reversed)) {
             draft.spend(VISIT_WORK_BYTES + item.len().min(wanted.len()))?;
@@ -70,7 +83,11 @@ impl Search {
                 self.skipped -= 1;
             } else if item == wanted {
                 draft.spend(2 * LOOKUP_WORK_BYTES)?;
-                found.push(if self.is_reversed { list.len() - visited } else { visited - 1 });
+                found.push(if self.is_reversed {
+                    list.len() - visited
+                } else {
+                    visited - 1
+                });
             }
             if visited == self.visits_max || !found.is_empty() && found.len() == self.matches_max {
                 break;
@@ -94,16 +111,29 @@ fn lpos(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
                         "RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start from the end of the list",
                     ));
                 }
-                rank => (search.is_reversed, search.skipped) = (rank < 0, rank.unsigned_abs() as usize - 1),
+                rank => {
+                    (search.is_reversed, search.skipped) =
+                        (rank < 0, rank.unsigned_abs() as usize - 1)
+                }
             },
             _ => return Err(Error::SYNTAX),
         }
     }
-    let (list, search) = (open(draft, call)?, Search { matches_max: count.unwrap_or(1), ..search });
+    let (list, search) = (
+        open(draft, call)?,
+        Search {
+            matches_max: count.unwrap_or(1),
+            ..search
+        },
+    );
     let found = search.run(draft, &list, call.get(2))?;
     draft.spend_on_reply(found.len())?;
     let mut found = found.into_iter().map(Reply::count);
-    Ok(if count.is_some() { Reply::Array(found.collect()) } else { found.next().unwrap_or(Reply::Null) })
+    Ok(if count.is_some() {
+        Reply::Array(found.collect())
+    } else {
+        found.next().unwrap_or(Reply::Null)
+    })
 }
 
 /// Inserts a packed list before `index`, and replies with the new length.
@@ -129,23 +159,36 @@ fn push(draft: &mut Draft, call: &Call, end: bool) -> Result<Reply, Error> {
 }
 
 fn pushx(draft: &mut Draft, call: &Call, end: bool) -> Result<Reply, Error> {
-    if draft.get(call.key()).is_some() { push(draft, call, end) } else { Ok(Reply::Integer(0)) }
+    if draft.get(call.key()).is_some() {
+        push(draft, call, end)
+    } else {
+        Ok(Reply::Integer(0))
+    }
 }
 
 /// `LINSERT key BEFORE|AFTER pivot item`
 fn linsert(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let (is_after, list) = (call.choice(2, ["before", "after"])?, open(draft, call)?);
-    let search = Search { matches_max: 1, ..Search::default() };
+    let search = Search {
+        matches_max: 1,
+        ..Search::default()
+    };
     match search.run(draft, &list, call.get(3))?.first() {
-        Some(pivot) => {
-            insert(draft, call, list, pivot + usize::from(is_after), packed::from_iter(call.from(4)))
-        }
+        Some(pivot) => insert(
+            draft,
+            call,
+            list,
+            pivot + usize::from(is_after),
+            packed::from_iter(call.from(4)),
+        ),
         None => Ok(Reply::Integer(if list.is_empty() { 0 } else { -1 })),
     }
 }
 
 fn lset(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    let mut list = Some(open(draft, call)?).filter(|list| !list.is_empty()).ok_or(Error::NO_SUCH_KEY)?;
+    let mut list = Some(open(draft, call)?)
+        .filter(|list| !list.is_empty())
+        .ok_or(Error::NO_SUCH_KEY)?;
     let index = position(&list, call)?.ok_or(Error::new("index out of range"))?;
     list.splice(index..index + 1, packed::from_iter(call.from(3)));
     list.save(draft, call.key()).map(|()| Reply::OK)
@@ -154,15 +197,19 @@ fn lset(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
 /// `LREM key count item`. A negative count starts at the right, and zero removes all.
 fn lrem(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let (count, mut list) = (call.integer(2)?, open(draft, call)?);
-    let search =
-        Search { is_reversed: count < 0, matches_max: count.unsigned_abs() as usize, ..Search::default() };
+    let search = Search {
+        is_reversed: count < 0,
+        matches_max: count.unsigned_abs() as usize,
+        ..Search::default()
+    };
     let mut found = search.run(draft, &list, call.get(3))?;
     found.sort_unstable();
     for run in found.chunk_by(|index, next| index + 1 == *next).rev() {
         draft.check_time()?;
         list.splice(run[0]..run[0] + run.len(), Vec::new());
     }
-    list.save(draft, call.key()).map(|()| Reply::count(found.len()))
+    list.save(draft, call.key())
+        .map(|()| Reply::count(found.len()))
 }
 
 fn ltrim(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
@@ -175,8 +222,11 @@ fn ltrim(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
 
 /// Removes up to `count` items from one end, and returns them as an array.
 fn take(draft: &mut Draft, list: &mut Collection, count: usize, end: bool) -> Result<Reply, Error> {
-    let range =
-        if end == RIGHT { list.len().saturating_sub(count)..list.len() } else { 0..count.min(list.len()) };
+    let range = if end == RIGHT {
+        list.len().saturating_sub(count)..list.len()
+    } else {
+        0..count.min(list.len())
+    };
     let reply = list.reply(draft, Layout::Array, list.members(range.clone(), end))?;
     if !range.is_empty() {
         list.splice(range, Vec::new());
@@ -185,7 +235,11 @@ fn take(draft: &mut Draft, list: &mut Collection, count: usize, end: bool) -> Re
 }
 
 fn take_one(draft: &mut Draft, list: &mut Collection, end: bool) -> Result<Reply, Error> {
-    let index = if end == RIGHT { list.len().saturating_sub(1) } else { 0 };
+    let index = if end == RIGHT {
+        list.len().saturating_sub(1)
+    } else {
+        0
+    };
     bulk(draft, list.sequence.get(index)).inspect(|_| list.splice(index..index + 1, Vec::new()))
 }
 
@@ -204,7 +258,9 @@ fn pop(draft: &mut Draft, call: &Call, end: bool) -> Result<Reply, Error> {
 
 fn lmove(draft: &mut Draft, call: &Call, from: bool, to: bool) -> Result<Reply, Error> {
     let mut source = open(draft, call)?;
-    let Reply::Bulk(item) = take_one(draft, &mut source, from)? else { return Ok(Reply::Null) };
+    let Reply::Bulk(item) = take_one(draft, &mut source, from)? else {
+        return Ok(Reply::Null);
+    };
     let push = |list: &mut Collection| {
         let index = if to == RIGHT { list.len() } else { 0 };
         list.splice(index..index, packed::from_iter([&item]));

@@ -54,7 +54,8 @@ impl Page<'_> {
             Kind::List => {
                 let list = collection();
                 let start = cursor as u32 as usize;
-                (start <= list.len() && list_cursor(&list, start) == cursor).then(|| list_page(&list, start))
+                (start <= list.len() && list_cursor(&list, start) == cursor)
+                    .then(|| list_page(&list, start))
             }
             _ => Some(index_page(&collection(), u32::try_from(cursor).ok()?)),
         }
@@ -63,9 +64,14 @@ impl Page<'_> {
     /// Decodes an encoded page.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Page<'_> {
-        let (strings, mut numbers) = bytes.split_at(bytes.len().saturating_sub(size_of::<[u64; 2]>()));
+        let (strings, mut numbers) =
+            bytes.split_at(bytes.len().saturating_sub(size_of::<[u64; 2]>()));
         let [length, next] = [(); 2].map(|()| numbers.try_get_u64().unwrap_or_default());
-        Page { length, next_cursor: (next != 0).then_some(next), strings }
+        Page {
+            length,
+            next_cursor: (next != 0).then_some(next),
+            strings,
+        }
     }
 }
 
@@ -74,23 +80,35 @@ fn index_page(collection: &Collection, cursor: u32) -> Bytes {
     let mut members = collection.by_code(cursor).peekable();
     let mut page = Vec::from_iter(members.by_ref().take(count));
     // A cursor cannot point between two members with the same code.
-    while let Some(member) = members.next_if(|(code, _)| page.last().is_some_and(|(last, _)| last == code)) {
+    while let Some(member) =
+        members.next_if(|(code, _)| page.last().is_some_and(|(last, _)| last == code))
+    {
         page.push(member);
     }
     let next = members.next().map_or(0, |(code, _)| code);
-    encode(collection, page.into_iter().map(|(_, member)| member), next.into())
+    encode(
+        collection,
+        page.into_iter().map(|(_, member)| member),
+        next.into(),
+    )
 }
 
 fn list_page(list: &Collection, start: usize) -> Bytes {
     let end = start + page_len(list.members(start..list.len(), false));
-    let next = if end < list.len() { list_cursor(list, end) } else { 0 };
+    let next = if end < list.len() {
+        list_cursor(list, end)
+    } else {
+        0
+    };
     encode(list, list.members(start..end, false), next)
 }
 
 /// The checksum covers one page, so that reading a whole list takes linear time.
 fn list_cursor(list: &Collection, index: usize) -> u64 {
     let before = || list.members(0..index, true);
-    let checksum = before().take(page_len(before())).fold(0, |sum, (item, _)| splitmix::hash(sum, item));
+    let checksum = before()
+        .take(page_len(before()))
+        .fold(0, |sum, (item, _)| splitmix::hash(sum, item));
     (checksum << u32::BITS | index as u64) & Page::CURSOR_MAX
 }
 
@@ -105,7 +123,11 @@ fn page_len<'a>(members: impl Iterator<Item = Member<'a>>) -> usize {
     members.take(MEMBERS_MAX).take_while(has_room).count()
 }
 
-fn encode<'a>(collection: &Collection, members: impl Iterator<Item = Member<'a>>, next_cursor: u64) -> Bytes {
+fn encode<'a>(
+    collection: &Collection,
+    members: impl Iterator<Item = Member<'a>>,
+    next_cursor: u64,
+) -> Bytes {
     let has_values = matches!(collection.kind, Kind::Hash | Kind::SortedSet);
     let mut out = Vec::new();
     for string in members.flat_map(|member| collection.strings(member, has_values)) {
@@ -131,12 +153,17 @@ mod tests {
     fn members_with_the_same_code_share_a_page() {
         let mut seen = HashMap::new();
         let mut names = (0_u32..).map(u32::to_be_bytes);
-        let twins = names.find_map(|name| Some([seen.insert(hash_code(&name), name)?, name])).unwrap();
+        let twins = names
+            .find_map(|name| Some([seen.insert(hash_code(&name), name)?, name]))
+            .unwrap();
         let mut hash = Collection::new(Kind::Hash, Sequence::default());
         for name in [twins[0], *b"one.", *b"two.", twins[1]] {
             hash.insert(&name, &vec![0; BYTES_MAX]);
         }
-        let entry = Entry { value: hash.sequence.into(), ..Entry::empty(Kind::Hash, Version::new(1, 1)) };
+        let entry = Entry {
+            value: hash.sequence.into(),
+            ..Entry::empty(Kind::Hash, Version::new(1, 1))
+        };
         let next = |page: &Bytes| Page::at(&entry, Page::decode(page).next_cursor?);
         let pages = std::iter::successors(Some(Page::first(&entry)), next).take(10);
         let mut lengths =

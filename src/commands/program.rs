@@ -155,7 +155,10 @@ impl Program {
 
     /// All keys, including watched ones. A key can occur more than once.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
-        self.calls.iter().flat_map(Call::keys).chain(self.watched.iter().map(|(key, _)| key))
+        self.calls
+            .iter()
+            .flat_map(Call::keys)
+            .chain(self.watched.iter().map(|(key, _)| key))
     }
 
     /// Whether the program may use more than one distinct key.
@@ -206,16 +209,24 @@ impl Program {
         run_script: RunScript<'_>,
     ) -> Result<Replies, Abort> {
         for (key, condition) in &self.watched {
-            condition.check(draft.get(key).map(|entry| entry.version)).map_err(Abort::ConditionFailed)?;
+            condition
+                .check(draft.get(key).map(|entry| entry.version))
+                .map_err(Abort::ConditionFailed)?;
         }
         draft.begin(id, self.wall);
         draft.allow(allowance);
         if let Some(dry_run) = &self.dry_run {
             let expiry = draft.get(self.key()).and_then(|entry| entry.expiry);
-            dry_run.earlier.iter().try_for_each(|edit| draft.redo(self.key(), edit.clone()))?;
+            dry_run
+                .earlier
+                .iter()
+                .try_for_each(|edit| draft.redo(self.key(), edit.clone()))?;
             let mut replies = self.run_calls(draft, run_script)?;
-            replies
-                .push(draft.edit_of(self.key(), expiry).map_or(Reply::Null, |edit| Reply::Edit(edit.into())));
+            replies.push(
+                draft
+                    .edit_of(self.key(), expiry)
+                    .map_or(Reply::Null, |edit| Reply::Edit(edit.into())),
+            );
             return Ok(replies);
         }
         self.run_calls(draft, run_script)
@@ -229,7 +240,10 @@ impl Program {
             let mut reply = match (replies.last(), &call.script) {
                 (Some(error @ Reply::Error(_)), _) if call.is_dependent => error.clone(),
                 (_, Some(script)) => run_script(draft, script)?,
-                _ => draft.check_time().and_then(|()| draft.execute(call)).unwrap_or_else(Reply::Error),
+                _ => draft
+                    .check_time()
+                    .and_then(|()| draft.execute(call))
+                    .unwrap_or_else(Reply::Error),
             };
             // A reply may be a slice of a value. A small one must not keep the whole value in memory.
             let reply_bytes = draft.count_reply(&reply);
@@ -248,10 +262,25 @@ impl TryFrom<Unchecked> for Program {
     type Error = Error;
 
     fn try_from(
-        Unchecked { calls, watched, wall, reserved_bytes, turn, dry_run }: Unchecked,
+        Unchecked {
+            calls,
+            watched,
+            wall,
+            reserved_bytes,
+            turn,
+            dry_run,
+        }: Unchecked,
     ) -> Result<Program, Error> {
         let summary = Summary::of(&calls, &watched).ok_or(Program::CROSS_SLOT)?;
-        Ok(Program { calls, watched, wall, reserved_bytes, turn, dry_run, summary })
+        Ok(Program {
+            calls,
+            watched,
+            wall,
+            reserved_bytes,
+            turn,
+            dry_run,
+            summary,
+        })
     }
 }
 
@@ -259,13 +288,20 @@ impl Summary {
     /// Returns `None` if there is no call, or if the keys are in several slots.
     fn of(calls: &[Call], watched: &[(Key, Condition)]) -> Option<Summary> {
         let first = calls.first()?.key();
-        let mut summary =
-            Summary { slot: first.slot(), flags: Flags::NONE, has_script: false, has_other_key: false };
+        let mut summary = Summary {
+            slot: first.slot(),
+            flags: Flags::NONE,
+            has_script: false,
+            has_other_key: false,
+        };
         for call in calls {
             summary.flags = summary.flags.with(call.flags());
             summary.has_script |= call.script.is_some();
         }
-        let mut keys = calls.iter().flat_map(Call::keys).chain(watched.iter().map(|(key, _)| key));
+        let mut keys = calls
+            .iter()
+            .flat_map(Call::keys)
+            .chain(watched.iter().map(|(key, _)| key));
         let is_one_slot = keys.all(|key| {
             summary.has_other_key |= key != first;
             key.slot() == summary.slot
@@ -289,10 +325,19 @@ mod tests {
 
     #[test]
     fn failed_call_stops_only_the_calls_that_depend_on_it() {
-        let calls = [call("SET k v"), call("INCR k"), call("EXPIRE k 9").map(Call::if_ok), call("TTL k")];
-        let replies = Keyspace::default().run(&Program::of(calls.map(Result::unwrap), WALL).unwrap());
+        let calls = [
+            call("SET k v"),
+            call("INCR k"),
+            call("EXPIRE k 9").map(Call::if_ok),
+            call("TTL k"),
+        ];
+        let replies =
+            Keyspace::default().run(&Program::of(calls.map(Result::unwrap), WALL).unwrap());
         let failed = Reply::Error(Error::NOT_INTEGER);
-        assert_eq!(replies.unwrap()[..], [Reply::OK, failed.clone(), failed, Reply::Integer(-1)]);
+        assert_eq!(
+            replies.unwrap()[..],
+            [Reply::OK, failed.clone(), failed, Reply::Integer(-1)]
+        );
     }
 
     #[test]
@@ -301,7 +346,10 @@ mod tests {
         create.watch(key("b"), Condition::Absent);
         assert!(keyspace.run(&create).is_ok());
         keyspace.expect("SET b v => OK");
-        assert!(matches!(keyspace.run(&create), Err(Abort::ConditionFailed(_))));
+        assert!(matches!(
+            keyspace.run(&create),
+            Err(Abort::ConditionFailed(_))
+        ));
         keyspace.expect("GET a => \"1\"");
     }
 
@@ -324,7 +372,11 @@ mod tests {
     #[test]
     fn program_that_copies_too_much_is_aborted() {
         let fill = format!("SETRANGE a {} x", VALUE_BYTES_MAX - 1);
-        let run = |lines: [&str; 2]| Keyspace::default().run(&program(&lines.repeat(15_000))).is_ok();
+        let run = |lines: [&str; 2]| {
+            Keyspace::default()
+                .run(&program(&lines.repeat(15_000)))
+                .is_ok()
+        };
         assert!(run([&fill, "STRLEN a"]));
         assert!(!run([&fill, "DEL a"]));
     }
@@ -335,10 +387,18 @@ mod tests {
         keyspace.expect(&format!(
             "SET text {long} => OK\nHSET hash {long} v => 1\nHSET tiny f v => 1\nSADD set {long} => 1"
         ));
-        keyspace.allowance = Some(Allowance { bytes: 2000, ..Allowance::UNLIMITED });
+        keyspace.allowance = Some(Allowance {
+            bytes: 2000,
+            ..Allowance::UNLIMITED
+        });
         assert!(
             keyspace
-                .run(&program(&["EXPIRE text 9", "GET text", "HGETALL tiny", &format!("SET k {long}")]))
+                .run(&program(&[
+                    "EXPIRE text 9",
+                    "GET text",
+                    "HGETALL tiny",
+                    &format!("SET k {long}")
+                ]))
                 .is_ok()
         );
         for line in [
@@ -354,7 +414,11 @@ mod tests {
             "HRANDFIELD tiny -100",
             &format!("HSCAN tiny 0 MATCH {}", "*".repeat(2000)),
         ] {
-            assert_eq!(keyspace.run(&program(&[line])), Err(Abort::OverAllowance), "{line}");
+            assert_eq!(
+                keyspace.run(&program(&[line])),
+                Err(Abort::OverAllowance),
+                "{line}"
+            );
         }
     }
 
@@ -368,24 +432,56 @@ mod tests {
             "SADD s{names} => 500\nHSET h{pairs} => 500\nZADD z{pairs} => 500\nRPUSH l{} => 1000",
             " a b".repeat(500)
         ));
-        let time = Elapsed { cpu: Duration::from_millis(4), ..Elapsed::MAX };
-        keyspace.allowance = Some(Allowance { time, ..Allowance::UNLIMITED });
-        let by_name = ["SADD s", "SREM s", "SMISMEMBER s", "HMGET h", "HDEL h", "ZMSCORE z", "ZREM z"];
+        let time = Elapsed {
+            cpu: Duration::from_millis(4),
+            ..Elapsed::MAX
+        };
+        keyspace.allowance = Some(Allowance {
+            time,
+            ..Allowance::UNLIMITED
+        });
+        let by_name = [
+            "SADD s",
+            "SREM s",
+            "SMISMEMBER s",
+            "HMGET h",
+            "HDEL h",
+            "ZMSCORE z",
+            "ZREM z",
+        ];
         let mut lines = Vec::from(by_name.map(|command| format!("{command}{names}")));
         lines.extend(["HSET h", "ZADD z"].map(|command| format!("{command}{pairs}")));
-        lines.extend(["SDIFF s s", "SINTERCARD 2 s s", "SUNIONSTORE d s", "SPOP s 499"].map(String::from));
+        lines.extend(
+            [
+                "SDIFF s s",
+                "SINTERCARD 2 s s",
+                "SUNIONSTORE d s",
+                "SPOP s 499",
+            ]
+            .map(String::from),
+        );
         lines.push(format!("SINTER{names}"));
         for line in &lines {
-            assert_eq!(keyspace.run(&program(&[line])), Err(Abort::OverAllowance), "{line:.30}");
+            assert_eq!(
+                keyspace.run(&program(&[line])),
+                Err(Abort::OverAllowance),
+                "{line:.30}"
+            );
         }
-        assert_eq!(keyspace.run(&program(&["RPOP l 1"; 500])), Err(Abort::OverAllowance));
+        assert_eq!(
+            keyspace.run(&program(&["RPOP l 1"; 500])),
+            Err(Abort::OverAllowance)
+        );
         assert!(keyspace.run(&program(&["RPOP l 1"; 50])).is_ok());
     }
 
     #[test]
     fn program_knows_what_is_added_to_it() {
         let lines = ["GET a", "INCR a", "DEL b", "MGET a b"];
-        for (first, second) in lines.iter().flat_map(|first| lines.map(|second| (*first, second))) {
+        for (first, second) in lines
+            .iter()
+            .flat_map(|first| lines.map(|second| (*first, second)))
+        {
             let mut appended = program(&[first]);
             appended.append(program(&[second]));
             assert_eq!(appended, program(&[first, second]));

@@ -109,7 +109,12 @@ impl Reply {
 
     /// Creates a map whose keys are bulk strings.
     pub fn map<'a>(pairs: impl IntoIterator<Item = (&'a str, Reply)>) -> Reply {
-        Reply::Map(pairs.into_iter().flat_map(|(name, value)| [Reply::bulk(name), value]).collect())
+        Reply::Map(
+            pairs
+                .into_iter()
+                .flat_map(|(name, value)| [Reply::bulk(name), value])
+                .collect(),
+        )
     }
 
     /// Measures the reply.
@@ -123,7 +128,11 @@ impl Reply {
     /// # Errors
     /// Fails if the reply is [`Reply::Error`].
     pub fn into_result(self) -> Result<Reply, Error> {
-        if let Reply::Error(error) = self { Err(error) } else { Ok(self) }
+        if let Reply::Error(error) = self {
+            Err(error)
+        } else {
+            Ok(self)
+        }
     }
 
     /// Calls `visit` on each bulk string, in order.
@@ -131,7 +140,8 @@ impl Reply {
         match self {
             Reply::Bulk(value) | Reply::Encoded(value) | Reply::Packed(_, value) => visit(value),
             Reply::Array(all) | Reply::Map(all) => {
-                all.iter_mut().for_each(|element| element.for_each_value(visit));
+                all.iter_mut()
+                    .for_each(|element| element.for_each_value(visit));
             }
             _ => {}
         }
@@ -168,7 +178,9 @@ impl ReplySize {
                 self.overhead_bytes += text.len();
                 self.heap_bytes += text.len();
             }
-            Reply::Error(error) => self.overhead_bytes += error.code.len() + error.message.len() + 8,
+            Reply::Error(error) => {
+                self.overhead_bytes += error.code.len() + error.message.len() + 8
+            }
             Reply::Edit(edit) => {
                 self.overhead_bytes += edit.overhead_bytes();
                 self.value_bytes += edit.value_bytes();
@@ -236,22 +248,31 @@ impl Error {
     /// The options of a command are invalid.
     pub const SYNTAX: Error = Error::from_static("ERR", "syntax error");
     /// The key holds another data type.
-    pub const WRONG_TYPE: Error =
-        Error::from_static("WRONGTYPE", "Operation against a key holding the wrong kind of value");
+    pub const WRONG_TYPE: Error = Error::from_static(
+        "WRONGTYPE",
+        "Operation against a key holding the wrong kind of value",
+    );
     /// An argument or a value is not a 64-bit integer.
-    pub const NOT_INTEGER: Error = Error::from_static("ERR", "value is not an integer or out of range");
+    pub const NOT_INTEGER: Error =
+        Error::from_static("ERR", "value is not an integer or out of range");
     /// The source of a `RENAME` does not exist.
     pub const NO_SUCH_KEY: Error = Error::from_static("ERR", "no such key");
 
     /// Creates an error without allocating.
     #[must_use]
     pub const fn from_static(code: &'static str, message: &'static str) -> Error {
-        Error { code: Cow::Borrowed(code), message: Cow::Borrowed(message) }
+        Error {
+            code: Cow::Borrowed(code),
+            message: Cow::Borrowed(message),
+        }
     }
 
     /// Creates an error with the given code.
     pub fn with_code(code: &'static str, message: impl Into<Cow<'static, str>>) -> Error {
-        Error { code: code.into(), message: message.into() }
+        Error {
+            code: code.into(),
+            message: message.into(),
+        }
     }
 
     /// Creates an error with the generic code `ERR`.
@@ -280,8 +301,11 @@ impl Error {
     pub fn unknown_subcommand(name: &str, given: &[u8]) -> Error {
         let (name, given) = (name.to_ascii_uppercase(), excerpt(given));
         // Clients probe these commands for features, and expect `ERR`.
-        let code =
-            if matches!(&*name, "CLIENT" | "CLUSTER" | "SENTINEL") { "ERR" } else { Error::UNSUPPORTED };
+        let code = if matches!(&*name, "CLIENT" | "CLUSTER" | "SENTINEL") {
+            "ERR"
+        } else {
+            Error::UNSUPPORTED
+        };
         Error::with_code(
             code,
             format!(

@@ -69,7 +69,11 @@ impl Rights {
     /// Whether a channel, or a key within its database, has one of the client's prefixes.
     #[must_use]
     pub fn covers_name(&self, name: &[u8]) -> bool {
-        self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
+        self.prefixes.is_empty()
+            || self
+                .prefixes
+                .iter()
+                .any(|prefix| name.starts_with(prefix.as_bytes()))
     }
 
     /// Checks that the client may run `call`.
@@ -78,11 +82,21 @@ impl Rights {
     /// `NOPERM`.
     pub fn check(&self, call: &Call) -> Result<(), Error> {
         let reason = match call.flags() {
-            flags if flags.contains(Flags::WRITE) && !self.may_write => "is not allowed to write".into(),
-            flags if flags.contains(Flags::READ) && !self.may_read => "is not allowed to read".into(),
+            flags if flags.contains(Flags::WRITE) && !self.may_write => {
+                "is not allowed to write".into()
+            }
+            flags if flags.contains(Flags::READ) && !self.may_read => {
+                "is not allowed to read".into()
+            }
             _ if call.keys().iter().all(|key| self.covers(key)) => return Ok(()),
-            _ => format!("has no access to the requested cache key; allowed prefixes: {:?}", self.prefixes),
+            _ => format!(
+                "has no access to the requested cache key; allowed prefixes: {:?}",
+                self.prefixes
+            ),
         };
-        Err(Error::with_code("NOPERM", format!("API key {:?} {reason}", self.tenant)))
+        Err(Error::with_code(
+            "NOPERM",
+            format!("API key {:?} {reason}", self.tenant),
+        ))
     }
 }

@@ -64,19 +64,33 @@ impl Sources {
         // Without scores, repeating one of the further keys changes nothing. The copy of another slot's key does not
         // have that key's name.
         let mut seen = HashSet::new();
-        let is_needed = |&index: &usize| index == first || kinds != [Set] || seen.insert(&call.keys()[index]);
+        let is_needed =
+            |&index: &usize| index == first || kinds != [Set] || seen.insert(&call.keys()[index]);
         let open = |index| Ok((Collection::open_nth(draft, call, index, kinds)?, 1.0));
         Ok(Sources {
-            weighted: (first..call.keys().len()).filter(is_needed).map(open).collect::<Result<_, Error>>()?,
+            weighted: (first..call.keys().len())
+                .filter(is_needed)
+                .map(open)
+                .collect::<Result<_, Error>>()?,
             aggregate: |left, right| left + right,
         })
     }
 
-    pub(crate) fn combine(&self, draft: &mut Draft, operator: Operator) -> Result<Vec<Scored<'_>>, Error> {
+    pub(crate) fn combine(
+        &self,
+        draft: &mut Draft,
+        operator: Operator,
+    ) -> Result<Vec<Scored<'_>>, Error> {
         // As in Redis, infinities that cancel out give zero.
         let number = |score: f64| if score.is_nan() { 0.0 } else { score };
-        let weigh =
-            |value: &[u8], weight: f64| weight * if value.is_empty() { 1.0 } else { decode_score(value) };
+        let weigh = |value: &[u8], weight: f64| {
+            weight
+                * if value.is_empty() {
+                    1.0
+                } else {
+                    decode_score(value)
+                }
+        };
         let mut sources = Vec::from_iter(&self.weighted);
         if operator != Difference {
             sources.sort_by_key(|(source, _)| source.len());
@@ -85,7 +99,10 @@ impl Sources {
             let mut union = BTreeMap::new();
             for (source, weight) in sources {
                 draft.spend(LOOKUP_WORK_BYTES * source.len() + source.sequence.packed_bytes())?;
-                for (name, score) in source.all().map(|(name, value)| (name, number(weigh(value, *weight)))) {
+                for (name, score) in source
+                    .all()
+                    .map(|(name, value)| (name, number(weigh(value, *weight))))
+                {
                     draft.check_time()?;
                     union
                         .entry(name)
@@ -97,10 +114,18 @@ impl Sources {
         }
         let (first, weight) = sources[0];
         draft.spend(collection::VISIT_WORK_BYTES * first.len())?;
-        let mut result =
-            Vec::from_iter(first.all().map(|(name, value)| (name, number(weigh(value, *weight)))));
+        let mut result = Vec::from_iter(
+            first
+                .all()
+                .map(|(name, value)| (name, number(weigh(value, *weight)))),
+        );
         for (other, weight) in &sources[1..] {
-            draft.spend(result.iter().map(|(name, _)| LOOKUP_WORK_BYTES + name.len()).sum())?;
+            draft.spend(
+                result
+                    .iter()
+                    .map(|(name, _)| LOOKUP_WORK_BYTES + name.len())
+                    .sum(),
+            )?;
             for (name, score) in std::mem::take(&mut result) {
                 draft.check_time()?;
                 match (other.get(name), operator) {
@@ -131,24 +156,37 @@ pub(crate) fn store(
         sort_by_score(&mut members);
         scores.extend(members.iter().map(|(_, score)| encode_score(*score)));
     }
-    let values = scores.iter().map(|score| &score[..]).chain(std::iter::repeat(&[][..]));
+    let values = scores
+        .iter()
+        .map(|score| &score[..])
+        .chain(std::iter::repeat(&[][..]));
     let members = Vec::from_iter(members.into_iter().map(|(name, _)| name).zip(values));
     let elements = collection::pack(kind, &members);
-    draft.replace(key, kind, Sequence::new(&elements.into())).map(|()| Reply::count(members.len()))
+    draft
+        .replace(key, kind, Sequence::new(&elements.into()))
+        .map(|()| Reply::count(members.len()))
 }
 
 /// `SINTERCARD` and `ZINTERCARD`: `numkeys key… [LIMIT limit]`.
 pub(crate) fn intercard(draft: &mut Draft, call: &Call, kinds: &[Kind]) -> Result<Reply, Error> {
     let (sources, limit) = (Sources::open(draft, call, 0, kinds)?, limit(call)?);
     let count = sources.combine(draft, Intersection)?.len();
-    Ok(Reply::count(if limit == 0 { count } else { count.min(limit) }))
+    Ok(Reply::count(if limit == 0 {
+        count
+    } else {
+        count.min(limit)
+    }))
 }
 
 fn limit(call: &Call) -> Result<usize, Error> {
-    (2 + call.keys().len()..call.len()).step_by(2).try_fold(0, |_, index| match &*call.keyword(index) {
-        "limit" if index + 1 < call.len() => call.at_least(index + 1, 0, "LIMIT can't be negative"),
-        _ => Err(Error::SYNTAX),
-    })
+    (2 + call.keys().len()..call.len())
+        .step_by(2)
+        .try_fold(0, |_, index| match &*call.keyword(index) {
+            "limit" if index + 1 < call.len() => {
+                call.at_least(index + 1, 0, "LIMIT can't be negative")
+            }
+            _ => Err(Error::SYNTAX),
+        })
 }
 
 fn read(draft: &mut Draft, call: &Call, operator: Operator) -> Result<Reply, Error> {
@@ -159,7 +197,9 @@ fn read(draft: &mut Draft, call: &Call, operator: Operator) -> Result<Reply, Err
 
 fn write(draft: &mut Draft, call: &Call, operator: Operator) -> Result<Reply, Error> {
     let sources = Sources::open(draft, call, 1, &[Set])?;
-    sources.combine(draft, operator).and_then(|members| store(draft, call.key(), Set, members))
+    sources
+        .combine(draft, operator)
+        .and_then(|members| store(draft, call.key(), Set, members))
 }
 
 fn reply<'a>(draft: &mut Draft, mut names: impl Iterator<Item = &'a [u8]>) -> Result<Reply, Error> {
@@ -185,17 +225,30 @@ fn smembers(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
 
 fn smismember(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let set = open(draft, call)?;
-    Ok(Reply::Array(set.get_each(draft, call)?.iter().map(|value| value.is_some().into()).collect()))
+    Ok(Reply::Array(
+        set.get_each(draft, call)?
+            .iter()
+            .map(|value| value.is_some().into())
+            .collect(),
+    ))
 }
 
 fn spop(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    let (count, before, mut set) = (collection::pop_count(call)?, open(draft, call)?, open(draft, call)?);
+    let (count, before, mut set) = (
+        collection::pop_count(call)?,
+        open(draft, call)?,
+        open(draft, call)?,
+    );
     if count >= Some(set.len()) {
         return smembers(draft, call).inspect(|_| _ = draft.delete(call.key()));
     }
     let chosen = before.choose(draft, count.unwrap_or(1))?;
     let names = || chosen.iter().map(|(name, _)| *name);
-    let reply = if count.is_some() { reply(draft, names())? } else { bulk(draft, names().next())? };
+    let reply = if count.is_some() {
+        reply(draft, names())?
+    } else {
+        bulk(draft, names().next())?
+    };
     names().try_for_each(|name| draft.check_time().map(|()| _ = set.remove(name)))?;
     set.save(draft, call.key()).map(|()| reply)
 }

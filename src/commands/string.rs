@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_types::{Condition, Entry, Expiry, Key, Kind, NewValue, Splice, UnixMs, Version, integer};
+use shoal_types::{
+    Condition, Entry, Expiry, Key, Kind, NewValue, Splice, UnixMs, Version, integer,
+};
 use smallvec::SmallVec;
 
 use crate::expiry::{Deadline, EX, PX, Unit};
@@ -58,7 +60,11 @@ fn getrange(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let offset = |end: i64| if end < 0 { (value.len() as i64 + end).max(0) } else { end } as usize;
     let range = offset(first)..offset(last).saturating_add(1).min(value.len());
     let is_empty = range.is_empty() || first < 0 && last < first;
-    Ok(Reply::Bulk(if is_empty { Bytes::new() } else { value.slice(range) }))
+    Ok(Reply::Bulk(if is_empty {
+        Bytes::new()
+    } else {
+        value.slice(range)
+    }))
 }
 
 /// The options of `SET key value [NX | XX | IFEQ old] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`.
@@ -102,7 +108,9 @@ impl<'a> SetOptions<'a> {
                         Some(Ttl::Set(other, _)) => other == *unit,
                         other => other.is_none(),
                     };
-                    let unit = Unit::from_option(word).filter(is_allowed).ok_or(Error::SYNTAX)?;
+                    let unit = Unit::from_option(word)
+                        .filter(is_allowed)
+                        .ok_or(Error::SYNTAX)?;
                     options.ttl = Some(Ttl::Set(unit, argument()?));
                 }
             }
@@ -113,7 +121,10 @@ impl<'a> SetOptions<'a> {
 
 /// Returns the flags that the options of a `SET` add to its row.
 pub(crate) fn option_flags(call: &Call) -> Flags {
-    let has = |option: &[u8]| call.from(3).any(|argument| argument.eq_ignore_ascii_case(option));
+    let has = |option: &[u8]| {
+        call.from(3)
+            .any(|argument| argument.eq_ignore_ascii_case(option))
+    };
     match (has(b"get"), has(b"ifeq")) {
         (true, _) => Flags::READ.with(Flags::DATA),
         (false, true) => Flags::READ,
@@ -122,7 +133,14 @@ pub(crate) fn option_flags(call: &Call) -> Flags {
 }
 
 fn set(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    let (key, SetOptions { guard, ttl, returns_old_value }) = (call.key(), SetOptions::parse(call, 3)?);
+    let (
+        key,
+        SetOptions {
+            guard,
+            ttl,
+            returns_old_value,
+        },
+    ) = (call.key(), SetOptions::parse(call, 3)?);
     let expiry = match ttl {
         None => None,
         Some(Ttl::Remove) => return Err(Error::SYNTAX),
@@ -131,7 +149,11 @@ fn set(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
             Some(Deadline::positive(call, index, unit, draft.wall())?.expiry(draft))
         }
     };
-    let old = if returns_old_value { Some(get(draft, call)?) } else { None };
+    let old = if returns_old_value {
+        Some(get(draft, call)?)
+    } else {
+        None
+    };
     let is_allowed = match guard {
         None => true,
         Some(Guard::Absent) => draft.get(key).is_none(),
@@ -149,7 +171,10 @@ impl Call {
     /// old entry. Such a write does not have to run as a program. `wall` is the current time.
     #[must_use]
     pub fn as_put(&self, wall: UnixMs) -> Option<(NewValue, Condition)> {
-        let expiring = |unit| SetOptions { ttl: Some(Ttl::Set(unit, 2)), ..SetOptions::default() };
+        let expiring = |unit| SetOptions {
+            ttl: Some(Ttl::Set(unit, 2)),
+            ..SetOptions::default()
+        };
         let (value, options) = match self.spec.name {
             "set" => (self.get(2), SetOptions::parse(self, 3).ok()?),
             "setex" => (self.get(3), expiring(EX)),
@@ -164,9 +189,9 @@ impl Call {
         };
         let ttl = match options.ttl {
             None => None,
-            Some(Ttl::Set(unit @ (EX | PX), index)) => {
-                Some(Duration::from_millis(Deadline::positive(self, index, unit, wall).ok()?.left_ms))
-            }
+            Some(Ttl::Set(unit @ (EX | PX), index)) => Some(Duration::from_millis(
+                Deadline::positive(self, index, unit, wall).ok()?.left_ms,
+            )),
             Some(_) => return None,
         };
         Some((NewValue::string(value.clone(), ttl), condition))
@@ -176,7 +201,11 @@ impl Call {
 fn store(draft: &mut Draft, key: &Key, value: &Bytes, expiry: Option<Expiry>) -> Result<(), Error> {
     draft.insert(
         key,
-        Entry { value: value.clone().into(), expiry, ..Entry::empty(Kind::String, Version::new(0, 0)) },
+        Entry {
+            value: value.clone().into(),
+            expiry,
+            ..Entry::empty(Kind::String, Version::new(0, 0))
+        },
     )
 }
 
@@ -198,7 +227,10 @@ fn set_pairs(draft: &mut Draft, call: &Call) -> Result<(), Error> {
     }
     let values = || call.from(2).step_by(2);
     values().try_for_each(|value| draft.check_length(Kind::String, value.len()))?;
-    call.keys().iter().zip(values()).try_for_each(|(key, value)| store(draft, key, value, None))
+    call.keys()
+        .iter()
+        .zip(values())
+        .try_for_each(|(key, value)| store(draft, key, value, None))
 }
 
 fn getset(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
@@ -219,9 +251,17 @@ fn getex(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let value = get(draft, call)?;
     match (draft.get(key), options.ttl) {
         (Some(_), Some(Ttl::Set(unit, index))) => {
-            draft.expire(key, Some(Deadline::positive(call, index, unit, draft.wall())?.expiry(draft)));
+            draft.expire(
+                key,
+                Some(Deadline::positive(call, index, unit, draft.wall())?.expiry(draft)),
+            );
         }
-        (Some(Entry { expiry: Some(_), .. }), Some(Ttl::Remove)) => draft.expire(key, None),
+        (
+            Some(Entry {
+                expiry: Some(_), ..
+            }),
+            Some(Ttl::Remove),
+        ) => draft.expire(key, None),
         _ => {}
     }
     Ok(value)
@@ -233,18 +273,23 @@ fn delifeq(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
 
 fn append(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let end = length(draft, call.key())?;
-    draft.splice(call.key(), Splice::new(end..end, call.get(2).clone())).map(Reply::count)
+    draft
+        .splice(call.key(), Splice::new(end..end, call.get(2).clone()))
+        .map(Reply::count)
 }
 
 fn setrange(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    let offset = usize::try_from(call.integer(2)?).map_err(|_| Error::new("offset is out of range"))?;
+    let offset =
+        usize::try_from(call.integer(2)?).map_err(|_| Error::new("offset is out of range"))?;
     let (old_length, bytes) = (length(draft, call.key())?, call.get(3));
     if bytes.is_empty() {
         return Ok(Reply::count(old_length));
     }
     let end = offset.saturating_add(bytes.len());
     draft.check_length(Kind::String, end)?;
-    draft.splice(call.key(), Splice::new(offset..end, bytes.clone())).map(Reply::count)
+    draft
+        .splice(call.key(), Splice::new(offset..end, bytes.clone()))
+        .map(Reply::count)
 }
 
 pub(crate) fn add(draft: &mut Draft, key: &Key, step: i64) -> Result<Reply, Error> {
@@ -254,18 +299,30 @@ pub(crate) fn add(draft: &mut Draft, key: &Key, step: i64) -> Result<Reply, Erro
 }
 
 fn decrby(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    add(draft, call.key(), call.integer(2)?.checked_neg().ok_or(Error::new("decrement would overflow"))?)
+    add(
+        draft,
+        call.key(),
+        call.integer(2)?
+            .checked_neg()
+            .ok_or(Error::new("decrement would overflow"))?,
+    )
 }
 
 fn incrbyfloat(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    let old = draft.string(call.key())?.map_or(Some(0.0), |digits| float(digits));
+    let old = draft
+        .string(call.key())?
+        .map_or(Some(0.0), |digits| float(digits));
     let sum = float_sum(old.ok_or(NOT_FLOAT)?, float(call.get(2)).ok_or(NOT_FLOAT)?)?;
-    draft.update(call.key(), sum.clone()).map(|()| Reply::Bulk(sum))
+    draft
+        .update(call.key(), sum.clone())
+        .map(|()| Reply::Bulk(sum))
 }
 
 /// Returns the sum and its decimal digits.
 pub(crate) fn integer_sum(old: i64, step: i64) -> Result<(i64, Bytes), Error> {
-    let sum = old.checked_add(step).ok_or(Error::new("increment or decrement would overflow"))?;
+    let sum = old
+        .checked_add(step)
+        .ok_or(Error::new("increment or decrement would overflow"))?;
     // Unlike a copied slice, this needs no second allocation when replication shares it.
     let digits = SmallVec::<[u8; 24]>::from_slice(itoa::Buffer::new().format(sum).as_bytes());
     Ok((sum, Bytes::from_owner(digits)))
@@ -274,7 +331,10 @@ pub(crate) fn integer_sum(old: i64, step: i64) -> Result<(i64, Bytes), Error> {
 pub(crate) fn float_sum(old: f64, step: f64) -> Result<Bytes, Error> {
     // Adding 0.0 turns -0.0 into 0.0, which would otherwise be formatted as "-0".
     let sum = Some(old + step + 0.0).filter(|sum| sum.is_finite());
-    Ok(sum.ok_or(Error::new("increment would produce NaN or Infinity"))?.to_string().into())
+    Ok(sum
+        .ok_or(Error::new("increment would produce NaN or Infinity"))?
+        .to_string()
+        .into())
 }
 
 /// Parses a floating-point number, rejecting NaN.
@@ -319,14 +379,24 @@ mod tests {
 
     #[test]
     fn only_blind_sets_are_puts() {
-        let condition = |line| call(line).unwrap().as_put(WALL).map(|(_, condition)| condition);
+        let condition = |line| {
+            call(line)
+                .unwrap()
+                .as_put(WALL)
+                .map(|(_, condition)| condition)
+        };
         for line in ["SET k v", "SET k v EX 1", "SETEX k 1 v", "PSETEX k 1 v"] {
             assert_eq!(condition(line), Some(Condition::Always), "{line}");
         }
         assert_eq!(condition("SET k v NX PX 5"), Some(Condition::Absent));
-        for line in
-            ["SET k v XX", "SET k v GET", "SET k v KEEPTTL", "SET k v EXAT 9", "SET k v EX 0", "GET k"]
-        {
+        for line in [
+            "SET k v XX",
+            "SET k v GET",
+            "SET k v KEEPTTL",
+            "SET k v EXAT 9",
+            "SET k v EX 0",
+            "GET k",
+        ] {
             assert_eq!(condition(line), None, "{line}");
         }
     }

@@ -63,7 +63,11 @@ impl Spec {
 /// Returns whether a command with this [`Spec::arity`] accepts that many `arguments`, including its name.
 #[must_use]
 pub fn accepts_arity(arity: i64, arguments: usize) -> bool {
-    if arity < 0 { arguments as i64 >= -arity } else { arguments as i64 == arity }
+    if arity < 0 {
+        arguments as i64 >= -arity
+    } else {
+        arguments as i64 == arity
+    }
 }
 
 /// What a command does with its keys.
@@ -110,21 +114,45 @@ pub struct KeyPositions {
 
 impl KeyPositions {
     /// No keys.
-    pub const NONE: KeyPositions = KeyPositions { fixed: [0, 0, 0], count: None };
+    pub const NONE: KeyPositions = KeyPositions {
+        fixed: [0, 0, 0],
+        count: None,
+    };
     /// The first argument.
-    pub const FIRST: KeyPositions = KeyPositions { fixed: [1, 1, 1], count: None };
+    pub const FIRST: KeyPositions = KeyPositions {
+        fixed: [1, 1, 1],
+        count: None,
+    };
     /// The argument after a subcommand.
-    pub const SECOND: KeyPositions = KeyPositions { fixed: [2, 2, 1], count: None };
+    pub const SECOND: KeyPositions = KeyPositions {
+        fixed: [2, 2, 1],
+        count: None,
+    };
     /// A source and a destination.
-    pub const TWO: KeyPositions = KeyPositions { fixed: [1, 2, 1], count: None };
+    pub const TWO: KeyPositions = KeyPositions {
+        fixed: [1, 2, 1],
+        count: None,
+    };
     /// Every argument.
-    pub const ALL: KeyPositions = KeyPositions { fixed: [1, -1, 1], count: None };
+    pub const ALL: KeyPositions = KeyPositions {
+        fixed: [1, -1, 1],
+        count: None,
+    };
     /// The first of each pair of arguments.
-    pub const PAIRS: KeyPositions = KeyPositions { fixed: [1, -1, 2], count: None };
+    pub const PAIRS: KeyPositions = KeyPositions {
+        fixed: [1, -1, 2],
+        count: None,
+    };
     /// The number of keys, and the keys.
-    pub const COUNTED: KeyPositions = KeyPositions { count: Some(1), ..KeyPositions::NONE };
+    pub const COUNTED: KeyPositions = KeyPositions {
+        count: Some(1),
+        ..KeyPositions::NONE
+    };
     /// A destination, the number of sources, and the sources.
-    pub const STORE: KeyPositions = KeyPositions { count: Some(2), ..KeyPositions::FIRST };
+    pub const STORE: KeyPositions = KeyPositions {
+        count: Some(2),
+        ..KeyPositions::FIRST
+    };
 
     /// Returns the indexes of the keys in a command that has `length` arguments, including its name. An invalid
     /// number of keys counts as zero.
@@ -139,7 +167,9 @@ impl KeyPositions {
             let count = usize::try_from(integer(argument(index))?).ok()?;
             (index + count < length).then_some(index + 1..index + 1 + count)
         });
-        (first.max(1) as usize..end).step_by(step.max(1) as usize).chain(counted.unwrap_or_default())
+        (first.max(1) as usize..end)
+            .step_by(step.max(1) as usize)
+            .chain(counted.unwrap_or_default())
     }
 }
 
@@ -188,7 +218,11 @@ pub(crate) static UNKNOWN: Spec = Spec {
     arity: -1,
     flags: Flags::READ.with(Flags::WRITE),
     keys: KeyPositions::NONE,
-    run: |_, _| Err(Error::unsupported("the key's owner does not support this command; upgrade all nodes")),
+    run: |_, _| {
+        Err(Error::unsupported(
+            "the key's owner does not support this command; upgrade all nodes",
+        ))
+    },
 };
 
 #[cfg(test)]
@@ -198,17 +232,28 @@ mod tests {
     #[test]
     fn names_are_unique_and_lowercase() {
         for spec in Spec::all() {
-            assert_eq!(Spec::all().filter(|other| other.name == spec.name).count(), 1, "{spec:?}");
+            assert_eq!(
+                Spec::all().filter(|other| other.name == spec.name).count(),
+                1,
+                "{spec:?}"
+            );
             assert_eq!(spec.name, spec.name.to_ascii_lowercase());
         }
     }
 
     #[test]
     fn key_positions_stop_at_the_last_argument() {
-        let indexes = |keys: KeyPositions, length| keys.indexes(length, |_| b"2").collect::<Vec<_>>();
+        let indexes =
+            |keys: KeyPositions, length| keys.indexes(length, |_| b"2").collect::<Vec<_>>();
         assert_eq!(indexes(KeyPositions::PAIRS, 5), [1, 3]);
-        assert_eq!([4, 6].map(|length| indexes(KeyPositions::STORE, length)), [vec![1], vec![1, 3, 4]]);
+        assert_eq!(
+            [4, 6].map(|length| indexes(KeyPositions::STORE, length)),
+            [vec![1], vec![1, 3, 4]]
+        );
         assert_eq!(indexes(KeyPositions::TWO, 5), [1, 2]);
-        assert!(indexes(KeyPositions::SECOND, 2).is_empty() && indexes(KeyPositions::NONE, 2).is_empty());
+        assert!(
+            indexes(KeyPositions::SECOND, 2).is_empty()
+                && indexes(KeyPositions::NONE, 2).is_empty()
+        );
     }
 }

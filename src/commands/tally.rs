@@ -48,9 +48,18 @@ pub struct Lookups {
 impl Tally {
     /// Counts a command with that many `arguments` after its name, which a script has called.
     pub fn add_script_call(&mut self, command: String, arguments: usize, reply: &Reply) {
-        let error = if let Reply::Error(error) = reply { Some(error.code.clone()) } else { None };
+        let error = if let Reply::Error(error) = reply {
+            Some(error.code.clone())
+        } else {
+            None
+        };
         let lookups = Lookups::in_reply(&command, arguments, reply);
-        self.add(TallyRow { command: command.into(), error, script_calls: 1, lookups });
+        self.add(TallyRow {
+            command: command.into(),
+            error,
+            script_calls: 1,
+            lookups,
+        });
     }
 
     /// Adds the rows of `other`.
@@ -74,7 +83,10 @@ impl Lookups {
     /// Returns the lookups of `keys` keys, of which `hits` existed.
     #[must_use]
     pub fn of(keys: usize, hits: usize) -> Lookups {
-        Lookups { hits: hits as u32, misses: keys.saturating_sub(hits) as u32 }
+        Lookups {
+            hits: hits as u32,
+            misses: keys.saturating_sub(hits) as u32,
+        }
     }
 
     /// Returns the lookups that the reply to `command` shows. `arguments` is the number of those after its name.
@@ -84,9 +96,13 @@ impl Lookups {
             _ if !is_shown_by_reply(command) => Lookups::default(),
             Reply::Error(error) if *error != Error::WRONG_TYPE => Lookups::default(),
             Reply::Integer(found) => Lookups::of(arguments, *found as usize),
-            Reply::Array(values) => {
-                Lookups::of(arguments, values.iter().filter(|value| !matches!(value, Reply::Null)).count())
-            }
+            Reply::Array(values) => Lookups::of(
+                arguments,
+                values
+                    .iter()
+                    .filter(|value| !matches!(value, Reply::Null))
+                    .count(),
+            ),
             Reply::Null => Lookups::of(1, 0),
             _ => Lookups::of(1, 1),
         }
@@ -102,7 +118,9 @@ fn is_shown_by_reply(command: &str) -> bool {
 pub(crate) fn count_lookups(draft: &mut Draft, call: &Call) {
     let flags = call.flags();
     let keys = match call.spec.name {
-        name if is_shown_by_reply(name) || name == "memory" || flags.contains(Flags::INTERNAL) => return,
+        name if is_shown_by_reply(name) || name == "memory" || flags.contains(Flags::INTERNAL) => {
+            return;
+        }
         _ if !flags.contains(Flags::WRITE) => 0..call.keys().len(),
         _ if flags.contains(Flags::COMBINES) => 1..call.keys().len(),
         "set" if flags.contains(Flags::DATA) => 0..1,
@@ -111,7 +129,11 @@ pub(crate) fn count_lookups(draft: &mut Draft, call: &Call) {
     };
     let exists = |index: &usize| draft.get(&call.keys()[*index]).is_some();
     let lookups = Lookups::of(keys.len(), keys.filter(exists).count());
-    draft.tally.add(TallyRow { command: call.spec.name.into(), lookups, ..TallyRow::default() });
+    draft.tally.add(TallyRow {
+        command: call.spec.name.into(),
+        lookups,
+        ..TallyRow::default()
+    });
 }
 
 #[cfg(test)]
@@ -125,6 +147,9 @@ mod tests {
             tally.add_script_call("get".into(), 1, &Reply::Null);
             tally.add_script_call(format!("x{number}"), 0, &Reply::Error(Error::SYNTAX));
         }
-        assert_eq!((tally.rows.len(), tally.rows[0].lookups), (ROWS_MAX, Lookups::of(1000, 0)));
+        assert_eq!(
+            (tally.rows.len(), tally.rows[0].lookups),
+            (ROWS_MAX, Lookups::of(1000, 0))
+        );
     }
 }

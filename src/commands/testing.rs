@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use shoal_types::{Database, Elapsed, Entry, Key, UnixMs, UptimeMs, Version, packed};
 
-use crate::{Abort, Allowance, Call, CommandContext, Draft, Error, KeyUpdate, Program, Replies, Reply, Spec};
+use crate::{
+    Abort, Allowance, Call, CommandContext, Draft, Error, KeyUpdate, Program, Replies, Reply, Spec,
+};
 
 pub(crate) const WALL: UnixMs = UnixMs(1_000_000_000);
 pub(crate) const VALUE_BYTES_MAX: usize = 20_000;
@@ -28,12 +30,20 @@ pub(crate) fn call(line: &str) -> Result<Call, Error> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let spec = Spec::find(&words[0].to_ascii_lowercase()).unwrap();
     let argument = |index: usize| match words[index] {
-        name if spec.keys.indexes(words.len(), |index| words[index].as_bytes()).any(|key| key == index) => {
+        name if spec
+            .keys
+            .indexes(words.len(), |index| words[index].as_bytes())
+            .any(|key| key == index) =>
+        {
             key(name).as_bytes().to_vec()
         }
         word => word.replace("''", "").into_bytes(),
     };
-    Call::parse(spec, Database::default(), (1..words.len()).map(argument).map(Bytes::from))
+    Call::parse(
+        spec,
+        Database::default(),
+        (1..words.len()).map(argument).map(Bytes::from),
+    )
 }
 
 #[derive(Default)]
@@ -51,21 +61,27 @@ impl Keyspace {
         for line in table.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let (command, expected) = line.split_once(" => ").unwrap();
             let reply = self.reply(command);
-            let is_match =
-                expected.strip_suffix('…').map_or(reply == expected, |start| reply.starts_with(start));
+            let is_match = expected
+                .strip_suffix('…')
+                .map_or(reply == expected, |start| reply.starts_with(start));
             assert!(is_match, "{command}: expected {expected}, got {reply}");
         }
     }
 
     /// Runs a command and returns its reply as it is written in a table.
     pub(crate) fn reply(&mut self, line: &str) -> String {
-        let run = |call| self.run(&Program::new(call, WALL).unwrap()).unwrap().remove(0);
+        let run = |call| {
+            self.run(&Program::new(call, WALL).unwrap())
+                .unwrap()
+                .remove(0)
+        };
         format(&call(line).map_or_else(Reply::Error, run))
     }
 
     /// Runs a command and returns its writes.
     pub(crate) fn writes(&mut self, line: &str) -> Vec<KeyUpdate> {
-        self.run(&Program::new(call(line).unwrap(), WALL).unwrap()).unwrap();
+        self.run(&Program::new(call(line).unwrap(), WALL).unwrap())
+            .unwrap();
         self.last_writes.clone()
     }
 
@@ -82,8 +98,12 @@ impl Keyspace {
             total_bytes_max,
             clock,
         };
-        let mut draft =
-            Draft::new(program.keys().map(|key| (key.clone(), self.entries.get(key).cloned())), context);
+        let mut draft = Draft::new(
+            program
+                .keys()
+                .map(|key| (key.clone(), self.entries.get(key).cloned())),
+            context,
+        );
         let replies = program.run(
             &mut draft,
             Version::new(self.requests, 1),
@@ -93,11 +113,18 @@ impl Keyspace {
         self.last_writes = draft.finish().0.into_vec();
         assert!(self.last_writes.is_empty() || !matches!(replies[..], [Reply::Error(_)]));
         for KeyUpdate { key, entry, delta } in &self.last_writes {
-            let before = self.entries.remove(key).map(|entry| entry.value).unwrap_or_default();
+            let before = self
+                .entries
+                .remove(key)
+                .map(|entry| entry.value)
+                .unwrap_or_default();
             let Some(entry) = entry else { continue };
             self.entries.insert(key.clone(), entry.clone());
             if let Some(delta) = delta {
-                assert_eq!(delta.apply(entry.kind, before, value_bytes_max).as_ref(), Some(&entry.value));
+                assert_eq!(
+                    delta.apply(entry.kind, before, value_bytes_max).as_ref(),
+                    Some(&entry.value)
+                );
             }
         }
         Ok(replies)
@@ -108,7 +135,10 @@ impl Keyspace {
 fn clock() -> Elapsed {
     thread_local!(static READINGS: Cell<u64> = const { Cell::new(0) });
     let time = Duration::from_millis(READINGS.replace(READINGS.get() + 1));
-    Elapsed { cpu: time, wall: time }
+    Elapsed {
+        cpu: time,
+        wall: time,
+    }
 }
 
 fn format(reply: &Reply) -> String {
@@ -119,7 +149,9 @@ fn format(reply: &Reply) -> String {
         Reply::Bulk(value) => format!("\"{}\"", value.escape_ascii()),
         Reply::Null => "nil".into(),
         Reply::Double(number) => crate::format_double(*number),
-        Reply::Packed(_, strings) => format(&Reply::Array(packed::iter(strings).map(Reply::bulk).collect())),
+        Reply::Packed(_, strings) => format(&Reply::Array(
+            packed::iter(strings).map(Reply::bulk).collect(),
+        )),
         Reply::Array(all) | Reply::Map(all) => {
             format!("[{}]", all.iter().map(format).collect::<Vec<_>>().join(" "))
         }

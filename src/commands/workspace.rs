@@ -22,7 +22,8 @@ use crate::list::ENDS;
 use crate::program::DryRun;
 use crate::string::float;
 use crate::{
-    Abort, Allowance, Call, CommandContext, Draft, Edit, Program, Replies, Reply, Tally, format_double,
+    Abort, Allowance, Call, CommandContext, Draft, Edit, Program, Replies, Reply, Tally,
+    format_double,
 };
 
 /// A script that deletes more keys than this is a *bulk* script. Its further deletes take no lock, and are applied in
@@ -136,7 +137,10 @@ impl Workspace {
         self.rows.reserve(snapshots.len());
         self.indexes.reserve(snapshots.len());
         for (key, stored) in snapshots {
-            let is_deleted = self.queued.as_mut().is_some_and(|queued| queued.remove(&key));
+            let is_deleted = self
+                .queued
+                .as_mut()
+                .is_some_and(|queued| queued.remove(&key));
             self.push(key, stored);
             if is_deleted {
                 let row = &mut self.rows[self.locked];
@@ -149,8 +153,14 @@ impl Workspace {
 
     /// Undoes all commands. Returns the keys that a trial run has assumed, each with whether it needs the value.
     pub fn rewind(&mut self) -> Vec<(Key, bool)> {
-        let assumed = self.rows.drain(self.locked..).map(|row| row.key).zip(self.needs_value.drain(..));
-        let assumed = assumed.inspect(|(key, _)| _ = self.indexes.remove(key)).collect();
+        let assumed = self
+            .rows
+            .drain(self.locked..)
+            .map(|row| row.key)
+            .zip(self.needs_value.drain(..));
+        let assumed = assumed
+            .inspect(|(key, _)| _ = self.indexes.remove(key))
+            .collect();
         for row in &mut self.rows {
             row.changed = None;
             row.is_written = false;
@@ -222,20 +232,33 @@ impl Workspace {
     /// [`Abort::TooLarge`] or [`Abort::OverAllowance`]. The run cannot go on then.
     pub fn run(&mut self, call: &Call) -> Result<Option<Reply>, Abort> {
         let indexes = call.keys().iter().map(|key| self.indexes.get(key).copied());
-        let Some(mut indexes) = indexes.collect::<Option<SmallVec<[usize; 2]>>>() else { return Ok(None) };
-        if indexes.iter().any(|index| self.rows[*index].stored.omitted_bytes > 0)
+        let Some(mut indexes) = indexes.collect::<Option<SmallVec<[usize; 2]>>>() else {
+            return Ok(None);
+        };
+        if indexes
+            .iter()
+            .any(|index| self.rows[*index].stored.omitted_bytes > 0)
             && call.read_keys().iter().any(|key| self.is_omitted(key))
         {
             return Ok(None);
         }
         indexes.sort_unstable_by_key(|index| &self.rows[*index].key);
         indexes.dedup();
-        self.bytes -= indexes.iter().map(|index| self.rows[*index].bytes()).sum::<usize>();
-        let lent = indexes.iter().map(|index| self.rows[*index].lend(&self.draft)).collect();
+        self.bytes -= indexes
+            .iter()
+            .map(|index| self.rows[*index].bytes())
+            .sum::<usize>();
+        let lent = indexes
+            .iter()
+            .map(|index| self.rows[*index].lend(&self.draft))
+            .collect();
         self.draft.swap_rows(lent);
         let mut reply = self.draft.execute(call).unwrap_or_else(Reply::Error);
         let written = call.written_keys();
-        for (index, lent) in indexes.into_iter().zip(self.draft.swap_rows(SmallVec::new())) {
+        for (index, lent) in indexes
+            .into_iter()
+            .zip(self.draft.swap_rows(SmallVec::new()))
+        {
             let row = &mut self.rows[index];
             row.is_written |= written.len() == call.keys().len() || written.contains(&row.key);
             row.take_back(lent);
@@ -255,12 +278,17 @@ impl Workspace {
     /// locked key.
     pub fn flush(&mut self, scopes: &[Scope]) -> bool {
         let mut has_deleted = false;
-        for row in
-            self.rows.iter_mut().filter(|row| scopes.iter().any(|scope| scope.covers(row.key.as_bytes())))
+        for row in self
+            .rows
+            .iter_mut()
+            .filter(|row| scopes.iter().any(|scope| scope.covers(row.key.as_bytes())))
         {
             self.bytes -= row.bytes();
             has_deleted |= row.stored.entry.is_some();
-            *row = Row { is_written: true, ..Row::new(row.key.clone(), Snapshot::default()) };
+            *row = Row {
+                is_written: true,
+                ..Row::new(row.key.clone(), Snapshot::default())
+            };
             self.bytes += row.bytes();
         }
         has_deleted
@@ -270,8 +298,8 @@ impl Workspace {
     #[must_use]
     pub fn uncommitted(&self) -> Uncommitted {
         let change = |row: &Row| {
-            let kinds =
-                [&row.stored.entry, &row.changed.as_ref()?.entry].map(|entry| Some(entry.as_ref()?.kind));
+            let kinds = [&row.stored.entry, &row.changed.as_ref()?.entry]
+                .map(|entry| Some(entry.as_ref()?.kind));
             (kinds[0] != kinds[1]).then(|| (row.key.clone(), kinds))
         };
         self.rows.iter().filter_map(change).collect()
@@ -280,7 +308,11 @@ impl Workspace {
     /// Whether the run could not have been a program in one slot.
     #[must_use]
     pub fn spans_slots(&self) -> bool {
-        self.queued.is_some() || self.rows.iter().any(|row| row.key.slot() != self.rows[0].key.slot())
+        self.queued.is_some()
+            || self
+                .rows
+                .iter()
+                .any(|row| row.key.slot() != self.rows[0].key.slot())
     }
 
     /// Whether any command could have changed a key.
@@ -291,7 +323,13 @@ impl Workspace {
 
     /// The locked keys, each with the length of its stored value, and whether a command could have changed it.
     pub fn keys(&self) -> impl Iterator<Item = (&Key, usize, bool)> {
-        self.rows.iter().map(|row| (&row.key, row.stored.bytes() + row.stored.omitted_bytes, row.is_written))
+        self.rows.iter().map(|row| {
+            (
+                &row.key,
+                row.stored.bytes() + row.stored.omitted_bytes,
+                row.is_written,
+            )
+        })
     }
 
     /// Returns what is to be committed, sorted by key and therefore by slot.
@@ -441,18 +479,34 @@ impl Workspace {
         self.update(program.key(), |row| {
             row.is_written |= program.has(crate::Flags::WRITE);
             row.rent_bytes += DRY_RUN_BYTES;
-            let Some(Reply::Edit(edit)) = replies.pop() else { return };
+            let Some(Reply::Edit(edit)) = replies.pop() else {
+                return;
+            };
             row.rent_bytes += 2 * (edit.value_bytes() + edit.overhead_bytes());
-            let Edit { mut entry, delta, keeps_expiry } = *edit;
-            entry.iter_mut().filter(|_| keeps_expiry).for_each(|entry| entry.expiry = row.stored.expiry());
-            row.changed = Some(Box::new(Changed { entry, delta: delta.map(|delta| *delta) }));
+            let Edit {
+                mut entry,
+                delta,
+                keeps_expiry,
+            } = *edit;
+            entry
+                .iter_mut()
+                .filter(|_| keeps_expiry)
+                .for_each(|entry| entry.expiry = row.stored.expiry());
+            row.changed = Some(Box::new(Changed {
+                entry,
+                delta: delta.map(|delta| *delta),
+            }));
         });
     }
 
     /// Returns the program that reads the omitted value of `key`.
     #[must_use]
     pub fn fetch(&self, key: &Key) -> Program {
-        self.program(self.row(key), vec![Call::new("export", key.clone(), [])], None)
+        self.program(
+            self.row(key),
+            vec![Call::new("export", key.clone(), [])],
+            None,
+        )
     }
 
     /// Takes the value from the `replies` to a [`Workspace::fetch`].
@@ -469,12 +523,20 @@ impl Workspace {
         self.draft.check_work()?;
         let mut value = Value::Flat(bytes);
         self.update(key, |row| {
-            let Some(stored) = &mut row.stored.entry else { return };
+            let Some(stored) = &mut row.stored.entry else {
+                return;
+            };
             if stored.kind != Kind::String {
                 value = value.to_sequence().into();
             }
-            if let Some(Changed { entry: Some(entry), delta: Some(delta) }) = row.changed.as_deref_mut() {
-                entry.value = delta.apply(entry.kind, value.clone(), usize::MAX).unwrap_or_default();
+            if let Some(Changed {
+                entry: Some(entry),
+                delta: Some(delta),
+            }) = row.changed.as_deref_mut()
+            {
+                entry.value = delta
+                    .apply(entry.kind, value.clone(), usize::MAX)
+                    .unwrap_or_default();
             }
             stored.value = value;
             row.stored.omitted_bytes = 0;
@@ -487,23 +549,38 @@ impl Workspace {
     #[must_use]
     pub fn as_move(&self, call: &Call) -> Option<Move> {
         let kind_of = |key| self.row(key).entry(&self.draft).map(|entry| entry.kind);
-        let by_end =
-            |index, names: [&'static str; 2]| Some(names[usize::from(call.choice(index, ENDS).ok()?)]);
+        let by_end = |index, names: [&'static str; 2]| {
+            Some(names[usize::from(call.choice(index, ENDS).ok()?)])
+        };
         let (kind, take, put) = match call.spec.name {
             "lmpop" | "zmpop" => {
                 let first = call.keys().iter().find(|key| kind_of(key).is_some())?;
-                return Some(Move { take: call.narrowed_to(first)?, put: None });
+                return Some(Move {
+                    take: call.narrowed_to(first)?,
+                    put: None,
+                });
             }
-            "lmove" => (Kind::List, by_end(3, ["lpop", "rpop"])?, by_end(4, ["lpush", "rpush"])?),
+            "lmove" => (
+                Kind::List,
+                by_end(3, ["lpop", "rpop"])?,
+                by_end(4, ["lpush", "rpush"])?,
+            ),
             "rpoplpush" => (Kind::List, "rpop", "lpush"),
             "smove" => (Kind::Set, "srem", "sadd"),
             _ => return None,
         };
-        let take = Call::new(take, call.key().clone(), (kind == Kind::Set).then(|| call.get(3).clone()));
+        let take = Call::new(
+            take,
+            call.key().clone(),
+            (kind == Kind::Set).then(|| call.get(3).clone()),
+        );
         let destination = &call.keys()[1];
         kind_of(destination)
             .is_none_or(|other| other == kind)
-            .then(|| Move { take, put: Some((put, destination.clone())) })
+            .then(|| Move {
+                take,
+                put: Some((put, destination.clone())),
+            })
     }
 
     /// Returns a lookup for each omitted source of an intersection or a difference, if the members of a small source are the
@@ -512,7 +589,11 @@ impl Workspace {
         let name = call.spec.name;
         let sources = call.read_keys();
         // Scores are combined in the order of the sets' sizes. That matters for three, and if a weight can make one NaN.
-        let has_plain_weights = || call.from(1).filter_map(|text| float(text)).all(f64::is_normal);
+        let has_plain_weights = || {
+            call.from(1)
+                .filter_map(|text| float(text))
+                .all(f64::is_normal)
+        };
         let bounds = match name {
             "sinter" | "sinterstore" | "sintercard" | "zintercard" => sources,
             "zinter" | "zinterstore" if sources.len() == 2 && has_plain_weights() => sources,
@@ -521,7 +602,10 @@ impl Workspace {
         };
         let is_small = |key: &&Key| {
             !self.is_omitted(key)
-                && self.row(key).entry(&self.draft).is_none_or(|entry| entry.value.len() <= COPIED_BYTES_MAX)
+                && self
+                    .row(key)
+                    .entry(&self.draft)
+                    .is_none_or(|entry| entry.value.len() <= COPIED_BYTES_MAX)
         };
         let members = self.members(bounds.iter().find(is_small)?)?;
         let lookup = |key: &Key| {
@@ -555,7 +639,9 @@ impl Workspace {
             let mut arguments = Vec::new();
             for (member, found) in lookup.from(2).zip(found) {
                 match found {
-                    Reply::Double(score) => arguments.extend([format_double(*score).into(), member.clone()]),
+                    Reply::Double(score) => {
+                        arguments.extend([format_double(*score).into(), member.clone()])
+                    }
                     Reply::Integer(1) => arguments.push(member.clone()),
                     _ => {}
                 }
@@ -564,7 +650,11 @@ impl Workspace {
                 originals.push((row.changed.replace(Changed::deleted()), row.is_written));
             });
             if !arguments.is_empty() {
-                let add = if lookup.spec.name == "zmscore" { "zadd" } else { "sadd" };
+                let add = if lookup.spec.name == "zmscore" {
+                    "zadd"
+                } else {
+                    "sadd"
+                };
                 self.run(&Call::new(add, lookup.key().clone(), arguments))?;
             }
         }
@@ -582,13 +672,23 @@ impl Workspace {
             Some(Kind::Set) => Call::new("smembers", key.clone(), []),
             Some(_) => Call::new("zrange", key.clone(), ["0".into(), "-1".into()]),
         };
-        let Reply::Packed(_, members) = self.run(&list).ok()?? else { return None };
-        Some(packed::iter(&members).map(|member| members.slice_ref(member)).collect())
+        let Reply::Packed(_, members) = self.run(&list).ok()?? else {
+            return None;
+        };
+        Some(
+            packed::iter(&members)
+                .map(|member| members.slice_ref(member))
+                .collect(),
+        )
     }
 
     fn program(&self, row: &Row, calls: Vec<Call>, earlier: Option<Edit>) -> Program {
-        let mut program = Program::of(calls, self.draft.wall()).expect("a dry run should have one key");
-        program.watch(row.key.clone(), Condition::Versions(row.stored.version().into_iter().collect()));
+        let mut program =
+            Program::of(calls, self.draft.wall()).expect("a dry run should have one key");
+        program.watch(
+            row.key.clone(),
+            Condition::Versions(row.stored.version().into_iter().collect()),
+        );
         program.dry_run = Some(Box::new(DryRun { earlier }));
         program
     }
@@ -603,7 +703,8 @@ impl Move {
             Reply::Integer(1) => self.take.get(2),
             _ => return None,
         };
-        self.put.map(|(name, key)| Call::new(name, key, [member.clone()]))
+        self.put
+            .map(|(name, key)| Call::new(name, key, [member.clone()]))
     }
 }
 
@@ -611,9 +712,14 @@ impl Snapshot {
     /// Takes a snapshot of a stored entry. It has the value only if that `is_read` and small.
     #[must_use]
     pub fn new(mut entry: Option<Entry>, is_read: bool) -> Snapshot {
-        let omitted = entry.as_mut().filter(|entry| !is_read || entry.value.len() > COPIED_BYTES_MAX);
+        let omitted = entry
+            .as_mut()
+            .filter(|entry| !is_read || entry.value.len() > COPIED_BYTES_MAX);
         let omitted_bytes = omitted.map_or(0, |entry| mem::take(&mut entry.value).len());
-        Snapshot { entry, omitted_bytes }
+        Snapshot {
+            entry,
+            omitted_bytes,
+        }
     }
 
     fn version(&self) -> Option<Version> {
@@ -631,18 +737,33 @@ impl Snapshot {
 
 impl Row {
     fn new(key: Key, stored: Snapshot) -> Row {
-        Row { key, stored, changed: None, is_written: false, rent_bytes: 0 }
+        Row {
+            key,
+            stored,
+            changed: None,
+            is_written: false,
+            rent_bytes: 0,
+        }
     }
 
     fn entry(&self, draft: &Draft) -> Option<&Entry> {
         match &self.changed {
             Some(changed) => changed.entry.as_ref(),
-            None => self.stored.entry.as_ref().filter(|entry| !entry.is_expired(draft.now())),
+            None => self
+                .stored
+                .entry
+                .as_ref()
+                .filter(|entry| !entry.is_expired(draft.now())),
         }
     }
 
     fn is_omitted(&self) -> bool {
-        let has_base = |changed: &Changed| changed.delta.as_ref().is_some_and(|delta| delta.base.is_some());
+        let has_base = |changed: &Changed| {
+            changed
+                .delta
+                .as_ref()
+                .is_some_and(|delta| delta.base.is_some())
+        };
         self.stored.omitted_bytes > 0 && self.changed.as_deref().is_none_or(has_base)
     }
 
@@ -661,7 +782,15 @@ impl Row {
         }
     }
 
-    fn take_back(&mut self, draft::Row { entry, version, delta, .. }: draft::Row) {
+    fn take_back(
+        &mut self,
+        draft::Row {
+            entry,
+            version,
+            delta,
+            ..
+        }: draft::Row,
+    ) {
         if version.is_some() || self.changed.is_some() {
             **self.changed.get_or_insert_with(Changed::deleted) = Changed { entry, delta };
         }
@@ -669,22 +798,30 @@ impl Row {
 
     fn edit(&self) -> Option<Edit> {
         let Changed { entry, delta } = self.changed.as_deref()?;
-        let delta = delta.as_ref().filter(|delta| self.is_omitted() || is_shorter(delta, entry.as_ref()));
+        let delta = delta
+            .as_ref()
+            .filter(|delta| self.is_omitted() || is_shorter(delta, entry.as_ref()));
         Some(Edit::new(entry.as_ref(), delta, self.stored.expiry()))
     }
 
     fn bytes(&self) -> usize {
-        let changed = self.changed.as_deref().map_or(0, |changed| match &changed.delta {
-            Some(delta) if self.is_omitted() => delta.value_bytes(),
-            _ => changed.bytes(),
-        });
+        let changed = self
+            .changed
+            .as_deref()
+            .map_or(0, |changed| match &changed.delta {
+                Some(delta) if self.is_omitted() => delta.value_bytes(),
+                _ => changed.bytes(),
+            });
         ROW_BYTES + self.key.as_bytes().len() + self.stored.bytes() + changed
     }
 }
 
 impl Changed {
     fn deleted() -> Box<Changed> {
-        Box::new(Changed { entry: None, delta: None })
+        Box::new(Changed {
+            entry: None,
+            delta: None,
+        })
     }
 
     fn bytes(&self) -> usize {

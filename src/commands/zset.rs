@@ -62,8 +62,15 @@ pub(crate) fn encode_score(score: f64) -> [u8; SCORE_BYTES] {
 
 /// Decodes the score that `bytes` start with.
 pub(crate) fn decode_score(bytes: &[u8]) -> f64 {
-    let bits = bytes.first_chunk().copied().map_or(SIGN, u64::from_be_bytes);
-    f64::from_bits(if bits & SIGN == 0 { !bits } else { bits & !SIGN })
+    let bits = bytes
+        .first_chunk()
+        .copied()
+        .map_or(SIGN, u64::from_be_bytes);
+    f64::from_bits(if bits & SIGN == 0 {
+        !bits
+    } else {
+        bits & !SIGN
+    })
 }
 
 pub(crate) fn sort_by_score(members: &mut [Scored<'_>]) {
@@ -76,13 +83,19 @@ fn open(draft: &mut Draft, call: &Call) -> Result<Collection, Error> {
 
 /// Counts the first members whose score and name satisfy `is_before`.
 fn rank(set: &Collection, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
-    let is_before =
-        |element: &[u8]| is_before(decode_score(element), element.get(SCORE_BYTES..).unwrap_or_default());
+    let is_before = |element: &[u8]| {
+        is_before(
+            decode_score(element),
+            element.get(SCORE_BYTES..).unwrap_or_default(),
+        )
+    };
     set.sequence.partition_point(set.order(), is_before) - set.order().start
 }
 
 fn rank_of(set: &Collection, (name, score): Scored<'_>) -> usize {
-    rank(set, |other_score, other| (other_score, other) < (score, name))
+    rank(set, |other_score, other| {
+        (other_score, other) < (score, name)
+    })
 }
 
 /// Removes a member from the order, but not from the index.
@@ -104,7 +117,9 @@ fn insert(set: &mut Collection, (name, score): Scored<'_>) {
 }
 
 fn remove(set: &mut Collection, name: &[u8]) -> bool {
-    let Some(score) = set.get(name).map(decode_score) else { return false };
+    let Some(score) = set.get(name).map(decode_score) else {
+        return false;
+    };
     if set.has_index() {
         unlink(set, (name, score));
     }
@@ -123,17 +138,30 @@ fn remove_range(draft: &mut Draft, set: &mut Collection, ranks: Range<usize>) ->
     Ok(())
 }
 
-fn remove_from_index(draft: &mut Draft, set: &mut Collection, ranks: &Range<usize>) -> Result<(), Error> {
+fn remove_from_index(
+    draft: &mut Draft,
+    set: &mut Collection,
+    ranks: &Range<usize>,
+) -> Result<(), Error> {
     let (before, len) = (Collection::new(SortedSet, set.sequence.clone()), set.len());
-    let removed = |is_reversed| before.members(ranks.clone(), is_reversed).map(|(name, score)| (score, name));
+    let removed = |is_reversed| {
+        before
+            .members(ranks.clone(), is_reversed)
+            .map(|(name, score)| (score, name))
+    };
     let kept_bytes = set.sequence.packed_bytes() / len * (len - ranks.len());
     if ranks.len() > REBUILD_SHARE.max(len / REBUILD_SHARE) && draft.fits_in_frame(kept_bytes) {
         draft.spend(VISIT_WORK_BYTES * len + set.sequence.packed_bytes())?;
         let ends = removed(false).next()..=removed(true).next();
         set.retain(|(name, score)| !ends.contains(&Some((score, name))));
     } else {
-        draft.spend(removed(false).map(|(_, name)| 2 * LOOKUP_WORK_BYTES + name.len()).sum())?;
-        removed(false).try_for_each(|(_, name)| draft.check_time().map(|()| _ = set.remove(name)))?;
+        draft.spend(
+            removed(false)
+                .map(|(_, name)| 2 * LOOKUP_WORK_BYTES + name.len())
+                .sum(),
+        )?;
+        removed(false)
+            .try_for_each(|(_, name)| draft.check_time().map(|()| _ = set.remove(name)))?;
     }
     Ok(())
 }
@@ -142,22 +170,37 @@ fn remove_from_index(draft: &mut Draft, set: &mut Collection, ranks: &Range<usiz
 fn zadd(draft: &mut Draft, call: &Call, is_increment: bool) -> Result<Reply, Error> {
     const OPTIONS: [&[u8]; 6] = [b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"];
     let (mut options, mut first) = ([false, false, false, false, false, is_increment], 2);
-    while let Some(option) = OPTIONS.iter().position(|option| call.get(first).eq_ignore_ascii_case(option)) {
+    while let Some(option) = OPTIONS
+        .iter()
+        .position(|option| call.get(first).eq_ignore_ascii_case(option))
+    {
         (options[option], first) = (true, first + 1);
     }
     let [nx, xx, gt, lt, counts_changes, is_increment] = options;
     match call.len() - first {
         left if left == 0 || left % 2 == 1 => return Err(Error::SYNTAX),
-        _ if nx && xx => return Err(Error::new("XX and NX options at the same time are not compatible")),
+        _ if nx && xx => {
+            return Err(Error::new(
+                "XX and NX options at the same time are not compatible",
+            ));
+        }
         _ if nx && (gt || lt) || gt && lt => {
-            return Err(Error::new("GT, LT, and/or NX options at the same time are not compatible"));
+            return Err(Error::new(
+                "GT, LT, and/or NX options at the same time are not compatible",
+            ));
         }
         3.. if is_increment => {
-            return Err(Error::new("INCR option supports a single increment-element pair"));
+            return Err(Error::new(
+                "INCR option supports a single increment-element pair",
+            ));
         }
         _ => {}
     }
-    let scores: Option<Vec<f64>> = call.from(first).step_by(2).map(|score| float(score)).collect();
+    let scores: Option<Vec<f64>> = call
+        .from(first)
+        .step_by(2)
+        .map(|score| float(score))
+        .collect();
     let (scores, mut set, mut count, mut last) =
         (scores.ok_or(NOT_FLOAT)?, open(draft, call)?, 0, Reply::Null);
     for (name, score) in call.from(first + 1).step_by(2).zip(scores) {
@@ -172,12 +215,19 @@ fn zadd(draft: &mut Draft, call: &Call, is_increment: bool) -> Result<Reply, Err
         }
         last = Reply::Double(score);
         if old != Some(score) {
-            old.into_iter().for_each(|old| unlink(&mut set, (name, old)));
+            old.into_iter()
+                .for_each(|old| unlink(&mut set, (name, old)));
             insert(&mut set, (name, score));
             count += usize::from(old.is_none() || counts_changes);
         }
     }
-    set.save(draft, call.key()).map(|()| if is_increment { last } else { Reply::count(count) })
+    set.save(draft, call.key()).map(|()| {
+        if is_increment {
+            last
+        } else {
+            Reply::count(count)
+        }
+    })
 }
 
 fn score_reply(score: Option<&[u8]>) -> Reply {
@@ -186,7 +236,12 @@ fn score_reply(score: Option<&[u8]>) -> Reply {
 
 fn zmscore(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let set = open(draft, call)?;
-    Ok(Reply::Array(set.get_each(draft, call)?.into_iter().map(score_reply).collect()))
+    Ok(Reply::Array(
+        set.get_each(draft, call)?
+            .into_iter()
+            .map(score_reply)
+            .collect(),
+    ))
 }
 
 /// `ZRANK key member [WITHSCORE]`
@@ -199,11 +254,23 @@ fn zrank(draft: &mut Draft, call: &Call, is_reversed: bool) -> Result<Reply, Err
     };
     let (set, name) = (open(draft, call)?, call.get(2));
     let Some(score) = set.get(name).map(decode_score) else {
-        return Ok(if has_score { Reply::NullArray } else { Reply::Null });
+        return Ok(if has_score {
+            Reply::NullArray
+        } else {
+            Reply::Null
+        });
     };
     let rank = rank_of(&set, (name, score));
-    let rank = Reply::count(if is_reversed { set.len().saturating_sub(rank + 1) } else { rank });
-    Ok(if has_score { Reply::Array(vec![rank, Reply::Double(score)]) } else { rank })
+    let rank = Reply::count(if is_reversed {
+        set.len().saturating_sub(rank + 1)
+    } else {
+        rank
+    });
+    Ok(if has_score {
+        Reply::Array(vec![rank, Reply::Double(score)])
+    } else {
+        rank
+    })
 }
 
 /// What the ends of an [`Interval`] are.
@@ -228,8 +295,14 @@ impl Interval<'_> {
         let score = |index| {
             let excluded = call.get(index).strip_prefix(b"(");
             let digits = excluded.unwrap_or(call.get(index));
-            let score = if digits.is_empty() { Some(0.0) } else { float(digits.trim_ascii_start()) };
-            score.map(|score| (score, excluded.is_some())).ok_or(Error::new("min or max is not a float"))
+            let score = if digits.is_empty() {
+                Some(0.0)
+            } else {
+                float(digits.trim_ascii_start())
+            };
+            score
+                .map(|score| (score, excluded.is_some()))
+                .ok_or(Error::new("min or max is not a float"))
         };
         let name = |index| match &call.get(index)[..] {
             end @ (b"-" | b"+" | [b'[' | b'(', ..]) => Ok(end),
@@ -245,15 +318,24 @@ impl Interval<'_> {
     fn ranks(&self, set: &Collection) -> Range<usize> {
         // The members that equal an end come before an excluded minimum, and before an included maximum.
         let by_score = |(end, is_excluded), is_min| {
-            rank(set, |score, _| if is_excluded == is_min { score <= end } else { score < end })
+            rank(set, |score, _| {
+                if is_excluded == is_min {
+                    score <= end
+                } else {
+                    score < end
+                }
+            })
         };
         let by_name = |end: &[u8], is_min| match end {
             b"-" => 0,
             b"+" => set.len(),
-            _ => rank(
-                set,
-                |_, name| if (end[0] == b'(') == is_min { name <= &end[1..] } else { name < &end[1..] },
-            ),
+            _ => rank(set, |_, name| {
+                if (end[0] == b'(') == is_min {
+                    name <= &end[1..]
+                } else {
+                    name < &end[1..]
+                }
+            }),
         };
         let (start, end) = match *self {
             Interval::Ranks(ends) => return index_range(ends, set.len()),
@@ -297,21 +379,33 @@ impl Selection<'_> {
                 ));
             }
             By::Name if layout == Layout::Scores => {
-                return Err(Error::new("syntax error, WITHSCORES not supported in combination with BYLEX"));
+                return Err(Error::new(
+                    "syntax error, WITHSCORES not supported in combination with BYLEX",
+                ));
             }
             By::Score | By::Name if is_reversed => [first + 1, first],
             _ => [first, first + 1],
         };
-        Ok(Selection { interval: Interval::parse(call, by, ends)?, is_reversed, limit, layout })
+        Ok(Selection {
+            interval: Interval::parse(call, by, ends)?,
+            is_reversed,
+            limit,
+            layout,
+        })
     }
 
     fn ranks(&self, set: &Collection) -> Range<usize> {
         let ranks = self.interval.ranks(set);
         let (within, [offset, count]) = match self.interval {
             Interval::Ranks(_) => (0..set.len(), [ranks.start, ranks.len()]),
-            _ => (ranks, self.limit.map(|number| usize::try_from(number).unwrap_or(usize::MAX))),
+            _ => (
+                ranks,
+                self.limit
+                    .map(|number| usize::try_from(number).unwrap_or(usize::MAX)),
+            ),
         };
-        let [near, far] = [offset, offset.saturating_add(count)].map(|distance| distance.min(within.len()));
+        let [near, far] =
+            [offset, offset.saturating_add(count)].map(|distance| distance.min(within.len()));
         if self.is_reversed {
             within.end - far..within.end - near
         } else {
@@ -322,45 +416,63 @@ impl Selection<'_> {
 
 fn zrange(draft: &mut Draft, call: &Call, implied: Option<(By, bool)>) -> Result<Reply, Error> {
     let (selection, set) = (Selection::parse(call, implied)?, open(draft, call)?);
-    set.reply(draft, selection.layout, set.members(selection.ranks(&set), selection.is_reversed))
+    set.reply(
+        draft,
+        selection.layout,
+        set.members(selection.ranks(&set), selection.is_reversed),
+    )
 }
 
 fn zrangestore(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    let (selection, set) =
-        (Selection::parse(call, None)?, Collection::open_nth(draft, call, 1, &[SortedSet])?);
+    let (selection, set) = (
+        Selection::parse(call, None)?,
+        Collection::open_nth(draft, call, 1, &[SortedSet])?,
+    );
     let ranks = selection.ranks(&set);
     draft.spend(VISIT_WORK_BYTES * ranks.len())?;
     set::store(
         draft,
         call.key(),
         SortedSet,
-        set.members(ranks, false).map(|(name, score)| (name, decode_score(score))).collect(),
+        set.members(ranks, false)
+            .map(|(name, score)| (name, decode_score(score)))
+            .collect(),
     )
 }
 
 fn zcount(draft: &mut Draft, call: &Call, by: By) -> Result<Reply, Error> {
-    Ok(Reply::count(Interval::parse(call, by, [2, 3])?.ranks(&open(draft, call)?).len()))
+    Ok(Reply::count(
+        Interval::parse(call, by, [2, 3])?
+            .ranks(&open(draft, call)?)
+            .len(),
+    ))
 }
 
 fn zremrange(draft: &mut Draft, call: &Call, by: By) -> Result<Reply, Error> {
     let (interval, mut set) = (Interval::parse(call, by, [2, 3])?, open(draft, call)?);
     let ranks = interval.ranks(&set);
     remove_range(draft, &mut set, ranks.clone())?;
-    set.save(draft, call.key()).map(|()| Reply::count(ranks.len()))
+    set.save(draft, call.key())
+        .map(|()| Reply::count(ranks.len()))
 }
 
 /// The ranks of up to `count` members at one end.
 fn end_ranks(set: &Collection, count: usize, is_max: bool) -> Range<usize> {
-    if is_max { set.len().saturating_sub(count)..set.len() } else { 0..count.min(set.len()) }
+    if is_max {
+        set.len().saturating_sub(count)..set.len()
+    } else {
+        0..count.min(set.len())
+    }
 }
 
 fn zpop(draft: &mut Draft, call: &Call, is_max: bool) -> Result<Reply, Error> {
     let (count, mut set) = (collection::pop_count(call)?, open(draft, call)?);
     let ranks = end_ranks(&set, count.unwrap_or(1), is_max);
     let reply = match (count, set.members(ranks.clone(), false).next()) {
-        (None, Some((name, score))) => {
-            Reply::Array(vec![bulk(draft, Some(name))?, Reply::Double(decode_score(score))])
-        }
+        (None, Some((name, score))) => Reply::Array(vec![
+            bulk(draft, Some(name))?,
+            Reply::Double(decode_score(score)),
+        ]),
         _ => set.reply(draft, Layout::Scores, set.members(ranks.clone(), is_max))?,
     };
     remove_range(draft, &mut set, ranks)?;
@@ -368,11 +480,20 @@ fn zpop(draft: &mut Draft, call: &Call, is_max: bool) -> Result<Reply, Error> {
 }
 
 fn zmpop(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    collection::pop_first(draft, call, (SortedSet, ["min", "max"]), |draft, set, count, is_max| {
-        let ranks = end_ranks(set, count, is_max);
-        let reply = set.reply(draft, Layout::NestedScores, set.members(ranks.clone(), is_max))?;
-        remove_range(draft, set, ranks).map(|()| reply)
-    })
+    collection::pop_first(
+        draft,
+        call,
+        (SortedSet, ["min", "max"]),
+        |draft, set, count, is_max| {
+            let ranks = end_ranks(set, count, is_max);
+            let reply = set.reply(
+                draft,
+                Layout::NestedScores,
+                set.members(ranks.clone(), is_max),
+            )?;
+            remove_range(draft, set, ranks).map(|()| reply)
+        },
+    )
 }
 
 /// `ZUNION [destination] numkeys key… [WEIGHTS weight…] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`, and its relatives.
@@ -385,7 +506,8 @@ fn combine(draft: &mut Draft, call: &Call, operator: Operator) -> Result<Reply, 
             "withscores" if !is_store => layout = Layout::Scores,
             "weights" if operator != Difference && indexes.len() >= sources.weighted.len() => {
                 for ((_, weight), index) in sources.weighted.iter_mut().zip(&mut indexes) {
-                    *weight = float(call.get(index)).ok_or(Error::new("weight value is not a float"))?;
+                    *weight =
+                        float(call.get(index)).ok_or(Error::new("weight value is not a float"))?;
                 }
             }
             "aggregate" if operator != Difference => {
@@ -405,9 +527,16 @@ fn combine(draft: &mut Draft, call: &Call, operator: Operator) -> Result<Reply, 
     }
     sort_by_score(&mut members);
     let strings = |(name, score): Scored<'_>| {
-        [Some(name.to_vec()), (layout == Layout::Scores).then(|| format_double(score + 0.0).into_bytes())]
+        [
+            Some(name.to_vec()),
+            (layout == Layout::Scores).then(|| format_double(score + 0.0).into_bytes()),
+        ]
     };
-    collection::strings(draft, layout, members.into_iter().flat_map(strings).flatten())
+    collection::strings(
+        draft,
+        layout,
+        members.into_iter().flat_map(strings).flatten(),
+    )
 }
 
 #[cfg(test)]
@@ -457,7 +586,8 @@ mod tests {
 
     #[test]
     fn large_range_is_removed_from_the_index_too() {
-        let members = String::from_iter((0..400).map(|number| format!(" {} m{number}", number / 2)));
+        let members =
+            String::from_iter((0..400).map(|number| format!(" {} m{number}", number / 2)));
         expect(&format!(
             "ZADD z{members} => 400
             ZUNIONSTORE z 1 z => 400

@@ -13,8 +13,10 @@ use super::{ConfigError, host_name, invalid_flag};
 const DEFAULT_PORT: u16 = 8001;
 /// Dummy destinations, used to find the source address of the default route. These addresses are reserved for
 /// documentation (RFC 5737, RFC 3849), and no packets are sent to them.
-const ROUTE_PROBES: [IpAddr; 2] =
-    [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
+const ROUTE_PROBES: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+];
 
 /// A node's listen address. `:8001` means all interfaces, and a host without a port uses the default port.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +24,10 @@ pub struct Listen(pub(super) HostPort);
 
 impl Default for Listen {
     fn default() -> Listen {
-        Listen(HostPort::from_address(SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_PORT))))
+        Listen(HostPort::from_address(SocketAddr::from((
+            Ipv4Addr::LOCALHOST,
+            DEFAULT_PORT,
+        ))))
     }
 }
 
@@ -57,11 +62,20 @@ fn with_defaults(listen: &str) -> String {
     if listen.starts_with(':') {
         // Listen on the IPv6 wildcard address, or on 0.0.0.0 if IPv6 is disabled on this system.
         let has_ipv6 = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
-        return if has_ipv6 { format!("[::]{listen}") } else { format!("0.0.0.0{listen}") };
+        return if has_ipv6 {
+            format!("[::]{listen}")
+        } else {
+            format!("0.0.0.0{listen}")
+        };
     }
     // Require a letter, so that a bare port such as `8001` is not mistaken for a host name.
-    let is_name = listen.parse::<HostName>().is_ok() && listen.contains(|c: char| c.is_ascii_alphabetic());
-    if is_name { format!("{listen}:{DEFAULT_PORT}") } else { listen.to_string() }
+    let is_name =
+        listen.parse::<HostName>().is_ok() && listen.contains(|c: char| c.is_ascii_alphabetic());
+    if is_name {
+        format!("{listen}:{DEFAULT_PORT}")
+    } else {
+        listen.to_string()
+    }
 }
 
 /// The address that a node advertises to other nodes.
@@ -84,9 +98,12 @@ impl FromStr for Advertise {
             return Ok(Advertise::Auto);
         }
         let ip = text.trim_matches(['[', ']']).parse().map(Advertise::Ip);
-        ip.or_else(|_| text.parse().map(Advertise::At)).map_err(|ValueError(accepted)| {
-            ValueError(format!("{accepted}; an IP address or \"auto\" is also accepted"))
-        })
+        ip.or_else(|_| text.parse().map(Advertise::At))
+            .map_err(|ValueError(accepted)| {
+                ValueError(format!(
+                    "{accepted}; an IP address or \"auto\" is also accepted"
+                ))
+            })
     }
 }
 
@@ -99,12 +116,15 @@ pub(super) fn advertised(
 ) -> Result<Option<SocketAddr>, ConfigError> {
     match advertise {
         None if !listen.ip().is_unspecified() => Ok(None),
-        None | Some(Advertise::Auto) => Ok(Some(SocketAddr::new(detect_address(listen, seeds)?, 0))),
-        Some(Advertise::At(address)) => resolve_explicit(address, listen).map(Some),
-        Some(Advertise::Ip(ip)) => {
-            resolve_explicit(&HostPort::from_address(SocketAddr::new(*ip, DEFAULT_PORT)), listen)
-                .map(|_| Some(SocketAddr::new(*ip, 0)))
+        None | Some(Advertise::Auto) => {
+            Ok(Some(SocketAddr::new(detect_address(listen, seeds)?, 0)))
         }
+        Some(Advertise::At(address)) => resolve_explicit(address, listen).map(Some),
+        Some(Advertise::Ip(ip)) => resolve_explicit(
+            &HostPort::from_address(SocketAddr::new(*ip, DEFAULT_PORT)),
+            listen,
+        )
+        .map(|_| Some(SocketAddr::new(*ip, 0))),
     }
 }
 
@@ -112,12 +132,21 @@ pub(super) fn advertised(
 /// that the listening socket accepts.
 fn resolve_explicit(address: &HostPort, listen: SocketAddr) -> Result<SocketAddr, ConfigError> {
     let (all, text) = (address.resolve("advertise")?, address.as_str());
-    let Some(usable) = all.iter().find(|candidate| listens_for(listen, candidate.ip())) else {
-        let found = all.iter().map(|candidate| candidate.ip().to_string()).collect::<Vec<_>>().join(", ");
+    let Some(usable) = all
+        .iter()
+        .find(|candidate| listens_for(listen, candidate.ip()))
+    else {
+        let found = all
+            .iter()
+            .map(|candidate| candidate.ip().to_string())
+            .collect::<Vec<_>>()
+            .join(", ");
         return Err(invalid_flag(
             "advertise",
             text,
-            format!("resolves to {found}, but the listen address {listen} is in a different address family"),
+            format!(
+                "resolves to {found}, but the listen address {listen} is in a different address family"
+            ),
         ));
     };
     if usable.ip().is_unspecified() || usable.port() == 0 {
@@ -141,13 +170,20 @@ fn detect_address(listen: SocketAddr, seeds: &[String]) -> Result<IpAddr, Config
     if !listen.ip().is_unspecified() {
         return Ok(listen.ip());
     }
-    let known = seeds.iter().filter_map(|seed| seed.to_socket_addrs().ok()).flatten();
+    let known = seeds
+        .iter()
+        .filter_map(|seed| seed.to_socket_addrs().ok())
+        .flatten();
     // Advertise a loopback address only as a last resort, because other machines cannot reach it. A seed can
     // resolve to loopback if, for example, the seed is this node's own host name.
     let (loopback_seeds, seeds): (Vec<_>, Vec<_>) = known.partition(|seed| seed.ip().is_loopback());
     let route_probes = ROUTE_PROBES.map(|ip| SocketAddr::new(ip, DEFAULT_PORT));
-    let mut own: Vec<_> =
-        (host_name(), DEFAULT_PORT).to_socket_addrs().into_iter().flatten().map(|own| own.ip()).collect();
+    let mut own: Vec<_> = (host_name(), DEFAULT_PORT)
+        .to_socket_addrs()
+        .into_iter()
+        .flatten()
+        .map(|own| own.ip())
+        .collect();
     // Prefer IPv4, so that all nodes in a dual-stack network choose the same family.
     own.sort_by_key(IpAddr::is_ipv6);
     let mut routes = seeds
@@ -166,10 +202,18 @@ fn detect_address(listen: SocketAddr, seeds: &[String]) -> Result<IpAddr, Config
 
 /// Returns the source IP address that the OS would choose for packets sent to the given address.
 fn source_address(to: SocketAddr) -> Option<IpAddr> {
-    let any = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
+    let any = if to.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED)
+    };
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect(to).ok()?;
-    socket.local_addr().ok().map(|from| from.ip()).filter(|ip| !ip.is_unspecified())
+    socket
+        .local_addr()
+        .ok()
+        .map(|from| from.ip())
+        .filter(|ip| !ip.is_unspecified())
 }
 
 #[cfg(test)]
@@ -200,7 +244,10 @@ mod tests {
             ("10.0.0.5", "10.0.0.5:8001"),
             ("node1:9001", "node1:9001"),
         ] {
-            assert_eq!(listen.parse::<Listen>().unwrap().local_address().as_str(), expected);
+            assert_eq!(
+                listen.parse::<Listen>().unwrap().local_address().as_str(),
+                expected
+            );
         }
     }
 
@@ -208,10 +255,17 @@ mod tests {
     fn advertised_address_must_match_the_listen_family() {
         let listen = |text: &str| text.parse::<SocketAddr>().unwrap();
         let resolve = |text: &str, at: &str| {
-            advertised(Some(&text.parse().unwrap()), listen(at), &[]).map_err(|error| error.to_string())
+            advertised(Some(&text.parse().unwrap()), listen(at), &[])
+                .map_err(|error| error.to_string())
         };
-        assert_eq!(resolve("10.0.0.5:7", "0.0.0.0:8001").unwrap(), Some(listen("10.0.0.5:7")));
-        assert_eq!(resolve("10.0.0.5:7", "[::]:8001").unwrap(), Some(listen("10.0.0.5:7")));
+        assert_eq!(
+            resolve("10.0.0.5:7", "0.0.0.0:8001").unwrap(),
+            Some(listen("10.0.0.5:7"))
+        );
+        assert_eq!(
+            resolve("10.0.0.5:7", "[::]:8001").unwrap(),
+            Some(listen("10.0.0.5:7"))
+        );
         let error = resolve("[fd00::5]:7", "0.0.0.0:8001").unwrap_err();
         assert!(
             error.contains(
@@ -219,14 +273,30 @@ mod tests {
             ),
             "{error}"
         );
-        assert!(resolve("0.0.0.0:8001", "0.0.0.0:8001").unwrap_err().contains("or use \"auto\""));
-        assert_eq!(resolve("fd00::5", "[::]:8001").unwrap(), Some(listen("[fd00::5]:0")));
-        assert_eq!(advertised(None, listen("10.0.0.5:8001"), &[]).unwrap(), None);
-        assert_eq!(resolve("auto", "10.0.0.5:8001").unwrap(), Some(listen("10.0.0.5:0")));
+        assert!(
+            resolve("0.0.0.0:8001", "0.0.0.0:8001")
+                .unwrap_err()
+                .contains("or use \"auto\"")
+        );
+        assert_eq!(
+            resolve("fd00::5", "[::]:8001").unwrap(),
+            Some(listen("[fd00::5]:0"))
+        );
+        assert_eq!(
+            advertised(None, listen("10.0.0.5:8001"), &[]).unwrap(),
+            None
+        );
+        assert_eq!(
+            resolve("auto", "10.0.0.5:8001").unwrap(),
+            Some(listen("10.0.0.5:0"))
+        );
     }
 
     #[test]
     fn local_seed_is_reached_through_loopback() {
-        assert_eq!(source_address("127.0.0.1:1".parse().unwrap()), Some(Ipv4Addr::LOCALHOST.into()));
+        assert_eq!(
+            source_address("127.0.0.1:1".parse().unwrap()),
+            Some(Ipv4Addr::LOCALHOST.into())
+        );
     }
 }

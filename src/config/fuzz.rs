@@ -40,6 +40,11 @@ pub(crate) fn corpus() -> Vec<Vec<u8>> {
     let secret = crate::security::Secret::generate(&mut random).to_text();
     let (_, grant) = Grant::issue("web", &Right::ALL, &["page/".into()], &mut random)
         .expect("client name should be valid");
-    let values = "256MiB\n18446744073709551615GiB\n500ms\n1h\n[::1]:8001\n127.0.0.1:8001\nhost:99999\n7\n";
-    vec![values.into(), secret.into_bytes(), format!("# clients\n{grant}\n").into_bytes()]
+    let values =
+        "256MiB\n18446744073709551615GiB\n500ms\n1h\n[::1]:8001\n127.0.0.1:8001\nhost:99999\n7\n";
+    vec![
+        values.into(),
+        secret.into_bytes(),
+        format!("# clients\n{grant}\n").into_bytes(),
+    ]
 }

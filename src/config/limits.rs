@@ -20,20 +20,45 @@ type LargeCount = Count<1, 1_000_000>;
 #[command(next_help_heading = "Limits")]
 pub struct LimitArgs {
     /// Maximum total size of the request line and headers: 8KiB to 1MiB
-    #[arg(long, value_name = "SIZE", default_value = "64KiB", env = "SHOAL_MAX_HEADER_SIZE")]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        default_value = "64KiB",
+        env = "SHOAL_MAX_HEADER_SIZE"
+    )]
     pub max_header_size: HeaderSize,
     /// Maximum number of headers per request: 1 to 1000
-    #[arg(long, value_name = "N", default_value = "100", env = "SHOAL_MAX_HEADERS")]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value = "100",
+        env = "SHOAL_MAX_HEADERS"
+    )]
     pub max_headers: Count<1, 1000>,
     /// Timeout for receiving the request headers: 1s to 1h
-    #[arg(long, value_name = "DURATION", default_value = "10s", env = "SHOAL_HEADER_TIMEOUT")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "10s",
+        env = "SHOAL_HEADER_TIMEOUT"
+    )]
     pub header_timeout: Timeout,
     /// Timeout for receiving a request body or sending a response: 1s to 1h
-    #[arg(long, value_name = "DURATION", default_value = "30s", env = "SHOAL_BODY_TIMEOUT")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "30s",
+        env = "SHOAL_BODY_TIMEOUT"
+    )]
     pub body_timeout: Timeout,
     /// Timeout for idle connections: 1s to 1h. Keep this above 60s, because the shoal client keeps idle
     /// connections that long. Does not apply to authenticated Redis connections
-    #[arg(long, value_name = "DURATION", default_value = "75s", env = "SHOAL_IDLE_TIMEOUT")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "75s",
+        env = "SHOAL_IDLE_TIMEOUT"
+    )]
     pub idle_timeout: Timeout,
     /// Memory for all requests and responses in flight: 1MiB to 1TiB. One connection may use a third of it.
     /// Larger values are accepted one at a time [default: 1/6 of --max-memory, or without that flag 1/9 of the
@@ -45,19 +70,44 @@ pub struct LimitArgs {
     #[arg(long, value_name = "N", env = "SHOAL_MAX_CONNECTIONS")]
     pub max_connections: Option<LargeCount>,
     /// Maximum number of open connections per IP address or public IPv6 /64 network: 1 to 1000000
-    #[arg(long, value_name = "N", default_value = "2048", env = "SHOAL_MAX_CONNECTIONS_PER_ADDRESS")]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value = "2048",
+        env = "SHOAL_MAX_CONNECTIONS_PER_ADDRESS"
+    )]
     pub max_connections_per_address: LargeCount,
     /// Maximum number of operations in flight per API key: 1 to 1000000. Further requests wait for up to 2s
-    #[arg(long, value_name = "N", default_value = "4096", env = "SHOAL_MAX_REQUESTS")]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value = "4096",
+        env = "SHOAL_MAX_REQUESTS"
+    )]
     pub max_requests: LargeCount,
     /// Maximum number of open event streams: 0 to 100000
-    #[arg(long, value_name = "N", default_value = "64", env = "SHOAL_MAX_EVENT_STREAMS")]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value = "64",
+        env = "SHOAL_MAX_EVENT_STREAMS"
+    )]
     pub max_event_streams: Count<0, 100_000>,
     /// Maximum number of operations in a batch: 1 to 1000
-    #[arg(long, value_name = "N", default_value = "1000", env = "SHOAL_MAX_BATCH_SIZE")]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value = "1000",
+        env = "SHOAL_MAX_BATCH_SIZE"
+    )]
     pub max_batch_size: Count<1, BATCH_OPERATIONS_MAX>,
     /// Commands that take at least this long go to the slow log: 0s to 1h
-    #[arg(long, value_name = "DURATION", default_value = "10ms", env = "SHOAL_SLOW_LOG_THRESHOLD")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "10ms",
+        env = "SHOAL_SLOW_LOG_THRESHOLD"
+    )]
     pub slow_log_threshold: Span<0, 3_600_000>,
 }
 

@@ -75,21 +75,36 @@ impl MemoryFlags {
     #[must_use]
     pub fn resolve(self, available: AvailableMemory) -> MemoryLimits {
         let entry_bytes = entries(available, self.entries);
-        let body_bytes = self.body_bytes.unwrap_or_else(|| bodies(available, self.entries));
+        let body_bytes = self
+            .body_bytes
+            .unwrap_or_else(|| bodies(available, self.entries));
         let others = without_buffers(entry_bytes, body_bytes, self.value_bytes_max);
-        let spare = if available.is_limited { available.bytes.saturating_sub(others) } else { usize::MAX };
+        let spare = if available.is_limited {
+            available.bytes.saturating_sub(others)
+        } else {
+            usize::MAX
+        };
         let wanted = buffers(body_bytes, self.value_bytes_max);
         let allowance_bytes = spare.clamp(self.value_bytes_max, wanted);
         let container_bytes = available.is_limited.then_some(available.bytes);
-        let buffers =
-            BufferLimits { allowance_bytes, evictable_bytes: wanted - allowance_bytes, container_bytes };
-        MemoryLimits { entry_bytes, body_bytes, buffers }
+        let buffers = BufferLimits {
+            allowance_bytes,
+            evictable_bytes: wanted - allowance_bytes,
+            container_bytes,
+        };
+        MemoryLimits {
+            entry_bytes,
+            body_bytes,
+            buffers,
+        }
     }
 }
 
 /// Returns [`BufferLimits::allowance_bytes`] if memory is not scarce. It always covers one value and its copy.
 fn buffers(bodies: usize, value_bytes_max: usize) -> usize {
-    value_bytes_max.saturating_mul(2).saturating_add((bodies / 2).min(TRANSFER_BYTES_MAX))
+    value_bytes_max
+        .saturating_mul(2)
+        .saturating_add((bodies / 2).min(TRANSFER_BYTES_MAX))
 }
 
 /// Returns the maximum memory use of the process, apart from [`buffers`].
@@ -123,23 +138,40 @@ pub(super) fn process(
     bodies: usize,
     max_value_bytes: usize,
 ) -> Result<EntryMemory, ConfigError> {
-    let process_bytes =
-        without_buffers(entries, bodies, max_value_bytes).saturating_add(buffers(bodies, max_value_bytes));
-    if available.is_limited && process_bytes > available.bytes && bodies > self::bodies(available, given) {
+    let process_bytes = without_buffers(entries, bodies, max_value_bytes)
+        .saturating_add(buffers(bodies, max_value_bytes));
+    if available.is_limited
+        && process_bytes > available.bytes
+        && bodies > self::bodies(available, given)
+    {
         let reason = format!(
             "too large for the available memory ({available}): the process could use up to {}MiB; the \
              default is {}MiB",
             process_bytes / MIB,
             self::bodies(available, given) / MIB
         );
-        return Err(invalid_flag("max-body-memory", &format!("{}MiB", bodies / MIB), reason));
+        return Err(invalid_flag(
+            "max-body-memory",
+            &format!("{}MiB", bodies / MIB),
+            reason,
+        ));
     }
     let Some(given) = given else {
-        let process_bytes =
-            if available.is_limited { process_bytes.min(available.bytes) } else { process_bytes };
-        return Ok(EntryMemory { bytes: entries, process_bytes, derived_from: Some(available) });
+        let process_bytes = if available.is_limited {
+            process_bytes.min(available.bytes)
+        } else {
+            process_bytes
+        };
+        return Ok(EntryMemory {
+            bytes: entries,
+            process_bytes,
+            derived_from: Some(available),
+        });
     };
-    if available.is_limited && process_bytes > available.bytes && entries > default_entry_bytes(available) {
+    if available.is_limited
+        && process_bytes > available.bytes
+        && entries > default_entry_bytes(available)
+    {
         let reason = format!(
             "too large for the available memory ({available}): the process could use up to {}MiB. Use the \
              default of {}MiB, or lower --max-value-size or --max-body-memory",
@@ -148,13 +180,22 @@ pub(super) fn process(
         );
         return Err(invalid_flag("max-memory", &given.to_string(), reason));
     }
-    Ok(EntryMemory { bytes: entries, process_bytes, derived_from: None })
+    Ok(EntryMemory {
+        bytes: entries,
+        process_bytes,
+        derived_from: None,
+    })
 }
 
 fn default_entry_bytes(available: AvailableMemory) -> usize {
     let overhead = PROCESS_OVERHEAD_BYTES + available.bytes / (2 * BODY_MEMORY_DIVISOR);
-    let part = (available.bytes / 100 * ENTRIES_PERCENT).min(available.bytes.saturating_sub(overhead));
-    if available.is_limited { part } else { part.min(ENTRY_BYTES_WITHOUT_LIMIT) }
+    let part =
+        (available.bytes / 100 * ENTRIES_PERCENT).min(available.bytes.saturating_sub(overhead));
+    if available.is_limited {
+        part
+    } else {
+        part.min(ENTRY_BYTES_WITHOUT_LIMIT)
+    }
 }
 
 /// Returns the default value of `--max-body-memory`. `given` is the value of `--max-memory`, if set.
@@ -162,13 +203,21 @@ fn default_entry_bytes(available: AvailableMemory) -> usize {
 /// Without it, the result follows the available memory even where the entries do not. Requests hold memory
 /// only briefly, and bulk jobs need a lot of it.
 fn bodies(available: AvailableMemory, given: Option<MaxMemory>) -> usize {
-    let entries = entries(AvailableMemory { is_limited: true, ..available }, given);
+    let entries = entries(
+        AvailableMemory {
+            is_limited: true,
+            ..available
+        },
+        given,
+    );
     (entries / BODY_MEMORY_DIVISOR).clamp(BODY_MEMORY_RANGE[0], BODY_MEMORY_RANGE[1])
 }
 
 /// Returns the default value of `--max-value-size`. It is rounded up to a power of two, so that similar nodes agree.
 pub(super) fn value_bytes(available: AvailableMemory) -> usize {
-    (available.bytes / VALUE_DIVISOR).clamp(VALUE_RANGE[0], VALUE_RANGE[1]).next_power_of_two()
+    (available.bytes / VALUE_DIVISOR)
+        .clamp(VALUE_RANGE[0], VALUE_RANGE[1])
+        .next_power_of_two()
 }
 
 /// Returns the default value of `--max-connections`.
@@ -178,14 +227,23 @@ pub(super) fn connections(available: AvailableMemory) -> usize {
 
 impl fmt::Display for EntryMemory {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [entries, scripts, process] =
-            [self.bytes, script_memory_bytes(self.bytes), self.process_bytes].map(|bytes| bytes / MIB);
+        let [entries, scripts, process] = [
+            self.bytes,
+            script_memory_bytes(self.bytes),
+            self.process_bytes,
+        ]
+        .map(|bytes| bytes / MIB);
         write!(out, "entries {entries}MiB, whole process {process}MiB")?;
         // A container's limit can cap the total, which is then not a sum.
-        if self.derived_from.is_none_or(|available| available.bytes != self.process_bytes) {
+        if self
+            .derived_from
+            .is_none_or(|available| available.bytes != self.process_bytes)
+        {
             write!(out, " including scripts {scripts}MiB")?;
         }
-        self.derived_from.map_or(Ok(()), |available| write!(out, " (default, because {available})"))
+        self.derived_from.map_or(Ok(()), |available| {
+            write!(out, " (default, because {available})")
+        })
     }
 }
 
@@ -194,7 +252,10 @@ mod tests {
     use super::*;
 
     fn container(mib: usize) -> AvailableMemory {
-        AvailableMemory { bytes: mib * MIB, is_limited: true }
+        AvailableMemory {
+            bytes: mib * MIB,
+            is_limited: true,
+        }
     }
 
     /// Returns the memory limits for entries and for the process, in MiB, with `--max-value-size 8MiB`.
@@ -217,34 +278,63 @@ mod tests {
 
     #[test]
     fn default_is_most_of_a_container_but_capped_on_a_host() {
-        let machine = |mib: usize| AvailableMemory { is_limited: false, ..container(mib) };
+        let machine = |mib: usize| AvailableMemory {
+            is_limited: false,
+            ..container(mib)
+        };
         assert_eq!(memory(container(128), None), Ok([85, 128]));
         assert_eq!(memory(container(4096), None), Ok([2744, 3278]));
-        assert_eq!(memory(container(64), None), Ok([42, 64]), "the rest is process overhead");
+        assert_eq!(
+            memory(container(64), None),
+            Ok([42, 64]),
+            "the rest is process overhead"
+        );
         assert_eq!(memory(container(8), None), Ok([1, 8]));
         assert_eq!(memory(machine(24 << 10), None), Ok([256, 790]));
         assert_eq!(memory(machine(256), None), Ok([171, 300]));
-        assert_eq!([8, 128, 4096].map(|mib| bodies(container(mib), None) / MIB), [8, 14, 384]);
-        assert_eq!([8, 128, 512, 4096].map(|mib| connections(container(mib))), [64, 512, 2048, 8192]);
+        assert_eq!(
+            [8, 128, 4096].map(|mib| bodies(container(mib), None) / MIB),
+            [8, 14, 384]
+        );
+        assert_eq!(
+            [8, 128, 512, 4096].map(|mib| connections(container(mib))),
+            [64, 512, 2048, 8192]
+        );
     }
 
     #[test]
     fn buffers_get_less_memory_in_a_small_container() {
-        let flags = MemoryFlags { entries: None, body_bytes: None, value_bytes_max: 8 * MIB };
+        let flags = MemoryFlags {
+            entries: None,
+            body_bytes: None,
+            value_bytes_max: 8 * MIB,
+        };
         let limits = [128, 512, 4096].map(|mib| flags.resolve(container(mib)));
-        assert_eq!(limits.map(|limits| limits.buffers.allowance_bytes / MIB), [8, 41, 80]);
-        assert_eq!(limits.map(|limits| limits.buffers.evictable_bytes / MIB), [15, 2, 0]);
+        assert_eq!(
+            limits.map(|limits| limits.buffers.allowance_bytes / MIB),
+            [8, 41, 80]
+        );
+        assert_eq!(
+            limits.map(|limits| limits.buffers.evictable_bytes / MIB),
+            [15, 2, 0]
+        );
     }
 
     #[test]
     fn oversized_body_memory_is_rejected() {
-        let all = |available: AvailableMemory, bodies| process(available, 85 * MIB, None, bodies, 8 * MIB);
+        let all = |available: AvailableMemory, bodies| {
+            process(available, 85 * MIB, None, bodies, 8 * MIB)
+        };
         let error = all(container(128), 100 << 30).unwrap_err().to_string();
         assert!(
-            error.starts_with("--max-body-memory \"102400MiB\"") && error.ends_with("the default is 14MiB"),
+            error.starts_with("--max-body-memory \"102400MiB\"")
+                && error.ends_with("the default is 14MiB"),
             "{error}"
         );
-        assert!(all(container(128), usize::MAX).is_err(), "the sum should not overflow");
+        assert!(
+            all(container(128), usize::MAX).is_err(),
+            "the sum should not overflow"
+        );
         assert!(all(container(4096), 100 * MIB).is_ok());
     }
 
@@ -257,7 +347,13 @@ mod tests {
         );
         assert_eq!(memory(container(1024), Some("700MiB")), Ok([700, 960]));
         assert_eq!(
-            memory(AvailableMemory { is_limited: false, ..container(128) }, Some("1GiB")),
+            memory(
+                AvailableMemory {
+                    is_limited: false,
+                    ..container(128)
+                },
+                Some("1GiB")
+            ),
             Ok([1024, 1344])
         );
         assert_eq!(

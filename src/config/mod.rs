@@ -70,7 +70,12 @@ pub struct NodeArgs {
     pub config: Option<PathBuf>,
     /// Address to listen on for HTTP and Redis (TCP) and gossip (UDP): host:port, host (port 8001), or :port
     /// (all interfaces)
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:8001", env = "SHOAL_LISTEN")]
+    #[arg(
+        long,
+        value_name = "ADDR",
+        default_value = "127.0.0.1:8001",
+        env = "SHOAL_LISTEN"
+    )]
     pub listen: Listen,
     /// Address to advertise to other nodes: host:port, an IP address, or auto (the local IP address used to
     /// reach the --join nodes). If no port is given, the port of --listen is used [default: the listen
@@ -93,7 +98,12 @@ pub struct NodeArgs {
     /// Time to wait for the --join nodes before starting a new cluster without them: 1s to 1h. If --quorum is
     /// not set, make this longer than the DNS cache TTL of the --join host names. Otherwise, stale DNS
     /// records can cause nodes to start separate clusters
-    #[arg(long, value_name = "DURATION", default_value = "5s", env = "SHOAL_JOIN_TIMEOUT")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "5s",
+        env = "SHOAL_JOIN_TIMEOUT"
+    )]
     pub join_timeout: JoinTimeout,
     /// Minimum cluster size, for split-brain protection. Set this to a majority of the nodes, or to 0 to
     /// disable the protection. A new node becomes ready only after the cluster reaches this size. A node in a
@@ -101,7 +111,12 @@ pub struct NodeArgs {
     #[arg(long, value_name = "N", default_value = "0", env = "SHOAL_QUORUM")]
     pub quorum: QuorumSize,
     /// Cluster name. Nodes with a different cluster name are ignored
-    #[arg(long, value_name = "NAME", default_value = "shoal", env = "SHOAL_CLUSTER")]
+    #[arg(
+        long,
+        value_name = "NAME",
+        default_value = "shoal",
+        env = "SHOAL_CLUSTER"
+    )]
     pub cluster: ClusterName,
     /// Replication factor: the number of nodes that store each entry, 1 to 8. More replicas tolerate more
     /// failures, but use more memory and slow down writes
@@ -109,7 +124,12 @@ pub struct NodeArgs {
     pub copies: Copies,
     /// Time to wait for a missing node before evicting entries to replace its replicas: 0s to 1h. Until then,
     /// repair uses only free memory, so a restart evicts nothing. The shoal leave command skips the delay
-    #[arg(long, value_name = "DURATION", default_value = "60s", env = "SHOAL_REPAIR_DELAY")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "60s",
+        env = "SHOAL_REPAIR_DELAY"
+    )]
     pub repair_delay: RepairDelay,
     /// Maximum memory for entries, for example 512MiB or 2GiB; at least 1MiB [default: 67% of the container's
     /// memory limit, or 256MiB if there is none]
@@ -117,7 +137,12 @@ pub struct NodeArgs {
     pub max_memory: Option<MaxMemory>,
     /// Eviction policy when memory is full: allkeys-lru or volatile-lru. With volatile-lru, the node evicts
     /// only entries with a TTL, and rejects writes once entries without a TTL fill its memory
-    #[arg(long, value_name = "POLICY", default_value = "allkeys-lru", env = "SHOAL_EVICTION_POLICY")]
+    #[arg(
+        long,
+        value_name = "POLICY",
+        default_value = "allkeys-lru",
+        env = "SHOAL_EVICTION_POLICY"
+    )]
     pub eviction_policy: EvictionPolicy,
     /// Maximum size of a string, and of each argument of a command: 1B to 1GiB
     /// [default: 1/64 of the available memory, between 1MiB and 8MiB]
@@ -126,11 +151,21 @@ pub struct NodeArgs {
     /// Failure detection profile. The lan profile declares an unresponsive node dead after about 1 s. The
     /// fast profile takes about half as long. The relaxed profile takes longer and is intended for slow
     /// networks
-    #[arg(long, value_name = "PROFILE", default_value = "lan", env = "SHOAL_DETECTION")]
+    #[arg(
+        long,
+        value_name = "PROFILE",
+        default_value = "lan",
+        env = "SHOAL_DETECTION"
+    )]
     pub detection: DetectionArg,
     /// Timeout for a request, including any calls to other nodes: 1s to 60s. With --detection relaxed, the
     /// default is 4s, so that a request outlasts a failover
-    #[arg(long, value_name = "DURATION", default_value = "2s", env = "SHOAL_REQUEST_TIMEOUT")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "2s",
+        env = "SHOAL_REQUEST_TIMEOUT"
+    )]
     #[arg(default_value_if("detection", "relaxed", "4s"))]
     pub request_timeout: RequestTimeout,
 
@@ -144,12 +179,22 @@ pub struct NodeArgs {
     pub threads: Option<Count<1, 1024>>,
     /// Time to keep serving requests after a stop signal: 0s to 1h. Health checks return 503 during this
     /// time, so that load balancers can remove the node
-    #[arg(long, value_name = "DURATION", default_value = "0s", env = "SHOAL_STOP_DELAY")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "0s",
+        env = "SHOAL_STOP_DELAY"
+    )]
     pub stop_delay: StopTime,
     /// Maximum time for a stopping node to hand off its entries: 0s to 1h. A shutdown takes up to
     /// --stop-delay, plus this timeout, plus 3 s. Keep that total within the grace period of docker stop
     /// (10 s by default) or Kubernetes (30 s by default)
-    #[arg(long, value_name = "DURATION", default_value = "7s", env = "SHOAL_DRAIN_TIMEOUT")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "7s",
+        env = "SHOAL_DRAIN_TIMEOUT"
+    )]
     pub drain_timeout: StopTime,
     /// Log format [default: text on a terminal, otherwise json]
     #[arg(long, value_name = "FORMAT", env = "SHOAL_LOG_FORMAT")]
@@ -235,12 +280,18 @@ pub struct ConfigError {
 impl ConfigError {
     /// Creates an error that does not include the flag's value. Use this when the value may be a secret.
     fn redacted(name: &str, reason: impl Into<String>) -> ConfigError {
-        ConfigError { what: name.into(), reason: reason.into() }
+        ConfigError {
+            what: name.into(),
+            reason: reason.into(),
+        }
     }
 }
 
 fn invalid_flag(flag: &'static str, value: &str, reason: impl Into<String>) -> ConfigError {
-    ConfigError { what: format!("--{flag} {value:?}"), reason: reason.into() }
+    ConfigError {
+        what: format!("--{flag} {value:?}"),
+        reason: reason.into(),
+    }
 }
 
 impl TryFrom<&NodeArgs> for Config {
@@ -249,15 +300,31 @@ impl TryFrom<&NodeArgs> for Config {
     fn try_from(args: &NodeArgs) -> Result<Config, ConfigError> {
         let listen = args.listen.0.resolve("listen")?[0];
         let security = args.security.resolve(listen)?;
-        let seeds: Vec<String> =
-            args.join.iter().flat_map(|list| &list.0).map(|seed| seed.as_str().into()).collect();
+        let seeds: Vec<String> = args
+            .join
+            .iter()
+            .flat_map(|list| &list.0)
+            .map(|seed| seed.as_str().into())
+            .collect();
         let advertise = addresses::advertised(args.advertise.as_ref(), listen, &seeds)?;
         let available = AvailableMemory::read();
         let body_bytes = args.limits.max_body_memory.map(Size::bytes);
-        let value_bytes_max = args.max_value_size.map_or_else(|| memory::value_bytes(available), Size::bytes);
-        let memory_flags = MemoryFlags { entries: args.max_memory, body_bytes, value_bytes_max };
-        let memory_limits @ MemoryLimits { entry_bytes, body_bytes, .. } = memory_flags.resolve(available);
-        let limits = args.limits.resolve(body_bytes, memory::connections(available));
+        let value_bytes_max = args
+            .max_value_size
+            .map_or_else(|| memory::value_bytes(available), Size::bytes);
+        let memory_flags = MemoryFlags {
+            entries: args.max_memory,
+            body_bytes,
+            value_bytes_max,
+        };
+        let memory_limits @ MemoryLimits {
+            entry_bytes,
+            body_bytes,
+            ..
+        } = memory_flags.resolve(available);
+        let limits = args
+            .limits
+            .resolve(body_bytes, memory::connections(available));
         let entry_memory = memory::process(
             available,
             entry_bytes,
@@ -283,10 +350,15 @@ impl TryFrom<&NodeArgs> for Config {
             memory_flags,
             memory_limits,
             node: NodeConfig {
-                copies: NonZeroU8::new(args.copies.get() as u8).expect("--copies should be from 1 to 8"),
+                copies: NonZeroU8::new(args.copies.get() as u8)
+                    .expect("--copies should be from 1 to 8"),
                 store: StoreConfig {
                     policy: args.eviction_policy,
-                    ..StoreConfig::for_resident(entry_memory.bytes, value_bytes_max, random.random())
+                    ..StoreConfig::for_resident(
+                        entry_memory.bytes,
+                        value_bytes_max,
+                        random.random(),
+                    )
                 },
                 request_timeout: args.request_timeout.duration(),
                 script_timeout: args.script_timeout()?,
@@ -299,7 +371,11 @@ impl TryFrom<&NodeArgs> for Config {
                 transfer_bytes_per_second: 64 << 20,
                 endpoints: None,
             },
-            gossip: GossipConfig { cluster: args.cluster.as_str().into(), detection, seed },
+            gossip: GossipConfig {
+                cluster: args.cluster.as_str().into(),
+                detection,
+                seed,
+            },
             http: HttpConfig {
                 value_bytes_max,
                 hosts: args.hosts(),
@@ -339,7 +415,10 @@ impl Config {
             ("advertise", self.advertised(self.listen).to_string()),
             (
                 "zone",
-                self.zone.clone().unwrap_or_else(|| self.advertised(self.listen).ip().into()).to_string(),
+                self.zone
+                    .clone()
+                    .unwrap_or_else(|| self.advertised(self.listen).ip().into())
+                    .to_string(),
             ),
             ("max-memory", bytes(self.entry_memory.bytes)),
             ("max-value-size", bytes(self.http.value_bytes_max)),
@@ -368,8 +447,15 @@ impl NodeArgs {
             Some(Advertise::At(address)) => Some(address.host().to_string()),
             Some(Advertise::Auto | Advertise::Ip(_)) | None => None,
         };
-        let own = [self.listen.0.host().to_string()].into_iter().chain(advertised);
-        let own = own.chain(self.security.tls_server_name.iter().map(|name| name.to_str().into_owned()));
+        let own = [self.listen.0.host().to_string()]
+            .into_iter()
+            .chain(advertised);
+        let own = own.chain(
+            self.security
+                .tls_server_name
+                .iter()
+                .map(|name| name.to_str().into_owned()),
+        );
         let own = own.filter(|name| name.trim_matches(['[', ']']).parse::<IpAddr>().is_err());
         let others = self.security.allow_host.iter().flat_map(|list| &list.0);
         own.chain(others.map(|name| name.as_str().into())).collect()
@@ -379,7 +465,10 @@ impl NodeArgs {
 /// The host name of this machine.
 fn host_name() -> String {
     // Use `uname` rather than /proc, which may be hidden from a sandboxed service.
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
+    rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned()
 }
 
 /// Returns the default node ID, `<host name>-<port>`. The port distinguishes nodes on the same host.
@@ -388,9 +477,15 @@ fn default_id(port: u16) -> NodeId {
 }
 
 fn id_for_host(host: &str, port: u16) -> NodeId {
-    let sanitized: String =
-        host.chars().filter(|c| c.is_ascii_alphanumeric() || ".-_".contains(*c)).collect();
-    let host = if sanitized.is_empty() { "node".to_string() } else { sanitized };
+    let sanitized: String = host
+        .chars()
+        .filter(|c| c.is_ascii_alphanumeric() || ".-_".contains(*c))
+        .collect();
+    let host = if sanitized.is_empty() {
+        "node".to_string()
+    } else {
+        sanitized
+    };
     let max_len = NodeId::BYTES_MAX - format!("-{port}").len();
     let host = if host.len() <= max_len {
         host

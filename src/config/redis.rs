@@ -19,7 +19,12 @@ pub struct RedisArgs {
     #[arg(long, value_name = "ADDR", env = "SHOAL_REDIS_SENTINEL_LISTEN")]
     pub redis_sentinel_listen: Option<Listen>,
     /// Master name for Redis Sentinel clients
-    #[arg(long, value_name = "NAME", default_value = "mymaster", env = "SHOAL_REDIS_SENTINEL_NAME")]
+    #[arg(
+        long,
+        value_name = "NAME",
+        default_value = "mymaster",
+        env = "SHOAL_REDIS_SENTINEL_NAME"
+    )]
     pub redis_sentinel_name: ClusterName,
     /// Address to listen on for Redis Cluster clients: host:port or :port. Each node that sets this flag
     /// appears to clients as the master of its slots [default: none]
@@ -45,13 +50,19 @@ impl FromStr for RedisAdvertise {
 
     fn from_str(text: &str) -> Result<RedisAdvertise, ValueError> {
         let address = text.parse::<HostPort>().ok();
-        let with_port = address.as_ref().and_then(|address| address.as_str().rsplit_once(':'));
+        let with_port = address
+            .as_ref()
+            .and_then(|address| address.as_str().rsplit_once(':'));
         let (host, port) = with_port.map_or((text, None), |(host, port)| (host, port.parse().ok()));
         let host = host.trim_matches(['[', ']']);
-        let is_host =
-            host.parse::<IpAddr>().map_or(host.parse::<HostName>().is_ok(), |ip| !ip.is_unspecified());
+        let is_host = host
+            .parse::<IpAddr>()
+            .map_or(host.parse::<HostName>().is_ok(), |ip| !ip.is_unspecified());
         if is_host && port != Some(0) {
-            return Ok(RedisAdvertise { host: host.into(), port });
+            return Ok(RedisAdvertise {
+                host: host.into(),
+                port,
+            });
         }
         Err(ValueError(
             "must be a host or host:port that clients can reach, for example cache.example".into(),
@@ -74,7 +85,10 @@ pub struct RedisConfig {
 impl RedisArgs {
     pub(super) fn resolve(&self) -> Result<RedisConfig, ConfigError> {
         let resolve = |listen: &Option<Listen>, flag| {
-            listen.as_ref().map(|listen| listen.0.resolve(flag).map(|all| all[0])).transpose()
+            listen
+                .as_ref()
+                .map(|listen| listen.0.resolve(flag).map(|all| all[0]))
+                .transpose()
         };
         let sentinel = resolve(&self.redis_sentinel_listen, "redis-sentinel-listen")?;
         let cluster = resolve(&self.redis_cluster_listen, "redis-cluster-listen")?;
@@ -83,14 +97,30 @@ impl RedisArgs {
                 let reason = "requires --redis-sentinel-listen or --redis-cluster-listen";
                 return Err(invalid_flag("redis-advertise", host, reason));
             }
-            (Some(RedisAdvertise { host, port: Some(port) }), Some(_), Some(_)) => {
+            (
+                Some(RedisAdvertise {
+                    host,
+                    port: Some(port),
+                }),
+                Some(_),
+                Some(_),
+            ) => {
                 let reason = "cannot include a port when both Sentinel and Redis Cluster are enabled; specify only the host";
-                return Err(invalid_flag("redis-advertise", &format!("{host}:{port}"), reason));
+                return Err(invalid_flag(
+                    "redis-advertise",
+                    &format!("{host}:{port}"),
+                    reason,
+                ));
             }
             _ => {}
         }
         let sentinel_name = self.redis_sentinel_name.as_str().into();
-        Ok(RedisConfig { sentinel, sentinel_name, cluster, advertise: self.redis_advertise.clone() })
+        Ok(RedisConfig {
+            sentinel,
+            sentinel_name,
+            cluster,
+            advertise: self.redis_advertise.clone(),
+        })
     }
 }
 
@@ -105,9 +135,15 @@ impl RedisConfig {
         cluster: Option<SocketAddr>,
     ) -> Endpoints {
         let endpoint = |bound: SocketAddr, port: Option<u16>| {
-            let ip = if bound.ip().is_unspecified() { node.ip() } else { bound.ip() };
-            let host =
-                self.advertise.as_ref().map_or_else(|| ip.to_string(), |advertise| advertise.host.clone());
+            let ip = if bound.ip().is_unspecified() {
+                node.ip()
+            } else {
+                bound.ip()
+            };
+            let host = self
+                .advertise
+                .as_ref()
+                .map_or_else(|| ip.to_string(), |advertise| advertise.host.clone());
             (host, port.unwrap_or(bound.port()))
         };
         let port = self.advertise.as_ref().and_then(|advertise| advertise.port);

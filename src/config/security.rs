@@ -12,7 +12,9 @@ use tokio_rustls::rustls;
 
 use super::units::{HostName, List, server_name};
 use super::{ConfigError, invalid_flag};
-use crate::security::{Keyring, OpenTo, SecretSource, SecurityConfig, TlsConfig, looks_like_api_key};
+use crate::security::{
+    Keyring, OpenTo, SecretSource, SecurityConfig, TlsConfig, looks_like_api_key,
+};
 
 /// The environment variable that contains the cluster secrets, one per line.
 pub(crate) const SECRET_VARIABLE: &str = "SHOAL_CLUSTER_SECRET";
@@ -70,7 +72,10 @@ pub struct SecurityArgs {
 impl SecurityArgs {
     pub(super) fn resolve(&self, listen: SocketAddr) -> Result<SecurityConfig, ConfigError> {
         let secret = self.secret()?;
-        let api_keys = self.api_keys_file.clone().or_else(|| credential(API_KEYS_CREDENTIAL));
+        let api_keys = self
+            .api_keys_file
+            .clone()
+            .or_else(|| credential(API_KEYS_CREDENTIAL));
         check_is_path("--api-keys-file", self.api_keys_file.as_ref())?;
         if secret.is_none() && !self.insecure && !listen.ip().is_loopback() {
             let reason = "a non-loopback address requires a cluster secret. Generate one with `shoal secret` \
@@ -81,11 +86,19 @@ impl SecurityArgs {
         if let (Some(path), None) = (&api_keys, &secret) {
             let reason = "API keys require a cluster secret to protect /internal and node-to-node links: \
                           generate one with `shoal secret` and pass it to every node with --cluster-secret-file";
-            return Err(invalid_flag("api-keys-file", &path.display().to_string(), reason));
+            return Err(invalid_flag(
+                "api-keys-file",
+                &path.display().to_string(),
+                reason,
+            ));
         }
         if let (Some(path), true) = (&api_keys, self.insecure) {
             let reason = "cannot be combined with --insecure, which disables API keys";
-            return Err(invalid_flag("api-keys-file", &path.display().to_string(), reason));
+            return Err(invalid_flag(
+                "api-keys-file",
+                &path.display().to_string(),
+                reason,
+            ));
         }
         Ok(SecurityConfig {
             secret,
@@ -115,9 +128,13 @@ impl SecurityArgs {
             )),
             (Some(path), None) => Ok(Some(SecretSource::File(path.clone()))),
             (None, Some(text)) => {
-                let text = text.into_string().map_err(|_| "not valid UTF-8".to_string());
-                let keyring = text.and_then(|text| Keyring::parse(&text).map_err(|error| error.to_string()));
-                let keyring = keyring.map_err(|reason| ConfigError::redacted(SECRET_VARIABLE, reason))?;
+                let text = text
+                    .into_string()
+                    .map_err(|_| "not valid UTF-8".to_string());
+                let keyring =
+                    text.and_then(|text| Keyring::parse(&text).map_err(|error| error.to_string()));
+                let keyring =
+                    keyring.map_err(|reason| ConfigError::redacted(SECRET_VARIABLE, reason))?;
                 Ok(Some(SecretSource::Environment(Arc::new(keyring))))
             }
             (None, None) => Ok(credential(SECRET_CREDENTIAL).map(SecretSource::Credential)),
@@ -131,8 +148,11 @@ impl SecurityArgs {
             ("tls-ca", &self.tls_ca),
             ("tls-client-ca", &self.tls_client_ca),
         ];
-        let given = all.iter().find_map(|(flag, path)| Some((*flag, path.as_ref()?.display().to_string())));
-        let (Some(cert), Some(key), Some(ca)) = (&self.tls_cert, &self.tls_key, &self.tls_ca) else {
+        let given = all
+            .iter()
+            .find_map(|(flag, path)| Some((*flag, path.as_ref()?.display().to_string())));
+        let (Some(cert), Some(key), Some(ca)) = (&self.tls_cert, &self.tls_key, &self.tls_ca)
+        else {
             return match given {
                 None => Ok(None),
                 Some((flag, path)) => {
@@ -141,7 +161,11 @@ impl SecurityArgs {
                         .filter(|(_, path)| path.is_none())
                         .map(|(flag, _)| format!("--{flag}"))
                         .collect();
-                    Err(invalid_flag(flag, &path, format!("TLS also requires {}", missing.join(" and "))))
+                    Err(invalid_flag(
+                        flag,
+                        &path,
+                        format!("TLS also requires {}", missing.join(" and ")),
+                    ))
                 }
             };
         };
@@ -171,5 +195,9 @@ pub(crate) fn check_is_path(flag: &str, path: Option<&PathBuf>) -> Result<(), Co
     });
     let reason = "expected the path of a file, but got a secret. Replace the secret, because other users \
                   may have seen it in the process list";
-    if is_secret { Err(ConfigError::redacted(flag, reason)) } else { Ok(()) }
+    if is_secret {
+        Err(ConfigError::redacted(flag, reason))
+    } else {
+        Ok(())
+    }
 }

@@ -86,14 +86,18 @@ impl<const MIN: usize, const MAX: usize> FromStr for Size<MIN, MAX> {
             "TB" => Some(1_000_000_000_000),
             _ => None,
         };
-        let bytes =
-            number.parse::<usize>().ok().zip(factor).and_then(|(number, unit)| number.checked_mul(unit));
+        let bytes = number
+            .parse::<usize>()
+            .ok()
+            .zip(factor)
+            .and_then(|(number, unit)| number.checked_mul(unit));
         let accepted = "must be a size in bytes, with an optional unit: KiB, MiB, GiB, TiB (or Ki, Mi, Gi, Ti), KB, MB, GB or TB";
         match bytes {
             Some(bytes) if (MIN..=MAX).contains(&bytes) => Ok(Size(bytes)),
-            Some(_) if MAX == usize::MAX => {
-                Err(ValueError(format!("must be at least {}", Size::<0, MAX>(MIN))))
-            }
+            Some(_) if MAX == usize::MAX => Err(ValueError(format!(
+                "must be at least {}",
+                Size::<0, MAX>(MIN)
+            ))),
             Some(_) => {
                 let [min, max] = [MIN, MAX].map(Size::<0, { usize::MAX }>);
                 Err(ValueError(format!("must be from {min} to {max}")))
@@ -105,7 +109,12 @@ impl<const MIN: usize, const MAX: usize> FromStr for Size<MIN, MAX> {
 
 impl<const MIN: usize, const MAX: usize> fmt::Display for Size<MIN, MAX> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let units = [(1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
+        let units = [
+            (1 << 40, "TiB"),
+            (1 << 30, "GiB"),
+            (1 << 20, "MiB"),
+            (1 << 10, "KiB"),
+        ];
         let (factor, unit) = units
             .into_iter()
             .find(|(factor, _)| self.0 >= *factor && self.0.is_multiple_of(*factor))
@@ -134,13 +143,18 @@ impl<const MIN_MS: u64, const MAX_MS: u64> FromStr for Span<MIN_MS, MAX_MS> {
             "h" => Some(3_600_000),
             _ => None,
         };
-        let ms = number.parse::<u64>().ok().zip(unit_ms).and_then(|(number, unit)| number.checked_mul(unit));
+        let ms = number
+            .parse::<u64>()
+            .ok()
+            .zip(unit_ms)
+            .and_then(|(number, unit)| number.checked_mul(unit));
         match ms.filter(|ms| (MIN_MS..=MAX_MS).contains(ms)) {
             Some(ms) => Ok(Span(Duration::from_millis(ms))),
             None => {
                 let [shortest, longest] = [MIN_MS, MAX_MS].map(format_duration);
-                let reason =
-                    format!("must be an integer with a unit (ms, s, m or h), from {shortest} to {longest}");
+                let reason = format!(
+                    "must be an integer with a unit (ms, s, m or h), from {shortest} to {longest}"
+                );
                 Err(ValueError(reason))
             }
         }
@@ -159,7 +173,9 @@ fn format_duration(ms: u64) -> String {
 
 /// Splits a string into its leading digits and the unit that follows.
 fn split_unit(text: &str) -> (&str, &str) {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let digits = text
+        .find(|c: char| !c.is_ascii_digit())
+        .unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     (number, unit.trim())
 }
@@ -176,8 +192,13 @@ impl<const MIN: usize, const MAX: usize> FromStr for Count<MIN, MAX> {
     type Err = ValueError;
 
     fn from_str(text: &str) -> Result<Self, ValueError> {
-        let number = text.parse().ok().filter(|number| (MIN..=MAX).contains(number));
-        number.map(Count).ok_or_else(|| ValueError(format!("must be an integer from {MIN} to {MAX}")))
+        let number = text
+            .parse()
+            .ok()
+            .filter(|number| (MIN..=MAX).contains(number));
+        number
+            .map(Count)
+            .ok_or_else(|| ValueError(format!("must be an integer from {MIN} to {MAX}")))
     }
 }
 
@@ -205,7 +226,11 @@ impl HostPort {
             .to_socket_addrs()
             .map_err(|error| invalid_flag(flag, &self.0, format!("cannot be resolved: {error}")))?;
         let all: Vec<_> = resolved.collect();
-        if all.is_empty() { Err(invalid_flag(flag, &self.0, "resolves to no addresses")) } else { Ok(all) }
+        if all.is_empty() {
+            Err(invalid_flag(flag, &self.0, "resolves to no addresses"))
+        } else {
+            Ok(all)
+        }
     }
 }
 
@@ -214,7 +239,9 @@ impl FromStr for HostPort {
 
     fn from_str(text: &str) -> Result<HostPort, ValueError> {
         let accepted = "must be host:port, for example 127.0.0.1:8001 or [::1]:8001";
-        host_port(text).map(HostPort).ok_or_else(|| ValueError(accepted.into()))
+        host_port(text)
+            .map(HostPort)
+            .ok_or_else(|| ValueError(accepted.into()))
     }
 }
 
@@ -237,7 +264,9 @@ impl FromStr for HostName {
         {
             return Ok(HostName(text.into()));
         }
-        Err(ValueError("must be a host name without scheme or port, for example cache.example".into()))
+        Err(ValueError(
+            "must be a host name without scheme or port, for example cache.example".into(),
+        ))
     }
 }
 
@@ -256,14 +285,19 @@ impl FromStr for ClusterName {
         if (1..=64).contains(&text.len()) && text.chars().all(|c| c.is_ascii_graphic()) {
             return Ok(ClusterName(text.into()));
         }
-        Err(ValueError("must be 1-64 printable ASCII characters without spaces".into()))
+        Err(ValueError(
+            "must be 1-64 printable ASCII characters without spaces".into(),
+        ))
     }
 }
 
 /// Parses `--zone`. Kubernetes can only concatenate variables, so a fallback is written as a list.
 /// Its machine names have up to 253 bytes, so a hash replaces the end of a long name.
 pub(super) fn zone(text: &str) -> Result<Zone, ZoneError> {
-    let name = text.split(',').find(|name| !name.is_empty()).unwrap_or(text);
+    let name = text
+        .split(',')
+        .find(|name| !name.is_empty())
+        .unwrap_or(text);
     if name.len() <= Zone::BYTES_MAX {
         return name.parse();
     }
@@ -276,8 +310,13 @@ impl<T: FromStr<Err = ValueError>> FromStr for List<T> {
 
     fn from_str(text: &str) -> Result<List<T>, ValueError> {
         let parse = |item: &str| {
-            item.parse()
-                .map_err(|error| if item == text { error } else { ValueError(format!("{item:?} {error}")) })
+            item.parse().map_err(|error| {
+                if item == text {
+                    error
+                } else {
+                    ValueError(format!("{item:?} {error}"))
+                }
+            })
         };
         text.split(',')
             .map(str::trim)
@@ -296,8 +335,10 @@ pub(crate) fn server_name(text: &str) -> Result<ServerName<'static>, ValueError>
 
 /// Parses the address of an OpenTelemetry collector.
 pub(super) fn collector(text: &str) -> Result<Uri, ValueError> {
-    let uri =
-        text.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("http") && uri.query().is_none());
+    let uri = text
+        .parse::<Uri>()
+        .ok()
+        .filter(|uri| uri.scheme_str() == Some("http") && uri.query().is_none());
     uri.ok_or_else(|| {
         ValueError(
             "must be the URL of a collector that accepts OTLP over plain HTTP, for example http://127.0.0.1:4318"

@@ -6,7 +6,9 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, Pipeline, RedisConnectionInfo, Value, cmd};
+use redis::{
+    AsyncConnectionConfig, Cmd, FromRedisValue, Pipeline, RedisConnectionInfo, Value, cmd,
+};
 use shoal_client::ClientTls;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -26,16 +28,31 @@ pub(crate) struct Connection<'a> {
 }
 
 impl<'a> Connection<'a> {
-    pub(crate) async fn open(server: &'a Server, options: &Options) -> Result<Connection<'a>, Error> {
-        let tls = options.tls.as_ref().ok_or(Error::Usage("rediss:// requires CA certificates (--tls-ca)"));
+    pub(crate) async fn open(
+        server: &'a Server,
+        options: &Options,
+    ) -> Result<Connection<'a>, Error> {
+        let tls = options.tls.as_ref().ok_or(Error::Usage(
+            "rediss:// requires CA certificates (--tls-ca)",
+        ));
         let tls = server.uses_tls.then_some(tls).transpose()?;
-        let redis = timeout(TIMEOUT, connect(server, tls)).await.unwrap_or_else(|late| Err(late.into()));
+        let redis = timeout(TIMEOUT, connect(server, tls))
+            .await
+            .unwrap_or_else(|late| Err(late.into()));
         let redis = redis.map_err(|error| connection_failed(server, error))?;
-        let mut connection = Connection { server, redis, database: 0 };
+        let mut connection = Connection {
+            server,
+            redis,
+            database: 0,
+        };
         if !server.password.is_empty() {
             let user = Some(&server.user).filter(|user| !user.is_empty());
             // The reply is not shown, because "unknown command" repeats the arguments.
-            if connection.send(cmd("AUTH").arg(user).arg(&server.password)).await? != Value::Okay {
+            if connection
+                .send(cmd("AUTH").arg(user).arg(&server.password))
+                .await?
+                != Value::Okay
+            {
                 return Err(connection.refused("authentication failed"));
             }
         }
@@ -83,7 +100,8 @@ impl<'a> Connection<'a> {
         loop {
             match self.redis.send_packed_command(command).await {
                 Ok(Value::ServerError(error))
-                    if matches!(error.code(), "TRYAGAIN" | "LOADING") && retries.next().is_some() =>
+                    if matches!(error.code(), "TRYAGAIN" | "LOADING")
+                        && retries.next().is_some() =>
                 {
                     sleep(RETRY_DELAY).await;
                 }
@@ -97,7 +115,10 @@ impl<'a> Connection<'a> {
         if commands.is_empty() {
             return Ok(Vec::new());
         }
-        let replies = self.redis.send_packed_commands(commands, 0, commands.len()).await;
+        let replies = self
+            .redis
+            .send_packed_commands(commands, 0, commands.len())
+            .await;
         replies.map_err(|error| connection_failed(self.server, error))
     }
 
@@ -106,21 +127,33 @@ impl<'a> Connection<'a> {
         let mut replies = self.pipeline(commands.cmd("EXEC")).await?;
         let result = replies.pop().unwrap_or(Value::Nil);
         // The error of a command that was not queued says more than `EXECABORT`.
-        Ok(replies.into_iter().find(|reply| matches!(reply, Value::ServerError(_))).unwrap_or(result))
+        Ok(replies
+            .into_iter()
+            .find(|reply| matches!(reply, Value::ServerError(_)))
+            .unwrap_or(result))
     }
 
     /// Converts a reply. Fails if it is an error, or an array that has one.
     pub(crate) fn parse<T: FromRedisValue>(&self, reply: Value) -> Result<T, Error> {
         let parts = reply.as_sequence().unwrap_or(std::slice::from_ref(&reply));
-        if let Some(error) = parts.iter().find(|part| matches!(part, Value::ServerError(_))) {
+        if let Some(error) = parts
+            .iter()
+            .find(|part| matches!(part, Value::ServerError(_)))
+        {
             return Err(self.unexpected(error));
         }
         T::from_redis_value(reply).map_err(|_| self.refused("unexpected reply"))
     }
 
     pub(crate) fn unexpected(&self, reply: &Value) -> Error {
-        let Value::ServerError(error) = reply else { return self.refused("unexpected reply") };
-        self.refused(format!("{} {}", error.code(), error.details().unwrap_or_default()))
+        let Value::ServerError(error) = reply else {
+            return self.refused("unexpected reply");
+        };
+        self.refused(format!(
+            "{} {}",
+            error.code(),
+            error.details().unwrap_or_default()
+        ))
     }
 
     pub(crate) fn refused(&self, reason: impl fmt::Display) -> Error {
@@ -139,13 +172,17 @@ async fn connect(server: &Server, tls: Option<&ClientTls>) -> io::Result<Multipl
     let stream = TcpStream::connect(server.to_string()).await?;
     stream.set_nodelay(true)?;
     let stream = match tls {
-        Some(tls) => Either::Left(tls.connect(stream, server.host.trim_matches(['[', ']'])).await?),
+        Some(tls) => Either::Left(
+            tls.connect(stream, server.host.trim_matches(['[', ']']))
+                .await?,
+        ),
         None => Either::Right(stream),
     };
     let settings = RedisConnectionInfo::default().set_skip_set_lib_name();
     let config = AsyncConnectionConfig::new().set_response_timeout(Some(TIMEOUT));
-    let (connection, driver) =
-        MultiplexedConnection::new_with_config(&settings, stream, config).await.map_err(io::Error::other)?;
+    let (connection, driver) = MultiplexedConnection::new_with_config(&settings, stream, config)
+        .await
+        .map_err(io::Error::other)?;
     tokio::spawn(driver);
     Ok(connection)
 }

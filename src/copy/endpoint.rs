@@ -74,7 +74,11 @@ impl Server {
             password: percent_decode_str(password).collect(),
             user: percent_decode_str(user).collect(),
             host: host.into(),
-            port: if address == host { DEFAULT_PORT } else { uri.port_u16()? },
+            port: if address == host {
+                DEFAULT_PORT
+            } else {
+                uri.port_u16()?
+            },
             database: match uri.path().trim_start_matches('/') {
                 "" => None,
                 number => Some(number.parse().ok()?),
@@ -96,16 +100,21 @@ mod tests {
     #[test]
     fn url_needs_only_a_host() {
         let short = Server::parse("redis://cache").unwrap();
-        assert_eq!((&*short.to_string(), short.database, short.uses_tls), ("cache:6379", None, false));
+        assert_eq!(
+            (&*short.to_string(), short.database, short.uses_tls),
+            ("cache:6379", None, false)
+        );
         let long = Server::parse("rediss://app:a%2Fb:c@[::1]:8001/0").unwrap();
-        assert_eq!((&*long.to_string(), long.database, long.uses_tls), ("[::1]:8001", Some(0), true));
+        assert_eq!(
+            (&*long.to_string(), long.database, long.uses_tls),
+            ("[::1]:8001", Some(0), true)
+        );
         assert_eq!((long.user, long.password), ("app".into(), "a/b:c".into()));
     }
 
     #[test]
     fn mistyped_url_is_neither_a_file_nor_another_server() {
-        let texts =
-            "- a:8001 http://a redis:/:pw@a redis://pw@a redis://a:pw redis://u:1#2@a redis://u:1/2@a";
+        let texts = "- a:8001 http://a redis:/:pw@a redis://pw@a redis://a:pw redis://u:1#2@a redis://u:1/2@a";
         for text in texts.split(' ') {
             assert!(text.parse::<Endpoint>().is_err(), "{text}");
         }

@@ -42,14 +42,30 @@ impl<'a> Writer<'a> {
         progress: &'a dyn Progress,
     ) -> Result<Writer<'a>, Error> {
         match fs::symlink_metadata(path).await {
-            Ok(found) if !found.is_file() => return Err(Error::Usage("the target is not a regular file")),
-            Ok(_) if !options.replaces => return Err(Error::Usage("the target file exists; use --replace")),
+            Ok(found) if !found.is_file() => {
+                return Err(Error::Usage("the target is not a regular file"));
+            }
+            Ok(_) if !options.replaces => {
+                return Err(Error::Usage("the target file exists; use --replace"));
+            }
             _ => {}
         }
         let partial = path.with_extension(format!("{:08x}.partial", rand::random::<u32>()));
-        let file = File::options().write(true).create_new(true).mode(0o600).open(&partial).await;
+        let file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&partial)
+            .await;
         let file = file.map_err(at(path))?;
-        let mut writer = Writer { path, partial, file, checksum: CRC.digest(), keys: 0, progress };
+        let mut writer = Writer {
+            path,
+            partial,
+            file,
+            checksum: CRC.digest(),
+            keys: 0,
+            progress,
+        };
         writer.append(HEADER).await.map_err(at(path))?;
         Ok(writer)
     }
@@ -61,12 +77,17 @@ impl<'a> Writer<'a> {
 
     async fn complete(&mut self) -> io::Result<()> {
         self.append(&self.keys.to_be_bytes()).await?;
-        self.file.write_u64(self.checksum.clone().finalize()).await?;
+        self.file
+            .write_u64(self.checksum.clone().finalize())
+            .await?;
         // `sync_all` does not report the error of a write in flight.
         self.file.flush().await?;
         self.file.sync_all().await?;
         fs::rename(&self.partial, self.path).await?;
-        File::open(self.path.with_file_name(".")).await?.sync_all().await
+        File::open(self.path.with_file_name("."))
+            .await?
+            .sync_all()
+            .await
     }
 }
 
@@ -109,7 +130,8 @@ pub(crate) async fn read(
     file.seek(SeekFrom::Start(HEADER.len() as u64)).await?;
     let mut records = BufReader::with_capacity(BUFFER_BYTES, file).take(record_bytes);
     let pattern = options.pattern.as_ref().map(String::as_bytes);
-    let matches = |entry: &Entry| pattern.is_none_or(|pattern| glob::matches(pattern, &entry.key.name));
+    let matches =
+        |entry: &Entry| pattern.is_none_or(|pattern| glob::matches(pattern, &entry.key.name));
     while records.limit() > 0 {
         let length = records.read_u64().await?;
         if length > records.limit() {
@@ -131,12 +153,19 @@ pub(crate) async fn read(
 /// Checks the header and the checksum. Returns the size of the records, and the number of keys.
 async fn verify(file: &mut File) -> io::Result<(u64, u64)> {
     let mut buffer = Vec::with_capacity(BUFFER_BYTES);
-    file.take(HEADER.len() as u64).read_to_end(&mut buffer).await?;
+    file.take(HEADER.len() as u64)
+        .read_to_end(&mut buffer)
+        .await?;
     if buffer != HEADER {
-        return Err(io::Error::new(ErrorKind::InvalidData, "not a file that `shoal copy` has written"));
+        return Err(io::Error::new(
+            ErrorKind::InvalidData,
+            "not a file that `shoal copy` has written",
+        ));
     }
     let file_bytes = file.metadata().await?.len();
-    let record_bytes = file_bytes.checked_sub(HEADER.len() as u64 + TRAILER_BYTES).ok_or_else(corrupt)?;
+    let record_bytes = file_bytes
+        .checked_sub(HEADER.len() as u64 + TRAILER_BYTES)
+        .ok_or_else(corrupt)?;
     let mut records = file.take(record_bytes);
     let mut checksum = CRC.digest();
     while !buffer.is_empty() {
@@ -165,7 +194,10 @@ fn encode(record: &Record) -> Vec<u8> {
         output.put_u8(entry.kind as u8);
         output.put_u64(entry.expires_at_ms.unwrap_or(0));
         output.put_u64(entry.items.len() as u64);
-        entry.items.iter().for_each(|item| put_bytes(&mut output, item));
+        entry
+            .items
+            .iter()
+            .for_each(|item| put_bytes(&mut output, item));
     }
     output
 }
@@ -175,10 +207,15 @@ fn decode(mut input: &[u8]) -> Option<Record> {
     let mut entries = Vec::new();
     while !input.is_empty() {
         entries.push(Entry {
-            key: Key { database: input.try_get_u16().ok()?, name: get_bytes(&mut input)? },
+            key: Key {
+                database: input.try_get_u16().ok()?,
+                name: get_bytes(&mut input)?,
+            },
             kind: *Kind::ALL.get(usize::from(input.try_get_u8().ok()?))?,
             expires_at_ms: Some(input.try_get_u64().ok()?).filter(|time| *time != 0),
-            items: (0..input.try_get_u64().ok()?).map(|_| get_bytes(&mut input)).collect::<Option<_>>()?,
+            items: (0..input.try_get_u64().ok()?)
+                .map(|_| get_bytes(&mut input))
+                .collect::<Option<_>>()?,
         });
     }
     match (tag, entries.len()) {

@@ -106,22 +106,43 @@ pub async fn copy(
     progress: &dyn Progress,
 ) -> Result<(), Error> {
     if target.database().is_some() && source.database().is_none() {
-        return Err(Error::Usage("the target URL can name a database only if the source URL does"));
+        return Err(Error::Usage(
+            "the target URL can name a database only if the source URL does",
+        ));
     }
     let (sender, records) = mpsc::channel(1);
     let read = async {
         let queue = Queue(sender);
         match source {
-            Endpoint::Server(server) => Scanner::open(server, options, progress, queue).await?.run().await,
-            Endpoint::File(path) => file::read(path, options, progress, queue).await.map_err(file::at(path)),
+            Endpoint::Server(server) => {
+                Scanner::open(server, options, progress, queue)
+                    .await?
+                    .run()
+                    .await
+            }
+            Endpoint::File(path) => file::read(path, options, progress, queue)
+                .await
+                .map_err(file::at(path)),
         }
     };
     match target {
         Endpoint::Server(server) => {
-            transfer(read, records, Restorer::open(server, options, progress).await?, options).await
+            transfer(
+                read,
+                records,
+                Restorer::open(server, options, progress).await?,
+                options,
+            )
+            .await
         }
         Endpoint::File(path) => {
-            transfer(read, records, file::Writer::create(path, options, progress).await?, options).await
+            transfer(
+                read,
+                records,
+                file::Writer::create(path, options, progress).await?,
+                options,
+            )
+            .await
         }
     }
 }

@@ -28,10 +28,14 @@ impl Record {
 
     /// Divides a batch into batches of at most `keys_max` keys.
     pub(crate) fn split(self, keys_max: usize) -> Vec<Record> {
-        let Record::Batch(entries) = self else { return vec![self] };
+        let Record::Batch(entries) = self else {
+            return vec![self];
+        };
         let count = entries.len().div_ceil(keys_max);
         let mut entries = entries.into_iter();
-        iter::repeat_with(|| Record::Batch(entries.by_ref().take(keys_max).collect())).take(count).collect()
+        iter::repeat_with(|| Record::Batch(entries.by_ref().take(keys_max).collect()))
+            .take(count)
+            .collect()
     }
 }
 
@@ -60,7 +64,12 @@ pub struct Key {
 
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "\"{}\" in database {}", self.name.escape_ascii(), self.database)
+        write!(
+            f,
+            "\"{}\" in database {}",
+            self.name.escape_ascii(),
+            self.database
+        )
     }
 }
 
@@ -75,11 +84,19 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    pub(crate) const ALL: [Kind; 5] = [Kind::String, Kind::List, Kind::Set, Kind::Hash, Kind::SortedSet];
+    pub(crate) const ALL: [Kind; 5] = [
+        Kind::String,
+        Kind::List,
+        Kind::Set,
+        Kind::Hash,
+        Kind::SortedSet,
+    ];
 
     /// Parses the reply to `TYPE`.
     pub(crate) fn from_name(name: &str) -> Option<Kind> {
-        Kind::ALL.into_iter().find(|kind| ["string", "list", "set", "hash", "zset"][*kind as usize] == name)
+        Kind::ALL
+            .into_iter()
+            .find(|kind| ["string", "list", "set", "hash", "zset"][*kind as usize] == name)
     }
 
     pub(crate) fn add_command(self) -> &'static str {

@@ -54,7 +54,11 @@ impl<'a> Restorer<'a> {
         let reply = connection.exec(&mut multi()).await?;
         connection.parse::<()>(reply)?;
         let probe = connection.send(cmd("UNLINK").arg(TEMPORARY_SUFFIX)).await?;
-        let prefix_bytes = if matches!(probe, Value::Int(_)) { 0 } else { PREFIX_BYTES_MAX };
+        let prefix_bytes = if matches!(probe, Value::Int(_)) {
+            0
+        } else {
+            PREFIX_BYTES_MAX
+        };
         let evictions_before = connection.info("stats", "evicted_keys").await?;
         Ok(Restorer {
             connection,
@@ -99,15 +103,26 @@ impl<'a> Restorer<'a> {
         self.connection.select(self.database(&page.key)).await?;
         if upload.length == 0
             && !self.replaces
-            && self.connection.query(cmd("EXISTS").arg(&page.key.name)).await?
+            && self
+                .connection
+                .query(cmd("EXISTS").arg(&page.key.name))
+                .await?
         {
             upload.outcome = Some(Outcome::Exists);
             return Ok(());
         }
         let mut commands = multi();
-        commands.cmd(page.kind.add_command()).arg(&upload.temporary).arg(&page.items);
-        commands.cmd("PEXPIRE").arg(&upload.temporary).arg(TEMPORARY_TTL_MS);
-        commands.cmd(page.kind.length_command()).arg(&upload.temporary);
+        commands
+            .cmd(page.kind.add_command())
+            .arg(&upload.temporary)
+            .arg(&page.items);
+        commands
+            .cmd("PEXPIRE")
+            .arg(&upload.temporary)
+            .arg(TEMPORARY_TTL_MS);
+        commands
+            .cmd(page.kind.length_command())
+            .arg(&upload.temporary);
         let reply = self.connection.exec(&mut commands).await?;
         let (added, (), length): (usize, (), usize) = self.connection.parse(reply)?;
         upload.length += match page.kind {
@@ -117,15 +132,23 @@ impl<'a> Restorer<'a> {
             Kind::Set | Kind::Hash | Kind::SortedSet => added,
         };
         if length != upload.length {
-            return Err(self.connection.refused("value was evicted while it was being written"));
+            return Err(self
+                .connection
+                .refused("value was evicted while it was being written"));
         }
         Ok(())
     }
 
     async fn commit(&mut self, entry: &Entry) -> Result<(), Error> {
         let outcome = match &self.upload {
-            Some(Upload { outcome: Some(outcome), .. }) => outcome.clone(),
-            Some(upload) => self.create_one(entry, Some(&upload.temporary.clone())).await?,
+            Some(Upload {
+                outcome: Some(outcome),
+                ..
+            }) => outcome.clone(),
+            Some(upload) => {
+                self.create_one(entry, Some(&upload.temporary.clone()))
+                    .await?
+            }
             None => Outcome::Failed("value is empty".into()),
         };
         self.progress.report(&entry.key, outcome);
@@ -134,30 +157,51 @@ impl<'a> Restorer<'a> {
 
     async fn discard_upload(&mut self) -> Result<(), Error> {
         if let Some(upload) = self.upload.take() {
-            self.connection.send(cmd("UNLINK").arg(upload.temporary)).await?;
+            self.connection
+                .send(cmd("UNLINK").arg(upload.temporary))
+                .await?;
         }
         Ok(())
     }
 
-    async fn create_one(&mut self, entry: &Entry, uploaded: Option<&[u8]>) -> Result<Outcome, Error> {
-        Ok(self.create(std::slice::from_ref(entry), uploaded).await?.remove(0))
+    async fn create_one(
+        &mut self,
+        entry: &Entry,
+        uploaded: Option<&[u8]>,
+    ) -> Result<Outcome, Error> {
+        Ok(self
+            .create(std::slice::from_ref(entry), uploaded)
+            .await?
+            .remove(0))
     }
 
     /// Creates keys in one transaction, and returns the outcome of each. `uploaded` is the temporary key that
     /// already has the value.
-    async fn create(&mut self, entries: &[Entry], uploaded: Option<&[u8]>) -> Result<Vec<Outcome>, Error> {
-        let Some(first) = entries.first() else { return Ok(Vec::new()) };
+    async fn create(
+        &mut self,
+        entries: &[Entry],
+        uploaded: Option<&[u8]>,
+    ) -> Result<Vec<Outcome>, Error> {
+        let Some(first) = entries.first() else {
+            return Ok(Vec::new());
+        };
         let fail_all = |error: Error| Ok(vec![error.into_outcome()?; entries.len()]);
         if let Err(error) = self.connection.select(self.database(&first.key)).await {
             return fail_all(error);
         }
         let mut commands = multi();
-        let counts: Vec<_> = entries.iter().map(|entry| self.queue(&mut commands, entry, uploaded)).collect();
+        let counts: Vec<_> = entries
+            .iter()
+            .map(|entry| self.queue(&mut commands, entry, uploaded))
+            .collect();
         let mut replies = match self.connection.exec(&mut commands).await? {
             Value::Array(replies) => replies.into_iter(),
             other => return fail_all(self.connection.unexpected(&other)),
         };
-        counts.into_iter().map(|count| self.outcome(replies.by_ref().take(count).collect())).collect()
+        counts
+            .into_iter()
+            .map(|count| self.outcome(replies.by_ref().take(count).collect()))
+            .collect()
     }
 
     /// Adds the commands that create a key, and returns their number.
@@ -172,22 +216,37 @@ impl<'a> Restorer<'a> {
             }
             (ttl_ms, None) if entry.kind == Kind::String => {
                 commands.cmd("SET").arg(name).arg(&entry.items);
-                commands.arg(ttl_ms.map(|ttl_ms| ("PX", ttl_ms))).arg((!self.replaces).then_some("NX"));
+                commands
+                    .arg(ttl_ms.map(|ttl_ms| ("PX", ttl_ms)))
+                    .arg((!self.replaces).then_some("NX"));
             }
             (ttl_ms, None) => {
-                let temporary = temporary_key(self.database(&entry.key), name, self.prefix_bytes, 0);
-                commands.cmd(entry.kind.add_command()).arg(&temporary).arg(&entry.items);
+                let temporary =
+                    temporary_key(self.database(&entry.key), name, self.prefix_bytes, 0);
+                commands
+                    .cmd(entry.kind.add_command())
+                    .arg(&temporary)
+                    .arg(&entry.items);
                 self.queue_rename(commands, &temporary, name, ttl_ms);
             }
         }
         commands.len() - before
     }
 
-    fn queue_rename(&self, commands: &mut Pipeline, temporary: &[u8], name: &[u8], ttl_ms: Option<u64>) {
+    fn queue_rename(
+        &self,
+        commands: &mut Pipeline,
+        temporary: &[u8],
+        name: &[u8],
+        ttl_ms: Option<u64>,
+    ) {
         if let Some(ttl_ms) = ttl_ms {
             commands.cmd("PEXPIRE").arg(temporary).arg(ttl_ms);
         }
-        commands.cmd(if self.replaces { "RENAME" } else { "RENAMENX" }).arg(temporary).arg(name);
+        commands
+            .cmd(if self.replaces { "RENAME" } else { "RENAMENX" })
+            .arg(temporary)
+            .arg(name);
         commands.cmd("UNLINK").arg(temporary);
     }
 
@@ -199,7 +258,10 @@ impl<'a> Restorer<'a> {
             [Value::Nil] | [.., Value::Int(0), _] => Outcome::Exists,
             _ => Outcome::Copied,
         };
-        self.connection.parse(Value::Array(replies)).map(|()| outcome).or_else(Error::into_outcome)
+        self.connection
+            .parse(Value::Array(replies))
+            .map(|()| outcome)
+            .or_else(Error::into_outcome)
     }
 
     fn database(&self, key: &Key) -> u16 {
@@ -228,7 +290,10 @@ impl Target for Restorer<'_> {
 
 /// Returns a key in the slot of `name`. It starts like `name`, because rights are granted by prefix.
 fn temporary_key(database: u16, name: &[u8], prefix_bytes: usize, id: u64) -> Vec<u8> {
-    let database = u8::try_from(database).ok().and_then(Database::new).unwrap_or_default();
+    let database = u8::try_from(database)
+        .ok()
+        .and_then(Database::new)
+        .unwrap_or_default();
     let slot_of = |name: &[u8]| Slot::of(&[database.prefix(), name].concat());
     let slot = slot_of(name);
     let suffix = format!("{{{}}}{id:x}{TEMPORARY_SUFFIX}", HASH_TAGS[slot.index()]);
@@ -258,7 +323,12 @@ mod tests {
 
     #[test]
     fn every_slot_has_a_hash_tag() {
-        assert!(HASH_TAGS.iter().map(|tag| Slot::of(tag.to_string().as_bytes())).eq(Slot::all()));
+        assert!(
+            HASH_TAGS
+                .iter()
+                .map(|tag| Slot::of(tag.to_string().as_bytes()))
+                .eq(Slot::all())
+        );
     }
 
     proptest::proptest! {

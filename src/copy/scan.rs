@@ -37,15 +37,22 @@ impl<'a> Scanner<'a> {
     ) -> Result<Scanner<'a>, Error> {
         let mut connection = Connection::open(server, options).await?;
         if connection.info("cluster", "cluster_enabled").await? == 1 {
-            progress
-                .warn("the source is in cluster mode and lists only its own keys; copy from each primary");
+            progress.warn(
+                "the source is in cluster mode and lists only its own keys; copy from each primary",
+            );
         }
-        Ok(Scanner { connection, pattern: options.pattern.as_deref().unwrap_or("*"), progress, queue })
+        Ok(Scanner {
+            connection,
+            pattern: options.pattern.as_deref().unwrap_or("*"),
+            progress,
+            queue,
+        })
     }
 
     pub(crate) async fn run(mut self) -> Result<(), Error> {
         let databases = self.databases().await?;
-        self.progress.start(databases.iter().map(|(_, keys)| keys).sum());
+        self.progress
+            .start(databases.iter().map(|(_, keys)| keys).sum());
         for (database, _) in databases.into_iter().filter(|(_, keys)| *keys > 0) {
             self.connection.select(database).await?;
             let mut cursor = Some(0);
@@ -54,7 +61,13 @@ impl<'a> Scanner<'a> {
                 scan.arg((position, "MATCH", self.pattern, "COUNT", COUNT));
                 let (next, mut names): (u64, Vec<Vec<u8>>) = self.connection.query(&scan).await?;
                 names.retain(|name| !name.ends_with(TEMPORARY_SUFFIX.as_bytes()));
-                self.read_keys(names.into_iter().map(|name| Key { database, name }).collect()).await?;
+                self.read_keys(
+                    names
+                        .into_iter()
+                        .map(|name| Key { database, name })
+                        .collect(),
+                )
+                .await?;
                 cursor = (next != 0).then_some(next);
             }
         }
@@ -63,7 +76,11 @@ impl<'a> Scanner<'a> {
 
     /// Returns each database with its number of keys. `INFO keyspace` is empty for some API keys.
     async fn databases(&mut self) -> Result<Vec<(u16, u64)>, Error> {
-        let numbers = self.connection.server.database.map_or(0..=u16::MAX, |only| only..=only);
+        let numbers = self
+            .connection
+            .server
+            .database
+            .map_or(0..=u16::MAX, |only| only..=only);
         self.connection.select(*numbers.start()).await?;
         let mut databases = Vec::new();
         for number in numbers {
@@ -78,14 +95,22 @@ impl<'a> Scanner<'a> {
     async fn read_keys(&mut self, keys: Vec<Key>) -> Result<(), Error> {
         let mut commands = Pipeline::new();
         for key in &keys {
-            commands.cmd("TYPE").arg(&key.name).add_command(memory_usage(key));
+            commands
+                .cmd("TYPE")
+                .arg(&key.name)
+                .add_command(memory_usage(key));
         }
         let replies = self.connection.pipeline(&commands).await?;
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         for (key, (kind, bytes)) in keys.into_iter().zip(pairs(replies)) {
-            let kind = self.connection.parse::<String>(kind).ok().and_then(|name| Kind::from_name(&name));
-            let (Some(kind), Ok(bytes @ ..=RECORD_BYTES)) = (kind, self.connection.parse(bytes)) else {
+            let kind = self
+                .connection
+                .parse::<String>(kind)
+                .ok()
+                .and_then(|name| Kind::from_name(&name));
+            let (Some(kind), Ok(bytes @ ..=RECORD_BYTES)) = (kind, self.connection.parse(bytes))
+            else {
                 self.read_alone(&key).await?;
                 continue;
             };
@@ -117,7 +142,12 @@ impl<'a> Scanner<'a> {
         for ((key, kind), (value, ttl)) in keys.into_iter().zip(pairs(replies)) {
             match (self.items(kind, value), ttl) {
                 (Ok(items), Value::Int(ttl)) if !items.is_empty() && ttl != MISSING => {
-                    entries.push(Entry { key, kind, expires_at_ms: expiration(sent_ms, ttl), items });
+                    entries.push(Entry {
+                        key,
+                        kind,
+                        expires_at_ms: expiration(sent_ms, ttl),
+                        items,
+                    });
                 }
                 _ => self.read_alone(&key).await?,
             }
@@ -142,7 +172,9 @@ impl<'a> Scanner<'a> {
 
     /// Sends the pages of a key. Returns the entry that commits them, or `None` if the key is gone.
     async fn read_watched(&mut self, key: &Key) -> Result<Option<Entry>, Error> {
-        self.connection.query::<()>(cmd("WATCH").arg(&key.name)).await?;
+        self.connection
+            .query::<()>(cmd("WATCH").arg(&key.name))
+            .await?;
         let name: String = self.connection.query(cmd("TYPE").arg(&key.name)).await?;
         let kind = match Kind::from_name(&name) {
             Some(kind) => kind,
@@ -151,21 +183,32 @@ impl<'a> Scanner<'a> {
         };
         self.read_pages(key, kind).await?;
         let sent_ms = now_ms();
-        let reply = self.connection.exec(multi().cmd("PTTL").arg(&key.name)).await?;
+        let reply = self
+            .connection
+            .exec(multi().cmd("PTTL").arg(&key.name))
+            .await?;
         match self.connection.parse(reply)? {
             Some((ttl,)) if ttl != MISSING => {
                 let expires_at_ms = expiration(sent_ms, ttl);
-                Ok(Some(Entry { key: key.clone(), kind, expires_at_ms, items: Vec::new() }))
+                Ok(Some(Entry {
+                    key: key.clone(),
+                    kind,
+                    expires_at_ms,
+                    items: Vec::new(),
+                }))
             }
-            None if self.connection.query(cmd("EXISTS").arg(&key.name)).await? => {
-                Err(Error::Refused("value changed while it was being read".into()))
-            }
+            None if self.connection.query(cmd("EXISTS").arg(&key.name)).await? => Err(
+                Error::Refused("value changed while it was being read".into()),
+            ),
             _ => Ok(None),
         }
     }
 
     async fn read_pages(&mut self, key: &Key, kind: Kind) -> Result<(), Error> {
-        let length: u64 = self.connection.query(cmd(kind.length_command()).arg(&key.name)).await?;
+        let length: u64 = self
+            .connection
+            .query(cmd(kind.length_command()).arg(&key.name))
+            .await?;
         let count = self.page_length(key, kind, length).await?;
         let mut cursor = Some(0);
         while let Some(position) = cursor {
@@ -173,7 +216,9 @@ impl<'a> Scanner<'a> {
             command.arg((&key.name, position));
             let page = if matches!(kind, Kind::String | Kind::List) {
                 cursor = Some(position + count).filter(|next| *next < length);
-                self.connection.query(command.arg(position + count - 1)).await?
+                self.connection
+                    .query(command.arg(position + count - 1))
+                    .await?
             } else {
                 let (next, page) = self.connection.query(command.arg(("COUNT", count))).await?;
                 cursor = (next != 0).then_some(next);
@@ -182,7 +227,12 @@ impl<'a> Scanner<'a> {
             let items = self.items(kind, page)?;
             if !items.is_empty() {
                 self.queue
-                    .send(Record::Page(Entry { key: key.clone(), kind, expires_at_ms: None, items }))
+                    .send(Record::Page(Entry {
+                        key: key.clone(),
+                        kind,
+                        expires_at_ms: None,
+                        items,
+                    }))
                     .await;
             }
         }
@@ -195,7 +245,10 @@ impl<'a> Scanner<'a> {
             return Ok(RECORD_BYTES);
         }
         let reply = self.connection.send(&memory_usage(key)).await?;
-        let bytes: u64 = self.connection.parse(reply).unwrap_or(length * UNKNOWN_MEMBER_BYTES);
+        let bytes: u64 = self
+            .connection
+            .parse(reply)
+            .unwrap_or(length * UNKNOWN_MEMBER_BYTES);
         Ok((RECORD_BYTES * length / bytes.max(1)).clamp(1, COUNT))
     }
 

@@ -61,7 +61,10 @@ impl Edge {
         }
         drop(listener);
         connections.tasks.close();
-        if timeout(DRAIN_TIMEOUT, connections.tasks.wait()).await.is_err() {
+        if timeout(DRAIN_TIMEOUT, connections.tasks.wait())
+            .await
+            .is_err()
+        {
             debug!("drain timed out; closing connections with requests in flight");
         }
     }
@@ -76,7 +79,9 @@ impl<P: Protocol> Connections<P> {
             Ok(permit) => Admission::Admitted(permit),
             Err(rejection) => {
                 metrics.refuse(rejection.limit());
-                let Ok(permit) = self.rejected_permits.clone().try_acquire_owned() else { return };
+                let Ok(permit) = self.rejected_permits.clone().try_acquire_owned() else {
+                    return;
+                };
                 Admission::Rejected(rejection, permit)
             }
         };

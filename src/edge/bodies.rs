@@ -54,7 +54,13 @@ impl BodyLimiter {
         make_room: MakeRoom,
         metrics: Arc<Metrics>,
     ) -> BodyLimiter {
-        BodyLimiter { timeout, buffers, requests, make_room, metrics }
+        BodyLimiter {
+            timeout,
+            buffers,
+            requests,
+            make_room,
+            metrics,
+        }
     }
 
     /// Creates a limiter with a budget of its own, of which small buffers may use `buffer_bytes_max`.
@@ -64,11 +70,24 @@ impl BodyLimiter {
         let metrics = Metrics::new(&crate::types::NodeId::parse("test").unwrap());
         let budget = MemoryBudget::new(1 << 30, metrics.clone());
         let account = |bytes_max, overdraft| {
-            budget.account(AccountRules { bytes_min: 0, bytes_max, overdraft, limit: Limit::BodyMemory })
+            budget.account(AccountRules {
+                bytes_min: 0,
+                bytes_max,
+                overdraft,
+                limit: Limit::BodyMemory,
+            })
         };
-        let (buffers, requests) =
-            (account(buffer_bytes_max, None), account(bytes_max, Some(Overdraft::default())));
-        BodyLimiter::new(Duration::from_secs(10), buffers, requests, Arc::new(drop), metrics)
+        let (buffers, requests) = (
+            account(buffer_bytes_max, None),
+            account(bytes_max, Some(Overdraft::default())),
+        );
+        BodyLimiter::new(
+            Duration::from_secs(10),
+            buffers,
+            requests,
+            Arc::new(drop),
+            metrics,
+        )
     }
 
     /// The memory reserved for buffers and bodies, in bytes.
@@ -77,7 +96,10 @@ impl BodyLimiter {
     }
 
     /// Awaits `reading`. Returns `None` if it does not finish within the timeout for request bodies.
-    pub(crate) async fn with_timeout<F: Future>(&self, mut reading: Pin<&mut F>) -> Option<F::Output> {
+    pub(crate) async fn with_timeout<F: Future>(
+        &self,
+        mut reading: Pin<&mut F>,
+    ) -> Option<F::Output> {
         // Fast path: most bodies are already fully received, so poll once before starting a timer.
         if let Some(read) = reading.as_mut().now_or_never() {
             return Some(read);
@@ -106,7 +128,9 @@ impl BodyLimiter {
         bytes: usize,
         is_complete: bool,
     ) -> Result<(), NodeError> {
-        let BodyLimiter { buffers, requests, .. } = self;
+        let BodyLimiter {
+            buffers, requests, ..
+        } = self;
         if bytes > SMALL_VALUE_BYTES {
             requests.charge(&mut permit.large, bytes).await?;
             permit.small = MemoryPermit::default();
@@ -114,7 +138,10 @@ impl BodyLimiter {
                 permit.measured_bytes = bytes;
                 (self.make_room)(MEASURED_BYTES_MIN);
             }
-        } else if !is_complete && bytes > UNCOUNTED_BYTES && !buffers.try_charge(&mut permit.small, bytes) {
+        } else if !is_complete
+            && bytes > UNCOUNTED_BYTES
+            && !buffers.try_charge(&mut permit.small, bytes)
+        {
             requests.charge(&mut permit.large, bytes).await?;
         }
         Ok(())
@@ -133,7 +160,11 @@ impl BodyLimiter {
     /// Shrinks `permit` to `bytes`. Returns whether that has released most of it.
     pub(crate) fn shrink(&self, permit: &mut BodyPermit, bytes: usize) -> bool {
         if permit.large.is_unbounded() {
-            return self.requests.try_reserve(bytes).map(|large| permit.large = large).is_some();
+            return self
+                .requests
+                .try_reserve(bytes)
+                .map(|large| permit.large = large)
+                .is_some();
         }
         let is_oversized = permit.large.bytes() > 2 * bytes.max(BUFFER_BYTES_MAX);
         if is_oversized {
@@ -157,6 +188,10 @@ impl BodyPermit {
     /// Returns the memory reservation to keep for a fully received body of size `bytes`. Only large bodies
     /// keep a reservation.
     pub(crate) fn complete(self, bytes: usize) -> MemoryPermit {
-        if bytes > SMALL_VALUE_BYTES { self.large } else { MemoryPermit::default() }
+        if bytes > SMALL_VALUE_BYTES {
+            self.large
+        } else {
+            MemoryPermit::default()
+        }
     }
 }

@@ -49,24 +49,35 @@ impl Edge {
         for name in names {
             principal.check_name(
                 Right::Read,
-                if namespace == Namespace::Pattern { glob::prefix(name) } else { name },
+                if namespace == Namespace::Pattern {
+                    glob::prefix(name)
+                } else {
+                    name
+                },
             )?;
             check_length(name)?;
         }
-        Ok(self.node.lifecycle().check_admitted_now().map_err(NodeError::from)?)
+        Ok(self
+            .node
+            .lifecycle()
+            .check_admitted_now()
+            .map_err(NodeError::from)?)
     }
 
     /// Adds a subscriber to `broker`, at the expense of `principal`.
     pub(crate) fn subscriber(&self, broker: &Broker, principal: &Principal) -> Subscriber {
-        broker.connect(principal.key_name().unwrap_or_default(), &self.tenants.of(principal).subscribers)
+        broker.connect(
+            principal.key_name().unwrap_or_default(),
+            &self.tenants.of(principal).subscribers,
+        )
     }
 }
 
 fn check_length(name: &[u8]) -> Result<(), NodeError> {
     match name.len() {
         ..=NAME_BYTES_MAX => Ok(()),
-        bytes => {
-            Err(NodeError::TooLarge(format!("channel name too long: {bytes} bytes (limit {NAME_BYTES_MAX})")))
-        }
+        bytes => Err(NodeError::TooLarge(format!(
+            "channel name too long: {bytes} bytes (limit {NAME_BYTES_MAX})"
+        ))),
     }
 }

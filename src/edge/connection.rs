@@ -57,7 +57,10 @@ pub(crate) struct Caller {
 pub(super) enum Admission {
     Admitted(ConnectionPermit),
     /// A connection limit has been reached. The client will be disconnected shortly.
-    Rejected(Rejection, #[expect(dead_code, reason = "held only for its `Drop`")] OwnedSemaphorePermit),
+    Rejected(
+        Rejection,
+        #[expect(dead_code, reason = "held only for its `Drop`")] OwnedSemaphorePermit,
+    ),
 }
 
 impl Caller {
@@ -95,7 +98,10 @@ pub(super) async fn serve<P: Protocol>(
 ) {
     let hash = splitmix::mix(address.port().into()) as usize;
     let cpu = Arc::new(CpuMeter::new(&edge.tenants.unauthenticated.cpu, hash));
-    cpu.measure(pin!(run(&edge, &*protocol, stream, address, admission, &cpu))).await;
+    cpu.measure(pin!(run(
+        &edge, &*protocol, stream, address, admission, &cpu
+    )))
+    .await;
 }
 
 async fn run<P: Protocol>(
@@ -111,15 +117,22 @@ async fn run<P: Protocol>(
     let _ = stream.set_nodelay(true);
     let _ = set_dead_peer_timeout(&stream, LOSS_TIMEOUT);
     let socket = local_socket(&stream);
-    let Some((stream, session)) = accept_tls::<P>(edge, stream, address, cpu).await else { return };
+    let Some((stream, session)) = accept_tls::<P>(edge, stream, address, cpu).await else {
+        return;
+    };
     let rejection = match &admission {
         Admission::Rejected(rejection, _) => Some(*rejection),
-        Admission::Admitted(_) => {
-            edge.is_missing_certificate(session.as_ref()).then_some(Rejection::NoCertificate)
-        }
+        Admission::Admitted(_) => edge
+            .is_missing_certificate(session.as_ref())
+            .then_some(Rejection::NoCertificate),
     };
     if let Admission::Rejected(rejection, _) = &admission {
-        edge.report_closed(&edge.tenants.unauthenticated, address, "connect", &rejection.to_string());
+        edge.report_closed(
+            &edge.tenants.unauthenticated,
+            address,
+            "connect",
+            &rejection.to_string(),
+        );
     }
     let caller = Caller {
         address,
@@ -134,7 +147,11 @@ async fn run<P: Protocol>(
     let stream = TimeoutStream::new(stream, state.clone(), heads, P::rejection);
     let limits = &edge.limits;
     // Timeouts are checked periodically. The interval is a quarter of the shortest timeout.
-    let check_interval = limits.head_timeout.min(limits.body_timeout).min(limits.idle_timeout) / 4;
+    let check_interval = limits
+        .head_timeout
+        .min(limits.body_timeout)
+        .min(limits.idle_timeout)
+        / 4;
     let mut snapshot = state.snapshot();
     let mut serving = pin!(protocol.serve(stream, &caller, &state));
     let must_close = pin!(async {
@@ -160,7 +177,9 @@ async fn run<P: Protocol>(
             state.close();
             match timeout(DRAIN_TIMEOUT, serving.as_mut()).await {
                 Ok(served) => break served,
-                Err(_) => return debug!(peer = %address, reason, "connection closed after the drain timeout"),
+                Err(_) => {
+                    return debug!(peer = %address, reason, "connection closed after the drain timeout");
+                }
             }
         }
         state.check_revocation(&edge.authorizer);
@@ -179,7 +198,9 @@ async fn accept_tls<P: Protocol>(
     address: SocketAddr,
     cpu: &CpuMeter,
 ) -> Option<(Stream, Option<Session>)> {
-    let Some(tls) = &edge.tls else { return Some((Stream::Plain(stream), None)) };
+    let Some(tls) = &edge.tls else {
+        return Some((Stream::Plain(stream), None));
+    };
     let (metrics, handshake_timeout) = (&edge.node.metrics, edge.limits.head_timeout);
     match timeout(handshake_timeout, peek_first_byte(&mut stream)).await {
         Ok(Ok(Some(security::FIRST_BYTE))) => {}
@@ -198,7 +219,10 @@ async fn accept_tls<P: Protocol>(
         Ok(Ok((stream, session))) => Some((stream, Some(session))),
         Ok(Err(error)) => {
             metrics.refuse(Rejection::NotTls.limit());
-            if edge.log_limiter.should_log(LogKind::Tls(TlsFailure::of(&error))) {
+            if edge
+                .log_limiter
+                .should_log(LogKind::Tls(TlsFailure::of(&error)))
+            {
                 warn!(peer = %address, %error, log_rate_limited = true, "TLS handshake failed");
             }
             None
@@ -212,7 +236,10 @@ async fn accept_tls<P: Protocol>(
 
 /// Sends the message `last`, then waits for the client to close the connection. Closing a socket that has
 /// unread input sends a TCP reset, which could make the client lose the message.
-pub(crate) async fn send_and_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), last: &[u8]) {
+pub(crate) async fn send_and_close(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    last: &[u8],
+) {
     let send = async {
         stream.write_all(last).await?;
         stream.shutdown().await?;

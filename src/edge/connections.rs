@@ -81,11 +81,17 @@ impl ConnectionLimiter {
     ///
     /// # Errors
     /// Returns [`Rejection::Connections`] or [`Rejection::ConnectionsPerAddress`] if a limit is reached.
-    pub(super) fn admit(&self, address: IpAddr, is_member: bool) -> Result<ConnectionPermit, Rejection> {
+    pub(super) fn admit(
+        &self,
+        address: IpAddr,
+        is_member: bool,
+    ) -> Result<ConnectionPermit, Rejection> {
         let address = limit_key(address);
         let reserve = if is_member { RESERVED_FOR_MEMBERS } else { 0 };
         let mut open = self.0.open.lock();
-        if open.by_address.get(&address).map_or(0, BTreeMap::len) >= self.0.per_address_max + reserve {
+        if open.by_address.get(&address).map_or(0, BTreeMap::len)
+            >= self.0.per_address_max + reserve
+        {
             return Err(Rejection::ConnectionsPerAddress);
         }
         if open.total - open.closing >= self.0.total_max + reserve && !open.evict_for(address) {
@@ -94,9 +100,17 @@ impl ConnectionLimiter {
         open.total += 1;
         open.last_number += 1;
         let (number, evicted) = (open.last_number, self.0.stopping.child_token());
-        open.by_address.entry(address).or_default().insert(number, Some(evicted.clone()));
+        open.by_address
+            .entry(address)
+            .or_default()
+            .insert(number, Some(evicted.clone()));
         self.0.metrics.set_connections(open.total);
-        Ok(ConnectionPermit { limiter: self.clone(), address, number, evicted })
+        Ok(ConnectionPermit {
+            limiter: self.clone(),
+            address,
+            number,
+            evicted,
+        })
     }
 }
 
@@ -118,19 +132,32 @@ impl Open {
         for (address, connections) in &self.by_address {
             *sites.entry(prefix(*address, SITE_SEGMENTS)).or_default() += connections.len();
         }
-        let own_count = sites.get(&prefix(address, SITE_SEGMENTS)).copied().unwrap_or_default();
-        let Some((site, _)) =
-            sites.into_iter().max_by_key(|(_, count)| *count).filter(|(_, count)| *count > own_count + 1)
+        let own_count = sites
+            .get(&prefix(address, SITE_SEGMENTS))
+            .copied()
+            .unwrap_or_default();
+        let Some((site, _)) = sites
+            .into_iter()
+            .max_by_key(|(_, count)| *count)
+            .filter(|(_, count)| *count > own_count + 1)
         else {
             return false;
         };
-        let addresses =
-            self.by_address.iter_mut().filter(|(address, _)| prefix(**address, SITE_SEGMENTS) == site);
-        let busiest =
-            addresses.map(|(_, connections)| connections).max_by_key(|connections| connections.len());
+        let addresses = self
+            .by_address
+            .iter_mut()
+            .filter(|(address, _)| prefix(**address, SITE_SEGMENTS) == site);
+        let busiest = addresses
+            .map(|(_, connections)| connections)
+            .max_by_key(|connections| connections.len());
         let Some(busiest) = busiest else { return false };
-        let latest = busiest.iter().rev().find_map(|(number, evicted)| Some((*number, evicted.clone()?)));
-        let Some((number, evicted)) = latest else { return false };
+        let latest = busiest
+            .iter()
+            .rev()
+            .find_map(|(number, evicted)| Some((*number, evicted.clone()?)));
+        let Some((number, evicted)) = latest else {
+            return false;
+        };
         busiest.remove(&number);
         evicted.cancel();
         self.closing += 1;
@@ -142,8 +169,10 @@ impl ConnectionPermit {
     /// Exempts the connection from eviction. Has no effect if the connection was already evicted.
     pub(super) fn exempt_from_eviction(&self) {
         let mut open = self.limiter.0.open.lock();
-        if let Some(evicted) =
-            open.by_address.get_mut(&self.address).and_then(|connections| connections.get_mut(&self.number))
+        if let Some(evicted) = open
+            .by_address
+            .get_mut(&self.address)
+            .and_then(|connections| connections.get_mut(&self.number))
         {
             *evicted = None;
         }
@@ -166,7 +195,10 @@ impl Drop for ConnectionPermit {
         self.limiter.0.metrics.set_connections(open.total);
         let connections = open.by_address.get_mut(&self.address);
         let (was_counted, is_empty) = connections.map_or((false, false), |connections| {
-            (connections.remove(&self.number).is_some(), connections.is_empty())
+            (
+                connections.remove(&self.number).is_some(),
+                connections.is_empty(),
+            )
         });
         if !was_counted {
             open.closing -= 1;
@@ -203,7 +235,10 @@ mod tests {
         let limiter = limiter(3, 2);
         let first = limiter.admit(ip("10.0.0.1"), false).ok().unwrap();
         let _second = limiter.admit(ip("::ffff:10.0.0.1"), false).ok().unwrap();
-        assert_eq!(limiter.admit(ip("10.0.0.1"), false).err(), Some(Rejection::ConnectionsPerAddress));
+        assert_eq!(
+            limiter.admit(ip("10.0.0.1"), false).err(),
+            Some(Rejection::ConnectionsPerAddress)
+        );
         drop(first);
         assert!(limiter.admit(ip("10.0.0.1"), false).is_ok());
     }
@@ -217,7 +252,12 @@ mod tests {
             .map(|address| admit(address).ok().unwrap());
         let _modest = admit("10.0.0.1").ok().unwrap();
         let _newcomer = admit("10.0.0.2").ok().unwrap();
-        assert_eq!(greedy.each_ref().map(|permit| permit.evicted.is_cancelled()), [false, false, true]);
+        assert_eq!(
+            greedy
+                .each_ref()
+                .map(|permit| permit.evicted.is_cancelled()),
+            [false, false, true]
+        );
         assert_eq!(
             admit("2001:db8:1:3::1").err(),
             Some(Rejection::Connections),
@@ -228,7 +268,10 @@ mod tests {
             Some(Rejection::Connections),
             "evicting would only swap the two sites' counts"
         );
-        assert!(limiter.admit(ip("10.0.0.1"), true).is_ok(), "a member should be admitted");
+        assert!(
+            limiter.admit(ip("10.0.0.1"), true).is_ok(),
+            "a member should be admitted"
+        );
         drop(greedy);
         assert_eq!(limiter.0.open.lock().closing, 0);
         assert!(admit("10.0.0.1").is_ok());

@@ -46,7 +46,9 @@ pub(crate) struct CpuMeter {
 impl CpuShare {
     pub(super) fn new() -> CpuShare {
         let workers = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
-        CpuShare { queues: (0..workers).map(|_| Arc::default()).collect() }
+        CpuShare {
+            queues: (0..workers).map(|_| Arc::default()).collect(),
+        }
     }
 
     fn queue(&self, hash: usize) -> &Arc<RunQueue> {
@@ -57,7 +59,10 @@ impl CpuShare {
 impl CpuMeter {
     /// Creates a meter that charges `share` until the first turn.
     pub(super) fn new(share: &CpuShare, hash: usize) -> CpuMeter {
-        CpuMeter { hash, running: Mutex::new((share.queue(hash).clone(), Instant::now())) }
+        CpuMeter {
+            hash,
+            running: Mutex::new((share.queue(hash).clone(), Instant::now())),
+        }
     }
 
     /// Runs the connection's future, and charges the time spent in polling it.
@@ -85,7 +90,9 @@ impl CpuMeter {
     fn charge(&self, next: Option<&Arc<RunQueue>>) {
         let ((queue, since), now) = (&mut *self.running.lock(), Instant::now());
         let used: Duration = now - std::mem::replace(since, now);
-        queue.used_ns.fetch_add(used.as_nanos() as u64, Ordering::Relaxed);
+        queue
+            .used_ns
+            .fetch_add(used.as_nanos() as u64, Ordering::Relaxed);
         if let Some(next) = next.filter(|next| !Arc::ptr_eq(next, queue)) {
             *queue = next.clone();
         }
@@ -124,7 +131,10 @@ mod tests {
             let working = pin!(async {
                 loop {
                     meter.turn(&share).await;
-                    share.queue(0).used_ns.fetch_add(QUANTUM_NS, Ordering::Relaxed);
+                    share
+                        .queue(0)
+                        .used_ns
+                        .fetch_add(QUANTUM_NS, Ordering::Relaxed);
                     counted.fetch_add(1, Ordering::Relaxed);
                 }
             });
@@ -136,12 +146,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn share_of_a_tenant_does_not_grow_with_its_connections() {
         let [greedy, modest] = [(); 2].map(|()| Arc::new(CpuShare::new()));
-        let (many, one) = (Vec::from_iter((0..100).map(|_| spawn_busy(&greedy))), spawn_busy(&modest));
+        let (many, one) = (
+            Vec::from_iter((0..100).map(|_| spawn_busy(&greedy))),
+            spawn_busy(&modest),
+        );
         while one.load(Ordering::Relaxed) < 1000 {
             yield_now().await;
         }
-        let turns: Vec<u64> = many.iter().map(|turns| turns.load(Ordering::Relaxed)).collect();
+        let turns: Vec<u64> = many
+            .iter()
+            .map(|turns| turns.load(Ordering::Relaxed))
+            .collect();
         assert!(turns.iter().sum::<u64>() <= 2100, "{turns:?}");
-        assert!(turns.iter().max() <= turns.iter().min().map(|least| least + 3).as_ref(), "{turns:?}");
+        assert!(
+            turns.iter().max() <= turns.iter().min().map(|least| least + 3).as_ref(),
+            "{turns:?}"
+        );
     }
 }

@@ -57,20 +57,30 @@ impl HotKeys {
     pub(crate) fn record(&mut self, key: &Key, value_bytes: usize, requests: f64, now: UptimeMs) {
         let weight = requests * self.weight(now);
         let (hash, value_bytes) = (u64::from(key.position()), value_bytes as u32);
-        let known =
-            self.counters.iter_mut().find(|counter| counter.hash == hash && *counter.key == *key.as_bytes());
+        let known = self
+            .counters
+            .iter_mut()
+            .find(|counter| counter.hash == hash && *counter.key == *key.as_bytes());
         if let Some(counter) = known {
             counter.weight += weight;
             counter.value_bytes = value_bytes;
             return;
         }
         let mut inherited = 0.0;
-        while self.counters.len() == COUNTERS_MAX || self.key_bytes + key.as_bytes().len() > KEY_BYTES_MAX {
+        while self.counters.len() == COUNTERS_MAX
+            || self.key_bytes + key.as_bytes().len() > KEY_BYTES_MAX
+        {
             inherited = self.drop_smallest();
         }
         self.key_bytes += key.as_bytes().len();
         let key = key.as_bytes().into();
-        self.counters.push(Counter { hash, key, weight: inherited + weight, inherited, value_bytes });
+        self.counters.push(Counter {
+            hash,
+            key,
+            weight: inherited + weight,
+            inherited,
+            value_bytes,
+        });
     }
 
     /// Returns up to `count` of the most requested keys.
@@ -81,7 +91,11 @@ impl HotKeys {
         let full = 1.0 - (-(now.0 as f64) / HotKeys::WINDOW_MS as f64).exp();
         let scale = 1.0 / (self.weight_at(now) * window * full.max(f64::EPSILON));
         let rate = |counter: &Counter| (counter.weight - counter.inherited) * scale;
-        let mut top: Vec<&Counter> = self.counters.iter().filter(|counter| rate(counter) > 0.01).collect();
+        let mut top: Vec<&Counter> = self
+            .counters
+            .iter()
+            .filter(|counter| rate(counter) > 0.01)
+            .collect();
         top.sort_by(|a, b| rate(b).total_cmp(&rate(a)));
         let report = |counter: &Counter| HotKey {
             key: counter.key.clone(),
@@ -113,8 +127,14 @@ impl HotKeys {
     /// Removes the counter with the smallest weight, and returns that weight.
     fn drop_smallest(&mut self) -> f64 {
         // Weights are positive, so their bit patterns have the same order and are faster to compare.
-        let weights = self.counters.iter().map(|counter| counter.weight.to_bits()).enumerate();
-        let Some((index, _)) = weights.min_by_key(|(_, bits)| *bits) else { return 0.0 };
+        let weights = self
+            .counters
+            .iter()
+            .map(|counter| counter.weight.to_bits())
+            .enumerate();
+        let Some((index, _)) = weights.min_by_key(|(_, bits)| *bits) else {
+            return 0.0;
+        };
         let smallest = self.counters.swap_remove(index);
         self.key_bytes -= smallest.key.len();
         smallest.weight
@@ -148,11 +168,16 @@ mod tests {
         }
         let top = hot.top(2, UptimeMs(100_000));
         assert_eq!(
-            top.iter().map(|hot_key| (&*hot_key.key, hot_key.value_bytes)).collect::<Vec<_>>(),
+            top.iter()
+                .map(|hot_key| (&*hot_key.key, hot_key.value_bytes))
+                .collect::<Vec<_>>(),
             [(&b"hot"[..], 7), (&b"warm"[..], 8)]
         );
         for (found, real) in top.iter().zip([40.0, 20.0]) {
-            assert!(found.rate <= real * 1.01 && found.rate > real * 0.5, "{found:?}");
+            assert!(
+                found.rate <= real * 1.01 && found.rate > real * 0.5,
+                "{found:?}"
+            );
         }
     }
 
@@ -162,7 +187,11 @@ mod tests {
         for tick in 0..2000 {
             hot.record(&key("hot"), 0, 1.0, UptimeMs(tick));
         }
-        let rate = |now| hot.top(1, UptimeMs(now)).first().map_or(0.0, |hot_key| hot_key.rate);
+        let rate = |now| {
+            hot.top(1, UptimeMs(now))
+                .first()
+                .map_or(0.0, |hot_key| hot_key.rate)
+        };
         assert!((990.0..1010.0).contains(&rate(2000)), "{}", rate(2000));
         assert!(rate(62_000) < 5.0, "{}", rate(62_000));
         assert_eq!(rate(1_000_000), 0.0);
@@ -177,10 +206,18 @@ mod tests {
         }
         for tick in 0..1000 {
             hot.record(&key("hot"), 0, 1.0, UptimeMs(week + tick * 100));
-            hot.record(&key(&format!("{tick:01024}")), 0, 1.0, UptimeMs(week + tick * 100));
+            hot.record(
+                &key(&format!("{tick:01024}")),
+                0,
+                1.0,
+                UptimeMs(week + tick * 100),
+            );
             assert!(hot.key_bytes <= KEY_BYTES_MAX && hot.counters.len() <= COUNTERS_MAX);
         }
         let top = hot.top(1, UptimeMs(week + 100_000));
-        assert!(&*top[0].key == b"hot" && (9.0..10.1).contains(&top[0].rate), "{top:?}");
+        assert!(
+            &*top[0].key == b"hot" && (9.0..10.1).contains(&top[0].rate),
+            "{top:?}"
+        );
     }
 }

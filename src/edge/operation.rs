@@ -13,7 +13,9 @@ use tracing::info;
 
 use super::state::{Edge, LogKind};
 use super::{Caller, Principal, Tenant};
-use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget, Transaction, TransactionLimits};
+use crate::node::{
+    Done, NodeError, Operation, Outcome, ReadBudget, Transaction, TransactionLimits,
+};
 use crate::runtime::{MemoryPermit, Now, SMALL_VALUE_BYTES};
 use crate::security::Right;
 use crate::telemetry::{Route, traces};
@@ -33,7 +35,10 @@ pub(crate) struct Completed {
     pub(crate) done: Done,
     /// When the operation completed.
     pub(crate) at: Now,
-    #[expect(dead_code, reason = "guard that counts the request as in flight until dropped")]
+    #[expect(
+        dead_code,
+        reason = "guard that counts the request as in flight until dropped"
+    )]
     in_flight: MemoryPermit,
 }
 
@@ -57,17 +62,31 @@ impl Edge {
         let result = self.run(tenant, operation, routing).await;
         let mut at = self.node.clock.now();
         self.record_key_access(operation, result.as_ref().ok().map(|done| &done.outcome));
-        let is_forwarded = result.as_ref().is_ok_and(|done| done.node_id != *self.node.id());
-        let route = if is_forwarded { Route::Forwarded } else { Route::Local };
+        let is_forwarded = result
+            .as_ref()
+            .is_ok_and(|done| done.node_id != *self.node.id());
+        let route = if is_forwarded {
+            Route::Forwarded
+        } else {
+            Route::Local
+        };
         traces::record_route(route);
         let mut done = result?;
         self.node.metrics.record_operations(route, 1);
-        let is_sent = if let Outcome::Hit(entry) = &done.outcome { will_send(entry) } else { true };
+        let is_sent = if let Outcome::Hit(entry) = &done.outcome {
+            will_send(entry)
+        } else {
+            true
+        };
         if is_sent && done.outcome.memory_bytes() > SMALL_VALUE_BYTES && !operation.is_write() {
             done = Box::pin(self.reserve_read(tenant, operation, routing, done)).await?;
             at = self.node.clock.now();
         }
-        Ok(Completed { done, at, in_flight })
+        Ok(Completed {
+            done,
+            at,
+            in_flight,
+        })
     }
 
     /// Fast path that reads a key from the local store, if the local copy is known to be up to date. The read
@@ -80,13 +99,19 @@ impl Edge {
     pub(crate) fn try_get_local(&self, key: Key) -> Option<Option<Bytes>> {
         let operation = Operation::Get(key);
         let is_final = |found: &Outcome| match found {
-            Outcome::Hit(entry) => entry.value.len() <= SMALL_VALUE_BYTES && entry.kind == Kind::String,
+            Outcome::Hit(entry) => {
+                entry.value.len() <= SMALL_VALUE_BYTES && entry.kind == Kind::String
+            }
             other => *other == Outcome::Miss,
         };
         let found = self.node.read_locally(&operation).filter(is_final)?;
         self.record_key_access(&operation, Some(&found));
         self.node.metrics.record_operations(Route::Local, 1);
-        Some(if let Outcome::Hit(entry) = found { Some(entry.value.into_bytes()) } else { None })
+        Some(if let Outcome::Hit(entry) = found {
+            Some(entry.value.into_bytes())
+        } else {
+            None
+        })
     }
 
     /// Executes a batch of operations. `read` is the memory budget for the returned values.
@@ -104,9 +129,14 @@ impl Edge {
             self.record_key_access(operation, result.as_ref().ok().map(|done| &done.outcome));
         }
         let completed = results.iter().flatten();
-        let local = completed.clone().filter(|done| done.node_id == *self.node.id()).count();
+        let local = completed
+            .clone()
+            .filter(|done| done.node_id == *self.node.id())
+            .count();
         self.node.metrics.record_operations(Route::Local, local);
-        self.node.metrics.record_operations(Route::Forwarded, completed.count() - local);
+        self.node
+            .metrics
+            .record_operations(Route::Forwarded, completed.count() - local);
         Ok(results)
     }
 
@@ -145,7 +175,9 @@ impl Edge {
         caller: &Caller,
     ) -> Result<(), NodeError> {
         let _in_flight = self.tenants.of(principal).begin(1).await?;
-        let prefix = scopes.first().map(|scope| scope.prefix().escape_ascii().to_string());
+        let prefix = scopes
+            .first()
+            .map(|scope| scope.prefix().escape_ascii().to_string());
         self.node.keyspace.flush(scopes).await?;
         let log_rate_limited = !self.has_access_log.load(Ordering::Relaxed);
         if !log_rate_limited || self.log_limiter.should_log(LogKind::Flush) {
@@ -157,7 +189,12 @@ impl Edge {
         Ok(())
     }
 
-    async fn run(&self, tenant: &Tenant, operation: &Operation, routing: Routing) -> Result<Done, NodeError> {
+    async fn run(
+        &self,
+        tenant: &Tenant,
+        operation: &Operation,
+        routing: Routing,
+    ) -> Result<Done, NodeError> {
         match routing {
             Routing::Cluster => {
                 let error = match self.node.perform(operation).await {
@@ -169,7 +206,10 @@ impl Edge {
             }
             Routing::Local => {
                 let outcome = Box::pin(self.node.apply_locally(operation)).await?;
-                Ok(Done { outcome, node_id: self.node.id().clone() })
+                Ok(Done {
+                    outcome,
+                    node_id: self.node.id().clone(),
+                })
             }
         }
     }
@@ -196,8 +236,11 @@ impl Edge {
         done: Done,
     ) -> Result<Done, NodeError> {
         let memory = tenant.read_budget(&self.node);
-        let bytes = |found: &Result<Done, _>| found.as_ref().map_or(0, |done| done.outcome.memory_bytes());
-        let done = memory.hold_or_repeat(Ok(done), || self.run(tenant, operation, routing), bytes).await??;
+        let bytes =
+            |found: &Result<Done, _>| found.as_ref().map_or(0, |done| done.outcome.memory_bytes());
+        let done = memory
+            .hold_or_repeat(Ok(done), || self.run(tenant, operation, routing), bytes)
+            .await??;
         let held = memory.keep(done.outcome.memory_bytes());
         Ok(attach_reservation(done, held))
     }

@@ -101,9 +101,11 @@ impl Authorizer {
         required: OpenTo,
     ) -> Result<Principal, Denial> {
         match (&self.api_keys, api_key) {
-            (Some(keys), Some(api_key)) => {
-                keys.load().grant(api_key).map(Principal::Client).ok_or(Denial::UnknownKey)
-            }
+            (Some(keys), Some(api_key)) => keys
+                .load()
+                .grant(api_key)
+                .map(Principal::Client)
+                .ok_or(Denial::UnknownKey),
             _ if self.open_to >= required => Ok(Principal::Anonymous),
             (Some(_), None) => Err(Denial::NoKey),
             (None, _) if is_local() => Ok(Principal::Anonymous),
@@ -113,14 +115,21 @@ impl Authorizer {
 
     /// Returns a token that this process accepts in place of the principal's API key, if it has one.
     pub(crate) fn token_for(&self, principal: &Principal) -> Option<String> {
-        let Principal::Client(grant) = principal else { return None };
-        Some(self.tokens.issue(grant, self.clock.uptime_ms(), &mut rand::rng()))
+        let Principal::Client(grant) = principal else {
+            return None;
+        };
+        Some(
+            self.tokens
+                .issue(grant, self.clock.uptime_ms(), &mut rand::rng()),
+        )
     }
 
     /// Authenticates a client by a token. Only HTTP accepts tokens, because only the console needs them.
     pub(crate) fn token_holder(&self, token: &str) -> Option<Principal> {
         let keys = self.api_keys.as_ref()?.load();
-        self.tokens.verify(token, &keys, self.clock.uptime_ms()).map(Principal::Client)
+        self.tokens
+            .verify(token, &keys, self.clock.uptime_ms())
+            .map(Principal::Client)
     }
 
     /// Returns whether API keys are configured.
@@ -133,7 +142,10 @@ impl Authorizer {
     /// The node needs the full hash to decrypt an encrypted API key, because the encryption key is derived
     /// from the hash. The client sends only a prefix of the hash.
     pub(crate) fn hash_by_prefix(&self, hash_prefix: &[u8]) -> Option<Hash> {
-        self.api_keys.as_ref()?.load().find_hash_by_prefix(hash_prefix)
+        self.api_keys
+            .as_ref()?
+            .load()
+            .find_hash_by_prefix(hash_prefix)
     }
 
     /// Returns `true` if the principal's API key or token is still valid. Event streams and Redis sessions
@@ -142,8 +154,8 @@ impl Authorizer {
         match (principal, &self.api_keys) {
             (Principal::Client(grant), Some(keys)) => {
                 // Redis sessions call this for every command, so avoid reading the clock.
-                let is_expired =
-                    grant.expires_at != UptimeMs::NEVER && grant.expires_at <= self.clock.uptime_ms();
+                let is_expired = grant.expires_at != UptimeMs::NEVER
+                    && grant.expires_at <= self.clock.uptime_ms();
                 !is_expired && keys.load().is_current(grant)
             }
             _ => true,
@@ -158,7 +170,10 @@ impl Authorizer {
     /// Describes this node's client authentication settings. `shoal doctor` compares this text across nodes
     /// to find mismatched API keys or access settings.
     pub(super) fn describe(&self) -> String {
-        let keys = self.api_keys.as_ref().map(|keys| format!("API keys {}", keys.load().fingerprint()));
+        let keys = self
+            .api_keys
+            .as_ref()
+            .map(|keys| format!("API keys {}", keys.load().fingerprint()));
         match (self.open_to, keys) {
             (OpenTo::Everyone, _) => "everyone".into(),
             (OpenTo::Clients, None) => "all clients".into(),
@@ -172,12 +187,20 @@ impl Authorizer {
 impl Principal {
     /// Returns the name of the API key, if there is one.
     pub(crate) fn key_name(&self) -> Option<&str> {
-        if let Principal::Client(grant) = self { Some(&grant.name) } else { None }
+        if let Principal::Client(grant) = self {
+            Some(&grant.name)
+        } else {
+            None
+        }
     }
 
     /// Returns the key prefixes that the principal may read or write. An empty list means no restriction.
     pub(crate) fn prefixes(&self) -> &[String] {
-        if let Principal::Client(grant) = self { grant.prefixes() } else { &[] }
+        if let Principal::Client(grant) = self {
+            grant.prefixes()
+        } else {
+            &[]
+        }
     }
 
     /// Checks that the principal has the permission `right` for the cache key `key`.
@@ -222,7 +245,11 @@ impl Principal {
 
 fn denied(grant: &Arc<Grant>, right: Right) -> Denial {
     let grant = grant.clone();
-    if grant.has(right) { Denial::Prefix { grant, right } } else { Denial::Right { grant, right } }
+    if grant.has(right) {
+        Denial::Prefix { grant, right }
+    } else {
+        Denial::Right { grant, right }
+    }
 }
 
 #[cfg(test)]
@@ -239,8 +266,12 @@ mod tests {
     /// results. `"."` means that the request was accepted.
     fn without_key(api_keys: bool, open_to: OpenTo, is_local: bool) -> [&'static str; 2] {
         let api_keys = api_keys.then(Arc::<ArcSwap<ApiKeys>>::default);
-        let authorizer =
-            Authorizer { api_keys, open_to, tokens: TokenIssuer::default(), clock: NodeClock::system() };
+        let authorizer = Authorizer {
+            api_keys,
+            open_to,
+            tokens: TokenIssuer::default(),
+            clock: NodeClock::system(),
+        };
         let operator = authorizer.operator(None, || is_local, Right::Operate);
         [authorizer.client(None, || is_local), operator].map(|result| match result {
             Ok(Principal::Anonymous) => ".",
@@ -254,24 +285,42 @@ mod tests {
     fn access_without_a_key_is_local_unless_configured() {
         let (local, remote) = (true, false);
         assert_eq!(without_key(false, OpenTo::OwnMachine, local), [".", "."]);
-        assert_eq!(without_key(false, OpenTo::OwnMachine, remote), ["no keys", "no keys"]);
-        assert_eq!(without_key(true, OpenTo::OwnMachine, local), ["no key", "no key"]);
-        assert_eq!(without_key(false, OpenTo::Clients, remote), [".", "no keys"]);
+        assert_eq!(
+            without_key(false, OpenTo::OwnMachine, remote),
+            ["no keys", "no keys"]
+        );
+        assert_eq!(
+            without_key(true, OpenTo::OwnMachine, local),
+            ["no key", "no key"]
+        );
+        assert_eq!(
+            without_key(false, OpenTo::Clients, remote),
+            [".", "no keys"]
+        );
         assert_eq!(without_key(true, OpenTo::Clients, local), [".", "no key"]);
         assert_eq!(without_key(false, OpenTo::Everyone, remote), [".", "."]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn token_expires_even_if_it_is_renewed_or_holds_a_stream_open() {
-        let (key, grant) =
-            Grant::issue("admin", &[Right::Operate], &[], &mut StdRng::seed_from_u64(1)).unwrap();
+        let (key, grant) = Grant::issue(
+            "admin",
+            &[Right::Operate],
+            &[],
+            &mut StdRng::seed_from_u64(1),
+        )
+        .unwrap();
         let authorizer = Authorizer {
-            api_keys: Some(Arc::new(ArcSwap::from_pointee(ApiKeys::parse(&grant.to_string()).unwrap()))),
+            api_keys: Some(Arc::new(ArcSwap::from_pointee(
+                ApiKeys::parse(&grant.to_string()).unwrap(),
+            ))),
             open_to: OpenTo::OwnMachine,
             tokens: TokenIssuer::default(),
             clock: NodeClock::simulated(WallClock::system()),
         };
-        let token = authorizer.token_for(&authorizer.client(Some(&key), || true).unwrap()).unwrap();
+        let token = authorizer
+            .token_for(&authorizer.client(Some(&key), || true).unwrap())
+            .unwrap();
         tokio::time::advance(Duration::from_secs(7 * 3600)).await;
         let holder = authorizer.token_holder(&token).unwrap();
         let renewed = authorizer.token_for(&holder).unwrap();
@@ -290,7 +339,9 @@ mod tests {
         let (metrics, metrics_grant) = issue("prometheus", &[Right::Metrics], 1);
         let (admin, operator) = issue("admin", &[Right::Operate], 2);
         let keys = |text: &str| ApiKeys::parse(text).unwrap();
-        let file = Arc::new(ArcSwap::from_pointee(keys(&format!("{metrics_grant}\n{operator}"))));
+        let file = Arc::new(ArcSwap::from_pointee(keys(&format!(
+            "{metrics_grant}\n{operator}"
+        ))));
         let authorizer = Authorizer {
             api_keys: Some(file.clone()),
             open_to: OpenTo::OwnMachine,
@@ -299,7 +350,10 @@ mod tests {
         };
         let call = |key: &str, right| authorizer.operator(Some(key), || true, right);
         assert!(call(&metrics, Right::Metrics).is_ok() && call(&admin, Right::Metrics).is_ok());
-        assert!(matches!(call(&metrics, Right::Operate), Err(Denial::Right { .. })));
+        assert!(matches!(
+            call(&metrics, Right::Operate),
+            Err(Denial::Right { .. })
+        ));
         let admitted = call(&admin, Right::Operate).unwrap();
         assert!(admitted.check_any(Right::Read).is_err() && authorizer.is_still_valid(&admitted));
         file.store(Arc::new(keys(&metrics_grant.to_string())));

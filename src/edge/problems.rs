@@ -63,11 +63,20 @@ impl Problems {
     /// Adds a problem, and returns it if a log line is due.
     pub(super) fn add(&mut self, latest: Problem, now: UptimeMs) -> Option<&Problem> {
         let key = (latest.command, latest.code);
-        let earlier = self.0.remove(&key).filter(|earlier| now.since(earlier.latest_at) < RETENTION_MS);
+        let earlier = self
+            .0
+            .remove(&key)
+            .filter(|earlier| now.since(earlier.latest_at) < RETENTION_MS);
         let count = earlier.as_ref().map_or(1, |earlier| earlier.count + 1);
-        let logged_at =
-            earlier.map(|earlier| earlier.logged_at).filter(|at| now.since(*at) < LOG_INTERVAL_MS);
-        let updated = Occurrences { latest, count, latest_at: now, logged_at: logged_at.unwrap_or(now) };
+        let logged_at = earlier
+            .map(|earlier| earlier.logged_at)
+            .filter(|at| now.since(*at) < LOG_INTERVAL_MS);
+        let updated = Occurrences {
+            latest,
+            count,
+            latest_at: now,
+            logged_at: logged_at.unwrap_or(now),
+        };
         let entry = self.0.entry(key).or_insert(updated);
         logged_at.is_none().then_some(&entry.latest)
     }
@@ -79,7 +88,11 @@ impl Problems {
             count: all.count,
             age_ms: now.since(all.latest_at),
         };
-        self.0.values().map(describe).filter(|recent| recent.age_ms < RETENTION_MS).collect()
+        self.0
+            .values()
+            .map(describe)
+            .filter(|recent| recent.age_ms < RETENTION_MS)
+            .collect()
     }
 }
 
@@ -102,10 +115,17 @@ mod tests {
     #[test]
     fn problem_is_logged_once_a_minute_and_forgotten_after_five() {
         let (message, client, api_key) = Default::default();
-        let problem = Problem { cause: Cause::Failed, command: "set", code: "OOM", message, client, api_key };
+        let problem = Problem {
+            cause: Cause::Failed,
+            command: "set",
+            code: "OOM",
+            message,
+            client,
+            api_key,
+        };
         let mut problems = Problems::default();
-        let logged =
-            [0, 59_999, 60_000, 60_001].map(|ms| problems.add(problem.clone(), UptimeMs(ms)).is_some());
+        let logged = [0, 59_999, 60_000, 60_001]
+            .map(|ms| problems.add(problem.clone(), UptimeMs(ms)).is_some());
         assert_eq!(logged, [true, false, true, false]);
         assert_eq!(problems.recent(UptimeMs(360_000))[0].count, 4);
         assert!(problems.recent(UptimeMs(360_001)).is_empty());

@@ -50,7 +50,13 @@ pub(crate) struct Failure<'a> {
 impl Edge {
     /// Records a command.
     pub(crate) fn record(&self, sender: Sender<'_>, answered: &Answered<'_>) {
-        let Answered { command, key, elapsed, lookups, result } = *answered;
+        let Answered {
+            command,
+            key,
+            elapsed,
+            lookups,
+            result,
+        } = *answered;
         // A longer key has been refused.
         let key = &key[..key.len().min(Key::STORED_BYTES_MAX)];
         let stats = self.node.metrics.commands.of(sender.protocol, command);
@@ -64,19 +70,23 @@ impl Edge {
         }
         if elapsed >= self.limits.slow_log_threshold {
             self.node.metrics.slow_commands.inc();
-            sender.tenant.slow_log.lock().add(command.name, sender.address, elapsed, || SlowCommand {
-                id: self.next_slow_id.fetch_add(1, Ordering::Relaxed),
-                at: self.node.clock.wall(),
-                uptime: self.node.clock.uptime_ms(),
-                elapsed,
-                protocol: sender.protocol,
-                command: command.name,
-                calls: 1,
-                key: key.into(),
-                address: sender.address,
-                client_name: (sender.name)(),
-                api_key: sender.tenant.name.clone(),
-            });
+            sender
+                .tenant
+                .slow_log
+                .lock()
+                .add(command.name, sender.address, elapsed, || SlowCommand {
+                    id: self.next_slow_id.fetch_add(1, Ordering::Relaxed),
+                    at: self.node.clock.wall(),
+                    uptime: self.node.clock.uptime_ms(),
+                    elapsed,
+                    protocol: sender.protocol,
+                    command: command.name,
+                    calls: 1,
+                    key: key.into(),
+                    address: sender.address,
+                    client_name: (sender.name)(),
+                    api_key: sender.tenant.name.clone(),
+                });
         }
         if self.has_access_log.load(Ordering::Relaxed) {
             info!(
@@ -100,7 +110,12 @@ impl Edge {
         tenant: &Tenant,
         client: Option<SocketAddr>,
         command: &'static str,
-        Failure { code, message, cause, .. }: Failure<'_>,
+        Failure {
+            code,
+            message,
+            cause,
+            ..
+        }: Failure<'_>,
     ) {
         let Some(cause) = cause else { return };
         if cause == Cause::Refused {
@@ -111,9 +126,23 @@ impl Edge {
             self.node.metrics.refused_commands.inc();
         }
         let message = format!("{message:.300}");
-        let problem = Problem { cause, command, code, message, client, api_key: tenant.name.clone() };
-        let due = self.problems.lock().add(problem, self.node.clock.uptime_ms()).cloned();
-        if let Some(Problem { message, api_key, .. }) = due {
+        let problem = Problem {
+            cause,
+            command,
+            code,
+            message,
+            client,
+            api_key: tenant.name.clone(),
+        };
+        let due = self
+            .problems
+            .lock()
+            .add(problem, self.node.clock.uptime_ms())
+            .cloned();
+        if let Some(Problem {
+            message, api_key, ..
+        }) = due
+        {
             let peer = client.map(tracing::field::display);
             let api_key = api_key.as_deref();
             warn!(
@@ -137,14 +166,20 @@ impl Edge {
         command: &'static str,
         message: &str,
     ) {
-        let failure = Failure { code: "closed", message, is_rejected: true, cause: Some(Cause::Closed) };
+        let failure = Failure {
+            code: "closed",
+            message,
+            is_rejected: true,
+            cause: Some(Cause::Closed),
+        };
         self.report(tenant, Some(client), command, failure);
     }
 
     /// Returns the slow commands of all tenants, newest first.
     pub(crate) fn slow_commands(&self) -> Vec<SlowCommand> {
         let mut all = Vec::new();
-        self.tenants.for_each(|tenant| all.extend(tenant.slow_log.lock().iter().cloned()));
+        self.tenants
+            .for_each(|tenant| all.extend(tenant.slow_log.lock().iter().cloned()));
         all.sort_unstable_by_key(|entry| std::cmp::Reverse(entry.id));
         all
     }

@@ -34,7 +34,11 @@ struct SamplerState {
 impl HotKeySampler {
     pub(super) fn record(&self, key: &Key, value_bytes: usize, now: impl Fn() -> UptimeMs) {
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
-        let interval = if self.is_sampling.load(Ordering::Relaxed) { SAMPLE_INTERVAL } else { 1 };
+        let interval = if self.is_sampling.load(Ordering::Relaxed) {
+            SAMPLE_INTERVAL
+        } else {
+            1
+        };
         // Hash the request number to pick samples pseudorandomly. Sampling every nth request could miss some
         // keys entirely if a client cycles through its keys in a fixed order.
         if !splitmix::mix(number).is_multiple_of(interval) {
@@ -60,7 +64,8 @@ impl HotKeySampler {
         let total = self.requests.load(Ordering::Relaxed);
         let (ms, requests) = (now.since(at), total - before);
         if ms >= 1000 || requests > SAMPLING_THRESHOLD {
-            self.is_sampling.store(requests * 1000 > SAMPLING_THRESHOLD * ms, Ordering::Relaxed);
+            self.is_sampling
+                .store(requests * 1000 > SAMPLING_THRESHOLD * ms, Ordering::Relaxed);
             state.last_evaluated = (now, total);
         }
     }
@@ -79,14 +84,28 @@ mod tests {
         };
         let rate = |name: &str, now| {
             let top = sampler.top(10, UptimeMs(now));
-            top.iter().find(|hot_key| &*hot_key.key == name.as_bytes()).map_or(0.0, |hot_key| hot_key.rate)
+            top.iter()
+                .find(|hot_key| &*hot_key.key == name.as_bytes())
+                .map_or(0.0, |hot_key| hot_key.rate)
         };
         (0..10).for_each(|tick| get("few", 60_000 + 100 * tick));
-        assert!((0.6..0.7).contains(&rate("few", 61_000)), "{}", rate("few", 61_000));
+        assert!(
+            (0.6..0.7).contains(&rate("few", 61_000)),
+            "{}",
+            rate("few", 61_000)
+        );
         (0..60_000).for_each(|tick| get("many", 61_000 + tick));
-        assert!((900.0..1100.0).contains(&rate("many", 121_000)), "{}", rate("many", 121_000));
+        assert!(
+            (900.0..1100.0).contains(&rate("many", 121_000)),
+            "{}",
+            rate("many", 121_000)
+        );
         assert_eq!(rate("later", 200_000), 0.0);
         (0..10).for_each(|tick| get("later", 200_000 + 100 * tick));
-        assert!((0.6..0.7).contains(&rate("later", 201_000)), "{}", rate("later", 201_000));
+        assert!(
+            (0.6..0.7).contains(&rate("later", 201_000)),
+            "{}",
+            rate("later", 201_000)
+        );
     }
 }

@@ -62,10 +62,15 @@ impl SlowLog {
         }
         let entry = entry();
         if self.0.len() == SlowLog::ENTRIES_MAX {
-            let worth =
-                |old: &SlowCommand| (entry.uptime.since(old.uptime) < RETENTION_MS).then_some(old.elapsed);
+            let worth = |old: &SlowCommand| {
+                (entry.uptime.since(old.uptime) < RETENTION_MS).then_some(old.elapsed)
+            };
             let older_half = SlowLog::ENTRIES_MAX / 2..SlowLog::ENTRIES_MAX;
-            self.0.remove(older_half.min_by_key(|index| worth(&self.0[*index])).unwrap_or_default());
+            self.0.remove(
+                older_half
+                    .min_by_key(|index| worth(&self.0[*index]))
+                    .unwrap_or_default(),
+            );
         }
         self.0.push_front(entry);
     }
@@ -88,7 +93,10 @@ mod tests {
     fn slowest_command_outlasts_those_that_it_has_delayed_for_an_hour() {
         let mut log = SlowLog::default();
         let mut add = |command, ms, now| {
-            let (address, elapsed) = (SocketAddr::from(([127, 0, 0, 1], 1)), Duration::from_millis(ms));
+            let (address, elapsed) = (
+                SocketAddr::from(([127, 0, 0, 1], 1)),
+                Duration::from_millis(ms),
+            );
             let (id, at, key, client_name, api_key) = Default::default();
             let (protocol, uptime) = (Protocol::Redis, UptimeMs(now));
             let entry = SlowCommand {

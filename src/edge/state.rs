@@ -89,7 +89,8 @@ impl Edge {
         let metrics = node.metrics.clone();
         let (sender, receiver) = mpsc::channel(1);
         let shared = node.clone();
-        let make_room = Arc::new(move |bytes| shared.store().make_room(bytes, shared.clock.uptime_ms()));
+        let make_room =
+            Arc::new(move |bytes| shared.store().make_room(bytes, shared.clock.uptime_ms()));
         Edge(Arc::new(Inner {
             authorizer: Authorizer::new(security, node.clock.clone()),
             tls: security.tls(),
@@ -103,7 +104,10 @@ impl Edge {
             next_slow_id: AtomicU64::default(),
             problems: parking_lot::Mutex::default(),
             reload_error: parking_lot::Mutex::default(),
-            reloads: Reloads { sender, receiver: Mutex::new(receiver) },
+            reloads: Reloads {
+                sender,
+                receiver: Mutex::new(receiver),
+            },
             stopping,
         }))
     }
@@ -145,7 +149,9 @@ impl Edge {
                 self.count_unavailable();
                 "overloaded"
             }
-            NodeError::TooLarge(_) | NodeError::PreconditionFailed(_) | NodeError::CrossSlot => return,
+            NodeError::TooLarge(_) | NodeError::PreconditionFailed(_) | NodeError::CrossSlot => {
+                return;
+            }
         };
         self.node.metrics.record_error(name);
     }
@@ -163,13 +169,15 @@ impl Edge {
             (Operation::Put(_, new, _), _) => new.value.len(),
             _ => 0,
         };
-        self.hot_key_sampler.record(operation.key(), value_bytes, || self.node.clock.uptime_ms());
+        self.hot_key_sampler
+            .record(operation.key(), value_bytes, || self.node.clock.uptime_ms());
     }
 
     /// Records an access to each key of a transaction.
     pub(crate) fn record_transaction(&self, workspace: &Workspace) {
         for (key, value_bytes, _) in workspace.keys() {
-            self.hot_key_sampler.record(key, value_bytes, || self.node.clock.uptime_ms());
+            self.hot_key_sampler
+                .record(key, value_bytes, || self.node.clock.uptime_ms());
         }
     }
 
@@ -182,7 +190,9 @@ impl Edge {
                     + tenant.subscribers.subscriptions.reserved_bytes()
                     + tenant.subscribers.messages.reserved_bytes()
             }),
-            certificate_expiry: self.certificate_expiry().map_or(0, |at| (at.0 / 1000) as usize),
+            certificate_expiry: self
+                .certificate_expiry()
+                .map_or(0, |at| (at.0 / 1000) as usize),
             reload_failed: self.reload_error.lock().is_some().into(),
             ..self.node.readings()
         }
@@ -201,9 +211,9 @@ impl Edge {
         let (result, reloaded) = oneshot::channel();
         // Ignore the error. If sending fails, `result` is dropped, so `reloaded` returns an error below.
         let _ = self.reloads.sender.send(result).await;
-        reloaded
-            .await
-            .unwrap_or_else(|_| Err("this process does not support reloading its configuration".into()))
+        reloaded.await.unwrap_or_else(|_| {
+            Err("this process does not support reloading its configuration".into())
+        })
     }
 
     /// Waits until a client requests a reload.
@@ -220,7 +230,10 @@ impl Edge {
 
     /// Returns whether a client certificate is required but was not presented.
     pub(super) fn is_missing_certificate(&self, session: Option<&Session>) -> bool {
-        let is_required = self.tls.as_ref().is_some_and(|tls| tls.requires_client_certificate());
+        let is_required = self
+            .tls
+            .as_ref()
+            .is_some_and(|tls| tls.requires_client_certificate());
         is_required && !session.is_some_and(Session::has_certificate)
     }
 

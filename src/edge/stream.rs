@@ -43,7 +43,16 @@ impl TimeoutStream {
         rejection: fn(Rejection, u8) -> Vec<u8>,
     ) -> TimeoutStream {
         let (unread, head) = (Bytes::new(), MemoryPermit::default());
-        TimeoutStream { stream, state, rejection, first: None, unread, heads, head_bytes: 0, head }
+        TimeoutStream {
+            stream,
+            state,
+            rejection,
+            first: None,
+            unread,
+            heads,
+            head_bytes: 0,
+            head,
+        }
     }
 
     /// Pushes back bytes that were read for protocol detection, so that the next reads return them.
@@ -137,7 +146,11 @@ impl AsyncRead for TimeoutStream {
 }
 
 impl AsyncWrite for TimeoutStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.record_write(written)
     }

@@ -87,8 +87,13 @@ pub(crate) struct Tenant {
 impl Tenants {
     pub(crate) fn new(limits: &Limits, make_room: MakeRoom, metrics: Arc<Metrics>) -> Tenants {
         let budget = MemoryBudget::new(limits.body_memory_bytes, metrics.clone());
-        let resources =
-            Resources { limits: limits.clone(), budget, overdrafts: Default::default(), make_room, metrics };
+        let resources = Resources {
+            limits: limits.clone(),
+            budget,
+            overdrafts: Default::default(),
+            make_room,
+            metrics,
+        };
         Tenants {
             unauthenticated: resources.tenant("", limits.body_memory_bytes / 32),
             operators: resources.client(""),
@@ -108,7 +113,11 @@ impl Tenants {
         if let Some(tenant) = self.named.read().get(name) {
             return tenant.clone();
         }
-        self.named.write().entry(name.clone()).or_insert_with(|| self.resources.client(name)).clone()
+        self.named
+            .write()
+            .entry(name.clone())
+            .or_insert_with(|| self.resources.client(name))
+            .clone()
     }
 
     /// The most memory that one connection can reserve without the overdraft, in bytes.
@@ -130,7 +139,9 @@ impl Tenants {
 
     pub(crate) fn for_each(&self, mut visit: impl FnMut(&Tenant)) {
         let named = self.named.read();
-        let all = [&self.unauthenticated, &self.operators, &self.anonymous].into_iter().chain(named.values());
+        let all = [&self.unauthenticated, &self.operators, &self.anonymous]
+            .into_iter()
+            .chain(named.values());
         all.for_each(|tenant| visit(tenant));
     }
 }
@@ -142,7 +153,13 @@ impl Resources {
 
     /// Creates a tenant whose connections may use `buffer_bytes_max` for small buffers.
     fn tenant(&self, name: &str, buffer_bytes_max: usize) -> Arc<Tenant> {
-        let Resources { limits, budget, overdrafts, make_room, metrics } = self;
+        let Resources {
+            limits,
+            budget,
+            overdrafts,
+            make_room,
+            metrics,
+        } = self;
         let budget = budget.for_holder();
         let account = |bytes_max, overdraft| {
             budget.account(AccountRules {
@@ -152,15 +169,22 @@ impl Resources {
                 limit: Limit::BodyMemory,
             })
         };
-        let [requests, responses] = overdrafts.clone().map(|overdraft| account(usize::MAX, Some(overdraft)));
+        let [requests, responses] = overdrafts
+            .clone()
+            .map(|overdraft| account(usize::MAX, Some(overdraft)));
         let buffers = account(buffer_bytes_max, None);
         let bytes_max = limits.requests * OPERATION_BYTES;
-        let batch_bytes_max =
-            bytes_max.min(limits.body_memory_bytes / 8).min(BATCH_OPERATIONS_MAX * OPERATION_BYTES)
-                / OPERATION_BYTES
-                * OPERATION_BYTES;
-        let operations =
-            AccountRules { bytes_min: batch_bytes_max, bytes_max, overdraft: None, limit: Limit::Requests };
+        let batch_bytes_max = bytes_max
+            .min(limits.body_memory_bytes / 8)
+            .min(BATCH_OPERATIONS_MAX * OPERATION_BYTES)
+            / OPERATION_BYTES
+            * OPERATION_BYTES;
+        let operations = AccountRules {
+            bytes_min: batch_bytes_max,
+            bytes_max,
+            overdraft: None,
+            limit: Limit::Requests,
+        };
         Arc::new(Tenant {
             name: (!name.is_empty()).then(|| name.into()),
             requests: metrics.requests_of(name),
@@ -210,7 +234,9 @@ impl Tenant {
     /// Returns [`NodeError::Overloaded`] if the wait times out.
     pub(crate) async fn begin(&self, operations: usize) -> Result<MemoryPermit, NodeError> {
         let (mut permit, bytes) = (MemoryPermit::default(), operations * OPERATION_BYTES);
-        self.operations.charge(&mut permit, bytes.min(self.batch_bytes_max)).await?;
+        self.operations
+            .charge(&mut permit, bytes.min(self.batch_bytes_max))
+            .await?;
         Ok(permit)
     }
 
@@ -234,7 +260,9 @@ impl Tenant {
             .ok()
             .and_then(Result::ok)
             .ok_or_else(|| {
-                NodeError::Overloaded("node overloaded: timed out behind other scans (--body-timeout)".into())
+                NodeError::Overloaded(
+                    "node overloaded: timed out behind other scans (--body-timeout)".into(),
+                )
             })
     }
 
@@ -244,13 +272,23 @@ impl Tenant {
     /// Returns [`NodeError::Overloaded`] if the wait times out.
     pub(crate) async fn begin_script(&self, node: &Node) -> Result<SemaphorePermit<'_>, NodeError> {
         let acquired = timeout_at(node.deadline(), self.scripts.acquire()).await;
-        acquired.ok().and_then(Result::ok).ok_or_else(|| NodeError::behind("scripts"))
+        acquired
+            .ok()
+            .and_then(Result::ok)
+            .ok_or_else(|| NodeError::behind("scripts"))
     }
 
     /// Publishes messages that have already been authorized; see [`crate::pubsub::PubSub::publish`].
-    pub(crate) async fn publish(&self, node: &Node, messages: &[Message]) -> Vec<Result<usize, NodeError>> {
+    pub(crate) async fn publish(
+        &self,
+        node: &Node,
+        messages: &[Message],
+    ) -> Vec<Result<usize, NodeError>> {
         let results = node.pubsub.publish(&self.messages, messages).await;
-        results.into_iter().map(|result| result.map_err(NodeError::from)).collect()
+        results
+            .into_iter()
+            .map(|result| result.map_err(NodeError::from))
+            .collect()
     }
 
     /// The memory reserved for everything but responses, in bytes.
@@ -266,12 +304,26 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn operations_in_flight_are_limited_for_each_tenant() {
-        let limits = Limits { requests: 10, body_memory_bytes: 1 << 20, ..Limits::FOR_TESTS };
+        let limits = Limits {
+            requests: 10,
+            body_memory_bytes: 1 << 20,
+            ..Limits::FOR_TESTS
+        };
         let metrics = Metrics::new(&NodeId::parse("test").unwrap());
-        let Tenants { anonymous, operators, .. } = Tenants::new(&limits, Arc::new(drop), metrics.clone());
-        let batch = anonymous.begin(1000).await.expect("a batch over the limit should run alone");
+        let Tenants {
+            anonymous,
+            operators,
+            ..
+        } = Tenants::new(&limits, Arc::new(drop), metrics.clone());
+        let batch = anonymous
+            .begin(1000)
+            .await
+            .expect("a batch over the limit should run alone");
         let error = anonymous.begin(1).await.unwrap_err().to_string();
-        assert!(error.contains("--max-requests") && metrics.refused(Limit::Requests) == 1, "{error}");
+        assert!(
+            error.contains("--max-requests") && metrics.refused(Limit::Requests) == 1,
+            "{error}"
+        );
         assert!(operators.begin(1).await.is_ok());
         drop(batch);
         assert!(anonymous.begin(1).await.is_ok());
@@ -279,11 +331,23 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn tenant_that_fills_all_of_its_accounts_leaves_a_quarter_free() {
-        let limits = Limits { requests: 100_000, body_memory_bytes: 64 << 20, ..Limits::FOR_TESTS };
-        let Tenants { anonymous: greedy, operators: other, .. } =
-            Tenants::new(&limits, Arc::new(drop), Metrics::new(&NodeId::parse("test").unwrap()));
-        let exhaust =
-            |account: &Account| Vec::from_iter(std::iter::from_fn(|| account.try_reserve(32 << 10)));
+        let limits = Limits {
+            requests: 100_000,
+            body_memory_bytes: 64 << 20,
+            ..Limits::FOR_TESTS
+        };
+        let Tenants {
+            anonymous: greedy,
+            operators: other,
+            ..
+        } = Tenants::new(
+            &limits,
+            Arc::new(drop),
+            Metrics::new(&NodeId::parse("test").unwrap()),
+        );
+        let exhaust = |account: &Account| {
+            Vec::from_iter(std::iter::from_fn(|| account.try_reserve(32 << 10)))
+        };
         let _held = [
             &greedy.subscribers.subscriptions,
             &greedy.subscribers.messages,
@@ -294,6 +358,11 @@ mod tests {
         .map(exhaust);
         // The tenant also gets what each of its accounts is guaranteed.
         let guaranteed = greedy.batch_bytes_max + 4 * GUARANTEED_BYTES;
-        assert!(other.responses.try_reserve(((16 << 20) - guaranteed) / 2).is_some());
+        assert!(
+            other
+                .responses
+                .try_reserve(((16 << 20) - guaranteed) / 2)
+                .is_some()
+        );
     }
 }

@@ -37,7 +37,13 @@ pub(super) enum Phase {
     Closed,
 }
 
-const PHASES: [Phase; 5] = [Phase::Idle, Phase::Head, Phase::Busy, Phase::HeadTimedOut, Phase::Closed];
+const PHASES: [Phase; 5] = [
+    Phase::Idle,
+    Phase::Head,
+    Phase::Busy,
+    Phase::HeadTimedOut,
+    Phase::Closed,
+];
 
 /// Connection state that is shared by the connection's task, its stream and its protocol handler.
 pub(crate) struct ConnectionState {
@@ -129,7 +135,9 @@ impl ConnectionState {
 
     /// Ends the exemption from the idle timeout if its API key has been revoked.
     pub(super) fn check_revocation(&self, authorizer: &Authorizer) {
-        self.idle_principal.lock().take_if(|principal| authorizer.is_revoked(principal));
+        self.idle_principal
+            .lock()
+            .take_if(|principal| authorizer.is_revoked(principal));
     }
 
     /// Counts a request that came without a valid credential. Returns `true` if the caller must close the
@@ -215,7 +223,9 @@ impl ConnectionState {
     /// does not time out.
     pub(super) fn record_write(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         match self.phase() {
-            Phase::HeadTimedOut | Phase::Closed => return Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
+            Phase::HeadTimedOut | Phase::Closed => {
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
             Phase::Idle if matches!(written, Poll::Ready(Ok(_))) => self.enter(Phase::Idle),
             Phase::Idle | Phase::Head | Phase::Busy => {}
         }
@@ -238,7 +248,8 @@ impl ConnectionState {
     fn record_blocked(&self, begins: bool, ends: bool) {
         let blocked = self.blocked.load(Ordering::Relaxed);
         if (begins && !is_odd(blocked)) || (ends && is_odd(blocked)) {
-            self.blocked.store(blocked.wrapping_add(1), Ordering::Relaxed);
+            self.blocked
+                .store(blocked.wrapping_add(1), Ordering::Relaxed);
         }
     }
 
@@ -247,7 +258,10 @@ impl ConnectionState {
     }
 
     pub(super) fn enter(&self, phase: Phase) {
-        self.events.store(self.events.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
+        self.events.store(
+            self.events.load(Ordering::Relaxed).wrapping_add(1),
+            Ordering::Relaxed,
+        );
         self.phase.store(phase as u8, Ordering::Relaxed);
     }
 }

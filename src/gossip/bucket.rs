@@ -40,25 +40,41 @@ struct Bucket {
 
 impl Buckets {
     pub(super) fn new(now: Instant) -> Buckets {
-        Buckets { sources: BTreeMap::new(), overflow: Bucket::full(now), swept_at: now }
+        Buckets {
+            sources: BTreeMap::new(),
+            overflow: Bucket::full(now),
+            swept_at: now,
+        }
     }
 
     /// Returns `true` if a datagram from `source` is within the rate limit. `is_member` is slow, so it is
     /// called only when needed.
-    pub(super) fn admit(&mut self, source: IpAddr, is_member: impl Fn(IpAddr) -> bool, now: Instant) -> bool {
+    pub(super) fn admit(
+        &mut self,
+        source: IpAddr,
+        is_member: impl Fn(IpAddr) -> bool,
+        now: Instant,
+    ) -> bool {
         let (source, group) = (source.to_canonical(), limit_key(source));
         // IPv6 addresses in the same /64 prefix normally share a bucket, but a member's address gets its own.
-        let group = if group != source && is_member(source) { source } else { group };
+        let group = if group != source && is_member(source) {
+            source
+        } else {
+            group
+        };
         if now.duration_since(self.swept_at) > IDLE_TIMEOUT {
             self.swept_at = now;
-            self.sources.retain(|_, bucket| now.duration_since(bucket.filled_at) <= IDLE_TIMEOUT);
+            self.sources
+                .retain(|_, bucket| now.duration_since(bucket.filled_at) <= IDLE_TIMEOUT);
         }
         let has_capacity = self.sources.len() < SOURCES_MAX;
         match self.sources.get_mut(&group) {
             Some(bucket) => bucket.take(now),
-            None if has_capacity || is_member(source) => {
-                self.sources.entry(group).or_insert(Bucket::full(now)).take(now)
-            }
+            None if has_capacity || is_member(source) => self
+                .sources
+                .entry(group)
+                .or_insert(Bucket::full(now))
+                .take(now),
             None => self.overflow.take(now),
         }
     }
@@ -66,7 +82,10 @@ impl Buckets {
 
 impl Bucket {
     fn full(now: Instant) -> Bucket {
-        Bucket { tokens: BURST, filled_at: now }
+        Bucket {
+            tokens: BURST,
+            filled_at: now,
+        }
     }
 
     fn take(&mut self, now: Instant) -> bool {
@@ -90,7 +109,9 @@ mod tests {
     }
 
     fn admitted(buckets: &mut Buckets, number: u32, datagrams: usize, now: Instant) -> usize {
-        (0..datagrams).filter(|_| buckets.admit(source(number), |_| false, now)).count()
+        (0..datagrams)
+            .filter(|_| buckets.admit(source(number), |_| false, now))
+            .count()
     }
 
     #[test]
@@ -110,9 +131,14 @@ mod tests {
         let [member, first, second] =
             ["2001:db8::1", "2001:db8::2", "2001:db8::3"].map(|text| text.parse().unwrap());
         let mut admitted = |source, count: usize| {
-            (0..count).filter(|_| buckets.admit(source, |at| at == member, start)).count()
+            (0..count)
+                .filter(|_| buckets.admit(source, |at| at == member, start))
+                .count()
         };
-        assert_eq!([admitted(first, 9_000), admitted(second, 9_000)], [9_000, 1_000]);
+        assert_eq!(
+            [admitted(first, 9_000), admitted(second, 9_000)],
+            [9_000, 1_000]
+        );
         assert_eq!(admitted(member, 100), 100);
     }
 
@@ -121,7 +147,9 @@ mod tests {
         let start = Instant::now();
         let mut buckets = Buckets::new(start);
         let admitted_at = |buckets: &mut Buckets, now| {
-            (0..100_000).filter(|&n| buckets.admit(source(n), |_| false, now)).count()
+            (0..100_000)
+                .filter(|&n| buckets.admit(source(n), |_| false, now))
+                .count()
         };
         assert_eq!(admitted_at(&mut buckets, start), SOURCES_MAX + 10_000);
         assert_eq!(buckets.sources.len(), SOURCES_MAX);

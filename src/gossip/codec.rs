@@ -38,7 +38,9 @@ pub enum CodecError {
     #[error("member list too large: {0} bytes (limit {LIST_BYTES_MAX})")]
     TooLarge(usize),
     /// The item does not fit in the datagram. Nothing was written.
-    #[error("encoded item does not fit in the datagram ({bytes} bytes needed, {available} available)")]
+    #[error(
+        "encoded item does not fit in the datagram ({bytes} bytes needed, {available} available)"
+    )]
     BufferFull {
         /// The size of the item, in bytes.
         bytes: usize,
@@ -68,13 +70,20 @@ impl BincodeCodec {
 }
 
 fn decode<T: DeserializeOwned>(buf: impl Buf) -> Result<T, CodecError> {
-    Ok(bincode::serde::decode_from_std_read(&mut buf.reader(), ITEM)?)
+    Ok(bincode::serde::decode_from_std_read(
+        &mut buf.reader(),
+        ITEM,
+    )?)
 }
 
 impl foca::Codec<Identity> for BincodeCodec {
     type Error = CodecError;
 
-    fn encode_header(&mut self, header: &Header<Identity>, buf: impl BufMut) -> Result<(), CodecError> {
+    fn encode_header(
+        &mut self,
+        header: &Header<Identity>,
+        buf: impl BufMut,
+    ) -> Result<(), CodecError> {
         self.encode(header, buf)
     }
 
@@ -82,7 +91,11 @@ impl foca::Codec<Identity> for BincodeCodec {
         decode(buf)
     }
 
-    fn encode_member(&mut self, member: &Member<Identity>, buf: impl BufMut) -> Result<(), CodecError> {
+    fn encode_member(
+        &mut self,
+        member: &Member<Identity>,
+        buf: impl BufMut,
+    ) -> Result<(), CodecError> {
         self.encode(member, buf)
     }
 
@@ -102,7 +115,12 @@ pub(super) fn encode_update(
     update: &Member<Identity>,
 ) -> Result<Vec<u8>, CodecError> {
     // Foca expects the number of updates before the updates themselves.
-    Ok([encode_item(header)?, 1_u16.to_be_bytes().to_vec(), encode_item(update)?].concat())
+    Ok([
+        encode_item(header)?,
+        1_u16.to_be_bytes().to_vec(),
+        encode_item(update)?,
+    ]
+    .concat())
 }
 
 /// Decodes the output of [`encode_item`].
@@ -117,7 +135,12 @@ pub(super) fn encode_list(members: &[Member<Identity>]) -> Result<Vec<u8>, Codec
     let mut remaining = LIST_BYTES_MAX - size_of::<u64>() - 1;
     let fits = |member: &&Member<Identity>| {
         let bytes = bincode::serde::encode_into_std_write(member, &mut std::io::sink(), LIST);
-        bytes.is_ok_and(|bytes| remaining.checked_sub(bytes).map(|rest| remaining = rest).is_some())
+        bytes.is_ok_and(|bytes| {
+            remaining
+                .checked_sub(bytes)
+                .map(|rest| remaining = rest)
+                .is_some()
+        })
     };
     let count = members.iter().take_while(fits).count();
     Ok(bincode::serde::encode_to_vec(&members[..count], LIST)?)
@@ -142,7 +165,12 @@ mod tests {
     use shoal_types::{NodeId, UnixMs};
 
     fn identity(name: &str, epoch: u64) -> Identity {
-        Identity::new(NodeId::parse(name).unwrap(), SocketAddr::from(([10, 0, 0, 1], 8001)), UnixMs(epoch), 3)
+        Identity::new(
+            NodeId::parse(name).unwrap(),
+            SocketAddr::from(([10, 0, 0, 1], 8001)),
+            UnixMs(epoch),
+            3,
+        )
     }
 
     #[test]
@@ -151,7 +179,10 @@ mod tests {
             src: identity("a", 1),
             src_incarnation: 3,
             dst: identity("b", 2),
-            message: Message::PingReq { target: identity("c", 3), probe_number: 9 },
+            message: Message::PingReq {
+                target: identity("c", 3),
+                probe_number: 9,
+            },
         };
         let member = Member::new(identity("d", 4), 5, State::Suspect);
         let (mut codec, mut bytes) = (BincodeCodec::default(), Vec::new());
@@ -166,26 +197,43 @@ mod tests {
     #[test]
     fn oversized_item_leaves_buffer_unchanged() {
         let mut buf = Vec::new().limit(10);
-        let full = BincodeCodec::default().encode_member(&Member::alive(identity("a", 1)), &mut buf);
+        let full =
+            BincodeCodec::default().encode_member(&Member::alive(identity("a", 1)), &mut buf);
         assert!(matches!(full, Err(CodecError::BufferFull { .. })));
         assert!(buf.into_inner().is_empty());
     }
 
     #[test]
     fn three_largest_identities_fit_in_one_datagram() {
-        let longest =
-            Identity { zone: "z".repeat(64).parse().ok(), ..identity(&"n".repeat(64), u64::MAX - 1) };
-        let message = Message::PingReq { target: longest.clone(), probe_number: u8::MAX };
-        let header = Header { src: longest.clone(), src_incarnation: u16::MAX, dst: longest, message };
+        let longest = Identity {
+            zone: "z".repeat(64).parse().ok(),
+            ..identity(&"n".repeat(64), u64::MAX - 1)
+        };
+        let message = Message::PingReq {
+            target: longest.clone(),
+            probe_number: u8::MAX,
+        };
+        let header = Header {
+            src: longest.clone(),
+            src_incarnation: u16::MAX,
+            dst: longest,
+            message,
+        };
         let mut bytes = Vec::new();
-        BincodeCodec::default().encode_header(&header, &mut bytes).unwrap();
+        BincodeCodec::default()
+            .encode_header(&header, &mut bytes)
+            .unwrap();
         assert!(bytes.len() < 600, "{}", bytes.len());
     }
 
     #[test]
     fn oversized_list_is_truncated_and_still_decodes() {
-        for (name, count) in [("n", 100), (&*"n".repeat(64), 100), ("n", 60_000), (&*"n".repeat(64), 20_000)]
-        {
+        for (name, count) in [
+            ("n", 100),
+            (&*"n".repeat(64), 100),
+            ("n", 60_000),
+            (&*"n".repeat(64), 20_000),
+        ] {
             // Integers are encoded as varints. Large ones test the limit on the encoded size. Small ones test
             // the limit on the decoded size, because one encoded byte can decode to eight.
             for (epoch, incarnation) in [(1, 0), (u64::MAX - 1, u16::MAX)] {

@@ -19,7 +19,8 @@ use super::bucket::Buckets;
 use super::envelope::{Envelope, Rejected};
 use super::machine::{ClockReading, Machine, STALL_THRESHOLD};
 use super::{
-    Command, Gossip, GossipConfig, GossipEncryption, GossipEvent, Identity, LivenessCheck, PAYLOAD_BYTES_MAX,
+    Command, Gossip, GossipConfig, GossipEncryption, GossipEvent, Identity, LivenessCheck,
+    PAYLOAD_BYTES_MAX,
 };
 
 /// Size of the receive buffer. Every valid datagram fits; an oversized datagram is truncated and then
@@ -64,7 +65,16 @@ pub fn start(
         buckets,
         log_limiter: LogLimiter::default(),
     };
-    (Gossip { identity, is_encrypted, commands, view, events }, spawn_critical("gossip", driver.run()))
+    (
+        Gossip {
+            identity,
+            is_encrypted,
+            commands,
+            view,
+            events,
+        },
+        spawn_critical("gossip", driver.run()),
+    )
 }
 
 struct Driver {
@@ -133,10 +143,16 @@ impl Driver {
 
     fn receive(&mut self, datagram: &[u8], from: SocketAddr) {
         self.metrics.gossip_received.inc();
-        self.metrics.gossip_received_bytes.inc_by(datagram.len() as u64);
+        self.metrics
+            .gossip_received_bytes
+            .inc_by(datagram.len() as u64);
         let now = self.now();
         let members = self.machine.members();
-        let is_member = |address| members.peers().any(|member| member.address.ip().to_canonical() == address);
+        let is_member = |address| {
+            members
+                .peers()
+                .any(|member| member.address.ip().to_canonical() == address)
+        };
         let received = match self.buckets.admit(from.ip(), is_member, now.instant) {
             true => self.machine.receive(datagram, now),
             false => Err(Rejected::RateLimited),
@@ -156,7 +172,8 @@ impl Driver {
             Command::List(reply) => drop(reply.send(self.machine.list())),
             Command::Challenge(address) => {
                 self.machine.challenge(address, None, now);
-                self.machine.challenge(address, Some(PAYLOAD_BYTES_MAX), now);
+                self.machine
+                    .challenge(address, Some(PAYLOAD_BYTES_MAX), now);
             }
             // Ignore a send error, which only means that the caller has stopped waiting.
             Command::LargestChallenge(address, reply) => {
@@ -182,7 +199,8 @@ impl Driver {
 
     fn publish_output(&mut self, now: ClockReading) {
         if self.machine.refresh(now) {
-            self.publish.send_replace(Arc::new(self.machine.members().clone()));
+            self.publish
+                .send_replace(Arc::new(self.machine.members().clone()));
         }
         self.send_outbox();
         for event in self.machine.events.drain(..) {

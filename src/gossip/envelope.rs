@@ -57,7 +57,9 @@ pub enum Rejected {
     #[error("datagram is encrypted with an unknown cluster secret (key ID {0})")]
     UnknownKey(KeyId),
     /// Authentication failed: the datagram is forged, corrupted, or meant for a different cluster.
-    #[error("decryption failed: datagram is forged, corrupted, or from a cluster with a different name")]
+    #[error(
+        "decryption failed: datagram is forged, corrupted, or from a cluster with a different name"
+    )]
     Forged,
     /// The datagram may be a replay: its timestamp is too old or too far in the future, or its nonce was
     /// already used.
@@ -162,9 +164,16 @@ impl Envelope {
     ///
     /// # Errors
     /// Returns [`Rejected`] if verification fails. The contents of `out` are then unspecified.
-    pub(super) fn decode(&mut self, datagram: &[u8], now: UnixMs, out: &mut Vec<u8>) -> Result<(), Rejected> {
+    pub(super) fn decode(
+        &mut self,
+        datagram: &[u8],
+        now: UnixMs,
+        out: &mut Vec<u8>,
+    ) -> Result<(), Rejected> {
         out.clear();
-        let (header, rest) = datagram.split_first_chunk::<HEADER_BYTES>().ok_or(Rejected::Foreign)?;
+        let (header, rest) = datagram
+            .split_first_chunk::<HEADER_BYTES>()
+            .ok_or(Rejected::Foreign)?;
         let [kind @ (PLAIN | ENCRYPTED), oldest, newest, id @ ..] = *header else {
             return Err(Rejected::Foreign);
         };
@@ -194,8 +203,12 @@ impl Envelope {
         out: &mut Vec<u8>,
     ) -> Result<(), Rejected> {
         let keys = keyring.get(id).ok_or(Rejected::UnknownKey(id))?;
-        let (nonce, rest) = rest.split_first_chunk::<NONCE_BYTES>().ok_or(Rejected::Forged)?;
-        let (ciphertext, tag) = rest.split_last_chunk::<TAG_BYTES>().ok_or(Rejected::Forged)?;
+        let (nonce, rest) = rest
+            .split_first_chunk::<NONCE_BYTES>()
+            .ok_or(Rejected::Forged)?;
+        let (ciphertext, tag) = rest
+            .split_last_chunk::<TAG_BYTES>()
+            .ok_or(Rejected::Forged)?;
         out.extend_from_slice(ciphertext);
         let tag = Tag::<XChaCha20Poly1305>::from(*tag);
         let decrypted = keys.gossip.decrypt_inout_detached(
@@ -209,11 +222,15 @@ impl Envelope {
         let sent_at = u64::from_be_bytes(*sent_at);
         out.drain(..TIME_BYTES);
         let (nonce_prefix, _) = nonce.split_first_chunk::<16>().ok_or(Rejected::Forged)?;
-        Ok(self.replay_guard.admit(UnixMs(sent_at), u128::from_be_bytes(*nonce_prefix), now)?)
+        Ok(self
+            .replay_guard
+            .admit(UnixMs(sent_at), u128::from_be_bytes(*nonce_prefix), now)?)
     }
 
     fn keyring(&self) -> Option<Arc<Keyring>> {
-        self.keyring.as_ref().map(|keyring| keyring.borrow().clone())
+        self.keyring
+            .as_ref()
+            .map(|keyring| keyring.borrow().clone())
     }
 
     /// Returns the AEAD associated data, which is authenticated but not encrypted.

@@ -33,8 +33,18 @@ fn identity(number: u16) -> Identity {
 }
 
 fn machine(number: u16, now: ClockReading) -> Machine {
-    let config = GossipConfig { cluster: "fuzz".into(), detection: Detection::Lan, seed: number.into() };
-    Machine::new(&config, envelope(false), identity(number), LivenessCheck::new(|_| true), now)
+    let config = GossipConfig {
+        cluster: "fuzz".into(),
+        detection: Detection::Lan,
+        seed: number.into(),
+    };
+    Machine::new(
+        &config,
+        envelope(false),
+        identity(number),
+        LivenessCheck::new(|_| true),
+        now,
+    )
 }
 
 /// Fuzzes datagram decoding and the gossip state machine.
@@ -56,12 +66,16 @@ pub fn gossip(bytes: &[u8]) {
     };
     let mut machine = machine(1, at(0));
     machine.announce(&[identity(2).address], at(0));
-    for (index, payload) in bytes.chunks(usize::from(bytes.first().copied().unwrap_or(0)).max(16)).enumerate()
+    for (index, payload) in bytes
+        .chunks(usize::from(bytes.first().copied().unwrap_or(0)).max(16))
+        .enumerate()
     {
         plain.encode(payload, NOW, &mut out);
         let now = at(index as u64 * 100);
         // `plain` uses the same cluster name as the state machine, so the datagram passes the envelope check.
-        machine.receive(&out, now).expect("datagram from this cluster should be accepted");
+        machine
+            .receive(&out, now)
+            .expect("datagram from this cluster should be accepted");
         machine.apply(payload, now);
         machine.run_timers(now);
         machine.refresh(now);
@@ -69,7 +83,9 @@ pub fn gossip(bytes: &[u8]) {
     }
     live_identities(&machine.list()).expect("an encoded member list should decode");
     for (_, datagram) in &machine.outbox {
-        plain.decode(datagram, NOW, &mut out).expect("an encoded datagram should decode");
+        plain
+            .decode(datagram, NOW, &mut out)
+            .expect("an encoded datagram should decode");
     }
 }
 
@@ -84,25 +100,39 @@ pub fn describe(bytes: &[u8]) -> String {
     }
     match path::Message::decode(&payload) {
         Some(message) => format!("{message:?}"),
-        None => format!("{:?}", codec::decode_item::<foca::Header<Identity>>(&payload)),
+        None => format!(
+            "{:?}",
+            codec::decode_item::<foca::Header<Identity>>(&payload)
+        ),
     }
 }
 
 /// Returns the seed corpus for the fuzzer: valid datagrams, their payloads, and a member list.
 pub fn corpus() -> Vec<Vec<u8>> {
     let start = Instant::now();
-    let now = ClockReading { instant: start, uptime: UptimeMs(0), wall: NOW };
+    let now = ClockReading {
+        instant: start,
+        uptime: UptimeMs(0),
+        wall: NOW,
+    };
     let (mut first, mut second) = (machine(1, now), machine(2, now));
     second.announce(&[identity(1).address], now);
     let mut corpus = Vec::new();
     for _ in 0..4 {
-        let (to_first, to_second) = (std::mem::take(&mut second.outbox), std::mem::take(&mut first.outbox));
+        let (to_first, to_second) = (
+            std::mem::take(&mut second.outbox),
+            std::mem::take(&mut first.outbox),
+        );
         for (_, datagram) in to_first {
-            first.receive(&datagram, now).expect("datagram from this cluster should be accepted");
+            first
+                .receive(&datagram, now)
+                .expect("datagram from this cluster should be accepted");
             corpus.push(datagram);
         }
         for (_, datagram) in to_second {
-            second.receive(&datagram, now).expect("datagram from this cluster should be accepted");
+            second
+                .receive(&datagram, now)
+                .expect("datagram from this cluster should be accepted");
             corpus.push(datagram);
         }
     }

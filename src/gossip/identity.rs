@@ -55,13 +55,18 @@ impl Identity {
     /// Returns the node's zone, which defaults to its advertised IP address.
     #[must_use]
     pub fn effective_zone(&self) -> Zone {
-        self.zone.clone().unwrap_or_else(|| self.address.ip().into())
+        self.zone
+            .clone()
+            .unwrap_or_else(|| self.address.ip().into())
     }
 
     /// Returns a copy of this identity with an epoch greater than both `self.epoch` and `other`.
     #[must_use]
     pub fn superseding(&self, other: u64) -> Identity {
-        Identity { epoch: self.epoch.max(other) + 1, ..self.clone() }
+        Identity {
+            epoch: self.epoch.max(other) + 1,
+            ..self.clone()
+        }
     }
 }
 
@@ -92,7 +97,12 @@ mod tests {
     use super::*;
 
     fn started_at(now: UnixMs) -> Identity {
-        Identity::new(NodeId::parse("a").unwrap(), SocketAddr::from(([127, 0, 0, 1], 1)), now, 7)
+        Identity::new(
+            NodeId::parse("a").unwrap(),
+            SocketAddr::from(([127, 0, 0, 1], 1)),
+            now,
+            7,
+        )
     }
 
     #[test]

@@ -56,7 +56,10 @@ impl LeaveNotices {
 
     /// Returns whether there is a leave notice for this node ID and boot ID.
     pub(super) fn has_left(&self, node_id: &NodeId, boot_id: u64) -> bool {
-        self.0.lock().contains(&LeaveNotice { node_id: node_id.clone(), boot_id })
+        self.0.lock().contains(&LeaveNotice {
+            node_id: node_id.clone(),
+            boot_id,
+        })
     }
 }
 

@@ -81,7 +81,10 @@ impl Detection {
         }
         .map(Duration::from_millis);
         let every = |frequency, members: usize| {
-            Some(PeriodicParams { frequency, num_members: NonZeroUsize::MIN.saturating_add(members - 1) })
+            Some(PeriodicParams {
+                frequency,
+                num_members: NonZeroUsize::MIN.saturating_add(members - 1),
+            })
         };
         foca::Config {
             probe_period,
@@ -235,7 +238,10 @@ impl Gossip {
             let echoed = timeout(PATH_CHECK_TIMEOUT, async {
                 while status != PathStatus::Open {
                     match events.recv().await {
-                        Ok(GossipEvent::Echoed { address: from, bytes }) if from == address => {
+                        Ok(GossipEvent::Echoed {
+                            address: from,
+                            bytes,
+                        }) if from == address => {
                             status = if bytes < PAYLOAD_BYTES_MAX {
                                 PathStatus::SmallOnly
                             } else {
@@ -300,6 +306,8 @@ impl Gossip {
 /// Returns [`CodecError`] if `list` is not a valid member list.
 pub fn live_identities(list: &[u8]) -> Result<Vec<Identity>, CodecError> {
     let members = codec::decode_list(list)?;
-    let live = members.into_iter().filter(|member| member.state() != foca::State::Down);
+    let live = members
+        .into_iter()
+        .filter(|member| member.state() != foca::State::Down);
     Ok(live.map(|member| member.id().clone()).collect())
 }

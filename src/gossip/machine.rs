@@ -68,7 +68,11 @@ pub(super) struct ClockReading {
 
 impl ClockReading {
     pub(super) fn read(clock: &NodeClock) -> ClockReading {
-        ClockReading { instant: Instant::now(), uptime: clock.now().ms(), wall: clock.wall() }
+        ClockReading {
+            instant: Instant::now(),
+            uptime: clock.now().ms(),
+            wall: clock.wall(),
+        }
     }
 }
 
@@ -150,7 +154,9 @@ impl Machine {
 
     /// Returns when [`Machine::run_timers`] should be called next.
     pub(super) fn next_deadline(&self) -> Instant {
-        self.timers.next_deadline().map_or(self.watchdog_at, |first| first.min(self.watchdog_at))
+        self.timers
+            .next_deadline()
+            .map_or(self.watchdog_at, |first| first.min(self.watchdog_at))
     }
 
     /// Processes an incoming datagram.
@@ -207,7 +213,8 @@ impl Machine {
             // suspicion over UDP. Drop the timer, so that foca does not declare the suspect dead. If the
             // suspect dies later, the next failed probe starts a new timer.
             Timer::ChangeSuspectToDown { member_id, .. }
-                if self.health.is_alive(member_id.address) && !shoal_types::is_injected("silent-is-dead") =>
+                if self.health.is_alive(member_id.address)
+                    && !shoal_types::is_injected("silent-is-dead") =>
             {
                 return self.events.push(GossipEvent::Silent(member_id.address));
             }
@@ -249,16 +256,29 @@ impl Machine {
         // For each address, peers keep only the identity with the highest epoch (initially the process start
         // time). If the clock was set back, an earlier process at our address may outrank us. In that case,
         // switch to a higher epoch.
-        if let Some(epoch) = previous.map(|id| id.epoch).max().filter(|epoch| *epoch >= me.epoch) {
-            let result = self.foca.change_identity(me.superseding(epoch), &mut self.runtime);
+        if let Some(epoch) = previous
+            .map(|id| id.epoch)
+            .max()
+            .filter(|epoch| *epoch >= me.epoch)
+        {
+            let result = self
+                .foca
+                .change_identity(me.superseding(epoch), &mut self.runtime);
             self.collect_output("supersede previous identity", result, now);
         }
         // Foca deletes a dead member after an hour, but the peer may still list it. To avoid adding it back,
         // ignore dead members that foca does not know.
         let mut known: BTreeSet<SocketAddr> = BTreeSet::from([self.foca.identity().address]);
-        known.extend(self.foca.iter_membership_state().map(|member| member.id().address));
-        members.retain(|member| member.state() != State::Down || known.contains(&member.id().address));
-        let result = self.foca.apply_many(members.into_iter(), true, &mut self.runtime);
+        known.extend(
+            self.foca
+                .iter_membership_state()
+                .map(|member| member.id().address),
+        );
+        members
+            .retain(|member| member.state() != State::Down || known.contains(&member.id().address));
+        let result = self
+            .foca
+            .apply_many(members.into_iter(), true, &mut self.runtime);
         self.collect_output("member list", result, now);
     }
 
@@ -266,10 +286,18 @@ impl Machine {
     /// or still alive.
     pub(super) fn forget(&mut self, node_id: &NodeId, now: ClockReading) -> bool {
         let dead = |members: &Members| {
-            members.get(node_id).filter(|member| member.status == crate::Status::Unhealthy).map(|m| m.boot_id)
+            members
+                .get(node_id)
+                .filter(|member| member.status == crate::Status::Unhealthy)
+                .map(|m| m.boot_id)
         };
-        let Some(boot_id) = dead(&self.members) else { return false };
-        self.send_leave_notice(&LeaveNotice { node_id: node_id.clone(), boot_id });
+        let Some(boot_id) = dead(&self.members) else {
+            return false;
+        };
+        self.send_leave_notice(&LeaveNotice {
+            node_id: node_id.clone(),
+            boot_id,
+        });
         let result = self.foca.gossip(&mut self.runtime);
         self.collect_output("forget", result, now);
         true
@@ -278,7 +306,10 @@ impl Machine {
     /// Announces that this node is leaving and is about to hand off its data.
     pub(super) fn withdraw(&mut self, now: ClockReading) {
         let me = self.foca.identity();
-        let leaving = Identity { is_leaving: true, ..me.superseding(me.epoch) };
+        let leaving = Identity {
+            is_leaving: true,
+            ..me.superseding(me.epoch)
+        };
         let result = self.foca.change_identity(leaving, &mut self.runtime);
         self.collect_output("withdraw", result, now);
         self.resume_probing(now);
@@ -290,7 +321,10 @@ impl Machine {
         let result = if self.has_left {
             self.foca.gossip(&mut self.runtime)
         } else {
-            self.send_leave_notice(&LeaveNotice { node_id: me.node_id, boot_id: me.boot_id });
+            self.send_leave_notice(&LeaveNotice {
+                node_id: me.node_id,
+                boot_id: me.boot_id,
+            });
             self.foca.leave_cluster(&mut self.runtime)
         };
         self.collect_output("leave", result, now);
@@ -300,7 +334,14 @@ impl Machine {
     /// Returns `true` if `timer` is the timeout of a suspicion that has ended, for example by being refuted.
     /// The caller must drop such a timer: it would make foca tell a healthy member that it is down.
     fn is_refuted(&self, timer: &Timer<Identity>) -> bool {
-        let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
+        let Timer::ChangeSuspectToDown {
+            member_id,
+            incarnation,
+            ..
+        } = timer
+        else {
+            return false;
+        };
         !self.foca.iter_membership_state().any(|member| {
             member.id() == member_id
                 && member.state() == State::Suspect
@@ -312,7 +353,11 @@ impl Machine {
         let sent = notice
             .encode()
             .map_err(|error| error.to_string())
-            .and_then(|bytes| self.foca.add_broadcast(&bytes).map_err(|error| error.to_string()));
+            .and_then(|bytes| {
+                self.foca
+                    .add_broadcast(&bytes)
+                    .map_err(|error| error.to_string())
+            });
         if let Err(error) = sent {
             debug!(error, "failed to send leave notice");
         }

@@ -114,10 +114,28 @@ impl Members {
     /// Creates a view that contains only the local node.
     #[must_use]
     pub fn new(identity: &Identity, now: UptimeMs) -> Members {
-        let (zone, Identity { node_id: me, address, boot_id, .. }) =
-            (identity.effective_zone(), identity.clone());
-        let own = Member { node_id: me.clone(), address, zone, boot_id, status: Status::Healthy, since: now };
-        Members { members: BTreeMap::from([(me.clone(), own)]), leaving: BTreeMap::new(), me }
+        let (
+            zone,
+            Identity {
+                node_id: me,
+                address,
+                boot_id,
+                ..
+            },
+        ) = (identity.effective_zone(), identity.clone());
+        let own = Member {
+            node_id: me.clone(),
+            address,
+            zone,
+            boot_id,
+            status: Status::Healthy,
+            since: now,
+        };
+        Members {
+            members: BTreeMap::from([(me.clone(), own)]),
+            leaving: BTreeMap::new(),
+            me,
+        }
     }
 
     /// Returns the local node's ID.
@@ -133,7 +151,8 @@ impl Members {
 
     /// Returns the healthy and suspect members.
     pub fn live(&self) -> impl Iterator<Item = &Member> {
-        self.iter().filter(|member| member.status != Status::Unhealthy)
+        self.iter()
+            .filter(|member| member.status != Status::Unhealthy)
     }
 
     /// Returns whether any member is listed as dead.
@@ -163,8 +182,13 @@ impl Members {
     #[must_use]
     pub fn counts(&self) -> Counts {
         let count = |status| self.iter().filter(|member| member.status == status).count();
-        let [healthy, suspect, unhealthy] = [Status::Healthy, Status::Suspect, Status::Unhealthy].map(count);
-        Counts { healthy, suspect, unhealthy }
+        let [healthy, suspect, unhealthy] =
+            [Status::Healthy, Status::Suspect, Status::Unhealthy].map(count);
+        Counts {
+            healthy,
+            suspect,
+            unhealthy,
+        }
     }
 
     /// Updates the view from `active`, a snapshot of all alive and suspect peers. Returns the changes since
@@ -188,7 +212,10 @@ impl Members {
                 self.leaving.insert(peer.node_id.clone(), peer);
                 continue;
             }
-            if seen.get(&peer.node_id).is_none_or(|existing| peer.boot_id < existing.boot_id) {
+            if seen
+                .get(&peer.node_id)
+                .is_none_or(|existing| peer.boot_id < existing.boot_id)
+            {
                 seen.insert(peer.node_id.clone(), peer);
             }
         }
@@ -212,7 +239,11 @@ impl Members {
             if node_id == me || seen.contains_key(node_id) {
                 return true;
             }
-            let absence = if leaving.contains_key(node_id) { Absence::Left } else { absence(member) };
+            let absence = if leaving.contains_key(node_id) {
+                Absence::Left
+            } else {
+                absence(member)
+            };
             match absence {
                 Absence::Left => {
                     changes.push((Change::Left, member.clone()));
@@ -230,8 +261,17 @@ impl Members {
         });
     }
 
-    fn update_active(&mut self, seen: ActiveMember, now: UptimeMs, changes: &mut Vec<(Change, Member)>) {
-        let status = if seen.suspect { Status::Suspect } else { Status::Healthy };
+    fn update_active(
+        &mut self,
+        seen: ActiveMember,
+        now: UptimeMs,
+        changes: &mut Vec<(Change, Member)>,
+    ) {
+        let status = if seen.suspect {
+            Status::Suspect
+        } else {
+            Status::Healthy
+        };
         let fresh = Member {
             node_id: seen.node_id.clone(),
             address: seen.address,

@@ -93,7 +93,9 @@ struct Path {
 
 impl Path {
     fn challenged_within(&self, time: Duration, now: Instant) -> Option<u64> {
-        self.challenged.filter(|(at, _)| now.duration_since(*at) <= time).map(|(_, nonce)| nonce)
+        self.challenged
+            .filter(|(at, _)| now.duration_since(*at) <= time)
+            .map(|(_, nonce)| nonce)
     }
 
     fn is_valid(&self, now: Instant) -> bool {
@@ -111,7 +113,10 @@ pub(super) struct Paths {
 
 impl Paths {
     pub(super) fn new(seed: u64) -> Paths {
-        Paths { paths: LruCache::new(PATHS_MAX), rng: StdRng::seed_from_u64(seed) }
+        Paths {
+            paths: LruCache::new(PATHS_MAX),
+            rng: StdRng::seed_from_u64(seed),
+        }
     }
 
     /// Builds a challenge, which asks the node at `to` to echo a nonce back to `me`. If `bytes` is set, the
@@ -129,7 +134,11 @@ impl Paths {
             (path.challenged, path.is_valid) = (Some((now, nonce)), false);
             nonce
         });
-        let message = Message { kind: Kind::Challenge, nonce, from: me };
+        let message = Message {
+            kind: Kind::Challenge,
+            nonce,
+            from: me,
+        };
         // Add one byte for the marker, and two bytes of padding so that the response fits. The response must
         // not be larger than the challenge, but the peer's port can take two more bytes to encode than ours.
         let shortest = || 3 + encode_item(&message).map_or(0, |bytes| bytes.len());
@@ -158,12 +167,15 @@ impl Paths {
         if was_challenged {
             return None;
         }
-        self.challenge(from, me, None, now).filter(|challenge| challenge.len() <= datagram.len())
+        self.challenge(from, me, None, now)
+            .filter(|challenge| challenge.len() <= datagram.len())
     }
 
     /// Returns whether the node at `address` has recently echoed a nonce.
     pub(super) fn is_valid(&self, address: SocketAddr, now: Instant) -> bool {
-        self.paths.peek(&address).is_some_and(|path| path.is_valid(now))
+        self.paths
+            .peek(&address)
+            .is_some_and(|path| path.is_valid(now))
     }
 
     /// Returns the size in bytes of the largest challenge (echo request) recently received from `address`, or
@@ -189,7 +201,11 @@ impl Paths {
             Kind::Challenge => {
                 let largest = self.largest_challenge_from(from, now).max(bytes);
                 self.paths.get_or_insert_mut(from, Path::default).received = Some((now, largest));
-                let response = Message { kind: Kind::Response, nonce: message.nonce, from: me };
+                let response = Message {
+                    kind: Kind::Response,
+                    nonce: message.nonce,
+                    from: me,
+                };
                 PathOutcome {
                     response: response.encode(bytes).map(|payload| (from, payload)),
                     ..PathOutcome::default()
@@ -199,7 +215,11 @@ impl Paths {
                 Some(path) if path.challenged_within(VALID_FOR, now) == Some(message.nonce) => {
                     path.is_valid = true;
                     let released = std::mem::take(&mut path.buffered);
-                    PathOutcome { valid: Some(from), released, ..PathOutcome::default() }
+                    PathOutcome {
+                        valid: Some(from),
+                        released,
+                        ..PathOutcome::default()
+                    }
                 }
                 _ => PathOutcome::default(),
             },
@@ -227,12 +247,17 @@ mod tests {
     #[test]
     fn address_is_valid_for_one_second_after_echo() {
         let (now, mut local, mut remote) = (Instant::now(), Paths::new(1), Paths::new(2));
-        let challenge = local.buffer(&[7; 100], address(2), address(1), now).unwrap();
+        let challenge = local
+            .buffer(&[7; 100], address(2), address(1), now)
+            .unwrap();
         assert!(!local.is_valid(address(2), now));
         let (to, response) = handle(&mut remote, 2, &challenge, now).response.unwrap();
         assert_eq!((to, response.len()), (address(1), challenge.len()));
         let outcome = handle(&mut local, 1, &response, now + VALID_FOR);
-        assert_eq!((outcome.valid, outcome.released), (Some(address(2)), vec![vec![7; 100]]));
+        assert_eq!(
+            (outcome.valid, outcome.released),
+            (Some(address(2)), vec![vec![7; 100]])
+        );
         assert!(local.is_valid(address(2), now + VALID_FOR));
         let later = now + VALID_FOR + Duration::from_millis(1);
         assert!(!local.is_valid(address(2), later));
@@ -248,14 +273,25 @@ mod tests {
         let (now, mut local, mut remote) = (Instant::now(), Paths::new(1), Paths::new(2));
         let [low, high] = [80, 8001].map(|port| SocketAddr::from(([10, 0, 0, 1], port)));
         let challenge = local.buffer(&[7; 100], high, low, now).unwrap();
-        let outcome = remote.handle(&Message::decode(&challenge).unwrap(), challenge.len(), high, now);
+        let outcome = remote.handle(
+            &Message::decode(&challenge).unwrap(),
+            challenge.len(),
+            high,
+            now,
+        );
         assert!(outcome.response.is_some());
     }
 
     #[test]
     fn unsolicited_or_mismatched_response_is_ignored() {
         let (now, mut local) = (Instant::now(), Paths::new(1));
-        let forged = Message { kind: Kind::Response, nonce: 7, from: address(2) }.encode(100).unwrap();
+        let forged = Message {
+            kind: Kind::Response,
+            nonce: 7,
+            from: address(2),
+        }
+        .encode(100)
+        .unwrap();
         assert_eq!(handle(&mut local, 1, &forged, now).valid, None);
         local.challenge(address(2), address(1), None, now).unwrap();
         assert_eq!(handle(&mut local, 1, &forged, now).valid, None);
@@ -268,9 +304,20 @@ mod tests {
             paths.buffer(&[7; 8], address(2), address(1), now).is_none(),
             "a challenge should never be larger than the datagram"
         );
-        let challenges = (0..100).filter(|_| paths.buffer(&[7; 100], address(3), address(1), now).is_some());
-        assert_eq!(challenges.count(), 1, "only one challenge should be sent per interval");
-        assert_eq!(paths.paths.peek(&address(3)).unwrap().buffered.len(), BUFFERED_MAX);
+        let challenges = (0..100).filter(|_| {
+            paths
+                .buffer(&[7; 100], address(3), address(1), now)
+                .is_some()
+        });
+        assert_eq!(
+            challenges.count(),
+            1,
+            "only one challenge should be sent per interval"
+        );
+        assert_eq!(
+            paths.paths.peek(&address(3)).unwrap().buffered.len(),
+            BUFFERED_MAX
+        );
         for number in 0..10_000_u32 {
             let from = (std::net::Ipv4Addr::from(number), 1).into();
             paths.buffer(&[7; 100], from, address(1), now);
@@ -280,7 +327,10 @@ mod tests {
         let challenge = paths.challenge(address(2), address(1), None, now).unwrap();
         let message = Message::decode(&challenge).unwrap();
         assert!(
-            paths.handle(&message, challenge.len(), v6, now).response.is_none(),
+            paths
+                .handle(&message, challenge.len(), v6, now)
+                .response
+                .is_none(),
             "a response should never be larger than the challenge"
         );
     }
@@ -289,13 +339,28 @@ mod tests {
     fn largest_challenge_is_remembered_until_it_expires() {
         let (now, mut local, mut remote) = (Instant::now(), Paths::new(1), Paths::new(2));
         for bytes in [1350, 100] {
-            let challenge = local.challenge(address(2), address(1), Some(bytes), now).unwrap();
+            let challenge = local
+                .challenge(address(2), address(1), Some(bytes), now)
+                .unwrap();
             assert_eq!(challenge.len(), bytes);
-            assert_eq!(handle(&mut remote, 2, &challenge, now).response.unwrap().1.len(), bytes);
+            assert_eq!(
+                handle(&mut remote, 2, &challenge, now)
+                    .response
+                    .unwrap()
+                    .1
+                    .len(),
+                bytes
+            );
         }
-        assert_eq!(remote.largest_challenge_from(address(1), now + CHALLENGE_RETENTION), 1350);
         assert_eq!(
-            remote.largest_challenge_from(address(1), now + CHALLENGE_RETENTION + Duration::from_millis(1)),
+            remote.largest_challenge_from(address(1), now + CHALLENGE_RETENTION),
+            1350
+        );
+        assert_eq!(
+            remote.largest_challenge_from(
+                address(1),
+                now + CHALLENGE_RETENTION + Duration::from_millis(1)
+            ),
             0
         );
         assert_eq!(remote.largest_challenge_from(address(3), now), 0);

@@ -86,7 +86,10 @@ impl World {
     }
 
     fn formed_with(detection: Detection, count: u16, seed: u64) -> World {
-        let mut world = World { detection, ..World::new(seed) };
+        let mut world = World {
+            detection,
+            ..World::new(seed)
+        };
         for port in 1..=count {
             world.start_node(port, 0);
             world.with(port, |machine, now| machine.announce(&[address(1)], now));
@@ -127,11 +130,33 @@ impl World {
     fn start_node(&mut self, port: u16, behind_ms: u64) {
         let (now, detection) = (self.clock(), self.detection);
         self.seed += 1;
-        let config = GossipConfig { cluster: "sim".into(), detection, seed: self.seed };
-        let identity = Identity::new(name(port), address(port), now.wall - behind_ms, self.seed as u16);
-        let machine = Machine::new(&config, envelope(), identity, self.liveness_check(port), now);
+        let config = GossipConfig {
+            cluster: "sim".into(),
+            detection,
+            seed: self.seed,
+        };
+        let identity = Identity::new(
+            name(port),
+            address(port),
+            now.wall - behind_ms,
+            self.seed as u16,
+        );
+        let machine = Machine::new(
+            &config,
+            envelope(),
+            identity,
+            self.liveness_check(port),
+            now,
+        );
         self.links.lock().running.insert(port);
-        self.hosts.insert(port, Host { machine, paused: false, events: Vec::new() });
+        self.hosts.insert(
+            port,
+            Host {
+                machine,
+                paused: false,
+                events: Vec::new(),
+            },
+        );
     }
 
     fn kill(&mut self, port: u16) {
@@ -143,12 +168,16 @@ impl World {
         let links = self.links.clone();
         LivenessCheck::new(move |address| {
             let links = links.lock();
-            links.running.contains(&address.port()) && !links.blocked.contains(&(port, address.port()))
+            links.running.contains(&address.port())
+                && !links.blocked.contains(&(port, address.port()))
         })
     }
 
     fn partition(&mut self, left: &[u16], right: &[u16]) {
-        for (a, b) in left.iter().flat_map(|a| right.iter().map(move |b| (*a, *b))) {
+        for (a, b) in left
+            .iter()
+            .flat_map(|a| right.iter().map(move |b| (*a, *b)))
+        {
             self.blocked.extend([(a, b), (b, a)]);
         }
         self.links.lock().blocked.clone_from(&self.blocked);
@@ -156,7 +185,8 @@ impl World {
 
     /// Drops the datagrams sent from `senders` to `port`. TCP and the reverse direction are unaffected.
     fn drop_inbound(&mut self, port: u16, senders: impl IntoIterator<Item = u16>) {
-        self.blocked.extend(senders.into_iter().map(|other| (other, port)));
+        self.blocked
+            .extend(senders.into_iter().map(|other| (other, port)));
     }
 
     fn heal(&mut self) {
@@ -189,7 +219,9 @@ impl World {
         self.hosts.get_mut(&port).unwrap().paused = false;
         self.links.lock().running.insert(port);
         self.with(port, |machine, _| {
-            let lateness = now.instant.saturating_duration_since(machine.next_deadline());
+            let lateness = now
+                .instant
+                .saturating_duration_since(machine.next_deadline());
             if lateness > STALL_THRESHOLD {
                 machine.postpone_deadlines(lateness);
             }
@@ -215,22 +247,37 @@ impl World {
     }
 
     fn running(&self, predicate: impl Fn(&Host) -> bool) -> Vec<u16> {
-        self.hosts.iter().filter(|(_, host)| !host.paused && predicate(host)).map(|(port, _)| *port).collect()
+        self.hosts
+            .iter()
+            .filter(|(_, host)| !host.paused && predicate(host))
+            .map(|(port, _)| *port)
+            .collect()
     }
 
     fn next_event(&self) -> Option<Duration> {
         let is_paused = |port: &u16| self.hosts.get(port).is_some_and(|host| host.paused);
-        let arrival = self.in_flight.iter().find(|(_, (to, _))| !is_paused(to)).map(|((at, _), _)| *at);
+        let arrival = self
+            .in_flight
+            .iter()
+            .find(|(_, (to, _))| !is_paused(to))
+            .map(|((at, _), _)| *at);
         let timers = self.hosts.values().filter(|host| !host.paused);
-        let timer =
-            timers.map(|host| host.machine.next_deadline().saturating_duration_since(self.start)).min();
+        let timer = timers
+            .map(|host| {
+                host.machine
+                    .next_deadline()
+                    .saturating_duration_since(self.start)
+            })
+            .min();
         arrival.into_iter().chain(timer).min()
     }
 
     fn deliver_due(&mut self) {
         let is_open = |port: &u16| self.hosts.get(port).is_none_or(|host| !host.paused);
-        let due: Vec<_> =
-            self.in_flight.extract_if(.., |(at, _), (to, _)| *at <= self.now && is_open(to)).collect();
+        let due: Vec<_> = self
+            .in_flight
+            .extract_if(.., |(at, _), (to, _)| *at <= self.now && is_open(to))
+            .collect();
         for (_, (to, datagram)) in due {
             if self.hosts.contains_key(&to) {
                 self.with(to, |machine, now| machine.receive(&datagram, now).unwrap());
@@ -242,19 +289,23 @@ impl World {
         let now = self.clock();
         let host = self.hosts.get_mut(&port).unwrap();
         host.machine.refresh(now);
-        host.events.extend(host.machine.events.drain(..).map(|event| (self.now, event)));
+        host.events
+            .extend(host.machine.events.drain(..).map(|event| (self.now, event)));
         for (to, datagram) in host.machine.outbox.drain(..) {
             self.sent += 1;
             let factor = 1 + splitmix::mix(self.seed ^ self.sent) % self.max_latency_factor;
             if !self.blocked.contains(&(port, to.port())) {
                 let arrives = self.now + LATENCY * factor as u32;
-                self.in_flight.insert((arrives, self.sent), (to.port(), datagram));
+                self.in_flight
+                    .insert((arrives, self.sent), (to.port(), datagram));
             }
         }
     }
 
     fn identity(&self, port: u16) -> Identity {
-        decode_list(&self.hosts[&port].machine.list()).unwrap()[0].id().clone()
+        decode_list(&self.hosts[&port].machine.list()).unwrap()[0]
+            .id()
+            .clone()
     }
 
     fn healthy_at(&self, port: u16) -> usize {
@@ -262,18 +313,29 @@ impl World {
     }
 
     fn status_at(&self, port: u16, of: u16) -> Option<Status> {
-        self.hosts[&port].machine.members().get(&name(of)).map(|member| member.status)
+        self.hosts[&port]
+            .machine
+            .members()
+            .get(&name(of))
+            .map(|member| member.status)
     }
 
     fn count(&self, port: u16, predicate: impl Fn(&GossipEvent) -> bool) -> usize {
-        self.hosts[&port].events.iter().filter(|(_, event)| predicate(event)).count()
+        self.hosts[&port]
+            .events
+            .iter()
+            .filter(|(_, event)| predicate(event))
+            .count()
     }
 
     fn changes_at(&self, port: u16, of: u16) -> Vec<Change> {
-        let changes = self.hosts[&port].events.iter().filter_map(|(_, event)| match event {
-            GossipEvent::Member(change, member) if member.node_id == name(of) => Some(*change),
-            _ => None,
-        });
+        let changes = self.hosts[&port]
+            .events
+            .iter()
+            .filter_map(|(_, event)| match event {
+                GossipEvent::Member(change, member) if member.node_id == name(of) => Some(*change),
+                _ => None,
+            });
         changes.collect()
     }
 }

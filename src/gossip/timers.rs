@@ -44,7 +44,11 @@ pub(super) struct Timers {
 impl Timers {
     pub(super) fn submit(&mut self, at: Instant, timer: Timer<Identity>) {
         self.submitted += 1;
-        self.heap.push(Reverse(Pending { at, sequence: self.submitted, timer }));
+        self.heap.push(Reverse(Pending {
+            at,
+            sequence: self.submitted,
+            timer,
+        }));
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
@@ -63,7 +67,12 @@ impl Timers {
         self.heap = self
             .heap
             .drain()
-            .map(|Reverse(pending)| Reverse(Pending { at: pending.at + lateness, ..pending }))
+            .map(|Reverse(pending)| {
+                Reverse(Pending {
+                    at: pending.at + lateness,
+                    ..pending
+                })
+            })
             .collect();
     }
 }
@@ -76,7 +85,12 @@ mod tests {
     use shoal_types::{NodeId, UnixMs};
 
     fn identity() -> Identity {
-        Identity::new(NodeId::parse("a").unwrap(), SocketAddr::from(([127, 0, 0, 1], 1)), UnixMs(1), 1)
+        Identity::new(
+            NodeId::parse("a").unwrap(),
+            SocketAddr::from(([127, 0, 0, 1], 1)),
+            UnixMs(1),
+            1,
+        )
     }
 
     #[test]
@@ -86,7 +100,13 @@ mod tests {
         timers.submit(later, Timer::PeriodicGossip(1));
         timers.submit(start, Timer::RemoveDown(identity()));
         timers.submit(start, Timer::ProbeRandomMember(1));
-        timers.submit(start, Timer::SendIndirectProbe { probed_id: identity(), token: 1 });
+        timers.submit(
+            start,
+            Timer::SendIndirectProbe {
+                probed_id: identity(),
+                token: 1,
+            },
+        );
         timers.submit(start, Timer::ProbeRandomMember(2));
         let mut fired = Vec::new();
         while let Some(timer) = timers.pop_due(start) {
@@ -109,10 +129,24 @@ mod tests {
     fn shift_preserves_intervals_between_timers() {
         let (start, mut timers) = (Instant::now(), Timers::default());
         timers.submit(start + Duration::from_millis(100), Timer::PeriodicGossip(1));
-        timers.submit(start + Duration::from_millis(700), Timer::PeriodicAnnounce(1));
+        timers.submit(
+            start + Duration::from_millis(700),
+            Timer::PeriodicAnnounce(1),
+        );
         timers.shift(Duration::from_secs(10));
-        assert!(timers.pop_due(start + Duration::from_millis(10_099)).is_none());
-        assert!(timers.pop_due(start + Duration::from_millis(10_100)).is_some());
-        assert_eq!(timers.next_deadline(), Some(start + Duration::from_millis(10_700)));
+        assert!(
+            timers
+                .pop_due(start + Duration::from_millis(10_099))
+                .is_none()
+        );
+        assert!(
+            timers
+                .pop_due(start + Duration::from_millis(10_100))
+                .is_some()
+        );
+        assert_eq!(
+            timers.next_deadline(),
+            Some(start + Duration::from_millis(10_700))
+        );
     }
 }

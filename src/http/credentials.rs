@@ -91,12 +91,25 @@ impl AccessRules {
             return Ok(Admitted::Public);
         }
         let decrypted = self.decrypt_api_key(request, fields, edge)?;
-        let token = decrypted.as_deref().or_else(|| credential(fields, "bearer"));
+        let token = decrypted
+            .as_deref()
+            .or_else(|| credential(fields, "bearer"));
         let token = token.or_else(|| fields.api_key?.to_str().ok());
-        let token_holder = |denial| token.and_then(|token| edge.authorizer.token_holder(token)).ok_or(denial);
-        let client = || edge.authorizer.client(token, is_local).or_else(token_holder);
+        let token_holder = |denial| {
+            token
+                .and_then(|token| edge.authorizer.token_holder(token))
+                .ok_or(denial)
+        };
+        let client = || {
+            edge.authorizer
+                .client(token, is_local)
+                .or_else(token_holder)
+        };
         let operator = |right| {
-            let principal = edge.authorizer.operator(token, is_local, right).or_else(token_holder)?;
+            let principal = edge
+                .authorizer
+                .operator(token, is_local, right)
+                .or_else(token_holder)?;
             principal.check_any(right).map(|()| principal)
         };
         let principal = if path.starts_with(PREFIX) {
@@ -133,8 +146,13 @@ impl AccessRules {
         fields: &Fields<'_>,
         edge: &Edge,
     ) -> Result<Option<String>, ApiError> {
-        let Some(encrypted) = credential(fields, encrypted_key::SCHEME) else { return Ok(None) };
-        let target = request.uri().path_and_query().map_or("/", |target| target.as_str());
+        let Some(encrypted) = credential(fields, encrypted_key::SCHEME) else {
+            return Ok(None);
+        };
+        let target = request
+            .uri()
+            .path_and_query()
+            .map_or("/", |target| target.as_str());
         let decrypted = encrypted_key::decrypt(
             encrypted,
             (self.node_id.as_str(), request.method().as_str(), target),
@@ -142,7 +160,9 @@ impl AccessRules {
         );
         // If decryption fails, return an empty API key, which matches no client. This is not an error yet: a
         // node without API keys may still serve the request.
-        let Some((api_key, at_ms, nonce)) = decrypted else { return Ok(Some(String::new())) };
+        let Some((api_key, at_ms, nonce)) = decrypted else {
+            return Ok(Some(String::new()));
+        };
         let mut replays = self.key_replays.lock();
         let admitted = replays.entry(hash(api_key.as_bytes())).or_default().admit(
             UnixMs(at_ms),
@@ -159,15 +179,23 @@ impl AccessRules {
         keyring: &Keyring,
         now: UnixMs,
     ) -> Result<Admitted, ApiError> {
-        let header = request.headers().get(PROOF_HEADER).and_then(|value| value.to_str().ok());
+        let header = request
+            .headers()
+            .get(PROOF_HEADER)
+            .and_then(|value| value.to_str().ok());
         let call = SignedRequest {
             cluster: &self.cluster,
             node: &self.node_id,
             method: request.method().as_str(),
-            target: request.uri().path_and_query().map_or("/", |target| target.as_str()),
+            target: request
+                .uri()
+                .path_and_query()
+                .map_or("/", |target| target.as_str()),
         };
         let checked = call.verify(keyring, header, &mut self.replays.lock(), now);
-        checked.map(Admitted::Signed).map_err(|error| ApiError::unauthorized(error.to_string()))
+        checked
+            .map(Admitted::Signed)
+            .map_err(|error| ApiError::unauthorized(error.to_string()))
     }
 
     /// Rejects cross-site browser requests. Called only for requests that need no credential.
@@ -197,7 +225,9 @@ impl AccessRules {
 /// Returns the credential in the `Authorization` header, if the header uses `scheme`.
 fn credential<'a>(fields: &Fields<'a>, scheme: &str) -> Option<&'a str> {
     let (actual_scheme, token) = fields.authorization?.to_str().ok()?.split_once(' ')?;
-    actual_scheme.eq_ignore_ascii_case(scheme).then_some(token.trim())
+    actual_scheme
+        .eq_ignore_ascii_case(scheme)
+        .then_some(token.trim())
 }
 
 /// Whether a browser sent the request on behalf of another site. Uses `Sec-Fetch-Site` (W3C Fetch Metadata)
@@ -207,7 +237,10 @@ fn is_cross_site(fields: &Fields<'_>) -> bool {
         return site != "same-origin" && site != "none";
     }
     fields.origin.is_some_and(|origin| {
-        let authority = origin.to_str().ok().and_then(|origin| Some(origin.split_once("://")?.1));
+        let authority = origin
+            .to_str()
+            .ok()
+            .and_then(|origin| Some(origin.split_once("://")?.1));
         authority.is_none() || authority != fields.host.map(|host| host.text)
     })
 }

@@ -3,8 +3,8 @@
 use std::sync::LazyLock;
 
 use hyper::header::{
-    ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, EXPECT, HOST, HeaderName, HeaderValue, IF_MATCH,
-    IF_NONE_MATCH, TRANSFER_ENCODING,
+    ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, EXPECT, HOST, HeaderName, HeaderValue,
+    IF_MATCH, IF_NONE_MATCH, TRANSFER_ENCODING,
 };
 use hyper::{HeaderMap, Request};
 
@@ -28,7 +28,8 @@ const HEADERS: [HeaderName; 9] = [
     CONTENT_ENCODING,
     ACCEPT_ENCODING,
 ];
-static NODE: LazyLock<NodeId> = LazyLock::new(|| NodeId::parse("fuzz").expect("node ID should be valid"));
+static NODE: LazyLock<NodeId> =
+    LazyLock::new(|| NodeId::parse("fuzz").expect("node ID should be valid"));
 static CALL: LazyLock<SignedRequest<'static>> = LazyLock::new(|| SignedRequest {
     cluster: "fuzz",
     node: &NODE,
@@ -39,7 +40,8 @@ static CALL: LazyLock<SignedRequest<'static>> = LazyLock::new(|| SignedRequest {
 /// Fuzzes the batch body parser.
 pub(crate) fn batch(bytes: &[u8]) {
     // Check that every operation in the batch either parses or produces a 4xx error with a message.
-    let Ok((operations, count)) = batch::parse_body(bytes, VALUE_BYTES_MAX, &Principal::Trusted) else {
+    let Ok((operations, count)) = batch::parse_body(bytes, VALUE_BYTES_MAX, &Principal::Trusted)
+    else {
         return;
     };
     assert!(operations.len() <= count);
@@ -72,8 +74,13 @@ pub(crate) fn request(bytes: &[u8]) {
         let _ = request::target_key("", Some(line));
         let _ = ttl::in_query(Some(line));
         let keyring = Keyring::parse(&secret()).expect("secret should be valid");
-        CALL.verify(&keyring, Some(line), &mut ReplayGuard::default(), UnixMs(1_000_000))
-            .expect_err("fuzz input should not be a valid signature");
+        CALL.verify(
+            &keyring,
+            Some(line),
+            &mut ReplayGuard::default(),
+            UnixMs(1_000_000),
+        )
+        .expect_err("fuzz input should not be a valid signature");
     }
     let _ = request::format(&headers);
     let _ = request::check_is_json(&headers);

@@ -6,8 +6,9 @@
 //! Invariant: a validated request has one `Host`, an unambiguous body length, and no content encoding.
 
 use hyper::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LANGUAGE, CONTENT_RANGE, CONTENT_TYPE, EXPECT,
-    HOST, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH, ORIGIN, TRANSFER_ENCODING,
+    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LANGUAGE, CONTENT_RANGE,
+    CONTENT_TYPE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH,
+    ORIGIN, TRANSFER_ENCODING,
 };
 use hyper::{Method, Request, Version};
 
@@ -61,7 +62,8 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<Fields<'_>, ApiError> {
                 return Err(ApiError::invalid(reason));
             }
             CONTENT_LANGUAGE if has_content => {
-                let reason = "Content-Language is not supported: only Content-Type is stored with a value";
+                let reason =
+                    "Content-Language is not supported: only Content-Type is stored with a value";
                 return Err(ApiError::unsupported(reason, None));
             }
             // Repeated `Accept-Encoding` headers form one list, so check them together after the loop.
@@ -81,7 +83,9 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<Fields<'_>, ApiError> {
     let from_header = match host {
         Some(value) => Some(Host::from_header(value).ok_or_else(|| bad_host(value))?),
         None if request.version() >= Version::HTTP_11 => {
-            return Err(ApiError::invalid("missing Host header, which HTTP/1.1 requires"));
+            return Err(ApiError::invalid(
+                "missing Host header, which HTTP/1.1 requires",
+            ));
         }
         None => None,
     };
@@ -99,7 +103,10 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<Fields<'_>, ApiError> {
 /// # Errors
 /// 400 if the request has `If-Match` or `If-None-Match`, since neither can be evaluated.
 pub(super) fn check_unconditional(headers: &HeaderMap) -> Result<(), ApiError> {
-    match [IF_MATCH, IF_NONE_MATCH].iter().find(|name| headers.contains_key(*name)) {
+    match [IF_MATCH, IF_NONE_MATCH]
+        .iter()
+        .find(|name| headers.contains_key(*name))
+    {
         None => Ok(()),
         Some(name) => Err(ApiError::invalid(format!(
             "{name} is not supported for this path, only for single-key requests. In a batch, set if_match or if_none_match on each operation"
@@ -118,11 +125,21 @@ fn bad_host(sent: impl AsRef<[u8]>) -> ApiError {
 /// accepted `gzip`, for example, it would store the compressed bytes as the value.
 fn check_transfer_coding(value: &HeaderValue) -> Result<(), ApiError> {
     let text = value.to_str().unwrap_or_default();
-    let codings: Vec<&str> = text.split(',').map(str::trim).filter(|coding| !coding.is_empty()).collect();
+    let codings: Vec<&str> = text
+        .split(',')
+        .map(str::trim)
+        .filter(|coding| !coding.is_empty())
+        .collect();
     match codings.as_slice() {
         [only] if only.eq_ignore_ascii_case(CHUNKED) => Ok(()),
-        all if !all.is_empty() && all.iter().all(|coding| coding.eq_ignore_ascii_case(CHUNKED)) => {
-            Err(ApiError::invalid("Transfer-Encoding lists \"chunked\" more than once"))
+        all if !all.is_empty()
+            && all
+                .iter()
+                .all(|coding| coding.eq_ignore_ascii_case(CHUNKED)) =>
+        {
+            Err(ApiError::invalid(
+                "Transfer-Encoding lists \"chunked\" more than once",
+            ))
         }
         _ => Err(ApiError::not_implemented(format!(
             "unsupported Transfer-Encoding {}: only \"{CHUNKED}\" is supported",
@@ -145,7 +162,10 @@ fn check_expectation(value: &HeaderValue) -> Result<(), ApiError> {
 /// encoded value would later be returned without its `Content-Encoding` header.
 fn check_content_coding(value: &HeaderValue) -> Result<(), ApiError> {
     let text = value.to_str().unwrap_or("?");
-    let mut codings = text.split(',').map(str::trim).filter(|coding| !coding.is_empty());
+    let mut codings = text
+        .split(',')
+        .map(str::trim)
+        .filter(|coding| !coding.is_empty());
     if codings.all(|coding| coding.eq_ignore_ascii_case("identity")) {
         return Ok(());
     }
@@ -153,12 +173,17 @@ fn check_content_coding(value: &HeaderValue) -> Result<(), ApiError> {
         "unsupported Content-Encoding {}: only \"identity\" is supported. To store compressed data, omit this header and set a Content-Type such as application/gzip",
         excerpt(value)
     );
-    Err(ApiError::unsupported(reason, Some((ACCEPT_ENCODING, "identity"))))
+    Err(ApiError::unsupported(
+        reason,
+        Some((ACCEPT_ENCODING, "identity")),
+    ))
 }
 
 fn check_identity(headers: &HeaderMap) -> Result<(), ApiError> {
     let codings = negotiation::joined(headers, &ACCEPT_ENCODING)?;
-    if codings.is_some_and(|codings| codings.contains('=') && negotiation::excludes_identity(&codings)) {
+    if codings
+        .is_some_and(|codings| codings.contains('=') && negotiation::excludes_identity(&codings))
+    {
         return Err(ApiError::not_acceptable(
             "Accept-Encoding must allow \"identity\", because responses are never compressed",
         ));
@@ -196,7 +221,9 @@ fn check_target<B>(request: &Request<B>) -> Result<(), ApiError> {
             Some(""),
         ));
     }
-    let is_http = target.scheme_str().is_none_or(|scheme| scheme == "http" || scheme == "https");
+    let is_http = target
+        .scheme_str()
+        .is_none_or(|scheme| scheme == "http" || scheme == "https");
     if !is_http || !target.path().starts_with('/') {
         return Err(ApiError::invalid(format!(
             "invalid request target {}: expected a path or an http URI",

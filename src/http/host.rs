@@ -46,7 +46,10 @@ impl<'a> Host<'a> {
                 (address, rest, true)
             }
             None => {
-                let end = text.bytes().position(|byte| byte == b':').unwrap_or(text.len());
+                let end = text
+                    .bytes()
+                    .position(|byte| byte == b':')
+                    .unwrap_or(text.len());
                 let (name, rest) = text.split_at(end);
                 let is_address = name.parse::<Ipv4Addr>().is_ok();
                 if !is_address && !name.bytes().all(is_reg_name_char) {
@@ -55,9 +58,17 @@ impl<'a> Host<'a> {
                 (name, rest, is_address)
             }
         };
-        let port = if rest.is_empty() { rest } else { rest.strip_prefix(':')? };
+        let port = if rest.is_empty() {
+            rest
+        } else {
+            rest.strip_prefix(':')?
+        };
         let is_port = port.len() <= 5 && port.bytes().all(|byte| byte.is_ascii_digit());
-        is_port.then_some(Host { text, name, is_address })
+        is_port.then_some(Host {
+            text,
+            name,
+            is_address,
+        })
     }
 }
 
@@ -79,15 +90,20 @@ impl AllowedHosts {
     /// Whether `host` is allowed.
     pub(super) fn allows(&self, host: Host<'_>) -> bool {
         // Ignore the trailing dot of a fully qualified name.
-        let is_same =
-            |name: &String| name.trim_end_matches('.').eq_ignore_ascii_case(host.name.trim_end_matches('.'));
+        let is_same = |name: &String| {
+            name.trim_end_matches('.')
+                .eq_ignore_ascii_case(host.name.trim_end_matches('.'))
+        };
         host.is_address || host.name.eq_ignore_ascii_case(LOCALHOST) || self.0.iter().any(is_same)
     }
 
     /// Lists the allowed hosts, for error messages.
     pub(super) fn accepted(&self) -> String {
         let names = self.0.iter().map(|name| format!(", {name}"));
-        format!("an IP address or an allowed name ({LOCALHOST}{})", names.collect::<String>())
+        format!(
+            "an IP address or an allowed name ({LOCALHOST}{})",
+            names.collect::<String>()
+        )
     }
 }
 
@@ -105,7 +121,11 @@ mod tests {
             ("node-1.example:", "node-1.example"),
             ("", ""),
         ] {
-            assert_eq!(Host::parse(text).map(|host| host.name), Some(name), "{text}");
+            assert_eq!(
+                Host::parse(text).map(|host| host.name),
+                Some(name),
+                "{text}"
+            );
         }
         for text in [
             "a b",
@@ -139,7 +159,10 @@ mod tests {
             "cache.example",
             "[fe80::1%3]:1",
         ] {
-            assert!(Host::parse(text).is_some_and(|host| hosts.allows(host)), "{text}");
+            assert!(
+                Host::parse(text).is_some_and(|host| hosts.allows(host)),
+                "{text}"
+            );
         }
         for text in [
             "",
@@ -150,7 +173,10 @@ mod tests {
             "0x7f.1",
             "1.2.3",
         ] {
-            assert!(Host::parse(text).is_some_and(|host| !hosts.allows(host)), "{text}");
+            assert!(
+                Host::parse(text).is_some_and(|host| !hosts.allows(host)),
+                "{text}"
+            );
         }
     }
 }

@@ -52,7 +52,15 @@ fn client_api() -> Router<HttpEdge> {
         .route("/api/v1/stats", get(client::status::stats))
         .route(BATCH, post(client::batch::serve))
         .route(RING, get(client::ring::serve))
-        .route(OPENAPI, get(async || ([(CONTENT_TYPE, response::JSON)], include_str!("openapi.json"))))
+        .route(
+            OPENAPI,
+            get(async || {
+                (
+                    [(CONTENT_TYPE, response::JSON)],
+                    include_str!("openapi.json"),
+                )
+            }),
+        )
         .route("/api/v1/keys", get(client::scan::serve))
         .route("/api/v1/flush", post(client::flush::serve))
         .route("/api/v1/publish", post(client::pubsub::publish))
@@ -76,7 +84,10 @@ fn admin_api() -> Router<HttpEdge> {
         .route("/admin/diagnosis", get(admin::diagnosis::serve))
         .route(RELOAD, post(admin::cluster::reload))
         .route(TOKEN, post(admin::token::issue))
-        .route("/admin/nodes", get(admin::cluster::nodes).layer(Extension(profiles)))
+        .route(
+            "/admin/nodes",
+            get(admin::cluster::nodes).layer(Extension(profiles)),
+        )
         .route(ADMIN_METRICS, get(admin::cluster::metrics))
         .route("/admin/locate/", get(admin::cluster::locate))
         .route("/admin/locate/{*key}", get(admin::cluster::locate))

@@ -65,7 +65,12 @@ pub(crate) struct Http {
 }
 
 impl Protocol for Http {
-    async fn serve(&self, stream: TimeoutStream, caller: &Caller, state: &ConnectionState) -> io::Result<()> {
+    async fn serve(
+        &self,
+        stream: TimeoutStream,
+        caller: &Caller,
+        state: &ConnectionState,
+    ) -> io::Result<()> {
         let io = HttpStream::new(stream, self.edge.node.metrics.clone());
         if traces::is_enabled() {
             // Box this branch's future. Otherwise it would make every connection's future larger, even with
@@ -73,7 +78,12 @@ impl Protocol for Http {
             let service = service_fn(|request| self.handle_traced(caller, state, request));
             return Box::pin(self.serve_with(service, io, state)).await;
         }
-        self.serve_with(service_fn(|request| self.handle(caller, state, request)), io, state).await
+        self.serve_with(
+            service_fn(|request| self.handle(caller, state, request)),
+            io,
+            state,
+        )
+        .await
     }
 
     fn rejection(rejection: Rejection, _: u8) -> Vec<u8> {
@@ -95,11 +105,24 @@ fn parser(limits: &Limits) -> http1::Builder {
 
 impl Http {
     /// Creates the server. `link` configures the connections that are upgraded to node-to-node links.
-    pub(crate) fn new(edge: Edge, config: HttpConfig, link: LinkConfig, security: &Security) -> Http {
+    pub(crate) fn new(
+        edge: Edge,
+        config: HttpConfig,
+        link: LinkConfig,
+        security: &Security,
+    ) -> Http {
         let edge = HttpEdge::new(edge, &config, link);
-        let access =
-            AccessRules::new(security, &edge.link.cluster, edge.node.id(), AllowedHosts::new(config.hosts));
-        Http { router: routes::router(edge.clone()), access, edge }
+        let access = AccessRules::new(
+            security,
+            &edge.link.cluster,
+            edge.node.id(),
+            AllowedHosts::new(config.hosts),
+        );
+        Http {
+            router: routes::router(edge.clone()),
+            access,
+            edge,
+        }
     }
 
     /// Serves the admin requests that other members forward to this node.
@@ -119,8 +142,11 @@ impl Http {
     where
         S: HttpService<Incoming, ResBody = Either<Full<Bytes>, Body>, Error = Infallible>,
     {
-        let mut connection =
-            pin!(parser(&self.edge.limits).serve_connection(TokioIo::new(stream), service).with_upgrades());
+        let mut connection = pin!(
+            parser(&self.edge.limits)
+                .serve_connection(TokioIo::new(stream), service)
+                .with_upgrades()
+        );
         let served = poll_fn(|cx| {
             if state.take_closing() {
                 // Start a graceful shutdown. hyper adds `connection: close` to the final response.
@@ -146,10 +172,13 @@ impl Http {
         request: Request<Incoming>,
     ) -> Result<HttpResponse, Infallible> {
         let route = routes::traced(request.uri().path());
-        let span =
-            route.and_then(|route| traces::client_request_span(request.method(), route, request.headers()));
+        let span = route.and_then(|route| {
+            traces::client_request_span(request.method(), route, request.headers())
+        });
         let handling = self.handle(caller, state, request);
-        let Some(span) = span else { return handling.await };
+        let Some(span) = span else {
+            return handling.await;
+        };
         let response = span.instrument(handling).await?;
         span.record_status(response.status());
         Ok(response)
@@ -172,26 +201,33 @@ impl Http {
         // disagree about where the next request starts.
         let (mut should_close, origin) = match &fields {
             Ok(fields) => (fields.has_transfer_coding, fields.origin),
-            Err(_) => (request.headers().contains_key(TRANSFER_ENCODING), request.headers().get(ORIGIN)),
+            Err(_) => (
+                request.headers().contains_key(TRANSFER_ENCODING),
+                request.headers().get(ORIGIN),
+            ),
         };
         let console_origin = console::member_origin(&self.edge.node, origin);
         if state.may_have_large_head() && head_bytes(&request) > SMALL_VALUE_BYTES {
             state.keep_head();
             should_close = true;
         }
-        should_close |=
-            caller.rejection.is_some() || self.edge.node.lifecycle().readiness() == Readiness::Stopping;
+        should_close |= caller.rejection.is_some()
+            || self.edge.node.lifecycle().readiness() == Readiness::Stopping;
         if caller.rejection.is_none()
-            && let Some(mut response) = self.handle_console(caller, &request, console_origin.as_ref())
+            && let Some(mut response) =
+                self.handle_console(caller, &request, console_origin.as_ref())
         {
             self.edge.tenants.unauthenticated.turn(&caller.cpu).await;
             response::add_security_headers(response.headers_mut());
             if should_close {
-                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                response
+                    .headers_mut()
+                    .insert(CONNECTION, HeaderValue::from_static("close"));
             }
             return Ok(response.map(Either::Right));
         }
-        let admitted = fields.and_then(|fields| self.access.admit(&request, &fields, caller, &self.edge));
+        let admitted =
+            fields.and_then(|fields| self.access.admit(&request, &fields, caller, &self.edge));
         let tenant = match &admitted {
             Ok(Admitted::As(principal)) => self.edge.tenants.of(principal),
             Ok(Admitted::Signed(_)) => self.edge.tenants.operators.clone(),
@@ -202,8 +238,12 @@ impl Http {
             tenant.turn(&caller.cpu).await;
         }
         let has_body = !request.body().is_end_stream();
-        let requester = Requester { caller, tenant: &tenant };
-        let is_for_key = matches!(admitted, Ok(Admitted::As(_))) && request.uri().path().starts_with(PREFIX);
+        let requester = Requester {
+            caller,
+            tenant: &tenant,
+        };
+        let is_for_key =
+            matches!(admitted, Ok(Admitted::As(_))) && request.uri().path().starts_with(PREFIX);
         // A request for one key is recorded by its handler, which knows the key.
         let recorded = record::name_of_request(request.method(), request.uri().path())
             .filter(|_| !is_for_key)
@@ -212,26 +252,49 @@ impl Http {
             Ok(Admitted::As(principal)) if is_for_key => {
                 let (head, mut body) = request.into_parts();
                 (
-                    keys::serve(&self.edge, requester, Routing::Cluster, &principal, head, &mut body).await,
+                    keys::serve(
+                        &self.edge,
+                        requester,
+                        Routing::Cluster,
+                        &principal,
+                        head,
+                        &mut body,
+                    )
+                    .await,
                     Some(body),
                 )
             }
-            Ok(Admitted::As(principal)) => (Box::pin(self.route(caller, principal, request)).await?, None),
-            Ok(Admitted::Public) => {
-                (Box::pin(self.route(caller, Principal::Anonymous, request)).await?, None)
-            }
-            Ok(Admitted::Signed(expected)) => {
-                (Box::pin(self.handle_signed(caller, request, expected)).await?, None)
-            }
+            Ok(Admitted::As(principal)) => (
+                Box::pin(self.route(caller, principal, request)).await?,
+                None,
+            ),
+            Ok(Admitted::Public) => (
+                Box::pin(self.route(caller, Principal::Anonymous, request)).await?,
+                None,
+            ),
+            Ok(Admitted::Signed(expected)) => (
+                Box::pin(self.handle_signed(caller, request, expected)).await?,
+                None,
+            ),
             Err(error) => {
                 self.log_auth_failure(caller, &request, &error);
-                should_close |= error.status == StatusCode::UNAUTHORIZED && state.count_unauthenticated();
-                (error.to_response().map(Either::Left), Some(request.into_body()))
+                should_close |=
+                    error.status == StatusCode::UNAUTHORIZED && state.count_unauthenticated();
+                (
+                    error.to_response().map(Either::Left),
+                    Some(request.into_body()),
+                )
             }
         };
         if let Some((command, started)) = recorded {
             let result = response.extensions().get().map_or(Ok(record::OK), Err);
-            requester.record(&self.edge, command, b"", self.edge.node.clock.now().since(started), result);
+            requester.record(
+                &self.edge,
+                command,
+                b"",
+                self.edge.node.clock.now().since(started),
+                result,
+            );
         }
         should_close |= match unread {
             Some(body) => !body.is_end_stream() && !Box::pin(drain_body(body)).await,
@@ -245,14 +308,18 @@ impl Http {
         }
         response::add_security_headers(response.headers_mut());
         if should_close {
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            response
+                .headers_mut()
+                .insert(CONNECTION, HeaderValue::from_static("close"));
         }
         Ok(response)
     }
 
     /// Logs an authentication failure, with rate limiting.
     fn log_auth_failure(&self, caller: &Caller, request: &Request<Incoming>, error: &ApiError) {
-        if error.status == StatusCode::UNAUTHORIZED && self.edge.log_limiter.should_log(LogKind::Credential) {
+        if error.status == StatusCode::UNAUTHORIZED
+            && self.edge.log_limiter.should_log(LogKind::Credential)
+        {
             warn!(
                 peer = %caller.address,
                 path = excerpt(request.uri().path()),
@@ -289,10 +356,17 @@ impl Http {
         expected: security::Hash,
     ) -> Result<HttpResponse, Infallible> {
         let (head, body) = request.into_parts();
-        let bytes_max = request::json_bytes_max(self.edge.value_bytes_max).max(batch::BODY_BYTES_MAX);
+        let bytes_max =
+            request::json_bytes_max(self.edge.value_bytes_max).max(batch::BODY_BYTES_MAX);
         // Drop the memory reservation that `read` returns. The handler will call `read` again and make its
         // own reservation, so keeping this one would count the body twice.
-        let read = bodies::read(&self.edge.tenants.operators.bodies, &head.headers, body, bytes_max).await;
+        let read = bodies::read(
+            &self.edge.tenants.operators.bodies,
+            &head.headers,
+            body,
+            bytes_max,
+        )
+        .await;
         match read.map(|(body, _)| body) {
             Ok(body) if security::hash(&body) == expected => {
                 let request = Request::from_parts(head, Full::new(body));
@@ -332,16 +406,24 @@ impl Http {
             Ok(None) => {}
             Ok(Some(member)) => {
                 let fetched = proxy::fetch(&self.edge, &member, request.uri()).await;
-                return Ok(fetched.unwrap_or_else(IntoResponse::into_response).map(Either::Right));
+                return Ok(fetched
+                    .unwrap_or_else(IntoResponse::into_response)
+                    .map(Either::Right));
             }
             Err(error) => return Ok(error.to_response().map(Either::Left)),
         }
         // Write an audit log line for requests that change the cluster. Such requests are rare, and only
         // operators and members can send them.
         let path = request.uri().path();
-        let is_action = ["/admin/", "/internal/cluster/"].iter().any(|start| path.starts_with(start));
-        let action = (*request.method() == Method::POST && is_action).then(|| request.uri().to_string());
-        let key = principal.key_name().map(ToString::to_string).filter(|_| action.is_some());
+        let is_action = ["/admin/", "/internal/cluster/"]
+            .iter()
+            .any(|start| path.starts_with(start));
+        let action =
+            (*request.method() == Method::POST && is_action).then(|| request.uri().to_string());
+        let key = principal
+            .key_name()
+            .map(ToString::to_string)
+            .filter(|_| action.is_some());
         request.extensions_mut().insert(principal);
         request.extensions_mut().insert(caller.clone());
         let response = self.router.clone().call(request).await?.map(Either::Right);
@@ -354,15 +436,27 @@ impl Http {
 
 /// The approximate size of the request head in bytes.
 fn head_bytes<B>(request: &Request<B>) -> usize {
-    let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
-    target + request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum::<usize>()
+    let target = request
+        .uri()
+        .path_and_query()
+        .map_or(0, |target| target.as_str().len());
+    target
+        + request
+            .headers()
+            .iter()
+            .map(|(name, value)| name.as_str().len() + value.len())
+            .sum::<usize>()
 }
 
 /// Reads and discards an unused request body, so that the connection can be reused. Returns `false` if the
 /// body is too large, too slow or unreadable. In that case hyper will close the connection, so the caller
 /// must add `connection: close` to the response.
 async fn drain_body(mut body: Incoming) -> bool {
-    if body.size_hint().upper().is_some_and(|bytes| bytes > DRAIN_BYTES_MAX) {
+    if body
+        .size_hint()
+        .upper()
+        .is_some_and(|bytes| bytes > DRAIN_BYTES_MAX)
+    {
         return false;
     }
     let reading = async {

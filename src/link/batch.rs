@@ -25,7 +25,10 @@ impl ItemSize {
     /// Measures the encoded size of an item.
     pub fn of(item: &impl Serialize) -> ItemSize {
         let (head_bytes, value_bytes) = frame::lengths(item);
-        ItemSize { head_bytes, value_bytes }
+        ItemSize {
+            head_bytes,
+            value_bytes,
+        }
     }
 
     /// Returns the total size of the raw values that the item carries, in bytes.
@@ -37,7 +40,10 @@ impl ItemSize {
     /// Creates an `ItemSize` without encoding the item. `head_bytes` is an upper bound on the item's encoded
     /// size, excluding its values.
     pub fn at_most(head_bytes: usize, value_bytes: usize) -> ItemSize {
-        ItemSize { head_bytes, value_bytes }
+        ItemSize {
+            head_bytes,
+            value_bytes,
+        }
     }
 }
 
@@ -62,7 +68,10 @@ impl FrameBudget {
     /// Creates a budget with the full capacity of one frame.
     #[must_use]
     pub fn new(limits: BatchLimits) -> FrameBudget {
-        FrameBudget { remaining: limits, head_bytes_left: HEADS_BYTES_MAX }
+        FrameBudget {
+            remaining: limits,
+            head_bytes_left: HEADS_BYTES_MAX,
+        }
     }
 
     /// Reserves capacity for one more item. Returns false if the item does not fit.
@@ -73,10 +82,14 @@ impl FrameBudget {
             self.head_bytes_left.checked_sub(size.head_bytes),
             self.remaining.value_bytes.checked_sub(size.value_bytes),
         );
-        let (Some(items), Some(head_bytes_left), Some(value_bytes)) = (remaining, head, value) else {
+        let (Some(items), Some(head_bytes_left), Some(value_bytes)) = (remaining, head, value)
+        else {
             return false;
         };
-        *self = FrameBudget { remaining: BatchLimits { items, value_bytes }, head_bytes_left };
+        *self = FrameBudget {
+            remaining: BatchLimits { items, value_bytes },
+            head_bytes_left,
+        };
         true
     }
 }
@@ -93,7 +106,11 @@ impl<T> FrameBatch<T> {
     /// Creates an empty batch.
     #[must_use]
     pub fn new(limits: BatchLimits) -> FrameBatch<T> {
-        FrameBatch { limits, budget: FrameBudget::new(limits), items: Vec::new() }
+        FrameBatch {
+            limits,
+            budget: FrameBudget::new(limits),
+            items: Vec::new(),
+        }
     }
 
     /// Adds an item. If the item does not fit, returns the full batch and starts a new batch with the item.
@@ -108,7 +125,10 @@ impl<T> FrameBatch<T> {
         }
         let full = self.take();
         if !self.budget.try_reserve(size) {
-            self.budget = FrameBudget::new(BatchLimits { items: 0, value_bytes: 0 });
+            self.budget = FrameBudget::new(BatchLimits {
+                items: 0,
+                value_bytes: 0,
+            });
         }
         self.items.push(item);
         full

@@ -51,7 +51,12 @@ impl FrameQueue {
 
     /// Returns whether the frames should be written before more are queued.
     pub(super) fn is_full(&self, memory: &FrameMemory) -> bool {
-        self.len() >= if memory.is_scarce() { SMALL_BATCH_BYTES } else { BATCH_BYTES }
+        self.len()
+            >= if memory.is_scarce() {
+                SMALL_BATCH_BYTES
+            } else {
+                BATCH_BYTES
+            }
     }
 
     /// Encodes `message` as a frame and queues it, with `now` as its send time. Returns `false` and queues
@@ -63,11 +68,16 @@ impl FrameQueue {
         now: UptimeMs,
         bytes_max: usize,
     ) -> bool {
-        let Some(values) = frame::encode(&mut self.rest, tag, message, now, bytes_max) else { return false };
+        let Some(values) = frame::encode(&mut self.rest, tag, message, now, bytes_max) else {
+            return false;
+        };
         let value_bytes: usize = values.iter().map(Bytes::len).sum();
         if value_bytes > BULK_BYTES {
             self.large_bytes += self.rest.len() + value_bytes;
-            self.large.push(LargeFrame { bytes: std::mem::take(&mut self.rest), values });
+            self.large.push(LargeFrame {
+                bytes: std::mem::take(&mut self.rest),
+                values,
+            });
         } else {
             values.iter().for_each(|value| self.rest.put_slice(value));
         }
@@ -108,7 +118,11 @@ impl FrameQueue {
         self.large.clear();
         self.large_bytes = 0;
         self.rest.clear();
-        let kept_bytes_max = if memory.is_scarce() { BULK_BYTES } else { BATCH_BYTES };
+        let kept_bytes_max = if memory.is_scarce() {
+            BULK_BYTES
+        } else {
+            BATCH_BYTES
+        };
         if self.rest.capacity() > kept_bytes_max {
             self.rest = BytesMut::with_capacity(16 << 10);
         }
@@ -120,9 +134,13 @@ async fn write(
     encryptor: Option<&mut Encryptor>,
     bytes: &[u8],
 ) -> io::Result<()> {
-    let Some(encryptor) = encryptor else { return stream.write_all(bytes).await };
+    let Some(encryptor) = encryptor else {
+        return stream.write_all(bytes).await;
+    };
     for plaintext in bytes.chunks(Encryptor::PLAINTEXT_BYTES_MAX) {
-        stream.write_all(encryptor.encrypt(plaintext).map_err(io::Error::other)?).await?;
+        stream
+            .write_all(encryptor.encrypt(plaintext).map_err(io::Error::other)?)
+            .await?;
     }
     Ok(())
 }
@@ -150,7 +168,15 @@ impl Inbox {
         flow: Option<Flow>,
     ) -> Inbox {
         let (arriving, transit) = (Reservation::new(memory), Transit::default());
-        Inbox { decryptor, plaintext: BytesMut::new(), bytes_max, transit, flow, arriving, decoded: None }
+        Inbox {
+            decryptor,
+            plaintext: BytesMut::new(),
+            bytes_max,
+            transit,
+            flow,
+            arriving,
+            decoded: None,
+        }
     }
 
     /// Takes the memory of the frame that [`Inbox::next`] has just returned. Its next call releases it otherwise.
@@ -173,7 +199,11 @@ impl Inbox {
         self.transit.now = now;
         self.decoded = None;
         loop {
-            let received = if self.decryptor.is_some() { &mut self.plaintext } else { &mut *buffer };
+            let received = if self.decryptor.is_some() {
+                &mut self.plaintext
+            } else {
+                &mut *buffer
+            };
             if let Some((bytes, sent_ms)) = frame::peek(received) {
                 if let Some(flow) = self.flow {
                     self.arriving.enter(flow, bytes);
@@ -187,13 +217,19 @@ impl Inbox {
                     ticket.advance(received.len());
                 }
                 let frame = frame::decode(received, self.bytes_max, &mut self.transit)?;
-                self.arriving.resize(if frame.is_some() { bytes } else { bytes.min(received.capacity()) });
+                self.arriving.resize(if frame.is_some() {
+                    bytes
+                } else {
+                    bytes.min(received.capacity())
+                });
                 if frame.is_some() {
                     self.decoded = self.arriving.take();
                     return Ok(frame);
                 }
             }
-            let Some(decryptor) = &mut self.decryptor else { return Ok(None) };
+            let Some(decryptor) = &mut self.decryptor else {
+                return Ok(None);
+            };
             if !decryptor.decrypt(buffer, &mut self.plaintext)? {
                 return Ok(None);
             }
@@ -233,8 +269,8 @@ mod tests {
 
     #[test]
     fn encrypted_frames_round_trip_with_any_fragmentation() {
-        let values =
-            [1, 0, 3 * BULK_BYTES, 2, BULK_BYTES, BULK_BYTES, 3].map(|bytes| Bytes::from(vec![7; bytes]));
+        let values = [1, 0, 3 * BULK_BYTES, 2, BULK_BYTES, BULK_BYTES, 3]
+            .map(|bytes| Bytes::from(vec![7; bytes]));
         let oversized = Message(vec![7; BYTES_MAX].into());
         for step in [1, 1000, BYTES_MAX] {
             let ((mut encryptor, decryptor), mut queue, mut sent) =
@@ -243,9 +279,15 @@ mod tests {
                 assert!(queue.push(Tag::for_reply(1), &Message(value.clone()), NOW, BYTES_MAX));
                 assert!(!queue.push(Tag::for_reply(2), &oversized, NOW, BYTES_MAX));
             }
-            queue.write_to(&mut sent, Some(&mut encryptor)).now_or_never().unwrap().unwrap();
-            let (mut inbox, mut buffer) =
-                (Inbox::new(Some(decryptor), BYTES_MAX, FrameMemory::default(), None), BytesMut::new());
+            queue
+                .write_to(&mut sent, Some(&mut encryptor))
+                .now_or_never()
+                .unwrap()
+                .unwrap();
+            let (mut inbox, mut buffer) = (
+                Inbox::new(Some(decryptor), BYTES_MAX, FrameMemory::default(), None),
+                BytesMut::new(),
+            );
             let mut received = Vec::new();
             for bytes in sent.chunks(step) {
                 buffer.extend_from_slice(bytes);
@@ -253,7 +295,10 @@ mod tests {
                     received.push(frame.message.0);
                 }
             }
-            assert!(received == values && !inbox.is_mid_frame(&buffer), "{step} bytes at a time");
+            assert!(
+                received == values && !inbox.is_mid_frame(&buffer),
+                "{step} bytes at a time"
+            );
         }
     }
 }

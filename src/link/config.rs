@@ -106,12 +106,20 @@ pub struct LinkConfig {
 impl LinkConfig {
     /// Calls `start`. The tasks that it spawns run where the connections of `lane` do.
     pub fn on_lane<T>(&self, lane: Lane, start: impl FnOnce() -> T) -> T {
-        if lane == Lane::Control { self.threads.on_control(start) } else { self.threads.on_workers(start) }
+        if lane == Lane::Control {
+            self.threads.on_control(start)
+        } else {
+            self.threads.on_workers(start)
+        }
     }
 
     /// Returns where the frames of `lane` are reported. The control thread must not wait for evictions.
     pub(super) fn frame_memory_of(&self, lane: Lane) -> FrameMemory {
-        if lane == Lane::Control { FrameMemory::default() } else { self.frame_memory.clone() }
+        if lane == Lane::Control {
+            FrameMemory::default()
+        } else {
+            self.frame_memory.clone()
+        }
     }
 
     /// Returns the maximum frame size that this node accepts: enough for one replication message with a write's
@@ -131,7 +139,9 @@ impl LinkConfig {
     #[must_use]
     pub fn peer_frame_bytes_max(&self, advertised: Option<&str>) -> usize {
         let advertised = advertised.and_then(|text| text.parse().ok());
-        advertised.map_or(self.frame_bytes_max(), |bytes: usize| bytes.max(FRAME_BYTES_MIN))
+        advertised.map_or(self.frame_bytes_max(), |bytes: usize| {
+            bytes.max(FRAME_BYTES_MIN)
+        })
     }
 
     /// Returns a future that completes the next time the secrets or certificates change.
@@ -164,7 +174,9 @@ pub fn configure_socket(stream: &TcpStream, lane: Lane, config: &LinkConfig) -> 
 
 /// Waits for the watched value to change. Never completes if `watched` is `None`.
 async fn change<T>(watched: Option<watch::Receiver<T>>) {
-    let Some(mut watched) = watched else { return std::future::pending().await };
+    let Some(mut watched) = watched else {
+        return std::future::pending().await;
+    };
     if watched.changed().await.is_err() {
         // The watch channel closed because the node is shutting down. Do not report that as a change.
         std::future::pending::<()>().await;

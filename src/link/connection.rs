@@ -83,8 +83,15 @@ impl<M: Message> Connection<M> {
         config: &LinkConfig,
         metrics: &Arc<Metrics>,
     ) -> Arc<Connection<M>> {
-        let Upgraded { stream, buffered, session, authenticated, ciphers, protocol, peer_frame_bytes_max } =
-            upgraded;
+        let Upgraded {
+            stream,
+            buffered,
+            session,
+            authenticated,
+            ciphers,
+            protocol,
+            peer_frame_bytes_max,
+        } = upgraded;
         let (encryptor, decryptor) = ciphers.unzip();
         let out = FrameQueue::default();
         let connection = Arc::new(Connection {
@@ -118,13 +125,29 @@ impl<M: Message> Connection<M> {
         match stream {
             Stream::Plain(stream) => {
                 let (reader, writer) = stream.into_split();
-                spawn_critical("link", connection.clone().read(reader, buffered, inbox, metrics.clone()));
-                spawn_critical("link", connection.clone().write(writer, encryptor, metrics.clone()));
+                spawn_critical(
+                    "link",
+                    connection
+                        .clone()
+                        .read(reader, buffered, inbox, metrics.clone()),
+                );
+                spawn_critical(
+                    "link",
+                    connection.clone().write(writer, encryptor, metrics.clone()),
+                );
             }
             Stream::Tls(stream) => {
                 let (reader, writer) = tokio::io::split(stream);
-                spawn_critical("link", connection.clone().read(reader, buffered, inbox, metrics.clone()));
-                spawn_critical("link", connection.clone().write(writer, encryptor, metrics.clone()));
+                spawn_critical(
+                    "link",
+                    connection
+                        .clone()
+                        .read(reader, buffered, inbox, metrics.clone()),
+                );
+                spawn_critical(
+                    "link",
+                    connection.clone().write(writer, encryptor, metrics.clone()),
+                );
             }
         }
         connection
@@ -133,7 +156,9 @@ impl<M: Message> Connection<M> {
     /// Returns `true` if the node at the other end is `target`. Always returns `true` if the cluster has no
     /// secret, because the peer's identity cannot be verified.
     pub(super) fn is_connected_to(&self, target: Target<'_>) -> bool {
-        self.authenticated.as_ref().is_none_or(|(_, peer)| peer.matches_target(target))
+        self.authenticated
+            .as_ref()
+            .is_none_or(|(_, peer)| peer.matches_target(target))
     }
 
     /// Returns the ID of the secret that authenticated this connection.
@@ -143,7 +168,9 @@ impl<M: Message> Connection<M> {
 
     /// Returns `true` if this connection's certificates are still trusted and have not been replaced.
     pub(super) fn is_current(&self, tls: &Tls) -> bool {
-        self.session.as_ref().is_none_or(|session| tls.is_current(session))
+        self.session
+            .as_ref()
+            .is_none_or(|session| tls.is_current(session))
     }
 
     /// Waits a limited time for the in-flight requests to finish, then closes the connection. The caller must
@@ -191,11 +218,19 @@ impl<M: Message> Connection<M> {
     }
 
     /// Sends a request. Dropping the returned [`Outstanding`] cancels the wait for its reply.
-    pub(super) fn send(&self, request: &M, deadline: Instant) -> Result<Outstanding<'_, M>, LinkError> {
+    pub(super) fn send(
+        &self,
+        request: &M,
+        deadline: Instant,
+    ) -> Result<Outstanding<'_, M>, LinkError> {
         let (reply_sender, reply) = oneshot::channel();
         let id = self.enqueue(request, Some(deadline), Some(reply_sender))?;
         self.writer_wakeup.notify_one();
-        Ok(Outstanding { connection: self, id, reply })
+        Ok(Outstanding {
+            connection: self,
+            id,
+            reply,
+        })
     }
 
     /// Sends a one-way request, which gets no reply.
@@ -213,10 +248,16 @@ impl<M: Message> Connection<M> {
     /// Sends a liveness probe, unless the previous one is still pending.
     pub(super) fn probe(&self) {
         let mut probe = self.probe.lock();
-        if probe.as_mut().is_none_or(|pending| !matches!(pending.try_recv(), Err(TryRecvError::Empty))) {
+        if probe
+            .as_mut()
+            .is_none_or(|pending| !matches!(pending.try_recv(), Err(TryRecvError::Empty)))
+        {
             let (reply_sender, reply) = oneshot::channel();
             self.liveness.expect_response(self.lane);
-            *probe = self.enqueue(&M::probe(), None, Some(reply_sender)).is_ok().then_some(reply);
+            *probe = self
+                .enqueue(&M::probe(), None, Some(reply_sender))
+                .is_ok()
+                .then_some(reply);
             self.writer_wakeup.notify_one();
         }
     }
@@ -234,7 +275,8 @@ impl<M: Message> Connection<M> {
         // The peer computes the deadline as `now + left_ms`. Read `now` first, so that a pause between these
         // two lines cannot extend the deadline.
         let now = self.clock.now().ms();
-        let left_ms = deadline.map(|at| at.saturating_duration_since(Instant::now()).as_millis() as u32);
+        let left_ms =
+            deadline.map(|at| at.saturating_duration_since(Instant::now()).as_millis() as u32);
         // Fail an expired request here. It cannot be sent, because the peer would read a `left_ms` of zero as
         // "no deadline".
         if left_ms == Some(0) {
@@ -248,13 +290,27 @@ impl<M: Message> Connection<M> {
             return Err(LinkError::Broken(self.address));
         }
         let is_call = reply_sender.is_some();
-        if (is_call && queue.outstanding.len() >= OUTSTANDING_MAX) || queue.out.len() >= QUEUED_BYTES_MAX {
+        if (is_call && queue.outstanding.len() >= OUTSTANDING_MAX)
+            || queue.out.len() >= QUEUED_BYTES_MAX
+        {
             return Err(LinkError::Overloaded(self.address));
         }
-        let bytes_max =
-            if is_call && self.lane == Lane::Requests { BULK_BYTES } else { self.peer_frame_bytes_max };
+        let bytes_max = if is_call && self.lane == Lane::Requests {
+            BULK_BYTES
+        } else {
+            self.peer_frame_bytes_max
+        };
         let id = if is_call { queue.free_id() } else { ONE_WAY_ID };
-        if !queue.out.push(Tag { id, deadline_ms, trace }, request, now, bytes_max) {
+        if !queue.out.push(
+            Tag {
+                id,
+                deadline_ms,
+                trace,
+            },
+            request,
+            now,
+            bytes_max,
+        ) {
             return Err(LinkError::TooLarge);
         }
         if let Some(reply_sender) = reply_sender {
@@ -292,7 +348,9 @@ pub(super) struct Outstanding<'a, M: Message> {
 
 impl<M: Message> Outstanding<'_, M> {
     pub(super) async fn reply(mut self) -> Result<M::Reply, LinkError> {
-        let (reply, _) = (&mut self.reply).await.map_err(|_| LinkError::Broken(self.connection.address))?;
+        let (reply, _) = (&mut self.reply)
+            .await
+            .map_err(|_| LinkError::Broken(self.connection.address))?;
         Ok(reply)
     }
 }

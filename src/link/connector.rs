@@ -53,7 +53,9 @@ impl<M: Message> Default for Connector<M> {
 
 impl<M: Message> Connector<M> {
     pub(super) fn open(&self) -> Option<Arc<Connection<M>>> {
-        self.current.load_full().filter(|connection| !connection.is_closed())
+        self.current
+            .load_full()
+            .filter(|connection| !connection.is_closed())
     }
 
     /// Gracefully closes the current connection if it is outdated. In-flight requests finish on the old
@@ -99,7 +101,8 @@ impl<M: Message> Connector<M> {
         config: &LinkConfig,
         metrics: &Arc<Metrics>,
     ) -> Arc<Connection<M>> {
-        let connection = Connection::start(address, upgraded, liveness.clone(), lane, config, metrics);
+        let connection =
+            Connection::start(address, upgraded, liveness.clone(), lane, config, metrics);
         if let Some(previous) = self.current.swap(Some(connection.clone())) {
             // Close the previous connection, which may still be open. For example, it may lead to a node that
             // no longer has this address.
@@ -119,18 +122,29 @@ impl<M: Message> Connector<M> {
         config: Arc<LinkConfig>,
         metrics: Arc<Metrics>,
     ) -> Result<Arc<Connection<M>>, LinkError> {
-        let target = Target { address, node_id: node_id.as_ref() };
+        let target = Target {
+            address,
+            node_id: node_id.as_ref(),
+        };
         let mut backoff = self.backoff.lock().await;
-        if let Some(connection) = self.open().filter(|connection| connection.is_connected_to(target)) {
+        if let Some(connection) = self
+            .open()
+            .filter(|connection| connection.is_connected_to(target))
+        {
             return Ok(connection);
         }
         liveness.expect_response(lane);
-        if let Some(failed) = backoff.as_ref().filter(|failed| Instant::now() < failed.until) {
+        if let Some(failed) = backoff
+            .as_ref()
+            .filter(|failed| Instant::now() < failed.until)
+        {
             return Err(failed.error.clone());
         }
         let change = config.security_change();
-        let (attempt, ()) =
-            tokio::join!(timeout(CONNECT_TIMEOUT, upgrade(target, lane, &config)), self.flush_retired());
+        let (attempt, ()) = tokio::join!(
+            timeout(CONNECT_TIMEOUT, upgrade(target, lane, &config)),
+            self.flush_retired()
+        );
         let upgraded = match attempt {
             Ok(upgraded) => upgraded,
             Err(_) => Err(LinkError::unreachable(
@@ -153,11 +167,18 @@ impl<M: Message> Connector<M> {
                 Ok(connection)
             }
             Err(error) => {
-                let delay = backoff.as_ref().map_or(BACKOFF[0], |failed| (failed.delay * 2).min(BACKOFF[1]));
-                let jitter =
-                    splitmix::mix(config.seed ^ u64::from(address.port()) ^ delay.as_millis() as u64);
+                let delay = backoff
+                    .as_ref()
+                    .map_or(BACKOFF[0], |failed| (failed.delay * 2).min(BACKOFF[1]));
+                let jitter = splitmix::mix(
+                    config.seed ^ u64::from(address.port()) ^ delay.as_millis() as u64,
+                );
                 let until = Instant::now() + delay.mul_f64(0.5 + (jitter % 512) as f64 / 1024.0);
-                *backoff = Some(Backoff { until, delay, error: error.clone() });
+                *backoff = Some(Backoff {
+                    until,
+                    delay,
+                    error: error.clone(),
+                });
                 Err(error)
             }
         }

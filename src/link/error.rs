@@ -79,20 +79,32 @@ impl LinkError {
     /// peer is likely to fail too.
     #[must_use]
     pub fn is_request_specific(&self) -> bool {
-        matches!(self, LinkError::DeadlineExceeded(_) | LinkError::Overloaded(_) | LinkError::TooLarge)
+        matches!(
+            self,
+            LinkError::DeadlineExceeded(_) | LinkError::Overloaded(_) | LinkError::TooLarge
+        )
     }
 
     /// Returns `true` if the request was sent and the peer may have executed it.
     #[must_use]
     pub fn is_ambiguous(&self) -> bool {
-        matches!(self, LinkError::Broken(_) | LinkError::Silent(_) | LinkError::DeadlineExceeded(_))
+        matches!(
+            self,
+            LinkError::Broken(_) | LinkError::Silent(_) | LinkError::DeadlineExceeded(_)
+        )
     }
 
     pub(super) fn unreachable(address: SocketAddr, reason: impl Into<String>) -> LinkError {
-        LinkError::Unreachable { address, reason: reason.into() }
+        LinkError::Unreachable {
+            address,
+            reason: reason.into(),
+        }
     }
 
     pub(super) fn rejected(address: SocketAddr, reason: impl Into<String>) -> LinkError {
-        LinkError::Rejected { address, reason: reason.into() }
+        LinkError::Rejected {
+            address,
+            reason: reason.into(),
+        }
     }
 }

@@ -77,7 +77,10 @@ pub(super) struct Tag {
 
 impl Tag {
     pub(super) fn for_reply(id: u32) -> Tag {
-        Tag { id, ..Tag::default() }
+        Tag {
+            id,
+            ..Tag::default()
+        }
     }
 }
 
@@ -127,7 +130,8 @@ pub(super) fn encode<T: Serialize + DeserializeOwned>(
     let head_bytes = out.len() - head_start;
     let value_bytes = values.as_ref().map_or(0, total);
     let fits = trace_bytes + head_bytes + value_bytes <= bytes_max.min(u32::MAX as usize)
-        && (head_bytes <= HEAD_BYTES_GUARANTEED || decode_head::<T>(&out[head_start..], None, now).is_ok());
+        && (head_bytes <= HEAD_BYTES_GUARANTEED
+            || decode_head::<T>(&out[head_start..], None, now).is_ok());
     let Some(values) = values.filter(|_| fits) else {
         out.truncate(start);
         return None;
@@ -156,19 +160,32 @@ pub(super) fn decode<T: DeserializeOwned>(
     let sent_ms = header.get_u32_le();
     let deadline_ms = header.get_u32_le();
     let head_bytes = header.get_u32_le();
-    let trace_bytes = if head_bytes & TRACED == 0 { 0 } else { TraceContext::BYTES };
+    let trace_bytes = if head_bytes & TRACED == 0 {
+        0
+    } else {
+        TraceContext::BYTES
+    };
     let head_end = trace_bytes + (head_bytes & !TRACED) as usize;
     if bytes > bytes_max {
-        return Err(FrameError::TooLarge { bytes, max: bytes_max });
+        return Err(FrameError::TooLarge {
+            bytes,
+            max: bytes_max,
+        });
     }
     if head_end > bytes {
-        return Err(FrameError::HeadLongerThanFrame { head: head_end, bytes });
+        return Err(FrameError::HeadLongerThanFrame {
+            head: head_end,
+            bytes,
+        });
     }
     let Some(frame) = payload.get(..bytes) else {
         reserve(buffer, HEADER_BYTES + bytes);
         return Ok(None);
     };
-    let trace = frame[..trace_bytes].first_chunk().copied().map(TraceContext);
+    let trace = frame[..trace_bytes]
+        .first_chunk()
+        .copied()
+        .map(TraceContext);
     let delay_ms = transit.delay_ms(sent_ms);
     let sent_at = transit.now - u64::from(delay_ms);
     let (frame_bytes, value_bytes) = (HEADER_BYTES + bytes, bytes - head_end);
@@ -182,9 +199,22 @@ pub(super) fn decode<T: DeserializeOwned>(
     } else {
         let frame = buffer.split_to(frame_bytes).freeze().slice(HEADER_BYTES..);
         *buffer = BytesMut::from(&buffer[..]);
-        decode_head(&frame[trace_bytes..head_end], Some(frame.slice(head_end..)), sent_at)?
+        decode_head(
+            &frame[trace_bytes..head_end],
+            Some(frame.slice(head_end..)),
+            sent_at,
+        )?
     };
-    Ok(Some(Frame { tag: Tag { id, deadline_ms, trace }, message, delay_ms, bytes: frame_bytes }))
+    Ok(Some(Frame {
+        tag: Tag {
+            id,
+            deadline_ms,
+            trace,
+        },
+        message,
+        delay_ms,
+        bytes: frame_bytes,
+    }))
 }
 
 /// Returns the declared size and the send time of the first frame in `buffer`, or `None` if its header is incomplete.
@@ -200,8 +230,8 @@ fn reserve(buffer: &mut BytesMut, bytes: usize) {
     // Without room for the last read, the buffer would be doubled and copied when the frame is almost complete.
     let whole = bytes + READ_BYTES_MIN;
     // A buffer at least doubles when it grows, so a smaller frame must get its size in one step.
-    let is_trusted =
-        whole <= 2 * UNTRUSTED_BYTES || buffer.len() >= TRUST_LENGTH_AFTER_BYTES.max(bytes / TRUST_RATIO_MAX);
+    let is_trusted = whole <= 2 * UNTRUSTED_BYTES
+        || buffer.len() >= TRUST_LENGTH_AFTER_BYTES.max(bytes / TRUST_RATIO_MAX);
     let capacity = if is_trusted { whole } else { UNTRUSTED_BYTES };
     buffer.reserve(capacity.saturating_sub(buffer.len()));
 }
@@ -214,10 +244,19 @@ pub(super) fn encode_head(message: &impl Serialize, now: UptimeMs) -> Option<(Ve
 }
 
 /// Like [`encode_head`], but appends the head to `out`.
-pub(super) fn append_head(out: &mut BytesMut, message: &impl Serialize, now: Moment) -> Option<Values> {
-    let mut appender = Appender { out, staged: [0; STAGED_BYTES], length: 0 };
-    let (written, values) =
-        wire::write(now, || bincode::serde::encode_into_writer(message, &mut appender, CONFIG));
+pub(super) fn append_head(
+    out: &mut BytesMut,
+    message: &impl Serialize,
+    now: Moment,
+) -> Option<Values> {
+    let mut appender = Appender {
+        out,
+        staged: [0; STAGED_BYTES],
+        length: 0,
+    };
+    let (written, values) = wire::write(now, || {
+        bincode::serde::encode_into_writer(message, &mut appender, CONFIG)
+    });
     appender.flush();
     written.ok().map(|()| values)
 }
@@ -232,7 +271,8 @@ struct Appender<'a> {
 impl Appender<'_> {
     #[inline]
     fn flush(&mut self) {
-        self.out.extend_from_slice(&self.staged[..std::mem::take(&mut self.length)]);
+        self.out
+            .extend_from_slice(&self.staged[..std::mem::take(&mut self.length)]);
     }
 
     #[inline(never)]
@@ -273,10 +313,16 @@ pub(super) fn decode_limited<T: DeserializeOwned, const BYTES_MAX: usize>(
     sent_at: Moment,
 ) -> Result<T, FrameError> {
     let config = CONFIG.with_limit::<BYTES_MAX>();
-    let (decoded, rest) = wire::read(sent_at, values, || bincode::serde::decode_from_slice(head, config));
+    let (decoded, rest) = wire::read(sent_at, values, || {
+        bincode::serde::decode_from_slice(head, config)
+    });
     let (message, used) = decoded?;
     let trailing = head.len() - used + rest;
-    if trailing == 0 { Ok(message) } else { Err(FrameError::Trailing(trailing)) }
+    if trailing == 0 {
+        Ok(message)
+    } else {
+        Err(FrameError::Trailing(trailing))
+    }
 }
 
 /// Encodes and decodes a message, simulating an instant transfer to a peer whose frame limit is `bytes_max`.
@@ -286,9 +332,16 @@ pub fn round_trip<T: Serialize + DeserializeOwned>(message: &T, bytes_max: usize
     let mut sent = BytesMut::new();
     let now = UptimeMs::default();
     let values = encode(&mut sent, Tag::default(), message, now, bytes_max)?;
-    values.iter().for_each(|value| sent.extend_from_slice(value));
+    values
+        .iter()
+        .for_each(|value| sent.extend_from_slice(value));
     let frame = decode(&mut sent, bytes_max, &mut Transit::default());
-    Some(frame.expect("frame should be valid").expect("frame should be complete").message)
+    Some(
+        frame
+            .expect("frame should be valid")
+            .expect("frame should be complete")
+            .message,
+    )
 }
 
 #[cfg(test)]
@@ -322,13 +375,33 @@ mod tests {
         let mut sent = BytesMut::new();
         let trace = Some(TraceContext([3; TraceContext::BYTES]));
         let messages = [message("a", ""), message("b", "value")];
-        encode(&mut sent, Tag { id: 7, deadline_ms: 2000, trace: None }, &messages[0]);
-        encode(&mut sent, Tag { id: 8, deadline_ms: 50, trace }, &messages[1]);
+        encode(
+            &mut sent,
+            Tag {
+                id: 7,
+                deadline_ms: 2000,
+                trace: None,
+            },
+            &messages[0],
+        );
+        encode(
+            &mut sent,
+            Tag {
+                id: 8,
+                deadline_ms: 50,
+                trace,
+            },
+            &messages[1],
+        );
         let (mut buffer, mut frames) = (BytesMut::new(), Vec::new());
         for byte in sent {
             buffer.put_u8(byte);
             while let Some(frame) = decode::<Message>(&mut buffer, 1000).unwrap() {
-                let Tag { id, deadline_ms, trace } = frame.tag;
+                let Tag {
+                    id,
+                    deadline_ms,
+                    trace,
+                } = frame.tag;
                 frames.push((id, deadline_ms, trace, frame.message));
             }
         }
@@ -342,8 +415,20 @@ mod tests {
         let mut buffer = BytesMut::new();
         encode(&mut buffer, Tag::for_reply(7), &large);
         encode(&mut buffer, Tag::for_reply(8), &message("b", ""));
-        assert!(decode::<Message>(&mut buffer, 2 << 20).unwrap().unwrap().message == large);
-        assert_eq!(decode::<Message>(&mut buffer, 2 << 20).unwrap().unwrap().message, message("b", ""));
+        assert!(
+            decode::<Message>(&mut buffer, 2 << 20)
+                .unwrap()
+                .unwrap()
+                .message
+                == large
+        );
+        assert_eq!(
+            decode::<Message>(&mut buffer, 2 << 20)
+                .unwrap()
+                .unwrap()
+                .message,
+            message("b", "")
+        );
         buffer.reserve(4 << 10);
         assert!(buffer.capacity() < 64 << 10, "{}", buffer.capacity());
     }
@@ -357,10 +442,16 @@ mod tests {
             // The frame ends with a length byte and a 5-byte value. Corrupt the length byte.
             let length = changed.len() - 6;
             changed[length] = changed[length].wrapping_add_signed(change);
-            decode::<Message>(&mut changed, 1000).unwrap_err().to_string()
+            decode::<Message>(&mut changed, 1000)
+                .unwrap_err()
+                .to_string()
         };
         assert_eq!(decode_error(-1), "frame has 1 trailing bytes");
-        assert!(decode_error(1).contains("truncated value: expected 6 bytes, got 5"), "{}", decode_error(1));
+        assert!(
+            decode_error(1).contains("truncated value: expected 6 bytes, got 5"),
+            "{}",
+            decode_error(1)
+        );
     }
 
     #[test]
@@ -369,7 +460,10 @@ mod tests {
         buffer.put_u32_le(1001);
         buffer.put_bytes(0, HEADER_BYTES - 4);
         let error = decode::<String>(&mut buffer, 1000).unwrap_err();
-        assert_eq!(error.to_string(), "frame of 1001 bytes exceeds the limit of 1000");
+        assert_eq!(
+            error.to_string(),
+            "frame of 1001 bytes exceeds the limit of 1000"
+        );
     }
 
     #[test]

@@ -38,7 +38,10 @@ where
 {
     let (mut buffer, mut transit) = (BytesMut::from(bytes), Transit::default());
     std::iter::from_fn(move || {
-        let message = frame::decode::<T>(&mut buffer, BYTES_MAX, &mut transit).ok().flatten()?.message;
+        let message = frame::decode::<T>(&mut buffer, BYTES_MAX, &mut transit)
+            .ok()
+            .flatten()?
+            .message;
         assert_eq!(
             round_trip(&message, BYTES_MAX).as_ref(),
             Some(&message),
@@ -51,10 +54,16 @@ where
 /// Encodes a message as a frame for the corpus.
 pub fn frame(message: &(impl Serialize + DeserializeOwned)) -> Vec<u8> {
     let mut frame = BytesMut::new();
-    let tag = Tag { id: 1, deadline_ms: 1000, trace: None };
+    let tag = Tag {
+        id: 1,
+        deadline_ms: 1000,
+        trace: None,
+    };
     let values = frame::encode(&mut frame, tag, message, UptimeMs::default(), BYTES_MAX)
         .expect("message should fit in a frame");
-    values.iter().for_each(|value| frame.extend_from_slice(value));
+    values
+        .iter()
+        .for_each(|value| frame.extend_from_slice(value));
     frame.to_vec()
 }
 
@@ -72,8 +81,16 @@ pub(super) fn ciphers() -> (Encryptor, Decryptor) {
 /// Checks that arbitrary bytes are never accepted as a Noise message.
 fn noise_message(bytes: &[u8]) {
     let (_, decryptor) = ciphers();
-    let mut inbox = Inbox::new(Some(decryptor), BYTES_MAX, crate::FrameMemory::default(), None);
-    assert!(!matches!(inbox.next::<String>(&mut BytesMut::from(bytes), UptimeMs::default()), Ok(Some(_))));
+    let mut inbox = Inbox::new(
+        Some(decryptor),
+        BYTES_MAX,
+        crate::FrameMemory::default(),
+        None,
+    );
+    assert!(!matches!(
+        inbox.next::<String>(&mut BytesMut::from(bytes), UptimeMs::default()),
+        Ok(Some(_))
+    ));
 }
 
 fn handshake(head: &str) {
@@ -85,7 +102,10 @@ fn handshake(head: &str) {
     if let Some(parsed) = PeerIdentity::parse(head) {
         // Compare parsed identities, not strings. The formatted identity may differ from the input in letter
         // case and leading zeros.
-        assert_eq!(PeerIdentity::parse(&parsed.to_string()).as_ref(), Some(&parsed));
+        assert_eq!(
+            PeerIdentity::parse(&parsed.to_string()).as_ref(),
+            Some(&parsed)
+        );
     }
     let _ = identity::is_target(head, &me);
     let config = LinkConfig {
@@ -110,5 +130,9 @@ pub fn corpus() -> Vec<Vec<u8>> {
     let upgrade = b"GET /internal/link HTTP/1.1\r\nshoal-cluster: fuzz\r\nshoal-protocols: 1\r\nshoal-key: 00ff00ff\r\n\r\n";
     let mut packet = Packet::new(UptimeMs::default());
     packet.push(&"message");
-    vec![frame(&packet), frame(&"message".to_string()), upgrade.to_vec()]
+    vec![
+        frame(&packet),
+        frame(&"message".to_string()),
+        upgrade.to_vec(),
+    ]
 }

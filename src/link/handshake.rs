@@ -17,12 +17,16 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use bytes::BytesMut;
-use shoal_security::{Decryptor, Encryptor, Handshake, Hash, KeyId, NoiseError, decode_hash, encode_hash};
+use shoal_security::{
+    Decryptor, Encryptor, Handshake, Hash, KeyId, NoiseError, decode_hash, encode_hash,
+};
 use shoal_types::ProtocolError;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 
-use super::config::{CLUSTER_HEADER, FRAME_HEADER, LinkConfig, PATH, PROTOCOL, RING_HEADER, RING_MEMBER};
+use super::config::{
+    CLUSTER_HEADER, FRAME_HEADER, LinkConfig, PATH, PROTOCOL, RING_HEADER, RING_MEMBER,
+};
 use super::identity::{self, OwnNonce, PeerIdentity, Target};
 use super::message::Lane;
 
@@ -61,7 +65,9 @@ pub type Ciphers = Option<(Encryptor, Decryptor)>;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LinkRejection {
     /// The request is for a different cluster.
-    #[error("cluster mismatch: the connecting node is in cluster {0:?}, but the receiving node is not")]
+    #[error(
+        "cluster mismatch: the connecting node is in cluster {0:?}, but the receiving node is not"
+    )]
     ClusterMismatch(String),
     /// The two nodes would build different rings.
     #[error(
@@ -121,7 +127,11 @@ pub struct Rejected {
 
 impl From<LinkRejection> for Box<Rejected> {
     fn from(reason: LinkRejection) -> Box<Rejected> {
-        Box::new(Rejected { message: reason.to_string(), reason, headers: Vec::new() })
+        Box::new(Rejected {
+            message: reason.to_string(),
+            reason,
+            headers: Vec::new(),
+        })
     }
 }
 
@@ -168,15 +178,30 @@ impl<'a> Initiator<'a> {
             (TO_HEADER, target.to_string()),
             (NONCE_HEADER, encode_hash(nonce.as_hash())),
         ];
-        let keyring = config.keyring.as_ref().map(|keyring| keyring.borrow().clone());
+        let keyring = config
+            .keyring
+            .as_ref()
+            .map(|keyring| keyring.borrow().clone());
         let handshake = keyring.as_ref().map(|keyring| keyring.first()).map(|keys| {
             let (handshake, first) =
                 Handshake::initiate(keys, &prologue(|name| find(&headers, name), channel));
-            headers.extend([(KEY_HEADER, keys.id.to_string()), (NOISE_HEADER, BASE64.encode(first))]);
+            headers.extend([
+                (KEY_HEADER, keys.id.to_string()),
+                (NOISE_HEADER, BASE64.encode(first)),
+            ]);
             (keys.id, handshake)
         });
-        let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-        let initiator = Initiator { config, target, nonce, handshake, has_tls: channel.is_some() };
+        let headers: String = headers
+            .iter()
+            .map(|(name, value)| format!("{name}: {value}\r\n"))
+            .collect();
+        let initiator = Initiator {
+            config,
+            target,
+            nonce,
+            handshake,
+            has_tls: channel.is_some(),
+        };
         (initiator, format!("GET {PATH} HTTP/1.1\r\n{headers}\r\n"))
     }
 
@@ -197,10 +222,14 @@ impl<'a> Initiator<'a> {
         let Some((_, handshake)) = self.handshake else {
             return (message.into(), header(RING_HEADER).and_then(is_member));
         };
-        let payload =
-            handshake.finish(&noise_message(header)).map(|(payload, _)| payload).unwrap_or_default();
+        let payload = handshake
+            .finish(&noise_message(header))
+            .map(|(payload, _)| payload)
+            .unwrap_or_default();
         let payload = String::from_utf8_lossy(&payload);
-        let fields = payload.strip_prefix(REJECTED).and_then(|fields| fields.split_once('\n'));
+        let fields = payload
+            .strip_prefix(REJECTED)
+            .and_then(|fields| fields.split_once('\n'));
         let (state, reason) = fields.unwrap_or(("", message));
         (reason.into(), is_member(state))
     }
@@ -213,12 +242,27 @@ impl<'a> Initiator<'a> {
         self,
         header: impl Fn(&str) -> Option<&'h str>,
     ) -> Result<Established, ResponderError> {
-        let Initiator { config, target, handshake, has_tls, .. } = self;
-        let protocol = config.protocols.negotiate(header(PROTOCOLS_HEADER).unwrap_or_default().parse()?)?;
+        let Initiator {
+            config,
+            target,
+            handshake,
+            has_tls,
+            ..
+        } = self;
+        let protocol = config
+            .protocols
+            .negotiate(header(PROTOCOLS_HEADER).unwrap_or_default().parse()?)?;
         let Some((key, handshake)) = handshake else {
-            return Ok(Established { protocol, ..Established::default() });
+            return Ok(Established {
+                protocol,
+                ..Established::default()
+            });
         };
-        if config.keyring.as_ref().is_none_or(|keyring| keyring.borrow().get(key).is_none()) {
+        if config
+            .keyring
+            .as_ref()
+            .is_none_or(|keyring| keyring.borrow().get(key).is_none())
+        {
             return Err(ResponderError::SecretRemoved);
         }
         let (payload, (mut encryptor, decryptor)) = handshake.finish(&noise_message(&header))?;
@@ -227,11 +271,19 @@ impl<'a> Initiator<'a> {
             .and_then(|text| str::from_utf8(text).ok());
         let peer = identity.and_then(PeerIdentity::parse).ok_or(NoiseError)?;
         if peer == config.me || !peer.matches_target(target) {
-            return Err(ResponderError::WrongPeer { peer, target: target.to_string() });
+            return Err(ResponderError::WrongPeer {
+                peer,
+                target: target.to_string(),
+            });
         }
         let confirmation = encryptor.encrypt(&[])?.to_vec();
         let ciphers = (!has_tls).then_some((encryptor, decryptor));
-        Ok(Established { protocol, authenticated: Some((key, peer)), ciphers, confirmation })
+        Ok(Established {
+            protocol,
+            authenticated: Some((key, peer)),
+            ciphers,
+            confirmation,
+        })
     }
 }
 
@@ -242,7 +294,9 @@ pub(super) enum ResponderError {
     Protocols(#[from] ProtocolError),
     #[error("cluster secret was removed during the handshake")]
     SecretRemoved,
-    #[error("link handshake failed: the response was not made with the cluster secret, or was modified")]
+    #[error(
+        "link handshake failed: the response was not made with the cluster secret, or was modified"
+    )]
     Unauthenticated(#[from] NoiseError),
     #[error("connected to the wrong node: expected {target}, but reached {peer}")]
     WrongPeer { peer: PeerIdentity, target: String },
@@ -281,17 +335,31 @@ pub fn respond<'a>(
     if nonce.is_some_and(|nonce| config.nonces.mark_if_own(&nonce)) {
         return Err(LinkRejection::SelfConnection.into());
     }
-    let mut headers =
-        vec![(PROTOCOLS_HEADER, protocol.to_string()), (FRAME_HEADER, config.frame_bytes_max().to_string())];
+    let mut headers = vec![
+        (PROTOCOLS_HEADER, protocol.to_string()),
+        (FRAME_HEADER, config.frame_bytes_max().to_string()),
+    ];
     let key = header(KEY_HEADER).and_then(KeyId::parse);
     let mismatch = ring_mismatch(config, &header);
-    let state = mismatch.as_ref().map(|_| if is_member { RING_MEMBER } else { "joining" });
-    let ciphers = match (config.keyring.as_ref().map(|keyring| keyring.borrow().clone()), key) {
+    let state = mismatch
+        .as_ref()
+        .map(|_| if is_member { RING_MEMBER } else { "joining" });
+    let ciphers = match (
+        config
+            .keyring
+            .as_ref()
+            .map(|keyring| keyring.borrow().clone()),
+        key,
+    ) {
         (None, None) => match mismatch {
             None => None,
             Some(reason) => {
                 let headers = Vec::from_iter(state.map(|state| (RING_HEADER, state.into())));
-                return Err(Box::new(Rejected { message: reason.to_string(), reason, headers }));
+                return Err(Box::new(Rejected {
+                    message: reason.to_string(),
+                    reason,
+                    headers,
+                }));
             }
         },
         (None, Some(_)) => return Err(LinkRejection::UnexpectedSecret.into()),
@@ -301,7 +369,11 @@ pub fn respond<'a>(
             let to = header(TO_HEADER).unwrap_or_default();
             let rejection = mismatch.or(wrong_target(&config.me, initiator.as_ref(), to)?);
             let payload = match &rejection {
-                None => format!("{}{}", repeated_headers(|name| find(&headers, name)), config.me),
+                None => format!(
+                    "{}{}",
+                    repeated_headers(|name| find(&headers, name)),
+                    config.me
+                ),
                 Some(reason) => format!("{REJECTED}{}\n{reason}", state.unwrap_or_default()),
             };
             let responded = Handshake::respond(
@@ -310,17 +382,26 @@ pub fn respond<'a>(
                 &noise_message(&header),
                 payload.as_bytes(),
             );
-            let (second, ciphers) = responded.map_err(|NoiseError| LinkRejection::Unauthenticated)?;
+            let (second, ciphers) =
+                responded.map_err(|NoiseError| LinkRejection::Unauthenticated)?;
             let second = (NOISE_HEADER, BASE64.encode(second));
             if let Some(reason) = rejection {
                 let message = "the reason is encrypted with the cluster secret".into();
-                return Err(Box::new(Rejected { reason, message, headers: vec![second] }));
+                return Err(Box::new(Rejected {
+                    reason,
+                    message,
+                    headers: vec![second],
+                }));
             }
             headers.push(second);
             Some(ciphers)
         }
     };
-    Ok(Responder { headers, unconfirmed: Accepted { key, ciphers }, has_tls: channel.is_some() })
+    Ok(Responder {
+        headers,
+        unconfirmed: Accepted { key, ciphers },
+        has_tls: channel.is_some(),
+    })
 }
 
 /// Checks what the two nodes need for a handshake, and returns their protocol version.
@@ -332,13 +413,22 @@ fn check_cluster<'a>(
     if theirs != config.cluster {
         return Err(LinkRejection::ClusterMismatch(theirs.into()));
     }
-    Ok(config.protocols.negotiate(header(PROTOCOLS_HEADER).unwrap_or_default().parse()?)?)
+    Ok(config
+        .protocols
+        .negotiate(header(PROTOCOLS_HEADER).unwrap_or_default().parse()?)?)
 }
 
-fn ring_mismatch<'a>(config: &LinkConfig, header: impl Fn(&str) -> Option<&'a str>) -> Option<LinkRejection> {
+fn ring_mismatch<'a>(
+    config: &LinkConfig,
+    header: impl Fn(&str) -> Option<&'a str>,
+) -> Option<LinkRejection> {
     let theirs = header(RING_HEADER).filter(|theirs| *theirs != config.ring.to_string())?;
     let theirs = theirs.chars().take(100).collect();
-    Some(LinkRejection::RingMismatch { here: config.me.address, ours: config.ring, theirs })
+    Some(LinkRejection::RingMismatch {
+        here: config.me.address,
+        ours: config.ring,
+        theirs,
+    })
 }
 
 /// Returns the rejection of a request for another node. Fails unless the request names both ends, and is from
@@ -361,7 +451,10 @@ fn wrong_target(
 }
 
 fn find<'a>(headers: &'a [(&str, String)], name: &str) -> Option<&'a str> {
-    headers.iter().find(|header| header.0 == name).map(|header| &*header.1)
+    headers
+        .iter()
+        .find(|header| header.0 == name)
+        .map(|header| &*header.1)
 }
 
 /// Returns the response headers that the second Noise message repeats, so that a change to them is detected.
@@ -374,13 +467,21 @@ fn repeated_headers<'a>(header: impl Fn(&str) -> Option<&'a str>) -> String {
 /// Returns the data that both ends must agree on. It binds the handshake to its target and its TLS connection
 /// (RFC 9266), so that it cannot be relayed. The encoding is unambiguous, because a header has no line break.
 fn prologue<'a>(header: impl Fn(&str) -> Option<&'a str>, channel: Option<&Hash>) -> Vec<u8> {
-    let values = PROLOGUE_HEADERS.map(|name| header(name).unwrap_or_default()).join("\n");
-    format!("{PROTOCOL}\n{values}\n{}", channel.map(encode_hash).unwrap_or_default()).into()
+    let values = PROLOGUE_HEADERS
+        .map(|name| header(name).unwrap_or_default())
+        .join("\n");
+    format!(
+        "{PROTOCOL}\n{values}\n{}",
+        channel.map(encode_hash).unwrap_or_default()
+    )
+    .into()
 }
 
 /// Returns no bytes for a missing or malformed header, which then fails like any other invalid message.
 fn noise_message<'a>(header: impl Fn(&str) -> Option<&'a str>) -> Vec<u8> {
-    header(NOISE_HEADER).and_then(|text| BASE64.decode(text).ok()).unwrap_or_default()
+    header(NOISE_HEADER)
+        .and_then(|text| BASE64.decode(text).ok())
+        .unwrap_or_default()
 }
 
 impl Responder {
@@ -395,17 +496,29 @@ impl Responder {
         buffered: &mut BytesMut,
     ) -> Result<Accepted, InitiatorAuthError> {
         let mut accepted = self.unconfirmed;
-        let Some((_, decryptor)) = &mut accepted.ciphers else { return Ok(accepted) };
+        let Some((_, decryptor)) = &mut accepted.ciphers else {
+            return Ok(accepted);
+        };
         let confirm = async {
             while !decryptor.decrypt(buffered, &mut BytesMut::new())? {
-                if stream.read_buf(buffered).await.map_err(InitiatorAuthError::Broken)? == 0 {
+                if stream
+                    .read_buf(buffered)
+                    .await
+                    .map_err(InitiatorAuthError::Broken)?
+                    == 0
+                {
                     return Err(InitiatorAuthError::Closed);
                 }
             }
             Ok(())
         };
-        timeout(CONFIRMATION_TIMEOUT, confirm).await.unwrap_or(Err(InitiatorAuthError::Timeout))?;
-        Ok(Accepted { ciphers: accepted.ciphers.filter(|_| !self.has_tls), ..accepted })
+        timeout(CONFIRMATION_TIMEOUT, confirm)
+            .await
+            .unwrap_or(Err(InitiatorAuthError::Timeout))?;
+        Ok(Accepted {
+            ciphers: accepted.ciphers.filter(|_| !self.has_tls),
+            ..accepted
+        })
     }
 }
 
@@ -433,7 +546,10 @@ pub async fn until_revoked(config: &LinkConfig, key: Option<KeyId>) {
     };
     // `wait_for` fails only when the node is shutting down. The shutdown closes the link anyway, so do not
     // report the secret as revoked.
-    let revoked = keyring.wait_for(|keyring| keyring.get(key).is_none()).await.is_ok();
+    let revoked = keyring
+        .wait_for(|keyring| keyring.get(key).is_none())
+        .await
+        .is_ok();
     if !revoked {
         std::future::pending::<()>().await;
     }

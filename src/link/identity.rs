@@ -40,15 +40,19 @@ impl PeerIdentity {
     /// A target without a node ID, such as a seed, matches any node. Its address is not compared, because a
     /// seed's configured address may differ from the one it advertises.
     pub(super) fn matches_target(&self, target: Target<'_>) -> bool {
-        target
-            .node_id
-            .is_none_or(|node_id| self.node_id == *node_id && is_same_address(self.address, target.address))
+        target.node_id.is_none_or(|node_id| {
+            self.node_id == *node_id && is_same_address(self.address, target.address)
+        })
     }
 }
 
 impl fmt::Display for PeerIdentity {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{} {} {:016x}", self.address, self.node_id, self.boot_id)
+        write!(
+            out,
+            "{} {} {:016x}",
+            self.address, self.node_id, self.boot_id
+        )
     }
 }
 
@@ -63,13 +67,19 @@ pub struct Target<'a> {
 
 impl From<SocketAddr> for Target<'_> {
     fn from(address: SocketAddr) -> Self {
-        Target { address, node_id: None }
+        Target {
+            address,
+            node_id: None,
+        }
     }
 }
 
 impl<'a> From<(&'a NodeId, SocketAddr)> for Target<'a> {
     fn from((node_id, address): (&'a NodeId, SocketAddr)) -> Self {
-        Target { address, node_id: Some(node_id) }
+        Target {
+            address,
+            node_id: Some(node_id),
+        }
     }
 }
 
@@ -88,7 +98,10 @@ pub(super) fn is_target(text: &str, me: &PeerIdentity) -> Option<bool> {
         None => (text, None),
         Some((address, node_id)) => (address, Some(NodeId::parse(node_id).ok()?)),
     };
-    let target = Target { address: address.parse().ok()?, node_id: node_id.as_ref() };
+    let target = Target {
+        address: address.parse().ok()?,
+        node_id: node_id.as_ref(),
+    };
     Some(me.matches_target(target))
 }
 
@@ -105,7 +118,11 @@ impl Nonces {
     /// Returns whether `nonce` belongs to one of this node's outgoing handshakes. If it does,
     /// [`OwnNonce::looped_back`] returns `true` for that nonce from now on.
     pub(super) fn mark_if_own(&self, nonce: &Hash) -> bool {
-        self.0.lock().get_mut(nonce).map(|looped_back| *looped_back = true).is_some()
+        self.0
+            .lock()
+            .get_mut(nonce)
+            .map(|looped_back| *looped_back = true)
+            .is_some()
     }
 }
 
@@ -120,7 +137,10 @@ impl OwnNonce {
     pub(super) fn new(registry: &Arc<Nonces>) -> OwnNonce {
         let nonce = random_bytes();
         registry.0.lock().insert(nonce, false);
-        OwnNonce { registry: registry.clone(), nonce }
+        OwnNonce {
+            registry: registry.clone(),
+            nonce,
+        }
     }
 
     pub(super) fn as_hash(&self) -> &Hash {
@@ -130,7 +150,11 @@ impl OwnNonce {
     /// Returns whether this nonce came back in an incoming request, which means that the node connected to
     /// itself.
     pub(super) fn looped_back(&self) -> bool {
-        self.registry.0.lock().get(&self.nonce).is_some_and(|looped_back| *looped_back)
+        self.registry
+            .0
+            .lock()
+            .get(&self.nonce)
+            .is_some_and(|looped_back| *looped_back)
     }
 }
 
@@ -154,12 +178,20 @@ mod tests {
 
     #[test]
     fn identity_round_trips_through_text() {
-        for identity in [identity("127.0.0.1:8001", "n1"), identity("[fe80::1%3]:1", "a.b_c-d")] {
+        for identity in [
+            identity("127.0.0.1:8001", "n1"),
+            identity("[fe80::1%3]:1", "a.b_c-d"),
+        ] {
             assert_eq!(PeerIdentity::parse(&identity.to_string()), Some(identity));
         }
-        for text in
-            ["", "127.0.0.1:1", "127.0.0.1:1 n1", "127.0.0.1:1 n1 7 8", "n1 127.0.0.1:1 7", "127.0.0.1:1  7"]
-        {
+        for text in [
+            "",
+            "127.0.0.1:1",
+            "127.0.0.1:1 n1",
+            "127.0.0.1:1 n1 7 8",
+            "n1 127.0.0.1:1 7",
+            "127.0.0.1:1  7",
+        ] {
             assert_eq!(PeerIdentity::parse(text), None, "{text:?}");
         }
     }

@@ -43,15 +43,16 @@ mod window;
 
 pub use self::batch::{BatchLimits, FrameBatch, FrameBudget, ItemSize, into_batches};
 pub use self::config::{
-    BATCH_BYTES_MAX, BULK_BYTES, CLUSTER_HEADER, FRAME_BYTES_MIN, FRAME_HEADER, LinkConfig, PATH, PROTOCOL,
-    SILENCE_TIMEOUT, configure_socket,
+    BATCH_BYTES_MAX, BULK_BYTES, CLUSTER_HEADER, FRAME_BYTES_MIN, FRAME_HEADER, LinkConfig, PATH,
+    PROTOCOL, SILENCE_TIMEOUT, configure_socket,
 };
 pub use self::error::LinkError;
 
 #[cfg(any(test, feature = "testing"))]
 pub use self::frame::round_trip;
 pub use self::handshake::{
-    Accepted, Ciphers, InitiatorAuthError, LinkRejection, Rejected, Responder, respond, until_revoked,
+    Accepted, Ciphers, InitiatorAuthError, LinkRejection, Rejected, Responder, respond,
+    until_revoked,
 };
 pub use self::identity::{Nonces, PeerIdentity, Target};
 pub use self::memory::FrameMemory;

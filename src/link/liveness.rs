@@ -63,7 +63,8 @@ impl Liveness {
         self.direct_contact_ms.store(now_ms, Ordering::Relaxed);
         self.silent_until_ms.store(0, Ordering::Relaxed);
         if lane == Lane::Requests {
-            self.request_lane_contact_ms.store(now_ms, Ordering::Relaxed);
+            self.request_lane_contact_ms
+                .store(now_ms, Ordering::Relaxed);
             self.unanswered_since_ms.store(NEVER, Ordering::Relaxed);
         }
     }
@@ -71,7 +72,8 @@ impl Liveness {
     /// Records that the peer is about to be asked for a response on `lane`.
     pub(super) fn expect_response(&self, lane: Lane) {
         if lane == Lane::Requests {
-            self.unanswered_since_ms.fetch_min(self.since_epoch(Instant::now()), Ordering::Relaxed);
+            self.unanswered_since_ms
+                .fetch_min(self.since_epoch(Instant::now()), Ordering::Relaxed);
         }
     }
 
@@ -89,18 +91,21 @@ impl Liveness {
             .unanswered_since_ms
             .load(Ordering::Relaxed)
             .saturating_add(REQUEST_LANE_GRACE.as_millis() as u64);
-        self.epoch + Duration::from_millis(self.direct_contact_ms.load(Ordering::Relaxed).min(stuck_ms))
+        self.epoch
+            + Duration::from_millis(self.direct_contact_ms.load(Ordering::Relaxed).min(stuck_ms))
     }
 
     /// Records that data was received through a relay.
     pub(super) fn record_relayed_contact(&self) {
-        self.relayed_contact_ms.store(self.since_epoch(Instant::now()), Ordering::Relaxed);
+        self.relayed_contact_ms
+            .store(self.since_epoch(Instant::now()), Ordering::Relaxed);
     }
 
     /// Returns when data was last received, directly or through a relay.
     pub(super) fn last_contact(&self) -> Instant {
         let relayed_ms = self.relayed_contact_ms.load(Ordering::Relaxed);
-        self.last_direct_contact().max(self.epoch + Duration::from_millis(relayed_ms))
+        self.last_direct_contact()
+            .max(self.epoch + Duration::from_millis(relayed_ms))
     }
 
     pub(super) fn last_direct_contact(&self) -> Instant {
@@ -111,7 +116,8 @@ impl Liveness {
     /// `SILENT_BACKOFF`.
     pub(super) fn mark_silent(&self, now: Instant) {
         self.record_late_response(now);
-        self.silent_until_ms.store(self.since_epoch(now + SILENT_BACKOFF), Ordering::Relaxed);
+        self.silent_until_ms
+            .store(self.since_epoch(now + SILENT_BACKOFF), Ordering::Relaxed);
     }
 
     pub(super) fn is_silent(&self) -> bool {
@@ -122,27 +128,35 @@ impl Liveness {
     /// Records that a response from the peer arrived late.
     pub(super) fn record_late_response(&self, now: Instant) {
         if self.has_recovered(now) {
-            self.streak_start_ms.store(self.since_epoch(now), Ordering::Relaxed);
+            self.streak_start_ms
+                .store(self.since_epoch(now), Ordering::Relaxed);
         }
-        self.last_late_ms.store(self.since_epoch(now), Ordering::Relaxed);
+        self.last_late_ms
+            .store(self.since_epoch(now), Ordering::Relaxed);
     }
 
     /// Shortens the current series of late responses, so that it starts no earlier than `max` before now.
     pub(super) fn cap_late_streak(&self, max: Duration) {
-        let since_ms = self.since_epoch(Instant::now()).saturating_sub(max.as_millis() as u64);
+        let since_ms = self
+            .since_epoch(Instant::now())
+            .saturating_sub(max.as_millis() as u64);
         self.streak_start_ms.fetch_max(since_ms, Ordering::Relaxed);
     }
 
     /// Returns how long the peer has been responding late, or `None` if it has recovered.
     pub(super) fn late_streak(&self) -> Option<Duration> {
         let since_ms = self.streak_start_ms.load(Ordering::Relaxed);
-        let streak_ms = self.last_late_ms.load(Ordering::Relaxed).saturating_sub(since_ms);
+        let streak_ms = self
+            .last_late_ms
+            .load(Ordering::Relaxed)
+            .saturating_sub(since_ms);
         (!self.has_recovered(Instant::now())).then(|| Duration::from_millis(streak_ms))
     }
 
     fn has_recovered(&self, now: Instant) -> bool {
         let last_late_ms = self.last_late_ms.load(Ordering::Relaxed);
-        last_late_ms == 0 || self.since_epoch(now) > last_late_ms + LATE_STREAK_GAP.as_millis() as u64
+        last_late_ms == 0
+            || self.since_epoch(now) > last_late_ms + LATE_STREAK_GAP.as_millis() as u64
     }
 
     fn since_epoch(&self, at: Instant) -> u64 {
@@ -163,7 +177,10 @@ mod tests {
             peer.expect_response(Lane::Requests);
             advance(REQUEST_LANE_GRACE / 2).await;
             peer.record_contact(Lane::Control);
-            assert_eq!(peer.last_usable(), asked_at + waited.min(REQUEST_LANE_GRACE));
+            assert_eq!(
+                peer.last_usable(),
+                asked_at + waited.min(REQUEST_LANE_GRACE)
+            );
         }
         peer.record_contact(Lane::Requests);
         assert!(peer.last_usable() == Instant::now() && !peer.needs_probe(1));

@@ -66,7 +66,10 @@ impl FrameMemory {
     /// kind is always admitted, whatever its size.
     pub fn set_limit(&self, bytes: usize) {
         // Large read requests are too rare to set a share aside for them.
-        self.0.windows.iter().for_each(|window| window.resize(bytes / (self.0.windows.len() - 1)));
+        self.0
+            .windows
+            .iter()
+            .for_each(|window| window.resize(bytes / (self.0.windows.len() - 1)));
     }
 
     fn window_bytes(&self) -> usize {
@@ -86,13 +89,19 @@ impl FrameMemory {
     /// # Panics
     /// Panics if there is an observer already.
     pub fn observe(&self, observer: impl Fn(usize, usize) + Send + Sync + 'static) {
-        assert!(self.0.observer.set(Box::new(observer)).is_ok(), "frame memory should have one observer");
+        assert!(
+            self.0.observer.set(Box::new(observer)).is_ok(),
+            "frame memory should have one observer"
+        );
     }
 
     /// Counts a write of `bytes` bytes that has arrived on the request lane, where it cannot wait. Returns `None` if
     /// such writes take as much memory as a window already.
     pub(super) fn admit_small_write(&self, bytes: usize) -> Option<SmallWrite> {
-        let write = SmallWrite { memory: self.clone(), bytes: bytes + WRITE_OVERHEAD_BYTES };
+        let write = SmallWrite {
+            memory: self.clone(),
+            bytes: bytes + WRITE_OVERHEAD_BYTES,
+        };
         let others = self.0.small_write_bytes.fetch_add(write.bytes, Relaxed);
         (others < self.window_bytes() && !is_injected("full-request-lane")).then_some(write)
     }
@@ -106,7 +115,10 @@ pub(super) struct SmallWrite {
 
 impl Drop for SmallWrite {
     fn drop(&mut self) {
-        self.memory.0.small_write_bytes.fetch_sub(self.bytes, Relaxed);
+        self.memory
+            .0
+            .small_write_bytes
+            .fetch_sub(self.bytes, Relaxed);
     }
 }
 
@@ -119,7 +131,11 @@ pub(super) struct Reservation {
 
 impl Reservation {
     pub(super) fn new(memory: FrameMemory) -> Reservation {
-        Reservation { memory, bytes: 0, ticket: None }
+        Reservation {
+            memory,
+            bytes: 0,
+            ticket: None,
+        }
     }
 
     /// Enters a frame of `bytes` bytes into the window of `flow`, unless it has entered already. Small frames pass,

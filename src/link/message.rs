@@ -31,7 +31,10 @@ impl Lane {
     #[must_use]
     pub fn parse(header: Option<&str>) -> Lane {
         let others = [Lane::Control, Lane::Replication, Lane::Bulk, Lane::Writes];
-        others.into_iter().find(|lane| Some(lane.as_str()) == header).unwrap_or(Lane::Requests)
+        others
+            .into_iter()
+            .find(|lane| Some(lane.as_str()) == header)
+            .unwrap_or(Lane::Requests)
     }
 
     pub(super) fn as_str(self) -> &'static str {

@@ -32,7 +32,10 @@ pub(super) struct Backlog<M> {
 
 impl<M> Default for Backlog<M> {
     fn default() -> Backlog<M> {
-        Backlog { requests: Vec::new(), bytes: 0 }
+        Backlog {
+            requests: Vec::new(),
+            bytes: 0,
+        }
     }
 }
 
@@ -51,7 +54,9 @@ impl<M: Message> Pool<M> {
             return self.send_directly(target, request.lane(), request).await;
         };
         let wrapped = self.wrap_for_relay(target, request)?;
-        let sent = self.send_directly((&relay, relay_address).into(), request.lane(), &wrapped).await;
+        let sent = self
+            .send_directly((&relay, relay_address).into(), request.lane(), &wrapped)
+            .await;
         sent.map_err(|error| relay_error(target.address, error))
     }
 
@@ -59,13 +64,24 @@ impl<M: Message> Pool<M> {
     ///
     /// # Errors
     /// Fails without sending anything if no connection is open or the send queue is full.
-    pub fn send_one_way<'a>(&self, target: impl Into<Target<'a>>, request: &M) -> Result<(), LinkError> {
+    pub fn send_one_way<'a>(
+        &self,
+        target: impl Into<Target<'a>>,
+        request: &M,
+    ) -> Result<(), LinkError> {
         let target = target.into();
         let connection = self.peer(target.address).open(request.lane(), target);
-        connection.ok_or(LinkError::Broken(target.address))?.send_one_way(request)
+        connection
+            .ok_or(LinkError::Broken(target.address))?
+            .send_one_way(request)
     }
 
-    async fn send_directly(&self, target: Target<'_>, lane: Lane, request: &M) -> Result<(), LinkError> {
+    async fn send_directly(
+        &self,
+        target: Target<'_>,
+        lane: Lane,
+        request: &M,
+    ) -> Result<(), LinkError> {
         let peer = self.peer(target.address);
         let connection = match peer.open(lane, target) {
             Some(connection) if !connection.is_congested() => connection,
@@ -94,7 +110,9 @@ impl<M: Message> Pool<M> {
                 .await
                 .map_err(|_| LinkError::Overloaded(peer.address))?;
         }
-        self.connect(peer, target, lane).await.map_err(|_| LinkError::Broken(peer.address))?
+        self.connect(peer, target, lane)
+            .await
+            .map_err(|_| LinkError::Broken(peer.address))?
     }
 
     /// Queues another node's request of `bytes` bytes, or drops it if the queue is full. Waiting instead would let
@@ -116,12 +134,16 @@ impl<M: Message> Pool<M> {
         if is_first {
             let connecting = self.connect(&peer, target, lane);
             spawn(async move {
-                let connected = connecting.await.unwrap_or(Err(LinkError::Broken(peer.address)));
+                let connected = connecting
+                    .await
+                    .unwrap_or(Err(LinkError::Broken(peer.address)));
                 // The lock keeps later requests from overtaking these.
                 let mut backlog = peer.backlogs[lane as usize].lock();
                 let requests = std::mem::take(&mut *backlog).requests;
                 log_loss(connected.and_then(|connection| {
-                    requests.iter().try_for_each(|request| connection.clone().send_one_way(request))
+                    requests
+                        .iter()
+                        .try_for_each(|request| connection.clone().send_one_way(request))
                 }));
             });
         }

@@ -56,7 +56,10 @@ impl Packet {
     /// Creates an empty packet without allocating.
     #[must_use]
     pub fn new(now: UptimeMs) -> Packet {
-        Packet { created_at: now.into(), bytes: Rope::default() }
+        Packet {
+            created_at: now.into(),
+            bytes: Rope::default(),
+        }
     }
 
     /// Encodes and appends a message. Large values are not copied.
@@ -68,8 +71,8 @@ impl Packet {
         let tail = &mut self.bytes.tail;
         let start = tail.len();
         tail.put_bytes(0, PREFIX_BYTES);
-        let values =
-            frame::append_head(tail, message, self.created_at).expect("message should be serializable");
+        let values = frame::append_head(tail, message, self.created_at)
+            .expect("message should be serializable");
         let (mut prefix, head) = tail[start..].split_at_mut(PREFIX_BYTES);
         // A length that overflows is harmless, because no frame can hold the packet.
         prefix.put_u32_le(head.len() as u32);
@@ -129,7 +132,11 @@ impl Packet {
             } else {
                 bytes.slice_ref(values)
             };
-            messages.push(frame::decode_limited::<T, HEAD_BYTES_MAX>(head, Some(values), self.created_at)?);
+            messages.push(frame::decode_limited::<T, HEAD_BYTES_MAX>(
+                head,
+                Some(values),
+                self.created_at,
+            )?);
             if messages.len() == count || unread.is_empty() {
                 handle(&mut messages);
             }
@@ -212,7 +219,11 @@ impl<'de> Deserialize<'de> for Rope {
 
 impl From<Bytes> for Rope {
     fn from(whole: Bytes) -> Rope {
-        Rope { parts_bytes: whole.len(), parts: [whole].into(), tail: BytesMut::new() }
+        Rope {
+            parts_bytes: whole.len(),
+            parts: [whole].into(),
+            tail: BytesMut::new(),
+        }
     }
 }
 
@@ -238,7 +249,11 @@ mod tests {
         let mut packet = Packet::new(UptimeMs(5));
         messages.iter().for_each(|message| packet.push(message));
         let (_, values) = frame::encode_head(&packet, UptimeMs(5)).unwrap();
-        assert!(values.iter().any(|value| value.as_ptr() == messages[2].1.as_ptr()));
+        assert!(
+            values
+                .iter()
+                .any(|value| value.as_ptr() == messages[2].1.as_ptr())
+        );
         assert_eq!(frame::total(&values), packet.len());
         let received = transfer(&packet, 9, 9);
         assert!(received == packet);
@@ -247,25 +262,45 @@ mod tests {
 
     #[test]
     fn ttls_survive_a_relay_and_a_receiver_that_are_younger_than_the_packet() {
-        let expiry = |ms| Expiry { at: UptimeMs(ms), unix_time: None };
+        let expiry = |ms| Expiry {
+            at: UptimeMs(ms),
+            unix_time: None,
+        };
         let mut packet = Packet::new(UptimeMs(10_000));
         packet.push(&expiry(10_100));
         packet.push(&expiry(15_000));
         // The packet waits 3 s at the sender and 0.5 s at the relay.
         let received = transfer(&transfer(&packet, 13_000, 100), 600, 20);
-        assert_eq!(received.decode::<Expiry>().unwrap(), [expiry(0), expiry(1520)]);
+        assert_eq!(
+            received.decode::<Expiry>().unwrap(),
+            [expiry(0), expiry(1520)]
+        );
     }
 
     #[test]
     fn hostile_packets_are_rejected() {
-        let packet =
-            |bytes: Vec<u8>| Packet { created_at: Moment::EARLIEST, bytes: Bytes::from(bytes).into() };
-        assert!(matches!(packet(vec![0; 7]).decode::<()>(), Err(PacketError::Truncated)));
-        assert!(matches!(packet(vec![255; 9]).decode::<()>(), Err(PacketError::Truncated)));
+        let packet = |bytes: Vec<u8>| Packet {
+            created_at: Moment::EARLIEST,
+            bytes: Bytes::from(bytes).into(),
+        };
+        assert!(matches!(
+            packet(vec![0; 7]).decode::<()>(),
+            Err(PacketError::Truncated)
+        ));
+        assert!(matches!(
+            packet(vec![255; 9]).decode::<()>(),
+            Err(PacketError::Truncated)
+        ));
         let many = packet(vec![0; PREFIX_BYTES * (MESSAGES_MAX + 1)]);
-        assert!(matches!(many.decode_in_parts::<()>(32, Vec::clear), Err(PacketError::TooLarge)));
+        assert!(matches!(
+            many.decode_in_parts::<()>(32, Vec::clear),
+            Err(PacketError::TooLarge)
+        ));
         let mut forged_length = Packet::new(UptimeMs(0));
         forged_length.push(&(1_u64 << 40));
-        assert!(matches!(forged_length.decode::<String>(), Err(PacketError::Message(_))));
+        assert!(matches!(
+            forged_length.decode::<String>(),
+            Err(PacketError::Message(_))
+        ));
     }
 }

@@ -56,7 +56,11 @@ impl<M: Message> Peer<M> {
         let mut alive_at = Instant::now();
         let mut now = alive_at;
         loop {
-            let until = if waits_for_deadline { deadline } else { deadline.min(now + SILENCE_TIMEOUT / 2) };
+            let until = if waits_for_deadline {
+                deadline
+            } else {
+                deadline.min(now + SILENCE_TIMEOUT / 2)
+            };
             if let Ok(output) = timeout_at(until, &mut response).await {
                 return Ok(output);
             }
@@ -76,14 +80,20 @@ impl<M: Message> Peer<M> {
             if is_silent {
                 return Err(LinkError::Silent(self.address));
             }
-            let probed = [Lane::Control, Lane::Requests].map(|lane| self.lanes[lane as usize].open());
-            probed.into_iter().flatten().for_each(|connection| connection.probe());
+            let probed =
+                [Lane::Control, Lane::Requests].map(|lane| self.lanes[lane as usize].open());
+            probed
+                .into_iter()
+                .flatten()
+                .for_each(|connection| connection.probe());
         }
     }
 
     /// Returns the connection of `lane`, if it is open and leads to `target`.
     pub(super) fn open(&self, lane: Lane, target: Target<'_>) -> Option<Arc<Connection<M>>> {
-        self.lanes[lane as usize].open().filter(|connection| connection.is_connected_to(target))
+        self.lanes[lane as usize]
+            .open()
+            .filter(|connection| connection.is_connected_to(target))
     }
 
     /// Waits for the next [`Peer::abandon`], and returns the error for a request that has not been sent.
@@ -97,7 +107,10 @@ impl<M: Message> Peer<M> {
     /// connection attempts.
     pub(super) fn abandon(&self) {
         self.abandoned.notify_waiters();
-        self.lanes.iter().filter_map(|lane| lane.open()).for_each(|connection| connection.abandon());
+        self.lanes
+            .iter()
+            .filter_map(|lane| lane.open())
+            .for_each(|connection| connection.abandon());
     }
 
     pub(super) fn close(&self) {

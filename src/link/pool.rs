@@ -73,7 +73,12 @@ impl<M: Message> Pool<M> {
         deadline: Instant,
     ) -> impl Future<Output = Result<M::Reply, LinkError>> + Send {
         let target = target.into();
-        let relay = self.relays.load().get(&target.address).filter(|_| target.node_id.is_some()).cloned();
+        let relay = self
+            .relays
+            .load()
+            .get(&target.address)
+            .filter(|_| target.node_id.is_some())
+            .cloned();
         self.call_via(relay, target, request, deadline)
     }
 
@@ -104,7 +109,10 @@ impl<M: Message> Pool<M> {
         }
         let peer = self.peer(target.address);
         if request.lane() == Lane::Requests {
-            match self.call_on_lane(&peer, target, Lane::Requests, request, deadline).await {
+            match self
+                .call_on_lane(&peer, target, Lane::Requests, request, deadline)
+                .await
+            {
                 Ok(reply) if M::link_reply(&reply) == Some(LinkReply::RetryOnBulk) => {}
                 Err(LinkError::TooLarge) => {}
                 result => return result,
@@ -115,7 +123,8 @@ impl<M: Message> Pool<M> {
             Lane::Requests => Lane::Writes,
             lane => lane,
         };
-        self.call_on_lane(&peer, target, lane, request, deadline).await
+        self.call_on_lane(&peer, target, lane, request, deadline)
+            .await
     }
 
     /// Keeps the request lane to `target` open and checks that it works, if the control lane is open. Call this on
@@ -179,18 +188,24 @@ impl<M: Message> Pool<M> {
     }
 
     async fn watch_keyring(&self) {
-        let Some(keyring) = self.config.keyring.clone() else { return std::future::pending().await };
+        let Some(keyring) = self.config.keyring.clone() else {
+            return std::future::pending().await;
+        };
         let uses_first_secret =
             |connection: &Connection<M>| connection.key() == Some(keyring.borrow().first().id);
-        self.retire_on_change(keyring.clone(), |connection| !uses_first_secret(connection)).await;
+        self.retire_on_change(keyring.clone(), |connection| !uses_first_secret(connection))
+            .await;
     }
 
     /// Replaces connections whenever any certificate changes, including this node's own. An existing
     /// connection still uses the old certificate, and would break once the peer stops trusting that
     /// certificate's CA.
     async fn watch_tls(&self) {
-        let Some(tls) = &self.config.tls else { return std::future::pending().await };
-        self.retire_on_change(tls.reloads(), |connection| !connection.is_current(tls)).await;
+        let Some(tls) = &self.config.tls else {
+            return std::future::pending().await;
+        };
+        self.retire_on_change(tls.reloads(), |connection| !connection.is_current(tls))
+            .await;
     }
 
     /// Gracefully closes outdated connections each time the `changes` channel receives an update.
@@ -215,8 +230,12 @@ impl<M: Message> Pool<M> {
 
     /// Resets the reconnect backoff for the node at `address`. Call this when the node is known to be up.
     pub fn reset_backoff(&self, address: SocketAddr) {
-        let Some(peer) = self.peers.read().get(&address).cloned() else { return };
-        peer.lanes.iter().for_each(|connector| connector.reset_backoff());
+        let Some(peer) = self.peers.read().get(&address).cloned() else {
+            return;
+        };
+        peer.lanes
+            .iter()
+            .for_each(|connector| connector.reset_backoff());
     }
 
     /// Records that the node at `address` responded through a relay.
@@ -227,7 +246,8 @@ impl<M: Message> Pool<M> {
     /// Lengthens the timeouts of [`Pool::has_contact_within`], [`Pool::silent_for`] and [`Pool::is_linked`], and the
     /// interval between the probes of [`Pool::maintain`]. In an overloaded cluster, relays and ring changes would only add load.
     pub fn set_timeout_multiplier(&self, multiplier: u32) {
-        self.timeout_multiplier.store(multiplier.max(1), Ordering::Relaxed);
+        self.timeout_multiplier
+            .store(multiplier.max(1), Ordering::Relaxed);
     }
 
     /// See [`Pool::set_timeout_multiplier`]. It is 1 at first.
@@ -267,7 +287,9 @@ impl<M: Message> Pool<M> {
 
     /// Records that a response from the node at `address` arrived late.
     pub fn record_late_response(&self, address: SocketAddr) {
-        self.peer(address).liveness.record_late_response(Instant::now());
+        self.peer(address)
+            .liveness
+            .record_late_response(Instant::now());
     }
 
     /// Reduces the duration that [`Pool::late_streak`] returns for `address` to at most `max`. Further late
@@ -286,7 +308,9 @@ impl<M: Message> Pool<M> {
     /// directly in the last `within`. The limit is longer while the cluster is overloaded; see
     /// `set_timeout_multiplier`.
     pub fn is_linked(&self, address: SocketAddr, within: Duration) -> bool {
-        let Some(peer) = self.peers.read().get(&address).cloned() else { return false };
+        let Some(peer) = self.peers.read().get(&address).cloned() else {
+            return false;
+        };
         peer.lanes[Lane::Control as usize].open().is_some()
             && self.scale_silence(peer.liveness.last_direct_contact().elapsed()) < within
     }
@@ -295,14 +319,20 @@ impl<M: Message> Pool<M> {
     /// It is at least [`BATCH_BYTES_MAX`](crate::BATCH_BYTES_MAX).
     pub fn value_bytes_max(&self, address: SocketAddr) -> Option<usize> {
         let connection = self.peer(address).lanes[Lane::Control as usize].open()?;
-        Some(LinkConfig::value_bytes_within(connection.peer_frame_bytes_max))
+        Some(LinkConfig::value_bytes_within(
+            connection.peer_frame_bytes_max,
+        ))
     }
 
     pub(super) fn peer(&self, address: SocketAddr) -> Arc<Peer<M>> {
         if let Some(peer) = self.peers.read().get(&address) {
             return peer.clone();
         }
-        self.peers.write().entry(address).or_insert_with(|| Arc::new(Peer::new(address))).clone()
+        self.peers
+            .write()
+            .entry(address)
+            .or_insert_with(|| Arc::new(Peer::new(address)))
+            .clone()
     }
 
     /// Returns where the memory of large incoming frames is reported.
@@ -325,7 +355,10 @@ impl<M: Message> Pool<M> {
     ) -> Result<M::Reply, LinkError> {
         let waits_for_deadline = request.waits_for_deadline();
         if !waits_for_deadline && peer.liveness.is_silent() {
-            return Err(LinkError::unreachable(peer.address, "peer recently stopped responding"));
+            return Err(LinkError::unreachable(
+                peer.address,
+                "peer recently stopped responding",
+            ));
         }
         let connection = match peer.open(lane, target) {
             Some(connection) => connection,
@@ -340,7 +373,8 @@ impl<M: Message> Pool<M> {
             }
         };
         let outstanding = connection.send(request, deadline)?;
-        peer.wait_for(outstanding.reply(), waits_for_deadline, deadline).await?
+        peer.wait_for(outstanding.reply(), waits_for_deadline, deadline)
+            .await?
     }
 
     /// Connects in a separate task, so that the attempt continues for other callers if this one times out.
@@ -351,7 +385,11 @@ impl<M: Message> Pool<M> {
         lane: Lane,
     ) -> JoinHandle<Result<Arc<Connection<M>>, LinkError>> {
         let (connector, liveness) = (peer.lanes[lane as usize].clone(), peer.liveness.clone());
-        let (node_id, config, metrics) = (target.node_id.cloned(), self.config.clone(), self.metrics.clone());
+        let (node_id, config, metrics) = (
+            target.node_id.cloned(),
+            self.config.clone(),
+            self.metrics.clone(),
+        );
         self.config.on_lane(lane, || {
             spawn(connector.connect(target.address, node_id, lane, liveness, config, metrics))
         })

@@ -35,11 +35,17 @@ impl<M: Message> Pool<M> {
     pub fn set_relays(&self, relays: BTreeMap<SocketAddr, (NodeId, SocketAddr)>) {
         let previous = self.relays.load_full();
         if *previous != relays {
-            let added: Vec<SocketAddr> =
-                relays.keys().filter(|address| !previous.contains_key(address)).copied().collect();
+            let added: Vec<SocketAddr> = relays
+                .keys()
+                .filter(|address| !previous.contains_key(address))
+                .copied()
+                .collect();
             self.relays.store(Arc::new(relays));
             let peers = self.peers.read();
-            added.iter().filter_map(|address| peers.get(address)).for_each(|peer| peer.abandon());
+            added
+                .iter()
+                .filter_map(|address| peers.get(address))
+                .for_each(|peer| peer.abandon());
         }
     }
 
@@ -56,10 +62,17 @@ impl<M: Message> Pool<M> {
         deadline: Instant,
     ) -> Result<M::Reply, LinkError> {
         let request = self.wrap_for_relay(target, request)?;
-        match self.call_via(None, (relay, *relay_address).into(), &request, deadline).await {
+        match self
+            .call_via(None, (relay, *relay_address).into(), &request, deadline)
+            .await
+        {
             Ok(reply) => match M::link_reply(&reply) {
-                Some(LinkReply::NotRelayed { is_ambiguous: true }) => Err(LinkError::Silent(target.address)),
-                Some(LinkReply::NotRelayed { is_ambiguous: false }) => Err(LinkError::unreachable(
+                Some(LinkReply::NotRelayed { is_ambiguous: true }) => {
+                    Err(LinkError::Silent(target.address))
+                }
+                Some(LinkReply::NotRelayed {
+                    is_ambiguous: false,
+                }) => Err(LinkError::unreachable(
                     target.address,
                     format!("relay {relay} cannot reach it either"),
                 )),
@@ -78,7 +91,11 @@ impl<M: Message> Pool<M> {
         let (Some(to), Some((head, values))) = (target.node_id, encoded) else {
             return Err(LinkError::TooLarge);
         };
-        let values = if let [value] = &values[..] { value.clone() } else { values.concat().into() };
+        let values = if let [value] = &values[..] {
+            value.clone()
+        } else {
+            values.concat().into()
+        };
         self.metrics.link_relayed.inc();
         Ok(request.relay(to, head, values))
     }
@@ -110,7 +127,10 @@ impl<M: Message> Pool<M> {
         match self.call_directly(target, &request, deadline).await {
             Ok(reply) => reply,
             Err(LinkError::Overloaded(_)) => LinkReply::Overloaded.into(),
-            Err(error) => LinkReply::NotRelayed { is_ambiguous: error.is_ambiguous() }.into(),
+            Err(error) => LinkReply::NotRelayed {
+                is_ambiguous: error.is_ambiguous(),
+            }
+            .into(),
         }
     }
 }

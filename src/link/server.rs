@@ -91,7 +91,9 @@ impl<R> Drop for ReplySender<R> {
 
 impl<R> fmt::Debug for ReplySender<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReplySender").field("id", &self.info.id).finish_non_exhaustive()
+        f.debug_struct("ReplySender")
+            .field("id", &self.info.id)
+            .finish_non_exhaustive()
     }
 }
 
@@ -232,7 +234,12 @@ impl<S: Service> ServerConnection<S> {
 
     fn serve_one(
         &mut self,
-        Frame { tag, message, delay_ms, bytes }: Frame<S::Request>,
+        Frame {
+            tag,
+            message,
+            delay_ms,
+            bytes,
+        }: Frame<S::Request>,
         mut memory: Option<Reservation>,
     ) {
         // Drop the request if its deadline passed in transit, because the peer has stopped waiting for the
@@ -242,33 +249,47 @@ impl<S: Service> ServerConnection<S> {
         }
         let deadline =
             Instant::now() + Duration::from_millis(tag.deadline_ms.saturating_sub(delay_ms).into());
-        let info = RequestInfo { id: tag.id, is_idempotent: message.is_idempotent() };
-        let is_small_write = self.lane == Lane::Requests && !info.is_idempotent && tag.id != ONE_WAY_ID;
+        let info = RequestInfo {
+            id: tag.id,
+            is_idempotent: message.is_idempotent(),
+        };
+        let is_small_write =
+            self.lane == Lane::Requests && !info.is_idempotent && tag.id != ONE_WAY_ID;
         // After this long, the sender may have given up, and run the write on its own side of a partition.
-        let is_late =
-            Duration::from_millis(delay_ms.into()) >= SILENCE_TIMEOUT && !is_injected("late-write-runs");
-        let small_write = is_small_write.then(|| self.memory.admit_small_write(bytes).filter(|_| !is_late));
+        let is_late = Duration::from_millis(delay_ms.into()) >= SILENCE_TIMEOUT
+            && !is_injected("late-write-runs");
+        let small_write =
+            is_small_write.then(|| self.memory.admit_small_write(bytes).filter(|_| !is_late));
         if let Some(None) = small_write {
             return self.send_reply(info, &LinkReply::RetryOnBulk.into());
         }
         // The ticket of a request to relay must time out, because two relays can wait for each other's windows.
-        if let Some(ticket) = memory.as_mut().and_then(Reservation::ticket).filter(|_| message.is_relayable())
+        if let Some(ticket) = memory
+            .as_mut()
+            .and_then(Reservation::ticket)
+            .filter(|_| message.is_relayable())
         {
             ticket.keep();
         }
-        let span =
-            tag.trace.zip(message.span()).and_then(|(trace, name)| traces::peer_request_span(trace, name));
+        let span = tag
+            .trace
+            .zip(message.span())
+            .and_then(|(trace, name)| traces::peer_request_span(trace, name));
         let response = match &span {
             None => self.service.call(message, deadline),
             Some(span) => match span.enter(|| self.service.call(message, deadline)) {
-                ServiceReply::Deferred(reply) => ServiceReply::Deferred(Box::pin(span.instrument(reply))),
+                ServiceReply::Deferred(reply) => {
+                    ServiceReply::Deferred(Box::pin(span.instrument(reply)))
+                }
                 response => response,
             },
         };
         let memory = (memory, small_write.flatten());
         match response {
             ServiceReply::Ready(reply) => self.send_reply(info, &reply),
-            ServiceReply::Deferred(_) | ServiceReply::Later(_) if self.deferred_count >= DEFERRED_MAX => {
+            ServiceReply::Deferred(_) | ServiceReply::Later(_)
+                if self.deferred_count >= DEFERRED_MAX =>
+            {
                 self.send_reply(info, &LinkReply::Overloaded.into());
             }
             ServiceReply::Deferred(mut reply) => {
@@ -301,7 +322,12 @@ impl<S: Service> ServerConnection<S> {
         span: Option<traces::Span>,
     ) -> ReplySender<ReplyOf<S>> {
         self.deferred_count += 1;
-        ReplySender { info, finished: Some(self.deferred.clone()), _memory: memory, _span: span }
+        ReplySender {
+            info,
+            finished: Some(self.deferred.clone()),
+            _memory: memory,
+            _span: span,
+        }
     }
 
     fn finish(&mut self, (info, response): Finished<ReplyOf<S>>) {
@@ -316,8 +342,15 @@ impl<S: Service> ServerConnection<S> {
             return;
         }
         let can_retry_on_bulk = self.lane == Lane::Requests && is_idempotent;
-        let bytes_max = if can_retry_on_bulk { BULK_BYTES } else { self.peer_frame_bytes_max };
-        if self.out.push(Tag::for_reply(id), reply, self.now, bytes_max) {
+        let bytes_max = if can_retry_on_bulk {
+            BULK_BYTES
+        } else {
+            self.peer_frame_bytes_max
+        };
+        if self
+            .out
+            .push(Tag::for_reply(id), reply, self.now, bytes_max)
+        {
             return;
         }
         let fallback = if can_retry_on_bulk {
@@ -329,7 +362,12 @@ impl<S: Service> ServerConnection<S> {
             );
             LinkReply::TooLarge(reason)
         };
-        self.out.push(Tag::for_reply(id), &ReplyOf::<S>::from(fallback), self.now, self.peer_frame_bytes_max);
+        self.out.push(
+            Tag::for_reply(id),
+            &ReplyOf::<S>::from(fallback),
+            self.now,
+            self.peer_frame_bytes_max,
+        );
     }
 
     async fn flush(
@@ -341,7 +379,12 @@ impl<S: Service> ServerConnection<S> {
             return Ok(());
         }
         metrics.link_sent_bytes.inc_by(self.out.len() as u64);
-        match timeout(WRITE_TIMEOUT, self.out.write_to(stream, self.encryptor.as_mut())).await {
+        match timeout(
+            WRITE_TIMEOUT,
+            self.out.write_to(stream, self.encryptor.as_mut()),
+        )
+        .await
+        {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return Err(error.into()),
             Err(_) => return Err(ServeError::WriteTimeout),

@@ -38,7 +38,11 @@ impl Service for Echo {
             return ServiceReply::Ready(TestReply::Refused("x".repeat(BULK_BYTES)));
         }
         let delay = text.split(' ').next().and_then(|first| first.parse().ok());
-        let value = if text == "long" { Bytes::from(vec![7; BULK_BYTES + 1]) } else { Bytes::from(text) };
+        let value = if text == "long" {
+            Bytes::from(vec![7; BULK_BYTES + 1])
+        } else {
+            Bytes::from(text)
+        };
         match delay {
             None => ServiceReply::Ready(TestReply::Done(value)),
             Some(ms) => ServiceReply::Deferred(Box::pin(async move {
@@ -54,7 +58,11 @@ fn config() -> LinkConfig {
     LinkConfig {
         cluster: "test".into(),
         ring: shoal_ring::RingSettings::default(),
-        me: PeerIdentity { address: ([127, 0, 0, 1], 1).into(), node_id, boot_id: 1 },
+        me: PeerIdentity {
+            address: ([127, 0, 0, 1], 1).into(),
+            node_id,
+            boot_id: 1,
+        },
         keyring: None,
         nonces: Arc::default(),
         tls: None,
@@ -73,10 +81,17 @@ async fn call_out_of_order(pool: &Arc<Pool<TestRequest>>, peer: SocketAddr) {
     let mut calls = tokio::task::JoinSet::new();
     for number in 0..500 {
         let pool = pool.clone();
-        let key =
-            if number % 3 == 0 { format!("{} ms {number}", number % 20) } else { format!("key {number}") };
+        let key = if number % 3 == 0 {
+            format!("{} ms {number}", number % 20)
+        } else {
+            format!("key {number}")
+        };
         calls.spawn(async move {
-            let value = pool.call(peer, &get(&key), test_deadline()).await.unwrap().value();
+            let value = pool
+                .call(peer, &get(&key), test_deadline())
+                .await
+                .unwrap()
+                .value();
             assert_eq!(value, key.as_bytes());
         });
     }
@@ -88,7 +103,10 @@ async fn call_out_of_order(pool: &Arc<Pool<TestRequest>>, peer: SocketAddr) {
 /// Returns the bulk lane if `bulk` is set, or else the request lane. Also returns the maximum frame size of
 /// the test configuration.
 fn lane(bulk: bool) -> (Lane, usize) {
-    (if bulk { Lane::Bulk } else { Lane::Requests }, config().frame_bytes_max())
+    (
+        if bulk { Lane::Bulk } else { Lane::Requests },
+        config().frame_bytes_max(),
+    )
 }
 
 fn metrics() -> Arc<Metrics> {
@@ -107,8 +125,14 @@ async fn accept(stream: &mut TcpStream) -> bool {
 
 async fn accept_lane(stream: &mut TcpStream) -> Lane {
     let head = read_upgrade_request(stream).await;
-    stream.write_all(b"HTTP/1.1 101 Switching Protocols\r\nshoal-protocols: 1\r\n\r\n").await.unwrap();
-    Lane::parse(head.lines().find_map(|line| line.strip_prefix("shoal-lane: ")))
+    stream
+        .write_all(b"HTTP/1.1 101 Switching Protocols\r\nshoal-protocols: 1\r\n\r\n")
+        .await
+        .unwrap();
+    Lane::parse(
+        head.lines()
+            .find_map(|line| line.strip_prefix("shoal-lane: ")),
+    )
 }
 
 /// Starts a peer that serves `Echo`. Returns its address and its connection count per lane.
@@ -123,7 +147,16 @@ async fn echo_peer() -> (SocketAddr, Arc<[AtomicUsize; 2]>) {
             tokio::spawn(async move {
                 let bulk = accept(&mut stream).await;
                 counters[usize::from(bulk)].fetch_add(1, Ordering::SeqCst);
-                let _ = serve(stream, b"", lane(bulk), Arc::new(Echo), None, &config(), &metrics()).await;
+                let _ = serve(
+                    stream,
+                    b"",
+                    lane(bulk),
+                    Arc::new(Echo),
+                    None,
+                    &config(),
+                    &metrics(),
+                )
+                .await;
             });
         }
     });

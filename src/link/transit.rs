@@ -34,12 +34,16 @@ impl Transit {
         let now_ms = self.now.0 as u32;
         let offset = now_ms.wrapping_sub(sent_ms);
         let excess = self.fastest.map_or(-1, |(fastest, at)| {
-            offset.wrapping_sub(fastest).wrapping_sub(now_ms.wrapping_sub(at) / DRIFT) as i32
+            offset
+                .wrapping_sub(fastest)
+                .wrapping_sub(now_ms.wrapping_sub(at) / DRIFT) as i32
         });
         let delay_ms = excess.max(0) as u32;
         let (since, steady_delay) = self.steady;
         let is_steady = delay_ms.abs_diff(steady_delay) <= STEADY_WITHIN_MS;
-        if excess < 0 || is_steady && delay_ms > STEADY_WITHIN_MS && now_ms.wrapping_sub(since) >= STEADY_MS {
+        if excess < 0
+            || is_steady && delay_ms > STEADY_WITHIN_MS && now_ms.wrapping_sub(since) >= STEADY_MS
+        {
             (self.fastest, self.steady) = (Some((offset, now_ms)), (now_ms, 0));
             return 0;
         }
@@ -65,14 +69,20 @@ mod tests {
     #[test]
     fn delay_is_measured_against_the_fastest_frame() {
         let mut transit = Transit::default();
-        assert_eq!(delay(&mut transit, 0, 30), 0, "the first frame sets the baseline");
+        assert_eq!(
+            delay(&mut transit, 0, 30),
+            0,
+            "the first frame sets the baseline"
+        );
         assert_eq!(delay(&mut transit, 100, 101), 0);
         assert_eq!(delay(&mut transit, 200, 230), 29);
         // The network is partitioned for five seconds. The queued frames then arrive within two seconds.
         for sent in (1000..6000).step_by(100) {
             let arrived = 6000 + (sent - 1000) / 3;
             assert!(
-                (-10..=10).contains(&(delay(&mut transit, sent, arrived) as i32 - (arrived - sent) as i32))
+                (-10..=10).contains(
+                    &(delay(&mut transit, sent, arrived) as i32 - (arrived - sent) as i32)
+                )
             );
         }
         assert_eq!(delay(&mut transit, 8000, 8001), 0);
@@ -83,13 +93,20 @@ mod tests {
         let mut transit = Transit::default();
         delay(&mut transit, 0, 0);
         // The peer's machine was suspended for a minute.
-        let late: Vec<u32> =
-            (0..20).map(|tick| delay(&mut transit, tick * 100, 60_000 + tick * 100)).collect();
-        assert!(late[0] > 59_900 && late[10..].iter().all(|late| *late == 0), "{late:?}");
+        let late: Vec<u32> = (0..20)
+            .map(|tick| delay(&mut transit, tick * 100, 60_000 + tick * 100))
+            .collect();
+        assert!(
+            late[0] > 59_900 && late[10..].iter().all(|late| *late == 0),
+            "{late:?}"
+        );
         // The local clock gains 40 s per day.
         for minute in 0..1440 {
             let sent = 100_000 + minute * 60_000;
-            assert!(delay(&mut transit, sent, sent + 58_100 + minute * 28) <= 1, "{minute}");
+            assert!(
+                delay(&mut transit, sent, sent + 58_100 + minute * 28) <= 1,
+                "{minute}"
+            );
         }
     }
 }

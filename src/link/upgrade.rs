@@ -49,7 +49,10 @@ pub(super) async fn upgrade(
     let (mut stream, session) = connect(address, lane, config).await?;
     let channel = session.as_ref().map(Session::channel_binding);
     let (initiator, request) = Initiator::new(config, target, lane, channel);
-    stream.write_all(request.as_bytes()).await.map_err(io_error)?;
+    stream
+        .write_all(request.as_bytes())
+        .await
+        .map_err(io_error)?;
     stream.flush().await.map_err(io_error)?;
     let (head, buffered) = read_head(&mut stream, address).await?;
     if !head.starts_with("HTTP/1.1 101 ") {
@@ -58,11 +61,17 @@ pub(super) async fn upgrade(
         }
         let status = head.lines().next().unwrap_or_default();
         let message = read_reason(&mut stream, buffered, &head).await;
-        let (reason, is_member) =
-            initiator.rejected(|name| header(&head, name), message.as_deref().unwrap_or(status));
+        let (reason, is_member) = initiator.rejected(
+            |name| header(&head, name),
+            message.as_deref().unwrap_or(status),
+        );
         let reason = format!("link rejected: {reason}");
         if let Some(is_member) = is_member {
-            return Err(LinkError::Incompatible { address, reason, is_member });
+            return Err(LinkError::Incompatible {
+                address,
+                reason,
+                is_member,
+            });
         }
         // If the response echoes this cluster's name, the peer is a node of the same cluster. Otherwise, it
         // belongs to another cluster or is not a shoal node.
@@ -71,13 +80,26 @@ pub(super) async fn upgrade(
             _ => LinkError::Foreign { address, reason },
         });
     }
-    let Established { protocol, authenticated, ciphers, confirmation } = initiator
+    let Established {
+        protocol,
+        authenticated,
+        ciphers,
+        confirmation,
+    } = initiator
         .finish(|name| header(&head, name))
         .map_err(|error| LinkError::rejected(address, error.to_string()))?;
     stream.write_all(&confirmation).await.map_err(io_error)?;
     stream.flush().await.map_err(io_error)?;
     let peer_frame_bytes_max = config.peer_frame_bytes_max(header(&head, FRAME_HEADER));
-    Ok(Upgraded { stream, buffered, session, authenticated, ciphers, peer_frame_bytes_max, protocol })
+    Ok(Upgraded {
+        stream,
+        buffered,
+        session,
+        authenticated,
+        ciphers,
+        peer_frame_bytes_max,
+        protocol,
+    })
 }
 
 /// Connects to `address`, with TLS if it is configured.
@@ -87,13 +109,17 @@ async fn connect(
     config: &LinkConfig,
 ) -> Result<(Stream, Option<Session>), LinkError> {
     let io_error = |error: io::Error| LinkError::unreachable(address, error.to_string());
-    let stream = TcpStream::connect(address).await.map_err(|error| match error.kind() {
-        io::ErrorKind::ConnectionRefused => LinkError::Refused(address),
-        _ => io_error(error),
-    })?;
+    let stream = TcpStream::connect(address)
+        .await
+        .map_err(|error| match error.kind() {
+            io::ErrorKind::ConnectionRefused => LinkError::Refused(address),
+            _ => io_error(error),
+        })?;
     stream.set_nodelay(true).map_err(io_error)?;
     configure_socket(&stream, lane, config).map_err(io_error)?;
-    let Some(tls) = &config.tls else { return Ok((Stream::Plain(stream), None)) };
+    let Some(tls) = &config.tls else {
+        return Ok((Stream::Plain(stream), None));
+    };
     let (stream, session) = tls
         .connect(stream, address)
         .await
@@ -103,7 +129,10 @@ async fn connect(
 
 /// Reads the status line and headers of the HTTP response. Also returns any bytes that were read past the
 /// headers.
-async fn read_head(stream: &mut Stream, address: SocketAddr) -> Result<(String, BytesMut), LinkError> {
+async fn read_head(
+    stream: &mut Stream,
+    address: SocketAddr,
+) -> Result<(String, BytesMut), LinkError> {
     let mut response = BytesMut::with_capacity(1 << 10);
     loop {
         if let Some(end) = response.windows(4).position(|window| window == b"\r\n\r\n") {
@@ -111,11 +140,17 @@ async fn read_head(stream: &mut Stream, address: SocketAddr) -> Result<(String, 
             return Ok((String::from_utf8_lossy(&head).into_owned(), response));
         }
         if response.len() > RESPONSE_BYTES_MAX {
-            return Err(LinkError::Foreign { address, reason: "response is not valid HTTP".into() });
+            return Err(LinkError::Foreign {
+                address,
+                reason: "response is not valid HTTP".into(),
+            });
         }
         let read = stream.read_buf(&mut response).await;
         if read.map_err(|error| LinkError::unreachable(address, error.to_string()))? == 0 {
-            return Err(LinkError::unreachable(address, "connection closed during the HTTP upgrade"));
+            return Err(LinkError::unreachable(
+                address,
+                "connection closed during the HTTP upgrade",
+            ));
         }
     }
 }
@@ -135,5 +170,8 @@ async fn read_reason(stream: &mut Stream, mut body: BytesMut, head: &str) -> Opt
 
 pub(super) fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
     let fields = head.lines().skip(1).filter_map(|line| line.split_once(':'));
-    fields.filter(|(field, _)| field.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim()).next()
+    fields
+        .filter(|(field, _)| field.eq_ignore_ascii_case(name))
+        .map(|(_, value)| value.trim())
+        .next()
 }

@@ -59,7 +59,10 @@ pub(super) struct Ticket {
 
 impl Default for Window {
     fn default() -> Window {
-        Window { bytes: usize::MAX.into(), frames: Arc::default() }
+        Window {
+            bytes: usize::MAX.into(),
+            frames: Arc::default(),
+        }
     }
 }
 
@@ -74,7 +77,10 @@ impl Window {
 
     /// Admits or queues a frame of `bytes` bytes.
     pub(super) fn enter(&self, bytes: usize) -> Ticket {
-        let permits = bytes.saturating_mul(PERMITS).div_ceil(self.bytes().max(1)).min(PERMITS);
+        let permits = bytes
+            .saturating_mul(PERMITS)
+            .div_ceil(self.bytes().max(1))
+            .min(PERMITS);
         let (admission, receiver) = oneshot::channel();
         let mut frames = self.frames.lock();
         frames.last_number += 1;
@@ -82,7 +88,12 @@ impl Window {
         frames.queued.insert(number, Queued { permits, admission });
         frames.admit();
         let admission = frames.queued.contains_key(&number).then_some(receiver);
-        Ticket { frames: self.frames.clone(), number, admission, progress: 0 }
+        Ticket {
+            frames: self.frames.clone(),
+            number,
+            admission,
+            progress: 0,
+        }
     }
 }
 
@@ -94,8 +105,13 @@ impl Frames {
         {
             let (number, Queued { permits, admission }) = first.remove_entry();
             self.used_permits += permits;
-            self.admitted
-                .insert(number, Admitted { permits, deadline: Some(Instant::now() + STALL_TIMEOUT) });
+            self.admitted.insert(
+                number,
+                Admitted {
+                    permits,
+                    deadline: Some(Instant::now() + STALL_TIMEOUT),
+                },
+            );
             // Sending cannot fail: a ticket leaves the queue before its receiver is dropped.
             let _ = admission.send(());
         }
@@ -104,10 +120,15 @@ impl Frames {
     /// Replaces the frames that are past their deadline. Returns the earliest time at which another can be.
     fn expire(&mut self) -> Instant {
         let now = Instant::now();
-        self.admitted.retain(|_, frame| frame.deadline.is_none_or(|deadline| deadline > now));
+        self.admitted
+            .retain(|_, frame| frame.deadline.is_none_or(|deadline| deadline > now));
         self.used_permits = self.admitted.values().map(|frame| frame.permits).sum();
         self.admit();
-        self.admitted.values().filter_map(|frame| frame.deadline).min().unwrap_or(now + STALL_TIMEOUT)
+        self.admitted
+            .values()
+            .filter_map(|frame| frame.deadline)
+            .min()
+            .unwrap_or(now + STALL_TIMEOUT)
     }
 }
 
@@ -171,9 +192,15 @@ mod tests {
         let fitting = [window.enter(400_000), window.enter(400_000)];
         let mut oversized = window.enter(7_000_000);
         let mut small = window.enter(100_000);
-        assert!(!fitting.iter().any(Ticket::is_waiting) && oversized.is_waiting() && small.is_waiting());
+        assert!(
+            !fitting.iter().any(Ticket::is_waiting) && oversized.is_waiting() && small.is_waiting()
+        );
         fitting.iter().for_each(Ticket::keep);
-        assert!(timeout(3 * STALL_TIMEOUT, oversized.admitted()).await.is_err());
+        assert!(
+            timeout(3 * STALL_TIMEOUT, oversized.admitted())
+                .await
+                .is_err()
+        );
         drop(fitting);
         oversized.admitted().await;
         assert_eq!(started.elapsed(), 3 * STALL_TIMEOUT);
@@ -197,6 +224,9 @@ mod tests {
         last.admitted().await;
         assert_eq!(started.elapsed(), 2 * STALL_TIMEOUT);
         drop((first, next, blocked));
-        assert!(window.enter(1).is_waiting(), "expired frames should not be released twice");
+        assert!(
+            window.enter(1).is_waiting(),
+            "expired frames should not be released twice"
+        );
     }
 }

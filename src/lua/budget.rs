@@ -73,7 +73,11 @@ pub(crate) struct Budget {
 
 impl From<Limit> for Abort {
     fn from(limit: Limit) -> Abort {
-        if limit == Limit::Overload { Abort::Overloaded } else { Abort::TooLarge(limit.to_string()) }
+        if limit == Limit::Overload {
+            Abort::Overloaded
+        } else {
+            Abort::TooLarge(limit.to_string())
+        }
     }
 }
 
@@ -97,7 +101,11 @@ impl Stopwatch {
     fn check(&mut self) -> Option<Limit> {
         let now = Instant::now();
         if self.exceeded.is_none() && now >= self.check_at {
-            let TimeLimit { cpu, wall, is_wanted } = &self.limit;
+            let TimeLimit {
+                cpu,
+                wall,
+                is_wanted,
+            } = &self.limit;
             let used = cpu_time() - self.cpu_started + self.charged;
             if used >= *cpu {
                 self.exceeded = Some(Limit::Time);
@@ -114,7 +122,10 @@ impl Stopwatch {
 
 impl Budget {
     pub(crate) fn new(bytes_max: usize) -> Budget {
-        Budget { bytes_max, exceeded: Arc::default() }
+        Budget {
+            bytes_max,
+            exceeded: Arc::default(),
+        }
     }
 
     /// Fails if any limit is exceeded. Native loops must call this in each iteration.
@@ -153,7 +164,9 @@ impl Budget {
     pub(crate) fn describe(&self, error: &mlua::Error) -> String {
         match error {
             mlua::Error::CallbackError { cause, .. } => self.describe(cause),
-            mlua::Error::RuntimeError(message) | mlua::Error::SyntaxError { message, .. } => message.clone(),
+            mlua::Error::RuntimeError(message) | mlua::Error::SyntaxError { message, .. } => {
+                message.clone()
+            }
             mlua::Error::MemoryError(message) => {
                 self.exceed_memory();
                 message.clone()
@@ -165,16 +178,25 @@ impl Budget {
 
 /// Returns the part of its [`TimeLimit`] that this thread has exceeded. A thread without one has no time.
 pub(crate) fn exceeded_time() -> Option<Limit> {
-    STOPWATCH.with_borrow_mut(|stopwatch| stopwatch.as_mut().map_or(Some(Limit::Time), Stopwatch::check))
+    STOPWATCH.with_borrow_mut(|stopwatch| {
+        stopwatch
+            .as_mut()
+            .map_or(Some(Limit::Time), Stopwatch::check)
+    })
 }
 
 /// Counts the CPU `time` of another thread against the [`TimeLimit`] of this one.
 pub(crate) fn charge(time: Duration) {
-    STOPWATCH
-        .with_borrow_mut(|stopwatch| stopwatch.iter_mut().for_each(|stopwatch| stopwatch.charged += time));
+    STOPWATCH.with_borrow_mut(|stopwatch| {
+        stopwatch
+            .iter_mut()
+            .for_each(|stopwatch| stopwatch.charged += time)
+    });
 }
 
 /// The CPU time that the calling thread has used.
 pub(crate) fn cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+    clock_gettime(ClockId::ThreadCPUTime)
+        .try_into()
+        .unwrap_or_default()
 }

@@ -20,20 +20,50 @@ const ESCAPES: [(u8, u8); 8] = [
 /// How many bytes of a string are escaped between two checks of the budget.
 const CHUNK_BYTES: usize = 4096;
 
-pub(crate) fn encode(lua: &Lua, budget: &Budget, (value, settings): (Value, Table)) -> Result<LuaString> {
+pub(crate) fn encode(
+    lua: &Lua,
+    budget: &Budget,
+    (value, settings): (Value, Table),
+) -> Result<LuaString> {
     let depth_max = DEPTH_MAX.min(settings.raw_get("encode_max_depth")?);
-    let digits = settings.raw_get::<usize>("encode_number_precision")?.clamp(1, 14);
-    let mut encoder = Encoder { budget, settings, depth_max, digits, out: Vec::new() };
+    let digits = settings
+        .raw_get::<usize>("encode_number_precision")?
+        .clamp(1, 14);
+    let mut encoder = Encoder {
+        budget,
+        settings,
+        depth_max,
+        digits,
+        out: Vec::new(),
+    };
     encoder.value(&value, 1)?;
     lua.create_string(encoder.out)
 }
 
-pub(crate) fn decode(lua: &Lua, budget: &Budget, (text, settings): (LuaString, Table)) -> Result<Value> {
+pub(crate) fn decode(
+    lua: &Lua,
+    budget: &Budget,
+    (text, settings): (LuaString, Table),
+) -> Result<Value> {
     let depth_max = DEPTH_MAX.min(settings.raw_get("decode_max_depth")?);
-    let (text, allows_invalid) = (&text.as_bytes()[..], settings.raw_get("decode_invalid_numbers")?);
-    let mut decoder = Decoder { lua, budget, depth_max, allows_invalid, length: text.len(), rest: text };
+    let (text, allows_invalid) = (
+        &text.as_bytes()[..],
+        settings.raw_get("decode_invalid_numbers")?,
+    );
+    let mut decoder = Decoder {
+        lua,
+        budget,
+        depth_max,
+        allows_invalid,
+        length: text.len(),
+        rest: text,
+    };
     let value = decoder.value(1)?;
-    if decoder.rest.trim_ascii_start().is_empty() { Ok(value) } else { Err(decoder.expected("the end")) }
+    if decoder.rest.trim_ascii_start().is_empty() {
+        Ok(value)
+    } else {
+        Err(decoder.expected("the end"))
+    }
 }
 
 struct Encoder<'a> {
@@ -51,9 +81,9 @@ impl Encoder<'_> {
             (Value::String(string), _) => self.string(&string.as_bytes()),
             (Value::Boolean(is_true), _) => self.push(if *is_true { "true" } else { "false" }),
             (Value::Nil | Value::LightUserData(_), _) => self.push("null"),
-            (Value::Table(_), _) if depth > self.depth_max => {
-                Err(Error::runtime(format!("Cannot serialise, excessive nesting ({depth})")))
-            }
+            (Value::Table(_), _) if depth > self.depth_max => Err(Error::runtime(format!(
+                "Cannot serialise, excessive nesting ({depth})"
+            ))),
             (Value::Table(table), _) => match self.array_length(table)? {
                 Some(length) => self.array(table, length, depth + 1),
                 None => self.object(table, depth + 1),
@@ -63,7 +93,11 @@ impl Encoder<'_> {
     }
 
     fn array_length(&self, table: &Table) -> Result<Option<usize>> {
-        let Shape { count, last_index: Some(last @ 1..) } = Shape::of(table, self.budget)? else {
+        let Shape {
+            count,
+            last_index: Some(last @ 1..),
+        } = Shape::of(table, self.budget)?
+        else {
             return Ok(None);
         };
         let ratio: usize = self.settings.raw_get("sparse_ratio")?;
@@ -96,7 +130,12 @@ impl Encoder<'_> {
             match (&key, number(&key)) {
                 (Value::String(name), _) => self.string(&name.as_bytes())?,
                 (_, Some(number)) => self.string(format_number(number, self.digits).as_bytes())?,
-                _ => return Err(cannot_encode(key.type_name(), "table key must be a number or string")),
+                _ => {
+                    return Err(cannot_encode(
+                        key.type_name(),
+                        "table key must be a number or string",
+                    ));
+                }
             }
             self.push(":")?;
             self.value(&value, depth)
@@ -122,7 +161,9 @@ impl Encoder<'_> {
             for &byte in chunk {
                 match ESCAPES.iter().find(|(escaped, _)| *escaped == byte) {
                     Some(&(_, letter)) => self.out.extend([b'\\', letter]),
-                    None if byte.is_ascii_control() => self.out.extend(format!("\\u{byte:04x}").bytes()),
+                    None if byte.is_ascii_control() => {
+                        self.out.extend(format!("\\u{byte:04x}").bytes())
+                    }
                     None => self.out.push(byte),
                 }
             }
@@ -189,14 +230,19 @@ impl Decoder<'_> {
     }
 
     fn scalar(&mut self) -> Option<Value> {
-        let word = self.rest.split(|byte| !byte.is_ascii_alphanumeric() && !b"+-.".contains(byte)).next()?;
+        let word = self
+            .rest
+            .split(|byte| !byte.is_ascii_alphanumeric() && !b"+-.".contains(byte))
+            .next()?;
         let value = match str::from_utf8(word).ok()? {
             "null" => Value::NULL,
             "true" => Value::Boolean(true),
             "false" => Value::Boolean(false),
             word if word.starts_with('.') => return None,
             word => Value::Number(
-                word.parse().ok().filter(|number: &f64| self.allows_invalid || number.is_finite())?,
+                word.parse()
+                    .ok()
+                    .filter(|number: &f64| self.allows_invalid || number.is_finite())?,
             ),
         };
         self.rest = &self.rest[word.len()..];
@@ -207,9 +253,13 @@ impl Decoder<'_> {
     fn string(&mut self) -> Result<LuaString> {
         let mut bytes = Vec::new();
         loop {
-            let end = self.rest.iter().position(|byte| matches!(byte, b'"' | b'\\'));
-            let (plain, rest) =
-                self.rest.split_at(end.ok_or_else(|| self.expected("the end of the string"))?);
+            let end = self
+                .rest
+                .iter()
+                .position(|byte| matches!(byte, b'"' | b'\\'));
+            let (plain, rest) = self
+                .rest
+                .split_at(end.ok_or_else(|| self.expected("the end of the string"))?);
             bytes.extend_from_slice(plain);
             self.rest = &rest[1..];
             if rest[0] == b'"' {
@@ -224,7 +274,10 @@ impl Decoder<'_> {
     fn escape(&mut self) -> Option<char> {
         let letter = *self.rest.split_off_first()?;
         if letter != b'u' {
-            return ESCAPES.iter().find(|(_, other)| *other == letter).map(|(byte, _)| char::from(*byte));
+            return ESCAPES
+                .iter()
+                .find(|(_, other)| *other == letter)
+                .map(|(byte, _)| char::from(*byte));
         }
         let first = self.code_unit()?;
         char::from_u32(first.into()).or_else(|| {
@@ -234,24 +287,32 @@ impl Decoder<'_> {
     }
 
     fn code_unit(&mut self) -> Option<u16> {
-        self.rest
-            .split_off(..4)?
-            .iter()
-            .try_fold(0, |unit, digit| Some(unit << 4 | char::from(*digit).to_digit(16)? as u16))
+        self.rest.split_off(..4)?.iter().try_fold(0, |unit, digit| {
+            Some(unit << 4 | char::from(*digit).to_digit(16)? as u16)
+        })
     }
 
     /// Skips whitespace. Then skips `byte` if it is next, and returns whether it was.
     fn skip(&mut self, byte: u8) -> bool {
         self.rest = self.rest.trim_ascii_start();
-        self.rest.strip_prefix(&[byte]).map(|rest| self.rest = rest).is_some()
+        self.rest
+            .strip_prefix(&[byte])
+            .map(|rest| self.rest = rest)
+            .is_some()
     }
 
     fn require(&mut self, byte: u8, name: &str) -> Result<()> {
-        if self.skip(byte) { Ok(()) } else { Err(self.expected(name)) }
+        if self.skip(byte) {
+            Ok(())
+        } else {
+            Err(self.expected(name))
+        }
     }
 
     fn expected(&self, what: &str) -> Error {
         let at = self.length - self.rest.len() + 1;
-        Error::runtime(format!("Expected {what} but found invalid token at character {at}"))
+        Error::runtime(format!(
+            "Expected {what} but found invalid token at character {at}"
+        ))
     }
 }

@@ -26,22 +26,38 @@ pub(crate) fn unpack(
     (data, limit, offset): (LuaString, usize, usize),
 ) -> Result<(Table, usize, i64)> {
     let (data, values, mut count) = (data.as_bytes(), lua.create_table()?, 0);
-    let mut rest =
-        data.get(offset..).ok_or_else(|| Error::runtime("Start offset greater than input length."))?;
+    let mut rest = data
+        .get(offset..)
+        .ok_or_else(|| Error::runtime("Start offset greater than input length."))?;
     while count < limit && !rest.is_empty() {
         count += 1;
         values.raw_set(count, read(&mut rest, lua, budget, 0)?)?;
     }
-    Ok((values, count, if rest.is_empty() { -1 } else { (data.len() - rest.len()) as i64 }))
+    Ok((
+        values,
+        count,
+        if rest.is_empty() {
+            -1
+        } else {
+            (data.len() - rest.len()) as i64
+        },
+    ))
 }
 
 fn write(out: &mut Vec<u8>, budget: &Budget, value: &Value, depth: usize) -> Result<()> {
-    budget.check_bytes(out.len() + value.as_string().map_or(0, |string| string.as_bytes().len()))?;
+    budget.check_bytes(
+        out.len()
+            + value
+                .as_string()
+                .map_or(0, |string| string.as_bytes().len()),
+    )?;
     match (value, number(value)) {
         (_, Some(number))
             if number.fract() == 0.0 && (i64::MIN as f64..i64::MAX as f64).contains(&number) =>
         {
-            encode::write_sint(out, number as i64).map(drop).into_lua_err()
+            encode::write_sint(out, number as i64)
+                .map(drop)
+                .into_lua_err()
         }
         (_, Some(number)) if f64::from(number as f32) == number => {
             encode::write_f32(out, number as f32).into_lua_err()
@@ -63,7 +79,9 @@ fn write(out: &mut Vec<u8>, budget: &Budget, value: &Value, depth: usize) -> Res
             }
             encode::write_map_len(out, count as u32).into_lua_err()?;
             table.for_each(|key, value| {
-                [key, value].iter().try_for_each(|part| write(out, budget, part, depth + 1))
+                [key, value]
+                    .iter()
+                    .try_for_each(|part| write(out, budget, part, depth + 1))
             })
         }
         _ => encode::write_nil(out).into_lua_err(),
@@ -75,31 +93,44 @@ fn read(rest: &mut &[u8], lua: &Lua, budget: &Budget, depth: usize) -> Result<Va
     if depth > DEPTH_MAX {
         return Err(Error::runtime("Too many nested data structures in input."));
     }
-    Ok(match decode::read_marker(&mut &**rest).map_err(truncated)? {
-        Marker::Null => decode::read_nil(rest).map(|()| Value::Nil).map_err(truncated)?,
-        Marker::True | Marker::False => Value::Boolean(decode::read_bool(rest).map_err(truncated)?),
-        Marker::F32 => Value::Number(decode::read_f32(rest).map_err(truncated)?.into()),
-        Marker::F64 => Value::Number(decode::read_f64(rest).map_err(truncated)?),
-        Marker::FixStr(_) | Marker::Str8 | Marker::Str16 | Marker::Str32 => {
-            let length = decode::read_str_len(rest).map_err(truncated)? as usize;
-            Value::String(lua.create_string(rest.split_off(..length).ok_or_else(|| truncated(()))?)?)
-        }
-        Marker::FixArray(_) | Marker::Array16 | Marker::Array32 => {
-            let list = lua.create_table()?;
-            for index in 1..=decode::read_array_len(rest).map_err(truncated)? {
-                list.raw_set(index, read(rest, lua, budget, depth + 1)?)?;
+    Ok(
+        match decode::read_marker(&mut &**rest).map_err(truncated)? {
+            Marker::Null => decode::read_nil(rest)
+                .map(|()| Value::Nil)
+                .map_err(truncated)?,
+            Marker::True | Marker::False => {
+                Value::Boolean(decode::read_bool(rest).map_err(truncated)?)
             }
-            Value::Table(list)
-        }
-        Marker::FixMap(_) | Marker::Map16 | Marker::Map32 => {
-            let map = lua.create_table()?;
-            for _ in 0..decode::read_map_len(rest).map_err(truncated)? {
-                map.raw_set(read(rest, lua, budget, depth + 1)?, read(rest, lua, budget, depth + 1)?)?;
+            Marker::F32 => Value::Number(decode::read_f32(rest).map_err(truncated)?.into()),
+            Marker::F64 => Value::Number(decode::read_f64(rest).map_err(truncated)?),
+            Marker::FixStr(_) | Marker::Str8 | Marker::Str16 | Marker::Str32 => {
+                let length = decode::read_str_len(rest).map_err(truncated)? as usize;
+                Value::String(
+                    lua.create_string(rest.split_off(..length).ok_or_else(|| truncated(()))?)?,
+                )
             }
-            Value::Table(map)
-        }
-        _ => Value::Number(decode::read_int(rest).map_err(|_| Error::runtime("Bad data format in input."))?),
-    })
+            Marker::FixArray(_) | Marker::Array16 | Marker::Array32 => {
+                let list = lua.create_table()?;
+                for index in 1..=decode::read_array_len(rest).map_err(truncated)? {
+                    list.raw_set(index, read(rest, lua, budget, depth + 1)?)?;
+                }
+                Value::Table(list)
+            }
+            Marker::FixMap(_) | Marker::Map16 | Marker::Map32 => {
+                let map = lua.create_table()?;
+                for _ in 0..decode::read_map_len(rest).map_err(truncated)? {
+                    map.raw_set(
+                        read(rest, lua, budget, depth + 1)?,
+                        read(rest, lua, budget, depth + 1)?,
+                    )?;
+                }
+                Value::Table(map)
+            }
+            _ => Value::Number(
+                decode::read_int(rest).map_err(|_| Error::runtime("Bad data format in input."))?,
+            ),
+        },
+    )
 }
 
 fn truncated<E>(_: E) -> Error {

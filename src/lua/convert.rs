@@ -30,10 +30,16 @@ pub(crate) fn to_lua(vm: &Vm, reply: &Reply, is_resp3: bool) -> mlua::Result<Val
         Reply::Packed(layout, strings) => unpack(vm, *layout, strings, is_resp3).map(Value::Table),
         Reply::Array(all) | Reply::Map(all) => {
             let list = lua.create_table_with_capacity(all.len(), 0)?;
-            (1..).zip(all).try_for_each(|(index, element)| list.raw_set(index, convert(element)?))?;
+            (1..)
+                .zip(all)
+                .try_for_each(|(index, element)| list.raw_set(index, convert(element)?))?;
             Ok(Value::Table(list))
         }
-        _ => Ok(if is_resp3 { Value::Nil } else { Value::Boolean(false) }),
+        _ => Ok(if is_resp3 {
+            Value::Nil
+        } else {
+            Value::Boolean(false)
+        }),
     }
 }
 
@@ -42,9 +48,11 @@ fn unpack(vm: &Vm, layout: Layout, strings: &[u8], is_resp3: bool) -> mlua::Resu
     while let Some(first) = strings.next() {
         vm.budget.check()?;
         let mut second = || match strings.next().unwrap_or_default() {
-            digits if layout.has_doubles(is_resp3) => {
-                to_lua(vm, &Reply::Double(line(digits).parse().unwrap_or_default()), true)
-            }
+            digits if layout.has_doubles(is_resp3) => to_lua(
+                vm,
+                &Reply::Double(line(digits).parse().unwrap_or_default()),
+                true,
+            ),
             string => lua.create_string(string).map(Value::String),
         };
         match (layout, Value::String(lua.create_string(first)?)) {
@@ -75,7 +83,12 @@ pub(crate) struct Encoder<'a> {
 
 impl Encoder<'_> {
     pub(crate) fn new(budget: &Budget, has_booleans: bool, is_resp3: bool) -> Encoder<'_> {
-        Encoder { budget, has_booleans, is_resp3, out: Vec::new() }
+        Encoder {
+            budget,
+            has_booleans,
+            is_resp3,
+            out: Vec::new(),
+        }
     }
 
     pub(crate) fn finish(mut self, value: &Value) -> mlua::Result<Reply> {
@@ -96,7 +109,9 @@ impl Encoder<'_> {
             (Value::Boolean(is_true), _) if self.has_booleans || *is_true => {
                 self.line(b':', u8::from(*is_true))
             }
-            (Value::Table(_), _) if depth == DEPTH_MAX => self.line(b'-', "ERR reached lua stack limit"),
+            (Value::Table(_), _) if depth == DEPTH_MAX => {
+                self.line(b'-', "ERR reached lua stack limit")
+            }
             (Value::Table(table), _) => self.table(table, depth + 1),
             _ if self.is_resp3 => self.line(b'_', ""),
             _ => self.line(b'$', -1),
@@ -104,12 +119,22 @@ impl Encoder<'_> {
     }
 
     fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
-        for tag in ["err", "ok", "double", "big_number", "verbatim_string", "map", "set"] {
+        for tag in [
+            "err",
+            "ok",
+            "double",
+            "big_number",
+            "verbatim_string",
+            "map",
+            "set",
+        ] {
             let field = table.raw_get(tag)?;
             match (tag, &field, number(&field)) {
                 ("err", Value::String(text), _) => return self.line(b'-', line(&text.as_bytes())),
                 ("ok", Value::String(text), _) => return self.line(b'+', line(&text.as_bytes())),
-                ("double", _, Some(number)) => return self.resp3_line(b',', &format_number(number, 17)),
+                ("double", _, Some(number)) => {
+                    return self.resp3_line(b',', &format_number(number, 17));
+                }
                 ("big_number", Value::String(text), _) => {
                     return self.resp3_line(b'(', &line(&text.as_bytes()));
                 }
@@ -144,10 +169,18 @@ impl Encoder<'_> {
         table.for_each(|key: Value, value: Value| {
             left = left.wrapping_sub(1);
             self.value(&key, depth)?;
-            if is_map { self.value(&value, depth) } else { Ok(()) }
+            if is_map {
+                self.value(&value, depth)
+            } else {
+                Ok(())
+            }
         })?;
         // The garbage collector can remove the members of a weak table.
-        if left == 0 { Ok(()) } else { Err(mlua::Error::runtime("table changed while it was encoded")) }
+        if left == 0 {
+            Ok(())
+        } else {
+            Err(mlua::Error::runtime("table changed while it was encoded"))
+        }
     }
 
     fn verbatim(&mut self, format: &[u8], text: &[u8]) -> mlua::Result<()> {
@@ -155,12 +188,19 @@ impl Encoder<'_> {
             return self.string(b'$', text);
         }
         let format = format.iter().chain(b"   ").take(3);
-        self.string(b'=', &format.chain(b":").chain(text).copied().collect::<Vec<_>>())
+        self.string(
+            b'=',
+            &format.chain(b":").chain(text).copied().collect::<Vec<_>>(),
+        )
     }
 
     /// Encodes a type that is a bulk string in RESP2.
     fn resp3_line(&mut self, kind: u8, text: &str) -> mlua::Result<()> {
-        if self.is_resp3 { self.line(kind, text) } else { self.string(b'$', text.as_bytes()) }
+        if self.is_resp3 {
+            self.line(kind, text)
+        } else {
+            self.string(b'$', text.as_bytes())
+        }
     }
 
     fn string(&mut self, kind: u8, bytes: &[u8]) -> mlua::Result<()> {
@@ -194,7 +234,9 @@ impl Shape {
         let (mut count, mut last_index) = (0, Some(0));
         table.for_each(|key: Value, _: Value| {
             let index = number(&key).filter(|index| *index >= 1.0 && index.fract() == 0.0);
-            last_index = last_index.zip(index).map(|(last, index)| (index as usize).max(last));
+            last_index = last_index
+                .zip(index)
+                .map(|(last, index)| (index as usize).max(last));
             count += 1;
             budget.check()
         })?;
@@ -204,13 +246,20 @@ impl Shape {
 
 /// Returns the value of a Lua number, without converting strings.
 pub(crate) fn number(value: &Value) -> Option<f64> {
-    value.as_number().or(value.as_integer().map(|integer| integer as f64))
+    value
+        .as_number()
+        .or(value.as_integer().map(|integer| integer as f64))
 }
 
 /// Formats a number like C's `%.*g`, with that many significant `digits`.
 pub(crate) fn format_number(number: f64, digits: usize) -> String {
     if number.is_nan() {
-        return if number.is_sign_negative() { "-nan" } else { "nan" }.into();
+        return if number.is_sign_negative() {
+            "-nan"
+        } else {
+            "nan"
+        }
+        .into();
     }
     if number == 0.0 || number.is_infinite() {
         return number.to_string();
@@ -220,14 +269,20 @@ pub(crate) fn format_number(number: f64, digits: usize) -> String {
         return integer.to_string();
     }
     let trim = |text: &str| {
-        if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { text }.to_owned()
+        if text.contains('.') {
+            text.trim_end_matches('0').trim_end_matches('.')
+        } else {
+            text
+        }
+        .to_owned()
     };
     let scientific = format!("{number:.*e}", digits - 1);
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or_default();
     match exponent.parse().unwrap_or_default() {
-        exponent @ -4.. if exponent < digits as i32 => {
-            trim(&format!("{number:.*}", (digits as i32 - 1 - exponent) as usize))
-        }
+        exponent @ -4.. if exponent < digits as i32 => trim(&format!(
+            "{number:.*}",
+            (digits as i32 - 1 - exponent) as usize
+        )),
         exponent => format!("{}e{exponent:+03}", trim(mantissa)),
     }
 }
@@ -240,5 +295,8 @@ pub(crate) fn line(bytes: &[u8]) -> String {
 /// Splits the text of an error into its code and its message.
 pub(crate) fn error(text: &str) -> Error {
     let (code, message) = text.split_once(' ').unwrap_or((text, ""));
-    Error { code: code.to_owned().into(), message: message.to_owned().into() }
+    Error {
+        code: code.to_owned().into(),
+        message: message.to_owned().into(),
+    }
 }

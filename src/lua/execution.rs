@@ -16,7 +16,16 @@ use crate::random;
 use crate::vm::{Vm, sha1};
 
 /// The commands that a script may call although they need the whole node or cluster.
-const KEYSPACE: [&str; 8] = ["scan", "keys", "dbsize", "randomkey", "info", "flushdb", "flushall", "pubsub"];
+const KEYSPACE: [&str; 8] = [
+    "scan",
+    "keys",
+    "dbsize",
+    "randomkey",
+    "info",
+    "flushdb",
+    "flushall",
+    "pubsub",
+];
 const PUBLISH: [&str; 2] = ["publish", "spublish"];
 /// The commands that need a connection or block. Redis refuses them in scripts, too.
 const NOT_ALLOWED: &str = "auth blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin client cluster config \
@@ -25,9 +34,14 @@ const NOT_ALLOWED: &str = "auth blmove blmpop blpop brpop brpoplpush bzmpop bzpo
 /// The maximum number of arguments of one command.
 const ARGUMENTS_MAX: usize = 16_384;
 
-const WRONG_ARITY: Error =
-    Error::from_static("ERR", "Wrong number of args calling Redis command from script");
-const READ_ONLY: Error = Error::from_static("ERR", "Write commands are not allowed from read-only scripts.");
+const WRONG_ARITY: Error = Error::from_static(
+    "ERR",
+    "Wrong number of args calling Redis command from script",
+);
+const READ_ONLY: Error = Error::from_static(
+    "ERR",
+    "Write commands are not allowed from read-only scripts.",
+);
 
 /// A script that is running or waits for a reply.
 pub struct Execution {
@@ -74,13 +88,17 @@ impl Request {
     /// Whether the command is `SCAN` or `KEYS`.
     #[must_use]
     pub fn is_scan(&self) -> bool {
-        [b"scan", b"keys"].iter().any(|name| self.arguments[0].eq_ignore_ascii_case(*name))
+        [b"scan", b"keys"]
+            .iter()
+            .any(|name| self.arguments[0].eq_ignore_ascii_case(*name))
     }
 
     /// Whether the command is `PUBLISH` or `SPUBLISH`, with a channel and a payload.
     #[must_use]
     pub fn is_publish(&self) -> bool {
-        PUBLISH.iter().any(|name| self.arguments[0].eq_ignore_ascii_case(name.as_bytes()))
+        PUBLISH
+            .iter()
+            .any(|name| self.arguments[0].eq_ignore_ascii_case(name.as_bytes()))
     }
 }
 
@@ -118,7 +136,10 @@ impl Execution {
     /// Fails if the script exceeds a limit. It cannot go on then.
     pub fn resume(&mut self, reply: Reply) -> Result<Step, Limit> {
         let step = self.advance(reply).unwrap_or_else(|error| {
-            Step::Done(Reply::Error(Error::new(format!("{:.1000}", self.vm.budget.describe(&error)))))
+            Step::Done(Reply::Error(Error::new(format!(
+                "{:.1000}",
+                self.vm.budget.describe(&error)
+            ))))
         });
         self.vm.budget.exceeded().map_or(Ok(step), Err)
     }
@@ -132,7 +153,11 @@ impl Execution {
     /// Ends the script, whether or not it is done.
     #[must_use]
     pub fn into_vm(mut self) -> Vm {
-        if let Some(thread) = self.thread.take().filter(|thread| thread.reset(self.vm.run.clone()).is_ok()) {
+        if let Some(thread) = self
+            .thread
+            .take()
+            .filter(|thread| thread.reset(self.vm.run.clone()).is_ok())
+        {
             self.vm.spare = Some(thread);
         }
         self.vm
@@ -154,9 +179,10 @@ impl Execution {
                 self.tally.add_script_call(command, arguments, &reply);
             }
             let (thread, arguments) = match self.thread.take() {
-                Some(thread) => {
-                    (thread, MultiValue::from_iter([convert::to_lua(&self.vm, &reply, self.is_resp3)?]))
-                }
+                Some(thread) => (
+                    thread,
+                    MultiValue::from_iter([convert::to_lua(&self.vm, &reply, self.is_resp3)?]),
+                ),
                 None => match self.vm.compile(&self.invocation.source) {
                     Err(error) => return Ok(Step::Done(Reply::Error(error))),
                     Ok(script) => {
@@ -169,17 +195,24 @@ impl Execution {
                             .spare
                             .take()
                             .map_or_else(|| lua.create_thread(self.vm.run.clone()), Ok)?;
-                        (thread, (script.function, self.vm.is_restricted).into_lua_multi(lua)?)
+                        (
+                            thread,
+                            (script.function, self.vm.is_restricted).into_lua_multi(lua)?,
+                        )
                     }
                 },
             };
-            let (value, protocol, error_line): (Value, u8, Option<i64>) = thread.resume(arguments)?;
+            let (value, protocol, error_line): (Value, u8, Option<i64>) =
+                thread.resume(arguments)?;
             self.is_resp3 = protocol == 3;
             let thread = self.thread.insert(thread);
             let Some(list) = value.as_table().filter(|_| thread.is_resumable()) else {
                 return self.finish(&value, error_line).map(Step::Done);
             };
-            reply = match self.arguments(list)?.and_then(|arguments| self.dispatch(arguments)) {
+            reply = match self
+                .arguments(list)?
+                .and_then(|arguments| self.dispatch(arguments))
+            {
                 Ok(Step::Done(reply)) => reply,
                 Ok(request) => return Ok(request),
                 Err(error) => Reply::Error(error),
@@ -188,8 +221,16 @@ impl Execution {
     }
 
     fn set_arguments(&self) -> mlua::Result<()> {
-        let Vm { lua, globals, budget, .. } = &self.vm;
-        for (name, strings) in [("KEYS", &self.invocation.keys), ("ARGV", &self.invocation.arguments)] {
+        let Vm {
+            lua,
+            globals,
+            budget,
+            ..
+        } = &self.vm;
+        for (name, strings) in [
+            ("KEYS", &self.invocation.keys),
+            ("ARGV", &self.invocation.arguments),
+        ] {
             let list = lua.create_table_with_capacity(strings.len(), 0)?;
             for string in strings {
                 budget.check()?;
@@ -205,12 +246,17 @@ impl Execution {
 
     fn finish(&self, value: &Value, error_line: Option<i64>) -> mlua::Result<Reply> {
         let (Value::String(message), Some(line)) = (value, error_line) else {
-            return Encoder::new(&self.vm.budget, self.is_resp3, self.invocation.is_resp3).finish(value);
+            return Encoder::new(&self.vm.budget, self.is_resp3, self.invocation.is_resp3)
+                .finish(value);
         };
-        let message = convert::line(&message.as_bytes())
-            .replace("attempt to modify a readonly", "Attempt to modify a readonly");
+        let message = convert::line(&message.as_bytes()).replace(
+            "attempt to modify a readonly",
+            "Attempt to modify a readonly",
+        );
         let name = sha1(&self.invocation.source);
-        Ok(Reply::Error(convert::error(&format!("{message} script: {name}, on @user_script:{line}."))))
+        Ok(Reply::Error(convert::error(&format!(
+            "{message} script: {name}, on @user_script:{line}."
+        ))))
     }
 
     /// Converts the packed arguments of `redis.call`.
@@ -253,18 +299,28 @@ impl Execution {
     fn dispatch_as(&mut self, name: &str, arguments: Vec<Bytes>) -> Result<Step, Error> {
         let call = match Spec::find(name).filter(|spec| !spec.flags.contains(Flags::INTERNAL)) {
             Some(spec) if !accepts_arity(spec.arity, arguments.len()) => return Err(WRONG_ARITY),
-            Some(spec) => Some(Call::parse(spec, self.database, arguments[1..].iter().cloned())?),
+            Some(spec) => Some(Call::parse(
+                spec,
+                self.database,
+                arguments[1..].iter().cloned(),
+            )?),
             None if KEYSPACE.contains(&name) => None,
             None if PUBLISH.contains(&name) => self.check_publish(&arguments).map(|()| None)?,
             None => return self.answer(name, &arguments[1..]).map(Step::Done),
         };
-        let is_write =
-            call.as_ref().map_or(name.starts_with("flush"), |call| call.flags().contains(Flags::WRITE));
+        let is_write = call.as_ref().map_or(name.starts_with("flush"), |call| {
+            call.flags().contains(Flags::WRITE)
+        });
         if is_write && self.is_read_only {
             return Err(READ_ONLY);
         }
-        call.iter().try_for_each(|call| self.invocation.rights.check(call))?;
-        Ok(Step::Request(Request { database: self.database, arguments, call }))
+        call.iter()
+            .try_for_each(|call| self.invocation.rights.check(call))?;
+        Ok(Step::Request(Request {
+            database: self.database,
+            arguments,
+            call,
+        }))
     }
 
     fn check_publish(&self, arguments: &[Bytes]) -> Result<(), Error> {
@@ -274,7 +330,10 @@ impl Execution {
             [_, channel, _] if rights.may_write && rights.covers_name(channel) => Ok(()),
             [_, _, _] => Err(Error::with_code(
                 "NOPERM",
-                format!("API key {:?} may not publish to this channel", rights.tenant),
+                format!(
+                    "API key {:?} may not publish to this channel",
+                    rights.tenant
+                ),
             )),
             _ => Err(WRONG_ARITY),
         }
@@ -286,11 +345,14 @@ impl Execution {
             ("ping" | "echo", [message]) => Ok(Reply::Bulk(message.clone())),
             ("time", []) => {
                 let parts = [self.time_us / 1_000_000, self.time_us % 1_000_000];
-                Ok(Reply::Array(parts.map(|part| Reply::bulk(part.to_string())).into()))
+                Ok(Reply::Array(
+                    parts.map(|part| Reply::bulk(part.to_string())).into(),
+                ))
             }
             ("select", [number]) => {
-                let database =
-                    u8::try_from(integer(number).ok_or(Error::NOT_INTEGER)?).ok().and_then(Database::new);
+                let database = u8::try_from(integer(number).ok_or(Error::NOT_INTEGER)?)
+                    .ok()
+                    .and_then(Database::new);
                 self.database = database.ok_or(Error::new("DB index is out of range"))?;
                 Ok(Reply::OK)
             }
@@ -298,7 +360,9 @@ impl Execution {
             _ if NOT_ALLOWED.split(' ').any(|other| other == name) => {
                 Err(Error::new("This Redis command is not allowed from script"))
             }
-            _ => Err(Error::unsupported(format!("Unknown Redis command called from script: '{name}'"))),
+            _ => Err(Error::unsupported(format!(
+                "Unknown Redis command called from script: '{name}'"
+            ))),
         }
     }
 }

@@ -1,6 +1,9 @@
 //! What the sandbox needs from Luau, but `mlua` does not offer. This is the crate's only unsafe code.
 
-#![allow(unsafe_code, reason = "calls Luau's C API, and replaces one of its functions")]
+#![allow(
+    unsafe_code,
+    reason = "calls Luau's C API, and replaces one of its functions"
+)]
 
 use std::hash::{BuildHasher, RandomState};
 use std::mem::MaybeUninit;
@@ -23,7 +26,10 @@ const DIGITS: usize = 14;
 /// The size of the buffer for a number's text (`LUAI_MAXNUM2STR`).
 const NUMBER_BYTES_MAX: usize = 48;
 
-static TIMER: Mutex<Timer> = Mutex::new(Timer { running: Vec::new(), ticks_left: 0 });
+static TIMER: Mutex<Timer> = Mutex::new(Timer {
+    running: Vec::new(),
+    ticks_left: 0,
+});
 
 /// A state's hook for the next instruction, which is unset between two ticks.
 ///
@@ -59,7 +65,8 @@ impl StepHook {
     unsafe fn set(self, hook: *mut ()) {
         // SAFETY: the field is an aligned, nullable function pointer. Luau reads it while another thread may write it,
         // as it does with the interrupt, for which its documentation allows that.
-        unsafe { AtomicPtr::from_ptr((&raw mut (*self.0).debugstep).cast()) }.store(hook, Ordering::Relaxed);
+        unsafe { AtomicPtr::from_ptr((&raw mut (*self.0).debugstep).cast()) }
+            .store(hook, Ordering::Relaxed);
     }
 }
 
@@ -73,11 +80,16 @@ impl Timed {
         let hook = StepHook(lua.exec_raw_lua(|raw| unsafe { ffi::lua_callbacks(raw.state()) }));
         let mut timer = TIMER.lock();
         if timer.ticks_left == 0 {
-            thread::Builder::new().name("script timer".into()).spawn(tick)?;
+            thread::Builder::new()
+                .name("script timer".into())
+                .spawn(tick)?;
         }
         timer.ticks_left = IDLE_TICKS_MAX;
         timer.running.push(hook);
-        Ok(Timed { hook, _lua: lua.clone() })
+        Ok(Timed {
+            hook,
+            _lua: lua.clone(),
+        })
     }
 }
 
@@ -92,7 +104,10 @@ fn tick() {
         thread::sleep(TICK);
         let mut timer = TIMER.lock();
         // SAFETY: a state is in the list only while its `Timed` keeps it alive.
-        timer.running.iter().for_each(|hook| unsafe { hook.set(before_instruction as *mut ()) });
+        timer
+            .running
+            .iter()
+            .for_each(|hook| unsafe { hook.set(before_instruction as *mut ()) });
         timer.ticks_left -= usize::from(timer.running.is_empty());
         if timer.ticks_left == 0 {
             return;
@@ -127,7 +142,10 @@ pub(crate) fn hide_addresses(lua: &Lua) -> mlua::Result<()> {
 /// function is alone in its object file, so the linker takes this definition and never loads Luau's. If a version of
 /// Luau changes that, linking or the test `number_has_the_same_text_everywhere` fails.
 #[unsafe(export_name = "_Z12luai_num2strPcd")]
-extern "C" fn write_number(buffer: &mut [MaybeUninit<u8>; NUMBER_BYTES_MAX], number: f64) -> *mut u8 {
+extern "C" fn write_number(
+    buffer: &mut [MaybeUninit<u8>; NUMBER_BYTES_MAX],
+    number: f64,
+) -> *mut u8 {
     let text = format_number(number, DIGITS);
     for (place, byte) in buffer.iter_mut().zip(text.bytes()) {
         place.write(byte);

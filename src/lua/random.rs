@@ -20,7 +20,9 @@ pub(crate) fn seed(lua: &Lua, _: &Budget, (seed,): (f64,)) -> Result<()> {
 }
 
 pub(crate) fn random(lua: &Lua, _: &Budget, (first, second, third): Arguments) -> Result<f64> {
-    let mut state = lua.app_data_mut::<State>().expect("each run should seed the generator");
+    let mut state = lua
+        .app_data_mut::<State>()
+        .expect("each run should seed the generator");
     state.0 = state.0.wrapping_mul(MULTIPLIER).wrapping_add(INCREMENT);
     let number = (state.0 >> 17) as i32 & i32::MAX;
     let fraction = f64::from(number % i32::MAX) / f64::from(i32::MAX);
@@ -32,7 +34,9 @@ pub(crate) fn random(lua: &Lua, _: &Budget, (first, second, third): Arguments) -
     }
     .map(|end| f64::from(to_int(end)));
     if low > high {
-        return Err(Error::runtime("bad argument to 'random' (interval is empty)"));
+        return Err(Error::runtime(
+            "bad argument to 'random' (interval is empty)",
+        ));
     }
     Ok((fraction * (high - low + 1.0)).floor() + low)
 }

@@ -8,7 +8,11 @@ use crate::convert::number;
 
 const INTEGER_BYTES_MAX: usize = 16;
 
-pub(crate) fn pack(lua: &Lua, budget: &Budget, (format, values): (LuaString, Table)) -> Result<LuaString> {
+pub(crate) fn pack(
+    lua: &Lua,
+    budget: &Budget,
+    (format, values): (LuaString, Table),
+) -> Result<LuaString> {
     let (format, mut out, mut index) = (format.as_bytes(), Vec::new(), 0);
     let mut layout = Layout::new(&format, budget);
     while let Some(Field { kind, start, bytes }) = layout.next(out.len())? {
@@ -47,15 +51,22 @@ pub(crate) fn unpack(
 ) -> Result<Table> {
     let (format, data, values) = (format.as_bytes(), data.as_bytes(), lua.create_table()?);
     let too_short = || Error::runtime("data string too short");
-    let mut end = position.checked_sub(1).filter(|offset| *offset <= data.len()).ok_or_else(too_short)?;
+    let mut end = position
+        .checked_sub(1)
+        .filter(|offset| *offset <= data.len())
+        .ok_or_else(too_short)?;
     let mut layout = Layout::new(&format, budget);
     while let Some(Field { kind, start, bytes }) = layout.next(end)? {
         let rest = data.get(start..).ok_or_else(too_short)?;
         let bytes = match (kind, bytes) {
-            (Kind::Terminated, _) => rest.iter().position(|byte| *byte == 0).ok_or_else(too_short)?,
+            (Kind::Terminated, _) => rest
+                .iter()
+                .position(|byte| *byte == 0)
+                .ok_or_else(too_short)?,
             (Kind::Chars, 0) => {
                 let previous = number(&values.raw_pop::<Value>()?);
-                previous.ok_or_else(|| Error::runtime("format 'c0' needs a previous size"))? as usize
+                previous.ok_or_else(|| Error::runtime("format 'c0' needs a previous size"))?
+                    as usize
             }
             _ => bytes,
         };
@@ -63,7 +74,9 @@ pub(crate) fn unpack(
         match kind {
             Kind::Padding => {}
             Kind::Chars | Kind::Terminated => values.raw_push(lua.create_string(field)?)?,
-            Kind::Signed | Kind::Unsigned | Kind::Float => values.raw_push(layout.number(kind, field))?,
+            Kind::Signed | Kind::Unsigned | Kind::Float => {
+                values.raw_push(layout.number(kind, field))?
+            }
         }
         end = start + bytes + usize::from(kind == Kind::Terminated);
     }
@@ -110,25 +123,41 @@ enum Kind {
 
 impl<'a> Layout<'a> {
     fn new(format: &'a [u8], budget: &'a Budget) -> Layout<'a> {
-        Layout { rest: format, budget, is_big_endian: false, alignment: 1 }
+        Layout {
+            rest: format,
+            budget,
+            is_big_endian: false,
+            alignment: 1,
+        }
     }
 
     /// Returns the next field, given the `end` of the previous one.
     fn next(&mut self, end: usize) -> Result<Option<Field>> {
         while let Some(&option) = self.rest.split_off_first() {
             self.budget.check_bytes(end)?;
-            let invalid = || Error::runtime(format!("invalid format option '{}'", option.escape_ascii()));
+            let invalid =
+                || Error::runtime(format!("invalid format option '{}'", option.escape_ascii()));
             match option {
                 b' ' => {}
                 b'<' | b'>' => self.is_big_endian = option == b'>',
                 b'!' => {
-                    self.alignment =
-                        self.count(8).filter(|bytes| bytes.is_power_of_two()).ok_or_else(invalid)?;
+                    self.alignment = self
+                        .count(8)
+                        .filter(|bytes| bytes.is_power_of_two())
+                        .ok_or_else(invalid)?;
                 }
                 _ => {
                     let (kind, bytes) = self.field(option).ok_or_else(invalid)?;
-                    let alignment = if kind == Kind::Chars { 1 } else { bytes.clamp(1, self.alignment) };
-                    return Ok(Some(Field { kind, start: end.next_multiple_of(alignment), bytes }));
+                    let alignment = if kind == Kind::Chars {
+                        1
+                    } else {
+                        bytes.clamp(1, self.alignment)
+                    };
+                    return Ok(Some(Field {
+                        kind,
+                        start: end.next_multiple_of(alignment),
+                        bytes,
+                    }));
                 }
             }
         }
@@ -136,12 +165,20 @@ impl<'a> Layout<'a> {
     }
 
     fn field(&mut self, option: u8) -> Option<(Kind, usize)> {
-        let integer = if option.is_ascii_lowercase() { Kind::Signed } else { Kind::Unsigned };
+        let integer = if option.is_ascii_lowercase() {
+            Kind::Signed
+        } else {
+            Kind::Unsigned
+        };
         Some(match option {
             b'b' | b'B' => (integer, 1),
             b'h' | b'H' => (integer, 2),
             b'l' | b'L' | b'T' => (integer, 8),
-            b'i' | b'I' => (integer, self.count(4).filter(|bytes| (1..=INTEGER_BYTES_MAX).contains(bytes))?),
+            b'i' | b'I' => (
+                integer,
+                self.count(4)
+                    .filter(|bytes| (1..=INTEGER_BYTES_MAX).contains(bytes))?,
+            ),
             b'f' => (Kind::Float, 4),
             b'd' => (Kind::Float, 8),
             b'x' => (Kind::Padding, 1),
@@ -153,16 +190,27 @@ impl<'a> Layout<'a> {
 
     /// Parses the optional number after an option. Returns `None` if it overflows.
     fn count(&mut self, default: usize) -> Option<usize> {
-        let digits = self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
+        let digits = self
+            .rest
+            .iter()
+            .take_while(|byte| byte.is_ascii_digit())
+            .count();
         let digits = str::from_utf8(self.rest.split_off(..digits)?).ok()?;
-        if digits.is_empty() { Some(default) } else { digits.parse().ok().map(|count: u32| count as usize) }
+        if digits.is_empty() {
+            Some(default)
+        } else {
+            digits.parse().ok().map(|count: u32| count as usize)
+        }
     }
 
     fn number(&self, kind: Kind, field: &[u8]) -> f64 {
         let mut bytes = [0; INTEGER_BYTES_MAX];
         bytes[..field.len()].copy_from_slice(field);
         self.order(&mut bytes[..field.len()]);
-        let (bits, unused) = (u128::from_le_bytes(bytes), 8 * (INTEGER_BYTES_MAX - field.len()));
+        let (bits, unused) = (
+            u128::from_le_bytes(bytes),
+            8 * (INTEGER_BYTES_MAX - field.len()),
+        );
         match (kind, field.len()) {
             (Kind::Float, 4) => f32::from_bits(bits as u32).into(),
             (Kind::Float, _) => f64::from_bits(bits as u64),

@@ -17,17 +17,35 @@ const AMPLE: Duration = Duration::from_secs(10);
 const TIME_MAX: Duration = Duration::from_millis(50);
 
 fn limit(cpu: Duration) -> TimeLimit {
-    TimeLimit { cpu, wall: Duration::MAX, is_wanted: Arc::default() }
+    TimeLimit {
+        cpu,
+        wall: Duration::MAX,
+        is_wanted: Arc::default(),
+    }
 }
 
-fn run_in(vm: Vm, time: Duration, source: &str, arguments: &[&[u8]]) -> (Result<String, Limit>, Vm) {
-    let arguments = arguments.iter().map(|bytes| Argument(Bytes::copy_from_slice(bytes))).collect();
-    let invocation = Invocation { source: source.to_owned().into(), arguments, ..Invocation::default() };
+fn run_in(
+    vm: Vm,
+    time: Duration,
+    source: &str,
+    arguments: &[&[u8]],
+) -> (Result<String, Limit>, Vm) {
+    let arguments = arguments
+        .iter()
+        .map(|bytes| Argument(Bytes::copy_from_slice(bytes)))
+        .collect();
+    let invocation = Invocation {
+        source: source.to_owned().into(),
+        arguments,
+        ..Invocation::default()
+    };
     let mut execution = Execution::new(vm, Arc::new(invocation));
     limit(time).start();
     execution.renew(1);
     let reply = execution.resume(Reply::Null).map(|step| match step {
-        Step::Done(Reply::Encoded(bytes)) => String::from_utf8_lossy(&bytes).trim_end().replace("\r\n", " "),
+        Step::Done(Reply::Encoded(bytes)) => String::from_utf8_lossy(&bytes)
+            .trim_end()
+            .replace("\r\n", " "),
         Step::Done(Reply::Error(error)) => error.to_string(),
         other => panic!("{other:?}"),
     });
@@ -35,36 +53,71 @@ fn run_in(vm: Vm, time: Duration, source: &str, arguments: &[&[u8]]) -> (Result<
 }
 
 fn run(source: &str, arguments: &[&[u8]]) -> String {
-    run_in(Vm::new(BYTES_MAX), AMPLE, source, arguments).0.unwrap()
+    run_in(Vm::new(BYTES_MAX), AMPLE, source, arguments)
+        .0
+        .unwrap()
 }
 
 #[test]
 fn limits_cannot_be_caught() {
-    let (memory, shared) =
-        (Limit::Memory(BYTES_MAX), "local t = {('x'):rep(1e5)} for i = 1, 14 do t = {t, t} end");
+    let (memory, shared) = (
+        Limit::Memory(BYTES_MAX),
+        "local t = {('x'):rep(1e5)} for i = 1, 14 do t = {t, t} end",
+    );
     for (body, limit) in [
         ("while true do end", Limit::Time),
-        ("while true do pcall(function() while true do end end) end", Limit::Time),
-        ("while true do redis.call('ping') for i = 1, 100 do end end", Limit::Time),
-        ("string.find(('a'):rep(99), ('a*'):rep(30) .. 'b')", Limit::Time),
+        (
+            "while true do pcall(function() while true do end end) end",
+            Limit::Time,
+        ),
+        (
+            "while true do redis.call('ping') for i = 1, 100 do end end",
+            Limit::Time,
+        ),
+        (
+            "string.find(('a'):rep(99), ('a*'):rep(30) .. 'b')",
+            Limit::Time,
+        ),
         (
             "local s, t = ('a'):rep(1e6), {} local u = {s .. 'a', s .. 'b'} for i = 1, 9000 do t[i] = u[i % 2 + 1] end table.sort(t)",
             Limit::Time,
         ),
         ("local s = 'x' while true do s = s .. s end", memory),
         ("local t = {} for i = 1, 1e9 do t[i] = {} end", memory),
-        ("local s, t = ('0'):rep(1e6), {} for i = 1, 7000 do t[i] = s end math.max(unpack(t))", memory),
+        (
+            "local s, t = ('0'):rep(1e6), {} for i = 1, 7000 do t[i] = s end math.max(unpack(t))",
+            memory,
+        ),
         ("string.rep('x', 1e9)", memory),
         ("cjson.decode('[' .. ('[],'):rep(2e5) .. '1]')", memory),
         (&format!("{shared} cjson.encode(t)"), memory),
         (&format!("{shared} cmsgpack.pack(t)"), memory),
-        ("local s = ('x'):rep(1e6) redis.call('echo', s, s, s, s, s)", memory),
-        ("local _ = ('a'):find(('a'):rep(257), 1, true)", Limit::Pattern),
-        ("string.match(('a'):rep(1e6), '[' .. ('b'):rep(200) .. 'a]*')", Limit::Pattern),
+        (
+            "local s = ('x'):rep(1e6) redis.call('echo', s, s, s, s, s)",
+            memory,
+        ),
+        (
+            "local _ = ('a'):find(('a'):rep(257), 1, true)",
+            Limit::Pattern,
+        ),
+        (
+            "string.match(('a'):rep(1e6), '[' .. ('b'):rep(200) .. 'a]*')",
+            Limit::Pattern,
+        ),
     ] {
-        for wrapper in ["BODY", "pcall(function() BODY end)", "xpcall(function() BODY end, type)"] {
-            let (source, time) =
-                (wrapper.replace("BODY", body), if limit == Limit::Time { TIME_MAX } else { AMPLE });
+        for wrapper in [
+            "BODY",
+            "pcall(function() BODY end)",
+            "xpcall(function() BODY end, type)",
+        ] {
+            let (source, time) = (
+                wrapper.replace("BODY", body),
+                if limit == Limit::Time {
+                    TIME_MAX
+                } else {
+                    AMPLE
+                },
+            );
             let (result, mut vm) = run_in(Vm::new(BYTES_MAX), time, &source, &[]);
             assert_eq!(result, Err(limit), "{source}");
             if vm.reset() {
@@ -76,25 +129,54 @@ fn limits_cannot_be_caught() {
             }
         }
     }
-    assert_eq!(run_in(Vm::new(BYTES_MAX), AMPLE, &format!("{shared} return t"), &[]).0, Err(memory));
+    assert_eq!(
+        run_in(
+            Vm::new(BYTES_MAX),
+            AMPLE,
+            &format!("{shared} return t"),
+            &[]
+        )
+        .0,
+        Err(memory)
+    );
 }
 
 #[test]
 fn time_limit_holds_without_a_loop_or_a_call() {
     for (setup, step, count) in [
         ("local s, n = ('1'):rep(3e6)", "n=-s;", 13_000),
-        ("local s, n = ('1'):rep(3e6)", &format!("n=s{};", "+s".repeat(200)), 150),
-        ("local s, n = ('x'):rep(1e6) local t = s .. 'y'", "n=s<t;", 10_000),
+        (
+            "local s, n = ('1'):rep(3e6)",
+            &format!("n=s{};", "+s".repeat(200)),
+            150,
+        ),
+        (
+            "local s, n = ('x'):rep(1e6) local t = s .. 'y'",
+            "n=s<t;",
+            10_000,
+        ),
         ("local s, n = ('x'):rep(1e5)", "n=s..s;", 9000),
-        ("local t = {} for i = 1, 1000 do t[i] = 1e300 / 3 end", "table.concat(t)", 4000),
+        (
+            "local t = {} for i = 1, 1000 do t[i] = 1e300 / 3 end",
+            "table.concat(t)",
+            4000,
+        ),
     ] {
         for wrapper in ["BODY", "pcall(function() BODY end)"] {
             let source = wrapper.replace("BODY", &format!("{setup} {}", step.repeat(count)));
             let mut vm = Vm::new(BYTES_MAX);
             vm.check(&source.clone().into()).unwrap();
             let started = cpu_time();
-            assert_eq!(run_in(vm, TIME_MAX, &source, &[]).0, Err(Limit::Time), "{step:.20}");
-            assert!(cpu_time() - started < 2 * TIME_MAX, "{step:.20}: {:?}", cpu_time() - started);
+            assert_eq!(
+                run_in(vm, TIME_MAX, &source, &[]).0,
+                Err(Limit::Time),
+                "{step:.20}"
+            );
+            assert!(
+                cpu_time() - started < 2 * TIME_MAX,
+                "{step:.20}: {:?}",
+                cpu_time() - started
+            );
         }
     }
 }
@@ -103,25 +185,47 @@ fn time_limit_holds_without_a_loop_or_a_call() {
 fn script_cannot_turn_on_the_optimizer() {
     // The optimizer would evaluate this call, although there is no such function.
     let probe = "return typeof(1)";
-    for start in ["--!optimize 2\n", "--!native\n", "#!lua\n--[[ ]] --!optimize 2\n"] {
+    for start in [
+        "--!optimize 2\n",
+        "--!native\n",
+        "#!lua\n--[[ ]] --!optimize 2\n",
+    ] {
         let reply = run(&format!("{start}{probe}"), &[]);
-        assert!(reply.contains("nonexistent global variable 'typeof'"), "{start}: {reply}");
+        assert!(
+            reply.contains("nonexistent global variable 'typeof'"),
+            "{start}: {reply}"
+        );
     }
-    for attribute in ["@native", "@[native]", "local _ = `{@native function() end}`"] {
+    for attribute in [
+        "@native",
+        "@[native]",
+        "local _ = `{@native function() end}`",
+    ] {
         let reply = run(&format!("{attribute} local function f() end {probe}"), &[]);
-        assert!(reply.starts_with("ERR Error compiling script") && reply.contains("'@'"), "{reply}");
+        assert!(
+            reply.starts_with("ERR Error compiling script") && reply.contains("'@'"),
+            "{reply}"
+        );
     }
-    assert_eq!(run("--!native @\nreturn '@native' .. [[$@]]", &[]), "$9 @native$@");
+    assert_eq!(
+        run("--!native @\nreturn '@native' .. [[$@]]", &[]),
+        "$9 @native$@"
+    );
 }
 
 #[test]
 fn number_has_the_same_text_everywhere() {
     let source = "local n = tonumber(ARGV[1])
         return {ok = table.concat({tostring(n), n .. '', ('%s'):format(n), n, string.rep(n, 1)}, ' ')}";
-    for (number, text) in
-        [("1800000000123456", "1.8000000001235e+15"), ("434.99999999999994", "435"), ("-0", "-0")]
-    {
-        assert_eq!(run(source, &[number.as_bytes()]), format!("+{}", [text; 5].join(" ")));
+    for (number, text) in [
+        ("1800000000123456", "1.8000000001235e+15"),
+        ("434.99999999999994", "435"),
+        ("-0", "-0"),
+    ] {
+        assert_eq!(
+            run(source, &[number.as_bytes()]),
+            format!("+{}", [text; 5].join(" "))
+        );
     }
 }
 
@@ -149,8 +253,16 @@ fn deep_recursion_is_an_error() {
         &format!("return a{}", ".a".repeat(30_000)),
         &format!("return a{}", "()".repeat(30_000)),
         &"return function() ".repeat(3000),
-        &format!("return {}a{}", "(".repeat(35), format!("{})", ".a".repeat(900)).repeat(35)),
-        &format!("return {}a{}", "(".repeat(35), format!("{})", "()".repeat(900)).repeat(35)),
+        &format!(
+            "return {}a{}",
+            "(".repeat(35),
+            format!("{})", ".a".repeat(900)).repeat(35)
+        ),
+        &format!(
+            "return {}a{}",
+            "(".repeat(35),
+            format!("{})", "()".repeat(900)).repeat(35)
+        ),
         &"do ".repeat(20_000),
         &format!("local a: {}", "{".repeat(60_000)),
     ] {
@@ -181,7 +293,8 @@ fn script_reaches_only_frozen_tables_and_listed_globals() {
 #[test]
 fn settings_do_not_reach_the_next_script() {
     let probe = "return {cjson.encode(1/3), false, math.random(1e9), KEYS[1]}";
-    let change = "cjson.encode_number_precision(2) redis.setresp(3) math.randomseed(7) KEYS[1] = 'x'";
+    let change =
+        "cjson.encode_number_precision(2) redis.setresp(3) math.randomseed(7) KEYS[1] = 'x'";
     let (_, mut vm) = run_in(Vm::new(BYTES_MAX), AMPLE, change, &[]);
 
     assert!(vm.reset());
@@ -221,20 +334,38 @@ proptest! {
 fn garbage_of_many_commands_does_not_count_against_the_memory_limit() {
     let source = "local keys = {} for i = 1, 25000 do keys[i] = 'entry:' .. i end
         for _ = 1, 2 do for _, key in ipairs(keys) do redis.call('keys', key) end end";
-    let invocation = Invocation { source: source.into(), ..Invocation::default() };
+    let invocation = Invocation {
+        source: source.into(),
+        ..Invocation::default()
+    };
     let mut execution = Execution::new(Vm::new(BYTES_MAX), Arc::new(invocation));
     for _ in 0..50_000 {
         limit(AMPLE).start();
         execution.renew(1);
-        assert!(matches!(execution.resume(Reply::Null).unwrap(), Step::Request(_)));
+        assert!(matches!(
+            execution.resume(Reply::Null).unwrap(),
+            Step::Request(_)
+        ));
     }
 }
 
 #[test]
 fn long_script_gives_way_to_others() {
-    let wanted = TimeLimit { is_wanted: Arc::new(true.into()), ..limit(AMPLE) };
-    for limit in [wanted, TimeLimit { wall: TIME_MAX, ..limit(AMPLE) }] {
-        let invocation = Invocation { source: "while true do end".into(), ..Invocation::default() };
+    let wanted = TimeLimit {
+        is_wanted: Arc::new(true.into()),
+        ..limit(AMPLE)
+    };
+    for limit in [
+        wanted,
+        TimeLimit {
+            wall: TIME_MAX,
+            ..limit(AMPLE)
+        },
+    ] {
+        let invocation = Invocation {
+            source: "while true do end".into(),
+            ..Invocation::default()
+        };
         let mut execution = Execution::new(Vm::new(BYTES_MAX), Arc::new(invocation));
         limit.start();
         assert_eq!(execution.resume(Reply::Null).unwrap_err(), Limit::Overload);

@@ -9,7 +9,8 @@ use std::thread;
 use bytes::Bytes;
 use mlua::chunk::{ChunkMode, Compiler};
 use mlua::{
-    FromLuaMulti, Function, IntoLuaMulti, Lua, LuaOptions, LuaString, StdLib, Table, Thread, VmState,
+    FromLuaMulti, Function, IntoLuaMulti, Lua, LuaOptions, LuaString, StdLib, Table, Thread,
+    VmState,
 };
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use shoal_commands::{Error, excerpt};
@@ -26,8 +27,11 @@ const IDLE_BYTES_MAX: usize = 1 << 20;
 /// The compiler recurses over the syntax tree, whose depth only the length of the script bounds.
 const STACK_BYTES_PER_BYTE: usize = 2 << 10;
 
-static PRELUDE: LazyLock<Vec<u8>> =
-    LazyLock::new(|| Compiler::new().compile(include_str!("prelude.lua")).expect("prelude should compile"));
+static PRELUDE: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    Compiler::new()
+        .compile(include_str!("prelude.lua"))
+        .expect("prelude should compile")
+});
 
 /// A sandboxed Lua state. It runs one script at a time, and must not be shared between API keys.
 pub struct Vm {
@@ -63,10 +67,20 @@ impl Vm {
 
     fn build(bytes_max: usize) -> mlua::Result<Vm> {
         // The prelude passes only a part of these on to scripts.
-        let libraries =
-            StdLib::STRING | StdLib::TABLE | StdLib::MATH | StdLib::BIT | StdLib::COROUTINE | StdLib::DEBUG;
-        let (lua, budget) = (Lua::new_with(libraries, LuaOptions::new())?, Budget::new(bytes_max));
-        let prelude = lua.load(&PRELUDE[..]).set_mode(ChunkMode::Binary).set_name("=prelude");
+        let libraries = StdLib::STRING
+            | StdLib::TABLE
+            | StdLib::MATH
+            | StdLib::BIT
+            | StdLib::COROUTINE
+            | StdLib::DEBUG;
+        let (lua, budget) = (
+            Lua::new_with(libraries, LuaOptions::new())?,
+            Budget::new(bytes_max),
+        );
+        let prelude = lua
+            .load(&PRELUDE[..])
+            .set_mode(ChunkMode::Binary)
+            .set_name("=prelude");
         let (globals, run) = prelude.call(native_functions(&lua, &budget)?)?;
         let checked = budget.clone();
         lua.set_interrupt(move |_| checked.check().map(|()| VmState::Continue));
@@ -95,25 +109,40 @@ impl Vm {
 
     pub(crate) fn compile(&mut self, source: &[u8]) -> Result<Script, Error> {
         if source.len() > SOURCE_BYTES_MAX {
-            return Err(Error::too_large(format!("script too long: limit is {SOURCE_BYTES_MAX} bytes")));
+            return Err(Error::too_large(format!(
+                "script too long: limit is {SOURCE_BYTES_MAX} bytes"
+            )));
         }
         if let Some(script) = self.compiled.get(source) {
             return Ok(script.clone());
         }
         let (is_read_only, body) = shebang(source)?;
         let loaded = to_bytecode(body, &self.budget).and_then(|bytecode| {
-            let chunk = self.lua.load(bytecode).set_mode(ChunkMode::Binary).set_name("=user_script");
+            let chunk = self
+                .lua
+                .load(bytecode)
+                .set_mode(ChunkMode::Binary)
+                .set_name("=user_script");
             chunk.set_environment(self.globals.clone()).into_function()
         });
         let function = loaded.map_err(|error| {
             let reason = self.budget.describe(&error);
-            Error::new(format!("Error compiling script (new function): user_script:{reason:.1000}"))
+            Error::new(format!(
+                "Error compiling script (new function): user_script:{reason:.1000}"
+            ))
         })?;
         self.compiled_bytes += source.len();
         if self.compiled_bytes > COMPILED_BYTES_MAX {
             (self.compiled, self.compiled_bytes) = (HashMap::new(), source.len());
         }
-        Ok(self.compiled.entry(source.into()).or_insert(Script { function, is_read_only }).clone())
+        Ok(self
+            .compiled
+            .entry(source.into())
+            .or_insert(Script {
+                function,
+                is_read_only,
+            })
+            .clone())
     }
 
     /// Returns whether `source` can run without being compiled.
@@ -143,8 +172,14 @@ impl Vm {
     }
 
     fn set_restricted(&mut self, is_restricted: bool) {
-        let bytes_max = if is_restricted { 2 * IDLE_BYTES_MAX } else { self.budget.bytes_max };
-        self.lua.set_memory_limit(bytes_max).expect("state should have its own allocator");
+        let bytes_max = if is_restricted {
+            2 * IDLE_BYTES_MAX
+        } else {
+            self.budget.bytes_max
+        };
+        self.lua
+            .set_memory_limit(bytes_max)
+            .expect("state should have its own allocator");
         self.is_restricted = is_restricted;
     }
 }
@@ -154,16 +189,26 @@ impl Vm {
 pub fn sha1(bytes: &[u8]) -> String {
     let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes);
     let digits = hash.as_ref().iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
+    digits
+        .map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)]))
+        .collect()
 }
 
 /// Compiles `source` on a thread whose stack is large enough for it, and charges the time to this one.
 fn to_bytecode(source: &[u8], budget: &Budget) -> mlua::Result<Vec<u8>> {
-    let compile = || (compile_unoptimized(source).map_err(|error| budget.describe(&error)), cpu_time());
+    let compile = || {
+        (
+            compile_unoptimized(source).map_err(|error| budget.describe(&error)),
+            cpu_time(),
+        )
+    };
     thread::scope(|scope| {
-        let builder = thread::Builder::new().stack_size(STACK_BYTES_PER_BYTE * source.len().max(256));
-        let (compiled, time) =
-            builder.spawn_scoped(scope, compile)?.join().expect("compiler should not panic");
+        let builder =
+            thread::Builder::new().stack_size(STACK_BYTES_PER_BYTE * source.len().max(256));
+        let (compiled, time) = builder
+            .spawn_scoped(scope, compile)?
+            .join()
+            .expect("compiler should not panic");
         charge(time);
         compiled.map_err(mlua::Error::runtime)
     })
@@ -175,13 +220,22 @@ fn to_bytecode(source: &[u8], budget: &Budget) -> mlua::Result<Vec<u8>> {
 /// A script could turn the optimizer on again in two ways, neither of which Lua 5.1 has.
 fn compile_unoptimized(source: &[u8]) -> mlua::Result<Vec<u8>> {
     // A directive such as `--!optimize 2` counts only before the first statement.
-    let compile =
-        |source: &[u8]| Compiler::new().set_optimization_level(0).compile([b"do end ", source].concat());
+    let compile = |source: &[u8]| {
+        Compiler::new()
+            .set_optimization_level(0)
+            .compile([b"do end ", source].concat())
+    };
     // An attribute such as `@native` is the only use of `@` outside of strings and comments, and `$` has none.
     if source.contains(&b'@') {
-        let replaced = Vec::from_iter(source.iter().map(|byte| if *byte == b'@' { b'$' } else { *byte }));
+        let replaced = Vec::from_iter(
+            source
+                .iter()
+                .map(|byte| if *byte == b'@' { b'$' } else { *byte }),
+        );
         compile(&replaced).map_err(|error| match error {
-            mlua::Error::SyntaxError { message, .. } => mlua::Error::runtime(message.replace("'$'", "'@'")),
+            mlua::Error::SyntaxError { message, .. } => {
+                mlua::Error::runtime(message.replace("'$'", "'@'"))
+            }
             other => other,
         })?;
     }
@@ -193,19 +247,32 @@ fn shebang(source: &[u8]) -> Result<(bool, &[u8]), Error> {
     if !source.starts_with(b"#!") {
         return Ok((false, source));
     }
-    let end = source.iter().position(|byte| *byte == b'\n').ok_or(Error::new("Invalid script shebang"))?;
+    let end = source
+        .iter()
+        .position(|byte| *byte == b'\n')
+        .ok_or(Error::new("Invalid script shebang"))?;
     let (line, mut is_read_only) = (excerpt(&source[..end]), false);
     let mut words = line.split_ascii_whitespace();
     if let Some(engine) = words.next().filter(|engine| *engine != "#!lua") {
-        return Err(Error::new(format!("Unexpected engine in script shebang: {engine}")));
+        return Err(Error::new(format!(
+            "Unexpected engine in script shebang: {engine}"
+        )));
     }
     for option in words {
         let unknown = || Error::new(format!("Unknown lua shebang option: {option}"));
-        for flag in option.strip_prefix("flags=").ok_or_else(unknown)?.split_terminator(',') {
+        for flag in option
+            .strip_prefix("flags=")
+            .ok_or_else(unknown)?
+            .split_terminator(',')
+        {
             match flag {
                 "no-writes" => is_read_only = true,
                 "allow-oom" | "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
-                _ => return Err(Error::new(format!("Unexpected flag in script shebang: {flag}"))),
+                _ => {
+                    return Err(Error::new(format!(
+                        "Unexpected flag in script shebang: {flag}"
+                    )));
+                }
             }
         }
     }
@@ -229,11 +296,24 @@ fn native_functions(lua: &Lua, budget: &Budget) -> mlua::Result<Table> {
     lua.create_table_from([
         ("log", function(lua, budget, log)?),
         ("exceed", function(lua, budget, exceed)?),
-        ("describe", function(lua, budget, |_, budget, error: mlua::Error| Ok(budget.describe(&error)))?),
-        ("sha1", function(lua, budget, |_, _, text: LuaString| Ok(sha1(&text.as_bytes())))?),
+        (
+            "describe",
+            function(lua, budget, |_, budget, error: mlua::Error| {
+                Ok(budget.describe(&error))
+            })?,
+        ),
+        (
+            "sha1",
+            function(lua, budget, |_, _, text: LuaString| {
+                Ok(sha1(&text.as_bytes()))
+            })?,
+        ),
         ("random", function(lua, budget, random::random)?),
         ("random_seed", function(lua, budget, random::seed)?),
-        ("json_null", function(lua, budget, |_, _, ()| Ok(mlua::Value::NULL))?),
+        (
+            "json_null",
+            function(lua, budget, |_, _, ()| Ok(mlua::Value::NULL))?,
+        ),
         ("json_encode", function(lua, budget, cjson::encode)?),
         ("json_decode", function(lua, budget, cjson::decode)?),
         ("msgpack_pack", function(lua, budget, cmsgpack::pack)?),

@@ -55,10 +55,15 @@ impl<M: Message> Membership<M> {
     /// unreachable.
     #[must_use]
     pub fn reachable_from(&self, member: &Member) -> BTreeSet<NodeId> {
-        let unreachable_from = self.reachability.lock().reporters_of(&member.node_id, self.clock.uptime_ms());
+        let unreachable_from = self
+            .reachability
+            .lock()
+            .reporters_of(&member.node_id, self.clock.uptime_ms());
         let members = self.members();
-        let others =
-            members.live().filter(|_| member.status != Status::Unhealthy).map(|other| &other.node_id);
+        let others = members
+            .live()
+            .filter(|_| member.status != Status::Unhealthy)
+            .map(|other| &other.node_id);
         others
             .filter(|other| **other != member.node_id && !unreachable_from.contains(*other))
             .cloned()
@@ -84,7 +89,10 @@ impl<M: Message> Membership<M> {
         // - There has been no direct contact.
         // - The member is healthy, and became healthy after the last direct contact.
         let use_gossip_time = member.status == Status::Healthy || contact.seen_at.is_none();
-        let seen_at = contact.seen_at.max(use_gossip_time.then_some(member.since)).unwrap_or_default();
+        let seen_at = contact
+            .seen_at
+            .max(use_gossip_time.then_some(member.since))
+            .unwrap_or_default();
         let round_trip = contact.round_trip.unwrap_or_default();
         MemberView {
             node_id: member.node_id.clone(),
@@ -98,8 +106,13 @@ impl<M: Message> Membership<M> {
             slots: self.view().ring.primary_slot_count(&member.node_id),
             excluded: self.health.excluded().contains(&member.node_id),
             ring: contact.ring,
-            readiness: contact.readiness.filter(|_| member.status != Status::Unhealthy),
-            unreachable_from: self.reachability.lock().reporters_of(&member.node_id, self.clock.uptime_ms()),
+            readiness: contact
+                .readiness
+                .filter(|_| member.status != Status::Unhealthy),
+            unreachable_from: self
+                .reachability
+                .lock()
+                .reporters_of(&member.node_id, self.clock.uptime_ms()),
         }
     }
 
@@ -115,7 +128,9 @@ impl<M: Message> Membership<M> {
             member: member.clone(),
             clock_offset_ms: contact.offset.map(|offset| offset.ahead_ms),
             round_trip: contact.round_trip,
-            silence: contact.seen_at.map(|seen_at| Duration::from_millis(now.since(seen_at))),
+            silence: contact
+                .seen_at
+                .map(|seen_at| Duration::from_millis(now.since(seen_at))),
         }
     }
 }
@@ -134,9 +149,20 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         let unknown = || MembershipError::NodeNotFound(format!("{node_id} is not a member"));
         let member = self.members().get(node_id).cloned().ok_or_else(unknown)?;
         if member.status == Status::Unhealthy {
-            return self.lifecycle.gossip.forget(node_id.clone()).await.then_some(()).ok_or_else(unknown);
+            return self
+                .lifecycle
+                .gossip
+                .forget(node_id.clone())
+                .await
+                .then_some(())
+                .ok_or_else(unknown);
         }
-        self.call((node_id, member.address).into(), Request::Leave, self.deadline()).await?;
+        self.call(
+            (node_id, member.address).into(),
+            Request::Leave,
+            self.deadline(),
+        )
+        .await?;
         Ok(())
     }
 
@@ -144,37 +170,64 @@ impl<M: Carries<Request, Reply>> Membership<M> {
     /// request timeout.
     pub async fn path_faults(&self) -> Vec<PathFault> {
         let (members, deadline) = (self.members(), self.deadline());
-        let faults = join_all(members.peers().map(|member| self.path_fault(member, deadline))).await;
+        let faults = join_all(
+            members
+                .peers()
+                .map(|member| self.path_fault(member, deadline)),
+        )
+        .await;
         faults.into_iter().flatten().collect()
     }
 
     async fn path_fault(&self, member: &Member, deadline: Instant) -> Option<PathFault> {
-        let Member { node_id, address, .. } = member;
+        let Member {
+            node_id, address, ..
+        } = member;
         let (here, cause) = (self.address, mtu_check::CAUSE);
         // An MTU black hole also makes the link check fail. If both checks fail, report the MTU problem,
         // because the link error would wrongly suggest a firewall problem.
-        let reason = match tokio::join!(mtu_check::is_black_hole(*address), self.link_fault(member, deadline))
-        {
+        let reason = match tokio::join!(
+            mtu_check::is_black_hole(*address),
+            self.link_fault(member, deadline)
+        ) {
             (true, _) => format!(
                 "full-size TCP packets from {here} to {address} are dropped, but small packets arrive: {cause}"
             ),
             (false, fault) => fault?,
         };
-        Some(PathFault { node_id: node_id.clone(), address: *address, reason })
+        Some(PathFault {
+            node_id: node_id.clone(),
+            address: *address,
+            reason,
+        })
     }
 
     /// Describes the TCP or UDP failure on the path to a member, or returns `None` if both work.
     async fn link_fault(&self, member: &Member, deadline: Instant) -> Option<String> {
-        let Member { node_id, address, .. } = member;
+        let Member {
+            node_id, address, ..
+        } = member;
         let here = self.address;
-        Some(match self.links.call_directly((node_id, *address), &M::embed(Request::Ping), deadline).await {
-            Ok(_) => self.check_udp(node_id, *address, deadline).await.err()?.to_string(),
-            Err(LinkError::Rejected { reason, .. } | LinkError::Unreachable { reason, .. })
-                if reason.to_lowercase().contains("certificate") =>
+        Some(
+            match self
+                .links
+                .call_directly((node_id, *address), &M::embed(Request::Ping), deadline)
+                .await
             {
-                format!("cannot establish a link from {here} to {address}: {reason}")
-            }
-            Err(_) => format!("TCP connection from {here} to {address} failed; check the firewall"),
-        })
+                Ok(_) => self
+                    .check_udp(node_id, *address, deadline)
+                    .await
+                    .err()?
+                    .to_string(),
+                Err(LinkError::Rejected { reason, .. } | LinkError::Unreachable { reason, .. })
+                    if reason.to_lowercase().contains("certificate") =>
+                {
+                    format!("cannot establish a link from {here} to {address}: {reason}")
+                }
+                Err(_) => {
+                    format!("TCP connection from {here} to {address} failed; check the firewall")
+                }
+            },
+        )
     }
 }

@@ -69,7 +69,11 @@ impl JoinRound {
     /// Returns the reason that this join round failed, or `None` if it succeeded or there was no seed to
     /// contact.
     pub(crate) fn failure(&self) -> Option<&str> {
-        let results = || self.attempts.iter().filter_map(|(_, result)| result.as_ref());
+        let results = || {
+            self.attempts
+                .iter()
+                .filter_map(|(_, result)| result.as_ref())
+        };
         if results().any(|result| matches!(result, JoinResult::Accepted(_))) {
             return None;
         }
@@ -90,7 +94,9 @@ impl JoinRound {
     /// Whether blocked UDP traffic is keeping this node from joining.
     pub(crate) fn is_udp_blocked(&self) -> bool {
         let has_result = |wanted: fn(&JoinResult) -> bool| {
-            self.attempts.iter().any(|(_, result)| result.as_ref().is_some_and(wanted))
+            self.attempts
+                .iter()
+                .any(|(_, result)| result.as_ref().is_some_and(wanted))
         };
         has_result(|result| matches!(result, JoinResult::UdpBlocked(_)))
             && !has_result(|result| matches!(result, JoinResult::Accepted(_)))
@@ -145,29 +151,47 @@ impl Default for Verdict {
 
 impl Bootstrapper {
     fn new(has_seeds: bool, join_timeout: Duration, now: Instant) -> Bootstrapper {
-        Bootstrapper { has_seeds, join_timeout, member_seen_at: now, ready_at: None, rejected: None }
+        Bootstrapper {
+            has_seeds,
+            join_timeout,
+            member_seen_at: now,
+            ready_at: None,
+            rejected: None,
+        }
     }
 
     fn evaluate(&mut self, observation: &Observation<'_>, now: Instant) -> Verdict {
         if is_injected("hasty-bootstrap") {
             return Verdict::Bootstrap;
         }
-        let mut incompatible = observation.round.into_iter().flat_map(JoinRound::incompatible);
+        let mut incompatible = observation
+            .round
+            .into_iter()
+            .flat_map(JoinRound::incompatible);
         if let Some((reason, _)) = incompatible.find(|(_, is_member)| *is_member) {
-            self.rejected =
-                Some(format!("{reason}; this node will not start a new cluster unless it is restarted"));
+            self.rejected = Some(format!(
+                "{reason}; this node will not start a new cluster unless it is restarted"
+            ));
         }
-        if let Some(reason) = self.rejected.clone().or_else(|| possible_member(observation)) {
+        if let Some(reason) = self
+            .rejected
+            .clone()
+            .or_else(|| possible_member(observation))
+        {
             (self.member_seen_at, self.ready_at) = (now, None);
             return Verdict::Join(reason);
         }
         let alone_for = now.duration_since(self.member_seen_at);
-        let Some(round) = observation.round else { return Verdict::default() };
+        let Some(round) = observation.round else {
+            return Verdict::default();
+        };
         if observation.peers.len() + 1 < observation.quorum {
             self.ready_at = None;
             let waiting = waiting_for_quorum(observation.peers.len() + 1, observation.quorum);
             return Verdict::Join(
-                round.failure().map_or(waiting.clone(), |reason| format!("{reason}; {waiting}")),
+                round
+                    .failure()
+                    .map_or(waiting.clone(), |reason| format!("{reason}; {waiting}")),
             );
         }
         let is_other = |(address, result): &&(SocketAddr, Option<JoinResult>)| {
@@ -175,14 +199,21 @@ impl Bootstrapper {
         };
         let others = round.attempts.iter().filter(is_other);
         let missing = others.clone().filter(|(address, result)| {
-            let peer_address =
-                if let Some(JoinResult::Accepted(advertised)) = result { advertised } else { address };
+            let peer_address = if let Some(JoinResult::Accepted(advertised)) = result {
+                advertised
+            } else {
+                address
+            };
             !observation.is_peer(peer_address)
         });
         let all_are_peers = round.unresolved.is_empty() && missing.count() == 0;
         // Ignore seeds that point to this node itself, because they cannot lead to an existing cluster.
         let has_other_seeds = self.has_seeds && others.count() > 0;
-        let timeout = if all_are_peers { DISCOVERY_TIMEOUT } else { self.join_timeout };
+        let timeout = if all_are_peers {
+            DISCOVERY_TIMEOUT
+        } else {
+            self.join_timeout
+        };
         if alone_for < timeout {
             self.ready_at = None;
             let reason = round.failure().unwrap_or("no member found yet");
@@ -195,7 +226,10 @@ impl Bootstrapper {
         // A node without seeds starts the cluster without waiting for its peers to be ready. The peers join
         // afterward.
         let all_agree = !has_other_seeds
-            || observation.peers.iter().all(|(_, admission)| *admission == Some(Admission::Bootstrapping));
+            || observation
+                .peers
+                .iter()
+                .all(|(_, admission)| *admission == Some(Admission::Bootstrapping));
         if all_agree || now.duration_since(ready_at) >= AGREEMENT_TIMEOUT {
             Verdict::Bootstrap
         } else {
@@ -212,28 +246,44 @@ pub(super) fn waiting_for_quorum(members: usize, quorum: usize) -> String {
 /// Looks for signs that a cluster already exists. Returns a message that says why this node has not joined
 /// that cluster yet, or `None` if there are no such signs.
 fn possible_member(observation: &Observation<'_>) -> Option<String> {
-    let rejection =
-        observation.round.into_iter().flat_map(|round| &round.attempts).find_map(|(address, result)| {
-            match result {
-                Some(JoinResult::Rejected(reason) | JoinResult::UdpBlocked(reason)) => Some(reason.clone()),
-                Some(JoinResult::Isolated(reason)) if observation.peers.is_empty() => Some(reason.clone()),
-                Some(JoinResult::Accepted(advertised)) if !observation.is_peer(advertised) => Some(format!(
-                    "{address} responds over TCP, but nothing has been received from it over UDP"
-                )),
-                _ => None,
+    let rejection = observation
+        .round
+        .into_iter()
+        .flat_map(|round| &round.attempts)
+        .find_map(|(address, result)| match result {
+            Some(JoinResult::Rejected(reason) | JoinResult::UdpBlocked(reason)) => {
+                Some(reason.clone())
             }
+            Some(JoinResult::Isolated(reason)) if observation.peers.is_empty() => {
+                Some(reason.clone())
+            }
+            Some(JoinResult::Accepted(advertised)) if !observation.is_peer(advertised) => {
+                Some(format!(
+                    "{address} responds over TCP, but nothing has been received from it over UDP"
+                ))
+            }
+            _ => None,
         });
-    let peer_reason = observation.peers.iter().find_map(|(address, admission)| match admission {
-        Some(Admission::Admitted) => {
-            Some(format!("{address} is a cluster member, but its ring does not match this node's ring yet"))
-        }
-        None => Some(format!("{address} is a member according to gossip, but has not responded over TCP")),
-        Some(Admission::Joining | Admission::Bootstrapping) => None,
-    });
+    let peer_reason = observation
+        .peers
+        .iter()
+        .find_map(|(address, admission)| match admission {
+            Some(Admission::Admitted) => Some(format!(
+                "{address} is a cluster member, but its ring does not match this node's ring yet"
+            )),
+            None => Some(format!(
+                "{address} is a member according to gossip, but has not responded over TCP"
+            )),
+            Some(Admission::Joining | Admission::Bootstrapping) => None,
+        });
     // Nodes that start at the same time with different ring settings must not form two clusters. This node
     // therefore starts a cluster only if it and its peers outnumber the seeds with incompatible settings.
-    let outnumbered = observation.round.and_then(|round| round.incompatible().nth(observation.peers.len()));
-    rejection.or(peer_reason).or(outnumbered.map(|(reason, _)| reason.clone()))
+    let outnumbered = observation
+        .round
+        .and_then(|round| round.incompatible().nth(observation.peers.len()));
+    rejection
+        .or(peer_reason)
+        .or(outnumbered.map(|(reason, _)| reason.clone()))
 }
 
 impl Progress {
@@ -241,7 +291,10 @@ impl Progress {
     /// was no earlier address, also starts a new join round immediately.
     pub(super) fn record_incompatible(&self, address: SocketAddr) {
         let mut state = self.state.lock();
-        if self.incompatible.send_if_modified(|known| known.replace(address).is_none()) {
+        if self
+            .incompatible
+            .send_if_modified(|known| known.replace(address).is_none())
+        {
             // Do not start a new cluster before trying this address. Clearing `round` makes the node wait for
             // the next join round to finish.
             state.round = None;
@@ -280,14 +333,20 @@ impl Lifecycle {
     #[must_use]
     pub fn why_alone(&self) -> Option<String> {
         let round = self.admission.state.lock().round.clone()?;
-        round.failure().filter(|_| self.members.borrow().peers().next().is_none()).map(str::to_owned)
+        round
+            .failure()
+            .filter(|_| self.members.borrow().peers().next().is_none())
+            .map(str::to_owned)
     }
 
     /// If a seed has incompatible ring settings, returns a description of the mismatch.
     #[must_use]
     pub fn why_incompatible(&self) -> Option<String> {
         let round = self.admission.state.lock().round.clone()?;
-        round.incompatible().next().map(|(reason, _)| reason.clone())
+        round
+            .incompatible()
+            .next()
+            .map(|(reason, _)| reason.clone())
     }
 
     /// This node's progress in joining the cluster, as reported to its peers.
@@ -309,7 +368,8 @@ impl Lifecycle {
 
     /// Returns an error if this node has not joined or started a cluster yet. Does not wait.
     pub(crate) fn check_admitted_now(&self) -> Result<(), MembershipError> {
-        self.why_not_admitted().map_or(Ok(()), |reason| Err(MembershipError::Joining(reason)))
+        self.why_not_admitted()
+            .map_or(Ok(()), |reason| Err(MembershipError::Joining(reason)))
     }
 }
 
@@ -331,8 +391,11 @@ impl<M: Message> Membership<M> {
 
     /// Periodically decides whether to start a new cluster, until this node has joined or started one.
     pub(super) async fn admission_loop(&self) {
-        let mut bootstrapper =
-            Bootstrapper::new(!self.config.join.is_empty(), self.config.join_timeout, Instant::now());
+        let mut bootstrapper = Bootstrapper::new(
+            !self.config.join.is_empty(),
+            self.config.join_timeout,
+            Instant::now(),
+        );
         let mut resumed_at = self.resumed_at();
         while !self.lifecycle.is_admitted() {
             // A stalled process hears from no member, so the stall must not count toward the timeouts.
@@ -343,7 +406,10 @@ impl<M: Message> Membership<M> {
             if verdict == Verdict::Bootstrap {
                 if bootstrapper.has_seeds {
                     let peers = self.members().peers().count();
-                    info!(peers, "no existing member responded; starting a new cluster");
+                    info!(
+                        peers,
+                        "no existing member responded; starting a new cluster"
+                    );
                 }
                 self.lifecycle.admit();
             }

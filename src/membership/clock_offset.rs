@@ -39,11 +39,19 @@ impl Offset {
         // keeps asymmetric network delay from being mistaken for skew.
         let min_ms = (theirs.0 as i64).saturating_sub(ours.0 as i64);
         let previous = previous.unwrap_or_default();
-        let ahead_ms = previous.ahead_ms.clamp(min_ms, min_ms.saturating_add(round_trip.as_millis() as i64));
+        let ahead_ms = previous
+            .ahead_ms
+            .clamp(min_ms, min_ms.saturating_add(round_trip.as_millis() as i64));
         let skew_ms = ahead_ms.unsigned_abs();
-        let is_skewed =
-            if previous.is_skewed { skew_ms > SKEW_RECOVERED_MS } else { skew_ms >= SKEW_WARNING_MS };
-        Offset { ahead_ms, is_skewed }
+        let is_skewed = if previous.is_skewed {
+            skew_ms > SKEW_RECOVERED_MS
+        } else {
+            skew_ms >= SKEW_WARNING_MS
+        };
+        Offset {
+            ahead_ms,
+            is_skewed,
+        }
     }
 
     /// Logs that the member's clock is skewed or has recovered.
@@ -65,15 +73,25 @@ mod tests {
     fn measure(previous: Option<Offset>, ahead_ms: i64, round_trip_ms: u64) -> Offset {
         let half = Duration::from_millis(round_trip_ms / 2);
         let sent_ms = NOW_MS - half.as_millis() as u64;
-        Offset::measure(previous, UnixMs(sent_ms.saturating_add_signed(ahead_ms)), UnixMs(NOW_MS), 2 * half)
+        Offset::measure(
+            previous,
+            UnixMs(sent_ms.saturating_add_signed(ahead_ms)),
+            UnixMs(NOW_MS),
+            2 * half,
+        )
     }
 
     #[test]
     fn clock_off_by_a_second_is_skewed_until_it_recovers() {
         let mut offset = None;
-        for (ahead_ms, is_skewed) in
-            [(-999, false), (-20_000, true), (-600, true), (20, false), (600, false), (1001, true)]
-        {
+        for (ahead_ms, is_skewed) in [
+            (-999, false),
+            (-20_000, true),
+            (-600, true),
+            (20, false),
+            (600, false),
+            (1001, true),
+        ] {
             let now = measure(offset, ahead_ms, 0);
             assert_eq!((now.ahead_ms, now.is_skewed), (ahead_ms, is_skewed));
             offset = Some(now);
@@ -82,7 +100,11 @@ mod tests {
 
     #[test]
     fn offset_explained_by_round_trip_is_ignored() {
-        assert_eq!(measure(None, 250, 500).ahead_ms, 0, "the request may have taken the whole round trip");
+        assert_eq!(
+            measure(None, 250, 500).ahead_ms,
+            0,
+            "the request may have taken the whole round trip"
+        );
         assert!(!measure(None, 1200, 500).is_skewed);
         let skewed = measure(None, 1250, 500);
         assert!(skewed.is_skewed && measure(Some(skewed), 400, 500).is_skewed);

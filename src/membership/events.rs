@@ -108,10 +108,27 @@ impl<M: Message> Membership<M> {
     pub fn events(&self) -> (Event, broadcast::Receiver<Event>) {
         // Subscribe before building the snapshot, so that no event is lost between the two steps.
         let (id, recent, later) = self.events.subscribe();
-        let members = self.members().iter().map(|member| self.describe(member)).collect();
+        let members = self
+            .members()
+            .iter()
+            .map(|member| self.describe(member))
+            .collect();
         let ring = self.view().ring.fingerprint();
-        let payload = EventPayload::Snapshot { node_id: self.id.clone(), ring, members, recent };
-        (Event { id, kind: "snapshot", time: self.clock.wall(), payload }, later)
+        let payload = EventPayload::Snapshot {
+            node_id: self.id.clone(),
+            ring,
+            members,
+            recent,
+        };
+        (
+            Event {
+                id,
+                kind: "snapshot",
+                time: self.clock.wall(),
+                payload,
+            },
+            later,
+        )
     }
 
     /// Sends an event to all subscribers.
@@ -137,20 +154,31 @@ struct Past {
 
 impl EventLog {
     pub(crate) fn new() -> EventLog {
-        EventLog { past: Mutex::default(), sender: broadcast::channel(CHANNEL_CAPACITY).0 }
+        EventLog {
+            past: Mutex::default(),
+            sender: broadcast::channel(CHANNEL_CAPACITY).0,
+        }
     }
 
     /// Returns the latest event ID, the recent event history, and a receiver for all later events.
     fn subscribe(&self) -> (u64, Vec<PastEvent>, broadcast::Receiver<Event>) {
         let past = self.past.lock();
-        let recent = past.recent.iter().map(|data| PastEvent { event: data.kind, data: data.clone() });
+        let recent = past.recent.iter().map(|data| PastEvent {
+            event: data.kind,
+            data: data.clone(),
+        });
         (past.last_id, recent.collect(), self.sender.subscribe())
     }
 
     fn publish(&self, kind: &'static str, time: UnixMs, payload: EventPayload) {
         let mut past = self.past.lock();
         past.last_id += 1;
-        let event = Event { id: past.last_id, kind, time, payload };
+        let event = Event {
+            id: past.last_id,
+            kind,
+            time,
+            payload,
+        };
         if past.recent.len() == RECENT_EVENTS_MAX {
             past.recent.pop_front();
         }
@@ -167,7 +195,9 @@ fn as_rfc3339<S: Serializer>(time: &UnixMs, serializer: S) -> Result<S::Ok, S::E
 /// Formats Unix milliseconds as an RFC 3339 timestamp, the format used by the HTTP API.
 #[must_use]
 pub fn rfc3339(time: UnixMs) -> String {
-    jiff::Timestamp::from_millisecond(time.0 as i64).unwrap_or(jiff::Timestamp::MAX).to_string()
+    jiff::Timestamp::from_millisecond(time.0 as i64)
+        .unwrap_or(jiff::Timestamp::MAX)
+        .to_string()
 }
 
 #[cfg(test)]
@@ -178,13 +208,21 @@ mod tests {
 
     fn started() -> EventPayload {
         let node_id = NodeId::parse("n1").unwrap();
-        EventPayload::SyncStarted { node_id, ring: "00000000000000ff".parse().unwrap(), slots: 7 }
+        EventPayload::SyncStarted {
+            node_id,
+            ring: "00000000000000ff".parse().unwrap(),
+            slots: 7,
+        }
     }
 
     #[test]
     fn event_serializes_as_flat_object_with_timestamp() {
-        let event =
-            Event { id: 0, kind: "sync_started", time: UnixMs(1_764_000_000_000), payload: started() };
+        let event = Event {
+            id: 0,
+            kind: "sync_started",
+            time: UnixMs(1_764_000_000_000),
+            payload: started(),
+        };
         let time = "2025-11-24T16:00:00Z";
         let expected =
             json!({"id": 0, "time": time, "node_id": "n1", "ring": "00000000000000ff", "slots": 7});
@@ -196,7 +234,9 @@ mod tests {
         let log = EventLog::new();
         std::thread::scope(|scope| {
             for _ in 0..4 {
-                scope.spawn(|| (0..200).for_each(|_| log.publish("sync_started", UnixMs(0), started())));
+                scope.spawn(|| {
+                    (0..200).for_each(|_| log.publish("sync_started", UnixMs(0), started()))
+                });
             }
             for _ in 0..20 {
                 let (last_id, recent, mut later) = log.subscribe();
@@ -205,9 +245,13 @@ mod tests {
                         && recent.last().is_none_or(|last| last.data.id == last_id)
                 );
                 std::thread::yield_now();
-                let ids: Vec<_> =
-                    std::iter::from_fn(|| later.try_recv().ok()).map(|event| event.id).collect();
-                assert!(ids.iter().copied().eq((last_id + 1..).take(ids.len())), "{last_id}, then {ids:?}");
+                let ids: Vec<_> = std::iter::from_fn(|| later.try_recv().ok())
+                    .map(|event| event.id)
+                    .collect();
+                assert!(
+                    ids.iter().copied().eq((last_id + 1..).take(ids.len())),
+                    "{last_id}, then {ids:?}"
+                );
             }
         });
     }

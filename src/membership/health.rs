@@ -65,7 +65,11 @@ impl Health {
     /// Calls `inspect` on the entry for `member` and returns the result. Returns `T::default()` if the member
     /// has no entry.
     fn inspect<T: Default>(&self, member: &NodeId, inspect: impl FnOnce(&Peer) -> T) -> T {
-        self.members.lock().get(member).map(inspect).unwrap_or_default()
+        self.members
+            .lock()
+            .get(member)
+            .map(inspect)
+            .unwrap_or_default()
     }
 
     /// Drops the entries of the nodes for which `keep` returns false.
@@ -79,10 +83,16 @@ impl Health {
     /// A fast member that suddenly stops responding is not counted, because the likely cause is a partition.
     pub(super) fn count_late(&self, now: UptimeMs, is_member: impl Fn(&NodeId) -> bool) -> usize {
         let is_late = |Peer { contact, .. }: &Peer| {
-            let waited = contact.seen_at.map(|time| Duration::from_millis(now.since(time)));
+            let waited = contact
+                .seen_at
+                .map(|time| Duration::from_millis(now.since(time)));
             contact.round_trip.or(waited) >= Some(SILENCE_TIMEOUT)
         };
-        self.members.lock().iter().filter(|(member, peer)| is_late(peer) && is_member(member)).count()
+        self.members
+            .lock()
+            .iter()
+            .filter(|(member, peer)| is_late(peer) && is_member(member))
+            .count()
     }
 
     pub(crate) fn contact(&self, member: &NodeId) -> Contact {
@@ -116,7 +126,9 @@ impl Health {
     /// Returns the member's Redis endpoints, if it last reported that it serves clients.
     pub(crate) fn serving_endpoints(&self, member: &NodeId) -> Option<Arc<Endpoints>> {
         self.inspect(member, |peer| {
-            peer.endpoints.clone().filter(|_| peer.contact.readiness == Some(Readiness::Serving))
+            peer.endpoints
+                .clone()
+                .filter(|_| peer.contact.readiness == Some(Readiness::Serving))
         })
     }
 
@@ -168,7 +180,8 @@ impl Health {
                 offset: Some(offset),
                 ..*contact
             };
-            (offset.is_skewed != previous.is_some_and(|previous| previous.is_skewed)).then_some(offset)
+            (offset.is_skewed != previous.is_some_and(|previous| previous.is_skewed))
+                .then_some(offset)
         })
     }
 }
@@ -186,7 +199,11 @@ mod tests {
     /// Records a response at `now` from a member whose clock is ahead by `ahead_ms`.
     fn respond(health: &Health, member: &str, ahead_ms: i64, now: UptimeMs) {
         let theirs = WALL_MS.saturating_add_signed(ahead_ms);
-        let sample = (Admission::Admitted, (UnixMs(theirs), UnixMs(WALL_MS)), Duration::ZERO);
+        let sample = (
+            Admission::Admitted,
+            (UnixMs(theirs), UnixMs(WALL_MS)),
+            Duration::ZERO,
+        );
         health.record_response(&id(member), sample, now);
     }
 
@@ -196,6 +213,9 @@ mod tests {
         respond(&health, "b", 0, UptimeMs(100));
         health.record_up(&id("b"), UptimeMs(200));
         let contact = health.contact(&id("b"));
-        assert_eq!((contact.seen_at, contact.admission), (Some(UptimeMs(200)), None));
+        assert_eq!(
+            (contact.seen_at, contact.admission),
+            (Some(UptimeMs(200)), None)
+        );
     }
 }

@@ -18,8 +18,8 @@ use tracing::{info, warn};
 
 use super::overload::Overload;
 use super::{
-    Admission, Dependents, Endpoints, HEARTBEAT_PERIOD, Membership, Readiness, Reply, Request, SILENT_AFTER,
-    Unreachable, View,
+    Admission, Dependents, Endpoints, HEARTBEAT_PERIOD, Membership, Readiness, Reply, Request,
+    SILENT_AFTER, Unreachable, View,
 };
 use crate::gossip::{LivenessCheck, Status};
 use crate::link::{Carries, Message, Pool, SILENCE_TIMEOUT};
@@ -92,11 +92,14 @@ pub fn liveness_check<M: Message>(links: &Arc<Pool<M>>) -> LivenessCheck {
     let pool = links.clone();
     LivenessCheck::new(move |address| {
         // A false death changes the ring twice, which an overloaded cluster can least afford. Failover does not wait for it.
-        links
-            .upgrade()
-            .is_some_and(|links| links.is_linked(address, SILENT_AFTER * links.timeout_multiplier().isqrt()))
+        links.upgrade().is_some_and(|links| {
+            links.is_linked(address, SILENT_AFTER * links.timeout_multiplier().isqrt())
+        })
     })
-    .sufficient_while(move || pool.upgrade().is_some_and(|pool| pool.timeout_multiplier() > 1))
+    .sufficient_while(move || {
+        pool.upgrade()
+            .is_some_and(|pool| pool.timeout_multiplier() > 1)
+    })
 }
 
 impl<M: Message> Membership<M> {
@@ -110,7 +113,11 @@ impl<M: Message> Membership<M> {
         let now = self.clock.uptime_ms();
         let mut exchange = self.exchange.lock();
         let timeout = TIMEOUT * exchange.overload.median.timeouts();
-        if exchange.last_round.take_if(|last| Duration::from_millis(now.since(*last)) >= timeout).is_some() {
+        if exchange
+            .last_round
+            .take_if(|last| Duration::from_millis(now.since(*last)) >= timeout)
+            .is_some()
+        {
             exchange.resumed_at = now;
         }
         exchange.resumed_at
@@ -152,17 +159,34 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         let member = &heartbeat.node_id;
         let view = self.view();
         // A report must stay valid until the next one, however far apart they are.
-        let current_at = self.clock.uptime_ms() + (self.multiplier().period_ms(HEARTBEAT_MS) - HEARTBEAT_MS);
-        self.reachability.lock().receive(member, &heartbeat.unreachable, current_at);
+        let current_at =
+            self.clock.uptime_ms() + (self.multiplier().period_ms(HEARTBEAT_MS) - HEARTBEAT_MS);
+        self.reachability
+            .lock()
+            .receive(member, &heartbeat.unreachable, current_at);
         self.health.record_vote(member, heartbeat.vote);
-        self.health.record_state(member, heartbeat.ring, heartbeat.readiness, heartbeat.endpoints.clone());
+        self.health.record_state(
+            member,
+            heartbeat.ring,
+            heartbeat.readiness,
+            heartbeat.endpoints.clone(),
+        );
         let has_same_ring = heartbeat.ring == view.ring.fingerprint();
         if !has_same_ring {
             self.health.record_ring_mismatch(member);
         }
-        let echo = Echo { boot_id: heartbeat.boot_id, sent_us: heartbeat.sent_us, queued_us: 0 };
-        self.exchange.lock().owed.insert(member.clone(), (echo, self.clock.uptime_us()));
-        let Some(&address) = view.addresses.get(member) else { return };
+        let echo = Echo {
+            boot_id: heartbeat.boot_id,
+            sent_us: heartbeat.sent_us,
+            queued_us: 0,
+        };
+        self.exchange
+            .lock()
+            .owed
+            .insert(member.clone(), (echo, self.clock.uptime_us()));
+        let Some(&address) = view.addresses.get(member) else {
+            return;
+        };
         // The backoff from before a restart would delay the next connection.
         self.links.reset_backoff(address);
         if let Some(echo) = heartbeat.echo.filter(|echo| echo.boot_id == self.boot_id) {
@@ -178,16 +202,29 @@ impl<M: Carries<Request, Reply>> Membership<M> {
 
     fn record_echo(&self, heartbeat: &Heartbeat, address: SocketAddr, echo: Echo) {
         let member = &heartbeat.node_id;
-        let may_be_relayed = heartbeat.unreachable.iter().any(|entry| entry.member == self.id.hash64());
+        let may_be_relayed = heartbeat
+            .unreachable
+            .iter()
+            .any(|entry| entry.member == self.id.hash64());
         self.links.record_response(address, may_be_relayed);
         let elapsed_us = self.clock.uptime_us().saturating_sub(echo.sent_us);
         let round_trip = Duration::from_micros(elapsed_us.saturating_sub(echo.queued_us));
         if round_trip >= SILENCE_TIMEOUT {
             self.links.record_late_response(address);
         }
-        self.exchange.lock().echoed_us.insert(member.clone(), echo.sent_us);
-        let sample = (heartbeat.admission, (heartbeat.wall, self.clock.wall()), round_trip);
-        if let Some(offset) = self.health.record_response(member, sample, self.clock.uptime_ms()) {
+        self.exchange
+            .lock()
+            .echoed_us
+            .insert(member.clone(), echo.sent_us);
+        let sample = (
+            heartbeat.admission,
+            (heartbeat.wall, self.clock.wall()),
+            round_trip,
+        );
+        if let Some(offset) = self
+            .health
+            .record_response(member, sample, self.clock.uptime_ms())
+        {
             offset.log(member);
         }
     }
@@ -206,16 +243,28 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         let overdue_us = (SILENT_AFTER * multiplier.timeouts()).as_micros() as u64;
         let now_us = self.clock.uptime_us();
         let echoed_us = |member: &NodeId| {
-            self.exchange.lock().echoed_us.get(member).copied().filter(|us| us / 1000 >= since.0)
+            self.exchange
+                .lock()
+                .echoed_us
+                .get(member)
+                .copied()
+                .filter(|us| us / 1000 >= since.0)
         };
         let troubled = LazyCell::new(|| self.troubled_members(view));
-        let skipped =
-            schedule.tick(now_us, |member| echoed_us(member).filter(|_| !troubled.contains(member)));
-        for (member, address) in view.others().filter(|(member, _)| skipped.contains(*member)) {
+        let skipped = schedule.tick(now_us, |member| {
+            echoed_us(member).filter(|_| !troubled.contains(member))
+        });
+        for (member, address) in view
+            .others()
+            .filter(|(member, _)| skipped.contains(*member))
+        {
             self.record_skipped(member, address);
         }
         self.check_reachability(view, since, view.others().count() - skipped.len());
-        for (member, address) in view.others().filter(|(member, _)| !skipped.contains(*member)) {
+        for (member, address) in view
+            .others()
+            .filter(|(member, _)| !skipped.contains(*member))
+        {
             let is_overdue = echoed_us(member).is_none_or(|us| now_us >= us + overdue_us);
             self.links.maintain((member, address));
             self.send_heartbeat(
@@ -226,25 +275,39 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             );
         }
         let mut exchange = self.exchange.lock();
-        exchange.owed.retain(|member, _| self.health.is_tracked(member));
+        exchange
+            .owed
+            .retain(|member, _| self.health.is_tracked(member));
         if exchange.echoed_us.len() > view.addresses.len() {
-            exchange.echoed_us.retain(|member, _| view.addresses.contains_key(member));
+            exchange
+                .echoed_us
+                .retain(|member, _| view.addresses.contains_key(member));
         }
     }
 
     fn measure_overload(&self, view: &View) -> Multiplier {
-        let late = self.health.count_late(self.clock.uptime_ms(), |member| view.is_member(member));
-        let votes = view.others().map(|(member, _)| self.health.contact(member).vote);
+        let late = self
+            .health
+            .count_late(self.clock.uptime_ms(), |member| view.is_member(member));
+        let votes = view
+            .others()
+            .map(|(member, _)| self.health.contact(member).vote);
         let overload = &mut self.exchange.lock().overload;
         let before = overload.median.timeouts();
         overload.update(self.clock.uptime_ms(), late, votes);
-        self.links.set_timeout_multiplier(overload.vote.max(overload.median).timeouts());
+        self.links
+            .set_timeout_multiplier(overload.vote.max(overload.median).timeouts());
         match (before, overload.median.timeouts()) {
-            (1, 2..) => warn!(late_members = late, "cluster overloaded; lengthening timeouts"),
+            (1, 2..) => warn!(
+                late_members = late,
+                "cluster overloaded; lengthening timeouts"
+            ),
             (2.., 1) => info!("cluster no longer overloaded"),
             _ => {}
         }
-        self.metrics.timeout_multiplier.set(overload.median.timeouts().into());
+        self.metrics
+            .timeout_multiplier
+            .set(overload.median.timeouts().into());
         overload.median
     }
 
@@ -252,13 +315,19 @@ impl<M: Carries<Request, Reply>> Membership<M> {
     fn troubled_members(&self, view: &View) -> BTreeSet<NodeId> {
         let members = self.members();
         let is_troubled = |(member, address): &(&NodeId, SocketAddr)| {
-            members.get(member).is_none_or(|member| member.status != Status::Healthy)
+            members
+                .get(member)
+                .is_none_or(|member| member.status != Status::Healthy)
                 || !self.links.is_linked(*address, SILENT_AFTER)
                 || self.links.late_streak(*address).is_some()
                 || self.health.contact(member).ring != Some(view.ring.fingerprint())
         };
         let mut troubled = self.reachability.lock().disputed(self.clock.uptime_ms());
-        troubled.extend(view.others().filter(is_troubled).map(|(member, _)| member.clone()));
+        troubled.extend(
+            view.others()
+                .filter(is_troubled)
+                .map(|(member, _)| member.clone()),
+        );
         troubled
     }
 
@@ -293,11 +362,19 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             unreachable,
             endpoints: self.config.endpoints.clone(),
             next_message: dependents.next_message(member),
-            echo: owed.map(|(echo, since_us)| Echo { queued_us: sent_us.saturating_sub(since_us), ..echo }),
+            echo: owed.map(|(echo, since_us)| Echo {
+                queued_us: sent_us.saturating_sub(since_us),
+                ..echo
+            }),
             wants_reply,
             vote,
         }));
-        if self.links.has_relay(address) || self.links.send_one_way((member, address), &request).is_err() {
+        if self.links.has_relay(address)
+            || self
+                .links
+                .send_one_way((member, address), &request)
+                .is_err()
+        {
             let deadline = Instant::now() + TIMEOUT * self.links.timeout_multiplier();
             let links = self.links.clone();
             let member = member.clone();

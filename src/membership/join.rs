@@ -98,7 +98,9 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             //
             // Try that member even if gossip has declared it dead. If only UDP is blocked, the pull still works,
             // because it uses TCP.
-            if let Some(differing) = differing.take().and_then(|member| self.members().get(&member).cloned())
+            if let Some(differing) = differing
+                .take()
+                .and_then(|member| self.members().get(&member).cloned())
             {
                 peers.retain(|peer| peer.node_id != differing.node_id);
                 peers.insert(0, differing);
@@ -109,8 +111,11 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                     break;
                 }
             }
-            pause =
-                pause.min(if self.lifecycle.is_admitted() { PULL_INTERVAL_MAX } else { UNADMITTED_INTERVAL });
+            pause = pause.min(if self.lifecycle.is_admitted() {
+                PULL_INTERVAL_MAX
+            } else {
+                UNADMITTED_INTERVAL
+            });
             tokio::select! {
                 biased;
                 () = sleep(pause) => pause *= 2,
@@ -133,11 +138,15 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         let mut members = self.lifecycle.members.clone();
         let mut incompatible = self.lifecycle.admission.incompatible.subscribe();
         loop {
-            let peers: Vec<SocketAddr> =
-                members.borrow_and_update().peers().map(|peer| peer.address).collect();
+            let peers: Vec<SocketAddr> = members
+                .borrow_and_update()
+                .peers()
+                .map(|peer| peer.address)
+                .collect();
             let is_alone = peers.is_empty();
-            let found =
-                incompatible.borrow_and_update().filter(|_| is_alone || !self.lifecycle.is_admitted());
+            let found = incompatible
+                .borrow_and_update()
+                .filter(|_| is_alone || !self.lifecycle.is_admitted());
             let round = self.join_round(found, &peers).await;
             if let Some(reason) = round.failure().filter(|_| is_alone) {
                 self.log_join_failure(reason);
@@ -150,7 +159,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 (false, true) => SLOW_INTERVAL,
             };
             self.lifecycle.admission.record_round(round);
-            let first_peer = members.wait_for(|members| is_alone && members.peers().next().is_some());
+            let first_peer =
+                members.wait_for(|members| is_alone && members.peers().next().is_some());
             tokio::select! {
                 biased;
                 // Start the next round when the first peer appears or the pause ends.
@@ -179,14 +189,24 @@ impl<M: Carries<Request, Reply>> Membership<M> {
     /// another address.
     async fn pull(&self, address: SocketAddr) -> Result<(), JoinResult> {
         let missing = |reason: String| {
-            JoinResult::Rejected(format!("failed to fetch the member list from {address}: {reason}"))
+            JoinResult::Rejected(format!(
+                "failed to fetch the member list from {address}: {reason}"
+            ))
         };
-        let reply = self.call(address.into(), Request::Members, Instant::now() + PULL_TIMEOUT).await?;
+        let reply = self
+            .call(
+                address.into(),
+                Request::Members,
+                Instant::now() + PULL_TIMEOUT,
+            )
+            .await?;
         let Some(Reply::Members(list)) = reply else {
             return Err(missing("unexpected response".into()));
         };
         let identities = live_identities(&list).map_err(|error| missing(error.to_string()))?;
-        let duplicate = identities.iter().find(|id| id.node_id == self.id && id.address != self.address);
+        let duplicate = identities
+            .iter()
+            .find(|id| id.node_id == self.id && id.address != self.address);
         if let Some(duplicate) = duplicate {
             // If the other node is leaving, the ID will soon be free, so there is no need to stop this node.
             if !duplicate.is_leaving {
@@ -204,8 +224,15 @@ impl<M: Carries<Request, Reply>> Membership<M> {
 
     /// Stops this node if an older process with the same node ID is running at `address`.
     pub(super) async fn check_duplicate_id(&self, address: SocketAddr) {
-        let reply = self.call(address.into(), Request::Ping, Instant::now() + PULL_TIMEOUT).await;
-        let Ok(Some(Reply::Pong { node_id, boot_id, .. })) = reply else { return };
+        let reply = self
+            .call(address.into(), Request::Ping, Instant::now() + PULL_TIMEOUT)
+            .await;
+        let Ok(Some(Reply::Pong {
+            node_id, boot_id, ..
+        })) = reply
+        else {
+            return;
+        };
         if node_id != self.id || boot_id >= self.boot_id {
             return;
         }
@@ -234,28 +261,49 @@ impl<M: Carries<Request, Reply>> Membership<M> {
 
     /// Resolves a seed's hostname, and tries to join through each address until one attempt succeeds.
     async fn try_seed(&self, seed: &str, peers: &[SocketAddr]) -> JoinRound {
-        let unresolved = |reason: String| JoinRound { attempts: Vec::new(), unresolved: vec![reason] };
+        let unresolved = |reason: String| JoinRound {
+            attempts: Vec::new(),
+            unresolved: vec![reason],
+        };
         let addresses = match resolve(seed).await {
             Ok(addresses) => addresses,
             Err(error) => return unresolved(format!("{seed} cannot be resolved: {error}")),
         };
-        let is_missing = |address: &SocketAddr| *address != self.address && !peers.contains(address);
+        let is_missing =
+            |address: &SocketAddr| *address != self.address && !peers.contains(address);
         let missing: Vec<_> = addresses.iter().copied().filter(is_missing).collect();
         let mut results = first_accepted(missing, |address| self.try_join(address).boxed()).await;
-        let attempts = addresses.into_iter().map(|address| (address, results.remove(&address))).collect();
-        JoinRound { attempts, unresolved: Vec::new() }
+        let attempts = addresses
+            .into_iter()
+            .map(|address| (address, results.remove(&address)))
+            .collect();
+        JoinRound {
+            attempts,
+            unresolved: Vec::new(),
+        }
     }
 
     /// Tries to join the cluster through the seed at `address`. The seed first checks that it can reach this node
     /// over both TCP and UDP. A member with only one working protocol would disrupt the whole cluster.
     async fn try_join(&self, address: SocketAddr) -> JoinResult {
-        let request = Request::CallBack { node_id: self.id.clone(), address: self.address };
-        let result = match self.call(address.into(), request, Instant::now() + PULL_TIMEOUT).await {
+        let request = Request::CallBack {
+            node_id: self.id.clone(),
+            address: self.address,
+        };
+        let result = match self
+            .call(address.into(), request, Instant::now() + PULL_TIMEOUT)
+            .await
+        {
             Ok(Some(Reply::JoinChecked(result))) => result,
             Ok(_) => JoinResult::Rejected(format!("unexpected response from {address}")),
             Err(error) => {
-                if matches!(error, LinkError::Incompatible { is_member: true, .. })
-                    && self.log_limiter.should_log("incompatible")
+                if matches!(
+                    error,
+                    LinkError::Incompatible {
+                        is_member: true,
+                        ..
+                    }
+                ) && self.log_limiter.should_log("incompatible")
                 {
                     error!(%error, "join rejected");
                 }
@@ -300,11 +348,19 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         })
     }
 
-    async fn ping(&self, node_id: &NodeId, address: SocketAddr, deadline: Instant) -> Result<(), String> {
+    async fn ping(
+        &self,
+        node_id: &NodeId,
+        address: SocketAddr,
+        deadline: Instant,
+    ) -> Result<(), String> {
         // The joining node has just contacted this node, so it is running. Reset the backoff from earlier
         // connection failures, so that the ping is sent immediately.
         self.links.reset_backoff(address);
-        match self.call((node_id, address).into(), Request::Ping, deadline).await {
+        match self
+            .call((node_id, address).into(), Request::Ping, deadline)
+            .await
+        {
             Ok(Some(Reply::Pong { node_id: other, .. })) if other == *node_id => Ok(()),
             Ok(Some(Reply::Pong { node_id: other, .. })) => {
                 Err(format!("{address} belongs to a different node ({other})"))
@@ -320,14 +376,17 @@ async fn first_accepted<F: Future<Output = JoinResult>>(
     addresses: impl IntoIterator<Item = SocketAddr>,
     try_join: impl Fn(SocketAddr) -> F,
 ) -> BTreeMap<SocketAddr, JoinResult> {
-    let attempts = addresses.into_iter().enumerate().map(async |(index, address)| {
-        // Stagger only the first `CONCURRENT_ADDRESSES_MAX` attempts. The other attempts need no delay,
-        // because each starts only when an earlier attempt finishes.
-        if index < CONCURRENT_ADDRESSES_MAX {
-            sleep(NEXT_ADDRESS_AFTER * index as u32).await;
-        }
-        (address, try_join(address).await)
-    });
+    let attempts = addresses
+        .into_iter()
+        .enumerate()
+        .map(async |(index, address)| {
+            // Stagger only the first `CONCURRENT_ADDRESSES_MAX` attempts. The other attempts need no delay,
+            // because each starts only when an earlier attempt finishes.
+            if index < CONCURRENT_ADDRESSES_MAX {
+                sleep(NEXT_ADDRESS_AFTER * index as u32).await;
+            }
+            (address, try_join(address).await)
+        });
     let mut in_flight = stream::iter(attempts).buffer_unordered(CONCURRENT_ADDRESSES_MAX);
     let mut results = BTreeMap::new();
     while let Some((address, result)) = in_flight.next().await {
@@ -346,7 +405,9 @@ impl From<LinkError> for JoinResult {
         match error {
             // The seed address is one of this node's own addresses.
             LinkError::SelfConnection(_) => JoinResult::Itself,
-            LinkError::Incompatible { is_member, .. } => JoinResult::Incompatible { reason, is_member },
+            LinkError::Incompatible { is_member, .. } => {
+                JoinResult::Incompatible { reason, is_member }
+            }
             // The peer rejected the connection. It may use a different cluster secret, or may not be a shoal
             // node at all.
             LinkError::Rejected { .. } => JoinResult::Isolated(reason),

@@ -91,7 +91,10 @@ impl Lifecycle {
         let mut stop = self.stop.subscribe();
         // `wait_for` fails only if the node has been dropped.
         let requested = stop.wait_for(Option::is_some).await;
-        requested.ok().and_then(|stop| stop.clone()).unwrap_or(Stop::Leave)
+        requested
+            .ok()
+            .and_then(|stop| stop.clone())
+            .unwrap_or(Stop::Leave)
     }
 
     /// Announces this node to the peer at `address`, and waits until the peer appears in the member list as
@@ -101,7 +104,9 @@ impl Lifecycle {
     /// [`MembershipError::NodeNotFound`] if the peer does not become a member within 5 s.
     pub async fn meet(&self, node_id: &NodeId, address: SocketAddr) -> Result<(), MembershipError> {
         let is_member = |members: &Members| {
-            members.live().any(|member| member.node_id == *node_id && member.address == address)
+            members
+                .live()
+                .any(|member| member.node_id == *node_id && member.address == address)
         };
         let mut view = self.members.clone();
         let joined = timeout(MEET_TIMEOUT, async {

@@ -61,7 +61,8 @@ use crate::telemetry::{LogLimiter, Metrics};
 use crate::types::NodeId;
 
 /// The interval between heartbeats.
-pub(crate) const HEARTBEAT_PERIOD: Duration = Duration::from_millis(crate::replication::timing::HEARTBEAT_MS);
+pub(crate) const HEARTBEAT_PERIOD: Duration =
+    Duration::from_millis(crate::replication::timing::HEARTBEAT_MS);
 /// A member is considered unresponsive if nothing has been received from it for this long.
 ///
 /// The timeout must exceed two heartbeat periods. A healthy member piggybacks each response on its next
@@ -127,7 +128,9 @@ pub enum MembershipError {
     #[error("this node has not joined a cluster yet: {0}")]
     Joining(String),
     /// The ring has too few members. Nothing changed.
-    #[error("no quorum: the ring has {members} of the {quorum} members required for writes (--quorum)")]
+    #[error(
+        "no quorum: the ring has {members} of the {quorum} members required for writes (--quorum)"
+    )]
     NoQuorum {
         /// The size of the ring.
         members: usize,
@@ -156,7 +159,11 @@ impl<M: Message> Membership<M> {
         let alone = [(identity.node_id.clone(), identity.address)].into();
         Membership {
             lifecycle: Lifecycle::new(gossip, config.quorum),
-            view: ArcSwap::from_pointee(View::without_zones(&identity.node_id, &alone, config.copies)),
+            view: ArcSwap::from_pointee(View::without_zones(
+                &identity.node_id,
+                &alone,
+                config.copies,
+            )),
             view_changed: watch::Sender::default(),
             exchange: Mutex::default(),
             health: Health::default(),
@@ -203,7 +210,9 @@ impl<M: Message> Membership<M> {
     /// Whether `address` is the IP address of another member.
     #[must_use]
     pub fn is_member(&self, address: IpAddr) -> bool {
-        self.members().peers().any(|peer| peer.address.ip() == address)
+        self.members()
+            .peers()
+            .any(|peer| peer.address.ip() == address)
     }
 
     /// Returns how far the member's clock is ahead of this node's clock, in milliseconds, or `None` if the
@@ -213,7 +222,10 @@ impl<M: Message> Membership<M> {
         if *node_id == self.id {
             return Some(0);
         }
-        self.health.contact(node_id).offset.map(|offset| offset.ahead_ms)
+        self.health
+            .contact(node_id)
+            .offset
+            .map(|offset| offset.ahead_ms)
     }
 
     /// Announces that this node is leaving, so that every node removes it from its ring. Gossip continues until
@@ -252,9 +264,13 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 self.receive_heartbeat(&heartbeat, dependents);
                 ServiceReply::Ready(Reply::Ack.into())
             }
-            Request::Ping => {
-                ServiceReply::Ready(Reply::Pong { node_id: self.id.clone(), boot_id: self.boot_id }.into())
-            }
+            Request::Ping => ServiceReply::Ready(
+                Reply::Pong {
+                    node_id: self.id.clone(),
+                    boot_id: self.boot_id,
+                }
+                .into(),
+            ),
             Request::Members => {
                 defer(async move { Reply::Members(this.lifecycle.gossip.list().await.into()) })
             }
@@ -263,7 +279,10 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             }
             Request::UdpReceived { address } => defer(async move {
                 let bytes = this.lifecycle.gossip.largest_challenge_from(address).await;
-                Reply::UdpReceived { bytes: bytes.try_into().unwrap_or(u32::MAX), now: this.clock.wall() }
+                Reply::UdpReceived {
+                    bytes: bytes.try_into().unwrap_or(u32::MAX),
+                    now: this.clock.wall(),
+                }
             }),
             Request::Leave => {
                 self.lifecycle.request_leave();
@@ -279,10 +298,15 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         request: Request,
         deadline: Instant,
     ) -> Result<Option<Reply>, LinkError> {
-        self.links.call(target, &M::embed(request), deadline).await.map(M::extract)
+        self.links
+            .call(target, &M::embed(request), deadline)
+            .await
+            .map(M::extract)
     }
 }
 
-fn defer<R: From<Reply> + 'static>(reply: impl Future<Output = Reply> + Send + 'static) -> ServiceReply<R> {
+fn defer<R: From<Reply> + 'static>(
+    reply: impl Future<Output = Reply> + Send + 'static,
+) -> ServiceReply<R> {
     ServiceReply::Deferred(Box::pin(reply.map(R::from)))
 }

@@ -23,7 +23,8 @@ const PADDING_BYTES: usize = 9000;
 /// The timeout for each step of the check.
 const STEP_TIMEOUT: Duration = Duration::from_millis(400);
 /// The usual cause of an MTU black hole. Shown in logs and by `shoal doctor`.
-pub(crate) const CAUSE: &str = "the path MTU is smaller than the interface MTU, and ICMP is blocked";
+pub(crate) const CAUSE: &str =
+    "the path MTU is smaller than the interface MTU, and ICMP is blocked";
 
 /// Returns `true` if small TCP packets reach the node at `address` but full-size packets do not. Takes up to
 /// 1.2 s.
@@ -42,7 +43,8 @@ pub(crate) async fn is_black_hole(address: SocketAddr) -> bool {
 async fn request(address: SocketAddr, padding_bytes: usize) -> io::Result<()> {
     let mut stream = TcpStream::connect(address).await?;
     let padding = "x".repeat(padding_bytes);
-    let request = format!("GET /livez HTTP/1.1\r\nhost: localhost\r\nshoal-padding: {padding}\r\n\r\n");
+    let request =
+        format!("GET /livez HTTP/1.1\r\nhost: localhost\r\nshoal-padding: {padding}\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     // Ignore read errors. A TLS port may reset the connection instead of responding, and a reset also proves
     // that the request arrived.

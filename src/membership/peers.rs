@@ -61,6 +61,12 @@ impl<M: Message> Peers<M> {
         M: Carries<Request, Reply>,
     {
         let address = *self.view().addresses.get(member)?;
-        M::extract(self.0.links.call((member, address), &M::embed(request), deadline).await.ok()?)
+        M::extract(
+            self.0
+                .links
+                .call((member, address), &M::embed(request), deadline)
+                .await
+                .ok()?,
+        )
     }
 }

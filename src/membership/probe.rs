@@ -20,7 +20,12 @@ use crate::types::{NodeId, UptimeMs};
 impl<M: Carries<Request, Reply>> Membership<M> {
     /// Runs one tick of the reachability state machine, for a heartbeat to `contacted` members. `ring_since` is when
     /// this node switched to the ring, or resumed using it after a stall.
-    pub(super) fn check_reachability(self: &Arc<Self>, view: &View, ring_since: UptimeMs, contacted: usize) {
+    pub(super) fn check_reachability(
+        self: &Arc<Self>,
+        view: &View,
+        ring_since: UptimeMs,
+        contacted: usize,
+    ) {
         let (now, members) = (self.clock.uptime_ms(), self.members());
         self.health.retain(|member| {
             view.addresses.contains_key(member)
@@ -44,10 +49,19 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         let output = self.reachability.lock().tick(&tick, &*self.links);
 
         for (member, address, action) in output.actions {
-            let news = EventPayload::Path { node_id: member.clone(), address, protocol: "tcp" };
+            let news = EventPayload::Path {
+                node_id: member.clone(),
+                address,
+                protocol: "tcp",
+            };
             match action {
                 Action::Reported { is_slow } => {
-                    spawn(log_cause(member, address, is_slow, self.links.silent_for(address)));
+                    spawn(log_cause(
+                        member,
+                        address,
+                        is_slow,
+                        self.links.silent_for(address),
+                    ));
                     self.publish("member_unreachable", news);
                 }
                 Action::Withdrawn => {
@@ -59,13 +73,20 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 }
             }
         }
-        self.metrics.unreachable_members.set(output.unreachable_members as i64);
+        self.metrics
+            .unreachable_members
+            .set(output.unreachable_members as i64);
         self.links.set_relays(output.relays.into_iter().collect());
         if **self.health.excluded.borrow() != output.excluded {
-            if !output.excluded.is_subset(&self.health.excluded()) && self.log_limiter.should_log("excluded")
+            if !output.excluded.is_subset(&self.health.excluded())
+                && self.log_limiter.should_log("excluded")
             {
                 let members = Vec::from_iter(output.excluded.iter().map(NodeId::as_str)).join(", ");
-                warn!(members, log_rate_limited = true, "members excluded from the ring");
+                warn!(
+                    members,
+                    log_rate_limited = true,
+                    "members excluded from the ring"
+                );
             }
             self.health.excluded.send_replace(Arc::new(output.excluded));
         }
@@ -79,7 +100,10 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             let deadline = sent_at + heartbeat::TIMEOUT;
             // Ignore the result. The ping only needs to trigger a response, and the link itself records when
             // a response arrives.
-            let _ = self.links.call_directly((&member, address), &M::embed(Request::Ping), deadline).await;
+            let _ = self
+                .links
+                .call_directly((&member, address), &M::embed(Request::Ping), deadline)
+                .await;
             if sent_at.elapsed() >= SILENCE_TIMEOUT {
                 self.links.record_late_response(address);
             }
@@ -116,7 +140,8 @@ impl<M: Message> LinkStats for Pool<M> {
     }
 
     fn lateness(&self, address: SocketAddr) -> Option<Duration> {
-        self.late_streak(address).map(|streak| self.scale_silence(streak))
+        self.late_streak(address)
+            .map(|streak| self.scale_silence(streak))
     }
 
     fn reset_silence(&self, address: SocketAddr) {

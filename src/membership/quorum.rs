@@ -30,7 +30,11 @@ pub struct Quorum {
 
 impl Quorum {
     pub(super) fn new(size: usize) -> Quorum {
-        Quorum { size: AtomicUsize::new(size), reached: SetOnce::new(), is_below: AtomicBool::new(false) }
+        Quorum {
+            size: AtomicUsize::new(size),
+            reached: SetOnce::new(),
+            is_below: AtomicBool::new(false),
+        }
     }
 
     /// Returns the minimum ring size for writes, or 0 if no
@@ -68,14 +72,19 @@ impl<M: Message> Membership<M> {
     /// Records and logs whether the current ring meets the quorum. Called whenever the ring or the quorum
     /// changes.
     pub(super) fn observe_quorum(&self) {
-        let (state, members, quorum) =
-            (&self.lifecycle.quorum, self.view().ring.members().len(), self.lifecycle.quorum.size());
+        let (state, members, quorum) = (
+            &self.lifecycle.quorum,
+            self.view().ring.members().len(),
+            self.lifecycle.quorum.size(),
+        );
         let is_below = members < quorum;
         if !is_below {
             // Ignore the error. It only means that `reached` is already set.
             let _ = state.reached.set(());
         }
-        if state.is_below.swap(is_below, Ordering::Relaxed) == is_below || self.lifecycle.is_leaving() {
+        if state.is_below.swap(is_below, Ordering::Relaxed) == is_below
+            || self.lifecycle.is_leaving()
+        {
             return;
         }
         match (is_below, state.reached.initialized()) {

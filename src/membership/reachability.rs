@@ -140,7 +140,12 @@ pub(crate) enum Action {
 
 impl Reachability {
     pub(crate) fn new(me: NodeId) -> Reachability {
-        Reachability { me, unreachable: Vec::new(), paths: BTreeMap::new(), reports: BTreeMap::new() }
+        Reachability {
+            me,
+            unreachable: Vec::new(),
+            paths: BTreeMap::new(),
+            reports: BTreeMap::new(),
+        }
     }
 
     /// The reachability report that this node sends to other members.
@@ -150,12 +155,20 @@ impl Reachability {
 
     /// Stores another member's reachability report.
     pub(crate) fn receive(&mut self, member: &NodeId, unreachable: &[Unreachable], now: UptimeMs) {
-        self.reports.insert(member.clone(), PeerReport { unreachable: unreachable.to_vec(), at: now });
+        self.reports.insert(
+            member.clone(),
+            PeerReport {
+                unreachable: unreachable.to_vec(),
+                at: now,
+            },
+        );
     }
 
     /// Whether the member's last reachability report is still valid.
     pub(crate) fn has_valid_report(&self, member: &NodeId, now: UptimeMs) -> bool {
-        self.reports.get(member).is_some_and(|report| report.is_valid(now))
+        self.reports
+            .get(member)
+            .is_some_and(|report| report.is_valid(now))
     }
 
     /// Returns the members to contact on every heartbeat because of a connectivity problem.
@@ -175,7 +188,9 @@ impl Reachability {
 
     /// Returns the nodes that report `member` as unreachable. The result may include this node.
     pub(crate) fn reporters_of(&self, member: &NodeId, now: UptimeMs) -> BTreeSet<NodeId> {
-        let reporters = self.all_reports(now).filter(|(_, entries)| is_reported(entries, member));
+        let reporters = self
+            .all_reports(now)
+            .filter(|(_, entries)| is_reported(entries, member));
         reporters.map(|(reporter, _)| reporter.clone()).collect()
     }
 
@@ -187,24 +202,35 @@ impl Reachability {
         let (mut reachable, mut cut_off) = (Vec::new(), Vec::new());
         self.unreachable.clear();
         for (member, address) in tick.view.others() {
-            let known = tick.members.get(member).filter(|known| known.address == address);
+            let known = tick
+                .members
+                .get(member)
+                .filter(|known| known.address == address);
             let path = self.paths.entry(member.clone()).or_default();
             let change = path.measure(known, address, &conditions, links);
             let probe = path.probe(links.lateness(address).is_some(), &conditions);
             let actions = change.into_iter().chain(probe);
-            output.actions.extend(actions.map(|action| (member.clone(), address, action)));
+            output
+                .actions
+                .extend(actions.map(|action| (member.clone(), address, action)));
             match path.reachable_since {
                 Some(_) => reachable.push((member, address)),
                 None => cut_off.push((member, address)),
             }
             if path.reachable_since.is_none() || path.is_reported {
-                self.unreachable.push(Unreachable { member: member.hash64(), is_reported: path.is_reported });
+                self.unreachable.push(Unreachable {
+                    member: member.hash64(),
+                    is_reported: path.is_reported,
+                });
             }
         }
         let relay = |(member, address)| Some((address, self.relay(member, &reachable, tick.now)?));
         output.relays = cut_off.into_iter().filter_map(relay).collect();
         output.excluded = self.excluded(tick, links);
-        let suspects = tick.members.peers().filter(|member| member.status == Status::Suspect);
+        let suspects = tick
+            .members
+            .peers()
+            .filter(|member| member.status == Status::Suspect);
         let unlisted = suspects.filter(|member| !is_listed(&self.unreachable, &member.node_id));
         output.unreachable_members = self.unreachable.len() + unlisted.count();
         output
@@ -228,32 +254,43 @@ impl Reachability {
         now: UptimeMs,
     ) -> Option<(NodeId, SocketAddr)> {
         let can_relay = |member: &NodeId| {
-            let report = self.reports.get(member).filter(|report| report.is_valid(now));
+            let report = self
+                .reports
+                .get(member)
+                .filter(|report| report.is_valid(now));
             member != to && report.is_some_and(|report| !is_listed(&report.unreachable, to))
         };
         let candidates = reachable.iter().filter(|(member, _)| can_relay(member));
-        let best =
-            candidates.max_by_key(|(member, _)| splitmix::mix(to.hash64() ^ member.hash64().rotate_left(1)));
+        let best = candidates
+            .max_by_key(|(member, _)| splitmix::mix(to.hash64() ^ member.hash64().rotate_left(1)));
         best.map(|&(member, address)| (member.clone(), address))
     }
 
     /// Returns the members to exclude from the ring, based on all unexpired reachability reports.
     fn excluded(&self, tick: &Tick<'_>, links: &impl LinkStats) -> BTreeSet<NodeId> {
         let me = self.me.hash64();
-        let failed =
-            failed_links(self.all_reports(tick.now).map(|(member, entries)| (member.hash64(), entries)));
+        let failed = failed_links(
+            self.all_reports(tick.now)
+                .map(|(member, entries)| (member.hash64(), entries)),
+        );
         if failed.is_empty() {
             return BTreeSet::new();
         }
         // If this node is leaving, do not count it as a member, because the other members no longer count it
         // either.
-        let live = tick.members.live().map(|member| (member.node_id.hash64(), &member.node_id));
-        let live: BTreeMap<u64, &NodeId> =
-            live.filter(|(member, _)| *member != me || !tick.is_leaving).collect();
+        let live = tick
+            .members
+            .live()
+            .map(|member| (member.node_id.hash64(), &member.node_id));
+        let live: BTreeMap<u64, &NodeId> = live
+            .filter(|(member, _)| *member != me || !tick.is_leaving)
+            .collect();
         let members = live.keys().copied().collect();
         let mut excluded = isolated_minority(&members, &failed);
         let is_silent = |member: &u64| {
-            let address = live.get(member).and_then(|member| tick.view.addresses.get(member));
+            let address = live
+                .get(member)
+                .and_then(|member| tick.view.addresses.get(member));
             *member != me && address.is_none_or(|address| !links.is_alive(*address, REPORT_AFTER))
         };
         // `excluded` now holds the members that have lost most of their links, if they are a minority.
@@ -263,15 +300,23 @@ impl Reachability {
         //
         // In those cases, exclude the other side of the partition instead. A member is on the other side if
         // it is unresponsive and no chain of working links leads to it.
-        if excluded.is_empty() || excluded.contains(&me) && members.difference(&excluded).all(is_silent) {
+        if excluded.is_empty()
+            || excluded.contains(&me) && members.difference(&excluded).all(is_silent)
+        {
             excluded = disconnected_from(me, &members, &failed);
             excluded.retain(is_silent);
         }
-        excluded.iter().filter_map(|member| live.get(member).copied().cloned()).collect()
+        excluded
+            .iter()
+            .filter_map(|member| live.get(member).copied().cloned())
+            .collect()
     }
 
     fn valid_reports(&self, now: UptimeMs) -> impl Iterator<Item = (&NodeId, &[Unreachable])> {
-        let valid = self.reports.iter().filter(move |(_, report)| report.is_valid(now));
+        let valid = self
+            .reports
+            .iter()
+            .filter(move |(_, report)| report.is_valid(now));
         valid.map(|(member, report)| (member, &report.unreachable[..]))
     }
 
@@ -315,9 +360,18 @@ struct Conditions {
 
 impl Conditions {
     fn new(tick: &Tick<'_>, links: &impl LinkStats) -> Conditions {
-        let grace = if tick.resumed_at > UptimeMs(0) { STALL_GRACE } else { Duration::ZERO };
-        let is_late = |address| links.lateness(address).is_some() && links.silence(address) < RELAY_AFTER;
-        let late = tick.view.others().filter(|(_, address)| is_late(*address)).count();
+        let grace = if tick.resumed_at > UptimeMs(0) {
+            STALL_GRACE
+        } else {
+            Duration::ZERO
+        };
+        let is_late =
+            |address| links.lateness(address).is_some() && links.silence(address) < RELAY_AFTER;
+        let late = tick
+            .view
+            .others()
+            .filter(|(_, address)| is_late(*address))
+            .count();
         let is_reliable = late <= (tick.contacted / 10).max(1);
         // Ignore late responses from before the last ring change. A ring change triggers data transfers,
         // which slow down even healthy members.
@@ -331,7 +385,11 @@ impl Conditions {
             running_for: elapsed(tick.resumed_at, tick.now).saturating_sub(grace),
             is_reliable,
             detection_timeout: tick.detection_timeout,
-            lateness_window: if is_reliable { ring_age } else { ring_age.min(SLOW_AFTER) },
+            lateness_window: if is_reliable {
+                ring_age
+            } else {
+                ring_age.min(SLOW_AFTER)
+            },
         }
     }
 }
@@ -368,7 +426,12 @@ impl Path {
             links.truncate_lateness(address, conditions.lateness_window);
         }
         let is_slow = conditions.is_reliable && links.lateness(address) >= Some(SLOW_AFTER);
-        let silence = if is_slow { SLOW_AFTER } else { links.silence(address) }.min(conditions.running_for);
+        let silence = if is_slow {
+            SLOW_AFTER
+        } else {
+            links.silence(address)
+        }
+        .min(conditions.running_for);
         // Report a member as unreachable only if gossip considers it healthy. Gossip already handles members
         // that are suspect or have left, but needs time to notice. This check does not affect whether requests
         // use a relay.
@@ -376,14 +439,21 @@ impl Path {
             && silence >= conditions.detection_timeout
             && known.is_some_and(|known| known.status == Status::Healthy);
         let has_changed = self.update(boot_id, silence, may_report, conditions.now);
-        has_changed.then_some(if self.is_reported { Action::Reported { is_slow } } else { Action::Withdrawn })
+        has_changed.then_some(if self.is_reported {
+            Action::Reported { is_slow }
+        } else {
+            Action::Withdrawn
+        })
     }
 
     /// Decides whether to report the member as unreachable, and returns `true` if that decision has changed.
     /// `silence` is how long the member has been unresponsive.
     fn update(&mut self, boot_id: u64, silence: Duration, may_report: bool, now: UptimeMs) -> bool {
         if self.boot_id != boot_id {
-            *self = Path { boot_id, ..Path::default() };
+            *self = Path {
+                boot_id,
+                ..Path::default()
+            };
         }
         if silence < RELAY_AFTER {
             let reachable_for = elapsed(*self.reachable_since.get_or_insert(now), now);
@@ -406,7 +476,9 @@ impl Path {
     fn probe(&mut self, is_late: bool, conditions: &Conditions) -> Option<Action> {
         let now = conditions.now;
         let is_continuous = conditions.is_reliable && (is_late || self.is_reported);
-        if !(is_continuous || self.reachable_since.is_none()) || elapsed(self.probed_at, now) < PROBE_PERIOD {
+        if !(is_continuous || self.reachable_since.is_none())
+            || elapsed(self.probed_at, now) < PROBE_PERIOD
+        {
             return None;
         }
         self.probed_at = now;
@@ -428,14 +500,19 @@ fn is_listed(report: &[Unreachable], member: &NodeId) -> bool {
 }
 
 fn is_reported(report: &[Unreachable], member: &NodeId) -> bool {
-    report.iter().any(|entry| entry.is_reported && entry.member == member.hash64())
+    report
+        .iter()
+        .any(|entry| entry.is_reported && entry.member == member.hash64())
 }
 
 /// Returns the failed links. A link has failed if either end reports the other as unreachable. The list is
 /// sorted and contains each link in both directions.
 fn failed_links<'a>(reports: impl Iterator<Item = (u64, &'a [Unreachable])>) -> Vec<(u64, u64)> {
     let reported = |(reporter, entries): (u64, &'a [Unreachable])| {
-        entries.iter().filter(|entry| entry.is_reported).map(move |entry| (reporter, entry.member))
+        entries
+            .iter()
+            .filter(|entry| entry.is_reported)
+            .map(move |entry| (reporter, entry.member))
     };
     let pairs = reports.flat_map(reported).filter(|(a, b)| a != b);
     let mut failed: Vec<_> = pairs.flat_map(|(a, b)| [(a, b), (b, a)]).collect();
@@ -459,13 +536,22 @@ fn disconnected_from(me: u64, members: &BTreeSet<u64>, failed: &[(u64, u64)]) ->
 /// more than half of its links, and at least two, have failed.
 fn isolated_minority(members: &BTreeSet<u64>, failed: &[(u64, u64)]) -> BTreeSet<u64> {
     let is_isolated = |links: &&[(u64, u64)]| {
-        let count = links.iter().filter(|(_, other)| members.contains(other)).count();
+        let count = links
+            .iter()
+            .filter(|(_, other)| members.contains(other))
+            .count();
         count >= 2 && 2 * count > members.len() - 1
     };
     let by_member = failed.chunk_by(|a, b| a.0 == b.0).filter(is_isolated);
-    let isolated: BTreeSet<u64> =
-        by_member.map(|links| links[0].0).filter(|member| members.contains(member)).collect();
-    if 2 * isolated.len() < members.len() { isolated } else { BTreeSet::new() }
+    let isolated: BTreeSet<u64> = by_member
+        .map(|links| links[0].0)
+        .filter(|member| members.contains(member))
+        .collect();
+    if 2 * isolated.len() < members.len() {
+        isolated
+    } else {
+        BTreeSet::new()
+    }
 }
 
 #[cfg(test)]

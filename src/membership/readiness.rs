@@ -42,8 +42,12 @@ impl<M: Message> Membership<M> {
     pub fn why_joining(&self) -> Option<String> {
         self.lifecycle.why_not_admitted().or_else(|| {
             let is_waiting = !self.lifecycle.quorum.reached.initialized();
-            is_waiting
-                .then(|| waiting_for_quorum(self.view().ring.members().len(), self.lifecycle.quorum.size()))
+            is_waiting.then(|| {
+                waiting_for_quorum(
+                    self.view().ring.members().len(),
+                    self.lifecycle.quorum.size(),
+                )
+            })
         })
     }
 }

@@ -40,14 +40,20 @@ struct Reported {
 
 impl<M: Carries<Request, Reply>> Membership<M> {
     /// Builds the first ring at once, and rebuilds it whenever the member list changes.
-    pub(crate) fn watch_members(self: Arc<Self>, dependents: impl Dependents) -> impl Future<Output = ()> {
+    pub(crate) fn watch_members(
+        self: Arc<Self>,
+        dependents: impl Dependents,
+    ) -> impl Future<Output = ()> {
         let mut reported = Reported::default();
         self.apply_members(&self.members(), &dependents, &mut reported);
         self.member_loop(dependents, reported)
     }
 
     async fn member_loop(self: Arc<Self>, dependents: impl Dependents, mut reported: Reported) {
-        let (mut gossiped, mut excluded) = (self.lifecycle.members.clone(), self.health.excluded.subscribe());
+        let (mut gossiped, mut excluded) = (
+            self.lifecycle.members.clone(),
+            self.health.excluded.subscribe(),
+        );
         loop {
             let (started, members) = (Instant::now(), gossiped.borrow_and_update().clone());
             excluded.mark_unchanged();
@@ -66,27 +72,42 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             if !is_open {
                 return;
             }
-            sleep_until(earliest.max(Instant::now() + DEBOUNCE * self.multiplier().timeouts())).await;
+            sleep_until(earliest.max(Instant::now() + DEBOUNCE * self.multiplier().timeouts()))
+                .await;
         }
     }
 
-    fn apply_members(&self, members: &Members, dependents: &impl Dependents, reported: &mut Reported) {
+    fn apply_members(
+        &self,
+        members: &Members,
+        dependents: &impl Dependents,
+        reported: &mut Reported,
+    ) {
         let (excluded, previous) = (self.health.excluded(), self.view());
         let address = |member: &Member| (member.node_id.clone(), member.address);
-        let staying =
-            members.live().filter(|member| !self.lifecycle.is_leaving() || member.node_id != self.id);
+        let staying = members
+            .live()
+            .filter(|member| !self.lifecycle.is_leaving() || member.node_id != self.id);
         let (excluded_members, owners): (Vec<_>, Vec<_>) =
             staying.partition(|member| excluded.contains(&member.node_id));
-        let zones = owners.iter().map(|member| (member.node_id.clone(), member.zone.clone())).collect();
+        let zones = owners
+            .iter()
+            .map(|member| (member.node_id.clone(), member.zone.clone()))
+            .collect();
         let owners: Addresses = owners.into_iter().map(address).collect();
         // Leaving and excluded nodes own no slots, but may still have replicas to hand off.
-        let mut departed: Addresses =
-            members.leaving().iter().map(|(id, member)| (id.clone(), member.address)).collect();
+        let mut departed: Addresses = members
+            .leaving()
+            .iter()
+            .map(|(id, member)| (id.clone(), member.address))
+            .collect();
         departed.extend(excluded_members.into_iter().map(address));
         departed.retain(|member, address| {
             *member != self.id
                 && !owners.contains_key(member)
-                && !owners.values().any(|owner_address| owner_address == address)
+                && !owners
+                    .values()
+                    .any(|owner_address| owner_address == address)
         });
         // Building a ring of 100 members takes at most a few milliseconds.
         let ring = if previous.ring.is_built_from(&zones) {
@@ -94,15 +115,27 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         } else {
             Arc::new(Ring::with_zones(&zones, self.config.copies))
         };
-        let has_suspect = members.peers().any(|member| member.status == Status::Suspect);
-        let current = Reported { nodes: self.known_nodes(members, &ring), has_suspect };
+        let has_suspect = members
+            .peers()
+            .any(|member| member.status == Status::Suspect);
+        let current = Reported {
+            nodes: self.known_nodes(members, &ring),
+            has_suspect,
+        };
         if current != *reported || !Arc::ptr_eq(&ring, &previous.ring) {
             dependents.change_view(current.nodes.clone(), &ring, has_suspect);
             *reported = current;
         }
         let addresses: Addresses = owners.into_iter().chain(departed).collect();
         if !Arc::ptr_eq(&ring, &previous.ring) || addresses != previous.addresses {
-            self.install(&previous, View { me: self.id.clone(), ring, addresses });
+            self.install(
+                &previous,
+                View {
+                    me: self.id.clone(),
+                    ring,
+                    addresses,
+                },
+            );
         }
         self.close_unused_links(&previous);
     }
@@ -124,13 +157,29 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             }
         };
         let mut nodes = BTreeMap::new();
-        for Member { node_id, boot_id, address, .. } in members.iter() {
-            nodes.insert(node_id, (peer(node_id, *boot_id, *address), status(node_id)));
-        }
-        for (node_id, member) in members.leaving().iter().filter(|(node_id, _)| !ring.has_member(node_id)) {
+        for Member {
+            node_id,
+            boot_id,
+            address,
+            ..
+        } in members.iter()
+        {
             nodes.insert(
                 node_id,
-                (peer(node_id, member.boot_id, member.address), replication::Status::Leaving),
+                (peer(node_id, *boot_id, *address), status(node_id)),
+            );
+        }
+        for (node_id, member) in members
+            .leaving()
+            .iter()
+            .filter(|(node_id, _)| !ring.has_member(node_id))
+        {
+            nodes.insert(
+                node_id,
+                (
+                    peer(node_id, member.boot_id, member.address),
+                    replication::Status::Leaving,
+                ),
             );
         }
         nodes.into_values().collect()
@@ -141,8 +190,9 @@ impl<M: Carries<Request, Reply>> Membership<M> {
     fn close_unused_links(&self, previous: &View) {
         let addresses_of = |view: &View| view.addresses.values().copied().collect::<BTreeSet<_>>();
         let (used, previous) = (addresses_of(&self.view()), addresses_of(previous));
-        let is_used =
-            |address: &_, is_called| used.contains(address) || is_called && !previous.contains(address);
+        let is_used = |address: &_, is_called| {
+            used.contains(address) || is_called && !previous.contains(address)
+        };
         self.links.retain(is_used);
     }
 
@@ -165,7 +215,10 @@ impl<M: Carries<Request, Reply>> Membership<M> {
 
     fn update_member_metrics(&self, members: &Members) {
         for status in [Status::Healthy, Status::Suspect, Status::Unhealthy] {
-            let count = members.iter().filter(|member| member.status == status).count();
+            let count = members
+                .iter()
+                .filter(|member| member.status == status)
+                .count();
             self.metrics.set_members(status.as_str(), count);
         }
     }
@@ -179,12 +232,17 @@ impl<M: Carries<Request, Reply>> Membership<M> {
     async fn event_loop(self: Arc<Self>, mut events: broadcast::Receiver<GossipEvent>) {
         loop {
             match events.recv().await {
-                Ok(GossipEvent::Member(change, member)) => self.publish_member_change(change, &member),
+                Ok(GossipEvent::Member(change, member)) => {
+                    self.publish_member_change(change, &member)
+                }
                 Ok(GossipEvent::Renewed) => {
                     warn!("this node was declared dead by its peers and has rejoined");
                 }
                 Ok(GossipEvent::Stalled(stalled_for)) => {
-                    warn!(stalled_ms = stalled_for.as_millis() as u64, "process stalled");
+                    warn!(
+                        stalled_ms = stalled_for.as_millis() as u64,
+                        "process stalled"
+                    );
                 }
                 Ok(GossipEvent::IdConflict(other)) => {
                     let this = self.clone();
@@ -220,7 +278,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
     fn publish_member_change(&self, change: Change, member: &Member) {
         if matches!(change, Change::Up | Change::Restarted) {
             self.links.reset_backoff(member.address);
-            self.health.record_up(&member.node_id, self.clock.uptime_ms());
+            self.health
+                .record_up(&member.node_id, self.clock.uptime_ms());
         }
         let (kind, detail) = match change {
             Change::Up => ("member_up", None),
@@ -230,14 +289,26 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             Change::Down => ("member_down", None),
             Change::Left => ("member_left", None),
         };
-        let status = if change == Change::Left { "left" } else { member.status.as_str() };
+        let status = if change == Change::Left {
+            "left"
+        } else {
+            member.status.as_str()
+        };
         let (message, address) = (kind.replace('_', " "), member.address);
         if change == Change::Down {
             warn!(member = %member.node_id, %address, detail, "{message}");
         } else {
             info!(member = %member.node_id, %address, detail, "{message}");
         }
-        self.publish(kind, EventPayload::Member { node_id: member.node_id.clone(), address, status, detail });
+        self.publish(
+            kind,
+            EventPayload::Member {
+                node_id: member.node_id.clone(),
+                address,
+                status,
+                detail,
+            },
+        );
     }
 }
 
@@ -246,8 +317,15 @@ impl<M: Carries<Request, Reply>> Membership<M> {
 fn ring_changed_event(old: &Ring, new: &Ring) -> Option<EventPayload> {
     let (ring, previous, members) = (new.fingerprint(), old.fingerprint(), new.members().len());
     (ring != previous).then(|| {
-        let slots_moved = Slot::all().filter(|slot| old.primary(*slot) != new.primary(*slot)).count();
+        let slots_moved = Slot::all()
+            .filter(|slot| old.primary(*slot) != new.primary(*slot))
+            .count();
         info!(%ring, members, slots_moved, "ring changed");
-        EventPayload::RingChanged { ring, previous, members, slots_moved }
+        EventPayload::RingChanged {
+            ring,
+            previous,
+            members,
+            slots_moved,
+        }
     })
 }

@@ -42,15 +42,26 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         if passage == PathStatus::Open {
             return Ok(());
         }
-        let request = Request::UdpReceived { address: self.address };
-        let received = match self.call((node_id, address).into(), request, deadline).await {
+        let request = Request::UdpReceived {
+            address: self.address,
+        };
+        let received = match self
+            .call((node_id, address).into(), request, deadline)
+            .await
+        {
             Ok(Some(Reply::UdpReceived { bytes, now })) => {
                 Some((bytes as usize, now.0.abs_diff(self.clock.wall().0)))
             }
             _ => None,
         };
         let is_encrypted = self.lifecycle.gossip.is_encrypted();
-        Err(UdpFailure { here: self.address, there: address, passage, received, is_encrypted })
+        Err(UdpFailure {
+            here: self.address,
+            there: address,
+            passage,
+            received,
+            is_encrypted,
+        })
     }
 }
 
@@ -70,17 +81,25 @@ impl fmt::Display for UdpFailure {
                 "the clocks of {here} and {there} differ by {skew} s; encrypted datagrams allow at most {window} s of clock skew"
             );
         }
-        let (large_arrived, small_echoed) =
-            (received >= PAYLOAD_BYTES_MAX, self.passage == PathStatus::SmallOnly);
-        let (from, to) =
-            if received > 0 && (large_arrived || !small_echoed) { (there, here) } else { (here, there) };
+        let (large_arrived, small_echoed) = (
+            received >= PAYLOAD_BYTES_MAX,
+            self.passage == PathStatus::SmallOnly,
+        );
+        let (from, to) = if received > 0 && (large_arrived || !small_echoed) {
+            (there, here)
+        } else {
+            (here, there)
+        };
         if small_echoed {
             write!(
                 out,
                 "UDP datagrams of {DATAGRAM_BYTES_MAX} bytes from {from} to {to} do not arrive, but small ones do; check the path MTU (VPNs often reduce it)"
             )
         } else {
-            write!(out, "TCP works, but UDP from {from} to {to} does not arrive; check the firewall")
+            write!(
+                out,
+                "TCP works, but UDP from {from} to {to} does not arrive; check the firewall"
+            )
         }
     }
 }
@@ -91,7 +110,14 @@ mod tests {
 
     fn reason(passage: PathStatus, received: Option<(usize, u64)>) -> String {
         let [here, there] = [1, 2].map(|last| SocketAddr::from(([10, 0, 0, last], 8001)));
-        UdpFailure { here, there, passage, received, is_encrypted: true }.to_string()
+        UdpFailure {
+            here,
+            there,
+            passage,
+            received,
+            is_encrypted: true,
+        }
+        .to_string()
     }
 
     #[test]
@@ -108,8 +134,16 @@ mod tests {
                 Some((large, 0)),
                 "UDP from 10.0.0.2:8001 to 10.0.0.1:8001 does not arrive",
             ),
-            (PathStatus::Blocked, Some((20, 0)), "UDP from 10.0.0.2:8001 to 10.0.0.1:8001 does not arrive"),
-            (PathStatus::SmallOnly, Some((20, 0)), "bytes from 10.0.0.1:8001 to 10.0.0.2:8001 do not arrive"),
+            (
+                PathStatus::Blocked,
+                Some((20, 0)),
+                "UDP from 10.0.0.2:8001 to 10.0.0.1:8001 does not arrive",
+            ),
+            (
+                PathStatus::SmallOnly,
+                Some((20, 0)),
+                "bytes from 10.0.0.1:8001 to 10.0.0.2:8001 do not arrive",
+            ),
             (
                 PathStatus::SmallOnly,
                 Some((large, 0)),
@@ -120,7 +154,11 @@ mod tests {
                 Some((0, 40_100)),
                 "differ by 40 s; encrypted datagrams allow at most 30 s",
             ),
-            (PathStatus::Blocked, None, "UDP from 10.0.0.1:8001 to 10.0.0.2:8001 gets no response"),
+            (
+                PathStatus::Blocked,
+                None,
+                "UDP from 10.0.0.1:8001 to 10.0.0.2:8001 gets no response",
+            ),
         ] {
             let message = reason(passage, received);
             assert!(message.contains(expected), "{message}");

@@ -27,19 +27,28 @@ impl View {
     /// Creates a view with a ring of all `members`, no two of which share a zone.
     pub(crate) fn without_zones(me: &NodeId, members: &Addresses, copies: NonZeroU8) -> View {
         let ring = Arc::new(Ring::build(members.keys().cloned(), copies));
-        View { me: me.clone(), ring, addresses: members.clone() }
+        View {
+            me: me.clone(),
+            ring,
+            addresses: members.clone(),
+        }
     }
 
     /// Returns all other nodes that may hold records: the ring's members and the departed nodes.
     pub(crate) fn others(&self) -> impl Iterator<Item = (&NodeId, SocketAddr)> {
-        let others = self.addresses.iter().filter(|(member, _)| **member != self.me);
+        let others = self
+            .addresses
+            .iter()
+            .filter(|(member, _)| **member != self.me);
         others.map(|(member, address)| (member, *address))
     }
 
     /// The members of the ring, with their addresses.
     pub(crate) fn members(&self) -> Vec<(NodeId, SocketAddr)> {
         let members = self.ring.members().iter();
-        members.filter_map(|member| Some((member.clone(), *self.addresses.get(member)?))).collect()
+        members
+            .filter_map(|member| Some((member.clone(), *self.addresses.get(member)?)))
+            .collect()
     }
 
     /// Returns `true` if `member` is in the ring. Returns `false` for departed nodes.

@@ -49,8 +49,14 @@ impl Node {
         let (members, ring) = (view.members(), view.ring.clone());
         let addresses = members.iter().map(|(_, address)| address.to_string());
         let start = ring.fingerprint().to_bits();
-        let version = addresses.fold(start, |state, address| splitmix::hash(state, address.as_bytes()));
-        Routes { version, members, ring }
+        let version = addresses.fold(start, |state, address| {
+            splitmix::hash(state, address.as_bytes())
+        });
+        Routes {
+            version,
+            members,
+            ring,
+        }
     }
 
     /// Returns the Redis endpoints of the nodes that are serving clients, sorted by node ID. Omits members
@@ -59,7 +65,10 @@ impl Node {
     pub fn endpoints(&self) -> Vec<(NodeId, Arc<Endpoints>)> {
         let serving_endpoints = |(member, address): (NodeId, SocketAddr)| {
             let endpoints = if member == *self.id() {
-                self.config.endpoints.clone().filter(|_| self.lifecycle().readiness() == Readiness::Serving)
+                self.config
+                    .endpoints
+                    .clone()
+                    .filter(|_| self.lifecycle().readiness() == Readiness::Serving)
             } else if self.membership.is_silent(address) {
                 None
             } else {
@@ -67,7 +76,12 @@ impl Node {
             };
             Some((member, endpoints?))
         };
-        self.membership.view().members().into_iter().filter_map(serving_endpoints).collect()
+        self.membership
+            .view()
+            .members()
+            .into_iter()
+            .filter_map(serving_endpoints)
+            .collect()
     }
 
     /// Returns a receiver that is notified when [`Node::routes`] may have changed.
@@ -86,9 +100,19 @@ impl Node {
             } else {
                 self.call_member(owner, &request).await
             };
-            (owner.clone(), if let Ok(Reply::Holds(holds)) = reply { Some(holds) } else { None })
+            (
+                owner.clone(),
+                if let Ok(Reply::Holds(holds)) = reply {
+                    Some(holds)
+                } else {
+                    None
+                },
+            )
         };
-        Location { slot: key.slot().index() as u16, owners: join_all(ring.owners(key.slot()).map(ask)).await }
+        Location {
+            slot: key.slot().index() as u16,
+            owners: join_all(ring.owners(key.slot()).map(ask)).await,
+        }
     }
 
     pub(super) fn holds(&self, key: &Key) -> bool {
@@ -98,7 +122,9 @@ impl Node {
     async fn call_member(&self, member: &NodeId, request: &Request) -> Result<Reply, LinkError> {
         let address = self.membership.view().addresses.get(member).copied();
         let address = address.ok_or_else(|| LinkError::NotAMember(member.clone()))?;
-        self.links.call((member, address), request, self.deadline()).await
+        self.links
+            .call((member, address), request, self.deadline())
+            .await
     }
 
     /// Sends a GET request to another member's admin API and returns the HTTP status and body. `target` is
@@ -107,8 +133,14 @@ impl Node {
     /// # Errors
     /// Fails if the member is unknown, does not respond, or runs a shoal version that does not support the
     /// request.
-    pub async fn admin_request(&self, member: &NodeId, target: &str) -> Result<(u16, Bytes), NodeError> {
-        let request = Request::Admin { target: target.into() };
+    pub async fn admin_request(
+        &self,
+        member: &NodeId,
+        target: &str,
+    ) -> Result<(u16, Bytes), NodeError> {
+        let request = Request::Admin {
+            target: target.into(),
+        };
         match self.call_member(member, &request).await? {
             Reply::Admin { status, body } => Ok((status, body)),
             Reply::Refused(refusal) => Err(refusal.into()),
@@ -138,10 +170,15 @@ impl Node {
         let placement = self.replicas.placement();
         let reasons = [
             (placement.missing, "this node may still be missing entries"),
-            (placement.moving, "other owners may still be missing entries from this node"),
+            (
+                placement.moving,
+                "other owners may still be missing entries from this node",
+            ),
         ];
         let reasons = reasons.into_iter().filter(|(slots, _)| *slots > 0);
-        reasons.map(|(slots, reason)| format!("{reason} ({slots} slots)")).collect()
+        reasons
+            .map(|(slots, reason)| format!("{reason} ({slots} slots)"))
+            .collect()
     }
 
     /// Waits until both the gossip task and the store respond. Used as a liveness check: the call never
@@ -186,7 +223,11 @@ impl Node {
             out_of_sync_slots: placement.missing,
             repair_waiting_slots: self.replicas.waiting_slots(),
             ring: Some(ring.fingerprint()),
-            peers: self.members().peers().map(|peer| self.membership.peer_reading(&peer.node_id)).collect(),
+            peers: self
+                .members()
+                .peers()
+                .map(|peer| self.membership.peer_reading(&peer.node_id))
+                .collect(),
             ..NodeSnapshot::default()
         }
     }

@@ -189,9 +189,17 @@ impl Node {
             metrics: metrics.clone(),
         });
         let node = Node(Arc::new(Components {
-            pubsub: Arc::new(PubSub::new(Broker::new(clock.clone(), metrics.clone()), peers())),
+            pubsub: Arc::new(PubSub::new(
+                Broker::new(clock.clone(), metrics.clone()),
+                peers(),
+            )),
             keyspace: Keyspace::new(coordinator.clone(), Scanner::new(clock.clone())),
-            moves: Arc::new(Moves::new(replicas.clone(), membership.clone(), metrics.clone(), clock.clone())),
+            moves: Arc::new(Moves::new(
+                replicas.clone(),
+                membership.clone(),
+                metrics.clone(),
+                clock.clone(),
+            )),
             local: Mutex::new(LocalTable::new(clock.clone())),
             config,
             clock,
@@ -210,16 +218,32 @@ impl Node {
 
     fn spawn_tasks(&self, tasks: &mut JoinSet<()>) {
         let membership = || self.membership.clone();
-        tasks.spawn(task(critical_forever("membership", membership().watch_members(self.clone()))));
-        tasks.spawn(task(critical_forever("membership", membership().watch_events())));
+        tasks.spawn(task(critical_forever(
+            "membership",
+            membership().watch_members(self.clone()),
+        )));
+        tasks.spawn(task(critical_forever(
+            "membership",
+            membership().watch_events(),
+        )));
         let heartbeats = critical_forever("heartbeats", membership().send_heartbeats(self.clone()));
-        self.links.threads().on_control(|| tasks.spawn(task(heartbeats)));
+        self.links
+            .threads()
+            .on_control(|| tasks.spawn(task(heartbeats)));
         tasks.spawn(task(critical_forever("joining", membership().join())));
-        tasks.spawn(task(critical_forever("sync", self.moves.clone().announce())));
-        tasks.spawn(task(critical_forever("transactions", recover_orphans(self.coordinator.clone()))));
+        tasks.spawn(task(critical_forever(
+            "sync",
+            self.moves.clone().announce(),
+        )));
+        tasks.spawn(task(critical_forever(
+            "transactions",
+            recover_orphans(self.coordinator.clone()),
+        )));
         // This task returns once the channels for keyring and certificate updates have both closed.
         let links = self.links.clone();
-        tasks.spawn(task(critical("links", async move { links.watch_credentials().await })));
+        tasks.spawn(task(critical("links", async move {
+            links.watch_credentials().await
+        })));
         let node = self.clone();
         tasks.spawn(task(async move {
             node.lifecycle().until_admitted().await;
@@ -234,7 +258,10 @@ impl Node {
     /// See [`NodeError`].
     pub async fn perform(&self, operation: &Operation) -> Result<Done, NodeError> {
         if let Some(outcome) = self.read_locally(operation) {
-            return Ok(Done { outcome, node_id: self.id().clone() });
+            return Ok(Done {
+                outcome,
+                node_id: self.id().clone(),
+            });
         }
         // Boxed to keep the future of a local read small.
         Box::pin(async {
@@ -261,7 +288,14 @@ impl Node {
     ) -> Result<Vec<Result<Done, NodeError>>, NodeError> {
         let deadline = self.deadline();
         self.membership.check_admitted(deadline).await?;
-        Ok(Batch { coordinator: &self.coordinator, operations, budget, deadline }.run().await)
+        Ok(Batch {
+            coordinator: &self.coordinator,
+            operations,
+            budget,
+            deadline,
+        }
+        .run()
+        .await)
     }
 
     /// Retries a program that failed with [`NodeError::NeedsMemory`] or [`NodeError::NeedsTurn`], after obtaining
@@ -275,7 +309,9 @@ impl Node {
         error: NodeError,
         budget: &ReadBudget,
     ) -> Result<Done, NodeError> {
-        budget.retry_refused(&self.coordinator, operation, error).await
+        budget
+            .retry_refused(&self.coordinator, operation, error)
+            .await
     }
 
     /// Begins a transaction across slots.
@@ -299,7 +335,9 @@ impl Node {
             return Ok(self.perform(operation).await?.outcome);
         }
         let peek = || self.replicas.lock(key.slot(), 0).peek(key);
-        Ok(self.read_locally(operation).unwrap_or_else(|| first_page(peek())))
+        Ok(self
+            .read_locally(operation)
+            .unwrap_or_else(|| first_page(peek())))
     }
 
     /// Creates the read budget for one batch. Memory for the values that the batch reads is reserved from
@@ -337,11 +375,17 @@ impl Node {
     pub(crate) fn count_frames(&self) {
         // Weak, because the node owns the links, which own the observer.
         let node = Arc::downgrade(&self.0);
-        self.links.frame_memory().observe(move |old_bytes, new_bytes| {
-            if let Some(node) = node.upgrade() {
-                node.replicas.store().resize_buffer(old_bytes, new_bytes, node.clock.uptime_ms());
-            }
-        });
+        self.links
+            .frame_memory()
+            .observe(move |old_bytes, new_bytes| {
+                if let Some(node) = node.upgrade() {
+                    node.replicas.store().resize_buffer(
+                        old_bytes,
+                        new_bytes,
+                        node.clock.uptime_ms(),
+                    );
+                }
+            });
     }
 
     /// The node's ID.
@@ -381,7 +425,9 @@ impl Dependents for Node {
     fn before_heartbeat(&self, multiplier: Multiplier) {
         self.replicas.heartbeat(multiplier);
         let offset_ms = |member| self.membership.clock_offset_ms(member);
-        self.scripts.clock().adjust(self.ring().members().iter().filter_map(offset_ms).collect());
+        self.scripts
+            .clock()
+            .adjust(self.ring().members().iter().filter_map(offset_ms).collect());
     }
 
     fn next_message(&self, member: &NodeId) -> u64 {
@@ -390,8 +436,16 @@ impl Dependents for Node {
 }
 
 impl Transport for LinkTransport {
-    fn send<'a>(&'a self, to: &'a Peer, envelope: Envelope) -> BoxFuture<'a, Result<(), LinkError>> {
-        Box::pin(async move { self.0.send((&to.id, to.address), &Request::Replication(envelope)).await })
+    fn send<'a>(
+        &'a self,
+        to: &'a Peer,
+        envelope: Envelope,
+    ) -> BoxFuture<'a, Result<(), LinkError>> {
+        Box::pin(async move {
+            self.0
+                .send((&to.id, to.address), &Request::Replication(envelope))
+                .await
+        })
     }
 
     fn value_bytes_max(&self, to: &Peer) -> Option<usize> {

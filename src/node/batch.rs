@@ -33,9 +33,19 @@ impl Batch<'_> {
     /// Returns the results in request order.
     pub(super) async fn run(&self) -> Vec<Result<Done, NodeError>> {
         // Unlike a command, a batch copies each value only once.
-        let bytes = self.operations.iter().map(Operation::value_bytes).sum::<usize>() / 3;
-        self.coordinator.replicas.store().make_room(bytes, self.coordinator.executor.clock.uptime_ms());
-        self.coordinator.replicas.prefetch(self.operations.iter().map(Operation::slot));
+        let bytes = self
+            .operations
+            .iter()
+            .map(Operation::value_bytes)
+            .sum::<usize>()
+            / 3;
+        self.coordinator
+            .replicas
+            .store()
+            .make_room(bytes, self.coordinator.executor.clock.uptime_ms());
+        self.coordinator
+            .replicas
+            .prefetch(self.operations.iter().map(Operation::slot));
         // Allocated with the first result, so that it takes no room in the CPU's cache while the batch waits.
         let mut results = Vec::new();
         let mut together = Vec::with_capacity(self.operations.len());
@@ -47,7 +57,10 @@ impl Batch<'_> {
             let runs_alone = |operation: &Operation| {
                 operation.is_write() && (related.len() > 1 || operation.returns_data())
             };
-            if related.iter().any(|index| runs_alone(&self.operations[*index])) {
+            if related
+                .iter()
+                .any(|index| runs_alone(&self.operations[*index]))
+            {
                 chains.push(self.run_in_order(related));
                 continue;
             }
@@ -68,11 +81,18 @@ impl Batch<'_> {
             }
         }
         drop(deferred);
-        let ((), chains) = Box::pin(join(self.run_together(&together, &mut results), join_all(chains))).await;
+        let ((), chains) = Box::pin(join(
+            self.run_together(&together, &mut results),
+            join_all(chains),
+        ))
+        .await;
         for (index, result) in chains.into_iter().flatten() {
             self.set(&mut results, index, result);
         }
-        results.into_iter().map(|result| result.expect("each operation should have run")).collect()
+        results
+            .into_iter()
+            .map(|result| result.expect("each operation should have run"))
+            .collect()
     }
 
     fn set(&self, results: &mut Partial, index: usize, result: Result<Done, NodeError>) {
@@ -83,12 +103,20 @@ impl Batch<'_> {
     fn read_locally(&self, operation: &Operation) -> Option<Result<Done, NodeError>> {
         let outcome = self.coordinator.read_locally(operation)?;
         let is_held = self.budget.try_hold(outcome.memory_bytes());
-        is_held.then(|| self.budget.count(Done { outcome, node_id: self.coordinator.id.clone() }))
+        is_held.then(|| {
+            self.budget.count(Done {
+                outcome,
+                node_id: self.coordinator.id.clone(),
+            })
+        })
     }
 
     async fn run_together(&self, indexes: &[usize], results: &mut Partial) {
         let operations = Vec::from_iter(indexes.iter().map(|index| &self.operations[*index]));
-        let attempted = self.coordinator.run(&operations, Some(self.budget), self.deadline).await;
+        let attempted = self
+            .coordinator
+            .run(&operations, Some(self.budget), self.deadline)
+            .await;
         for (&index, result) in indexes.iter().zip(attempted) {
             let operation = &self.operations[index];
             let result = match result {
@@ -111,7 +139,10 @@ impl Batch<'_> {
         let mut results = Vec::with_capacity(indexes.len());
         let mut deadline = self.deadline;
         for &index in indexes {
-            let result = self.budget.bounded(self.coordinator, &self.operations[index], deadline).await;
+            let result = self
+                .budget
+                .bounded(self.coordinator, &self.operations[index], deadline)
+                .await;
             // An operation can succeed late if it has waited for its turn or for a bulk script.
             if result.is_ok() && Instant::now() >= deadline {
                 deadline = self.coordinator.membership.deadline();
@@ -130,16 +161,24 @@ impl Batch<'_> {
 fn by_key(operations: &[Operation]) -> (Vec<usize>, impl Fn(usize, usize) -> bool) {
     let mut indexes: Vec<usize> = (0..operations.len()).collect();
     let has_writes = operations.iter().any(Operation::is_write);
-    let joined = operations.iter().filter(|operation| has_writes && operation.has_several_keys());
+    let joined = operations
+        .iter()
+        .filter(|operation| has_writes && operation.has_several_keys());
     let joined: BTreeSet<Slot> = joined.map(Operation::slot).collect();
     // Slots come first, because they are cheaper to compare and usually differ.
     let group = move |index: usize| {
         let key = operations[index].key();
-        (key.slot(), (!joined.contains(&key.slot())).then(|| key.as_bytes()))
+        (
+            key.slot(),
+            (!joined.contains(&key.slot())).then(|| key.as_bytes()),
+        )
     };
     if has_writes {
         indexes.sort_by_cached_key(|index| group(*index));
     }
-    let share_a_slot = |left: usize, right: usize| operations[left].slot() == operations[right].slot();
-    (indexes, move |left, right| has_writes && share_a_slot(left, right) && group(left) == group(right))
+    let share_a_slot =
+        |left: usize, right: usize| operations[left].slot() == operations[right].slot();
+    (indexes, move |left, right| {
+        has_writes && share_a_slot(left, right) && group(left) == group(right)
+    })
 }

@@ -28,7 +28,10 @@ use crate::types::{NodeId, SlotSet, prefetch};
 /// The range of the delay between two attempts.
 const DELAY_MIN: Duration = Duration::from_millis(1);
 const DELAY_MAX: Duration = Duration::from_millis(25);
-pub(super) const FRAME_LIMITS: BatchLimits = BatchLimits { items: usize::MAX, value_bytes: BATCH_BYTES_MAX };
+pub(super) const FRAME_LIMITS: BatchLimits = BatchLimits {
+    items: usize::MAX,
+    value_bytes: BATCH_BYTES_MAX,
+};
 
 pub(super) type Results = SmallVec<[Result<Done, NodeError>; 1]>;
 
@@ -57,13 +60,24 @@ struct Pending<'a> {
 impl Coordinator {
     /// Serves a cheap read from this node's replica. Returns `None` if that is not possible.
     pub(super) fn read_locally(&self, operation: &Operation) -> Option<Outcome> {
-        let is_possible =
-            !operation.is_write() && !operation.is_slow() && self.replicas.is_serving(operation.slot());
-        is_possible.then(|| self.executor.read(operation))?.ok()?.ok()
+        let is_possible = !operation.is_write()
+            && !operation.is_slow()
+            && self.replicas.is_serving(operation.slot());
+        is_possible
+            .then(|| self.executor.read(operation))?
+            .ok()?
+            .ok()
     }
 
-    pub(super) async fn run_one(&self, operation: &Operation, deadline: Instant) -> Result<Done, NodeError> {
-        self.run(&[operation], None, deadline).await.pop().expect("each operation should have a result")
+    pub(super) async fn run_one(
+        &self,
+        operation: &Operation,
+        deadline: Instant,
+    ) -> Result<Done, NodeError> {
+        self.run(&[operation], None, deadline)
+            .await
+            .pop()
+            .expect("each operation should have a result")
     }
 
     /// Runs operations in any order, and returns their results in the given one. The values that they read are
@@ -75,7 +89,10 @@ impl Coordinator {
         deadline: Instant,
     ) -> Results {
         let mut results = self.try_run(operations, budget, deadline).await;
-        if results.iter().any(|result| matches!(result, Err(NodeError::Locked(_)))) {
+        if results
+            .iter()
+            .any(|result| matches!(result, Err(NodeError::Locked(_))))
+        {
             Box::pin(self.run_locked(operations, &mut results, budget, deadline)).await;
         }
         results
@@ -106,10 +123,16 @@ impl Coordinator {
                 // Boxed to keep the future of a single operation small.
                 Box::pin(self.send_all(&mut batch, attempt, budget, deadline)).await;
             }
-            let Some(unfinished) = batch.iter().position(Pending::needs_retry) else { break };
-            numbers.iter_mut().for_each(|numbers| numbers.finish_before(unfinished));
+            let Some(unfinished) = batch.iter().position(Pending::needs_retry) else {
+                break;
+            };
+            numbers
+                .iter_mut()
+                .for_each(|numbers| numbers.finish_before(unfinished));
             // A healthy primary refuses reads too, while a write is in flight.
-            self.metrics.failovers.inc_by((attempt == usize::from(!batch[unfinished].is_write)).into());
+            self.metrics
+                .failovers
+                .inc_by((attempt == usize::from(!batch[unfinished].is_write)).into());
             if !backoff.wait().await {
                 break;
             }
@@ -125,14 +148,21 @@ impl Coordinator {
         deadline: Instant,
     ) -> Result<(NodeId, Reply), Failure> {
         let peer = self.replicas.peer(to).ok_or(Retry::NotServing(None))?;
-        match self.links.call((&peer.id, peer.address), request, deadline).await? {
+        match self
+            .links
+            .call((&peer.id, peer.address), request, deadline)
+            .await?
+        {
             Reply::Refused(refusal) => Err(Failure::Permanent(refusal.into())),
             reply => Ok((peer.id, reply)),
         }
     }
 
     pub(super) fn origin(&self) -> Origin {
-        Origin { coordinator: self.replicas.me(), watermark: self.replicas.numbers().watermark() }
+        Origin {
+            coordinator: self.replicas.me(),
+            watermark: self.replicas.numbers().watermark(),
+        }
     }
 
     /// Repeats the operations that have found a key locked, once they have its lock. They get new request numbers, so
@@ -169,7 +199,10 @@ impl Coordinator {
             backoff.extend(deadline);
             let repeated = Vec::from_iter(indexes.iter().map(|index| operations[*index]));
             let repeated = self.try_run(&repeated, budget, deadline).await;
-            indexes.into_iter().zip(repeated).for_each(|(index, result)| results[index] = result);
+            indexes
+                .into_iter()
+                .zip(repeated)
+                .for_each(|(index, result)| results[index] = result);
         }
     }
 
@@ -181,8 +214,11 @@ impl Coordinator {
         mut routed: impl FnMut(Instance, &'p mut Pending<'a>),
     ) {
         let has_writes = batch.iter().any(|pending| pending.is_write);
-        let no_quorum =
-            if has_writes { self.membership.check_quorum().err().map(NodeError::from) } else { None };
+        let no_quorum = if has_writes {
+            self.membership.check_quorum().err().map(NodeError::from)
+        } else {
+            None
+        };
         let routes = self.replicas.routes();
         for pending in batch.iter_mut().filter(|pending| pending.needs_retry()) {
             if let Some(error) = no_quorum.as_ref().filter(|_| pending.is_write) {
@@ -193,9 +229,18 @@ impl Coordinator {
         }
     }
 
-    fn choose(&self, routes: &Routes, pending: &mut Pending<'_>, attempt: usize) -> Option<Instance> {
+    fn choose(
+        &self,
+        routes: &Routes,
+        pending: &mut Pending<'_>,
+        attempt: usize,
+    ) -> Option<Instance> {
         let operation = pending.operation;
-        let rows = routes.row(operation.slot()).cloned().into_iter().chain(pending.row.take());
+        let rows = routes
+            .row(operation.slot())
+            .cloned()
+            .into_iter()
+            .chain(pending.row.take());
         let row = pending.row.insert(rows.max_by_key(|row| row.epoch)?);
         if pending.is_write || operation.reads_at_primary() {
             return Some(row.primary());
@@ -214,11 +259,15 @@ impl Coordinator {
     ) {
         let mut groups = BTreeMap::new();
         self.route(batch, attempt, |to, pending| {
-            groups.entry((to, pending.is_write)).or_insert_with(|| Vec::with_capacity(16)).push(pending);
+            groups
+                .entry((to, pending.is_write))
+                .or_insert_with(|| Vec::with_capacity(16))
+                .push(pending);
         });
         let mut sent = Vec::with_capacity(groups.len());
         for ((to, _), group) in groups {
-            for mut frame in into_batches(group, FRAME_LIMITS, |pending| pending.operation.weight()) {
+            for mut frame in into_batches(group, FRAME_LIMITS, |pending| pending.operation.weight())
+            {
                 sent.push(async move { self.send(to, &mut frame, budget, deadline).await });
             }
         }
@@ -234,13 +283,23 @@ impl Coordinator {
     ) {
         let execute = || {
             let items = frame.iter().map(|pending| pending.item()).collect();
-            self.execute(to, Execute { origin: self.origin(), items }, deadline)
+            self.execute(
+                to,
+                Execute {
+                    origin: self.origin(),
+                    items,
+                },
+                deadline,
+            )
         };
         let mut executed = execute().await;
         // Other requests have displaced the operations meanwhile.
         frame.iter().for_each(|pending| prefetch(&**pending));
         frame.iter().for_each(|pending| prefetch(pending.operation));
-        frame.iter().filter_map(|pending| pending.operation.program()).for_each(prefetch);
+        frame
+            .iter()
+            .filter_map(|pending| pending.operation.program())
+            .for_each(prefetch);
         if let Some(budget) = budget.filter(|_| !frame[0].is_write) {
             executed = budget
                 .hold_or_repeat(executed, execute, reply_bytes)
@@ -254,7 +313,9 @@ impl Coordinator {
                 }
                 keep_reads_in_order(frame);
             }
-            Err(failure) => frame.iter_mut().for_each(|pending| pending.fail(failure.clone())),
+            Err(failure) => frame
+                .iter_mut()
+                .for_each(|pending| pending.fail(failure.clone())),
         }
     }
 
@@ -267,15 +328,21 @@ impl Coordinator {
         let count = execute.items.len();
         if to == self.replicas.me() {
             let (sender, attempts) = oneshot::channel();
-            self.executor.execute(execute, deadline, |attempts| _ = sender.send(attempts));
-            let attempts = timeout_at(deadline, attempts).await.ok().and_then(Result::ok);
+            self.executor
+                .execute(execute, deadline, |attempts| _ = sender.send(attempts));
+            let attempts = timeout_at(deadline, attempts)
+                .await
+                .ok()
+                .and_then(Result::ok);
             return Ok((
                 self.id.clone(),
                 attempts.unwrap_or_else(|| smallvec![Err(Retry::Interrupted); count]),
             ));
         }
         match self.call(to, &Request::Execute(execute), deadline).await? {
-            (node_id, Reply::Executed(attempts)) if attempts.len() == count => Ok((node_id, attempts)),
+            (node_id, Reply::Executed(attempts)) if attempts.len() == count => {
+                Ok((node_id, attempts))
+            }
             (node_id, other) => Err(Failure::Permanent(unexpected(&node_id, &other))),
         }
     }
@@ -284,7 +351,10 @@ impl Coordinator {
     /// hand off its slots.
     #[cold]
     fn is_cut_off(&self, row: &Row) -> bool {
-        let mut members = row.isr.iter().filter_map(|member| self.replicas.peer(*member));
+        let mut members = row
+            .isr
+            .iter()
+            .filter_map(|member| self.replicas.peer(*member));
         self.replicas.is_lost(row)
             && !members.any(|member| self.links.is_linked(member.address, SILENT_AFTER))
     }
@@ -298,7 +368,10 @@ impl Coordinator {
                     *degraded = true;
                     self.metrics.degraded_writes.inc();
                 }
-                pending.result = Ok(Done { outcome, node_id: node_id.clone() });
+                pending.result = Ok(Done {
+                    outcome,
+                    node_id: node_id.clone(),
+                });
             }
             Ok(Err(refusal)) => {
                 // The members of that row would have passed on its result, unless they are all cut off.
@@ -313,7 +386,9 @@ impl Coordinator {
 /// Repeats the reads that follow a refused one in its slot. Its retry could otherwise see a later value than they did.
 fn keep_reads_in_order(frame: &mut [&mut Pending<'_>]) {
     let mut refused = BTreeSet::new();
-    let rest = frame.iter_mut().skip_while(|pending| !pending.needs_retry());
+    let rest = frame
+        .iter_mut()
+        .skip_while(|pending| !pending.needs_retry());
     for pending in rest.filter(|pending| !pending.is_write) {
         let slot = pending.operation.slot();
         if pending.needs_retry() {
@@ -325,11 +400,21 @@ fn keep_reads_in_order(frame: &mut [&mut Pending<'_>]) {
 }
 
 fn reply_bytes(executed: &Result<(NodeId, Attempts), Failure>) -> usize {
-    executed.iter().flat_map(|(_, attempts)| attempts).flatten().flatten().map(Outcome::memory_bytes).sum()
+    executed
+        .iter()
+        .flat_map(|(_, attempts)| attempts)
+        .flatten()
+        .flatten()
+        .map(Outcome::memory_bytes)
+        .sum()
 }
 
 impl<'a> Pending<'a> {
-    fn new(operation: &'a Operation, numbers: Option<&Reservation<'_>>, index: usize) -> Pending<'a> {
+    fn new(
+        operation: &'a Operation,
+        numbers: Option<&Reservation<'_>>,
+        index: usize,
+    ) -> Pending<'a> {
         let number = numbers.map_or(0, |numbers| numbers.number(index));
         Pending {
             operation,
@@ -343,7 +428,11 @@ impl<'a> Pending<'a> {
 
     fn item(&self) -> Item {
         let epoch = self.row.as_ref().map(|row| row.epoch).unwrap_or_default();
-        Item { operation: self.operation.clone(), epoch, number: self.number }
+        Item {
+            operation: self.operation.clone(),
+            epoch,
+            number: self.number,
+        }
     }
 
     fn needs_retry(&self) -> bool {
@@ -354,13 +443,21 @@ impl<'a> Pending<'a> {
         if failure.may_be_applied() {
             self.applied_in = self.applied_in.take().or(self.row.take());
         }
-        self.row = if let Failure::Retry(Retry::NotServing(row)) = &failure { row.clone() } else { None };
+        self.row = if let Failure::Retry(Retry::NotServing(row)) = &failure {
+            row.clone()
+        } else {
+            None
+        };
         self.result = Err(failure);
     }
 
     fn finish(self) -> Result<Done, NodeError> {
         self.result.map_err(|failure| {
-            if self.is_write { failure.of_write(self.applied_in.is_some()) } else { failure.of_read() }
+            if self.is_write {
+                failure.of_write(self.applied_in.is_some())
+            } else {
+                failure.of_read()
+            }
         })
     }
 }
@@ -374,7 +471,10 @@ pub(super) struct Backoff {
 
 impl Backoff {
     pub(super) fn until(deadline: Instant) -> Backoff {
-        Backoff { first_retry: None, deadline }
+        Backoff {
+            first_retry: None,
+            deadline,
+        }
     }
 
     pub(super) fn extend(&mut self, deadline: Instant) {
@@ -405,9 +505,15 @@ mod tests {
         let reads = ["a", "a", "b", "a"].map(|key| Operation::Get(Key::parse(key).unwrap()));
         let mut frame = reads.each_ref().map(|read| Pending::new(read, None, 0));
         for served in [0, 2, 3] {
-            frame[served].result = Ok(Done { outcome: Outcome::Miss, node_id: NodeId::parse("n1").unwrap() });
+            frame[served].result = Ok(Done {
+                outcome: Outcome::Miss,
+                node_id: NodeId::parse("n1").unwrap(),
+            });
         }
         keep_reads_in_order(&mut frame.each_mut());
-        assert_eq!(frame.each_ref().map(Pending::needs_retry), [false, true, false, true]);
+        assert_eq!(
+            frame.each_ref().map(Pending::needs_retry),
+            [false, true, false, true]
+        );
     }
 }

@@ -43,7 +43,9 @@ pub enum NodeError {
     #[error("the script uses several slots")]
     CrossSlot,
     /// A transaction has locked this key. Nothing changed.
-    #[error("timed out waiting for a transaction that has locked the key {0:?} (--request-timeout)")]
+    #[error(
+        "timed out waiting for a transaction that has locked the key {0:?} (--request-timeout)"
+    )]
     Locked(Key),
     /// This node's ring has too few members for a write. Nothing changed.
     #[error("{0}")]
@@ -65,13 +67,18 @@ pub enum NodeError {
 impl NodeError {
     /// The error for a request that has waited too long behind its tenant's `others`.
     pub(crate) fn behind(others: &str) -> NodeError {
-        NodeError::Overloaded(format!("node overloaded: timed out behind other {others} (--request-timeout)"))
+        NodeError::Overloaded(format!(
+            "node overloaded: timed out behind other {others} (--request-timeout)"
+        ))
     }
 
     /// Returns `true` if the write may have been applied despite this error.
     #[must_use]
     pub fn may_be_applied(&self) -> bool {
-        matches!(self, NodeError::ForwardFailed(_) | NodeError::DecodeFailed(_))
+        matches!(
+            self,
+            NodeError::ForwardFailed(_) | NodeError::DecodeFailed(_)
+        )
     }
 }
 
@@ -145,7 +152,10 @@ pub(super) enum Failure {
     Retry(#[from] Retry),
     /// No reply has arrived.
     #[error("{reason}")]
-    Link { reason: String, may_have_arrived: bool },
+    Link {
+        reason: String,
+        may_have_arrived: bool,
+    },
     /// Another attempt would not help.
     #[error(transparent)]
     Permanent(NodeError),
@@ -157,7 +167,14 @@ impl Failure {
     }
 
     pub(super) fn may_be_applied(&self) -> bool {
-        matches!(self, Failure::Retry(Retry::Interrupted) | Failure::Link { may_have_arrived: true, .. })
+        matches!(
+            self,
+            Failure::Retry(Retry::Interrupted)
+                | Failure::Link {
+                    may_have_arrived: true,
+                    ..
+                }
+        )
     }
 
     /// Returns the error of a read whose last attempt has failed in this way.
@@ -191,7 +208,10 @@ impl From<LinkError> for Failure {
             LinkError::Overloaded(_) | LinkError::TooLarge | LinkError::Unsupported(_) => {
                 Failure::Permanent(error.into())
             }
-            _ => Failure::Link { reason: error.to_string(), may_have_arrived: error.is_ambiguous() },
+            _ => Failure::Link {
+                reason: error.to_string(),
+                may_have_arrived: error.is_ambiguous(),
+            },
         }
     }
 }

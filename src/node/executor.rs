@@ -17,7 +17,9 @@ use tokio::time::Instant;
 use super::message::{Attempts, Execute, Item, Request};
 use super::operation::{Operation, first_page};
 use super::throttle::Throttle;
-use crate::commands::{CommandContext, Draft, Error, Flags, KeyUpdate, Program, Reply, ReplySize, RunScript};
+use crate::commands::{
+    CommandContext, Draft, Error, Flags, KeyUpdate, Program, Reply, ReplySize, RunScript,
+};
 use crate::lua::Vm;
 use crate::replication::logs;
 use crate::replication_driver::{
@@ -25,7 +27,9 @@ use crate::replication_driver::{
 };
 use crate::runtime::{NodeClock, SMALL_VALUE_BYTES, block_in_place, spawn};
 use crate::scripts::Scripts;
-use crate::types::{Condition, Entry, Key, Slot, UptimeMs, Version, is_injected, prefetch, splitmix};
+use crate::types::{
+    Condition, Entry, Key, Slot, UptimeMs, Version, is_injected, prefetch, splitmix,
+};
 
 /// An operation that has waited does not start this close to its deadline, so that its client learns that it has not run.
 const REPLY_TIME: Duration = Duration::from_millis(50);
@@ -72,21 +76,37 @@ impl Executor {
     ) {
         let sink = collector(items.len(), reply);
         let mut indexes = 0..;
-        let mut job = |Item { operation, epoch, number }| {
+        let mut job = |Item {
+                           operation,
+                           epoch,
+                           number,
+                       }| {
             let request = origin.request(operation.slot(), epoch, number);
             let answer = Answer::new(sink.clone(), indexes.next().unwrap_or_default());
-            Job { operation, request, deadline, answer }
+            Job {
+                operation,
+                request,
+                deadline,
+                answer,
+            }
         };
         let mut items = items.into_iter();
         while let [first, ..] = items.as_slice() {
             let (count, bytes) = self.adjacent_writes(items.as_slice());
             if count == 0 {
-                items.next().map(&mut job).into_iter().for_each(|job| self.start(job));
+                items
+                    .next()
+                    .map(&mut job)
+                    .into_iter()
+                    .for_each(|job| self.start(job));
                 continue;
             }
             let mut shard = self.replicas.lock(first.operation.slot(), bytes);
             let writes = items.as_slice()[..count].iter().map(|item| &item.operation);
-            shard.prefetch(writes.clone().map(Operation::slot), writes.map(Operation::key));
+            shard.prefetch(
+                writes.clone().map(Operation::slot),
+                writes.map(Operation::key),
+            );
             for (left, item) in (0..count).rev().zip(&mut items) {
                 self.write(&mut shard, job(item));
                 if left > 0 && !shard.may_stay_locked() {
@@ -108,22 +128,40 @@ impl Executor {
             return Ok(Ok(first_page(entry)));
         };
         // A dry run names the version that it needs, so any copy of that will do.
-        let mut read = |key| if program.is_dry_run() { Ok(shard.peek(key)) } else { shard.read(key) };
-        let entries: SmallVec<[_; 1]> =
-            match distinct_keys(program).map(|key| Ok((key.clone(), read(key)?))).collect() {
-                Ok(entries) => entries,
-                Err(retry) => return refuse_read(&shard, operation, retry),
-            };
+        let mut read = |key| {
+            if program.is_dry_run() {
+                Ok(shard.peek(key))
+            } else {
+                shard.read(key)
+            }
+        };
+        let entries: SmallVec<[_; 1]> = match distinct_keys(program)
+            .map(|key| Ok((key.clone(), read(key)?)))
+            .collect()
+        {
+            Ok(entries) => entries,
+            Err(retry) => return refuse_read(&shard, operation, retry),
+        };
         let mut draft = Draft::new(entries, self.context(shard.now()));
         drop(shard);
         Ok(
             match self
-                .run(program, &mut draft, UNUSED_VERSION, &mut |_, _| unreachable!("a script is slow"))
+                .run(program, &mut draft, UNUSED_VERSION, &mut |_, _| {
+                    unreachable!("a script is slow")
+                })
                 .result
             {
-                Err(Refusal::TooLarge(reason)) if !program.has_several_keys() && !program.is_watching() => {
-                    let replies = smallvec![Reply::Error(Error::too_large(reason)); program.calls().len()];
-                    Ok(Outcome::Ran { replies, is_written: false, degraded: false, tally: <_>::default() })
+                Err(Refusal::TooLarge(reason))
+                    if !program.has_several_keys() && !program.is_watching() =>
+                {
+                    let replies =
+                        smallvec![Reply::Error(Error::too_large(reason)); program.calls().len()];
+                    Ok(Outcome::Ran {
+                        replies,
+                        is_written: false,
+                        degraded: false,
+                        tally: <_>::default(),
+                    })
                 }
                 result => result,
             },
@@ -135,19 +173,29 @@ impl Executor {
     fn adjacent_writes(&self, items: &[Item]) -> (usize, usize) {
         let shard_of = |operation: &Operation| self.replicas.store().shard_of(operation.slot());
         let shard = shard_of(&items[0].operation);
-        let operations = items.iter().take(WRITES_PER_LOCK).map(|item| &item.operation);
+        let operations = items
+            .iter()
+            .take(WRITES_PER_LOCK)
+            .map(|item| &item.operation);
         operations
             .take_while(|operation| {
                 shard_of(operation) == shard && operation.is_write() && !operation.is_slow()
             })
-            .fold((0, 0), |(count, bytes), write| (count + 1, write.value_bytes().max(bytes)))
+            .fold((0, 0), |(count, bytes), write| {
+                (count + 1, write.value_bytes().max(bytes))
+            })
     }
 
     fn start(self: &Arc<Self>, job: Job) {
         if job.operation.is_slow() {
             self.start_slow(job);
         } else if job.operation.is_write() {
-            self.write(&mut self.replicas.lock(job.request.slot, job.operation.value_bytes()), job);
+            self.write(
+                &mut self
+                    .replicas
+                    .lock(job.request.slot, job.operation.value_bytes()),
+                job,
+            );
         } else {
             job.answer.send(self.read(&job.operation));
         }
@@ -157,8 +205,13 @@ impl Executor {
         let slot = job.request.slot;
         if shard.is_held(slot) {
             let this = self.clone();
-            let resume =
-                move || if job.is_late() { job.answer.send(Err(Retry::Busy)) } else { this.start(job) };
+            let resume = move || {
+                if job.is_late() {
+                    job.answer.send(Err(Retry::Busy))
+                } else {
+                    this.start(job)
+                }
+            };
             return shard.wait(slot, Box::new(resume));
         }
         let (permit, version) = match shard.admit(job.request) {
@@ -178,7 +231,9 @@ impl Executor {
             Operation::Delete(key, condition) => replace(shard, key, None, &condition),
             Operation::Run(program) => {
                 let mut draft = self.load(shard, &program);
-                self.run(&program, &mut draft, version, &mut |_, _| unreachable!("a script is slow"))
+                self.run(&program, &mut draft, version, &mut |_, _| {
+                    unreachable!("a script is slow")
+                })
             }
             Operation::Get(_) => unreachable!("a read is not a write"),
         };
@@ -187,7 +242,9 @@ impl Executor {
 
     /// Runs a script at once if the engine allows that, and otherwise queues the job for a thread.
     fn start_slow(self: &Arc<Self>, job: Job) {
-        let Operation::Run(program) = job.operation.clone() else { return };
+        let Operation::Run(program) = job.operation.clone() else {
+            return;
+        };
         let engine = self.scripts.engine();
         let started = self.clock.uptime();
         if let Some(_hold) = Hold::try_take(&self.replicas, job.request.slot)
@@ -202,17 +259,27 @@ impl Executor {
 
     /// Runs a script on a script thread, and any other slow program on a thread that may block.
     async fn run_slowly(self: Arc<Self>, program: Arc<Program>, job: Job) {
-        let Some(tenant) = program.scripts().next().map(|script| script.rights.tenant.clone()) else {
+        let Some(tenant) = program
+            .scripts()
+            .next()
+            .map(|script| script.rights.tenant.clone())
+        else {
             if job.operation.is_write() {
                 return block_in_place(|| self.run_holding(&program, job));
             }
-            return job.answer.send(block_in_place(|| self.read(&job.operation)));
+            return job
+                .answer
+                .send(block_in_place(|| self.read(&job.operation)));
         };
         let this = self.clone();
         let start_by = job.deadline - REPLY_TIME;
         job.answer.set_default(Retry::Busy);
         // A job that gets no thread is dropped, which answers it.
-        let _ = self.scripts.engine().run(&tenant, start_by, move || this.run_holding(&program, job)).await;
+        let _ = self
+            .scripts
+            .engine()
+            .run(&tenant, start_by, move || this.run_holding(&program, job))
+            .await;
     }
 
     fn run_holding(&self, program: &Program, job: Job) {
@@ -224,8 +291,12 @@ impl Executor {
         let slot = job.request.slot;
         let bytes = job.operation.value_bytes();
         let read = &|key: &Key| self.replicas.lock(slot, 0).peek(key);
-        let mut scripts =
-            self.scripts.begin(program, read, self.throttle.allowance_max().time.wall, inline_vm);
+        let mut scripts = self.scripts.begin(
+            program,
+            read,
+            self.throttle.allowance_max().time.wall,
+            inline_vm,
+        );
         if job.is_late() || self.throttle.is_suspended(program) {
             return job.answer.send(Err(Retry::Busy));
         }
@@ -240,12 +311,15 @@ impl Executor {
             Ok(admitted) => admitted,
             Err(retry) => return job.answer.send(Err(retry)),
         };
-        let draft =
-            shard.check_unlocked(program.keys(), admitted.is_some()).map(|()| self.load(&mut shard, program));
+        let draft = shard
+            .check_unlocked(program.keys(), admitted.is_some())
+            .map(|()| self.load(&mut shard, program));
         let started = shard.now();
         drop(shard);
 
-        let version = admitted.as_ref().map_or(UNUSED_VERSION, |(_, version)| *version);
+        let version = admitted
+            .as_ref()
+            .map_or(UNUSED_VERSION, |(_, version)| *version);
         // After the check of the locks, so that the time is later than that of a transaction whose writes it sees.
         let mut times = self.scripts.reserve_times(program.scripts().count());
         let run = |mut draft| {
@@ -257,12 +331,17 @@ impl Executor {
 
         let mut shard = self.replicas.lock(slot, bytes);
         // Only now are the keys of a script known.
-        let used = evaluated.writes.iter().map(|write| &write.key).chain(&evaluated.unchanged);
+        let used = evaluated
+            .writes
+            .iter()
+            .map(|write| &write.key)
+            .chain(&evaluated.unchanged);
         if let Err(locked) = shard.check_unlocked(used, admitted.is_some()) {
             evaluated = locked.into();
         }
         if shard.has_waiters(slot) {
-            self.throttle.charge(program, Duration::from_millis(shard.now().since(started)));
+            self.throttle
+                .charge(program, Duration::from_millis(shard.now().since(started)));
         }
         if let Some((permit, _)) = admitted {
             job.answer.set_default(Retry::Interrupted);
@@ -275,7 +354,10 @@ impl Executor {
 
     fn load(&self, shard: &mut LockedShard<'_>, program: &Program) -> Draft {
         let context = self.context(shard.now());
-        Draft::new(distinct_keys(program).map(|key| (key.clone(), shard.peek(key))), context)
+        Draft::new(
+            distinct_keys(program).map(|key| (key.clone(), shard.peek(key))),
+            context,
+        )
     }
 
     fn run(
@@ -298,8 +380,17 @@ impl Executor {
         }
         let tally = std::mem::take(&mut draft.tally);
         let (writes, unchanged) = draft.finish();
-        let outcome = Outcome::Ran { replies, is_written: !writes.is_empty(), degraded: false, tally };
-        Evaluated { result: Ok(outcome), writes, unchanged }
+        let outcome = Outcome::Ran {
+            replies,
+            is_written: !writes.is_empty(),
+            degraded: false,
+            tally,
+        };
+        Evaluated {
+            result: Ok(outcome),
+            writes,
+            unchanged,
+        }
     }
 
     pub(super) fn context(&self, now: UptimeMs) -> CommandContext {
@@ -316,31 +407,61 @@ impl Executor {
 }
 
 /// Returns a sink for `count` results, which passes them to `reply` once it is dropped.
-pub(super) fn collector(count: usize, reply: impl FnOnce(Attempts) + Send + 'static) -> Arc<dyn Sink> {
-    Arc::new(Collector(Mutex::new(Some((smallvec![Err(Retry::Interrupted); count], reply)))))
+pub(super) fn collector(
+    count: usize,
+    reply: impl FnOnce(Attempts) + Send + 'static,
+) -> Arc<dyn Sink> {
+    Arc::new(Collector(Mutex::new(Some((
+        smallvec![Err(Retry::Interrupted); count],
+        reply,
+    )))))
 }
 
 /// Returns the result of a read that `shard` has refused.
 fn refuse_read(shard: &LockedShard<'_>, operation: &Operation, retry: Retry) -> Attempt {
-    shard.check_unlocked(operation.keys(), false).map_or_else(|locked| Ok(Err(locked)), |()| Err(retry))
+    shard
+        .check_unlocked(operation.keys(), false)
+        .map_or_else(|locked| Ok(Err(locked)), |()| Err(retry))
 }
 
 /// Evaluates a `Put`, or a `Delete` if there is no `entry`.
-fn replace(shard: &mut LockedShard<'_>, key: Key, entry: Option<Entry>, condition: &Condition) -> Evaluated {
+fn replace(
+    shard: &mut LockedShard<'_>,
+    key: Key,
+    entry: Option<Entry>,
+    condition: &Condition,
+) -> Evaluated {
     let is_blind = entry.is_some() && *condition == Condition::Always;
     let current = if is_blind { None } else { shard.version(&key) };
-    let result = condition.check(current).map_err(Refusal::PreconditionFailed).map(|()| match &entry {
-        Some(entry) => Outcome::Stored { version: entry.version, degraded: false },
-        None => Outcome::Deleted { found: current.is_some(), degraded: false },
-    });
+    let result = condition
+        .check(current)
+        .map_err(Refusal::PreconditionFailed)
+        .map(|()| match &entry {
+            Some(entry) => Outcome::Stored {
+                version: entry.version,
+                degraded: false,
+            },
+            None => Outcome::Deleted {
+                found: current.is_some(),
+                degraded: false,
+            },
+        });
     if result.is_ok() && (entry.is_some() || current.is_some()) {
         Evaluated {
             result,
-            writes: smallvec![KeyUpdate { key, entry, delta: None }],
+            writes: smallvec![KeyUpdate {
+                key,
+                entry,
+                delta: None
+            }],
             unchanged: SmallVec::new(),
         }
     } else {
-        Evaluated { result, writes: SmallVec::new(), unchanged: smallvec![key] }
+        Evaluated {
+            result,
+            writes: SmallVec::new(),
+            unchanged: smallvec![key],
+        }
     }
 }
 
@@ -394,7 +515,9 @@ impl Hold<'_> {
             // The receiver waits below.
             let _ = granted.send(());
         });
-        grant.recv().expect("a released slot should run the jobs that wait");
+        grant
+            .recv()
+            .expect("a released slot should run the jobs that wait");
         Hold { replicas, slot }
     }
 }

@@ -15,7 +15,10 @@ use crate::types::{Condition, ContentType, Key, NewValue, UnixMs, UptimeMs};
 pub(crate) fn messages(bytes: &[u8]) {
     for request in frames::<Request>(bytes) {
         if let Request::Replication(Envelope { packet, .. }) = request {
-            drop((packet.clone().decode::<ControlMessage>(), packet.decode::<DataMessage>()));
+            drop((
+                packet.clone().decode::<ControlMessage>(),
+                packet.decode::<DataMessage>(),
+            ));
         }
     }
     frames::<Reply>(bytes).for_each(drop);
@@ -26,22 +29,38 @@ pub(crate) fn messages(bytes: &[u8]) {
 /// Valid inputs that seed the fuzzer.
 pub(crate) fn corpus() -> Vec<Vec<u8>> {
     let execute = |operations: &[Operation]| {
-        let item =
-            |operation: &Operation| Item { operation: operation.clone(), epoch: Epoch::default(), number: 9 };
-        let origin = Origin { coordinator: Instance(1), watermark: 7 };
-        Request::Execute(Execute { origin, items: operations.iter().map(item).collect() })
+        let item = |operation: &Operation| Item {
+            operation: operation.clone(),
+            epoch: Epoch::default(),
+            number: 9,
+        };
+        let origin = Origin {
+            coordinator: Instance(1),
+            watermark: 7,
+        };
+        Request::Execute(Execute {
+            origin,
+            items: operations.iter().map(item).collect(),
+        })
     };
     let mut packet = Packet::new(UptimeMs(0));
     let key = |text: &str| Key::parse(text).expect("key should be valid");
     let new = NewValue::string("value".into(), Some(std::time::Duration::from_secs(1)));
-    let new = NewValue { content_type: Some(ContentType::octets()), ..new };
+    let new = NewValue {
+        content_type: Some(ContentType::octets()),
+        ..new
+    };
     let append = Program::new(Call::new("append", key("key"), ["more".into()]), UnixMs(1));
     let get = Operation::Get(key("key"));
     let put = Operation::Put(key("{tag}key"), new.into(), Condition::Always);
     packet.push(&DataMessage::Used(key("key")));
     let requests = [
         execute(std::slice::from_ref(&get)),
-        execute(&[get, put, append.expect("program should have one slot").into()]),
+        execute(&[
+            get,
+            put,
+            append.expect("program should have one slot").into(),
+        ]),
         Request::Replication(Envelope {
             from: Instance(1),
             to: Instance(2),

@@ -45,7 +45,12 @@ struct Successes(Mutex<SlotSet>, Option<oneshot::Sender<SlotSet>>);
 
 impl Keyspace {
     pub(super) fn new(coordinator: Arc<Coordinator>, scanner: Scanner) -> Keyspace {
-        Keyspace { replicas: coordinator.replicas.clone(), coordinator, scanner, flushing: <_>::default() }
+        Keyspace {
+            replicas: coordinator.replicas.clone(),
+            coordinator,
+            scanner,
+            flushing: <_>::default(),
+        }
     }
 
     /// Lists up to `keys_max` keys that match the filter, starting at the position `first`. A partial or
@@ -61,10 +66,19 @@ impl Keyspace {
     ) -> Result<Listing, NodeError> {
         let deadline = self.begin().await?;
         let mut page = Listing::new(first, keys_max);
-        let query = |slots| Query::Keys { filter: Filter { slots, ..filter.clone() }, first, keys_max };
-        self.gather(&filter.slots, deadline, query, |found| scan::merge(&found, &mut page))
-            .await
-            .map_err(Failure::of_read)?;
+        let query = |slots| Query::Keys {
+            filter: Filter {
+                slots,
+                ..filter.clone()
+            },
+            first,
+            keys_max,
+        };
+        self.gather(&filter.slots, deadline, query, |found| {
+            scan::merge(&found, &mut page)
+        })
+        .await
+        .map_err(Failure::of_read)?;
         Ok(page)
     }
 
@@ -79,7 +93,10 @@ impl Keyspace {
         {
             return Ok(totals[database.index()][0]);
         }
-        let filter = Filter { slots, ..scope.into() };
+        let filter = Filter {
+            slots,
+            ..scope.into()
+        };
         let mut next = Some(Position::START);
         let mut keys = 0;
         while let Some(first) = next {
@@ -93,7 +110,9 @@ impl Keyspace {
     /// Returns, for each database, its number of keys in `slots` and the number of those with a TTL. Returns `None`
     /// if a primary does not know them, or does not respond quickly.
     pub async fn totals(&self, slots: &SlotSet) -> Option<Vec<[u64; 2]>> {
-        self.add_up(slots, Instant::now() + SILENCE_TIMEOUT).await.ok()?
+        self.add_up(slots, Instant::now() + SILENCE_TIMEOUT)
+            .await
+            .ok()?
     }
 
     /// Deletes all keys in these scopes. The time that it takes does not depend on their number.
@@ -105,73 +124,118 @@ impl Keyspace {
     pub async fn flush(&self, scopes: Vec<Scope>) -> Result<(), NodeError> {
         let deadline = self.begin().await?;
         self.coordinator.membership.check_quorum()?;
-        if let Some(bytes) =
-            scopes.iter().map(|scope| scope.prefix().len()).find(|bytes| *bytes > PREFIX_BYTES_MAX)
+        if let Some(bytes) = scopes
+            .iter()
+            .map(|scope| scope.prefix().len())
+            .find(|bytes| *bytes > PREFIX_BYTES_MAX)
         {
             return Err(NodeError::TooLarge(format!(
                 "prefix too long: {bytes} bytes (limit {PREFIX_BYTES_MAX})"
             )));
         }
         let start_by = deadline - (deadline - Instant::now()) / 2;
-        let _turn =
-            timeout_at(start_by, self.flushing.lock()).await.map_err(|_| NodeError::behind("flushes"))?;
+        let _turn = timeout_at(start_by, self.flushing.lock())
+            .await
+            .map_err(|_| NodeError::behind("flushes"))?;
         let scopes: Arc<[Scope]> = scopes.into();
         let numbers = self.replicas.numbers().reserve(1);
         let query = |slots: SlotSet| Query::Flush {
             scopes: scopes.clone(),
-            epochs: slots.iter().filter_map(|slot| Some((slot, self.replicas.row(slot)?.epoch))).collect(),
+            epochs: slots
+                .iter()
+                .filter_map(|slot| Some((slot, self.replicas.row(slot)?.epoch)))
+                .collect(),
             origin: self.coordinator.origin(),
             number: numbers.number(0),
         };
-        self.gather(&SlotSet::full(), deadline, query, drop).await.map_err(|failure| {
-            let quorum = self.coordinator.membership.check_quorum();
-            quorum.err().map_or(failure, |error| Failure::Permanent(error.into())).of_write(true)
-        })
+        self.gather(&SlotSet::full(), deadline, query, drop)
+            .await
+            .map_err(|failure| {
+                let quorum = self.coordinator.membership.check_quorum();
+                quorum
+                    .err()
+                    .map_or(failure, |error| Failure::Permanent(error.into()))
+                    .of_write(true)
+            })
     }
 
     /// Answers a query as the primary of its slots.
     pub(super) async fn handle(&self, query: Query) -> SlotsReply {
         match query {
-            Query::Keys { filter, first, keys_max } => self.list(filter, first, keys_max).await,
+            Query::Keys {
+                filter,
+                first,
+                keys_max,
+            } => self.list(filter, first, keys_max).await,
             Query::Totals(slots) => {
                 self.replicas.sweep(COUNT_VISITS_MAX);
                 let done = self.replicas.current(&slots);
-                SlotsReply { found: Found::Totals(self.replicas.store().totals(&done).map(Vec::from)), done }
+                SlotsReply {
+                    found: Found::Totals(self.replicas.store().totals(&done).map(Vec::from)),
+                    done,
+                }
             }
-            Query::Flush { scopes, epochs, origin, number } => {
+            Query::Flush {
+                scopes,
+                epochs,
+                origin,
+                number,
+            } => {
                 let mut done = SlotSet::empty();
                 for part in epochs.chunks(FLUSHED_SLOTS_AT_ONCE) {
                     let (sink, acknowledged) = Successes::channel();
                     for &(slot, epoch) in part {
-                        self.flush_slot(origin.request(slot, epoch, number), scopes.clone(), sink.clone());
+                        self.flush_slot(
+                            origin.request(slot, epoch, number),
+                            scopes.clone(),
+                            sink.clone(),
+                        );
                     }
                     drop(sink);
                     tokio::task::yield_now().await;
                     done.add(&acknowledged.await.unwrap_or_default());
                 }
-                SlotsReply { done, found: Found::Nothing }
+                SlotsReply {
+                    done,
+                    found: Found::Nothing,
+                }
             }
         }
     }
 
     fn flush_slot(&self, request: logs::Request, scopes: Arc<[Scope]>, sink: Arc<dyn Sink>) {
         let answer = Answer::new(sink, request.slot.index());
-        self.replicas.when_free(request.slot, move |shard| shard.flush(request, scopes, answer));
+        self.replicas.when_free(request.slot, move |shard| {
+            shard.flush(request, scopes, answer)
+        });
     }
 
     async fn list(&self, filter: Filter, first: Position, keys_max: usize) -> SlotsReply {
         let since = self.replicas.activations();
         let primaries = self.coordinator.membership.view().ring.members().len();
-        let page =
-            self.scanner.list(self.replicas.store(), &filter, Listing::new(first, keys_max), primaries).await;
-        let listed: SlotSet = filter.slots.within(scan::slots_between(first, page.end())).collect();
+        let page = self
+            .scanner
+            .list(
+                self.replicas.store(),
+                &filter,
+                Listing::new(first, keys_max),
+                primaries,
+            )
+            .await;
+        let listed: SlotSet = filter
+            .slots
+            .within(scan::slots_between(first, page.end()))
+            .collect();
         let (sink, passed) = Successes::channel();
         self.replicas.barrier(&listed, since, &sink);
         drop(sink);
         let mut done = filter.slots;
         done.subtract(&listed);
         done.add(&passed.await.unwrap_or_default());
-        SlotsReply { found: scan::encode(&page, &done), done }
+        SlotsReply {
+            found: scan::encode(&page, &done),
+            done,
+        }
     }
 
     async fn begin(&self) -> Result<Instant, NodeError> {
@@ -181,7 +245,11 @@ impl Keyspace {
     }
 
     /// Returns `None` if a primary's counters include flushed keys.
-    async fn add_up(&self, slots: &SlotSet, deadline: Instant) -> Result<Option<Vec<[u64; 2]>>, NodeError> {
+    async fn add_up(
+        &self,
+        slots: &SlotSet,
+        deadline: Instant,
+    ) -> Result<Option<Vec<[u64; 2]>>, NodeError> {
         let mut sums = Some(vec![[0; 2]; Database::COUNT.into()]);
         let add = |found| match (&mut sums, found) {
             (Some(sums), Found::Totals(Some(totals))) => {
@@ -192,7 +260,9 @@ impl Keyspace {
             }
             _ => sums = None,
         };
-        self.gather(slots, deadline, Query::Totals, add).await.map_err(Failure::of_read)?;
+        self.gather(slots, deadline, Query::Totals, add)
+            .await
+            .map_err(Failure::of_read)?;
         Ok(sums)
     }
 
@@ -208,8 +278,9 @@ impl Keyspace {
         let mut backoff = Backoff::until(deadline);
         loop {
             let groups = self.replicas.by_primary(&remaining).into_iter();
-            let asked =
-                Vec::from_iter(groups.map(|(primary, slots)| self.ask(primary, query(slots), deadline)));
+            let asked = Vec::from_iter(
+                groups.map(|(primary, slots)| self.ask(primary, query(slots), deadline)),
+            );
             let mut failure = Failure::from(Retry::NotServing(None));
             for reply in join_all(asked).await {
                 match reply {
@@ -229,11 +300,22 @@ impl Keyspace {
         }
     }
 
-    async fn ask(&self, primary: Instance, query: Query, deadline: Instant) -> Result<SlotsReply, Failure> {
+    async fn ask(
+        &self,
+        primary: Instance,
+        query: Query,
+        deadline: Instant,
+    ) -> Result<SlotsReply, Failure> {
         if primary == self.replicas.me() {
-            return timeout_at(deadline, self.handle(query)).await.map_err(|_| Retry::Interrupted.into());
+            return timeout_at(deadline, self.handle(query))
+                .await
+                .map_err(|_| Retry::Interrupted.into());
         }
-        match self.coordinator.call(primary, &Request::Slots(Box::new(query)), deadline).await? {
+        match self
+            .coordinator
+            .call(primary, &Request::Slots(Box::new(query)), deadline)
+            .await?
+        {
             (_, Reply::Slots(reply)) => Ok(reply),
             (node_id, other) => Err(Failure::Permanent(unexpected(&node_id, &other))),
         }
@@ -243,7 +325,10 @@ impl Keyspace {
 impl Successes {
     fn channel() -> (Arc<dyn Sink>, oneshot::Receiver<SlotSet>) {
         let (sender, receiver) = oneshot::channel();
-        (Arc::new(Successes(Mutex::default(), Some(sender))), receiver)
+        (
+            Arc::new(Successes(Mutex::default(), Some(sender))),
+            receiver,
+        )
     }
 }
 
@@ -258,6 +343,9 @@ impl Sink for Successes {
 impl Drop for Successes {
     fn drop(&mut self) {
         // Sending fails if the request has timed out.
-        let _ = self.1.take().map(|sender| sender.send(mem::take(self.0.get_mut())));
+        let _ = self
+            .1
+            .take()
+            .map(|sender| sender.send(mem::take(self.0.get_mut())));
     }
 }

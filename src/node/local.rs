@@ -22,35 +22,65 @@ pub(super) struct LocalTable {
 
 impl LocalTable {
     pub(super) fn new(clock: NodeClock) -> LocalTable {
-        LocalTable { entries: LruCache::unbounded(), bytes: 0, version_time: 0, clock }
+        LocalTable {
+            entries: LruCache::unbounded(),
+            bytes: 0,
+            version_time: 0,
+            clock,
+        }
     }
 
     pub(super) fn apply(&mut self, operation: &Operation) -> Result<Outcome, Refusal> {
         let now = self.clock.uptime_ms();
-        let current = self.entries.get(operation.key()).filter(|entry| !entry.is_expired(now));
+        let current = self
+            .entries
+            .get(operation.key())
+            .filter(|entry| !entry.is_expired(now));
         let version = current.map(|entry| entry.version);
         match operation {
             Operation::Get(_) => Ok(first_page(current.cloned())),
             Operation::Put(key, new, condition) => {
-                condition.check(version).map_err(Refusal::PreconditionFailed)?;
-                self.version_time = (self.version_time + 1).max(Version::first_at(self.clock.wall()).time());
+                condition
+                    .check(version)
+                    .map_err(Refusal::PreconditionFailed)?;
+                self.version_time =
+                    (self.version_time + 1).max(Version::first_at(self.clock.wall()).time());
                 let version = Version::new(self.version_time, 0);
                 // A copy, because the original holds the memory of its request.
                 let value = new.value.to_vec().into();
-                self.insert(key, Entry { value, ..new.clone().into_entry(version, now) });
-                Ok(Outcome::Stored { version, degraded: false })
+                self.insert(
+                    key,
+                    Entry {
+                        value,
+                        ..new.clone().into_entry(version, now)
+                    },
+                );
+                Ok(Outcome::Stored {
+                    version,
+                    degraded: false,
+                })
             }
             Operation::Delete(key, condition) => {
-                condition.check(version).map_err(Refusal::PreconditionFailed)?;
+                condition
+                    .check(version)
+                    .map_err(Refusal::PreconditionFailed)?;
                 self.remove(key);
-                Ok(Outcome::Deleted { found: version.is_some(), degraded: false })
+                Ok(Outcome::Deleted {
+                    found: version.is_some(),
+                    degraded: false,
+                })
             }
-            Operation::Run(_) => Err(Refusal::Invalid("a program can run only at the primary".into())),
+            Operation::Run(_) => Err(Refusal::Invalid(
+                "a program can run only at the primary".into(),
+            )),
         }
     }
 
     pub(super) fn remove(&mut self, key: &Key) {
-        self.bytes -= self.entries.pop(key).map_or(0, |entry| cost_of(key, &entry));
+        self.bytes -= self
+            .entries
+            .pop(key)
+            .map_or(0, |entry| cost_of(key, &entry));
     }
 
     fn insert(&mut self, key: &Key, entry: Entry) {

@@ -67,7 +67,10 @@ impl ReadBudget {
     /// Makes the batch extend `held`, an earlier reservation of the same request.
     #[must_use]
     pub fn starting_with(self, held: MemoryPermit) -> ReadBudget {
-        ReadBudget { held: Mutex::new(held), ..self }
+        ReadBudget {
+            held: Mutex::new(held),
+            ..self
+        }
     }
 
     /// The maximum total size of the values that a batch may read, in bytes.
@@ -82,7 +85,11 @@ impl ReadBudget {
     /// # Errors
     /// Returns an error if [`Account::reserve`] fails.
     pub async fn hold(&self, bytes: usize) -> Result<(), NodeError> {
-        if self.try_hold(bytes) { Ok(()) } else { self.charge(bytes).await }
+        if self.try_hold(bytes) {
+            Ok(())
+        } else {
+            self.charge(bytes).await
+        }
     }
 
     /// Like `hold`, but also for a small value.
@@ -153,19 +160,24 @@ impl ReadBudget {
         // The primary refuses a larger one until `retry_refused` has reserved that too.
         let take_spare = |spare: usize| spare.checked_sub(SMALL_VALUE_BYTES);
         if operation.is_write()
-            && self.spare.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take_spare).is_err()
+            && self
+                .spare
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take_spare)
+                .is_err()
         {
             self.charge(SMALL_VALUE_BYTES).await?;
         }
         let done = self.run(coordinator, operation, deadline).await?;
         let bytes = done.outcome.memory_bytes();
         if operation.is_write() {
-            self.spare.fetch_add(SMALL_VALUE_BYTES.saturating_sub(bytes), Ordering::Relaxed);
+            self.spare
+                .fetch_add(SMALL_VALUE_BYTES.saturating_sub(bytes), Ordering::Relaxed);
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             return Ok(done);
         }
         let read = || self.run(coordinator, operation, coordinator.membership.deadline());
-        let bytes = |found: &Result<Done, _>| found.as_ref().map_or(0, |done| done.outcome.memory_bytes());
+        let bytes =
+            |found: &Result<Done, _>| found.as_ref().map_or(0, |done| done.outcome.memory_bytes());
         self.count(self.hold_or_repeat(Ok(done), read, bytes).await??)
     }
 
@@ -206,7 +218,9 @@ impl ReadBudget {
         mut error: NodeError,
     ) -> Result<Done, NodeError> {
         let deadline = || coordinator.membership.deadline();
-        let Operation::Run(mut program) = operation.clone() else { return Err(error) };
+        let Operation::Run(mut program) = operation.clone() else {
+            return Err(error);
+        };
         // The value may grow in the meantime, so the later attempts reserve more than the last one needed.
         let mut factors = [1, 2, 4].into_iter();
         let mut waiting = None;
@@ -214,7 +228,8 @@ impl ReadBudget {
         loop {
             match error {
                 NodeError::NeedsMemory(bytes) => {
-                    let more = (factors.next().ok_or(error)? * bytes).saturating_sub(program.reserved_bytes);
+                    let more = (factors.next().ok_or(error)? * bytes)
+                        .saturating_sub(program.reserved_bytes);
                     self.hold(more).await?;
                     Arc::make_mut(&mut program).reserved_bytes += more;
                 }
@@ -223,12 +238,15 @@ impl ReadBudget {
                 }
                 // The holder of the lock may need the turn.
                 NodeError::Locked(ref key) if has_retried => {
-                    let (locks, backoff) = waiting
-                        .get_or_insert_with(|| (Locks::begin(coordinator), Backoff::until(deadline())));
+                    let (locks, backoff) = waiting.get_or_insert_with(|| {
+                        (Locks::begin(coordinator), Backoff::until(deadline()))
+                    });
                     if !backoff.wait().await {
                         return Err(error);
                     }
-                    locks.wait_for(coordinator, &[(operation, key)], &mut deadline()).await?;
+                    locks
+                        .wait_for(coordinator, &[(operation, key)], &mut deadline())
+                        .await?;
                 }
                 _ => return Err(error),
             }
@@ -237,7 +255,11 @@ impl ReadBudget {
                 None => None,
             };
             has_retried = true;
-            match coordinator.try_run(&[&Operation::Run(program.clone())], None, deadline()).await.remove(0) {
+            match coordinator
+                .try_run(&[&Operation::Run(program.clone())], None, deadline())
+                .await
+                .remove(0)
+            {
                 Err(next) => error = next,
                 done => return done,
             }
@@ -247,5 +269,7 @@ impl ReadBudget {
 
 /// Returns the maximum total size of the values that a batch may read.
 pub(super) fn read_bytes_max(store: &StoreConfig) -> usize {
-    (store.memory_bytes_max / 8).max(store.value_bytes_max).clamp(READ_BYTES_MIN, BATCH_BYTES_MAX)
+    (store.memory_bytes_max / 8)
+        .max(store.value_bytes_max)
+        .clamp(READ_BYTES_MIN, BATCH_BYTES_MAX)
 }

@@ -130,8 +130,16 @@ pub struct Origin {
 
 impl Origin {
     pub(super) fn request(self, slot: Slot, epoch: Epoch, number: u64) -> logs::Request {
-        let id = RequestId { coordinator: self.coordinator, number };
-        logs::Request { slot, epoch, id, watermark: self.watermark }
+        let id = RequestId {
+            coordinator: self.coordinator,
+            number,
+        };
+        logs::Request {
+            slot,
+            epoch,
+            id,
+            watermark: self.watermark,
+        }
     }
 }
 
@@ -210,7 +218,9 @@ impl From<LinkReply> for Reply {
             LinkReply::NotRelayable => {
                 Reply::Refused(Refusal::Invalid("the request cannot be relayed".into()))
             }
-            LinkReply::NotRelayed { is_ambiguous: may_be_applied } => Reply::NotRelayed { may_be_applied },
+            LinkReply::NotRelayed {
+                is_ambiguous: may_be_applied,
+            } => Reply::NotRelayed { may_be_applied },
         }
     }
 }
@@ -238,7 +248,9 @@ impl Message for Request {
 
     fn is_idempotent(&self) -> bool {
         match self {
-            Request::Execute(execute) => !execute.items.iter().any(|item| item.operation.is_write()),
+            Request::Execute(execute) => {
+                !execute.items.iter().any(|item| item.operation.is_write())
+            }
             Request::Commit(request) => request.step != Step::Prepare,
             Request::Relay { route, .. } => route.is_repeatable,
             _ => true,
@@ -250,14 +262,19 @@ impl Message for Request {
     }
 
     fn is_relayable(&self) -> bool {
-        !matches!(self, Request::Relay { .. } | Request::Membership(membership::Request::CallBack { .. }))
+        !matches!(
+            self,
+            Request::Relay { .. } | Request::Membership(membership::Request::CallBack { .. })
+        )
     }
 
     fn span(&self) -> Option<&'static str> {
         match self {
-            Request::Execute(execute) => {
-                Some(if let [only] = &execute.items[..] { only.operation.name() } else { "batch" })
-            }
+            Request::Execute(execute) => Some(if let [only] = &execute.items[..] {
+                only.operation.name()
+            } else {
+                "batch"
+            }),
             Request::Relay { .. } => Some("relay"),
             _ => None,
         }
@@ -274,15 +291,20 @@ impl Message for Request {
             waits_for_deadline: self.waits_for_deadline(),
             is_repeatable: self.is_idempotent(),
         };
-        Request::Relay { route, request: head, values, sent_at: UptimeMs::NEVER }
+        Request::Relay {
+            route,
+            request: head,
+            values,
+            sent_at: UptimeMs::NEVER,
+        }
     }
 
     fn link_reply(reply: &Reply) -> Option<LinkReply> {
         match reply {
             Reply::RetryOnBulk => Some(LinkReply::RetryOnBulk),
-            Reply::NotRelayed { may_be_applied } => {
-                Some(LinkReply::NotRelayed { is_ambiguous: *may_be_applied })
-            }
+            Reply::NotRelayed { may_be_applied } => Some(LinkReply::NotRelayed {
+                is_ambiguous: *may_be_applied,
+            }),
             _ => None,
         }
     }
@@ -294,7 +316,11 @@ impl Carries<membership::Request, membership::Reply> for Request {
     }
 
     fn extract(reply: Reply) -> Option<membership::Reply> {
-        if let Reply::Membership(reply) = reply { Some(reply) } else { None }
+        if let Reply::Membership(reply) = reply {
+            Some(reply)
+        } else {
+            None
+        }
     }
 }
 
@@ -329,7 +355,11 @@ impl Carries<ScriptRequest, Vec<Script>> for Request {
     }
 
     fn extract(reply: Reply) -> Option<Vec<Script>> {
-        if let Reply::Scripts(scripts) = reply { Some(scripts) } else { None }
+        if let Reply::Scripts(scripts) = reply {
+            Some(scripts)
+        } else {
+            None
+        }
     }
 }
 
@@ -352,15 +382,27 @@ mod tests {
     use crate::types::Condition;
 
     fn request(first: &Operation, more: &[Operation]) -> Request {
-        let item =
-            |operation: &Operation| Item { operation: operation.clone(), epoch: Epoch::default(), number: 1 };
-        let origin = Origin { coordinator: Instance(1), watermark: 1 };
-        Request::Execute(Execute { origin, items: std::iter::once(first).chain(more).map(item).collect() })
+        let item = |operation: &Operation| Item {
+            operation: operation.clone(),
+            epoch: Epoch::default(),
+            number: 1,
+        };
+        let origin = Origin {
+            coordinator: Instance(1),
+            watermark: 1,
+        };
+        Request::Execute(Execute {
+            origin,
+            items: std::iter::once(first).chain(more).map(item).collect(),
+        })
     }
 
     fn get_and_delete() -> [Operation; 2] {
         let key = Key::parse("key").unwrap();
-        [Operation::Get(key.clone()), Operation::Delete(key, Condition::Always)]
+        [
+            Operation::Get(key.clone()),
+            Operation::Delete(key, Condition::Always),
+        ]
     }
 
     #[test]
@@ -376,8 +418,13 @@ mod tests {
         let members = Request::Membership(membership::Request::Members);
         for request in [request(&delete, &[]), request(&get, &[]), members] {
             let relayed = request.relay(&NodeId::parse("n1").unwrap(), Vec::new(), Bytes::new());
-            let properties =
-                |request: &Request| (request.lane(), request.waits_for_deadline(), request.is_idempotent());
+            let properties = |request: &Request| {
+                (
+                    request.lane(),
+                    request.waits_for_deadline(),
+                    request.is_idempotent(),
+                )
+            };
             assert_eq!(properties(&relayed), properties(&request), "{request:?}");
             assert!(request.is_relayable() && !relayed.is_relayable());
         }

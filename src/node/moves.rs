@@ -54,7 +54,14 @@ impl Moves {
         metrics: Arc<Metrics>,
         clock: NodeClock,
     ) -> Moves {
-        Moves { replicas, membership, metrics, clock, moving_since: Mutex::default(), last: Mutex::default() }
+        Moves {
+            replicas,
+            membership,
+            metrics,
+            clock,
+            moving_since: Mutex::default(),
+            last: Mutex::default(),
+        }
     }
 
     /// When this node's slots last finished moving, and how long that took.
@@ -93,7 +100,9 @@ impl Moves {
         let entries = self.replicas.store().len();
         self.membership.begin_leave().await;
         let is_in_time =
-            tokio::time::timeout(timeout, self.drain(timeout.saturating_sub(RESIGN_TIME))).await.is_ok();
+            tokio::time::timeout(timeout, self.drain(timeout.saturating_sub(RESIGN_TIME)))
+                .await
+                .is_ok();
         self.membership.finish_leave().await;
         if !is_in_time {
             let slots = self.replicas.placement().moving;
@@ -120,7 +129,8 @@ impl Moves {
                 self.replicas.repair_now();
             }
             if !has_resigned
-                && (progress.stalled_for() >= RESIGN_AFTER || progress.started.elapsed() >= resign_by)
+                && (progress.stalled_for() >= RESIGN_AFTER
+                    || progress.started.elapsed() >= resign_by)
             {
                 info!(
                     slots = self.replicas.placement().moving,
@@ -166,8 +176,14 @@ impl Moves {
             }
             *self.moving_since.lock() = Some(progress.started);
             let ring = self.membership.view().ring.fingerprint();
-            self.membership
-                .publish("sync_started", EventPayload::SyncStarted { node_id: node_id.clone(), ring, slots });
+            self.membership.publish(
+                "sync_started",
+                EventPayload::SyncStarted {
+                    node_id: node_id.clone(),
+                    ring,
+                    slots,
+                },
+            );
             while self.replicas.placement().unsettled() > 0 {
                 let period = ANNOUNCE_PERIOD * self.membership.multiplier().timeouts();
                 tokio::join!(sleep(period), self.replicas.changed());
@@ -183,7 +199,13 @@ impl Moves {
                     "sync complete"
                 );
             }
-            self.membership.publish("sync_done", EventPayload::SyncDone { node_id: node_id.clone(), report });
+            self.membership.publish(
+                "sync_done",
+                EventPayload::SyncDone {
+                    node_id: node_id.clone(),
+                    report,
+                },
+            );
         }
     }
 }
@@ -193,12 +215,21 @@ impl Progress<'_> {
         let started = Instant::now();
         let keys_before = moves.metrics.sync_keys.get();
         let bytes_before = moves.metrics.sync_bytes.get();
-        Progress { moves, started, keys_before, bytes_before, last: (Default::default(), started) }
+        Progress {
+            moves,
+            started,
+            keys_before,
+            bytes_before,
+            last: (Default::default(), started),
+        }
     }
 
     /// Returns the time without progress. It passes more slowly in an overloaded cluster.
     fn stalled_for(&mut self) -> Duration {
-        let observed = (self.moves.metrics.sync_keys.get(), self.moves.replicas.placement());
+        let observed = (
+            self.moves.metrics.sync_keys.get(),
+            self.moves.replicas.placement(),
+        );
         if observed != self.last.0 {
             self.last = (observed, Instant::now());
         }

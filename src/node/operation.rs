@@ -50,7 +50,8 @@ impl Operation {
     /// The slot of the operation's keys.
     #[must_use]
     pub fn slot(&self) -> Slot {
-        self.program().map_or_else(|| self.key().slot(), Program::slot)
+        self.program()
+            .map_or_else(|| self.key().slot(), Program::slot)
     }
 
     /// All keys of the operation. A key can occur more than once.
@@ -62,7 +63,11 @@ impl Operation {
     /// The program, if the operation is one.
     #[must_use]
     pub fn program(&self) -> Option<&Program> {
-        if let Operation::Run(program) = self { Some(program) } else { None }
+        if let Operation::Run(program) = self {
+            Some(program)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn has_several_keys(&self) -> bool {
@@ -131,7 +136,9 @@ impl Operation {
     /// Whether the outcome contains stored data, and can therefore be much larger than the operation.
     pub(crate) fn returns_data(&self) -> bool {
         matches!(self, Operation::Get(_))
-            || self.program().is_some_and(|program| program.has(Flags::DATA) || program.is_dry_run())
+            || self
+                .program()
+                .is_some_and(|program| program.has(Flags::DATA) || program.is_dry_run())
     }
 }
 
@@ -139,7 +146,10 @@ impl Operation {
 pub(super) fn first_page(entry: Option<Entry>) -> Outcome {
     match entry {
         Some(entry) if entry.kind == Kind::String => Outcome::Hit(entry),
-        Some(entry) => Outcome::Hit(Entry { value: Page::first(&entry).into(), ..entry }),
+        Some(entry) => Outcome::Hit(Entry {
+            value: Page::first(&entry).into(),
+            ..entry
+        }),
         None => Outcome::Miss,
     }
 }

@@ -33,7 +33,10 @@ pub(super) struct Scanner {
 
 impl Scanner {
     pub(super) fn new(clock: NodeClock) -> Scanner {
-        Scanner { clock, owed: Mutex::default() }
+        Scanner {
+            clock,
+            owed: Mutex::default(),
+        }
     }
 
     /// Fills this node's part of an empty `page`, to which a number of `primaries` contribute.
@@ -47,11 +50,22 @@ impl Scanner {
         // Until its first yield, a request runs on the task of its link, where it would delay the others.
         tokio::task::yield_now().await;
         // Excess keys must be read again for the next page, so aim for a little less than an equal share.
-        let wanted = (page.keys_max() - page.keys_max() / 8).div_ceil(primaries.max(1)).max(1);
+        let wanted = (page.keys_max() - page.keys_max() / 8)
+            .div_ceil(primaries.max(1))
+            .max(1);
         let at = page.first().next_in(&filter.slots);
         let clock = &self.clock;
-        let mut scan =
-            Scan { store, clock, filter, wanted, span: wanted, at, until: at, candidates: Vec::new(), page };
+        let mut scan = Scan {
+            store,
+            clock,
+            filter,
+            wanted,
+            span: wanted,
+            at,
+            until: at,
+            candidates: Vec::new(),
+            page,
+        };
         let started = Instant::now();
         loop {
             let mut owed = self.owed.lock().await;
@@ -107,12 +121,19 @@ impl Scan<'_> {
         } else if let Some(at) = self.at {
             self.read_list(at);
         }
-        let Some(next) = self.candidates.last().map(|(position, _)| *position).or(self.at) else {
+        let Some(next) = self
+            .candidates
+            .last()
+            .map(|(position, _)| *position)
+            .or(self.at)
+        else {
             return false;
         };
-        let is_range_done = self.candidates.is_empty() && self.until.is_some_and(|until| next >= until);
+        let is_range_done =
+            self.candidates.is_empty() && self.until.is_some_and(|until| next >= until);
         let has_enough = is_range_done && 2 * self.page.len() >= self.wanted;
-        let is_late = || started.elapsed() > PAGE_TIME_MAX && self.store.len() > UNTIMED_ENTRIES_MAX;
+        let is_late =
+            || started.elapsed() > PAGE_TIME_MAX && self.store.len() > UNTIMED_ENTRIES_MAX;
         if next > self.page.first() && (has_enough || is_late()) {
             self.page.end_at(next);
         }
@@ -131,7 +152,10 @@ impl Scan<'_> {
         });
         candidates.sort_unstable_by_key(|(position, _)| std::cmp::Reverse(*position));
         if self.filter.pattern.is_none() {
-            candidates.drain(..).rev().for_each(|(position, key)| self.page.add_at(position, key));
+            candidates
+                .drain(..)
+                .rev()
+                .for_each(|(position, key)| self.page.add_at(position, key));
         }
     }
 }
@@ -140,18 +164,31 @@ impl Scan<'_> {
 pub(super) fn encode(page: &Listing, slots: &SlotSet) -> Found {
     let keys = Vec::from_iter(page.keys().filter(|key| slots.contains(Slot::of(key))));
     let lengths = keys.iter().map(|key| key.len() as u16).collect();
-    Found::Keys { text: keys.concat().into(), lengths, end: page.end() }
+    Found::Keys {
+        text: keys.concat().into(),
+        lengths,
+        end: page.end(),
+    }
 }
 
 /// Adds the keys that a primary has found to `page`.
 pub(super) fn merge(found: &Found, page: &mut Listing) {
-    let Found::Keys { text, lengths, end } = found else { return };
+    let Found::Keys { text, lengths, end } = found else {
+        return;
+    };
     let mut merge = || {
         end.iter().for_each(|end| page.end_at(*end));
         let mut rest = &text[..];
-        for key in lengths.iter().map_while(|length| rest.split_off(..usize::from(*length))) {
+        for key in lengths
+            .iter()
+            .map_while(|length| rest.split_off(..usize::from(*length)))
+        {
             page.add(Slot::of(key), key);
         }
     };
-    if lengths.len() > INLINE_KEYS_MAX { block_in_place(merge) } else { merge() }
+    if lengths.len() > INLINE_KEYS_MAX {
+        block_in_place(merge)
+    } else {
+        merge()
+    }
 }

@@ -27,7 +27,9 @@ impl Service for Node {
                 self.defer(async |node| Reply::Slots(node.keyspace.handle(*query).await))
             }
             Request::Lock(request) => ServiceReply::Ready(
-                request.serve(&self.coordinator.executor).map_or_else(Reply::Refused, Reply::Locked),
+                request
+                    .serve(&self.coordinator.executor)
+                    .map_or_else(Reply::Refused, Reply::Locked),
             ),
             Request::Commit(request) => {
                 let executor = self.coordinator.executor.clone();
@@ -36,21 +38,36 @@ impl Service for Node {
                 }))
             }
             Request::Holds(key) => ServiceReply::Ready(Reply::Holds(self.holds(&key))),
-            Request::Scripts(request) => ServiceReply::Ready(Reply::Scripts(self.scripts.handle(request))),
-            Request::PubSub(request) => ServiceReply::Ready(Reply::PubSub(self.pubsub.handle(request))),
-            Request::Relay { route, request, values, sent_at } => {
+            Request::Scripts(request) => {
+                ServiceReply::Ready(Reply::Scripts(self.scripts.handle(request)))
+            }
+            Request::PubSub(request) => {
+                ServiceReply::Ready(Reply::PubSub(self.pubsub.handle(request)))
+            }
+            Request::Relay {
+                route,
+                request,
+                values,
+                sent_at,
+            } => {
                 let Some(address) = self.membership.view().addresses.get(&route.to).copied() else {
-                    return ServiceReply::Ready(Reply::NotRelayed { may_be_applied: false });
+                    return ServiceReply::Ready(Reply::NotRelayed {
+                        may_be_applied: false,
+                    });
                 };
                 self.defer(async move |node| {
-                    node.links.relay((&route.to, address), &request, values, sent_at, deadline).await
+                    node.links
+                        .relay((&route.to, address), &request, values, sent_at, deadline)
+                        .await
                 })
             }
             Request::Admin { target } => self.defer(async |node| {
                 let (respond_to, response) = oneshot::channel();
                 // Sending fails only if the admin task has exited during shutdown.
                 let _ = node.admin_requests.send((target, respond_to)).await;
-                response.await.unwrap_or(Reply::Membership(membership::Reply::Leaving))
+                response
+                    .await
+                    .unwrap_or(Reply::Membership(membership::Reply::Leaving))
             }),
             Request::Membership(request) => {
                 if let membership::Request::Heartbeat(heartbeat) = &request {
@@ -71,15 +88,24 @@ impl Node {
         let executor = &self.coordinator.executor;
         let operations = execute.items.iter().map(|item| &item.operation);
         if execute.items.len() > 1 {
-            self.replicas.prefetch(operations.clone().map(Operation::slot));
+            self.replicas
+                .prefetch(operations.clone().map(Operation::slot));
         }
-        if operations.clone().all(|operation| !operation.is_write() && !operation.is_slow()) {
+        if operations
+            .clone()
+            .all(|operation| !operation.is_write() && !operation.is_slow())
+        {
             let attempts = operations.map(|operation| executor.read(operation));
-            return ServiceReply::Ready(Reply::Executed(fit_in_frame(attempts, executor.read_bytes_max)));
+            return ServiceReply::Ready(Reply::Executed(fit_in_frame(
+                attempts,
+                executor.read_bytes_max,
+            )));
         }
         let executor = executor.clone();
         ServiceReply::Later(Box::new(move |reply| {
-            executor.execute(execute, deadline, |attempts| reply.send(Reply::Executed(attempts)));
+            executor.execute(execute, deadline, |attempts| {
+                reply.send(Reply::Executed(attempts))
+            });
         }))
     }
 
@@ -92,22 +118,33 @@ impl Node {
 }
 
 /// Refuses those reads of a batch that would make the reply exceed a frame, or its values `bytes_max`.
-pub(super) fn fit_in_frame(attempts: impl ExactSizeIterator<Item = Attempt>, bytes_max: usize) -> Attempts {
+pub(super) fn fit_in_frame(
+    attempts: impl ExactSizeIterator<Item = Attempt>,
+    bytes_max: usize,
+) -> Attempts {
     let is_batch = attempts.len() > 1;
-    let mut frame = FrameBudget::new(BatchLimits { items: usize::MAX, value_bytes: bytes_max });
+    let mut frame = FrameBudget::new(BatchLimits {
+        items: usize::MAX,
+        value_bytes: bytes_max,
+    });
     let size = |attempt: &Attempt| match attempt {
         Ok(Ok(Outcome::Hit(entry))) if entry.content_type.is_none() => {
             ItemSize::at_most(FIELDS_BYTES, entry.value.len())
         }
         _ => ItemSize::of(attempt),
     };
-    let too_large =
-        || Refusal::TooLarge(format!("batch too large: the responses exceed {bytes_max} bytes in total"));
+    let too_large = || {
+        Refusal::TooLarge(format!(
+            "batch too large: the responses exceed {bytes_max} bytes in total"
+        ))
+    };
     attempts
-        .map(
-            |attempt| {
-                if !is_batch || frame.try_reserve(size(&attempt)) { attempt } else { Ok(Err(too_large())) }
-            },
-        )
+        .map(|attempt| {
+            if !is_batch || frame.try_reserve(size(&attempt)) {
+                attempt
+            } else {
+                Ok(Err(too_large()))
+            }
+        })
         .collect()
 }

@@ -56,8 +56,16 @@ pub struct Turn {
 impl Throttle {
     pub(crate) fn new(clock: NodeClock, request_timeout: Duration) -> Throttle {
         // On a machine that is short of CPU, the others that wait for the slot must not time out either.
-        let time_max = Elapsed { cpu: request_timeout / 4, wall: request_timeout / 2 };
-        Throttle { clock, time_max, spare: TimeQuota::new(SPARE_PERIOD), suspended: BTreeMap::new().into() }
+        let time_max = Elapsed {
+            cpu: request_timeout / 4,
+            wall: request_timeout / 2,
+        };
+        Throttle {
+            clock,
+            time_max,
+            spare: TimeQuota::new(SPARE_PERIOD),
+            suspended: BTreeMap::new().into(),
+        }
     }
 
     /// Notes that `program` has kept others waiting for `time`. If it is expensive, its tenant's further ones are
@@ -70,7 +78,10 @@ impl Throttle {
 
     pub(super) fn is_suspended(&self, program: &Program) -> bool {
         program.turn.is_some_and(|tenant| {
-            self.suspended.lock().get(&tenant).is_some_and(|until| Instant::now() < *until)
+            self.suspended
+                .lock()
+                .get(&tenant)
+                .is_some_and(|until| Instant::now() < *until)
         })
     }
 
@@ -86,7 +97,10 @@ impl Throttle {
             return self.expensive(|allowance| program.run(draft, id, allowance, run_script));
         }
         self.cheap(program.calls().len(), |allowance| {
-            (program.run(draft, id, allowance, run_script), draft.work_bytes())
+            (
+                program.run(draft, id, allowance, run_script),
+                draft.work_bytes(),
+            )
         })
     }
 
@@ -100,8 +114,13 @@ impl Throttle {
         let started = self.clock.uptime();
         let has_capacity = self.spare.has_capacity(started);
         let bytes = free_bytes + if has_capacity { SPARE_BYTES } else { 0 };
-        let (result, work_bytes) =
-            run(Allowance { bytes, time: Elapsed { cpu: SHORT_TIME, ..Elapsed::MAX } });
+        let (result, work_bytes) = run(Allowance {
+            bytes,
+            time: Elapsed {
+                cpu: SHORT_TIME,
+                ..Elapsed::MAX
+            },
+        });
         if has_capacity && work_bytes > free_bytes {
             self.spare.charge(started, self.clock.uptime());
         }
@@ -110,11 +129,17 @@ impl Throttle {
 
     /// The allowance of commands that have a thread of their own.
     pub(super) fn allowance_max(&self) -> Allowance {
-        Allowance { time: self.time_max, ..Allowance::UNLIMITED }
+        Allowance {
+            time: self.time_max,
+            ..Allowance::UNLIMITED
+        }
     }
 
     /// Gives `run` that allowance.
-    pub(super) fn expensive<T>(&self, run: impl FnOnce(Allowance) -> Result<T, Abort>) -> Result<T, Refusal> {
+    pub(super) fn expensive<T>(
+        &self,
+        run: impl FnOnce(Allowance) -> Result<T, Abort>,
+    ) -> Result<T, Refusal> {
         let clock = self.clock.work_clock();
         let started = clock();
         run(self.allowance_max()).map_err(|abort| match abort {
@@ -132,11 +157,16 @@ impl Turn {
     /// Creates the queue of the tenant that has this `name`.
     #[must_use]
     pub fn new(name: &str) -> Turn {
-        Turn { tenant: splitmix::hash(0, name.as_bytes()), queue: Arc::default() }
+        Turn {
+            tenant: splitmix::hash(0, name.as_bytes()),
+            queue: Arc::default(),
+        }
     }
 
     /// Waits until the tenant's earlier expensive programs have completed.
     pub(super) async fn take(&self, deadline: Instant) -> Result<MutexGuard<'_, ()>, NodeError> {
-        timeout_at(deadline, self.queue.lock()).await.map_err(|_| NodeError::behind("expensive commands"))
+        timeout_at(deadline, self.queue.lock())
+            .await
+            .map_err(|_| NodeError::behind("expensive commands"))
     }
 }

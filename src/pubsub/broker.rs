@@ -150,7 +150,10 @@ impl Backlog {
     /// The number of queued messages, and their memory in bytes.
     pub(crate) fn size(&self) -> (usize, usize) {
         let size = |inbox: &Inbox| (inbox.queue.len(), inbox.bytes);
-        self.0.upgrade().map(|inbox| size(&inbox.lock())).unwrap_or_default()
+        self.0
+            .upgrade()
+            .map(|inbox| size(&inbox.lock()))
+            .unwrap_or_default()
     }
 }
 
@@ -199,7 +202,14 @@ impl Broker {
     }
 
     fn deliver_locked(&self, state: &mut State, message: &Message) -> usize {
-        let State { audiences, last_id, is_catching_up, clock, metrics, .. } = state;
+        let State {
+            audiences,
+            last_id,
+            is_catching_up,
+            clock,
+            metrics,
+            ..
+        } = state;
         let mut count = 0;
         for audience in audiences.values_mut() {
             count += audience.receive(message, *last_id, clock, metrics);
@@ -218,7 +228,14 @@ impl Broker {
     }
 
     /// Delivers the messages of another node, apart from those that it has sent before.
-    pub(super) fn receive(&self, Batch { node_id, boot_id, messages }: &Batch) -> Reply {
+    pub(super) fn receive(
+        &self,
+        Batch {
+            node_id,
+            boot_id,
+            messages,
+        }: &Batch,
+    ) -> Reply {
         let deliver = |(number, message): &(u64, Message)| {
             let mut state = self.0.lock();
             let expected = state.advance((node_id.clone(), *boot_id), *number);
@@ -256,9 +273,13 @@ impl Broker {
     /// The number of names that have subscribers, counted once for each tenant, or only for `tenant`.
     pub(crate) fn len(&self, namespace: Namespace, tenant: Option<&str>) -> usize {
         let state = self.0.lock();
-        let audiences =
-            state.audiences.iter().filter(|(name, _)| tenant.is_none_or(|tenant| tenant == *name));
-        audiences.map(|(_, audience)| audience.topics[namespace as usize].len()).sum()
+        let audiences = state
+            .audiences
+            .iter()
+            .filter(|(name, _)| tenant.is_none_or(|tenant| tenant == *name));
+        audiences
+            .map(|(_, audience)| audience.topics[namespace as usize].len())
+            .sum()
     }
 }
 
@@ -267,10 +288,14 @@ impl State {
     fn catch_up(&mut self) -> bool {
         for audience in self.audiences.values_mut() {
             let started = Instant::now();
-            while started.elapsed() < BACKLOG_SLICE && audience.deliver_deferred(&self.clock, &self.metrics) {
-            }
+            while started.elapsed() < BACKLOG_SLICE
+                && audience.deliver_deferred(&self.clock, &self.metrics)
+            {}
         }
-        self.is_catching_up = self.audiences.values().any(|audience| !audience.backlog.is_empty());
+        self.is_catching_up = self
+            .audiences
+            .values()
+            .any(|audience| !audience.backlog.is_empty());
         self.is_catching_up
     }
 
@@ -281,7 +306,11 @@ impl State {
         }
         let expected = self.expected.get_or_insert_mut(publisher, || 0);
         if number > *expected && !is_injected("gap-is-ignored") {
-            for inbox in self.audiences.values().flat_map(|audience| audience.all.values()) {
+            for inbox in self
+                .audiences
+                .values()
+                .flat_map(|audience| audience.all.values())
+            {
                 inbox.lock().close(Closed::Gap, &self.metrics);
             }
         }
@@ -291,14 +320,34 @@ impl State {
 
     /// Returns `None` if the census takes too many steps. It never visits a name that the client may not see, so that
     /// not even this failure depends on one.
-    fn census(&self, Census { namespace, names, is_glob, prefixes }: &Census) -> Option<Reply> {
+    fn census(
+        &self,
+        Census {
+            namespace,
+            names,
+            is_glob,
+            prefixes,
+        }: &Census,
+    ) -> Option<Reply> {
         let (mut found, mut counts, mut steps) = (Vec::new(), Vec::new(), CENSUS_STEPS_MAX);
         for wanted in BTreeSet::from_iter(packed::iter(names)) {
-            for start in visible_within(if *is_glob { glob::prefix(wanted) } else { wanted }, prefixes) {
+            for start in visible_within(
+                if *is_glob {
+                    glob::prefix(wanted)
+                } else {
+                    wanted
+                },
+                prefixes,
+            ) {
                 for audience in self.audiences.values() {
-                    let candidates = audience.topics[*namespace as usize].range(Name::from(start)..);
+                    let candidates =
+                        audience.topics[*namespace as usize].range(Name::from(start)..);
                     for (name, inboxes) in candidates.take_while(|(name, _)| {
-                        if *is_glob { name.starts_with(start) } else { name[..] == *wanted }
+                        if *is_glob {
+                            name.starts_with(start)
+                        } else {
+                            name[..] == *wanted
+                        }
                     }) {
                         if !is_glob || glob::matches_within(wanted, name, &mut steps)? {
                             steps = steps.checked_sub(LISTING_STEPS + name.len())?;
@@ -327,7 +376,13 @@ fn visible_within<'a>(start: &'a [u8], allowed: &'a [String]) -> Vec<&'a [u8]> {
 
 impl Audience {
     /// Delivers a new message, or adds it to the backlog. Returns the number of its subscriptions.
-    fn receive(&mut self, message: &Message, last_id: u64, clock: &NodeClock, metrics: &Metrics) -> usize {
+    fn receive(
+        &mut self,
+        message: &Message,
+        last_id: u64,
+        clock: &NodeClock,
+        metrics: &Metrics,
+    ) -> usize {
         let count = match self.matching(message, self.backlog.is_empty(), clock, metrics) {
             Some(patterns) if self.backlog.is_empty() => {
                 return self.deliver(message, &patterns, last_id, metrics);
@@ -340,7 +395,11 @@ impl Audience {
         }
         if self.ledger.charge(message.memory_bytes(), 0) {
             let charge = Charge(self.ledger.clone(), message.memory_bytes());
-            self.backlog.push_back(Deferred { message: message.detached(), last_id, charge });
+            self.backlog.push_back(Deferred {
+                message: message.detached(),
+                last_id,
+                charge,
+            });
             return count;
         }
         // The patterns cannot keep up. Without them, the backlog is quick to deliver.
@@ -359,7 +418,11 @@ impl Audience {
             self.backlog.push_front(first);
             return false;
         };
-        let Deferred { message, last_id, charge } = first;
+        let Deferred {
+            message,
+            last_id,
+            charge,
+        } = first;
         drop(charge);
         self.deliver(&message, &patterns, last_id, metrics);
         true
@@ -389,7 +452,8 @@ impl Audience {
     fn close_patterns(&mut self, metrics: &Metrics) {
         for (pattern, ids) in std::mem::take(&mut self.topics[Namespace::Pattern as usize]) {
             self.patterns.remove(&Bytes::from_owner(pattern));
-            ids.iter().for_each(|id| self.all[id].lock().close(Closed::Expensive, metrics));
+            ids.iter()
+                .for_each(|id| self.all[id].lock().close(Closed::Expensive, metrics));
         }
     }
 
@@ -401,27 +465,47 @@ impl Audience {
         last_id: u64,
     ) -> impl Iterator<Item = (Option<&'a Bytes>, &'a Mutex<Inbox>)> + Clone + use<'a> {
         let [channels, by_pattern, sharded] = &self.topics;
-        let named = if message.is_sharded { sharded } else { channels }.get(&message.channel[..]);
-        let matched = patterns.iter().map(|pattern| (Some(pattern), &by_pattern[&pattern[..]]));
+        let named = if message.is_sharded {
+            sharded
+        } else {
+            channels
+        }
+        .get(&message.channel[..]);
+        let matched = patterns
+            .iter()
+            .map(|pattern| (Some(pattern), &by_pattern[&pattern[..]]));
         let all = named.map(|ids| (None, ids)).into_iter().chain(matched);
         all.flat_map(move |(pattern, ids)| {
-            ids.iter().take_while(move |id| **id <= last_id).map(move |id| (pattern, &*self.all[id]))
+            ids.iter()
+                .take_while(move |id| **id <= last_id)
+                .map(move |id| (pattern, &*self.all[id]))
         })
     }
 
-    fn deliver(&self, message: &Message, patterns: &[Bytes], last_id: u64, metrics: &Metrics) -> usize {
+    fn deliver(
+        &self,
+        message: &Message,
+        patterns: &[Bytes],
+        last_id: u64,
+        metrics: &Metrics,
+    ) -> usize {
         let subscriptions = self.subscriptions(message, patterns, last_id);
         let count = subscriptions.clone().count();
         if count == 0 {
             return 0;
         }
-        let text = [&message.channel[..], &message.payload].concat().into_boxed_slice();
+        let text = [&message.channel[..], &message.payload]
+            .concat()
+            .into_boxed_slice();
         // A queue grows by a quarter at a time.
         let bytes = allocated(text.len())
             + allocated(ARC_BYTES + size_of::<Stored>())
             + count * size_of::<Queued>() * 5 / 4
             + patterns.len() * allocated(ARC_BYTES + size_of::<Bytes>());
-        let Some(charged_bytes) = u32::try_from(bytes).ok().filter(|_| self.make_room(bytes, metrics)) else {
+        let Some(charged_bytes) = u32::try_from(bytes)
+            .ok()
+            .filter(|_| self.make_room(bytes, metrics))
+        else {
             subscriptions.for_each(|(_, inbox)| inbox.lock().close(Closed::Slow, metrics));
             return 0;
         };
@@ -437,7 +521,10 @@ impl Audience {
             if shared.as_deref() != *pattern {
                 shared = pattern.cloned().map(Arc::new);
             }
-            inbox.lock().push(Queued { pattern: shared.clone(), stored: stored.clone() })
+            inbox.lock().push(Queued {
+                pattern: shared.clone(),
+                stored: stored.clone(),
+            })
         };
         subscriptions.filter(push).count()
     }
@@ -447,7 +534,11 @@ impl Audience {
         if self.ledger.charge(bytes, 0) {
             return true;
         }
-        let mut behind = Vec::from_iter(self.all.values().filter(|inbox| inbox.lock().unread_bytes() > 0));
+        let mut behind = Vec::from_iter(
+            self.all
+                .values()
+                .filter(|inbox| inbox.lock().unread_bytes() > 0),
+        );
         behind.sort_by_cached_key(|inbox| {
             let inbox = inbox.lock();
             (inbox.closed.is_some(), inbox.unread_bytes())
@@ -465,7 +556,11 @@ impl Audience {
 
 impl Inbox {
     fn unread_bytes(&self) -> usize {
-        self.bytes + self.sending.upgrade().map_or(0, |stored| stored.charged_bytes as usize)
+        self.bytes
+            + self
+                .sending
+                .upgrade()
+                .map_or(0, |stored| stored.charged_bytes as usize)
     }
 
     /// Returns whether the inbox is open.
@@ -483,8 +578,19 @@ impl Inbox {
 
     fn close(&mut self, reason: Closed, metrics: &Metrics) {
         if self.closed.is_none() {
-            if reason == Closed::Gap { &metrics.subscriber_gaps } else { &metrics.slow_subscribers }.inc();
-            let before = std::mem::replace(self, Inbox { closed: Some(reason), ..Inbox::default() });
+            if reason == Closed::Gap {
+                &metrics.subscriber_gaps
+            } else {
+                &metrics.slow_subscribers
+            }
+            .inc();
+            let before = std::mem::replace(
+                self,
+                Inbox {
+                    closed: Some(reason),
+                    ..Inbox::default()
+                },
+            );
             self.sending = before.sending;
             before.waker.into_iter().for_each(Waker::wake);
         }
@@ -494,10 +600,21 @@ impl Inbox {
 impl From<Queued> for Delivery {
     fn from(queued: Queued) -> Delivery {
         let pattern = queued.pattern.as_deref().cloned();
-        let Stored { channel_bytes, is_sharded, .. } = *queued.stored;
+        let Stored {
+            channel_bytes,
+            is_sharded,
+            ..
+        } = *queued.stored;
         let mut payload = Bytes::from_owner(queued);
         let channel = payload.split_to(channel_bytes.into());
-        Delivery { pattern, message: Message { is_sharded, channel, payload } }
+        Delivery {
+            pattern,
+            message: Message {
+                is_sharded,
+                channel,
+                payload,
+            },
+        }
     }
 }
 
@@ -516,7 +633,12 @@ impl Drop for Stored {
 /// A pattern is also in [`Patterns`].
 fn subscription_bytes(namespace: Namespace, name: &[u8]) -> usize {
     allocated(ARC_BYTES + name.len())
-        + SUBSCRIPTION_BYTES * if namespace == Namespace::Pattern { 3 } else { 1 }
+        + SUBSCRIPTION_BYTES
+            * if namespace == Namespace::Pattern {
+                3
+            } else {
+                1
+            }
 }
 
 impl Subscriber {
@@ -524,21 +646,46 @@ impl Subscriber {
     ///
     /// # Errors
     /// [`Refusal::TooLarge`] if the tenant has too many subscriptions.
-    pub(crate) fn subscribe(&mut self, namespace: Namespace, names: &[Bytes]) -> Result<(), Refusal> {
+    pub(crate) fn subscribe(
+        &mut self,
+        namespace: Namespace,
+        names: &[Bytes],
+    ) -> Result<(), Refusal> {
         let (mut state, own) = (self.broker.0.lock(), &mut self.names[namespace as usize]);
-        let Audience { topics, patterns, .. } =
-            state.audiences.get_mut(&self.tenant).expect("a subscriber should have an audience");
+        let Audience {
+            topics, patterns, ..
+        } = state
+            .audiences
+            .get_mut(&self.tenant)
+            .expect("a subscriber should have an audience");
         let topics = &mut topics[namespace as usize];
-        let new = BTreeSet::from_iter(names.iter().map(|name| &name[..]).filter(|name| !own.contains(*name)));
+        let new = BTreeSet::from_iter(
+            names
+                .iter()
+                .map(|name| &name[..])
+                .filter(|name| !own.contains(*name)),
+        );
         if namespace == Namespace::Pattern
-            && topics.len() + new.iter().filter(|name| !topics.contains_key(**name)).count() > PATTERNS_MAX
+            && topics.len()
+                + new
+                    .iter()
+                    .filter(|name| !topics.contains_key(**name))
+                    .count()
+                > PATTERNS_MAX
         {
             return Err(Refusal::TooLarge(format!(
                 "too many patterns: an API key may have {PATTERNS_MAX} on one node"
             )));
         }
-        if !self.ledger.charge(new.iter().map(|name| subscription_bytes(namespace, name)).sum(), 0) {
-            return Err(Refusal::TooLarge("no memory for more subscriptions (--max-body-memory)".into()));
+        if !self.ledger.charge(
+            new.iter()
+                .map(|name| subscription_bytes(namespace, name))
+                .sum(),
+            0,
+        ) {
+            return Err(Refusal::TooLarge(
+                "no memory for more subscriptions (--max-body-memory)".into(),
+            ));
         }
         for name in new {
             let topic = topics.entry(name.into());
@@ -554,7 +701,9 @@ impl Subscriber {
 
     /// Ends a subscription. Its messages so far stay in the queue.
     pub(crate) fn unsubscribe(&mut self, namespace: Namespace, name: &[u8]) {
-        let Some(name) = self.names[namespace as usize].take(name) else { return };
+        let Some(name) = self.names[namespace as usize].take(name) else {
+            return;
+        };
         self.ledger.release(subscription_bytes(namespace, &name));
         if let Some(audience) = self.broker.0.lock().audiences.get_mut(&self.tenant)
             && let Some(ids) = audience.topics[namespace as usize].get_mut(&name)
@@ -573,7 +722,10 @@ impl Subscriber {
     }
 
     pub(crate) fn names(&self, namespace: Namespace) -> impl ExactSizeIterator<Item = Bytes> {
-        self.names[namespace as usize].iter().cloned().map(Bytes::from_owner)
+        self.names[namespace as usize]
+            .iter()
+            .cloned()
+            .map(Bytes::from_owner)
     }
 
     pub(crate) fn has(&self, namespace: Namespace, name: &[u8]) -> bool {
@@ -671,29 +823,47 @@ mod tests {
 
     fn broker() -> (Broker, Accounts) {
         let metrics = Metrics::new(&NodeId::parse("test").unwrap());
-        let rules =
-            AccountRules { bytes_min: 0, bytes_max: usize::MAX, overdraft: None, limit: Limit::BodyMemory };
+        let rules = AccountRules {
+            bytes_min: 0,
+            bytes_max: usize::MAX,
+            overdraft: None,
+            limit: Limit::BodyMemory,
+        };
         let budget = MemoryBudget::new(3 << 20, metrics.clone());
-        let accounts =
-            Accounts { subscriptions: budget.account(rules.clone()), messages: budget.account(rules) };
+        let accounts = Accounts {
+            subscriptions: budget.account(rules.clone()),
+            messages: budget.account(rules),
+        };
         (Broker::new(NodeClock::system(), metrics), accounts)
     }
 
-    fn subscribe((broker, account): &(Broker, Accounts), tenant: &str, pattern: String) -> Subscriber {
+    fn subscribe(
+        (broker, account): &(Broker, Accounts),
+        tenant: &str,
+        pattern: String,
+    ) -> Subscriber {
         let mut subscriber = broker.connect(tenant, account);
-        subscriber.subscribe(Namespace::Pattern, &[pattern.into()]).unwrap();
+        subscriber
+            .subscribe(Namespace::Pattern, &[pattern.into()])
+            .unwrap();
         subscriber
     }
 
     fn message(channel: String, bytes: usize) -> Message {
-        Message { is_sharded: false, channel: channel.into(), payload: vec![0; bytes].into() }
+        Message {
+            is_sharded: false,
+            channel: channel.into(),
+            payload: vec![0; bytes].into(),
+        }
     }
 
     #[test]
     fn slowest_subscriber_makes_room_for_the_others() {
         let node = broker();
-        let (slow, fast) =
-            (subscribe(&node, "", "*".into()), [(); 100].map(|()| subscribe(&node, "", "*".into())));
+        let (slow, fast) = (
+            subscribe(&node, "", "*".into()),
+            [(); 100].map(|()| subscribe(&node, "", "*".into())),
+        );
         for _ in 0..20 {
             node.0.deliver(&message("news".into(), 100_000));
             assert!(fast.iter().all(|subscriber| subscriber.pop().is_some()));
@@ -722,7 +892,13 @@ mod tests {
             node.0.deliver(&message("news".into(), 200_000));
             assert!(fast.pop().is_some());
         }
-        assert_eq!(stuck.iter().filter(|(_, stuck)| stuck.inbox.lock().closed.is_some()).count(), 1);
+        assert_eq!(
+            stuck
+                .iter()
+                .filter(|(_, stuck)| stuck.inbox.lock().closed.is_some())
+                .count(),
+            1
+        );
     }
 
     #[test]
@@ -730,7 +906,11 @@ mod tests {
         let node = broker();
         let mut greedy = subscribe(&node, "", "*".into());
         (0..1_000_000)
-            .find(|number| greedy.subscribe(Namespace::Channel, &[number.to_string().into()]).is_err())
+            .find(|number| {
+                greedy
+                    .subscribe(Namespace::Channel, &[number.to_string().into()])
+                    .is_err()
+            })
             .unwrap();
         assert_eq!(node.0.deliver(&message("news".into(), 100_000)), 1);
     }
@@ -738,8 +918,10 @@ mod tests {
     #[test]
     fn backtracking_pattern_closes_only_its_own_tenant() {
         let node = broker();
-        let (greedy, modest) =
-            (subscribe(&node, "a", format!("*{}x", "[ab]".repeat(250))), subscribe(&node, "b", "*a".into()));
+        let (greedy, modest) = (
+            subscribe(&node, "a", format!("*{}x", "[ab]".repeat(250))),
+            subscribe(&node, "b", "*a".into()),
+        );
         assert_eq!(node.0.deliver(&message("a".repeat(1000), 0)), 1);
         assert!(greedy.inbox.lock().closed == Some(Closed::Expensive) && modest.pop().is_some());
     }
@@ -769,7 +951,8 @@ mod tests {
             assert_eq!(slow.inbox.lock().closed, None);
             sleep(BACKLOG_SLICE).await;
         }
-        (0..1000).for_each(|number| assert_eq!(slow.pop().unwrap().message.channel, channel(number)));
+        (0..1000)
+            .for_each(|number| assert_eq!(slow.pop().unwrap().message.channel, channel(number)));
         assert_eq!(late.backlog(), 0);
     }
 
@@ -779,12 +962,17 @@ mod tests {
         let slow = subscribe_slowly(&node);
         let channel = format!("a/{:040}", 0);
         let mut named = node.0.connect("a", &node.1);
-        named.subscribe(Namespace::Channel, &["news".into()]).unwrap();
+        named
+            .subscribe(Namespace::Channel, &["news".into()])
+            .unwrap();
         for _ in 0..20 {
             (0..500).for_each(|_| _ = node.0.deliver(&message(channel.clone(), 0)));
             node.0.deliver(&message("news".into(), 0));
         }
-        assert_eq!((slow.inbox.lock().closed, named.backlog()), (Some(Closed::Expensive), 20));
+        assert_eq!(
+            (slow.inbox.lock().closed, named.backlog()),
+            (Some(Closed::Expensive), 20)
+        );
     }
 
     #[test]
@@ -792,16 +980,29 @@ mod tests {
         let (broker, account) = broker();
         let mut subscriber = broker.connect("", &account);
         let hidden = (0..100).map(|number| Bytes::from(format!("b/{number:01000}")));
-        subscriber.subscribe(Namespace::Channel, &Vec::from_iter(hidden.chain(["a/1".into()]))).unwrap();
+        subscriber
+            .subscribe(
+                Namespace::Channel,
+                &Vec::from_iter(hidden.chain(["a/1".into()])),
+            )
+            .unwrap();
         let census = |name: &str, is_glob| {
             let names = packed::from_iter([name]).into();
             let prefixes = vec!["a/1".into(), "a/".into()];
-            broker.census(&Census { namespace: Namespace::Channel, names, is_glob, prefixes })
+            broker.census(&Census {
+                namespace: Namespace::Channel,
+                names,
+                is_glob,
+                prefixes,
+            })
         };
         let nothing = Reply::Subscriptions(Bytes::new(), Vec::new());
         assert_eq!(census(&format!("b/*[{}", "x".repeat(1000)), true), nothing);
         assert_eq!(census(&format!("b/{:01000}", 1), false), nothing);
         assert_eq!(census("a", false), nothing);
-        assert_eq!(census("*", true), Reply::Subscriptions(packed::from_iter(["a/1"]).into(), vec![1]));
+        assert_eq!(
+            census("*", true),
+            Reply::Subscriptions(packed::from_iter(["a/1"]).into(), vec![1])
+        );
     }
 }

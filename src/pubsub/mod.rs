@@ -39,7 +39,11 @@ pub(crate) struct PubSub<M: link::Message> {
 
 impl<M: Carries<Request, Reply>> PubSub<M> {
     pub(crate) fn new(broker: Broker, peers: Peers<M>) -> PubSub<M> {
-        PubSub { broker, outboxes: Outboxes::default(), peers }
+        PubSub {
+            broker,
+            outboxes: Outboxes::default(),
+            peers,
+        }
     }
 
     /// The subscriptions on this node.
@@ -68,8 +72,14 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
         let own = self.broker.census(&census);
         let ring = self.peers.view().ring.clone();
         let deadline = self.peers.deadline();
-        let others = ring.members().iter().filter(|member| *member != self.peers.id() && !is_local);
-        let call = |member| self.peers.call(member, Request::Subscriptions(census.clone()), deadline);
+        let others = ring
+            .members()
+            .iter()
+            .filter(|member| *member != self.peers.id() && !is_local);
+        let call = |member| {
+            self.peers
+                .call(member, Request::Subscriptions(census.clone()), deadline)
+        };
         let replies = join_all(others.map(call)).await;
         let mut totals = BTreeMap::new();
         for reply in replies.into_iter().flatten().chain([own]) {
@@ -165,7 +175,12 @@ impl Message {
 
     /// Copies the message, so that it does not keep a network buffer alive.
     fn detached(&self) -> Message {
-        let [channel, payload] = [&self.channel, &self.payload].map(|bytes| Bytes::copy_from_slice(bytes));
-        Message { is_sharded: self.is_sharded, channel, payload }
+        let [channel, payload] =
+            [&self.channel, &self.payload].map(|bytes| Bytes::copy_from_slice(bytes));
+        Message {
+            is_sharded: self.is_sharded,
+            channel,
+            payload,
+        }
     }
 }

@@ -69,7 +69,10 @@ struct Queued {
 
 impl Default for Outboxes {
     fn default() -> Outboxes {
-        Outboxes { state: Mutex::default(), in_flight: Semaphore::new(IN_FLIGHT_BYTES_MAX) }
+        Outboxes {
+            state: Mutex::default(),
+            in_flight: Semaphore::new(IN_FLIGHT_BYTES_MAX),
+        }
     }
 }
 
@@ -82,7 +85,9 @@ impl Default for Window {
 impl Outbox {
     fn pop_if(&mut self, condition: impl Fn(&Outbox, &Queued) -> bool) -> Option<Queued> {
         self.queue.front().filter(|first| condition(self, first))?;
-        self.queue.pop_front().inspect(|first| self.bytes -= first.message.memory_bytes())
+        self.queue
+            .pop_front()
+            .inspect(|first| self.bytes -= first.message.memory_bytes())
     }
 }
 
@@ -106,7 +111,9 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
     ) -> Vec<Result<usize, PublishError>> {
         let (mut results, total) = (Vec::with_capacity(messages.len()), messages.len());
         while results.len() < total {
-            let batch = messages.split_off(..batch_len(messages.iter())).unwrap_or_default();
+            let batch = messages
+                .split_off(..batch_len(messages.iter()))
+                .unwrap_or_default();
             match self.publish_batch(window, batch).await {
                 Ok(counts) => results.extend(counts.into_iter().map(Ok)),
                 Err(error) => results.resize(total, Err(error)),
@@ -120,17 +127,30 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
         window: &Window,
         messages: &[Message],
     ) -> Result<Vec<usize>, PublishError> {
-        let (deadline, bytes) =
-            (self.peers.deadline(), messages.iter().map(Message::memory_bytes).sum::<usize>());
-        self.peers.check_admitted(deadline).await.map_err(PublishError::NotAdmitted)?;
+        let (deadline, bytes) = (
+            self.peers.deadline(),
+            messages.iter().map(Message::memory_bytes).sum::<usize>(),
+        );
+        self.peers
+            .check_admitted(deadline)
+            .await
+            .map_err(PublishError::NotAdmitted)?;
         let admitted = timeout_at(deadline, async {
             let own = window.0.acquire_many(bytes.min(WINDOW_BYTES) as u32).await;
-            (own, self.outboxes.in_flight.acquire_many(bytes as u32).await)
+            (
+                own,
+                self.outboxes.in_flight.acquire_many(bytes as u32).await,
+            )
         });
         let _admitted = admitted.await.map_err(|_| PublishError::Overloaded)?;
         let (receipt, mut receipts) = mpsc::unbounded_channel();
-        let first = self.enqueue(&Vec::from_iter(messages.iter().map(Message::detached)), &{ receipt });
-        let mut counts: Vec<usize> = messages.iter().map(|message| self.broker.deliver(message)).collect();
+        let first = self.enqueue(&Vec::from_iter(messages.iter().map(Message::detached)), &{
+            receipt
+        });
+        let mut counts: Vec<usize> = messages
+            .iter()
+            .map(|message| self.broker.deliver(message))
+            .collect();
         while let Ok(Some((number, count))) = timeout_at(deadline, receipts.recv()).await {
             counts[(number - first) as usize] += count as usize;
         }
@@ -138,7 +158,11 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
     }
 
     /// Numbers the messages and queues them for each member. Returns the first number.
-    fn enqueue(self: &Arc<Self>, messages: &[Message], receipt: &mpsc::UnboundedSender<(u64, u32)>) -> u64 {
+    fn enqueue(
+        self: &Arc<Self>,
+        messages: &[Message],
+        receipt: &mpsc::UnboundedSender<(u64, u32)>,
+    ) -> u64 {
         let (view, mut state) = (self.peers.view(), self.outboxes.state.lock());
         let first = state.next_number;
         state.next_number += messages.len() as u64;
@@ -150,9 +174,16 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
             for (number, message) in (first..).zip(messages) {
                 outbox.bytes += message.memory_bytes();
                 let receipt = (!outbox.is_failing).then(|| receipt.clone());
-                outbox.queue.push_back(Queued { number, message: message.clone(), receipt });
+                outbox.queue.push_back(Queued {
+                    number,
+                    message: message.clone(),
+                    receipt,
+                });
             }
-            while outbox.pop_if(|outbox, _| outbox.bytes > BACKLOG_BYTES_MAX).is_some() {}
+            while outbox
+                .pop_if(|outbox, _| outbox.bytes > BACKLOG_BYTES_MAX)
+                .is_some()
+            {}
         }
         first
     }
@@ -165,16 +196,28 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
                 boot_id: self.peers.boot_id(),
                 messages,
             });
-            let reply = self.peers.call(&member, request, self.peers.deadline()).await;
-            let counts = if let Some(Reply::Delivered(counts)) = reply { counts } else { Vec::new() };
+            let reply = self
+                .peers
+                .call(&member, request, self.peers.deadline())
+                .await;
+            let counts = if let Some(Reply::Delivered(counts)) = reply {
+                counts
+            } else {
+                Vec::new()
+            };
             if let Some(outbox) = self.outboxes.state.lock().outboxes.get_mut(&member) {
                 outbox.is_failing = counts.is_empty();
                 if outbox.is_failing {
-                    outbox.queue.iter_mut().for_each(|queued| queued.receipt = None);
+                    outbox
+                        .queue
+                        .iter_mut()
+                        .for_each(|queued| queued.receipt = None);
                 }
                 for (number, count) in numbers.into_iter().zip(&counts) {
-                    if let Some(Queued { receipt: Some(receipt), .. }) =
-                        outbox.pop_if(|_, first| first.number == number)
+                    if let Some(Queued {
+                        receipt: Some(receipt),
+                        ..
+                    }) = outbox.pop_if(|_, first| first.number == number)
                     {
                         // Sending fails only if the publisher has stopped waiting.
                         let _ = receipt.send((number, *count));
@@ -191,12 +234,21 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
     fn next_batch(&self, member: &NodeId) -> Option<Vec<(u64, Message)>> {
         let mut state = self.outboxes.state.lock();
         let queue = &state.outboxes.get(member)?.queue;
-        if queue.is_empty() || self.peers.is_stopped() || !self.peers.view().addresses.contains_key(member) {
+        if queue.is_empty()
+            || self.peers.is_stopped()
+            || !self.peers.view().addresses.contains_key(member)
+        {
             state.outboxes.remove(member);
             return None;
         }
-        let batch = queue.iter().take(batch_len(queue.iter().map(|queued| &queued.message)));
-        Some(batch.map(|queued| (queued.number, queued.message.clone())).collect())
+        let batch = queue
+            .iter()
+            .take(batch_len(queue.iter().map(|queued| &queued.message)));
+        Some(
+            batch
+                .map(|queued| (queued.number, queued.message.clone()))
+                .collect(),
+        )
     }
 }
 
@@ -207,5 +259,9 @@ fn batch_len<'a>(messages: impl Iterator<Item = &'a Message>) -> usize {
         bytes += message.memory_bytes();
         bytes <= BULK_BYTES
     };
-    messages.take(BATCH_MESSAGES_MAX).take_while(fits).count().max(1)
+    messages
+        .take(BATCH_MESSAGES_MAX)
+        .take_while(fits)
+        .count()
+        .max(1)
 }

@@ -42,7 +42,10 @@ pub(super) enum Unmatched {
 
 impl Default for Patterns {
     fn default() -> Patterns {
-        Patterns { index: BTreeSet::new(), quota: TimeQuota::new(PERIOD) }
+        Patterns {
+            index: BTreeSet::new(),
+            quota: TimeQuota::new(PERIOD),
+        }
     }
 }
 
@@ -84,20 +87,35 @@ impl Patterns {
         let mut first = (channel.clone(), Bytes::new());
         loop {
             *steps = steps.checked_sub(LOOKUP_STEPS + first.0.len())?;
-            for (_, pattern) in self.index.range(&first..).take_while(|(prefix, _)| *prefix == first.0) {
+            for (_, pattern) in self
+                .index
+                .range(&first..)
+                .take_while(|(prefix, _)| *prefix == first.0)
+            {
                 if glob::matches_within(pattern, channel, steps)? {
                     found.push(pattern.clone());
                 }
             }
             // Any shorter prefix of the channel in the index is also a prefix of the previous entry.
-            let Some((previous, _)) = self.index.range(..&first).next_back() else { return Some(found) };
-            first.0.truncate(previous.iter().zip(channel).take_while(|(left, right)| left == right).count());
+            let Some((previous, _)) = self.index.range(..&first).next_back() else {
+                return Some(found);
+            };
+            first.0.truncate(
+                previous
+                    .iter()
+                    .zip(channel)
+                    .take_while(|(left, right)| left == right)
+                    .count(),
+            );
         }
     }
 }
 
 fn with_prefix(pattern: &Bytes) -> (Bytes, Bytes) {
-    (pattern.slice(..glob::prefix(pattern).len()), pattern.clone())
+    (
+        pattern.slice(..glob::prefix(pattern).len()),
+        pattern.clone(),
+    )
 }
 
 #[cfg(test)]
@@ -109,7 +127,8 @@ mod tests {
 
     fn patterns(all: impl IntoIterator<Item = String>) -> Patterns {
         let mut patterns = Patterns::default();
-        all.into_iter().for_each(|pattern| patterns.insert(&pattern.into()));
+        all.into_iter()
+            .for_each(|pattern| patterns.insert(&pattern.into()));
         patterns
     }
 

@@ -70,12 +70,21 @@ impl Context {
         let routes = self.routes.read();
         let group = || {
             let mut groups = Groups::default();
-            for (slot, row) in
-                Slot::all().take(self.config.slots).filter_map(|slot| Some((slot, routes.row(slot)?)))
+            for (slot, row) in Slot::all()
+                .take(self.config.slots)
+                .filter_map(|slot| Some((slot, routes.row(slot)?)))
             {
-                groups.by_primary.entry(row.primary()).or_default().insert(slot);
+                groups
+                    .by_primary
+                    .entry(row.primary())
+                    .or_default()
+                    .insert(slot);
                 if routes.is_serving(slot) && row.primary() == self.config.me {
-                    groups.own_by_isr.entry(row.isr.clone()).or_default().insert(slot);
+                    groups
+                        .own_by_isr
+                        .entry(row.isr.clone())
+                        .or_default()
+                        .insert(slot);
                 }
             }
             groups

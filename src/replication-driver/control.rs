@@ -33,9 +33,18 @@ pub(crate) struct ControlPlane {
 }
 
 impl ControlPlane {
-    pub(crate) fn new(context: Arc<Context>, to_shards: UnboundedSender<Vec<ToShards>>) -> ControlPlane {
+    pub(crate) fn new(
+        context: Arc<Context>,
+        to_shards: UnboundedSender<Vec<ToShards>>,
+    ) -> ControlPlane {
         let (control, rescheduled, started) = Default::default();
-        ControlPlane { context, control, to_shards, rescheduled, started }
+        ControlPlane {
+            context,
+            control,
+            to_shards,
+            rescheduled,
+            started,
+        }
     }
 
     pub(crate) fn start(&self) {
@@ -48,7 +57,11 @@ impl ControlPlane {
 
     pub(crate) fn heartbeat(&self) {
         let multiplier = Input::Multiplier(*self.context.multiplier.lock());
-        self.turn([multiplier, Input::Watermark(self.context.numbers.watermark()), Input::Heartbeat]);
+        self.turn([
+            multiplier,
+            Input::Watermark(self.context.numbers.watermark()),
+            Input::Heartbeat,
+        ]);
     }
 
     pub(crate) fn receive(&self, from: Instance, messages: Vec<ControlMessage>) {
@@ -65,9 +78,19 @@ impl ControlPlane {
         let mut batch: Vec<Input> = std::iter::from_fn(|| inputs.try_recv().ok()).collect();
         batch.retain(|input| !matches!(input, Input::View(_)));
         batch.push(Input::Multiplier(*self.context.multiplier.lock()));
-        let Context { config, clock, view, .. } = &*self.context;
+        let Context {
+            config,
+            clock,
+            view,
+            ..
+        } = &*self.context;
         let mut outputs = Vec::new();
-        *self.control.lock() = Some(Control::new(*config, clock.uptime_ms(), view.load_full(), &mut outputs));
+        *self.control.lock() = Some(Control::new(
+            *config,
+            clock.uptime_ms(),
+            view.load_full(),
+            &mut outputs,
+        ));
         self.carry_out(outputs);
         loop {
             self.handle(&mut batch);
@@ -82,7 +105,13 @@ impl ControlPlane {
     }
 
     fn handle(&self, inputs: &mut Vec<Input>) {
-        let as_memory = |input: &Input| if let Input::Memory(memory) = input { Some(*memory) } else { None };
+        let as_memory = |input: &Input| {
+            if let Input::Memory(memory) = input {
+                Some(*memory)
+            } else {
+                None
+            }
+        };
         let memory = inputs.iter().rev().find_map(as_memory);
         self.turn(inputs.drain(..));
         if memory.is_some() || self.is_tick_due() {
@@ -92,15 +121,20 @@ impl ControlPlane {
     }
 
     fn is_tick_due(&self) -> bool {
-        self.inspect(wake_time).is_some_and(|due| due <= self.context.clock.uptime_ms())
+        self.inspect(wake_time)
+            .is_some_and(|due| due <= self.context.clock.uptime_ms())
     }
 
     fn turn(&self, inputs: impl IntoIterator<Item = Input>) {
-        let Some(control) = &mut *self.control.lock() else { return };
+        let Some(control) = &mut *self.control.lock() else {
+            return;
+        };
         let now = self.context.clock.uptime_ms();
         let next_tick = control.next_tick();
         let mut outputs = Vec::new();
-        inputs.into_iter().for_each(|input| control.step(now, input, &mut outputs));
+        inputs
+            .into_iter()
+            .for_each(|input| control.step(now, input, &mut outputs));
         self.carry_out(outputs);
         if control.next_tick() != next_tick {
             self.rescheduled.notify_one();
@@ -113,7 +147,9 @@ impl ControlPlane {
             trace!(?output, "control output");
             match output {
                 Output::Send(to, message) => {
-                    self.context.outbox.send(to, Lane::Control, &ControlMessage::Protocol(message));
+                    self.context
+                        .outbox
+                        .send(to, Lane::Control, &ControlMessage::Protocol(message));
                 }
                 Output::Command(slot, command) => commands.push(ToShards::Command(slot, command)),
                 Output::Notify(notice) => commands.push(ToShards::Notice(notice)),

@@ -114,7 +114,13 @@ impl Replicas {
     /// Creates empty replicas, and spawns their tasks. The node takes no part in the protocol before
     /// [`Replicas::join`].
     pub fn start(
-        ReplicasConfig { me, copies, repair_delay, transfer_bytes_per_second, store }: ReplicasConfig,
+        ReplicasConfig {
+            me,
+            copies,
+            repair_delay,
+            transfer_bytes_per_second,
+            store,
+        }: ReplicasConfig,
         transport: Arc<dyn Transport>,
         threads: &Threads,
         clock: NodeClock,
@@ -152,15 +158,30 @@ impl Replicas {
         });
         let shards = Arc::new(Shards::new(context.clone(), to_transfers));
         let control = Arc::new(ControlPlane::new(context.clone(), to_shards));
-        threads.on_control(|| tasks.spawn(task(critical_forever("elections", control.clone().run(inputs)))));
-        tasks.spawn(task(critical_forever("replication", shards.clone().obey(commands))));
+        threads.on_control(|| {
+            tasks.spawn(task(critical_forever(
+                "elections",
+                control.clone().run(inputs),
+            )))
+        });
+        tasks.spawn(task(critical_forever(
+            "replication",
+            shards.clone().obey(commands),
+        )));
         let transfers = transfer::serve(shards.clone(), fetches, transfer_bytes_per_second);
         tasks.spawn(task(critical_forever("transfers", transfers)));
         let shared = context.clone();
-        tasks.spawn(task(critical_forever("replication", async move { shared.outbox.flush().await })));
+        tasks.spawn(task(critical_forever("replication", async move {
+            shared.outbox.flush().await
+        })));
         let shared = context.clone();
-        tasks.spawn(task(critical_forever("replication", async move { shared.outbox.flush_late().await })));
-        tasks.spawn(task(critical_forever("expiry", maintenance::run(shards.clone()))));
+        tasks.spawn(task(critical_forever("replication", async move {
+            shared.outbox.flush_late().await
+        })));
+        tasks.spawn(task(critical_forever(
+            "expiry",
+            maintenance::run(shards.clone()),
+        )));
         Replicas {
             context,
             shards,
@@ -178,9 +199,14 @@ impl Replicas {
     /// Reports the known nodes, in the order of their IDs, the ring, which must be among them, and whether gossip
     /// suspects any.
     pub fn set_view(&self, nodes: Vec<(Peer, Status)>, ring: &Ring, has_suspect: bool) {
-        let instances: BTreeMap<&NodeId, _> =
-            nodes.iter().map(|(peer, _)| (&peer.id, peer.instance)).collect();
-        let statuses = nodes.iter().map(|(peer, status)| (peer.instance, *status)).collect();
+        let instances: BTreeMap<&NodeId, _> = nodes
+            .iter()
+            .map(|(peer, _)| (&peer.id, peer.instance))
+            .collect();
+        let statuses = nodes
+            .iter()
+            .map(|(peer, status)| (peer.instance, *status))
+            .collect();
         let view = View::of_ring(statuses, ring, |id| instances[id]);
         let view = Arc::new(if has_suspect || is_injected("tie-without-suspect") {
             view
@@ -188,9 +214,17 @@ impl Replicas {
             view.without_suspects()
         });
         let members = ring.members().iter().map(|id| instances[id]);
-        let successor = members.clone().skip_while(|node| *node != self.me()).skip(1).chain(members).next();
-        self.successor.store(successor.unwrap_or(self.me()).0, Relaxed);
-        self.context.outbox.set_peers(nodes.into_iter().map(|(peer, _)| peer));
+        let successor = members
+            .clone()
+            .skip_while(|node| *node != self.me())
+            .skip(1)
+            .chain(members)
+            .next();
+        self.successor
+            .store(successor.unwrap_or(self.me()).0, Relaxed);
+        self.context
+            .outbox
+            .set_peers(nodes.into_iter().map(|(peer, _)| peer));
         if self.context.view.swap(view.clone()) != view {
             self.context.changed.notify_one();
             self.context.tell(Input::View(view));
@@ -211,7 +245,9 @@ impl Replicas {
     /// Ends the current repair delay at every node that receives the message.
     pub fn repair_now(&self) {
         self.context.tell(Input::RepairNow);
-        self.context.outbox.broadcast(Lane::Control, &ControlMessage::RepairNow);
+        self.context
+            .outbox
+            .broadcast(Lane::Control, &ControlMessage::RepairNow);
     }
 
     /// Leaves every ISR that has another member.
@@ -220,13 +256,23 @@ impl Replicas {
     }
 
     /// Handles a packet from another node. One of the control lane must be handled on the control thread.
-    pub fn receive(&self, Envelope { from, to, lane, packet }: Envelope) {
+    pub fn receive(
+        &self,
+        Envelope {
+            from,
+            to,
+            lane,
+            packet,
+        }: Envelope,
+    ) {
         // It is for an earlier process at this address.
         if to != self.me() {
             return;
         }
         let handled = if lane == Lane::Control {
-            packet.decode().map(|messages| self.control.receive(from, messages))
+            packet
+                .decode()
+                .map(|messages| self.control.receive(from, messages))
         } else {
             self.shards.receive_packet(from, packet)
         };
@@ -242,7 +288,11 @@ impl Replicas {
     }
 
     /// Runs `job` once no program [holds](LockedShard::hold) the slot, on this thread or on that of the program.
-    pub fn when_free(self: &Arc<Self>, slot: Slot, job: impl FnOnce(&mut LockedShard<'_>) + Send + 'static) {
+    pub fn when_free(
+        self: &Arc<Self>,
+        slot: Slot,
+        job: impl FnOnce(&mut LockedShard<'_>) + Send + 'static,
+    ) {
         let mut shard = self.lock(slot, 0);
         if shard.is_held(slot) {
             let this = self.clone();
@@ -270,9 +320,12 @@ impl Replicas {
     /// Tells a slot's `primary` to release the locks of a transaction. If the message is lost, they expire.
     pub fn unlock(&self, primary: Instance, slot: Slot, id: TransactionId) {
         if primary == self.me() {
-            self.shards.receive(primary, &mut vec![DataMessage::Unlock(slot, id)]);
+            self.shards
+                .receive(primary, &mut vec![DataMessage::Unlock(slot, id)]);
         } else {
-            self.context.outbox.send(primary, Lane::Requests, &DataMessage::Unlock(slot, id));
+            self.context
+                .outbox
+                .send(primary, Lane::Requests, &DataMessage::Unlock(slot, id));
         }
     }
 
@@ -348,7 +401,10 @@ impl Replicas {
     /// Reads that go to the same node share their frames, and each node has another successor.
     pub fn first_reader(&self, row: &Row) -> usize {
         let preferred = [self.me(), Instance(self.successor.load(Relaxed))];
-        preferred.iter().find_map(|node| row.isr.iter().position(|member| member == node)).unwrap_or(0)
+        preferred
+            .iter()
+            .find_map(|node| row.isr.iter().position(|member| member == node))
+            .unwrap_or(0)
     }
 
     /// Returns whether a read of `slot` at this node is worth trying.
@@ -366,13 +422,18 @@ impl Replicas {
     /// Returns whether every member of `row` counts as dead.
     pub fn is_lost(&self, row: &Row) -> bool {
         let view = self.context.view.load();
-        row.isr.iter().all(|member| view.status(*member) == Some(Status::Dead))
+        row.isr
+            .iter()
+            .all(|member| view.status(*member) == Some(Status::Dead))
     }
 
     /// Groups those of `slots` that have a row by their primaries.
     pub fn by_primary(&self, slots: &SlotSet) -> BTreeMap<Instance, SlotSet> {
         self.context.with_groups(|_, groups| {
-            let parts = groups.by_primary.iter().map(|(primary, own)| (*primary, own.intersection(slots)));
+            let parts = groups
+                .by_primary
+                .iter()
+                .map(|(primary, own)| (*primary, own.intersection(slots)));
             parts.filter(|(_, part)| !part.is_empty()).collect()
         })
     }
@@ -382,9 +443,17 @@ impl Replicas {
         let now = self.context.clock.uptime_ms();
         self.context.with_groups(|routes, groups| {
             let mut current = SlotSet::empty();
-            let is_current =
-                |group: &&SlotSet| group.iter().next().is_some_and(|slot| routes.is_current(now, slot));
-            groups.own_by_isr.values().filter(is_current).for_each(|group| current.add(group));
+            let is_current = |group: &&SlotSet| {
+                group
+                    .iter()
+                    .next()
+                    .is_some_and(|slot| routes.is_current(now, slot))
+            };
+            groups
+                .own_by_isr
+                .values()
+                .filter(is_current)
+                .for_each(|group| current.add(group));
             current.intersection(slots)
         })
     }
@@ -408,8 +477,9 @@ impl Replicas {
         for slot in self.slots.iter() {
             let owners = view.owners(slot);
             let isr = routes.row(slot).map_or(&[][..], |row| &row.isr);
-            placement.missing +=
-                usize::from(owners.contains(&self.me()) && (has_stalled || !routes.is_serving(slot)));
+            placement.missing += usize::from(
+                owners.contains(&self.me()) && (has_stalled || !routes.is_serving(slot)),
+            );
             placement.moving += usize::from(isr.contains(&self.me()) && isr != owners);
         }
         placement
@@ -417,11 +487,15 @@ impl Replicas {
 
     /// Returns the number of missing slots that this node does not copy for lack of memory.
     pub fn waiting_slots(&self) -> usize {
-        self.control.inspect(|control| control.waiting_slots().count()).unwrap_or(0)
+        self.control
+            .inspect(|control| control.waiting_slots().count())
+            .unwrap_or(0)
     }
 
     /// Returns whether a leaving node can exit without loss.
     pub fn is_drained(&self) -> bool {
-        self.control.inspect(shoal_replication::Control::is_drained).unwrap_or(true)
+        self.control
+            .inspect(shoal_replication::Control::is_drained)
+            .unwrap_or(true)
     }
 }

@@ -38,10 +38,18 @@ pub(crate) async fn run(shards: Arc<Shards>) {
         maintain_transactions(&shards);
         shards.memory.measure();
         repeat(next_tick, || store.resize(clock.uptime_ms()).then_some(1)).await;
-        repeat(next_tick, || sweep(&shards, &mut next_shard, Sweep::Dense, STEP_VISITS).then_some(1)).await;
+        repeat(next_tick, || {
+            sweep(&shards, &mut next_shard, Sweep::Dense, STEP_VISITS).then_some(1)
+        })
+        .await;
         sweep(&shards, &mut next_shard, Sweep::All, SPARSE_VISITS_PER_TICK);
         // Even a small flush makes this visit the whole store.
-        repeat(next_tick, || store.free_flushed().map(|freed| if freed < FEW_ENTRIES { 9 } else { 1 })).await;
+        repeat(next_tick, || {
+            store
+                .free_flushed()
+                .map(|freed| if freed < FEW_ENTRIES { 9 } else { 1 })
+        })
+        .await;
         record_statistics(&shards.context);
         sleep_until(next_tick).await;
     }
@@ -49,7 +57,15 @@ pub(crate) async fn run(shards: Arc<Shards>) {
 
 /// Acts on what the ticks have found, and announces this node's bulk scripts.
 fn maintain_transactions(shards: &Shards) {
-    let Context { config, open, outbox, polls, orphans, has_orphans, .. } = &*shards.context;
+    let Context {
+        config,
+        open,
+        outbox,
+        polls,
+        orphans,
+        has_orphans,
+        ..
+    } = &*shards.context;
     let coordinators = std::mem::take(&mut *polls.lock());
     for coordinator in coordinators {
         if coordinator == config.me {
@@ -68,7 +84,12 @@ fn maintain_transactions(shards: &Shards) {
 }
 
 /// Deletes expired entries in one shard after the other. Returns `true` if it has stopped at `visits_max`.
-pub(crate) fn sweep(shards: &Shards, next_shard: &mut usize, sweep: Sweep, visits_max: usize) -> bool {
+pub(crate) fn sweep(
+    shards: &Shards,
+    next_shard: &mut usize,
+    sweep: Sweep,
+    visits_max: usize,
+) -> bool {
     let count = shards.context.store.shards();
     let mut visited = 0;
     for _ in 0..count {
@@ -103,7 +124,11 @@ async fn repeat(end: Instant, mut step: impl FnMut() -> Option<u32>) {
 }
 
 pub(crate) fn record_statistics(Context { store, metrics, .. }: &Context) {
-    let Statistics { evicted, expirations, defragmented_bytes } = store.take_statistics();
+    let Statistics {
+        evicted,
+        expirations,
+        defragmented_bytes,
+    } = store.take_statistics();
     metrics.expirations.inc_by(expirations as u64);
     metrics.defragmented_bytes.inc_by(defragmented_bytes as u64);
     if evicted.entries > 0 {

@@ -31,7 +31,11 @@ impl Numbers {
         let first = state.next;
         state.next += count.max(1) as u64;
         state.open.insert(first);
-        Reservation { numbers: self, first, unfinished: first }
+        Reservation {
+            numbers: self,
+            first,
+            unfinished: first,
+        }
     }
 
     /// Returns the lowest number that may still be retried.

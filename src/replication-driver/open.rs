@@ -34,13 +34,33 @@ pub struct OpenTransaction {
 }
 
 impl OpenTransactions {
-    pub(crate) fn open(&self, coordinator: Instance, began_us: u64, is_renewed: bool) -> OpenTransaction {
+    pub(crate) fn open(
+        &self,
+        coordinator: Instance,
+        began_us: u64,
+        is_renewed: bool,
+    ) -> OpenTransaction {
         let (sender, signals) = unbounded_channel();
         let mut state = self.0.lock();
         state.last_number += 1;
-        let id = TransactionId { began_us, coordinator, number: state.last_number };
-        state.open.insert(id, Entry { signals: sender, is_renewed, is_bulk: false });
-        OpenTransaction { id, signals, all: self.clone() }
+        let id = TransactionId {
+            began_us,
+            coordinator,
+            number: state.last_number,
+        };
+        state.open.insert(
+            id,
+            Entry {
+                signals: sender,
+                is_renewed,
+                is_bulk: false,
+            },
+        );
+        OpenTransaction {
+            id,
+            signals,
+            all: self.clone(),
+        }
     }
 
     pub(crate) fn signal(&self, slot: Slot, id: TransactionId, signal: Signal) {
@@ -56,14 +76,25 @@ impl OpenTransactions {
 
     /// Returns the answer to a poll: the transactions whose locks should last, sorted.
     pub(crate) fn renewed(&self) -> Arc<[TransactionId]> {
-        self.0.lock().open.iter().filter(|(_, entry)| entry.is_renewed).map(|(id, _)| *id).collect()
+        self.0
+            .lock()
+            .open
+            .iter()
+            .filter(|(_, entry)| entry.is_renewed)
+            .map(|(id, _)| *id)
+            .collect()
     }
 }
 
 impl OpenTransaction {
     /// Announces that the transaction is a bulk script; see [`Replicas::has_bulk_script`](crate::Replicas::has_bulk_script).
     pub fn set_bulk(&self) {
-        self.all.0.lock().open.entry(self.id).and_modify(|entry| entry.is_bulk = entry.is_renewed);
+        self.all
+            .0
+            .lock()
+            .open
+            .entry(self.id)
+            .and_modify(|entry| entry.is_bulk = entry.is_renewed);
     }
 }
 

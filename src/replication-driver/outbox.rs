@@ -58,7 +58,8 @@ pub struct Envelope {
 /// Carries envelopes to [`Replicas::receive`](crate::Replicas::receive) at other nodes.
 pub trait Transport: Send + Sync + 'static {
     /// Queues an envelope on the connection of its lane, once that has room.
-    fn send<'a>(&'a self, to: &'a Peer, envelope: Envelope) -> BoxFuture<'a, Result<(), LinkError>>;
+    fn send<'a>(&'a self, to: &'a Peer, envelope: Envelope)
+    -> BoxFuture<'a, Result<(), LinkError>>;
 
     /// Returns the size of the largest value that can be sent to a peer, if that is known.
     fn value_bytes_max(&self, to: &Peer) -> Option<usize>;
@@ -111,11 +112,23 @@ impl Outbox {
         let streams_to = |peer: Peer| {
             let new = |lane| {
                 let transport = self.transport.clone();
-                Arc::new(Stream { from: self.me, to: peer.clone(), lane, transport, queue: Mutex::default() })
+                Arc::new(Stream {
+                    from: self.me,
+                    to: peer.clone(),
+                    lane,
+                    transport,
+                    queue: Mutex::default(),
+                })
             };
-            (peer.instance, old.get(&peer.instance).cloned().unwrap_or_else(|| LANES.map(new)))
+            (
+                peer.instance,
+                old.get(&peer.instance)
+                    .cloned()
+                    .unwrap_or_else(|| LANES.map(new)),
+            )
         };
-        self.streams.store(Arc::new(peers.map(streams_to).collect()));
+        self.streams
+            .store(Arc::new(peers.map(streams_to).collect()));
     }
 
     pub(crate) fn peer(&self, instance: Instance) -> Option<Peer> {
@@ -139,7 +152,11 @@ impl Outbox {
     }
 
     pub(crate) fn broadcast(&self, lane: Lane, message: &impl Serialize) {
-        self.streams.load().keys().filter(|to| **to != self.me).for_each(|to| self.send(*to, lane, message));
+        self.streams
+            .load()
+            .keys()
+            .filter(|to| **to != self.me)
+            .for_each(|to| self.send(*to, lane, message));
     }
 
     /// Sends the packets of the request lane, once in each turn of the runtime.
@@ -149,7 +166,8 @@ impl Outbox {
             self.is_due.notified().await;
             tokio::task::yield_now().await;
             mem::swap(&mut due, &mut self.due.lock());
-            due.drain(..).for_each(|stream| _ = run_to_completion(stream.drain()).now_or_never());
+            due.drain(..)
+                .for_each(|stream| _ = run_to_completion(stream.drain()).now_or_never());
         }
     }
 
@@ -158,7 +176,12 @@ impl Outbox {
         loop {
             self.is_waiting.notified().await;
             sleep(PIGGYBACK_TIME).await;
-            for stream in self.streams.load().values().flatten().filter(|stream| stream.lane != Lane::Control)
+            for stream in self
+                .streams
+                .load()
+                .values()
+                .flatten()
+                .filter(|stream| stream.lane != Lane::Control)
             {
                 self.schedule(stream, 0, &mut stream.queue.lock());
             }
@@ -166,17 +189,26 @@ impl Outbox {
     }
 
     pub(crate) fn queued_bytes(&self, to: Instance, lane: Lane) -> usize {
-        self.streams.load().get(&to).map_or(0, |streams| streams[lane as usize].queue.lock().bytes)
+        self.streams
+            .load()
+            .get(&to)
+            .map_or(0, |streams| streams[lane as usize].queue.lock().bytes)
     }
 
     fn append(&self, to: Instance, lane: Lane, message: &impl Serialize, waiting_bytes_max: usize) {
         let streams = self.streams.load();
-        let Some(stream) = streams.get(&to).map(|streams| &streams[lane as usize]) else { return };
+        let Some(stream) = streams.get(&to).map(|streams| &streams[lane as usize]) else {
+            return;
+        };
         let queue = &mut *stream.queue.lock();
         if queue.bytes >= QUEUED_BYTES_MAX {
             return;
         }
-        if queue.packets.back().is_none_or(|packet| packet.len() >= PACKET_BYTES) {
+        if queue
+            .packets
+            .back()
+            .is_none_or(|packet| packet.len() >= PACKET_BYTES)
+        {
             queue.packets.push_back(Packet::new(self.clock.uptime_ms()));
         }
         let packet = queue.packets.back_mut().expect("a packet should be open");
@@ -206,7 +238,12 @@ impl Outbox {
 impl Stream {
     async fn drain(self: Arc<Self>) {
         while let Some(packet) = self.next_packet() {
-            let envelope = Envelope { from: self.from, to: self.to.instance, lane: self.lane, packet };
+            let envelope = Envelope {
+                from: self.from,
+                to: self.to.instance,
+                lane: self.lane,
+                packet,
+            };
             if self.transport.send(&self.to, envelope).await.is_err() {
                 *self.queue.lock() = Queue::default();
                 return;

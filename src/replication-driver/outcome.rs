@@ -68,9 +68,14 @@ impl Outcome {
     /// Calls `visit` on each piece of stored data that goes to the client, in order.
     pub fn for_each_value(&mut self, mut visit: impl FnMut(&mut Bytes)) {
         match self {
-            Outcome::Hit(Entry { value: Value::Flat(value), .. }) => visit(value),
+            Outcome::Hit(Entry {
+                value: Value::Flat(value),
+                ..
+            }) => visit(value),
             Outcome::Ran { replies, .. } => {
-                replies.iter_mut().for_each(|reply| reply.for_each_value(&mut visit));
+                replies
+                    .iter_mut()
+                    .for_each(|reply| reply.for_each_value(&mut visit));
             }
             _ => {}
         }
@@ -94,7 +99,11 @@ impl Outcome {
         match self {
             Outcome::Stored { degraded, .. }
             | Outcome::Deleted { degraded, .. }
-            | Outcome::Ran { degraded, is_written: true, .. } => Some(degraded),
+            | Outcome::Ran {
+                degraded,
+                is_written: true,
+                ..
+            } => Some(degraded),
             _ => None,
         }
     }

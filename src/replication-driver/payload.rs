@@ -154,12 +154,21 @@ impl Payload for Cache {
     type Entries = Box<Entries>;
 
     fn replaced_keys(effects: &Effects) -> impl Iterator<Item = Victim> {
-        let whole = effects.writes().iter().filter(|effect| effect.delta.is_none());
-        whole.map(|effect| Victim { key: effect.key.clone(), version: Version::new(0, 0), idle_ms: 0 })
+        let whole = effects
+            .writes()
+            .iter()
+            .filter(|effect| effect.delta.is_none());
+        whole.map(|effect| Victim {
+            key: effect.key.clone(),
+            version: Version::new(0, 0),
+            idle_ms: 0,
+        })
     }
 
     fn trim(effects: &mut Effects, deletion: &Change<Cache>) {
-        let Effects::Writes(writes) = effects else { return };
+        let Effects::Writes(writes) = effects else {
+            return;
+        };
         writes.retain(|Effect { key, .. }| match deletion {
             Change::Effects(Effects::Flush(scopes, _)) => {
                 !scopes.iter().any(|scope| scope.covers(key.as_bytes()))
@@ -198,24 +207,34 @@ impl Entries {
 
 impl Effects {
     fn writes(&self) -> &[Effect] {
-        if let Effects::Writes(writes) = self { writes } else { &[] }
+        if let Effects::Writes(writes) = self {
+            writes
+        } else {
+            &[]
+        }
     }
 }
 
 impl Effect {
     fn bytes(&self) -> usize {
         let value = self.entry.as_ref().map_or(0, |entry| entry.value.len());
-        let delta = self
-            .delta
-            .as_ref()
-            .map_or(0, |delta| delta.value_bytes() + size_of::<Splice>() * delta.splices.len());
+        let delta = self.delta.as_ref().map_or(0, |delta| {
+            delta.value_bytes() + size_of::<Splice>() * delta.splices.len()
+        });
         size_of::<Effect>() + self.key.as_bytes().len() + value + delta + self.copied_bytes()
     }
 
     /// A short delta to a long string makes a follower copy the string, so it counts as a large record.
     fn copied_bytes(&self) -> usize {
-        let is_string = self.entry.as_ref().is_some_and(|entry| entry.kind == Kind::String);
-        let splices = self.delta.iter().filter(|_| is_string).flat_map(|delta| &delta.splices);
+        let is_string = self
+            .entry
+            .as_ref()
+            .is_some_and(|entry| entry.kind == Kind::String);
+        let splices = self
+            .delta
+            .iter()
+            .filter(|_| is_string)
+            .flat_map(|delta| &delta.splices);
         splices
             .map(|splice| splice.length_after(0))
             .max()
@@ -226,8 +245,16 @@ impl Effect {
 
 impl From<KeyUpdate> for Effect {
     fn from(KeyUpdate { key, entry, delta }: KeyUpdate) -> Effect {
-        let entry = if delta.is_some() { entry.as_ref().map(Entry::without_value) } else { entry };
-        Effect { key, entry, delta: delta.map(Box::new) }
+        let entry = if delta.is_some() {
+            entry.as_ref().map(Entry::without_value)
+        } else {
+            entry
+        };
+        Effect {
+            key,
+            entry,
+            delta: delta.map(Box::new),
+        }
     }
 }
 
@@ -239,7 +266,8 @@ fn discounted(bytes: usize) -> usize {
 /// Identifies one version of one key.
 pub(crate) fn fingerprint(position: Position, version: Version) -> u64 {
     splitmix::mix(
-        splitmix::mix(u64::from(position) ^ splitmix::mix(version.time())) ^ u64::from(version.tiebreaker()),
+        splitmix::mix(u64::from(position) ^ splitmix::mix(version.time()))
+            ^ u64::from(version.tiebreaker()),
     )
 }
 

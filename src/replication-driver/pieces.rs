@@ -52,12 +52,20 @@ struct Prefix {
 }
 
 impl Wanted {
-    pub(crate) const FIRST: Wanted = Wanted { known: 0, bytes: PIECE_BYTES[0] };
+    pub(crate) const FIRST: Wanted = Wanted {
+        known: 0,
+        bytes: PIECE_BYTES[0],
+    };
 }
 
 impl Piece {
     /// Takes the wanted elements, and at least one new one.
-    pub(crate) fn new(key: Key, entry: &Entry, idle_ms: u64, Wanted { known, bytes }: Wanted) -> Piece {
+    pub(crate) fn new(
+        key: Key,
+        entry: &Entry,
+        idle_ms: u64,
+        Wanted { known, bytes }: Wanted,
+    ) -> Piece {
         let bytes = bytes.min(PIECE_BYTES[1]);
         let all = entry.value.to_sequence();
         let known = known.min(all.len());
@@ -67,7 +75,10 @@ impl Piece {
         Piece {
             cost: cost_of(&key, entry),
             key,
-            entry: Entry { value, ..entry.without_value() },
+            entry: Entry {
+                value,
+                ..entry.without_value()
+            },
             idle_ms,
             start,
             len: all.len(),
@@ -82,31 +93,55 @@ impl Piece {
 
 impl Prefixes {
     /// Adds a piece, and returns the entry if that is complete.
-    pub(crate) fn add(&mut self, Piece { key, entry, start, len, .. }: &Piece) -> Option<Entry> {
+    pub(crate) fn add(
+        &mut self,
+        Piece {
+            key,
+            entry,
+            start,
+            len,
+            ..
+        }: &Piece,
+    ) -> Option<Entry> {
         let empty = Prefix {
             version: entry.version,
             elements: Sequence::default(),
             missing: usize::MAX,
             piece_bytes: PIECE_BYTES[0],
         };
-        let Prefix { version, elements, missing, piece_bytes } = self.0.entry(key.clone()).or_insert(empty);
+        let Prefix {
+            version,
+            elements,
+            missing,
+            piece_bytes,
+        } = self.0.entry(key.clone()).or_insert(empty);
         if replace(version, entry.version) != entry.version {
             *elements = Sequence::default();
         }
         let new = entry.value.clone().into_bytes();
         if let Some(known) = elements.len().checked_sub(*start) {
-            elements.splice(elements.len()..elements.len(), packed::split_at(&new, known).1);
+            elements.splice(
+                elements.len()..elements.len(),
+                packed::split_at(&new, known).1,
+            );
         }
         let before = replace(missing, len.saturating_sub(elements.len()));
         if before.saturating_sub(*missing) <= packed::iter(&new).count() / 2 {
             *piece_bytes = PIECE_BYTES[1].min(2 * *piece_bytes);
         }
-        (elements.len() == *len).then(|| Entry { value: elements.clone().into(), ..entry.without_value() })
+        (elements.len() == *len).then(|| Entry {
+            value: elements.clone().into(),
+            ..entry.without_value()
+        })
     }
 
     /// Follows a write that gives `key` the version `new`.
     pub(crate) fn apply(&mut self, key: &Key, delta: &Delta, new: Version) {
-        if let Some(prefix) = self.0.get_mut(key).filter(|prefix| delta.base == Some(prefix.version)) {
+        if let Some(prefix) = self
+            .0
+            .get_mut(key)
+            .filter(|prefix| delta.base == Some(prefix.version))
+        {
             delta.apply_to_prefix(&mut prefix.elements);
             prefix.version = new;
         }
@@ -115,7 +150,13 @@ impl Prefixes {
     pub(crate) fn wanted(&self, slot: Slot) -> Vec<(Key, Wanted)> {
         let own = self.0.iter().filter(|(key, _)| key.slot() == slot);
         own.map(|(key, prefix)| {
-            (key.clone(), Wanted { known: prefix.elements.len(), bytes: prefix.piece_bytes })
+            (
+                key.clone(),
+                Wanted {
+                    known: prefix.elements.len(),
+                    bytes: prefix.piece_bytes,
+                },
+            )
         })
         .collect()
     }
@@ -125,13 +166,22 @@ impl Prefixes {
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.0.values().map(|prefix| prefix.elements.memory_bytes()).sum()
+        self.0
+            .values()
+            .map(|prefix| prefix.elements.memory_bytes())
+            .sum()
     }
 }
 
 /// Counts the first `elements` that fit in `bytes`.
 fn count_within<'a>(elements: impl Iterator<Item = &'a [u8]>, mut bytes: usize) -> usize {
-    elements.map_while(|element| bytes.checked_sub(element.len() + 1).map(|left| bytes = left)).count()
+    elements
+        .map_while(|element| {
+            bytes
+                .checked_sub(element.len() + 1)
+                .map(|left| bytes = left)
+        })
+        .count()
 }
 
 #[cfg(test)]
@@ -145,15 +195,28 @@ mod tests {
         let key = Key::parse("queue").unwrap();
         let items = |count| packed::from_iter(vec![vec![7; 50_000]; count]);
         let version = Version::new(0, 0);
-        let entry =
-            Entry { value: Sequence::new(&items(200).into()).into(), ..Entry::empty(Kind::List, version) };
-        let splices = vec![Splice::new(0..8, <_>::default()), Splice::new(192..192, items(8).into())];
-        let rotation = Delta { base: Some(version), splices };
+        let entry = Entry {
+            value: Sequence::new(&items(200).into()).into(),
+            ..Entry::empty(Kind::List, version)
+        };
+        let splices = vec![
+            Splice::new(0..8, <_>::default()),
+            Splice::new(192..192, items(8).into()),
+        ];
+        let rotation = Delta {
+            base: Some(version),
+            splices,
+        };
         let mut prefixes = Prefixes::default();
         assert!((0..20).any(|_| {
-            let wanted = prefixes.wanted(key.slot()).first().map_or(Wanted::FIRST, |(_, wanted)| *wanted);
+            let wanted = prefixes
+                .wanted(key.slot())
+                .first()
+                .map_or(Wanted::FIRST, |(_, wanted)| *wanted);
             prefixes.apply(&key, &rotation, version);
-            prefixes.add(&Piece::new(key.clone(), &entry, 0, wanted)).is_some()
+            prefixes
+                .add(&Piece::new(key.clone(), &entry, 0, wanted))
+                .is_some()
         }));
     }
 
@@ -164,21 +227,35 @@ mod tests {
             let mut numbers = (seed << 32..).map(splitmix::mix);
             let mut below = |end: usize| numbers.next().unwrap() as usize % end;
             let value = packed::from_iter((0..300_u64).map(u64::to_le_bytes)).into();
-            let mut entry = Entry { value, ..Entry::empty(Kind::List, Version::new(0, 0)) };
+            let mut entry = Entry {
+                value,
+                ..Entry::empty(Kind::List, Version::new(0, 0))
+            };
             let mut prefixes = Prefixes::default();
             let received = (1000..1200_u64).find_map(|time| {
-                let known = prefixes.wanted(key.slot()).first().map_or(0, |(_, wanted)| wanted.known);
+                let known = prefixes
+                    .wanted(key.slot())
+                    .first()
+                    .map_or(0, |(_, wanted)| wanted.known);
                 let start = below(entry.value.to_sequence().len() + 1);
                 let inserted = packed::from_iter(vec![time.to_le_bytes(); below(9)]);
                 let splices = vec![Splice::new(start..start + below(9), inserted.into())];
-                let delta = Delta { base: Some(entry.version), splices };
+                let delta = Delta {
+                    base: Some(entry.version),
+                    splices,
+                };
                 entry.value = delta.apply(Kind::List, entry.value.clone(), 0).unwrap();
                 entry.version = Version::new(time, 0);
                 if below(30) > 0 {
                     prefixes.apply(&key, &delta, entry.version);
                 }
                 (below(10) > 0).then(|| {
-                    prefixes.add(&Piece::new(key.clone(), &entry, 0, Wanted { known, bytes: 300 }))
+                    prefixes.add(&Piece::new(
+                        key.clone(),
+                        &entry,
+                        0,
+                        Wanted { known, bytes: 300 },
+                    ))
                 })?
             });
             assert_eq!(received, Some(entry), "seed {seed}");

@@ -196,7 +196,13 @@ impl Shards {
 
     /// Handles and removes `messages`.
     pub(crate) fn receive(&self, from: Instance, messages: &mut Vec<DataMessage>) {
-        let Context { store, clock, open, outbox, .. } = &*self.context;
+        let Context {
+            store,
+            clock,
+            open,
+            outbox,
+            ..
+        } = &*self.context;
         let now = clock.uptime_ms();
         let shard_of = |message: &DataMessage| store.shard_of(message.slot());
         // Only the order within a shard matters.
@@ -205,11 +211,18 @@ impl Shards {
         let mut renewals = Vec::new();
         while let Some(number) = messages.as_slice().first().map(shard_of) {
             let next = messages.as_slice().iter().take(MESSAGES_PER_LOCK);
-            let count = next.take_while(|message| shard_of(message) == number).count();
+            let count = next
+                .take_while(|message| shard_of(message) == number)
+                .count();
             let mut shard = self.lock_at(number, now);
             let next = messages.as_slice()[..count].iter();
-            let steps = next.clone().filter(|message| matches!(message, DataMessage::Protocol(_)));
-            shard.prefetch(steps.clone().map(DataMessage::slot), next.filter_map(DataMessage::key));
+            let steps = next
+                .clone()
+                .filter(|message| matches!(message, DataMessage::Protocol(_)));
+            shard.prefetch(
+                steps.clone().map(DataMessage::slot),
+                next.filter_map(DataMessage::key),
+            );
             steps.for_each(|step| shard.state.logs.prefetch_backlog(step.slot()));
             for message in messages.by_ref().take(count) {
                 match message {
@@ -230,12 +243,14 @@ impl Shards {
 
     /// See [`Input::Open`].
     pub(crate) fn renew(&self, ids: &Arc<[TransactionId]>) {
-        self.iter().for_each(|mut shard| shard.step(Input::Open(ids.clone())));
+        self.iter()
+            .for_each(|mut shard| shard.step(Input::Open(ids.clone())));
     }
 
     pub(crate) fn note_bulk_script(&self) {
         let silence_ms = self.context.multiplier.lock().timeout_ms(SILENCE_MS);
-        self.bulk_until_ms.store(self.context.clock.uptime_ms().0 + silence_ms, Relaxed);
+        self.bulk_until_ms
+            .store(self.context.clock.uptime_ms().0 + silence_ms, Relaxed);
     }
 
     /// Passes the commands of the control thread to the shards.
@@ -245,7 +260,8 @@ impl Shards {
                 match command {
                     ToShards::Command(slot, command) => self.lock_for(slot, 0).obey(slot, command),
                     ToShards::Notice(notice) => {
-                        self.iter().for_each(|mut shard| shard.step(Input::Notice(notice.clone())));
+                        self.iter()
+                            .for_each(|mut shard| shard.step(Input::Notice(notice.clone())));
                     }
                     ToShards::Considered(memory) => self.memory.set_considered(memory),
                 }
@@ -273,7 +289,12 @@ impl LockedShard<'_> {
         if self.store.has_deferred() {
             self.version(key);
         }
-        if self.state.logs.can_read(self.now, &self.shards.context.routes.read(), key.slot(), key) {
+        if self.state.logs.can_read(
+            self.now,
+            &self.shards.context.routes.read(),
+            key.slot(),
+            key,
+        ) {
             Ok(self.get(key))
         } else {
             Err(self.not_serving(key.slot()))
@@ -281,15 +302,21 @@ impl LockedShard<'_> {
     }
 
     /// Loads what the next operations need into the CPU's cache, so that their misses overlap.
-    pub fn prefetch<'k>(&self, slots: impl Iterator<Item = Slot>, keys: impl Iterator<Item = &'k Key>) {
+    pub fn prefetch<'k>(
+        &self,
+        slots: impl Iterator<Item = Slot>,
+        keys: impl Iterator<Item = &'k Key>,
+    ) {
         slots.for_each(|slot| self.state.logs.prefetch(slot));
-        self.store.prefetch(&SmallVec::<[_; MESSAGES_PER_LOCK]>::from_iter(keys));
+        self.store
+            .prefetch(&SmallVec::<[_; MESSAGES_PER_LOCK]>::from_iter(keys));
     }
 
     /// Returns whether the writes so far are too small to need the evictions that follow the release of the lock,
     /// and [`LockedShard::now`] is still current.
     pub fn may_stay_locked(&self) -> bool {
-        self.store.grown_bytes() <= SMALL_VALUE_BYTES && self.shards.context.clock.uptime_ms() <= self.now
+        self.store.grown_bytes() <= SMALL_VALUE_BYTES
+            && self.shards.context.clock.uptime_ms() <= self.now
     }
 
     /// Marks a key as used at all replicas.
@@ -321,9 +348,16 @@ impl LockedShard<'_> {
         let permit = self.state.logs.admit(self.now, &routes.read(), request);
         let permit = permit.map_err(|refusal| self.retry(request.slot, refusal))?;
         let wall = *self.wall.get_or_insert_with(|| clock.wall());
-        let time = self.state.version_time.saturating_add(1).max(Version::first_at(wall).time());
+        let time = self
+            .state
+            .version_time
+            .saturating_add(1)
+            .max(Version::first_at(wall).time());
         self.state.version_time = time;
-        Ok((permit, Version::new(time, splitmix::mix(request.epoch.to_bits()) as u32)))
+        Ok((
+            permit,
+            Version::new(time, splitmix::mix(request.epoch.to_bits()) as u32),
+        ))
     }
 
     /// Appends a write to its slot's log. `answer` gets the result once all replicas have it.
@@ -332,7 +366,11 @@ impl LockedShard<'_> {
     pub fn commit(
         &mut self,
         permit: Permit,
-        Evaluated { result, mut writes, unchanged }: Evaluated,
+        Evaluated {
+            result,
+            mut writes,
+            unchanged,
+        }: Evaluated,
         answer: Answer,
     ) {
         for KeyUpdate { key, delta, .. } in &mut writes {
@@ -345,15 +383,35 @@ impl LockedShard<'_> {
         };
         unchanged.iter().for_each(|key| self.touch(key));
         for KeyUpdate { entry, delta, .. } in writes.iter().rev() {
-            self.computed.extend(entry.iter().filter(|_| delta.is_some()).map(|entry| entry.value.clone()));
+            self.computed.extend(
+                entry
+                    .iter()
+                    .filter(|_| delta.is_some())
+                    .map(|entry| entry.value.clone()),
+            );
         }
         let keys = writes.iter().map(|write| &write.key).chain(&unchanged);
         let keys = Keys::Hashes(keys.map(|key| key_hash(key.position())).collect());
         // An effect is large, and `collect` would copy it several times.
         let mut effects = SmallVec::with_capacity(writes.len());
-        writes.drain(..).for_each(|write| effects.push(Effect::from(write)));
-        let effects = if effects.is_empty() { None } else { Some(Effects::Writes(effects)) };
-        self.order(permit, logs::Write { keys, effects, adds_data, reply: Recorded(result) }, answer);
+        writes
+            .drain(..)
+            .for_each(|write| effects.push(Effect::from(write)));
+        let effects = if effects.is_empty() {
+            None
+        } else {
+            Some(Effects::Writes(effects))
+        };
+        self.order(
+            permit,
+            logs::Write {
+                keys,
+                effects,
+                adds_data,
+                reply: Recorded(result),
+            },
+            answer,
+        );
     }
 
     /// Deletes the keys of the request's slot that are in one of `scopes`.
@@ -362,7 +420,16 @@ impl LockedShard<'_> {
             Ok((permit, version)) => {
                 let effects = Some(Effects::Flush(scopes, version));
                 let reply = Recorded(Ok(Outcome::Miss));
-                self.order(permit, logs::Write { keys: Keys::All, effects, adds_data: false, reply }, answer);
+                self.order(
+                    permit,
+                    logs::Write {
+                        keys: Keys::All,
+                        effects,
+                        adds_data: false,
+                        reply,
+                    },
+                    answer,
+                );
             }
             Err(retry) => answer.send(Err(retry)),
         }
@@ -377,7 +444,11 @@ impl LockedShard<'_> {
         let is_valid = self.state.logs.is_primary(slot)
             && self.state.activated[slot.index() - self.state.first_slot] <= since
             && self.shards.context.routes.read().is_current(self.now, slot);
-        if is_valid { Ok(()) } else { Err(self.not_serving(slot)) }
+        if is_valid {
+            Ok(())
+        } else {
+            Err(self.not_serving(slot))
+        }
     }
 
     /// Like [`LockedShard::validate`], but answers only once all replicas have the slot's present state.
@@ -385,16 +456,27 @@ impl LockedShard<'_> {
         if let Err(retry) = self.validate(slot, since) {
             return answer.send(Err(retry));
         }
-        if self.store.has_deferred() && self.state.logs.backlog_bytes() > 2 * self.delete_bytes_max() {
+        if self.store.has_deferred()
+            && self.state.logs.backlog_bytes() > 2 * self.delete_bytes_max()
+        {
             return answer.send(Err(Retry::Busy));
         }
         self.report_evictions(slot);
         let state = &mut *self.state;
         state.last_barrier += 1;
-        let id = RequestId { coordinator: Instance(0), number: state.last_barrier };
+        let id = RequestId {
+            coordinator: Instance(0),
+            number: state.last_barrier,
+        };
         if state
             .logs
-            .barrier(self.now, &self.shards.context.routes.read(), slot, id, &mut state.outputs)
+            .barrier(
+                self.now,
+                &self.shards.context.routes.read(),
+                slot,
+                id,
+                &mut state.outputs,
+            )
             .is_ok()
         {
             state.answers.insert((id, slot), answer);
@@ -409,7 +491,10 @@ impl LockedShard<'_> {
 
     /// Returns whether anything waits for a held slot.
     pub fn has_waiters(&self, slot: Slot) -> bool {
-        self.state.held.get(&slot).is_some_and(|waiting| !waiting.is_empty())
+        self.state
+            .held
+            .get(&slot)
+            .is_some_and(|waiting| !waiting.is_empty())
     }
 
     /// Marks a slot as held.
@@ -419,7 +504,11 @@ impl LockedShard<'_> {
 
     /// Queues a job behind the program that holds the slot.
     pub fn wait(&mut self, slot: Slot, job: Box<dyn FnOnce() + Send>) {
-        self.state.held.get_mut(&slot).expect("slot should be held").push(job);
+        self.state
+            .held
+            .get_mut(&slot)
+            .expect("slot should be held")
+            .push(job);
     }
 
     /// Releases a held slot and the lock, and runs the jobs that have waited, in order.
@@ -434,7 +523,12 @@ impl LockedShard<'_> {
             self.settle();
             return None;
         };
-        let Context { routes, outbox, config, .. } = &*self.shards.context;
+        let Context {
+            routes,
+            outbox,
+            config,
+            ..
+        } = &*self.shards.context;
         if is_news && let Some(row) = { routes.read().row(key.slot()).cloned() } {
             for member in row.isr.iter().filter(|member| **member != config.me) {
                 outbox.piggyback(*member, Lane::Requests, &DataMessage::Used(key.clone()));
@@ -445,7 +539,9 @@ impl LockedShard<'_> {
 
     /// Checks that the entries fit in the store and in the frames to each member. Returns whether they add data.
     fn check(&mut self, slot: Slot, writes: &[KeyUpdate]) -> Result<bool, Refusal> {
-        let entries = writes.iter().filter_map(|write| Some((&write.key, write.entry.as_ref()?)));
+        let entries = writes
+            .iter()
+            .filter_map(|write| Some((&write.key, write.entry.as_ref()?)));
         let adds_data = self.store.check(entries)?;
         let sent_bytes = |write: &KeyUpdate| match (&write.entry, &write.delta) {
             (Some(entry), Some(delta)) if entry.kind != Kind::String => delta.value_bytes(),
@@ -465,17 +561,35 @@ impl LockedShard<'_> {
         if bytes <= BATCH_BYTES_MAX {
             return true;
         }
-        let Context { routes, outbox, store, .. } = &*self.shards.context;
+        let Context {
+            routes,
+            outbox,
+            store,
+            ..
+        } = &*self.shards.context;
         let row = routes.read().row(slot).cloned();
         bytes <= store.value_bytes_max()
-            && !row.iter().flat_map(|row| row.isr.iter()).any(|member| outbox.is_too_large(*member, bytes))
+            && !row
+                .iter()
+                .flat_map(|row| row.isr.iter())
+                .any(|member| outbox.is_too_large(*member, bytes))
     }
 
     fn order(&mut self, permit: Permit, write: logs::Write<Cache>, answer: Answer) {
         let Request { id, slot, .. } = *permit.request();
-        let State { logs, outputs, answers, .. } = &mut *self.state;
-        let ordered =
-            logs.write(self.now, &self.shards.context.routes.read(), permit.clone(), write, outputs);
+        let State {
+            logs,
+            outputs,
+            answers,
+            ..
+        } = &mut *self.state;
+        let ordered = logs.write(
+            self.now,
+            &self.shards.context.routes.read(),
+            permit.clone(),
+            write,
+            outputs,
+        );
         match ordered {
             Ok(()) => _ = answers.insert((id, slot), answer),
             Err(logs::Refusal::Full) => self.commit(permit, Refusal::OutOfMemory.into(), answer),
@@ -562,7 +676,14 @@ impl LockedShard<'_> {
                     self.version(key);
                 }
                 let is_use = *is_read || *mode == Mode::Shared;
-                snapshots.push(Snapshot::new(if is_use { self.get(key) } else { self.peek(key) }, *is_read));
+                snapshots.push(Snapshot::new(
+                    if is_use {
+                        self.get(key)
+                    } else {
+                        self.peek(key)
+                    },
+                    *is_read,
+                ));
             }
         }
         grant.map_err(|refusal| self.retry(slot, refusal))
@@ -571,11 +692,25 @@ impl LockedShard<'_> {
     /// See [`Logs::confirm`].
     pub fn confirm(&mut self, slot: Slot, id: TransactionId, token: Option<Token>, answer: Answer) {
         let state = &mut *self.state;
-        let has_lasted =
-            state.logs.confirm(&self.shards.context.routes.read(), slot, id, token, &mut state.outputs);
+        let has_lasted = state.logs.confirm(
+            &self.shards.context.routes.read(),
+            slot,
+            id,
+            token,
+            &mut state.outputs,
+        );
         self.settle();
-        let verdict = Ok(Outcome::Verdict(if has_lasted { Verdict::Committed } else { Verdict::Aborted }));
-        if has_lasted && !self.state.logs.is_settled(self.now, &self.shards.context.routes.read(), slot) {
+        let verdict = Ok(Outcome::Verdict(if has_lasted {
+            Verdict::Committed
+        } else {
+            Verdict::Aborted
+        }));
+        if has_lasted
+            && !self
+                .state
+                .logs
+                .is_settled(self.now, &self.shards.context.routes.read(), slot)
+        {
             self.barrier(slot, u64::MAX, answer.holding(verdict));
         } else {
             answer.send(Ok(verdict));
@@ -591,29 +726,52 @@ impl LockedShard<'_> {
         accesses: Vec<Access>,
         answer: Answer,
     ) {
-        if accesses.iter().any(|access| access.key.slot() != request.slot) {
-            return answer.send(Ok(Err(Refusal::Invalid("an intent has a key of another slot".into()))));
+        if accesses
+            .iter()
+            .any(|access| access.key.slot() != request.slot)
+        {
+            return answer.send(Ok(Err(Refusal::Invalid(
+                "an intent has a key of another slot".into(),
+            ))));
         }
         let (permit, version) = match self.admit(request) {
             Ok(admitted) => admitted,
             Err(retry) => return answer.send(Err(retry)),
         };
-        let has_same_versions = accesses.iter().all(|access| self.version(&access.key) == access.version);
+        let has_same_versions = accesses
+            .iter()
+            .all(|access| self.version(&access.key) == access.version);
         let intent = match self.intent(request.slot, commit, accesses, version) {
             Ok(Some(intent)) => intent,
             failed => return answer.send(Ok(failed.map(|_| Outcome::Verdict(Verdict::Aborted)))),
         };
         let State { logs, outputs, .. } = &mut *self.state;
-        let evidence = Evidence { token, has_same_versions };
-        let ordered =
-            logs.prepare(self.now, &self.shards.context.routes.read(), permit, intent, evidence, outputs);
+        let evidence = Evidence {
+            token,
+            has_same_versions,
+        };
+        let ordered = logs.prepare(
+            self.now,
+            &self.shards.context.routes.read(),
+            permit,
+            intent,
+            evidence,
+            outputs,
+        );
         self.await_verdict(request, ordered, answer);
     }
 
     /// See [`Logs::end`].
     pub fn end(&mut self, request: Request, commit: &CommitId, step: Step, answer: Answer) {
         let State { logs, outputs, .. } = &mut *self.state;
-        let ordered = logs.end(self.now, &self.shards.context.routes.read(), request, commit, step, outputs);
+        let ordered = logs.end(
+            self.now,
+            &self.shards.context.routes.read(),
+            request,
+            commit,
+            step,
+            outputs,
+        );
         self.await_verdict(request, ordered, answer);
     }
 
@@ -632,33 +790,66 @@ impl LockedShard<'_> {
         let mut locks = SmallVec::with_capacity(accesses.len());
         let mut hashes = SmallVec::new();
         let mut writes = SmallVec::<[KeyUpdate; 1]>::new();
-        for (index, Access { key, is_written, edit, .. }) in (0..).zip(accesses) {
-            locks.push((key.clone(), if is_written { Mode::Exclusive } else { Mode::Shared }));
+        for (
+            index,
+            Access {
+                key,
+                is_written,
+                edit,
+                ..
+            },
+        ) in (0..).zip(accesses)
+        {
+            locks.push((
+                key.clone(),
+                if is_written {
+                    Mode::Exclusive
+                } else {
+                    Mode::Shared
+                },
+            ));
             hashes.extend(is_written.then(|| key_hash(key.position())));
             let Some(edit) = edit else { continue };
-            let stored = if edit.needs_stored() { self.peek(&key) } else { None };
-            let expires_soon =
-                stored.as_ref().is_some_and(|entry| entry.is_expired(self.now + DELTA_BASE_TTL_MS));
-            let Some(mut write) = edit.apply(key, stored, self.shards.context.store.value_bytes_max()) else {
+            let stored = if edit.needs_stored() {
+                self.peek(&key)
+            } else {
+                None
+            };
+            let expires_soon = stored
+                .as_ref()
+                .is_some_and(|entry| entry.is_expired(self.now + DELTA_BASE_TTL_MS));
+            let Some(mut write) =
+                edit.apply(key, stored, self.shards.context.store.value_bytes_max())
+            else {
                 return Ok(None);
             };
             let bytes = write.entry.as_ref().map_or(0, |entry| entry.value.len());
-            write.delta.take_if(|_| expires_soon && self.can_send(slot, bytes));
+            write
+                .delta
+                .take_if(|_| expires_soon && self.can_send(slot, bytes));
             if let Some(entry) = &mut write.entry {
-                entry.version = Version::new(version.time(), version.tiebreaker().wrapping_add(index));
+                entry.version =
+                    Version::new(version.time(), version.tiebreaker().wrapping_add(index));
             }
             writes.push(write);
         }
         let adds_data = self.check(slot, &writes)?;
         let effects: SmallVec<_> = writes.into_iter().map(Effect::from).collect();
         let cost = |Effect { key, entry, delta }: &Effect| {
-            Some(cost_of(key, entry.as_ref()?) + delta.as_ref().map_or(0, |delta| delta.value_bytes()))
+            Some(
+                cost_of(key, entry.as_ref()?)
+                    + delta.as_ref().map_or(0, |delta| delta.value_bytes()),
+            )
         };
         Ok(Some(Intent {
             commit,
             locks,
             written: Keys::Hashes(hashes),
-            added_bytes: if adds_data { effects.iter().filter_map(cost).sum() } else { 0 },
+            added_bytes: if adds_data {
+                effects.iter().filter_map(cost).sum()
+            } else {
+                0
+            },
             effects: (!effects.is_empty()).then_some(Effects::Writes(effects)),
         }))
     }
@@ -704,14 +895,25 @@ impl LockedShard<'_> {
             SPARE_ANSWERS
         };
         self.state.answers.shrink_to(spare);
-        let Context { view, config, routes, .. } = &*self.shards.context;
+        let Context {
+            view,
+            config,
+            routes,
+            ..
+        } = &*self.shards.context;
         let State { prefixes, logs, .. } = &mut *self.state;
-        prefixes.retain(|key| logs.has_replica(key.slot()) && !routes.read().is_serving(key.slot()));
+        prefixes
+            .retain(|key| logs.has_replica(key.slot()) && !routes.read().is_serving(key.slot()));
         self.store.set_partial(prefixes.memory_bytes());
         for slot in mem::take(&mut self.state.released).iter() {
-            match (self.state.logs.has_replica(slot), view.load().owners(slot).contains(&config.me)) {
+            match (
+                self.state.logs.has_replica(slot),
+                view.load().owners(slot).contains(&config.me),
+            ) {
                 (true, _) => {}
-                (false, true) if !self.shards.memory.is_exhausted() => self.state.released.insert(slot),
+                (false, true) if !self.shards.memory.is_exhausted() => {
+                    self.state.released.insert(slot)
+                }
                 (false, _) => self.store.clear(slot),
             }
         }
@@ -725,21 +927,38 @@ impl LockedShard<'_> {
         let mut chunk = transfer::read(&mut self.store, fetch, self.now);
         let outbox = &self.shards.context.outbox;
         // The learner would evict such an entry at once.
-        let too_large = chunk
-            .entries
-            .new
-            .extract_if(.., |(_, entry, _)| outbox.is_too_large(fetch.learner, entry.value.len()));
+        let too_large = chunk.entries.new.extract_if(.., |(_, entry, _)| {
+            outbox.is_too_large(fetch.learner, entry.value.len())
+        });
         let pieces = chunk.entries.pieces.extract_if(.., |piece| {
-            outbox.is_too_large(fetch.learner, piece.entry.value.len().saturating_sub(PIECE_BYTES[1]))
+            outbox.is_too_large(
+                fetch.learner,
+                piece.entry.value.len().saturating_sub(PIECE_BYTES[1]),
+            )
         });
         for (key, entry, idle_ms) in
             too_large.chain(pieces.map(|piece| (piece.key, piece.entry, piece.idle_ms)))
         {
-            self.step(Input::Remove(fetch.slot, Victim { key, version: entry.version, idle_ms }));
+            self.step(Input::Remove(
+                fetch.slot,
+                Victim {
+                    key,
+                    version: entry.version,
+                    idle_ms,
+                },
+            ));
         }
         chunk.entries.version_time = self.state.version_time;
-        let bytes: usize = chunk.entries.iter().map(|(_, entry)| entry.value.len()).sum();
-        self.shards.context.metrics.sync_keys.inc_by(chunk.entries.new.len() as u64);
+        let bytes: usize = chunk
+            .entries
+            .iter()
+            .map(|(_, entry)| entry.value.len())
+            .sum();
+        self.shards
+            .context
+            .metrics
+            .sync_keys
+            .inc_by(chunk.entries.new.len() as u64);
         self.shards.context.metrics.sync_bytes.inc_by(bytes as u64);
         let cost = transfer::cost(&chunk);
         self.step(Input::Chunk(fetch.slot, fetch.learner, chunk));
@@ -771,7 +990,8 @@ impl LockedShard<'_> {
             self.state.activated[index] = self.shards.activations.fetch_add(1, Relaxed) + 1;
         }
         self.step(Input::Command(slot, command));
-        self.store.set_primary(slot, self.state.logs.is_primary(slot));
+        self.store
+            .set_primary(slot, self.state.logs.is_primary(slot));
     }
 
     /// Each delete is a record, and clients need room for theirs.
@@ -808,16 +1028,39 @@ impl LockedShard<'_> {
                 outputs.append(&mut self.state.outputs);
                 self.state.outputs = outputs;
             }
-            if self.store.has_deferred() && self.has_room_for_deletes() && !is_injected("late-evictions") {
+            if self.store.has_deferred()
+                && self.has_room_for_deletes()
+                && !is_injected("late-evictions")
+            {
                 self.store.recall_some();
             }
-            let State { logs, outputs, dropped, .. } = &mut *self.state;
+            let State {
+                logs,
+                outputs,
+                dropped,
+                ..
+            } = &mut *self.state;
             self.store.take_dropped(dropped);
             if dropped.is_empty() {
                 return self.store.set_reserved(logs.reserved_bytes());
             }
-            for Dropped { key, version, idle_ms } in dropped.drain(..) {
-                logs.step(Input::Evicted(key.slot(), Victim { key, version, idle_ms }), outputs);
+            for Dropped {
+                key,
+                version,
+                idle_ms,
+            } in dropped.drain(..)
+            {
+                logs.step(
+                    Input::Evicted(
+                        key.slot(),
+                        Victim {
+                            key,
+                            version,
+                            idle_ms,
+                        },
+                    ),
+                    outputs,
+                );
             }
         }
     }
@@ -826,11 +1069,19 @@ impl LockedShard<'_> {
         let context = &*self.shards.context;
         match output {
             Output::Send(to, lane, message) => {
-                let lane = if lane == logs::Lane::Small { Lane::Requests } else { Lane::Replication };
-                if self.is_eviction || matches!(message.body, Body::Evict(_)) {
-                    context.outbox.piggyback(to, lane, &DataMessage::Protocol(message));
+                let lane = if lane == logs::Lane::Small {
+                    Lane::Requests
                 } else {
-                    context.outbox.send(to, lane, &DataMessage::Protocol(message));
+                    Lane::Replication
+                };
+                if self.is_eviction || matches!(message.body, Body::Evict(_)) {
+                    context
+                        .outbox
+                        .piggyback(to, lane, &DataMessage::Protocol(message));
+                } else {
+                    context
+                        .outbox
+                        .send(to, lane, &DataMessage::Protocol(message));
                 }
             }
             Output::Event(slot, event) => context.tell(control::Input::Event(slot, event)),
@@ -840,22 +1091,41 @@ impl LockedShard<'_> {
             Output::Retry(slot, id) => _ = self.state.answers.remove(&(id, slot)),
             Output::EvictionRequested(slot, victim) => self.consider_eviction(slot, victim),
             Output::Digest(slot, cursor) => {
-                let digest = transfer::digest(&mut self.store, &self.state.prefixes, slot, cursor, self.now);
+                let digest = transfer::digest(
+                    &mut self.store,
+                    &self.state.prefixes,
+                    slot,
+                    cursor,
+                    self.now,
+                );
                 self.feed(Input::Digest(slot, cursor, digest.into()));
             }
             Output::ReadChunk(slot, learner, cursor, digest) => {
                 // Sending fails only once the node has stopped.
-                let _ = self.shards.to_transfers.send(Fetch { slot, learner, cursor, digest: *digest });
+                let _ = self.shards.to_transfers.send(Fetch {
+                    slot,
+                    learner,
+                    cursor,
+                    digest: *digest,
+                });
             }
             Output::Install(slot, chunk) => {
                 self.observe(chunk.entries.version_time);
-                let is_ahead = |key: &Key| chunk.next.is_some_and(|next| next <= key.position().into());
-                self.state.prefixes.retain(|key| key.slot() != slot || is_ahead(key));
+                let is_ahead =
+                    |key: &Key| chunk.next.is_some_and(|next| next <= key.position().into());
+                self.state
+                    .prefixes
+                    .retain(|key| key.slot() != slot || is_ahead(key));
                 self.store.set_partial(self.state.prefixes.memory_bytes());
                 transfer::install(&mut self.store, slot, &chunk, self.now);
-                let too_large =
-                    |Piece { key, entry, .. }| Dropped { key, version: entry.version, idle_ms: 0 };
-                self.state.dropped.extend(chunk.entries.pieces.into_iter().map(too_large));
+                let too_large = |Piece { key, entry, .. }| Dropped {
+                    key,
+                    version: entry.version,
+                    idle_ms: 0,
+                };
+                self.state
+                    .dropped
+                    .extend(chunk.entries.pieces.into_iter().map(too_large));
                 self.shards.memory.check_full(&self.store);
             }
             Output::Release(slot) => self.state.released.insert(slot),
@@ -863,10 +1133,16 @@ impl LockedShard<'_> {
                 context.open.signal(slot, id, signal);
             }
             Output::Signal(slot, id, signal) => {
-                context.outbox.send(id.coordinator, Lane::Requests, &DataMessage::Signal(slot, id, signal));
+                context.outbox.send(
+                    id.coordinator,
+                    Lane::Requests,
+                    &DataMessage::Signal(slot, id, signal),
+                );
             }
             Output::Poll(coordinator) => _ = context.polls.lock().insert(coordinator),
-            Output::Recover(slot, commit) => context.orphans.lock().entry(commit).or_default().push(slot),
+            Output::Recover(slot, commit) => {
+                context.orphans.lock().entry(commit).or_default().push(slot)
+            }
         }
     }
 
@@ -879,14 +1155,24 @@ impl LockedShard<'_> {
     /// Replicas report their reads to each other, so they differ much only about a use that was still on its way.
     fn consider_eviction(&mut self, slot: Slot, victim: Victim) {
         let is_in_use = self.store.idle_ms(&victim.key, self.now).is_some_and(|ms| {
-            ms < victim.idle_ms / 2 || self.store.version(&victim.key, self.now) != Some(victim.version)
+            ms < victim.idle_ms / 2
+                || self.store.version(&victim.key, self.now) != Some(victim.version)
         });
-        let entry = is_in_use.then(|| self.store.peek(&victim.key, self.now)).flatten();
-        if !entry.as_ref().is_some_and(|entry| self.can_send(slot, entry.value.len())) {
+        let entry = is_in_use
+            .then(|| self.store.peek(&victim.key, self.now))
+            .flatten();
+        if !entry
+            .as_ref()
+            .is_some_and(|entry| self.can_send(slot, entry.value.len()))
+        {
             return self.feed(Input::Remove(slot, victim));
         }
         self.shards.context.metrics.restored_entries.inc();
-        let effect = Effect { entry, key: victim.key, delta: None };
+        let effect = Effect {
+            entry,
+            key: victim.key,
+            delta: None,
+        };
         self.feed(Input::Restore(slot, Effects::Writes(smallvec![effect])));
     }
 
@@ -906,22 +1192,37 @@ impl LockedShard<'_> {
             Change::Purge(keys) if **keys == WriteSet::ALL => self.store.clear(slot),
             Change::Purge(keys) => {
                 self.store
-                    .retain(transfer::start(slot, 0), None, |position, _| !keys.contains(key_hash(position)));
+                    .retain(transfer::start(slot, 0), None, |position, _| {
+                        !keys.contains(key_hash(position))
+                    });
             }
         }
     }
 
     fn apply_effect(&mut self, Effect { key, entry, delta }: &Effect) {
-        let Some(entry) = entry else { return self.store.remove(key, self.now) };
+        let Some(entry) = entry else {
+            return self.store.remove(key, self.now);
+        };
         self.observe(entry.version.time());
-        let Some(delta) = delta else { return self.store.put(key, entry, false, self.now.into(), self.now) };
+        let Some(delta) = delta else {
+            return self.store.put(key, entry, false, self.now.into(), self.now);
+        };
         self.state.prefixes.apply(key, delta, entry.version);
         let value = self.computed.pop().or_else(|| {
             let base = match delta.base {
-                Some(version) => self.store.base(key).filter(|base| base.version == version)?.value,
+                Some(version) => {
+                    self.store
+                        .base(key)
+                        .filter(|base| base.version == version)?
+                        .value
+                }
                 None => Value::default(),
             };
-            let value = delta.apply(entry.kind, base, self.shards.context.store.value_bytes_max());
+            let value = delta.apply(
+                entry.kind,
+                base,
+                self.shards.context.store.value_bytes_max(),
+            );
             // The value is too large for this node, which counts as an eviction.
             self.state.dropped.extend(value.is_none().then(|| Dropped {
                 key: key.clone(),
@@ -932,7 +1233,16 @@ impl LockedShard<'_> {
         });
         match value {
             Some(value) => {
-                self.store.put(key, &Entry { value, ..entry.clone() }, true, self.now.into(), self.now);
+                self.store.put(
+                    key,
+                    &Entry {
+                        value,
+                        ..entry.clone()
+                    },
+                    true,
+                    self.now.into(),
+                    self.now,
+                );
             }
             None => self.store.remove(key, self.now),
         }
@@ -946,7 +1256,11 @@ impl LockedShard<'_> {
 
 impl From<Refusal> for Evaluated {
     fn from(refusal: Refusal) -> Evaluated {
-        Evaluated { result: Err(refusal), writes: SmallVec::new(), unchanged: SmallVec::new() }
+        Evaluated {
+            result: Err(refusal),
+            writes: SmallVec::new(),
+            unchanged: SmallVec::new(),
+        }
     }
 }
 
@@ -954,6 +1268,9 @@ impl Drop for FinishWrites<'_> {
     fn drop(&mut self) {
         let Some((shards, now)) = self.0 else { return };
         // Locking a shard replicates its evictions.
-        shards.context.store.finish_writes(now, |number| shards.lock_at(number, now).finish.0 = None);
+        shards
+            .context
+            .store
+            .finish_writes(now, |number| shards.lock_at(number, now).finish.0 = None);
     }
 }

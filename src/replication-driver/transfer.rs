@@ -47,18 +47,27 @@ pub(crate) async fn serve(
     mut fetches: UnboundedReceiver<Fetch>,
     bytes_per_second: usize,
 ) {
-    let has_room =
-        |fetch: &Fetch| shards.context.outbox.queued_bytes(fetch.learner, Lane::Replication) < CHUNK_BYTES;
+    let has_room = |fetch: &Fetch| {
+        shards
+            .context
+            .outbox
+            .queued_bytes(fetch.learner, Lane::Replication)
+            < CHUNK_BYTES
+    };
     let mut due = Instant::now();
     let mut waiting = VecDeque::new();
     while let Some(first) = fetches.recv().await {
         waiting.push_back(first);
         while !waiting.is_empty() {
-            if let Some(fetch) = waiting.iter().position(has_room).and_then(|index| waiting.remove(index)) {
+            if let Some(fetch) = waiting
+                .iter()
+                .position(has_room)
+                .and_then(|index| waiting.remove(index))
+            {
                 let started = shards.context.clock.uptime_ms();
                 let bytes = shards.lock_for(fetch.slot, 0).send_chunk(&fetch);
-                due =
-                    due.max(Instant::now()) + Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
+                due = due.max(Instant::now())
+                    + Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
                 if shards.context.clock.uptime_ms() > started {
                     tokio::task::yield_now().await;
                 }
@@ -76,7 +85,9 @@ pub(crate) async fn serve(
 /// Returns the position in `slot` for [`Cursor::from`].
 pub(crate) fn start(slot: Slot, from: u64) -> Position {
     let within = Position::new(from).filter(|position| position.slot() == slot.index());
-    within.or(Position::first_of(slot.index())).expect("a slot should have a first position")
+    within
+        .or(Position::first_of(slot.index()))
+        .expect("a slot should have a first position")
 }
 
 pub(crate) fn digest(
@@ -87,10 +98,17 @@ pub(crate) fn digest(
     now: UptimeMs,
 ) -> Digest {
     let (listed, end) = store.page(start(slot, cursor.from), now);
-    let mut present =
-        Vec::from_iter(listed.iter().map(|entry| fingerprint(entry.key.position(), entry.version)));
+    let mut present = Vec::from_iter(
+        listed
+            .iter()
+            .map(|entry| fingerprint(entry.key.position(), entry.version)),
+    );
     present.sort_unstable();
-    Digest { present, end, prefixes: prefixes.wanted(slot) }
+    Digest {
+        present,
+        end,
+        prefixes: prefixes.wanted(slot),
+    }
 }
 
 pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> Chunk<Cache> {
@@ -99,7 +117,12 @@ pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> 
     let mut entries = Box::<Entries>::default();
     let mut bytes = 0;
     let mut last = None;
-    for Listed { key, version, idle_ms } in listed {
+    for Listed {
+        key,
+        version,
+        idle_ms,
+    } in listed
+    {
         let position = key.position();
         if end.is_some_and(|end| position >= end) {
             break;
@@ -107,7 +130,12 @@ pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> 
         // A cursor cannot point between two keys with the same position.
         if bytes >= CHUNK_BYTES && last < Some(position) {
             end = Some(position);
-        } else if fetch.digest.present.binary_search(&fingerprint(position, version)).is_ok() {
+        } else if fetch
+            .digest
+            .present
+            .binary_search(&fingerprint(position, version))
+            .is_ok()
+        {
             entries.kept.push((fingerprint(position, version), idle_ms));
         } else if let Some(entry) = store.peek(&key, now) {
             bytes += cost_of(&key, &entry);
@@ -121,12 +149,18 @@ pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> 
                     .iter()
                     .find(|(other, _)| *other == key)
                     .map_or(Wanted::FIRST, |(_, wanted)| *wanted);
-                entries.pieces.push(Piece::new(key, &entry, idle_ms, wanted));
+                entries
+                    .pieces
+                    .push(Piece::new(key, &entry, idle_ms, wanted));
             }
         }
     }
     entries.kept.sort_unstable();
-    Chunk { cursor: fetch.cursor, next: end.map(u64::from), entries }
+    Chunk {
+        cursor: fetch.cursor,
+        next: end.map(u64::from),
+        entries,
+    }
 }
 
 /// Replaces the pieces of a chunk with their entries. If one is incomplete, the chunk ends before it instead. Those of
@@ -137,9 +171,15 @@ pub(crate) fn assemble(
     chunk: &mut Chunk<Cache>,
     bytes_max: usize,
 ) {
-    for piece in chunk.entries.pieces.extract_if(.., |piece| piece.cost <= bytes_max) {
+    for piece in chunk
+        .entries
+        .pieces
+        .extract_if(.., |piece| piece.cost <= bytes_max)
+    {
         // A record may have brought the whole value. One that is replaced often would otherwise never arrive.
-        let stored = store.base(&piece.key).filter(|stored| stored.version == piece.entry.version);
+        let stored = store
+            .base(&piece.key)
+            .filter(|stored| stored.version == piece.entry.version);
         match stored.or_else(|| prefixes.add(&piece)) {
             Some(entry) => chunk.entries.new.push((piece.key, entry, piece.idle_ms)),
             None => chunk.next = Some(piece.key.position().into()),
@@ -152,14 +192,24 @@ pub(crate) fn install(store: &mut ShardGuard<'_>, slot: Slot, chunk: &Chunk<Cach
     let first = start(slot, chunk.cursor.from);
     let kept = &chunk.entries.kept;
     let kept_idle_ms = |position, version| {
-        let index = kept.binary_search_by_key(&fingerprint(position, version), |(print, _)| *print).ok()?;
+        let index = kept
+            .binary_search_by_key(&fingerprint(position, version), |(print, _)| *print)
+            .ok()?;
         Some(kept[index].1)
     };
-    store.retain(first, chunk.next.map(|next| start(slot, next)), |position, version| {
-        kept_idle_ms(position, version).is_some() || is_injected("chunk-keeps-keys")
-    });
+    store.retain(
+        first,
+        chunk.next.map(|next| start(slot, next)),
+        |position, version| {
+            kept_idle_ms(position, version).is_some() || is_injected("chunk-keeps-keys")
+        },
+    );
     // This node has missed the reads of the entries that it keeps, and would evict hot ones first.
-    for own in if kept.is_empty() { Vec::new() } else { store.page(first, now).0 } {
+    for own in if kept.is_empty() {
+        Vec::new()
+    } else {
+        store.page(first, now).0
+    } {
         if let Some(idle_ms) = kept_idle_ms(own.key.position(), own.version)
             && own.idle_ms.saturating_sub(idle_ms) > MISSED_USE_MS
             && let Some(entry) = store.peek(&own.key, now)
@@ -174,7 +224,11 @@ pub(crate) fn install(store: &mut ShardGuard<'_>, slot: Slot, chunk: &Chunk<Cach
 
 /// Returns the memory that a chunk's entries and pieces take in a store.
 pub(crate) fn cost(chunk: &Chunk<Cache>) -> usize {
-    chunk.entries.iter().map(|(key, entry)| cost_of(key, entry)).sum()
+    chunk
+        .entries
+        .iter()
+        .map(|(key, entry)| cost_of(key, entry))
+        .sum()
 }
 
 /// Tells `Control` what it takes for this node to store more.
@@ -198,7 +252,10 @@ impl MemoryState {
             is_considered: true,
             shortage: (Memory::Free, UptimeMs::default()),
         };
-        MemoryState { context, state: Mutex::new(state) }
+        MemoryState {
+            context,
+            state: Mutex::new(state),
+        }
     }
 
     /// The caller must have locked no shard.
@@ -227,16 +284,36 @@ impl MemoryState {
     }
 
     /// Returns whether a shard may install a chunk. If not, it must ignore the chunk, which is then fetched again.
-    pub(crate) fn admits(&self, chunk: &Chunk<Cache>, shard: &ShardGuard<'_>, now: UptimeMs) -> bool {
+    pub(crate) fn admits(
+        &self,
+        chunk: &Chunk<Cache>,
+        shard: &ShardGuard<'_>,
+        now: UptimeMs,
+    ) -> bool {
         let reserved = self.context.store.bytes_max() / RESERVED_SHARE;
         let is_volatile = self.context.store.policy() == EvictionPolicy::VolatileLru;
-        let whole = chunk.entries.new.iter().map(|(key, entry, _)| (entry, cost_of(key, entry)));
-        let costs = whole.chain(chunk.entries.pieces.iter().map(|piece| (&piece.entry, piece.cost)));
+        let whole = chunk
+            .entries
+            .new
+            .iter()
+            .map(|(key, entry, _)| (entry, cost_of(key, entry)));
+        let costs = whole.chain(
+            chunk
+                .entries
+                .pieces
+                .iter()
+                .map(|piece| (&piece.entry, piece.cost)),
+        );
         let arrived: usize = chunk.entries.pieces.iter().map(Piece::arrived_cost).sum();
-        let protected = costs.clone().filter(|(entry, _)| is_volatile && entry.expiry.is_none());
+        let protected = costs
+            .clone()
+            .filter(|(entry, _)| is_volatile && entry.expiry.is_none());
         let needed = if Some(protected.map(|(_, cost)| cost).sum()) > shard.protected_room() {
             Memory::Exhausted
-        } else if costs.map(|(_, cost)| cost).sum::<usize>().saturating_sub(arrived)
+        } else if costs
+            .map(|(_, cost)| cost)
+            .sum::<usize>()
+            .saturating_sub(arrived)
             > shard.free_bytes().saturating_sub(reserved)
         {
             Memory::Evicting

@@ -71,7 +71,13 @@ impl Row {
 }
 
 /// Deserializes an ISR.
-pub(crate) fn non_empty<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<[Instance]>, D::Error> {
+pub(crate) fn non_empty<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Arc<[Instance]>, D::Error> {
     let isr = Arc::<[Instance]>::deserialize(deserializer)?;
-    if isr.is_empty() { Err(D::Error::invalid_length(0, &"at least one node")) } else { Ok(isr) }
+    if isr.is_empty() {
+        Err(D::Error::invalid_length(0, &"at least one node"))
+    } else {
+        Ok(isr)
+    }
 }

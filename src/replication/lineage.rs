@@ -47,7 +47,10 @@ impl Lineage {
     /// Returns the keys that this replica must delete to account for the writes of `others`.
     pub(crate) fn cost(&self, others: &[&Lineage], config: &Config) -> WriteSet {
         let mut cost = WriteSet::default();
-        for other in others.iter().filter(|other| !other.is_covered_by(&self.history)) {
+        for other in others
+            .iter()
+            .filter(|other| !other.is_covered_by(&self.history))
+        {
             let has_bases = other.bases.iter().all(|base| self.history.contains(*base));
             cost.add(if has_bases || !config.has(Condition::Bases) {
                 &other.written
@@ -72,7 +75,11 @@ impl Lineage {
     pub(crate) fn rebase(&mut self, committed: &[Epoch]) {
         if !self.written.is_empty() {
             self.written = WriteSet::default();
-            self.bases = self.tail().min_by_key(|epoch| !committed.contains(epoch)).into_iter().collect();
+            self.bases = self
+                .tail()
+                .min_by_key(|epoch| !committed.contains(epoch))
+                .into_iter()
+                .collect();
         }
     }
 
@@ -87,9 +94,18 @@ impl Lineage {
         let cost = self.cost(others, config);
         if config.has(Condition::WinnerInherits) && !(cost.is_empty() && gaps.is_empty()) {
             self.tail = 0;
-            for other in others.iter().filter(|other| !other.is_covered_by(&self.history)) {
+            for other in others
+                .iter()
+                .filter(|other| !other.is_covered_by(&self.history))
+            {
                 self.written.add(&other.written);
-                self.bases.extend(other.bases.iter().copied().filter(|base| !self.history.contains(*base)));
+                self.bases.extend(
+                    other
+                        .bases
+                        .iter()
+                        .copied()
+                        .filter(|base| !self.history.contains(*base)),
+                );
             }
             // A gap stays out of the history: nothing has fenced it, so it may still accept writes.
             self.bases.extend_from_slice(gaps);
@@ -105,10 +121,21 @@ impl Lineage {
             self.whole_since = epoch;
         }
         let history = self.history.merge(epoch, others, config.history_epochs);
-        let places = self.tail().filter_map(|epoch| history.0.iter().position(|other| *other == epoch));
+        let places = self
+            .tail()
+            .filter_map(|epoch| history.0.iter().position(|other| *other == epoch));
         let tail = places.fold(1, |tail, place| tail | 1 << place);
-        let emptied_for = gaps.last().copied().or(self.emptied_for).filter(|gap| !history.contains(*gap));
-        Lineage { history, tail, emptied_for, ..self }
+        let emptied_for = gaps
+            .last()
+            .copied()
+            .or(self.emptied_for)
+            .filter(|gap| !history.contains(*gap));
+        Lineage {
+            history,
+            tail,
+            emptied_for,
+            ..self
+        }
     }
 
     /// Returns whether `history` accounts for all writes that this replica does.
@@ -118,7 +145,9 @@ impl Lineage {
 
     fn tail(&self) -> impl Iterator<Item = Epoch> {
         let epochs = self.history.0.iter().enumerate();
-        epochs.filter(|(place, _)| self.tail >> place & 1 == 1).map(|(_, epoch)| *epoch)
+        epochs
+            .filter(|(place, _)| self.tail >> place & 1 == 1)
+            .map(|(_, epoch)| *epoch)
     }
 }
 
@@ -140,9 +169,17 @@ impl History {
 
     /// Takes from each history in turn, because the rows of other nodes name the newest epochs of every branch.
     fn merge(&self, epoch: Epoch, others: &[&Lineage], length: usize) -> History {
-        let histories = || [self].into_iter().chain(others.iter().map(|other| &other.history));
+        let histories = || {
+            [self]
+                .into_iter()
+                .chain(others.iter().map(|other| &other.history))
+        };
         let mut merged = SmallVec::<[Epoch; History::EPOCHS_MAX]>::from_slice(&[epoch]);
-        for age in 0..histories().map(|history| history.0.len()).max().unwrap_or(0) {
+        for age in 0..histories()
+            .map(|history| history.0.len())
+            .max()
+            .unwrap_or(0)
+        {
             for epoch in histories().filter_map(|history| history.0.get(age)) {
                 if merged.len() < length && !merged.contains(epoch) {
                     merged.push(*epoch);
@@ -225,7 +262,10 @@ impl WriteSet {
     }
 
     fn add(&mut self, other: &WriteSet) {
-        self.0.iter_mut().zip(other.0).for_each(|(word, other)| *word |= other);
+        self.0
+            .iter_mut()
+            .zip(other.0)
+            .for_each(|(word, other)| *word |= other);
     }
 }
 

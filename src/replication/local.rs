@@ -76,7 +76,9 @@ impl Summary {
     /// Returns whether the backlog can bring a replica from `position` to the position of this one.
     pub(crate) fn extends(&self, position: Position) -> bool {
         let covers = |end: &Position| (self.trimmed..=end.sequence).contains(&position.sequence);
-        self.epoch_ends.iter().any(|end| end.epoch == position.epoch && covers(end))
+        self.epoch_ends
+            .iter()
+            .any(|end| end.epoch == position.epoch && covers(end))
     }
 }
 

@@ -61,7 +61,14 @@ impl Routes {
     pub fn new(config: Config) -> Routes {
         let slots = vec![(None, Access::None); config.slots];
         let recent = vec![None; config.slots / SLOTS_PER_RECENT];
-        Routes { config, slots, recent, leases: BTreeMap::new(), full: Vec::new(), has_quorum: false }
+        Routes {
+            config,
+            slots,
+            recent,
+            leases: BTreeMap::new(),
+            full: Vec::new(),
+            has_quorum: false,
+        }
     }
 
     /// Applies an update from [`Output::Publish`](crate::control::Output::Publish).
@@ -100,9 +107,15 @@ impl Routes {
     /// Returns whether this node's replica has every acknowledged write. To read a key, use
     /// [`Logs::can_read`](crate::Logs::can_read), which also knows about the log and evictions.
     pub fn is_current(&self, now: UptimeMs, slot: Slot) -> bool {
-        let (Some(row), Access::Read | Access::Write) = &self.slots[slot.index()] else { return false };
+        let (Some(row), Access::Read | Access::Write) = &self.slots[slot.index()] else {
+            return false;
+        };
         let needs_all = self.config.has(Condition::LeaseFromAll) || row.primary() == self.config.me;
-        let grantors = if needs_all { &row.isr[..] } else { &row.isr[..1] };
+        let grantors = if needs_all {
+            &row.isr[..]
+        } else {
+            &row.isr[..1]
+        };
         grantors.iter().all(|node| self.has_lease(now, *node))
     }
 
@@ -133,15 +146,25 @@ impl Routes {
     }
 
     pub(crate) fn has_full_member(&self, slot: Slot) -> bool {
-        self.full.iter().any(|node| self.row(slot).is_some_and(|row| row.isr.contains(node)))
+        self.full
+            .iter()
+            .any(|node| self.row(slot).is_some_and(|row| row.isr.contains(node)))
     }
 
     /// Lets slots share equal ISRs, so that requests find them in the CPU's cache.
     fn intern(&mut self, row: Row) -> Row {
-        let hash = row.isr.iter().fold(0, |hash, node| splitmix::mix(hash ^ node.0));
-        let Some(place) = (hash as usize).checked_rem(self.recent.len()) else { return row };
+        let hash = row
+            .isr
+            .iter()
+            .fold(0, |hash, node| splitmix::mix(hash ^ node.0));
+        let Some(place) = (hash as usize).checked_rem(self.recent.len()) else {
+            return row;
+        };
         self.recent[place].take_if(|other| *other != row.isr);
-        Row { epoch: row.epoch, isr: self.recent[place].get_or_insert(row.isr).clone() }
+        Row {
+            epoch: row.epoch,
+            isr: self.recent[place].get_or_insert(row.isr).clone(),
+        }
     }
 
     fn has_lease(&self, now: UptimeMs, node: Instance) -> bool {

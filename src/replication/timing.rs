@@ -63,7 +63,9 @@ pub const FORGET_MS: u64 = 600_000;
 
 /// The power of two by which an overloaded cluster lengthens its timeouts, like Lifeguard's local health multiplier
 /// (Dadgar, Phillips and Currey 2018). The default is 1.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Multiplier {
     doublings: u8,
 }
@@ -73,7 +75,12 @@ impl Multiplier {
 
     /// Rounds `factor` up to a power of two, and limits it to 16.
     pub fn new(factor: usize) -> Multiplier {
-        Multiplier { doublings: factor.min(1 << Self::DOUBLINGS_MAX).next_power_of_two().ilog2() as u8 }
+        Multiplier {
+            doublings: factor
+                .min(1 << Self::DOUBLINGS_MAX)
+                .next_power_of_two()
+                .ilog2() as u8,
+        }
     }
 
     /// The factor for timeouts and leases.
@@ -110,6 +117,8 @@ const _: () = {
     // A proposer that was refused tries again before the nodes that defer to it do.
     assert!(2 * BACKOFF_MS_MAX < DEFERRAL_MS);
     assert!(
-        RESEND_TICKS < REFETCH_TICKS && REFETCH_TICKS < REPEAT_TICKS_MAX && REPEAT_TICKS_MAX < LEARNER_TICKS
+        RESEND_TICKS < REFETCH_TICKS
+            && REFETCH_TICKS < REPEAT_TICKS_MAX
+            && REPEAT_TICKS_MAX < LEARNER_TICKS
     );
 };

@@ -37,9 +37,21 @@ impl View {
     pub fn new(mut nodes: Vec<(Instance, Status)>, owners: Vec<Instance>, width: usize) -> View {
         let tiebreaker = nodes.first().map(|(node, _)| *node);
         nodes.sort_unstable_by_key(|(node, _)| *node);
-        let fingerprint = owners.iter().fold(0, |hash, owner| splitmix::mix(hash ^ owner.0));
-        let ring_size = nodes.iter().filter(|(_, status)| *status == Status::Alive).count();
-        View { nodes, tiebreaker, owners, width, fingerprint, ring_size }
+        let fingerprint = owners
+            .iter()
+            .fold(0, |hash, owner| splitmix::mix(hash ^ owner.0));
+        let ring_size = nodes
+            .iter()
+            .filter(|(_, status)| *status == Status::Alive)
+            .count();
+        View {
+            nodes,
+            tiebreaker,
+            owners,
+            width,
+            fingerprint,
+            ring_size,
+        }
     }
 
     /// Like [`View::new`], with the owners of `ring`. `instance` returns the current instance of a ring member.
@@ -49,7 +61,9 @@ impl View {
         instance: impl Fn(&NodeId) -> Instance,
     ) -> View {
         let members: Vec<Instance> = ring.members().iter().map(instance).collect();
-        let indices = Slot::all().take(Slot::used()).flat_map(|slot| ring.owner_indices(slot));
+        let indices = Slot::all()
+            .take(Slot::used())
+            .flat_map(|slot| ring.owner_indices(slot));
         let owners: Vec<Instance> = indices.map(|index| members[usize::from(*index)]).collect();
         let width = owners.len() / Slot::used();
         View::new(nodes, owners, width)
@@ -72,12 +86,19 @@ impl View {
 
     /// Returns the status of a known node.
     pub fn status(&self, node: Instance) -> Option<Status> {
-        let index = self.nodes.binary_search_by_key(&node, |(node, _)| *node).ok()?;
+        let index = self
+            .nodes
+            .binary_search_by_key(&node, |(node, _)| *node)
+            .ok()?;
         Some(self.nodes[index].1)
     }
 
     pub(crate) fn slots_of(&self, node: Instance) -> impl Iterator<Item = Slot> {
-        let places = self.owners.iter().enumerate().filter(move |(_, owner)| **owner == node);
+        let places = self
+            .owners
+            .iter()
+            .enumerate()
+            .filter(move |(_, owner)| **owner == node);
         places.filter_map(|(place, _)| Slot::new((place / self.width) as u16))
     }
 
@@ -88,7 +109,10 @@ impl View {
 
     /// Returns the known nodes that are not dead, sorted.
     pub(crate) fn running(&self) -> impl Iterator<Item = Instance> + Clone {
-        self.nodes.iter().filter(|(_, status)| *status != Status::Dead).map(|(node, _)| *node)
+        self.nodes
+            .iter()
+            .filter(|(_, status)| *status != Status::Dead)
+            .map(|(node, _)| *node)
     }
 
     pub(crate) fn is_running(&self, node: Instance) -> bool {
@@ -110,7 +134,8 @@ impl View {
 
     /// Returns the votes of a node. The lowest node ID has an extra one, so that one of two halves is a majority.
     pub(crate) fn votes(&self, node: Instance) -> usize {
-        self.status(node).map_or(0, |_| 2 + usize::from(self.tiebreaker == Some(node)))
+        self.status(node)
+            .map_or(0, |_| 2 + usize::from(self.tiebreaker == Some(node)))
     }
 
     pub(crate) fn is_majority(&self, votes: usize) -> bool {

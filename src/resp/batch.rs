@@ -58,17 +58,28 @@ impl PipelineBatch {
     }
 
     pub(super) fn push(&mut self, operation: Operation) {
-        self.places.push(Place { operation: self.operations.len(), replies: 0..reply_count(&operation) });
+        self.places.push(Place {
+            operation: self.operations.len(),
+            replies: 0..reply_count(&operation),
+        });
         let (word, bit) = filter_bit(&operation);
         self.slots[word] |= bit;
         self.operations.push(operation);
-        self.operations.spare_capacity_mut().first().into_iter().for_each(prefetch);
+        self.operations
+            .spare_capacity_mut()
+            .first()
+            .into_iter()
+            .for_each(prefetch);
     }
 
     /// Returns the operations, or none if none of them is in the slot of `operation`.
     pub(super) fn candidates_for(&self, operation: &Operation) -> &[Operation] {
         let (word, bit) = filter_bit(operation);
-        if self.slots[word] & bit == 0 { &[] } else { &self.operations }
+        if self.slots[word] & bit == 0 {
+            &[]
+        } else {
+            &self.operations
+        }
     }
 
     /// Appends `operation` to the one at `index`, which must be in the same slot. `wall` is the current time.
@@ -77,13 +88,19 @@ impl PipelineBatch {
         let first = program.calls().len();
         program.append(into_program(operation, wall));
         let replies = first..program.calls().len();
-        self.places.push(Place { operation: index, replies });
+        self.places.push(Place {
+            operation: index,
+            replies,
+        });
     }
 
     /// Replaces the plain `Put` at `index` with a later one of the same key. Both get the later one's reply.
     pub(super) fn supersede(&mut self, index: usize, operation: Operation) {
         self.operations[index] = operation;
-        self.places.push(Place { operation: index, replies: 0..1 });
+        self.places.push(Place {
+            operation: index,
+            replies: 0..1,
+        });
     }
 
     /// Turns the operation at `index` into a program, if it is not one yet.
@@ -123,7 +140,8 @@ impl PipelineBatch {
     ) -> CommandResult {
         check_results(
             edge,
-            self.indexes(places.clone()).map(|index| (&self.operations[index], &results[index])),
+            self.indexes(places.clone())
+                .map(|index| (&self.operations[index], &results[index])),
         )?;
         let mut replies = self.places[places]
             .iter()
@@ -131,7 +149,10 @@ impl PipelineBatch {
         finish(&mut std::iter::from_fn(|| {
             let (operation, at) = replies.next()?;
             // Leave `OK` behind for the other commands of a superseded `Put`.
-            Some(replace(results[operation].as_mut().ok()?.get_mut(at)?, Reply::OK))
+            Some(replace(
+                results[operation].as_mut().ok()?.get_mut(at)?,
+                Reply::OK,
+            ))
         }))
     }
 
@@ -153,7 +174,9 @@ fn filter_bit(operation: &Operation) -> (usize, u64) {
 
 /// The number of replies that an operation has.
 fn reply_count(operation: &Operation) -> usize {
-    operation.program().map_or(1, |program| program.calls().len())
+    operation
+        .program()
+        .map_or(1, |program| program.calls().len())
 }
 
 pub(super) fn is_data_read(operation: &Operation) -> bool {
@@ -175,11 +198,20 @@ pub(super) fn writes(operation: &Operation) -> impl DoubleEndedIterator<Item = W
         Operation::Delete(..) => (Some(WriteKind::Delete), &[][..]),
         Operation::Run(program) => (None, program.calls()),
     };
-    let kind =
-        |flags: Flags| if flags.contains(Flags::DELETE) { WriteKind::Delete } else { WriteKind::Update };
-    plain
-        .into_iter()
-        .chain(calls.iter().map(Call::flags).filter(|flags| flags.contains(Flags::WRITE)).map(kind))
+    let kind = |flags: Flags| {
+        if flags.contains(Flags::DELETE) {
+            WriteKind::Delete
+        } else {
+            WriteKind::Update
+        }
+    };
+    plain.into_iter().chain(
+        calls
+            .iter()
+            .map(Call::flags)
+            .filter(|flags| flags.contains(Flags::WRITE))
+            .map(kind),
+    )
 }
 
 /// Expresses an operation as commands that have the same replies; see [`replies`].
@@ -189,7 +221,10 @@ fn into_program(operation: Operation, wall: UnixMs) -> Program {
         Operation::Get(key) => Call::new("get", key, []),
         Operation::Delete(key, _) => Call::new("del", key, []),
         Operation::Put(key, new, condition) => {
-            let ttl = new.ttl.into_iter().flat_map(|ttl| ["px".into(), ttl.as_millis().to_string().into()]);
+            let ttl = new
+                .ttl
+                .into_iter()
+                .flat_map(|ttl| ["px".into(), ttl.as_millis().to_string().into()]);
             let guard = (condition == Condition::Absent).then_some(Bytes::from_static(b"nx"));
             Call::new("set", key, [new.value].into_iter().chain(ttl).chain(guard))
         }
@@ -199,11 +234,20 @@ fn into_program(operation: Operation, wall: UnixMs) -> Program {
 
 impl Executed {
     /// Executes operations that have already been authorized.
-    pub(super) async fn execute(edge: &Edge, tenant: &Tenant, operations: &[Operation]) -> Executed {
+    pub(super) async fn execute(
+        edge: &Edge,
+        tenant: &Tenant,
+        operations: &[Operation],
+    ) -> Executed {
         if let [only] = operations {
             let performed = edge.perform(tenant, only, Routing::Cluster, |_| true).await;
             return Executed {
-                results: smallvec![replies(edge, tenant, only, performed.map(|performed| performed.done))],
+                results: smallvec![replies(
+                    edge,
+                    tenant,
+                    only,
+                    performed.map(|performed| performed.done)
+                )],
                 memory: None,
             };
         }
@@ -211,7 +255,10 @@ impl Executed {
             Ok(_in_flight) => {
                 Executed::admitted(edge, tenant, operations, tenant.read_budget(&edge.node)).await
             }
-            Err(error) => Executed { results: smallvec![Err(error); operations.len()], memory: None },
+            Err(error) => Executed {
+                results: smallvec![Err(error); operations.len()],
+                memory: None,
+            },
         }
     }
 
@@ -227,20 +274,34 @@ impl Executed {
             let done = edge.perform_all(chunk, &memory).await;
             let done = done.unwrap_or_else(|error| vec![Err(error); chunk.len()]);
             results.extend(
-                chunk.iter().zip(done).map(|(operation, done)| replies(edge, tenant, operation, done)),
+                chunk
+                    .iter()
+                    .zip(done)
+                    .map(|(operation, done)| replies(edge, tenant, operation, done)),
             );
         }
-        Executed { results, memory: Some(Box::new(memory)) }
+        Executed {
+            results,
+            memory: Some(Box::new(memory)),
+        }
     }
 
     /// Tries to reserve memory for the small values in the results; large values already have a reservation.
     /// Returns whether all of the values fit in the memory budget.
     pub(super) fn fits_in_memory(&self) -> bool {
-        let is_too_large = |result: &Result<Replies, _>| matches!(result, Err(NodeError::TooLarge(_)));
-        let lengths = self.results.iter().flatten().map(|replies| ReplySize::of(replies).memory_bytes());
+        let is_too_large =
+            |result: &Result<Replies, _>| matches!(result, Err(NodeError::TooLarge(_)));
+        let lengths = self
+            .results
+            .iter()
+            .flatten()
+            .map(|replies| ReplySize::of(replies).memory_bytes());
         let small_bytes = lengths.filter(|bytes| *bytes <= SMALL_VALUE_BYTES).sum();
         !self.results.iter().any(is_too_large)
-            && self.memory.as_ref().is_none_or(|memory| memory.try_hold(small_bytes))
+            && self
+                .memory
+                .as_ref()
+                .is_none_or(|memory| memory.try_hold(small_bytes))
     }
 }
 
@@ -250,15 +311,22 @@ pub(super) fn check_results<'a>(
     edge: &Edge,
     mut results: impl Iterator<Item = (&'a Operation, &'a Result<Replies, NodeError>)> + Clone,
 ) -> Result<(), Error> {
-    let Some(error) = results.clone().find_map(|(_, result)| result.as_ref().err()) else { return Ok(()) };
+    let Some(error) = results
+        .clone()
+        .find_map(|(_, result)| result.as_ref().err())
+    else {
+        return Ok(());
+    };
     edge.count_failure(error);
-    Err(if !results.clone().any(|(operation, _)| operation.is_write()) {
-        Error::for_read(error.clone())
-    } else if results.any(|(operation, result)| may_have_written(operation, result)) {
-        Error::from(error.clone()).non_retryable()
-    } else {
-        error.clone().into()
-    })
+    Err(
+        if !results.clone().any(|(operation, _)| operation.is_write()) {
+            Error::for_read(error.clone())
+        } else if results.any(|(operation, result)| may_have_written(operation, result)) {
+            Error::from(error.clone()).non_retryable()
+        } else {
+            error.clone().into()
+        },
+    )
 }
 
 fn may_have_written(operation: &Operation, result: &Result<Replies, NodeError>) -> bool {
@@ -279,13 +347,19 @@ fn replies(
     operation: &Operation,
     done: Result<Done, NodeError>,
 ) -> Result<Replies, NodeError> {
-    let outcome = done.map(|done| done.outcome).inspect(|outcome| count_if_degraded(tenant, outcome));
+    let outcome = done
+        .map(|done| done.outcome)
+        .inspect(|outcome| count_if_degraded(tenant, outcome));
     Ok(smallvec![match outcome {
         Ok(Outcome::Ran { replies, tally, .. }) => {
             record_tally(edge, tenant, &tally);
             return Ok(replies);
         }
-        Ok(Outcome::Hit(Entry { value, kind: Kind::String, .. })) => Reply::Bulk(value.into_bytes()),
+        Ok(Outcome::Hit(Entry {
+            value,
+            kind: Kind::String,
+            ..
+        })) => Reply::Bulk(value.into_bytes()),
         Ok(Outcome::Hit(_)) => Reply::Error(Error::WRONG_TYPE),
         Ok(Outcome::Miss | Outcome::Verdict(_)) => Reply::Null,
         Ok(Outcome::Stored { .. }) => Reply::OK,

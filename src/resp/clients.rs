@@ -71,7 +71,11 @@ pub(super) struct Buffers {
 impl Clients {
     /// Adds a connection.
     pub(super) fn add(&self, caller: &Caller, now: UptimeMs) -> Arc<Client> {
-        let client = Client::new(self.last_id.fetch_add(1, Ordering::Relaxed) + 1, caller, now);
+        let client = Client::new(
+            self.last_id.fetch_add(1, Ordering::Relaxed) + 1,
+            caller,
+            now,
+        );
         self.open.lock().insert(client.id, client.clone());
         client
     }
@@ -92,7 +96,13 @@ impl Clients {
 impl Client {
     pub(super) fn new(id: u64, caller: &Caller, now: UptimeMs) -> Arc<Client> {
         let (is_killed, state) = Default::default();
-        Arc::new(Client { id, caller: caller.clone(), since: now, is_killed, state })
+        Arc::new(Client {
+            id,
+            caller: caller.clone(),
+            since: now,
+            is_killed,
+            state,
+        })
     }
 
     pub(super) fn is_killed(&self) -> bool {
@@ -101,17 +111,43 @@ impl Client {
 
     /// The node's end of the connection.
     pub(super) fn local_address(&self) -> String {
-        self.caller.socket.map(|(address, _)| address.to_string()).unwrap_or_default()
+        self.caller
+            .socket
+            .map(|(address, _)| address.to_string())
+            .unwrap_or_default()
     }
 
     /// Returns the connection's line in `CLIENT LIST`: the fields of Redis 7.2, and `tot-cmds` of later versions.
     pub(super) fn describe(&self, now: UptimeMs) -> String {
         let state = self.state.lock();
-        let ClientState { name, library, library_version, activity, buffers, .. } = &*state;
-        let Activity { commands, database, transaction_bytes, subscriptions, queued, .. } = activity;
-        let Buffers { input, input_free, arguments, output_capacity, output_peak, blocked } = buffers;
-        let ([sub, psub, ssub], (messages, message_bytes)) =
-            subscriptions.as_ref().map(|(counts, backlog)| (*counts, backlog.size())).unwrap_or_default();
+        let ClientState {
+            name,
+            library,
+            library_version,
+            activity,
+            buffers,
+            ..
+        } = &*state;
+        let Activity {
+            commands,
+            database,
+            transaction_bytes,
+            subscriptions,
+            queued,
+            ..
+        } = activity;
+        let Buffers {
+            input,
+            input_free,
+            arguments,
+            output_capacity,
+            output_peak,
+            blocked,
+        } = buffers;
+        let ([sub, psub, ssub], (messages, message_bytes)) = subscriptions
+            .as_ref()
+            .map(|(counts, backlog)| (*counts, backlog.size()))
+            .unwrap_or_default();
         let flags = match (subscriptions, queued) {
             (None, None) => "N",
             (None, Some(_)) => "x",

@@ -65,7 +65,8 @@ pub(super) enum Plan {
 
 pub(super) type Operations = SmallVec<[Operation; 1]>;
 /// A callback that builds a command's reply from the replies of its operations.
-pub(super) type Finish = Box<dyn FnOnce(&mut dyn Iterator<Item = Reply>) -> CommandResult + Send + Sync>;
+pub(super) type Finish =
+    Box<dyn FnOnce(&mut dyn Iterator<Item = Reply>) -> CommandResult + Send + Sync>;
 pub(super) type Job = BoxFuture<'static, CommandResult>;
 type Planned = Result<Plan, Error>;
 
@@ -76,11 +77,21 @@ impl Plan {
 
     /// Plans a command that executes `operations` and adds up their integer replies.
     fn sum(operations: Operations) -> Planned {
-        let number =
-            |reply: Reply| Ok(if let Reply::Integer(number) = reply.into_result()? { number } else { 0 });
+        let number = |reply: Reply| {
+            Ok(if let Reply::Integer(number) = reply.into_result()? {
+                number
+            } else {
+                0
+            })
+        };
         Ok(Plan::Keys(
             operations,
-            Box::new(move |replies| replies.map(number).sum::<Result<_, _>>().map(Reply::Integer)),
+            Box::new(move |replies| {
+                replies
+                    .map(number)
+                    .sum::<Result<_, _>>()
+                    .map(Reply::Integer)
+            }),
         ))
     }
 
@@ -206,27 +217,44 @@ macro_rules! table {
 }
 
 static TABLE: LazyLock<Vec<Spec>> = LazyLock::new(|| {
-    let data = commands::Spec::all().filter(|spec| !spec.flags.contains(Flags::INTERNAL)).map(|spec| {
-        let class = if spec.flags.contains(Flags::WRITE) { Class::Write } else { Class::Read };
-        Spec {
-            name: spec.name,
-            arity: spec.arity,
-            class,
-            keys: spec.keys,
-            plan: data::planner(spec),
-            data: Some(spec),
-            index: 0,
-            has_subcommands: false,
-        }
-    });
+    let data = commands::Spec::all()
+        .filter(|spec| !spec.flags.contains(Flags::INTERNAL))
+        .map(|spec| {
+            let class = if spec.flags.contains(Flags::WRITE) {
+                Class::Write
+            } else {
+                Class::Read
+            };
+            Spec {
+                name: spec.name,
+                arity: spec.arity,
+                class,
+                keys: spec.keys,
+                plan: data::planner(spec),
+                data: Some(spec),
+                index: 0,
+                has_subcommands: false,
+            }
+        });
     let rows = data.chain(OTHER_COMMANDS.iter().copied()).enumerate();
-    rows.map(|(index, spec)| Spec { index, has_subcommands: names::has_subcommands(spec.name), ..spec })
-        .collect()
+    rows.map(|(index, spec)| Spec {
+        index,
+        has_subcommands: names::has_subcommands(spec.name),
+        ..spec
+    })
+    .collect()
 });
 
 /// The rows of the table by their first letter, which is faster than hashing a name.
 static BY_INITIAL: LazyLock<Vec<Vec<&Spec>>> = LazyLock::new(|| {
-    ('a'..='z').map(|initial| TABLE.iter().filter(|spec| spec.name.starts_with(initial)).collect()).collect()
+    ('a'..='z')
+        .map(|initial| {
+            TABLE
+                .iter()
+                .filter(|spec| spec.name.starts_with(initial))
+                .collect()
+        })
+        .collect()
 });
 
 const OTHER_COMMANDS: &[Spec] = table! {
@@ -287,7 +315,10 @@ const OTHER_COMMANDS: &[Spec] = table! {
 
 /// Redis features that shoal does not support. Each entry lists the feature's most common commands.
 const UNSUPPORTED: [(&str, &str); 7] = [
-    ("blocking commands", "blpop brpop blmove brpoplpush blmpop bzpopmin bzpopmax bzmpop"),
+    (
+        "blocking commands",
+        "blpop brpop blmove brpoplpush blmpop bzpopmin bzpopmax bzmpop",
+    ),
     (
         "streams",
         "xadd xread xreadgroup xrange xrevrange xlen xdel xtrim xack xgroup xinfo xpending xclaim xautoclaim xsetid xdelex xackdel",
@@ -315,13 +346,22 @@ const UNSUPPORTED: [(&str, &str); 7] = [
 ];
 
 /// Returns the memory that planning and executing `command` takes, in bytes. `spec` is its row in the table.
-pub(super) fn execution_bytes(session: &Session<'_>, spec: Option<&Spec>, command: &Command) -> usize {
+pub(super) fn execution_bytes(
+    session: &Session<'_>,
+    spec: Option<&Spec>,
+    command: &Command,
+) -> usize {
     match spec {
-        Some(Spec { name: "exec", .. }) => OPERATION_OVERHEAD_BYTES + session.transaction.execution_bytes(),
+        Some(Spec { name: "exec", .. }) => {
+            OPERATION_OVERHEAD_BYTES + session.transaction.execution_bytes()
+        }
         Some(spec) if spec.name.starts_with("eval") || spec.is_pubsub() => {
             OPERATION_OVERHEAD_BYTES * command.len()
         }
-        _ => OPERATION_OVERHEAD_BYTES * (1 + spec.map_or(0, |spec| spec.key_indexes(command).count())),
+        _ => {
+            OPERATION_OVERHEAD_BYTES
+                * (1 + spec.map_or(0, |spec| spec.key_indexes(command).count()))
+        }
     }
 }
 
@@ -336,11 +376,17 @@ pub(super) fn plan(session: &mut Session<'_>, spec: &'static Spec, command: &Com
     if spec.is_write() {
         session.begin_write();
     }
-    let plan = (spec.plan)(&mut Call { spec, command, session })?;
+    let plan = (spec.plan)(&mut Call {
+        spec,
+        command,
+        session,
+    })?;
     // `EXEC` has checked each of its commands.
     if let (Plan::Keys(operations, _), false) = (&plan, spec.name == "exec") {
         let requester = session.requester()?;
-        operations.iter().try_for_each(|operation| requester.check(operation))?;
+        operations
+            .iter()
+            .try_for_each(|operation| requester.check(operation))?;
     }
     Ok(plan)
 }
@@ -355,8 +401,9 @@ pub(super) fn validate(
     let Some(spec) = spec.filter(|spec| spec.is_available_on(session.port)) else {
         // Close the connection if the input looks like an HTTP request. This prevents cross-protocol
         // scripting, in which a web page makes a browser send a request whose body contains Redis commands.
-        session.is_closing |=
-            ["post", "host:"].iter().any(|word| command.get(0).eq_ignore_ascii_case(word.as_bytes()));
+        session.is_closing |= ["post", "host:"]
+            .iter()
+            .any(|word| command.get(0).eq_ignore_ascii_case(word.as_bytes()));
         return Err(unknown(command));
     };
     if !accepts_arity(spec.arity, command.len()) {
@@ -375,14 +422,21 @@ pub(super) fn validate(
         )));
     }
     if session.transaction.is_open() && spec.name.ends_with("subscribe") {
-        return Err(Error::unsupported(format!("'{}' is not allowed in a transaction", spec.name)));
+        return Err(Error::unsupported(format!(
+            "'{}' is not allowed in a transaction",
+            spec.name
+        )));
     }
     if spec.class != Class::NoAuth {
         let requester = session.requester()?;
         // Inside a transaction, check permissions before queuing the command, so that a denial aborts the
         // whole transaction. If the check ran only at `EXEC`, the other commands would still execute.
         if session.transaction.is_open() && spec.keys != KeyPositions::NONE {
-            let right = if spec.class == Class::Write { Right::Write } else { Right::Read };
+            let right = if spec.class == Class::Write {
+                Right::Write
+            } else {
+                Right::Read
+            };
             let mut names = spec.key_indexes(command).map(|index| command.get(index));
             names
                 .try_for_each(|name| requester.principal.check_name(right, name))
@@ -394,27 +448,49 @@ pub(super) fn validate(
 
 fn unknown(command: &Command) -> Error {
     let name = excerpt(command.get(0));
-    let arguments: String =
-        command.from(1).take(3).map(|argument| format!("'{:.40}' ", excerpt(argument))).collect();
-    let hint = unsupported(command.get(0))
-        .map_or(String::new(), |feature| format!("(shoal is a cache and does not support {feature})"));
+    let arguments: String = command
+        .from(1)
+        .take(3)
+        .map(|argument| format!("'{:.40}' ", excerpt(argument)))
+        .collect();
+    let hint = unsupported(command.get(0)).map_or(String::new(), |feature| {
+        format!("(shoal is a cache and does not support {feature})")
+    });
     // The names of module commands have a dot. Anything else gets the same `ERR` as from Redis.
-    let code = if hint.is_empty() && !name.contains('.') { "ERR" } else { Error::UNSUPPORTED };
-    Error::with_code(code, format!("unknown command '{name}', with args beginning with: {arguments}{hint}"))
+    let code = if hint.is_empty() && !name.contains('.') {
+        "ERR"
+    } else {
+        Error::UNSUPPORTED
+    };
+    Error::with_code(
+        code,
+        format!("unknown command '{name}', with args beginning with: {arguments}{hint}"),
+    )
 }
 
 /// Returns the feature of a command in `UNSUPPORTED`.
 fn unsupported(name: &[u8]) -> Option<&'static str> {
-    let is_listed = |names: &str| names.split(' ').any(|listed| name.eq_ignore_ascii_case(listed.as_bytes()));
-    UNSUPPORTED.into_iter().find(|(_, names)| is_listed(names)).map(|(feature, _)| feature)
+    let is_listed = |names: &str| {
+        names
+            .split(' ')
+            .any(|listed| name.eq_ignore_ascii_case(listed.as_bytes()))
+    };
+    UNSUPPORTED
+        .into_iter()
+        .find(|(_, names)| is_listed(names))
+        .map(|(feature, _)| feature)
 }
 
 impl Spec {
     /// Looks up a command by name, ignoring case.
     pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
-        let candidates =
-            BY_INITIAL.get(usize::from(name.first()?.to_ascii_lowercase().checked_sub(b'a')?))?;
-        candidates.iter().copied().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
+        let candidates = BY_INITIAL.get(usize::from(
+            name.first()?.to_ascii_lowercase().checked_sub(b'a')?,
+        ))?;
+        candidates
+            .iter()
+            .copied()
+            .find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
     }
 
     /// The indexes of the arguments of `command` that are keys.
@@ -425,7 +501,10 @@ impl Spec {
     /// The arguments that a cluster client treats as keys. They include the `KEYS` of a script.
     fn declared_keys(&self) -> KeyPositions {
         if self.name.starts_with("eval") {
-            KeyPositions { count: Some(2), ..KeyPositions::NONE }
+            KeyPositions {
+                count: Some(2),
+                ..KeyPositions::NONE
+            }
         } else {
             self.keys
         }
@@ -435,7 +514,10 @@ impl Spec {
     pub(super) fn first_key(&self, command: &Command) -> Option<usize> {
         match self.keys.fixed {
             [1, ..] => Some(1),
-            _ => self.declared_keys().indexes(command.len(), |index| command.get(index)).next(),
+            _ => self
+                .declared_keys()
+                .indexes(command.len(), |index| command.get(index))
+                .next(),
         }
     }
 

@@ -98,8 +98,11 @@ impl<'a> Connection<'a> {
 
     /// Sends published messages until input arrives. Returns `false` at EOF.
     async fn listen(&mut self) -> io::Result<bool> {
-        while let Some(subscriptions) =
-            self.session.subscriptions.as_ref().filter(|_| !self.wire.has_new_input)
+        while let Some(subscriptions) = self
+            .session
+            .subscriptions
+            .as_ref()
+            .filter(|_| !self.wire.has_new_input)
         {
             tokio::select! {
                 biased;
@@ -108,37 +111,61 @@ impl<'a> Connection<'a> {
             }
             let _serving = self.state.begin();
             self.wire.turn().await;
-            subscriptions.send_messages(self.session.resp_version, &mut self.wire).await?;
+            subscriptions
+                .send_messages(self.session.resp_version, &mut self.wire)
+                .await?;
         }
         Ok(true)
     }
 
     fn count_unauthenticated(&mut self) {
-        self.session.is_closing |= self.session.requester.is_err() && self.state.count_unauthenticated();
+        self.session.is_closing |=
+            self.session.requester.is_err() && self.state.count_unauthenticated();
     }
 
     /// Applies the limits of the session's client to the connection.
     fn adopt_identity(&mut self) {
         if !Arc::ptr_eq(self.session.tenant(), &self.wire.tenant) {
             self.count_requests();
-            self.session.client.state.lock().user.clone_from(&self.session.tenant().name);
+            self.session
+                .client
+                .state
+                .lock()
+                .user
+                .clone_from(&self.session.tenant().name);
         }
-        (self.wire.tenant, self.wire.limits) = (self.session.tenant().clone(), self.session.command_limits());
+        (self.wire.tenant, self.wire.limits) =
+            (self.session.tenant().clone(), self.session.command_limits());
         // Redis clients keep pooled connections for hours, and many of them return an error instead of
         // reconnecting when a pooled connection has been closed.
-        self.state
-            .allow_idling(self.session.requester.as_ref().ok().map(|requester| requester.principal.clone()));
+        self.state.allow_idling(
+            self.session
+                .requester
+                .as_ref()
+                .ok()
+                .map(|requester| requester.principal.clone()),
+        );
     }
 
     /// Counts a whole pipeline at once, because all connections of a tenant share the counter.
     fn count_requests(&mut self) {
-        self.wire.tenant.requests.inc_by((self.processed - self.counted) as u64);
+        self.wire
+            .tenant
+            .requests
+            .inc_by((self.processed - self.counted) as u64);
         self.counted = self.processed;
     }
 
     /// Updates the connection's entry in `CLIENT LIST`, and returns the current time.
     fn update_client(&self) -> Now {
-        let Session { client, database, resp_version, transaction, subscriptions, .. } = &self.session;
+        let Session {
+            client,
+            database,
+            resp_version,
+            transaction,
+            subscriptions,
+            ..
+        } = &self.session;
         let now = self.now();
         let mut state = client.state.lock();
         state.activity = Activity {
@@ -169,7 +196,8 @@ impl<'a> Connection<'a> {
             }
             self.wire.limits = self.session.command_limits();
             if let Some(subscriptions) = &self.session.subscriptions {
-                Box::pin(subscriptions.send_messages(self.session.resp_version, &mut self.wire)).await?;
+                Box::pin(subscriptions.send_messages(self.session.resp_version, &mut self.wire))
+                    .await?;
             }
             self.wire.read_rest()?;
             let processed = self.process_all().await;
@@ -210,7 +238,11 @@ impl<'a> Connection<'a> {
             Err(_) => (edge.limits.head_timeout, Limit::HeadTime),
         };
         let transaction = &mut self.session.transaction;
-        let deadline = if transaction.is_large() { &mut transaction.deadline } else { deadline };
+        let deadline = if transaction.is_large() {
+            &mut transaction.deadline
+        } else {
+            deadline
+        };
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + timeout);
         if let Err(error) = self.wire.count(self.session.transaction.bytes()).await {
             if !self.session.transaction.is_large() {
@@ -220,8 +252,10 @@ impl<'a> Connection<'a> {
             self.session.transaction.abandon();
             return Ok(());
         }
-        let Some(read) =
-            timeout_at(deadline, self.wire.read()).await.ok().filter(|_| Instant::now() < deadline)
+        let Some(read) = timeout_at(deadline, self.wire.read())
+            .await
+            .ok()
+            .filter(|_| Instant::now() < deadline)
         else {
             edge.node.metrics.refuse(limit);
             return self.close_with_error(Rejection::HeadTimeout.into()).await;
@@ -246,7 +280,11 @@ impl<'a> Connection<'a> {
                 self.turn_left = COMMANDS_PER_TURN;
             }
             let is_greeting = self.processed == 0 && self.wire.input.first() != Some(&b'*');
-            match self.wire.parser.next(&mut self.wire.input, self.wire.limits) {
+            match self
+                .wire
+                .parser
+                .next(&mut self.wire.input, self.wire.limits)
+            {
                 Ok(Some(command)) if is_greeting && is_other_protocol(&command) => {
                     let error = Error::new("Protocol error: the first line is not a Redis command");
                     return Box::pin(self.close_with_error(error)).await;
@@ -268,15 +306,26 @@ impl<'a> Connection<'a> {
                 }
                 Ok(None) => break,
                 Err(error) if error.is_limit() => {
-                    self.session.shared.edge.node.metrics.refuse(Limit::BodySize);
+                    self.session
+                        .shared
+                        .edge
+                        .node
+                        .metrics
+                        .refuse(Limit::BodySize);
                     Box::pin(self.refuse_partial(error.into())).await?;
                 }
                 Err(error) => {
-                    self.session.shared.edge.node.metrics.refuse(Limit::Malformed);
+                    self.session
+                        .shared
+                        .edge
+                        .node
+                        .metrics
+                        .refuse(Limit::Malformed);
                     return Box::pin(self.close_with_error(error.into())).await;
                 }
             }
-            (self.processed, self.turn_left) = (self.processed + 1, self.turn_left.saturating_sub(1));
+            (self.processed, self.turn_left) =
+                (self.processed + 1, self.turn_left.saturating_sub(1));
         }
         Ok(())
     }
@@ -296,7 +345,9 @@ impl<'a> Connection<'a> {
             "multi" => self.session.transaction = MultiState::failed(),
             _ => self.session.transaction.fail(),
         }
-        let mode = self.session.next_reply_mode(Some(Received::rejected(command)));
+        let mode = self
+            .session
+            .next_reply_mode(Some(Received::rejected(command)));
         self.reply(Err(error), mode).await
     }
 
@@ -304,7 +355,8 @@ impl<'a> Connection<'a> {
     async fn refuse_shed(&mut self) -> io::Result<()> {
         while self.wire.shed.as_mut().is_some_and(Shed::take_one) {
             self.wire.turn().await;
-            self.refuse(names::find(names::OTHER.as_bytes()), Shed::ERROR).await?;
+            self.refuse(names::find(names::OTHER.as_bytes()), Shed::ERROR)
+                .await?;
         }
         if let Some(shed) = self.wire.shed.take() {
             shed.finish(&mut self.session);
@@ -319,17 +371,29 @@ impl<'a> Connection<'a> {
         if !is_get || !self.session.is_plain() || self.wire.is_disconnected {
             return None;
         }
-        self.session.requester.as_ref().ok()?.principal.check_name(Right::Read, command.get(1)).ok()?;
+        self.session
+            .requester
+            .as_ref()
+            .ok()?
+            .principal
+            .check_name(Right::Read, command.get(1))
+            .ok()?;
         let key = self.session.database.key(command.get(1)).ok()?;
         let bytes = 2 * (OPERATION_OVERHEAD_BYTES + ARGUMENT_OVERHEAD_BYTES);
-        (self.pipeline.can_batch_read() && self.pipeline.try_reserve(&self.wire.tenant, bytes)).then_some(key)
+        (self.pipeline.can_batch_read() && self.pipeline.try_reserve(&self.wire.tenant, bytes))
+            .then_some(key)
     }
 
     /// Returns `None` if an earlier command is pending, or if the read needs another node or would have to wait.
     fn get_locally(&self, key: &Key, name: &[u8]) -> Option<Reply> {
         let started = self.pipeline.is_empty().then(|| self.now())?;
         let value = self.session.shared.edge.try_get_local(key.clone())?;
-        record_get(&self.session, name, value.is_some(), self.now().since(started));
+        record_get(
+            &self.session,
+            name,
+            value.is_some(),
+            self.now().since(started),
+        );
         Some(value.into())
     }
 
@@ -344,9 +408,10 @@ impl<'a> Connection<'a> {
         let execution_bytes = commands::execution_bytes(&self.session, spec, &command);
         // `WAIT` reports on the earlier writes.
         if name == "wait"
-            || !self
-                .pipeline
-                .try_reserve(&self.wire.tenant, execution_bytes + command.len() * ARGUMENT_OVERHEAD_BYTES)
+            || !self.pipeline.try_reserve(
+                &self.wire.tenant,
+                execution_bytes + command.len() * ARGUMENT_OVERHEAD_BYTES,
+            )
         {
             Box::pin(self.flush_pipeline()).await?;
         }
@@ -381,9 +446,12 @@ impl<'a> Connection<'a> {
             }
             Ok(Plan::Keys(operations, finish))
                 if !self.wire.is_disconnected
-                    && self.pipeline.can_batch(&operations, self.wire.input.is_empty()) =>
+                    && self
+                        .pipeline
+                        .can_batch(&operations, self.wire.input.is_empty()) =>
             {
-                self.pipeline.push(&self.session.shared.edge, operations, finish, mode);
+                self.pipeline
+                    .push(&self.session.shared.edge, operations, finish, mode);
                 Ok(())
             }
             Ok(Plan::Exec(exec)) => {
@@ -424,15 +492,23 @@ impl<'a> Connection<'a> {
             }
         };
         if commands::is_queued(&self.session, spec) {
-            self.session.transaction.queue(spec, command, execution_bytes);
+            self.session
+                .transaction
+                .queue(spec, command, execution_bytes);
             return (Ok(Plan::Reply(Reply::status("QUEUED"))), None);
         }
-        let queued = if spec.name() == "exec" { self.session.transaction.received() } else { Vec::new() };
+        let queued = if spec.name() == "exec" {
+            self.session.transaction.received()
+        } else {
+            Vec::new()
+        };
         let started = spec.is_immediate().then(|| self.update_client());
         let plan = commands::plan(&mut self.session, spec, &command);
         let mut received = Received::new(Some(spec), command);
         received.queued = queued;
-        received.elapsed = started.map(|started| self.now().since(started)).unwrap_or_default();
+        received.elapsed = started
+            .map(|started| self.now().since(started))
+            .unwrap_or_default();
         (plan, Some(received))
     }
 
@@ -448,17 +524,29 @@ impl<'a> Connection<'a> {
     async fn send_listing(&mut self, reply: Reply, mode: ReplyMode) -> io::Result<()> {
         let bytes = reply.size().memory_bytes();
         let permit = self.wire.tenant.responses.try_reserve(bytes);
-        let reply = permit.as_ref().map(|_| reply).ok_or_else(|| NodeError::NeedsMemory(bytes).into());
+        let reply = permit
+            .as_ref()
+            .map(|_| reply)
+            .ok_or_else(|| NodeError::NeedsMemory(bytes).into());
         self.reply(reply, mode).await
     }
 
     /// Reserves `bytes` for the command `name` and the transaction that it belongs to.
     async fn reserve(&mut self, name: &str, bytes: usize) -> Result<(), Error> {
         // Refuse the command with which the transaction grows too large, and not the `EXEC`.
-        let later = if name == "exec" { 0 } else { self.session.transaction.execution_bytes() };
+        let later = if name == "exec" {
+            0
+        } else {
+            self.session.transaction.execution_bytes()
+        };
         let bytes_max = self.wire.limits.command_bytes;
         if bytes + later > bytes_max {
-            self.session.shared.edge.node.metrics.refuse(Limit::BodySize);
+            self.session
+                .shared
+                .edge
+                .node
+                .metrics
+                .refuse(Limit::BodySize);
             return Err(ParseError::CommandLength(bytes_max).into());
         }
         Ok(self.wire.count(bytes).await?)
@@ -487,10 +575,14 @@ impl<'a> Connection<'a> {
                 Ok(())
             }
             Ok(Plan::Keys(operations, finish)) => {
-                if !self.pipeline.can_batch(&operations, self.wire.input.is_empty()) {
+                if !self
+                    .pipeline
+                    .can_batch(&operations, self.wire.input.is_empty())
+                {
                     self.flush_pipeline().await?;
                 }
-                self.pipeline.push(&self.session.shared.edge, operations, finish, mode);
+                self.pipeline
+                    .push(&self.session.shared.edge, operations, finish, mode);
                 Ok(())
             }
             Ok(Plan::Publish(message)) => {
@@ -552,7 +644,9 @@ impl<'a> Connection<'a> {
         match plan {
             Plan::Sequential(job) => job.await,
             Plan::Flush(scopes) => {
-                let Requester { edge, principal, .. } = self.session.requester()?;
+                let Requester {
+                    edge, principal, ..
+                } = self.session.requester()?;
                 edge.flush(scopes, principal, self.session.caller)
                     .await
                     .inspect_err(|error| edge.count_failure(error))?;
@@ -594,7 +688,10 @@ impl<'a> Connection<'a> {
         self.flush_pipeline().await?;
         let started = self.update_client();
         let gone = CancellationToken::new();
-        let (mut running, cancel) = (pin!(run_to_completion(exec.run(gone.clone()))), gone.drop_guard());
+        let (mut running, cancel) = (
+            pin!(run_to_completion(exec.run(gone.clone()))),
+            gone.drop_guard(),
+        );
         let finished = tokio::select! {
             biased;
             finished = &mut running => finished,
@@ -605,10 +702,17 @@ impl<'a> Connection<'a> {
         };
         mode.add_time(self.now().since(started));
         let has_run = matches!(finished.result, Ok(Some(_)));
-        self.finish(finished, is_multi, mode).await.map(|()| has_run)
+        self.finish(finished, is_multi, mode)
+            .await
+            .map(|()| has_run)
     }
 
-    async fn finish(&mut self, finished: Finished, is_multi: bool, mut mode: ReplyMode) -> io::Result<()> {
+    async fn finish(
+        &mut self,
+        finished: Finished,
+        is_multi: bool,
+        mut mode: ReplyMode,
+    ) -> io::Result<()> {
         if let (Some(received), Some(key)) = (&mut mode.received, &finished.waited_for) {
             received.key = Database::strip(key.as_bytes()).to_vec().into();
         }
@@ -625,6 +729,9 @@ impl<'a> Connection<'a> {
 /// to send Redis commands in its later lines (cross-protocol scripting). For example, `curl dict://` starts with
 /// `CLIENT libcurl`, and a web page can send `DEL /page HTTP/1.1`.
 fn is_other_protocol(line: &Command) -> bool {
-    let is_dict = line.get(0).eq_ignore_ascii_case(b"client") && line.get(1).starts_with(b"libcurl");
-    is_dict || Spec::find(line.get(0)).is_none() || line.from(1).any(|word| word.starts_with(b"HTTP/"))
+    let is_dict =
+        line.get(0).eq_ignore_ascii_case(b"client") && line.get(1).starts_with(b"libcurl");
+    is_dict
+        || Spec::find(line.get(0)).is_none()
+        || line.from(1).any(|word| word.starts_with(b"HTTP/"))
 }

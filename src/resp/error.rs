@@ -11,8 +11,10 @@ use crate::node::NodeError;
 /// The result of a command: a reply or an error.
 pub(super) type CommandResult = Result<Reply, Error>;
 
-pub(super) const CANCELED: Error =
-    Error::from_static("ERR", "command canceled: the client has closed the connection");
+pub(super) const CANCELED: Error = Error::from_static(
+    "ERR",
+    "command canceled: the client has closed the connection",
+);
 
 pub(super) const AMBIGUOUS: &str = "AMBIGUOUS";
 pub(super) const TRY_AGAIN: &str = "TRYAGAIN";
@@ -30,11 +32,19 @@ pub(super) trait ErrorExt {
 
 impl ErrorExt for Error {
     fn for_read(error: NodeError) -> Error {
-        if error.may_be_applied() { Error::with_code(TRY_AGAIN, error.to_string()) } else { error.into() }
+        if error.may_be_applied() {
+            Error::with_code(TRY_AGAIN, error.to_string())
+        } else {
+            error.into()
+        }
     }
 
     fn non_retryable(self) -> Error {
-        if self.code == TRY_AGAIN { Error::with_code(AMBIGUOUS, self.message) } else { self }
+        if self.code == TRY_AGAIN {
+            Error::with_code(AMBIGUOUS, self.message)
+        } else {
+            self
+        }
     }
 }
 
@@ -79,9 +89,13 @@ impl From<Denial> for Error {
 impl From<&Denial> for Error {
     fn from(denial: &Denial) -> Error {
         match denial {
-            Denial::NoKey | Denial::UnknownKey => Error::from_static("NOAUTH", "Authentication required."),
+            Denial::NoKey | Denial::UnknownKey => {
+                Error::from_static("NOAUTH", "Authentication required.")
+            }
             Denial::NoKeys => Error::with_code("NOAUTH", denial.to_string()),
-            Denial::Right { .. } | Denial::Prefix { .. } => Error::with_code("NOPERM", denial.to_string()),
+            Denial::Right { .. } | Denial::Prefix { .. } => {
+                Error::with_code("NOPERM", denial.to_string())
+            }
         }
     }
 }
@@ -92,7 +106,9 @@ impl From<Rejection> for Error {
             Rejection::Connections | Rejection::ConnectionsPerAddress => {
                 Error::new("max number of clients reached")
             }
-            Rejection::NotTls => Error::new(format!("{rejection}: use rediss://, or redis-cli --tls")),
+            Rejection::NotTls => {
+                Error::new(format!("{rejection}: use rediss://, or redis-cli --tls"))
+            }
             Rejection::NoCertificate | Rejection::HeadTimeout | Rejection::HeadMemory => {
                 Error::new(rejection.to_string())
             }

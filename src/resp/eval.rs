@@ -51,7 +51,9 @@ impl Eval {
         }
         let _admitted = tenant.begin_script(&edge.node).await?;
         if let Some(key) = cached.and_then(|_| self.declared_key())
-            && let Some(result) = self.run_at_primary(Call::script(key, self.invocation.clone())).await
+            && let Some(result) = self
+                .run_at_primary(Call::script(key, self.invocation.clone()))
+                .await
         {
             return result.map(Some);
         }
@@ -66,7 +68,11 @@ impl Eval {
     pub(super) fn set_spans_slots(&self, spans_slots: bool) {
         let requester = &self.client.requester;
         if let Some(sha) = &self.sha {
-            requester.edge.node.scripts.cache().set_spans_slots(requester.tenant_name(), sha, spans_slots);
+            requester.edge.node.scripts.cache().set_spans_slots(
+                requester.tenant_name(),
+                sha,
+                spans_slots,
+            );
         }
     }
 
@@ -74,8 +80,13 @@ impl Eval {
     pub(super) async fn load(&mut self) -> Result<(), Error> {
         let requester = &self.client.requester;
         if let Some(sha) = self.sha.as_ref().filter(|_| !self.has_source) {
-            let source =
-                requester.edge.node.scripts.find(requester.tenant_name(), sha).await.ok_or(NO_SCRIPT)?;
+            let source = requester
+                .edge
+                .node
+                .scripts
+                .find(requester.tenant_name(), sha)
+                .await
+                .ok_or(NO_SCRIPT)?;
             Arc::make_mut(&mut self.invocation).source = source;
             self.has_source = true;
         }
@@ -87,12 +98,20 @@ impl Eval {
         let is_new = self.sha.is_none();
         self.load().await?;
         let invocation = self.invocation.clone();
-        let Requester { edge, tenant: payer, .. } = self.client.requester.clone();
+        let Requester {
+            edge,
+            tenant: payer,
+            ..
+        } = self.client.requester.clone();
         on_script_thread(&self.client.requester, move |engine, tenant| {
             let scripts = &edge.node.scripts;
             let mut vm = engine.vm(tenant);
             if is_new && vm.check(&invocation.source).is_ok() {
-                scripts.cache().insert(Script::new(tenant.into(), false, invocation.source.clone()));
+                scripts.cache().insert(Script::new(
+                    tenant.into(),
+                    false,
+                    invocation.source.clone(),
+                ));
             }
             let mut execution = Execution::new(vm, invocation.clone());
             engine.time_limit().start();
@@ -100,23 +119,27 @@ impl Eval {
             let step = execution.resume(Reply::Null);
             let tally = std::mem::take(&mut execution.tally);
             engine.release(tenant, execution.into_vm());
-            Ok(match step.map_err(|limit| NodeError::from(Refusal::from(Abort::from(limit))))? {
-                Step::Request(Request { call: Some(call), .. }) if !call.spans_slots() => {
-                    Route::Slot(Call::script(call.keys()[0].clone(), invocation))
-                }
-                Step::Request(_) => Route::Transaction,
-                Step::Done(mut reply) => {
-                    record_tally(&edge, &payer, &tally);
-                    if let Reply::Encoded(bytes) = &mut reply {
-                        let permit = payer
-                            .responses
-                            .try_reserve(bytes.len())
-                            .ok_or(NodeError::NeedsMemory(bytes.len()))?;
-                        *bytes = permit.attach_to(std::mem::take(bytes));
+            Ok(
+                match step.map_err(|limit| NodeError::from(Refusal::from(Abort::from(limit))))? {
+                    Step::Request(Request {
+                        call: Some(call), ..
+                    }) if !call.spans_slots() => {
+                        Route::Slot(Call::script(call.keys()[0].clone(), invocation))
                     }
-                    Route::Done(reply)
-                }
-            })
+                    Step::Request(_) => Route::Transaction,
+                    Step::Done(mut reply) => {
+                        record_tally(&edge, &payer, &tally);
+                        if let Reply::Encoded(bytes) = &mut reply {
+                            let permit = payer
+                                .responses
+                                .try_reserve(bytes.len())
+                                .ok_or(NodeError::NeedsMemory(bytes.len()))?;
+                            *bytes = permit.attach_to(std::mem::take(bytes));
+                        }
+                        Route::Done(reply)
+                    }
+                },
+            )
         })
         .await
     }
@@ -128,8 +151,16 @@ impl Eval {
             return None;
         }
         let requester = &self.client.requester;
-        let sha = self.sha.clone().unwrap_or_else(|| sha1(&self.invocation.source));
-        let script = requester.edge.node.scripts.cache().get(requester.tenant_name(), &sha)?;
+        let sha = self
+            .sha
+            .clone()
+            .unwrap_or_else(|| sha1(&self.invocation.source));
+        let script = requester
+            .edge
+            .node
+            .scripts
+            .cache()
+            .get(requester.tenant_name(), &sha)?;
         Arc::make_mut(&mut self.invocation).source = script.source.clone();
         self.sha = Some(sha);
         self.has_source = true;
@@ -141,15 +172,25 @@ impl Eval {
         let node = &self.client.requester.edge.node;
         // A script that touches none of its keys needs no quorum.
         node.lifecycle().quorum().check(&node.ring()).ok()?;
-        let mut keys = self.invocation.keys.iter().map(|name| self.invocation.database.key(&name.0));
-        let first = keys.next()?.ok().filter(|key| self.invocation.rights.covers(key))?;
-        keys.all(|key| key.is_ok_and(|key| key.slot() == first.slot())).then_some(first)
+        let mut keys = self
+            .invocation
+            .keys
+            .iter()
+            .map(|name| self.invocation.database.key(&name.0));
+        let first = keys
+            .next()?
+            .ok()
+            .filter(|key| self.invocation.rights.covers(key))?;
+        keys.all(|key| key.is_ok_and(|key| key.slot() == first.slot()))
+            .then_some(first)
     }
 
     /// Returns `None` if the script leaves the slot.
     async fn run_at_primary(&self, call: Call) -> Option<CommandResult> {
         let Requester { edge, tenant, .. } = &self.client.requester;
-        let operations = [Program::new(call, edge.node.scripts.clock().wall()).ok()?.into()];
+        let operations = [Program::new(call, edge.node.scripts.clock().wall())
+            .ok()?
+            .into()];
         let Executed { results, .. } = Executed::execute(edge, tenant, &operations).await;
         if matches!(results[0], Err(NodeError::CrossSlot)) {
             return None;
@@ -166,11 +207,16 @@ pub(super) async fn on_script_thread<T: Send + 'static>(
 ) -> Result<T, Error> {
     let (node, own) = (&requester.edge.node, requester.clone());
     let job = move || work(own.edge.node.scripts.engine(), own.tenant_name());
-    match node.scripts.engine().run(requester.tenant_name(), node.deadline(), job).await {
+    match node
+        .scripts
+        .engine()
+        .run(requester.tenant_name(), node.deadline(), job)
+        .await
+    {
         Ok(result) => result,
         Err(JobError::Expired) => Err(NodeError::behind("scripts").into()),
-        Err(JobError::Panicked) => {
-            Err(Error::new("internal error while running the script; see the node's log"))
-        }
+        Err(JobError::Panicked) => Err(Error::new(
+            "internal error while running the script; see the node's log",
+        )),
     }
 }

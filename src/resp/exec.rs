@@ -113,7 +113,11 @@ impl Exec {
 
     /// Runs a script that needs a transaction.
     pub(super) async fn run_script(eval: Box<Eval>) -> Finished {
-        let mut exec = Exec::new(&eval.client.shared, eval.client.requester.clone(), Watched::default());
+        let mut exec = Exec::new(
+            &eval.client.shared,
+            eval.client.requester.clone(),
+            Watched::default(),
+        );
         exec.items.push(Item::Script(eval));
         exec.run_across_slots(&CancellationToken::new()).await
     }
@@ -121,7 +125,9 @@ impl Exec {
     pub(super) fn push_call(&mut self, call: Call) {
         match self.items.last_mut() {
             Some(Item::Calls(range)) => range.end += 1,
-            _ => self.items.push(Item::Calls(self.calls.len()..self.calls.len() + 1)),
+            _ => self
+                .items
+                .push(Item::Calls(self.calls.len()..self.calls.len() + 1)),
         }
         self.calls.push(call);
     }
@@ -133,7 +139,8 @@ impl Exec {
         database: Database,
         command: Command,
     ) -> Result<(), Error> {
-        self.items.push(Item::Keyspace(Box::new((client, database, command))));
+        self.items
+            .push(Item::Keyspace(Box::new((client, database, command))));
         self.reserve(ITEM_BYTES)
     }
 
@@ -144,7 +151,12 @@ impl Exec {
             Ok(Plan::Sequential(job)) => (ITEM_BYTES, Item::Job(job)),
             Ok(Plan::Publish(message)) => (0, Item::Publish(message)),
             Ok(Plan::Reply(reply)) => (reply.size().memory_bytes(), Item::Ready(reply)),
-            Ok(_) => (0, Item::Ready(Reply::Error(Error::new("command not allowed in a transaction")))),
+            Ok(_) => (
+                0,
+                Item::Ready(Reply::Error(Error::new(
+                    "command not allowed in a transaction",
+                ))),
+            ),
             Err(error) => (0, Item::Ready(Reply::Error(error))),
         };
         self.items.push(item);
@@ -160,7 +172,10 @@ impl Exec {
             return Ok(Plan::Exec(Box::new(self)));
         }
         let program = Program::of(self.calls, self.requester.edge.node.clock.wall())?;
-        Ok(Plan::Keys([program.into()].into(), Box::new(|replies| Ok(Reply::Array(replies.collect())))))
+        Ok(Plan::Keys(
+            [program.into()].into(),
+            Box::new(|replies| Ok(Reply::Array(replies.collect()))),
+        ))
     }
 
     /// Runs the commands. Scans stop once `gone` is canceled.
@@ -181,25 +196,46 @@ impl Exec {
                 "the transaction's replies exceed {bytes_max} bytes (--max-memory)"
             )));
         }
-        let fits =
-            self.bytes <= SMALL_VALUE_BYTES || tenant.responses.try_charge(&mut self.memory, self.bytes);
-        if fits { Ok(()) } else { Err(NodeError::NeedsMemory(self.bytes).into()) }
+        let fits = self.bytes <= SMALL_VALUE_BYTES
+            || tenant.responses.try_charge(&mut self.memory, self.bytes);
+        if fits {
+            Ok(())
+        } else {
+            Err(NodeError::NeedsMemory(self.bytes).into())
+        }
     }
 
     fn is_in_one_slot(&self, calls: &[Call]) -> bool {
-        let mut slots = calls.iter().flat_map(Call::keys).chain(self.watched.keys()).map(Key::slot);
-        slots.next().is_none_or(|first| slots.all(|slot| slot == first))
+        let mut slots = calls
+            .iter()
+            .flat_map(Call::keys)
+            .chain(self.watched.keys())
+            .map(Key::slot);
+        slots
+            .next()
+            .is_none_or(|first| slots.all(|slot| slot == first))
     }
 
     /// Returns `None` if the commands need a transaction. They have then written nothing.
     async fn try_in_one_slot(&mut self) -> Option<Result<Option<Vec<Reply>>, Error>> {
         let Requester { edge, tenant, .. } = self.requester.clone();
-        let has_scripts = self.items.iter().any(|item| matches!(item, Item::Script(_)));
-        let admitted = if has_scripts { Some(tenant.begin_script(&edge.node).await) } else { None };
+        let has_scripts = self
+            .items
+            .iter()
+            .any(|item| matches!(item, Item::Script(_)));
+        let admitted = if has_scripts {
+            Some(tenant.begin_script(&edge.node).await)
+        } else {
+            None
+        };
         if let Some(Err(error)) = admitted {
             return Some(Err(error.into()));
         }
-        let wall = if has_scripts { edge.node.scripts.clock().wall() } else { edge.node.clock.wall() };
+        let wall = if has_scripts {
+            edge.node.scripts.clock().wall()
+        } else {
+            edge.node.clock.wall()
+        };
         let mut program = Program::of(self.route().await?, wall).ok()?;
         self.watched.guard(&mut program);
         let operations = [program.into()];
@@ -226,8 +262,10 @@ impl Exec {
 
     /// Returns the calls of a program, if all commands start in one slot. Caches the new scripts in any case.
     async fn route(&mut self) -> Option<Vec<Call>> {
-        let is_simple = |item: &Item| matches!(item, Item::Calls(_) | Item::Script(_) | Item::Ready(_));
-        let mut calls = (self.items.iter().all(is_simple) && self.is_in_one_slot(&self.calls)).then(Vec::new);
+        let is_simple =
+            |item: &Item| matches!(item, Item::Calls(_) | Item::Script(_) | Item::Ready(_));
+        let mut calls =
+            (self.items.iter().all(is_simple) && self.is_in_one_slot(&self.calls)).then(Vec::new);
         for index in 0..self.items.len() {
             let route = match &mut self.items[index] {
                 Item::Script(eval) => match eval.find_cached() {
@@ -235,16 +273,21 @@ impl Exec {
                     _ => eval.route().await,
                 },
                 Item::Calls(range) => {
-                    calls.iter_mut().for_each(|calls| calls.extend_from_slice(&self.calls[range.clone()]));
+                    calls
+                        .iter_mut()
+                        .for_each(|calls| calls.extend_from_slice(&self.calls[range.clone()]));
                     continue;
                 }
                 _ => continue,
             };
             match route {
-                Ok(Route::Slot(call)) => calls.iter_mut().for_each(|calls| calls.push(call.clone())),
+                Ok(Route::Slot(call)) => {
+                    calls.iter_mut().for_each(|calls| calls.push(call.clone()))
+                }
                 Ok(Route::Done(reply)) => {
                     // A larger reply has its own reservation.
-                    self.reserve(reply.size().memory_bytes().min(SMALL_VALUE_BYTES)).ok()?;
+                    self.reserve(reply.size().memory_bytes().min(SMALL_VALUE_BYTES))
+                        .ok()?;
                     self.items[index] = Item::Ready(reply);
                 }
                 Ok(Route::Transaction) | Err(_) => calls = None,
@@ -257,7 +300,10 @@ impl Exec {
         let Requester { edge, tenant, .. } = self.requester.clone();
         edge.node.metrics.transactions.inc();
         let keys: usize = self.calls.iter().map(|call| call.keys().len()).sum();
-        let _in_flight = match tenant.begin(OPERATIONS_MAX.min(OPERATIONS_MIN + keys)).await {
+        let _in_flight = match tenant
+            .begin(OPERATIONS_MAX.min(OPERATIONS_MIN + keys))
+            .await
+        {
             Ok(in_flight) => in_flight,
             Err(error) => return Finished::new(Err(error.into()), MemoryPermit::default()),
         };
@@ -269,11 +315,18 @@ impl Exec {
             let mut run = Run::new(alone, gone);
             run.may_join = mem::take(&mut may_join);
             let result = run.complete(alone).await;
-            let Some(Err(name)) = run.busy.take() else { return run.finish(alone, result).remove(0) };
+            let Some(Err(name)) = run.busy.take() else {
+                return run.finish(alone, result).remove(0);
+            };
             drop(run);
             edge.node.metrics.lock_waits.inc();
             match self.groups.clone().join(&name, Box::new(self)).await {
-                Ok(finished) => return Finished { waited_for: Some(name.0), ..finished },
+                Ok(finished) => {
+                    return Finished {
+                        waited_for: Some(name.0),
+                        ..finished
+                    };
+                }
                 Err(exec) => self = *exec,
             }
         }
@@ -296,40 +349,73 @@ impl Exec {
     }
 
     fn command_count(&self) -> usize {
-        self.items.iter().map(|item| if let Item::Calls(range) = item { range.len() } else { 1 }).sum()
+        self.items
+            .iter()
+            .map(|item| {
+                if let Item::Calls(range) = item {
+                    range.len()
+                } else {
+                    1
+                }
+            })
+            .sum()
     }
 
     /// Adds the keys that are known in advance. `mode` is the least that each needs.
     fn claim(&self, mode: Mode, claims: &mut Vec<Claim>) {
-        let claim = |key: &Key, mode, is_read| Claim { key: key.clone(), mode, is_read };
+        let claim = |key: &Key, mode, is_read| Claim {
+            key: key.clone(),
+            mode,
+            is_read,
+        };
         claims.reserve(self.calls.len());
         claims.extend(self.likely.iter().map(|key| claim(key, mode, true)));
         claims.extend(self.watched.keys().map(|key| claim(key, mode, false)));
         for call in &self.calls {
             let read = call.read_keys().iter().map(|key| claim(key, mode, true));
-            let written = call.written_keys().iter().map(|key| claim(key, Mode::Exclusive, false));
-            let others = if read.len() + written.len() == 0 { call.keys() } else { &[] };
-            claims.extend(read.chain(written).chain(others.iter().map(|key| claim(key, mode, false))));
+            let written = call
+                .written_keys()
+                .iter()
+                .map(|key| claim(key, Mode::Exclusive, false));
+            let others = if read.len() + written.len() == 0 {
+                call.keys()
+            } else {
+                &[]
+            };
+            claims.extend(
+                read.chain(written)
+                    .chain(others.iter().map(|key| claim(key, mode, false))),
+            );
         }
     }
 }
 
 impl Finished {
     fn new(result: Result<Option<Vec<Reply>>, Error>, memory: MemoryPermit) -> Finished {
-        Finished { result, waited_for: None, memory: (memory, None) }
+        Finished {
+            result,
+            waited_for: None,
+            memory: (memory, None),
+        }
     }
 
     pub(super) fn interrupted() -> Finished {
-        let error =
-            NodeError::ForwardFailed("the transaction was interrupted, and may have been applied".into());
+        let error = NodeError::ForwardFailed(
+            "the transaction was interrupted, and may have been applied".into(),
+        );
         Finished::new(Err(error.into()), MemoryPermit::default())
     }
 }
 
 impl<'a> Run<'a> {
     fn new(members: &[Exec], gone: &'a CancellationToken) -> Run<'a> {
-        let Requester { edge, tenant, principal } = &members[0].requester;
-        let may_write = |item: &Item| matches!(item, Item::Script(eval) if eval.invocation.may_write());
+        let Requester {
+            edge,
+            tenant,
+            principal,
+        } = &members[0].requester;
+        let may_write =
+            |item: &Item| matches!(item, Item::Script(eval) if eval.invocation.may_write());
         let deadline = members[0].deadline.unwrap_or_else(|| edge.node.deadline());
         Run {
             transaction: edge.begin_transaction(tenant, principal, deadline, members.len() > 1),
@@ -363,7 +449,9 @@ impl<'a> Run<'a> {
 
     async fn attempt(&mut self, members: &mut [Exec]) -> Result<bool, Stop> {
         let mut claims = Vec::new();
-        members.iter().for_each(|exec| exec.claim(self.mode, &mut claims));
+        members
+            .iter()
+            .for_each(|exec| exec.claim(self.mode, &mut claims));
         loop {
             if self.must_join(&mut members[0], &claims) {
                 return Ok(false);
@@ -393,12 +481,18 @@ impl<'a> Run<'a> {
             claims = workspace
                 .rewind()
                 .into_iter()
-                .map(|(key, is_read)| Claim { key, mode: self.mode, is_read })
+                .map(|(key, is_read)| Claim {
+                    key,
+                    mode: self.mode,
+                    is_read,
+                })
                 .collect();
         }
         if let [Item::Script(eval)] = &members[0].items[..] {
             eval.set_spans_slots(
-                self.has_left_slot || !self.messages.is_empty() || self.transaction.workspace.spans_slots(),
+                self.has_left_slot
+                    || !self.messages.is_empty()
+                    || self.transaction.workspace.spans_slots(),
             );
         }
         self.commit(&members[0].requester).await.map(|()| true)
@@ -415,7 +509,10 @@ impl<'a> Run<'a> {
             if exec.calls.is_empty() {
                 exec.likely = claims.iter().map(|claim| claim.key.clone()).collect();
             }
-            self.busy = Some(exec.groups.enter(exec.requester.tenant.name.as_ref(), claims));
+            self.busy = Some(
+                exec.groups
+                    .enter(exec.requester.tenant.name.as_ref(), claims),
+            );
         }
         matches!(self.busy, Some(Err(_)))
     }
@@ -425,9 +522,12 @@ impl<'a> Run<'a> {
         let memory = Arc::new(memory);
         let mut replies = self.replies.into_iter();
         let finish = move |exec: &mut Exec| {
-            let result = result.clone().inspect_err(|error| exec.requester.edge.count_failure(error));
-            let result =
-                result.map(|has_run| has_run.then(|| replies.by_ref().take(exec.command_count()).collect()));
+            let result = result
+                .clone()
+                .inspect_err(|error| exec.requester.edge.count_failure(error));
+            let result = result.map(|has_run| {
+                has_run.then(|| replies.by_ref().take(exec.command_count()).collect())
+            });
             Finished {
                 result: result.map_err(Error::from),
                 waited_for: waited_for.clone(),
@@ -445,10 +545,14 @@ impl<'a> Run<'a> {
             },
             _ if self.transaction.workspace.is_trial() => return Ok(()),
             Item::Calls(range) => {
-                return self.transaction.run(&calls[range.clone()], &mut self.replies).await;
+                return self
+                    .transaction
+                    .run(&calls[range.clone()], &mut self.replies)
+                    .await;
             }
             Item::Publish(message) => {
-                self.messages.push((Message::clone(message), Some(self.replies.len())));
+                self.messages
+                    .push((Message::clone(message), Some(self.replies.len())));
                 Reply::Null
             }
             Item::Keyspace(command) => {
@@ -469,12 +573,23 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    async fn run_script(&mut self, Eval { client, invocation, .. }: &Eval) -> Result<Reply, Stop> {
-        let mut script = self.transaction.begin_script(invocation.clone(), self.published.is_none());
+    async fn run_script(
+        &mut self,
+        Eval {
+            client, invocation, ..
+        }: &Eval,
+    ) -> Result<Reply, Stop> {
+        let mut script = self
+            .transaction
+            .begin_script(invocation.clone(), self.published.is_none());
         let mut reply = Reply::Null;
         let mut sent = 0;
         let reply = loop {
-            let request = match self.transaction.resume(&mut script, self.mode, reply).await? {
+            let request = match self
+                .transaction
+                .resume(&mut script, self.mode, reply)
+                .await?
+            {
                 Step::Request(request) => request,
                 Step::Done(reply) => break reply,
             };
@@ -482,16 +597,28 @@ impl<'a> Run<'a> {
             reply = match self.published.as_mut().filter(|_| request.is_publish()) {
                 Some(published) => {
                     if sent == published.len() {
-                        published
-                            .push(as_reply(client.requester.publish(message_of(client, &request)?).await));
+                        published.push(as_reply(
+                            client
+                                .requester
+                                .publish(message_of(client, &request)?)
+                                .await,
+                        ));
                     }
                     sent += 1;
                     published[sent - 1].clone()
                 }
-                None => self.run_keyspace(client, request.database, &Command::of(&request.arguments)).await?,
+                None => {
+                    self.run_keyspace(client, request.database, &Command::of(&request.arguments))
+                        .await?
+                }
             };
         };
-        for request in script.messages.iter().flatten().filter(|_| !self.transaction.workspace.is_trial()) {
+        for request in script
+            .messages
+            .iter()
+            .flatten()
+            .filter(|_| !self.transaction.workspace.is_trial())
+        {
             self.messages.push((message_of(client, request)?, None));
         }
         Ok(reply)
@@ -507,12 +634,18 @@ impl<'a> Run<'a> {
         let uncommitted = Arc::new(self.transaction.workspace.uncommitted());
         let result = match client.plan(database, uncommitted, command) {
             Ok(Plan::Flush(scopes)) => {
-                let Requester { edge, principal, .. } = &client.requester;
+                let Requester {
+                    edge, principal, ..
+                } = &client.requester;
                 self.transaction.note_flush(&scopes);
                 edge.flush(scopes, principal, &client.caller).await?;
                 Ok(Reply::OK)
             }
-            Ok(Plan::Sequential(job)) => self.gone.run_until_cancelled(job).await.unwrap_or(Err(CANCELED)),
+            Ok(Plan::Sequential(job)) => self
+                .gone
+                .run_until_cancelled(job)
+                .await
+                .unwrap_or(Err(CANCELED)),
             Ok(Plan::Reply(reply)) => Ok(reply),
             Ok(_) => Err(Error::new("internal error: unexpected plan")),
             Err(error) => return Ok(Reply::Error(error)),
@@ -522,21 +655,26 @@ impl<'a> Run<'a> {
             Err(error) if error.code == Error::TOO_LARGE => {
                 Err(NodeError::TooLarge(error.message.into()).into())
             }
-            Err(error) if error != CANCELED => Err(NodeError::Undecided(error.message.into()).into()),
+            Err(error) if error != CANCELED => {
+                Err(NodeError::Undecided(error.message.into()).into())
+            }
             result => Ok(as_reply(result)),
         }
     }
 
     async fn commit(&mut self, requester: &Requester) -> Result<(), Stop> {
         let Requester { edge, tenant, .. } = requester;
-        let (messages, places): (Vec<_>, Vec<_>) = mem::take(&mut self.messages).into_iter().unzip();
+        let (messages, places): (Vec<_>, Vec<_>) =
+            mem::take(&mut self.messages).into_iter().unzip();
         let (sender, mut counts) = oneshot::channel();
         let publish = (!messages.is_empty()).then(|| {
             let Requester { edge, tenant, .. } = requester.clone();
             async move { _ = sender.send(tenant.publish(&edge.node, &messages).await) }.boxed()
         });
         let is_degraded = self.transaction.commit(publish).await?;
-        tenant.degraded_writes.fetch_add(is_degraded.into(), Ordering::Relaxed);
+        tenant
+            .degraded_writes
+            .fetch_add(is_degraded.into(), Ordering::Relaxed);
         record_tally(edge, tenant, self.transaction.workspace.tally());
         edge.record_transaction(&self.transaction.workspace);
         let mut counts = counts.try_recv().unwrap_or_default().into_iter();
@@ -568,7 +706,13 @@ fn message_of(
     Request { arguments, .. }: &Request,
 ) -> Result<Message, NodeError> {
     let is_sharded = arguments[0].eq_ignore_ascii_case(b"spublish");
-    let message = Message { is_sharded, channel: arguments[1].clone(), payload: arguments[2].clone() };
-    let checked = requester.edge.check_message::<Error>(&requester.principal, message);
+    let message = Message {
+        is_sharded,
+        channel: arguments[1].clone(),
+        payload: arguments[2].clone(),
+    };
+    let checked = requester
+        .edge
+        .check_message::<Error>(&requester.principal, message);
     checked.map_err(|error| NodeError::TooLarge(error.message.into()))
 }

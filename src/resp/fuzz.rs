@@ -13,7 +13,11 @@ pub(crate) fn resp(bytes: &[u8]) {
         for chunk_size in [1, 2 + bytes.len() % 29] {
             assert_eq!(parse(bytes.chunks(chunk_size), limits), expected);
         }
-        for command in expected.0.iter().filter(|command| command.get(1).len() <= glob::BYTES_MAX) {
+        for command in expected
+            .0
+            .iter()
+            .filter(|command| command.get(1).len() <= glob::BYTES_MAX)
+        {
             let (pattern, key) = (command.get(1), command.get(2));
             assert!(!glob::matches(pattern, key) || key.starts_with(glob::prefix(pattern)));
         }

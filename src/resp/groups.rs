@@ -39,13 +39,23 @@ impl Groups {
     pub(super) fn enter(&self, tenant: Option<&Arc<str>>, claims: &[Claim]) -> Result<Busy, Name> {
         let name = |claim: &Claim| (claim.key.clone(), tenant.cloned());
         let mut queues = self.0.lock();
-        let busy = claims.iter().filter_map(|claim| queues.get_key_value(&name(claim)));
+        let busy = claims
+            .iter()
+            .filter_map(|claim| queues.get_key_value(&name(claim)));
         if let Some((name, _)) = busy.max_by_key(|(name, queue)| (queue.len(), *name)) {
             return Err(name.clone());
         }
-        let written = claims.iter().filter(|claim| claim.mode == Mode::Exclusive).map(name);
-        let names = written.filter(|name| queues.insert(name.clone(), VecDeque::new()).is_none()).collect();
-        Ok(Busy { groups: self.clone(), names })
+        let written = claims
+            .iter()
+            .filter(|claim| claim.mode == Mode::Exclusive)
+            .map(name);
+        let names = written
+            .filter(|name| queues.insert(name.clone(), VecDeque::new()).is_none())
+            .collect();
+        Ok(Busy {
+            groups: self.clone(),
+            names,
+        })
     }
 
     /// Runs `exec` in a group of the key. Returns it if it must run alone.
@@ -72,15 +82,26 @@ impl Drop for Busy {
             let groups = self.groups.clone();
             // The node may be stopping.
             if tokio::runtime::Handle::try_current().is_ok() {
-                spawn(async move { run(members, Busy { groups, names: vec![name] }).await });
+                spawn(async move {
+                    run(
+                        members,
+                        Busy {
+                            groups,
+                            names: vec![name],
+                        },
+                    )
+                    .await
+                });
             }
         }
     }
 }
 
 async fn run(members: Vec<Member>, _busy: Busy) {
-    let (mut execs, senders): (Vec<Exec>, Vec<_>) =
-        members.into_iter().map(|(exec, sender)| (*exec, sender)).unzip();
+    let (mut execs, senders): (Vec<Exec>, Vec<_>) = members
+        .into_iter()
+        .map(|(exec, sender)| (*exec, sender))
+        .unzip();
     let mut finished = Exec::run_group(&mut execs).await.into_iter();
     for (exec, sender) in execs.into_iter().zip(senders) {
         // A member waits until the node stops.

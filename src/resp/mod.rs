@@ -43,7 +43,9 @@ use self::commands::{cluster::Tables, info::Stats};
 use self::connection::Connection;
 use self::groups::Groups;
 use crate::commands::Error;
-use crate::edge::{Caller, ConnectionState, Edge, Protocol, Rejection, TimeoutStream, send_and_close};
+use crate::edge::{
+    Caller, ConnectionState, Edge, Protocol, Rejection, TimeoutStream, send_and_close,
+};
 use crate::membership::Endpoints;
 use crate::telemetry::LogLimiter;
 
@@ -100,12 +102,18 @@ impl Resp {
             stats,
             log_limiter,
         };
-        Resp { shared: Arc::new(shared), port: Port::Plain }
+        Resp {
+            shared: Arc::new(shared),
+            port: Port::Plain,
+        }
     }
 
     /// Creates a server for another port. The new server shares its state with `self`.
     pub(crate) fn for_port(&self, port: Port) -> Resp {
-        Resp { shared: self.shared.clone(), port }
+        Resp {
+            shared: self.shared.clone(),
+            port,
+        }
     }
 
     /// Returns the background task that the Redis Cluster port needs. It never completes.

@@ -51,9 +51,15 @@ impl CommandLimits {
     /// separately. A command may take `memory_bytes`, or enough for two values if that is more.
     pub(super) fn new(value_bytes_max: usize, memory_bytes: usize) -> CommandLimits {
         let argument_bytes = value_bytes_max.max(INLINE_BYTES_MAX);
-        let command_bytes = (2 * argument_bytes + INLINE_BYTES_MAX).max(memory_bytes.min(SKIPPED_BYTES_MAX));
+        let command_bytes =
+            (2 * argument_bytes + INLINE_BYTES_MAX).max(memory_bytes.min(SKIPPED_BYTES_MAX));
         let arguments = command_bytes / (ARGUMENT_BYTES_MIN + ARGUMENT_OVERHEAD_BYTES);
-        CommandLimits { arguments, argument_bytes, command_bytes, is_authenticated: true }
+        CommandLimits {
+            arguments,
+            argument_bytes,
+            command_bytes,
+            is_authenticated: true,
+        }
     }
 }
 
@@ -63,7 +69,9 @@ impl CommandLimits {
 pub(super) enum ParseError {
     #[error("argument too large: limit is {0} bytes (--max-value-size)")]
     ArgumentLength(usize),
-    #[error("request too large: a command or transaction may take {0} bytes of memory (--max-body-memory)")]
+    #[error(
+        "request too large: a command or transaction may take {0} bytes of memory (--max-body-memory)"
+    )]
     CommandLength(usize),
     #[error("invalid multibulk length")]
     InvalidCount,
@@ -84,7 +92,10 @@ pub(super) enum ParseError {
 impl ParseError {
     /// Whether the command is well-formed, so that the connection can go on after [`Parser::skip`].
     pub(super) fn is_limit(self) -> bool {
-        matches!(self, ParseError::ArgumentLength(_) | ParseError::CommandLength(_))
+        matches!(
+            self,
+            ParseError::ArgumentLength(_) | ParseError::CommandLength(_)
+        )
     }
 }
 
@@ -119,7 +130,9 @@ impl Command {
 
     /// The argument at `index`, where 0 is the command name. Returns an empty slice if out of range.
     pub(super) fn get(&self, index: usize) -> &[u8] {
-        self.arguments.get(index).map_or(&[], |range| &self.bytes[range.start as usize..range.end as usize])
+        self.arguments.get(index).map_or(&[], |range| {
+            &self.bytes[range.start as usize..range.end as usize]
+        })
     }
 
     /// The arguments starting at index `first`.
@@ -148,7 +161,10 @@ impl Command {
     /// Copies the command into its own buffer, so that it does not pin the input buffer while queued in a
     /// transaction.
     pub(super) fn detached(self) -> Command {
-        Command { bytes: Bytes::copy_from_slice(&self.bytes), ..self }
+        Command {
+            bytes: Bytes::copy_from_slice(&self.bytes),
+            ..self
+        }
     }
 }
 
@@ -204,7 +220,9 @@ impl Parser {
         }
         while self.remaining > 0 {
             let range = match bulk(input, self.read, limits) {
-                Err(ParseError::ArgumentLength(_)) if self.is_at_value(input) => self.truncate(input)?,
+                Err(ParseError::ArgumentLength(_)) if self.is_at_value(input) => {
+                    self.truncate(input)?
+                }
                 range => range?,
             };
             let Some(range) = range else { return Ok(None) };
@@ -215,8 +233,17 @@ impl Parser {
                 return Err(ParseError::CommandLength(limits.command_bytes));
             }
         }
-        let Parser { read, arguments, is_truncated, .. } = std::mem::take(self);
-        Ok(Some(Command { bytes: input.split_to(read).freeze(), arguments, is_truncated }))
+        let Parser {
+            read,
+            arguments,
+            is_truncated,
+            ..
+        } = std::mem::take(self);
+        Ok(Some(Command {
+            bytes: input.split_to(read).freeze(),
+            arguments,
+            is_truncated,
+        }))
     }
 
     /// Whether the next argument is the value of a `SET`. Its options still matter if the value is refused.
@@ -224,12 +251,16 @@ impl Parser {
         let is_next = |(name, index): (&str, _)| {
             index == self.arguments.len() && self.name(input).eq_ignore_ascii_case(name.as_bytes())
         };
-        [("set", 2), ("setex", 3), ("psetex", 3)].into_iter().any(is_next)
+        [("set", 2), ("setex", 3), ("psetex", 3)]
+            .into_iter()
+            .any(is_next)
     }
 
     /// Discards the payload of the next argument as it arrives. Returns an empty range once it is complete.
     fn truncate(&mut self, input: &mut BytesMut) -> Result<Option<Range<usize>>, ParseError> {
-        let Some(Range { start, end }) = payload(input, self.read)? else { return Ok(None) };
+        let Some(Range { start, end }) = payload(input, self.read)? else {
+            return Ok(None);
+        };
         let excess = self.excess.get_or_insert(end - start);
         let arrived = (input.len() - start).min(*excess);
         input.copy_within(start + arrived.., start);
@@ -258,8 +289,13 @@ impl Parser {
                 self.is_skipping = self.read > 0;
                 return Ok(!self.is_skipping);
             }
-            let Some(range) = payload(input, 0)? else { return Ok(false) };
-            let end = self.excess.take().map_or(range.end, |excess| range.start + excess);
+            let Some(range) = payload(input, 0)? else {
+                return Ok(false);
+            };
+            let end = self
+                .excess
+                .take()
+                .map_or(range.end, |excess| range.start + excess);
             (self.read, self.remaining) = (end + 2, self.remaining - 1);
         }
     }
@@ -271,17 +307,28 @@ impl Parser {
 
     /// Returns the name of the command whose start is in `input`, if it has been parsed.
     pub(super) fn name<'a>(&self, input: &'a [u8]) -> &'a [u8] {
-        let range = self.arguments.first().map(|range| range.start as usize..range.end as usize);
+        let range = self
+            .arguments
+            .first()
+            .map(|range| range.start as usize..range.end as usize);
         range.and_then(|range| input.get(range)).unwrap_or_default()
     }
 
     /// Parses an inline command, which may be empty.
-    fn line(&mut self, input: &mut BytesMut, limits: CommandLimits) -> Result<Option<Command>, ParseError> {
+    fn line(
+        &mut self,
+        input: &mut BytesMut,
+        limits: CommandLimits,
+    ) -> Result<Option<Command>, ParseError> {
         let bytes_max = INLINE_BYTES_MAX.min(limits.command_bytes);
         let allowed = &input[..input.len().min(bytes_max)];
         let Some(end) = allowed[self.read..].iter().position(|byte| *byte == b'\n') else {
             self.read = allowed.len();
-            return if self.read < bytes_max { Ok(None) } else { Err(ParseError::InlineLength) };
+            return if self.read < bytes_max {
+                Ok(None)
+            } else {
+                Err(ParseError::InlineLength)
+            };
         };
         let command = words(&input.split_to(std::mem::take(&mut self.read) + end + 1))?;
         if command.len() > limits.arguments && !limits.is_authenticated {
@@ -304,8 +351,16 @@ fn length(input: &[u8], error: ParseError) -> Result<Option<(i64, usize)>, Parse
         }
         _ => {}
     }
-    let Some(end) = input.iter().take(LENGTH_BYTES_MAX).position(|byte| *byte == b'\n') else {
-        return if input.len() < LENGTH_BYTES_MAX { Ok(None) } else { Err(error) };
+    let Some(end) = input
+        .iter()
+        .take(LENGTH_BYTES_MAX)
+        .position(|byte| *byte == b'\n')
+    else {
+        return if input.len() < LENGTH_BYTES_MAX {
+            Ok(None)
+        } else {
+            Err(error)
+        };
     };
     let number = input[1..end].strip_suffix(b"\r").and_then(integer);
     Ok(Some((number.ok_or(error)?, end + 1)))
@@ -320,20 +375,33 @@ fn payload(input: &[u8], at: usize) -> Result<Option<Range<usize>>, ParseError> 
         Some(other) => return Err(ParseError::ExpectedBulk(*other)),
     }
     let error = ParseError::InvalidLength;
-    let Some((bytes, line)) = length(&input[at..], error)? else { return Ok(None) };
-    let bytes = usize::try_from(bytes).ok().filter(|bytes| *bytes <= SKIPPED_BYTES_MAX).ok_or(error)?;
+    let Some((bytes, line)) = length(&input[at..], error)? else {
+        return Ok(None);
+    };
+    let bytes = usize::try_from(bytes)
+        .ok()
+        .filter(|bytes| *bytes <= SKIPPED_BYTES_MAX)
+        .ok_or(error)?;
     Ok(Some(at + line..at + line + bytes))
 }
 
 /// Parses the bulk string at offset `at`. Returns the byte range of its payload, or `None` if the string is
 /// incomplete.
-fn bulk(input: &[u8], at: usize, limits: CommandLimits) -> Result<Option<Range<usize>>, ParseError> {
-    let Some(range) = payload(input, at)? else { return Ok(None) };
+fn bulk(
+    input: &[u8],
+    at: usize,
+    limits: CommandLimits,
+) -> Result<Option<Range<usize>>, ParseError> {
+    let Some(range) = payload(input, at)? else {
+        return Ok(None);
+    };
     match range.end {
         end if end > limits.command_bytes && !limits.is_authenticated => {
             Err(ParseError::Unauthenticated("bulk"))
         }
-        _ if range.len() > limits.argument_bytes => Err(ParseError::ArgumentLength(limits.argument_bytes)),
+        _ if range.len() > limits.argument_bytes => {
+            Err(ParseError::ArgumentLength(limits.argument_bytes))
+        }
         end if end > limits.command_bytes => Err(ParseError::CommandLength(limits.command_bytes)),
         end => match input.get(end..end + 2) {
             None => Ok(None),
@@ -350,7 +418,11 @@ fn words(mut line: &[u8]) -> Result<Command, ParseError> {
     loop {
         line = line.trim_ascii_start();
         if line.is_empty() {
-            return Ok(Command { bytes: bytes.into(), arguments, is_truncated: false });
+            return Ok(Command {
+                bytes: bytes.into(),
+                arguments,
+                is_truncated: false,
+            });
         }
         let start = bytes.len() as u32;
         while let [first, rest @ ..] = line
@@ -375,13 +447,21 @@ fn quoted<'a>(mut line: &'a [u8], quote: u8, bytes: &mut Vec<u8>) -> Option<&'a 
         let (byte, rest) = match (quote, line) {
             (_, []) => return None,
             (_, [first, rest @ ..]) if *first == quote => {
-                return rest.first().is_none_or(u8::is_ascii_whitespace).then_some(rest);
+                return rest
+                    .first()
+                    .is_none_or(u8::is_ascii_whitespace)
+                    .then_some(rest);
             }
-            (b'"', [b'\\', b'x', high, low, rest @ ..]) if digit(high).and(digit(low)).is_some() => {
+            (b'"', [b'\\', b'x', high, low, rest @ ..])
+                if digit(high).and(digit(low)).is_some() =>
+            {
                 (digit(high)? << 4 | digit(low)?, rest)
             }
             (b'"', [b'\\', letter, rest @ ..]) => {
-                let control = b"nrtba".iter().zip(b"\n\r\t\x08\x07").find(|(name, _)| *name == letter);
+                let control = b"nrtba"
+                    .iter()
+                    .zip(b"\n\r\t\x08\x07")
+                    .find(|(name, _)| *name == letter);
                 (*control.map_or(letter, |(_, byte)| byte), rest)
             }
             (_, [b'\\', b'\'', rest @ ..]) => (b'\'', rest),
@@ -399,14 +479,22 @@ mod tests {
 
     fn commands(input: &str) -> Result<Vec<Vec<String>>, ParseError> {
         let (commands, error) = parse(input.as_bytes().chunks(1), CommandLimits::new(1 << 16, 0));
-        let words = |command: &Command| command.from(0).map(|word| word.escape_ascii().to_string()).collect();
+        let words = |command: &Command| {
+            command
+                .from(0)
+                .map(|word| word.escape_ascii().to_string())
+                .collect()
+        };
         error.map_or_else(|| Ok(commands.iter().map(words).collect()), Err)
     }
 
     #[test]
     fn parses_array_and_inline_commands_and_skips_empty_ones() {
         let input = "\r\n*0\r\n*-10\r\n*2\r\n$3\r\nGET\r\n$2\r\n\r\n\r\n  PING\n*1\r\n$4\r\nPI";
-        assert_eq!(commands(input).unwrap(), [&["GET", "\\r\\n"][..], &["PING"]]);
+        assert_eq!(
+            commands(input).unwrap(),
+            [&["GET", "\\r\\n"][..], &["PING"]]
+        );
     }
 
     #[test]

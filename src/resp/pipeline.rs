@@ -103,12 +103,16 @@ impl Pipeline {
     /// caller must then execute the batch first, so a pipeline goes on with smaller batches.
     pub(super) fn try_reserve(&mut self, tenant: &Tenant, bytes: usize) -> bool {
         // The connection has accounted for the first command by itself.
-        self.bytes = if self.is_empty() { 0 } else { self.bytes + bytes };
+        self.bytes = if self.is_empty() {
+            0
+        } else {
+            self.bytes + bytes
+        };
         self.bytes <= SMALL_VALUE_BYTES
-            || tenant
-                .bodies
-                .buffers
-                .try_charge(&mut self.memory, self.bytes.next_multiple_of(SMALL_VALUE_BYTES))
+            || tenant.bodies.buffers.try_charge(
+                &mut self.memory,
+                self.bytes.next_multiple_of(SMALL_VALUE_BYTES),
+            )
     }
 
     /// Whether a command with these operations can join the current batch. `is_last` tells whether it is
@@ -126,14 +130,22 @@ impl Pipeline {
         // A batch that runs out of memory discards the values it has read, and reads them again later. A
         // write that returns data, such as `GETDEL`, cannot be repeated, so it runs in a batch by itself.
         let needs_own_batch = |operations: &[Operation]| {
-            operations.first().is_some_and(|first| first.returns_data() && first.is_write())
+            operations
+                .first()
+                .is_some_and(|first| first.returns_data() && first.is_write())
         };
         (earlier.is_empty() || !needs_own_batch(new) && !needs_own_batch(earlier))
             && self.pending.len() < OPERATIONS_MAX
             && self.batch.pushed() + new.len() <= OPERATIONS_MAX
             && !((self.has_updates || is_last && earlier.iter().any(Operation::is_write))
-                && new.iter().flat_map(writes).any(|write| write == WriteKind::Delete))
-            && !new.iter().filter(|operation| operation.is_write()).any(was_read)
+                && new
+                    .iter()
+                    .flat_map(writes)
+                    .any(|write| write == WriteKind::Delete))
+            && !new
+                .iter()
+                .filter(|operation| operation.is_write())
+                .any(was_read)
     }
 
     /// Like `can_batch`, for a read of one key.
@@ -145,7 +157,10 @@ impl Pipeline {
         let place = self.batch.pushed();
         self.has_reads = true;
         self.batch.push(Operation::Get(key));
-        self.pending.push((PendingReply::Keys(place..place + 1, Box::new(commands::first)), mode));
+        self.pending.push((
+            PendingReply::Keys(place..place + 1, Box::new(commands::first)),
+            mode,
+        ));
     }
 
     pub(super) fn push_reply(&mut self, result: CommandResult, mode: ReplyMode) {
@@ -158,7 +173,13 @@ impl Pipeline {
         self.pending.push((PendingReply::Message, mode));
     }
 
-    pub(super) fn push(&mut self, edge: &Edge, operations: Operations, finish: Finish, mode: ReplyMode) {
+    pub(super) fn push(
+        &mut self,
+        edge: &Edge,
+        operations: Operations,
+        finish: Finish,
+        mode: ReplyMode,
+    ) {
         let (first, earlier) = (self.batch.pushed(), self.batch.operations.len());
         let is_plain_put = |operation: &Operation| {
             let bytes_max = edge.node.config.store.value_bytes_max;
@@ -170,19 +191,31 @@ impl Pipeline {
             }
             Operation::Get(_) | Operation::Run(_) => operation.is_write(),
         };
-        let is_mergeable = |operation: &Operation| !operation.returns_data() && !operation.has_several_keys();
+        let is_mergeable =
+            |operation: &Operation| !operation.returns_data() && !operation.has_several_keys();
         self.batch.reserve(operations.len());
         if self.pending.is_empty() {
             self.pending.reserve(self.previous_length);
         }
         for operation in operations {
-            self.has_updates = self.has_updates || writes(&operation).any(|write| write == WriteKind::Update);
+            self.has_updates =
+                self.has_updates || writes(&operation).any(|write| write == WriteKind::Update);
             self.has_reads = self.has_reads || is_data_read(&operation);
-            let mut candidates = self.batch.candidates_for(&operation).iter().take(earlier).enumerate();
+            let mut candidates = self
+                .batch
+                .candidates_for(&operation)
+                .iter()
+                .take(earlier)
+                .enumerate();
             let previous = is_mergeable(&operation)
                 .then(|| candidates.rfind(|(_, other)| may_overlap(other, &operation)));
-            match previous.flatten().filter(|(_, previous)| is_mergeable(previous)) {
-                Some((index, previous)) if is_conditional(previous) || is_conditional(&operation) => {
+            match previous
+                .flatten()
+                .filter(|(_, previous)| is_mergeable(previous))
+            {
+                Some((index, previous))
+                    if is_conditional(previous) || is_conditional(&operation) =>
+                {
                     self.batch.merge(index, operation, edge.node.clock.wall());
                 }
                 Some((index, previous)) if is_plain_put(previous) && is_plain_put(&operation) => {
@@ -191,8 +224,13 @@ impl Pipeline {
                 _ => self.batch.push(operation),
             }
         }
-        self.pending.push((PendingReply::Keys(first..self.batch.pushed(), finish), mode));
-        self.pending.spare_capacity_mut().first().into_iter().for_each(prefetch);
+        self.pending
+            .push((PendingReply::Keys(first..self.batch.pushed(), finish), mode));
+        self.pending
+            .spare_capacity_mut()
+            .first()
+            .into_iter()
+            .for_each(prefetch);
     }
 
     /// Executes all pending operations and writes the replies to `wire`.
@@ -205,13 +243,18 @@ impl Pipeline {
             self.pending.len() > 1 && batch.operations.len() > 1 && !executed.fits_in_memory();
         if retries_reads {
             executed.memory = None;
-            let reads =
-                executed.results.iter_mut().zip(&*batch.operations).filter(|(_, read)| is_data_read(read));
+            let reads = executed
+                .results
+                .iter_mut()
+                .zip(&*batch.operations)
+                .filter(|(_, read)| is_data_read(read));
             reads.for_each(|(result, _)| *result = Ok(Replies::new()));
         }
         let mut published = match std::mem::take(&mut self.messages) {
             messages if messages.is_empty() => Vec::new().into_iter(),
-            messages => Box::pin(wire.tenant.publish(&edge.node, &messages)).await.into_iter(),
+            messages => Box::pin(wire.tenant.publish(&edge.node, &messages))
+                .await
+                .into_iter(),
         };
         let elapsed = edge.node.clock.now().since(started);
         self.previous_length = self.pending.len();
@@ -234,7 +277,8 @@ impl Pipeline {
                             let mut own = PipelineBatch::default();
                             reads.into_iter().for_each(|read| own.push(read));
                             let executed = retried.insert(
-                                Box::pin(Executed::execute(edge, &wire.tenant, &own.operations)).await,
+                                Box::pin(Executed::execute(edge, &wire.tenant, &own.operations))
+                                    .await,
                             );
                             own.reply(edge, &mut executed.results, 0..own.pushed(), finish)
                         }

@@ -59,7 +59,9 @@ impl Received {
         Received {
             command: names::of(spec, &command),
             arguments: command.len() as u32 - 1,
-            key: key.map(|index| command.into_value(index)).unwrap_or_default(),
+            key: key
+                .map(|index| command.into_value(index))
+                .unwrap_or_default(),
             is_rejected: false,
             elapsed: Duration::ZERO,
             queued: Vec::new(),
@@ -82,7 +84,14 @@ impl Received {
     /// Describes a rejected command of which only the name is known.
     pub(super) fn rejected(command: &'static CommandName) -> Received {
         let (key, arguments, elapsed, queued) = Default::default();
-        Received { command, key, arguments, is_rejected: true, elapsed, queued }
+        Received {
+            command,
+            key,
+            arguments,
+            is_rejected: true,
+            elapsed,
+            queued,
+        }
     }
 
     /// Records the command. `tenant` is the one that has sent it, which a later `AUTH` does not change.
@@ -101,7 +110,13 @@ impl Received {
             Reply::Error(error) => Err(self.failure(error)),
             _ => Ok(status(self.command, lookups, reply)),
         };
-        Answered { command: self.command, key: &self.key, elapsed, lookups, result }
+        Answered {
+            command: self.command,
+            key: &self.key,
+            elapsed,
+            lookups,
+            result,
+        }
     }
 
     fn failure<'a>(&self, error: &'a Error) -> Failure<'a> {
@@ -119,8 +134,17 @@ impl Received {
             _ => cause,
         };
         // The error for an unknown command quotes its arguments, which can be values.
-        let message = error.message.split(", with args").next().unwrap_or_default();
-        Failure { code, message, is_rejected: self.is_rejected || code == "NOPERM" && !is_script, cause }
+        let message = error
+            .message
+            .split(", with args")
+            .next()
+            .unwrap_or_default();
+        Failure {
+            code,
+            message,
+            is_rejected: self.is_rejected || code == "NOPERM" && !is_script,
+            cause,
+        }
     }
 }
 
@@ -128,15 +152,38 @@ impl Received {
 pub(super) fn record_get(session: &Session<'_>, key: &[u8], is_hit: bool, elapsed: Duration) {
     let lookups = Lookups::of(1, is_hit.into());
     let result = Ok(if is_hit { "hit" } else { "miss" });
-    record(session, session.tenant(), &Answered { command: *names::GET, key, elapsed, lookups, result });
+    record(
+        session,
+        session.tenant(),
+        &Answered {
+            command: *names::GET,
+            key,
+            elapsed,
+            lookups,
+            result,
+        },
+    );
 }
 
 /// Records the lookups of a program, and the commands of its scripts.
 pub(super) fn record_tally(edge: &Edge, tenant: &Tenant, tally: &Tally) {
     let commands = &edge.node.metrics.commands;
-    for TallyRow { command: name, error, script_calls, lookups } in &tally.rows {
+    for TallyRow {
+        command: name,
+        error,
+        script_calls,
+        lookups,
+    } in &tally.rows
+    {
         let command = names::find(name.as_bytes());
-        let stats = commands.of(if *script_calls > 0 { Protocol::Script } else { Protocol::Redis }, command);
+        let stats = commands.of(
+            if *script_calls > 0 {
+                Protocol::Script
+            } else {
+                Protocol::Redis
+            },
+            command,
+        );
         stats.add_lookups(lookups.hits, lookups.misses);
         let is_rejected = matches!(error.as_deref(), Some(Error::UNSUPPORTED | "NOPERM"));
         if *script_calls > 0 && !is_rejected {
@@ -145,7 +192,17 @@ pub(super) fn record_tally(edge: &Edge, tenant: &Tenant, tally: &Tally) {
         if let Some((code, cause)) = error.as_deref().map(classify) {
             stats.add_errors(code, (*script_calls).into(), is_rejected);
             let message = &format!("'{name}' was called from a script");
-            edge.report(tenant, None, command.name, Failure { code, message, is_rejected, cause });
+            edge.report(
+                tenant,
+                None,
+                command.name,
+                Failure {
+                    code,
+                    message,
+                    is_rejected,
+                    cause,
+                },
+            );
         }
     }
 }
@@ -153,12 +210,20 @@ pub(super) fn record_tally(edge: &Edge, tenant: &Tenant, tally: &Tally) {
 fn record(session: &Session<'_>, tenant: &Tenant, answered: &Answered<'_>) {
     let client = &session.client;
     let name = &|| client.state.lock().name.clone();
-    let sender = Sender { protocol: Protocol::Redis, address: session.caller.address, tenant, name };
+    let sender = Sender {
+        protocol: Protocol::Redis,
+        address: session.caller.address,
+        tenant,
+        name,
+    };
     session.shared.edge.record(sender, answered);
 }
 
 fn classify(code: &str) -> (&'static str, Option<Cause>) {
-    CODES.into_iter().find(|(known, _)| *known == code).unwrap_or(("OTHER", None))
+    CODES
+        .into_iter()
+        .find(|(known, _)| *known == code)
+        .unwrap_or(("OTHER", None))
 }
 
 /// Returns the status of a successful command in the access log. A read that returns nothing is a miss there.

@@ -57,7 +57,9 @@ impl Output {
         let is_resp3 = resp_version == RespVersion::Resp3;
         match remainder.last_mut() {
             Some(Elements::Replies(rest @ [_, ..])) => {
-                let nested = rest.split_off_first().and_then(|next| self.begin(next, resp_version));
+                let nested = rest
+                    .split_off_first()
+                    .and_then(|next| self.begin(next, resp_version));
                 remainder.extend(nested);
             }
             Some(Elements::Packed(layout, whole, rest @ [_, ..])) => {
@@ -79,48 +81,83 @@ impl Output {
     }
 
     /// Encodes a reply. For an array or map, encodes only the header and returns the elements for `resume`.
-    pub(super) fn begin<'a>(&mut self, reply: &'a Reply, resp_version: RespVersion) -> Option<Elements<'a>> {
+    pub(super) fn begin<'a>(
+        &mut self,
+        reply: &'a Reply,
+        resp_version: RespVersion,
+    ) -> Option<Elements<'a>> {
         match (reply, resp_version) {
             (Reply::Status(status), _) => self.line(b'+', status.as_bytes()),
             // Replace line breaks with spaces. An error may quote client input, and a line break would end
             // the reply early.
             (Reply::Error(error), _) => {
-                self.line(b'-', error.to_string().replace(['\r', '\n'], " ").as_bytes());
+                self.line(
+                    b'-',
+                    error.to_string().replace(['\r', '\n'], " ").as_bytes(),
+                );
             }
             (Reply::Integer(number), _) => self.number(b':', *number),
             (Reply::Double(number), RespVersion::Resp2) => {
                 self.string(b'$', format_double(*number).as_bytes());
             }
-            (Reply::Double(number), RespVersion::Resp3) => self.line(b',', format_double(*number).as_bytes()),
+            (Reply::Double(number), RespVersion::Resp3) => {
+                self.line(b',', format_double(*number).as_bytes())
+            }
             (Reply::Bulk(value), _) => self.bulk(value, value),
             (Reply::Encoded(bytes), _) if bytes.len() > SMALL_VALUE_BYTES => {
-                self.parts.extend([self.tail.split().freeze(), bytes.clone()]);
+                self.parts
+                    .extend([self.tail.split().freeze(), bytes.clone()]);
             }
             (Reply::Encoded(bytes), _) => self.tail.extend_from_slice(bytes),
             (Reply::Text(text), RespVersion::Resp2) => self.string(b'$', text.as_bytes()),
-            (Reply::Text(text), RespVersion::Resp3) => self.string(b'=', format!("txt:{text}").as_bytes()),
+            (Reply::Text(text), RespVersion::Resp3) => {
+                self.string(b'=', format!("txt:{text}").as_bytes())
+            }
             (Reply::Null | Reply::NullArray, RespVersion::Resp3) => self.line(b'_', b""),
             (Reply::Null, RespVersion::Resp2) => self.number(b'$', -1),
             (Reply::NullArray, RespVersion::Resp2) => self.number(b'*', -1),
             (Reply::Map(elements), RespVersion::Resp3) => self.number(b'%', elements.len() / 2),
             (Reply::Array(all) | Reply::Map(all), _) => self.number(b'*', all.len()),
             (Reply::Packed(layout, strings), _) => {
-                let (count, is_resp3) = (packed::iter(strings).count(), resp_version == RespVersion::Resp3);
+                let (count, is_resp3) = (
+                    packed::iter(strings).count(),
+                    resp_version == RespVersion::Resp3,
+                );
                 match layout {
                     Layout::Set if is_resp3 => self.number(b'~', count),
                     Layout::Map if is_resp3 => self.number(b'%', count / 2),
-                    _ => self.number(b'*', if layout.is_nested(is_resp3) { count / 2 } else { count }),
+                    _ => self.number(
+                        b'*',
+                        if layout.is_nested(is_resp3) {
+                            count / 2
+                        } else {
+                            count
+                        },
+                    ),
                 }
                 return Some(Elements::Packed(*layout, strings, strings));
             }
-            (Reply::Metadata(_) | Reply::Edit(_), _) => return self.begin(&Reply::Null, resp_version),
+            (Reply::Metadata(_) | Reply::Edit(_), _) => {
+                return self.begin(&Reply::Null, resp_version);
+            }
         }
-        if let Reply::Array(all) | Reply::Map(all) = reply { Some(Elements::Replies(all)) } else { None }
+        if let Reply::Array(all) | Reply::Map(all) = reply {
+            Some(Elements::Replies(all))
+        } else {
+            None
+        }
     }
 
     /// Encodes the header of a message that is not the reply to a command.
     pub(super) fn begin_push(&mut self, elements: usize, resp_version: RespVersion) {
-        self.number(if resp_version == RespVersion::Resp3 { b'>' } else { b'*' }, elements);
+        self.number(
+            if resp_version == RespVersion::Resp3 {
+                b'>'
+            } else {
+                b'*'
+            },
+            elements,
+        );
     }
 
     /// Encodes a bulk string that is a part of `buffer`.
@@ -129,7 +166,8 @@ impl Output {
             return self.string(b'$', string);
         }
         self.number(b'$', string.len());
-        self.parts.extend([self.tail.split().freeze(), buffer.slice_ref(string)]);
+        self.parts
+            .extend([self.tail.split().freeze(), buffer.slice_ref(string)]);
         self.tail.put_slice(b"\r\n");
     }
 
@@ -165,7 +203,11 @@ impl Output {
 
     /// The next bytes to send.
     pub(super) fn slices(&self) -> impl Iterator<Item = IoSlice<'_>> {
-        self.parts.iter().map(|part| &part[..]).chain([&self.tail[..]]).map(IoSlice::new)
+        self.parts
+            .iter()
+            .map(|part| &part[..])
+            .chain([&self.tail[..]])
+            .map(IoSlice::new)
     }
 
     /// Discards bytes that have been sent. If the buffer becomes empty, frees any large allocation.

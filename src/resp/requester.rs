@@ -32,21 +32,35 @@ impl Requester {
     pub(super) fn check(&self, operation: &Operation) -> Result<(), Error> {
         match operation {
             Operation::Get(key) => self.check_key(Right::Read, key),
-            Operation::Put(key, ..) | Operation::Delete(key, _) => self.check_key(Right::Write, key),
-            Operation::Run(program) => program.calls().iter().try_for_each(|call| self.check_call(call)),
+            Operation::Put(key, ..) | Operation::Delete(key, _) => {
+                self.check_key(Right::Write, key)
+            }
+            Operation::Run(program) => program
+                .calls()
+                .iter()
+                .try_for_each(|call| self.check_call(call)),
         }
     }
 
     /// A read-modify-write needs `read` as well as `write` permission, because its reply can reveal the key's
     /// value. A blind write, such as `SET XX`, needs only `write`.
     pub(super) fn check_call(&self, call: &Call) -> Result<(), Error> {
-        let (flags, rights) = (call.flags(), [(Flags::WRITE, Right::Write), (Flags::READ, Right::Read)]);
+        let (flags, rights) = (
+            call.flags(),
+            [(Flags::WRITE, Right::Write), (Flags::READ, Right::Read)],
+        );
         let mut needed = rights.into_iter().filter(|(flag, _)| flags.contains(*flag));
-        needed.try_for_each(|(_, right)| call.keys().iter().try_for_each(|key| self.check_key(right, key)))
+        needed.try_for_each(|(_, right)| {
+            call.keys()
+                .iter()
+                .try_for_each(|key| self.check_key(right, key))
+        })
     }
 
     fn check_key(&self, right: Right, key: &Key) -> Result<(), Error> {
-        self.principal.check(right, key).map_err(|denial| self.deny(&denial))
+        self.principal
+            .check(right, key)
+            .map_err(|denial| self.deny(&denial))
     }
 
     /// Records a permission failure in the metrics and converts it to an error.
@@ -58,15 +72,29 @@ impl Requester {
     /// Checks the client's permissions for `operations`, then executes them and returns their replies. Fails if
     /// any operation fails.
     pub(super) async fn execute(&self, operations: Vec<Operation>) -> Result<Vec<Reply>, Error> {
-        operations.iter().try_for_each(|operation| self.check(operation))?;
-        let Executed { results, .. } = Executed::execute(&self.edge, &self.tenant, &operations).await;
+        operations
+            .iter()
+            .try_for_each(|operation| self.check(operation))?;
+        let Executed { results, .. } =
+            Executed::execute(&self.edge, &self.tenant, &operations).await;
         check_results(&self.edge, operations.iter().zip(&results))?;
-        results.into_iter().flatten().flatten().map(Reply::into_result).collect()
+        results
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(Reply::into_result)
+            .collect()
     }
 
     /// Publishes a message that has already been authorized.
     pub(super) async fn publish(&self, message: Message) -> Result<Reply, Error> {
-        receivers(&mut self.tenant.publish(&self.edge.node, &[message]).await.into_iter())
+        receivers(
+            &mut self
+                .tenant
+                .publish(&self.edge.node, &[message])
+                .await
+                .into_iter(),
+        )
     }
 }
 
@@ -74,5 +102,7 @@ impl Requester {
 pub(super) fn receivers(
     results: &mut impl Iterator<Item = Result<usize, NodeError>>,
 ) -> Result<Reply, Error> {
-    Ok(Reply::count(results.next().expect("each message should have a result")?))
+    Ok(Reply::count(
+        results.next().expect("each message should have a result")?,
+    ))
 }

@@ -66,8 +66,12 @@ impl Detached {
         uncommitted: Arc<Uncommitted>,
         command: &Command,
     ) -> Result<Plan, Error> {
-        let mut session =
-            Session::unlisted(&self.shared, self.port, &self.caller, Ok(self.requester.clone()));
+        let mut session = Session::unlisted(
+            &self.shared,
+            self.port,
+            &self.caller,
+            Ok(self.requester.clone()),
+        );
         session.database = database;
         session.uncommitted = Some(uncommitted);
         let spec = commands::validate(&mut session, Spec::find(command.get(0)), command)?;
@@ -87,7 +91,9 @@ pub(super) enum Replies {
 impl<'a> Session<'a> {
     pub(super) fn new(Resp { shared, port }: &'a Resp, caller: &'a Caller) -> Session<'a> {
         let mut session = Session::unlisted(shared, *port, caller, identify(shared, caller, None));
-        session.client = shared.clients.add(caller, shared.edge.node.clock.uptime_ms());
+        session.client = shared
+            .clients
+            .add(caller, shared.edge.node.clock.uptime_ms());
         session.redirects.known = (*port == Port::Cluster).then(|| shared.table());
         session
     }
@@ -122,13 +128,22 @@ impl<'a> Session<'a> {
     /// Returns the authenticated client, or an error if access is denied.
     pub(super) fn detach(&self) -> Result<Detached, Error> {
         let requester = self.requester()?.clone();
-        Ok(Detached { shared: self.shared.clone(), port: self.port, caller: self.caller.clone(), requester })
+        Ok(Detached {
+            shared: self.shared.clone(),
+            port: self.port,
+            caller: self.caller.clone(),
+            requester,
+        })
     }
 
     /// The authenticated client, or an error if access is denied.
     pub(super) fn requester(&self) -> Result<&Requester, Error> {
         self.requester.as_ref().map_err(|denial| {
-            let limit = if matches!(denial, Denial::NoKeys) { Limit::Forbidden } else { Limit::Unauthorized };
+            let limit = if matches!(denial, Denial::NoKeys) {
+                Limit::Forbidden
+            } else {
+                Limit::Unauthorized
+            };
             self.shared.edge.node.metrics.refuse(limit);
             denial.into()
         })
@@ -142,13 +157,21 @@ impl<'a> Session<'a> {
             name == b"default" || requester.principal.key_name().map(str::as_bytes) == Some(name)
         };
         match identify(self.shared, self.caller, Some(&api_key)) {
-            Ok(requester) if self.subscriptions.as_ref().is_some_and(|own| !own.belongs_to(&requester)) => {
-                Err(Error::new("cannot change the API key of a connection that has subscriptions"))
+            Ok(requester)
+                if self
+                    .subscriptions
+                    .as_ref()
+                    .is_some_and(|own| !own.belongs_to(&requester)) =>
+            {
+                Err(Error::new(
+                    "cannot change the API key of a connection that has subscriptions",
+                ))
             }
             Ok(requester) if name_matches(&requester) => {
                 // If no API keys are configured, `AUTH` accepts any string. Do not store such a string,
                 // because a client could waste memory by sending a very large one.
-                self.api_key = matches!(requester.principal, Principal::Client(_)).then(|| api_key.into());
+                self.api_key =
+                    matches!(requester.principal, Principal::Client(_)).then(|| api_key.into());
                 self.requester = Ok(requester);
                 Ok(())
             }
@@ -159,7 +182,10 @@ impl<'a> Session<'a> {
                     let peer = self.caller.address;
                     warn!(%peer, log_rate_limited = true, "AUTH rejected: invalid API key");
                 }
-                Err(Error::from_static("WRONGPASS", "invalid username-password pair or user is disabled."))
+                Err(Error::from_static(
+                    "WRONGPASS",
+                    "invalid username-password pair or user is disabled.",
+                ))
             }
         }
     }
@@ -167,8 +193,10 @@ impl<'a> Session<'a> {
     /// Re-authenticates the client if a reload of the API key file changed its permissions. Returns whether it did.
     pub(super) fn refresh_auth(&mut self) -> bool {
         let authorizer = &self.shared.edge.authorizer;
-        let is_outdated =
-            self.requester.as_ref().is_ok_and(|requester| !authorizer.is_still_valid(&requester.principal));
+        let is_outdated = self
+            .requester
+            .as_ref()
+            .is_ok_and(|requester| !authorizer.is_still_valid(&requester.principal));
         if is_outdated {
             self.requester = identify(self.shared, self.caller, self.api_key.as_deref());
         }
@@ -178,13 +206,22 @@ impl<'a> Session<'a> {
     /// Returns whether the client is an operator, that is, whether it may use the `/admin` HTTP API.
     pub(super) fn is_operator(&self) -> bool {
         let is_local = || is_local(self.caller);
-        self.shared.edge.authorizer.operator(self.api_key.as_deref(), is_local, Right::Operate).is_ok()
+        self.shared
+            .edge
+            .authorizer
+            .operator(self.api_key.as_deref(), is_local, Right::Operate)
+            .is_ok()
     }
 
     /// Resets the session to the state of a new connection.
     pub(super) fn reset(&mut self) {
         (self.requester, self.api_key) = (identify(self.shared, self.caller, None), None);
-        (self.database, self.resp_version, self.transaction, self.subscriptions) = Default::default();
+        (
+            self.database,
+            self.resp_version,
+            self.transaction,
+            self.subscriptions,
+        ) = Default::default();
         self.replies = Replies::All;
         self.client.state.lock().name.clear();
     }
@@ -193,7 +230,9 @@ impl<'a> Session<'a> {
     pub(super) fn tenant(&self) -> &Arc<Tenant> {
         self.requester
             .as_ref()
-            .map_or(&self.shared.edge.tenants.unauthenticated, |requester| &requester.tenant)
+            .map_or(&self.shared.edge.tenants.unauthenticated, |requester| {
+                &requester.tenant
+            })
     }
 
     /// Notes that a write is about to run, for [`Session::take_degraded`].
@@ -206,13 +245,18 @@ impl<'a> Session<'a> {
     /// Returns whether a write since the previous call may have missed a replica.
     pub(super) fn take_degraded(&mut self) -> bool {
         let degraded = self.tenant().degraded_writes.load(Ordering::Relaxed);
-        self.degraded_before.take().is_some_and(|before| before != degraded)
+        self.degraded_before
+            .take()
+            .is_some_and(|before| before != degraded)
     }
 
     /// The size limits for the next command.
     pub(super) fn command_limits(&self) -> CommandLimits {
         if self.requester.is_ok() {
-            CommandLimits::new(self.shared.value_bytes_max, self.shared.edge.tenants.connection_bytes_max())
+            CommandLimits::new(
+                self.shared.value_bytes_max,
+                self.shared.edge.tenants.connection_bytes_max(),
+            )
         } else {
             CommandLimits::UNAUTHENTICATED
         }
@@ -238,7 +282,11 @@ impl<'a> Session<'a> {
         if let Replies::Skip(left) = self.replies {
             self.replies = left.checked_sub(1).map_or(Replies::All, Replies::Skip);
         }
-        ReplyMode { resp_version: self.resp_version, is_muted, received }
+        ReplyMode {
+            resp_version: self.resp_version,
+            is_muted,
+            received,
+        }
     }
 }
 
@@ -249,8 +297,15 @@ impl Drop for Session<'_> {
 }
 
 fn identify(shared: &Shared, caller: &Caller, api_key: Option<&str>) -> Result<Requester, Denial> {
-    let principal = shared.edge.authorizer.client(api_key, || is_local(caller))?;
-    Ok(Requester { tenant: shared.edge.tenants.of(&principal), principal, edge: shared.edge.clone() })
+    let principal = shared
+        .edge
+        .authorizer
+        .client(api_key, || is_local(caller))?;
+    Ok(Requester {
+        tenant: shared.edge.tenants.of(&principal),
+        principal,
+        edge: shared.edge.clone(),
+    })
 }
 
 fn is_local(caller: &Caller) -> bool {

@@ -34,7 +34,12 @@ impl Shed {
     );
 
     /// Discards the commands in `input`.
-    pub(super) fn discard(&mut self, parser: &mut Parser, input: &mut BytesMut, limits: CommandLimits) {
+    pub(super) fn discard(
+        &mut self,
+        parser: &mut Parser,
+        input: &mut BytesMut,
+        limits: CommandLimits,
+    ) {
         while !self.is_malformed {
             match parser.next(input, limits) {
                 Ok(Some(command)) => self.count(command.get(0)),
@@ -63,14 +68,21 @@ impl Shed {
 
     /// Takes the next command that is owed an error. Returns `false` if there is none.
     pub(super) fn take_one(&mut self) -> bool {
-        self.owed.checked_sub(1).inspect(|left| self.owed = *left).is_some()
+        self.owed
+            .checked_sub(1)
+            .inspect(|left| self.owed = *left)
+            .is_some()
     }
 
     /// Leaves `session` as the commands after the run expect it.
     pub(super) fn finish(self, session: &mut Session<'_>) {
         session.is_closing |= self.must_close || self.is_malformed;
         if let Some(is_open) = self.is_in_transaction {
-            session.transaction = if is_open { MultiState::failed() } else { MultiState::default() };
+            session.transaction = if is_open {
+                MultiState::failed()
+            } else {
+                MultiState::default()
+            };
         }
     }
 }

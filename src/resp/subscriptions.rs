@@ -45,7 +45,11 @@ impl Change {
         session: &mut Session<'_>,
         wire: &mut Wire,
     ) -> io::Result<Result<(), Error>> {
-        let mut own = match session.subscriptions.take().map_or_else(|| Subscriptions::new(session), Ok) {
+        let mut own = match session
+            .subscriptions
+            .take()
+            .map_or_else(|| Subscriptions::new(session), Ok)
+        {
             Ok(own) => own,
             Err(error) => return Ok(Err(error)),
         };
@@ -60,7 +64,10 @@ impl Subscriptions {
         let (requester, mut announcer) = (session.requester()?.clone(), JoinSet::new());
         let mut broker = requester.edge.node.pubsub.broker().clone();
         if session.port == Port::Sentinel {
-            broker = Broker::new(requester.edge.node.clock.clone(), requester.edge.node.metrics.clone());
+            broker = Broker::new(
+                requester.edge.node.clock.clone(),
+                requester.edge.node.metrics.clone(),
+            );
             announcer.spawn(task(sentinel::announce_failovers(session, broker.clone())));
         }
         Ok(Box::new(Subscriptions {
@@ -72,9 +79,11 @@ impl Subscriptions {
 
     /// Waits until there is something for [`Subscriptions::send_messages`] to do.
     pub(super) async fn ready(&self) {
-        poll_fn(|context| match self.poll_closed(context).is_ready() || self.subscriber.backlog() > 0 {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        poll_fn(|context| {
+            match self.poll_closed(context).is_ready() || self.subscriber.backlog() > 0 {
+                true => Poll::Ready(()),
+                false => Poll::Pending,
+            }
         })
         .await;
     }
@@ -83,7 +92,11 @@ impl Subscriptions {
     ///
     /// # Errors
     /// Fails as soon as the subscriber is closed, even in the middle of a blocked write.
-    pub(super) async fn send_messages(&self, resp_version: RespVersion, wire: &mut Wire) -> io::Result<()> {
+    pub(super) async fn send_messages(
+        &self,
+        resp_version: RespVersion,
+        wire: &mut Wire,
+    ) -> io::Result<()> {
         let address = wire.client.caller.address;
         let sending = async {
             for delivery in (0..self.subscriber.backlog()).map_while(|_| self.subscriber.pop()) {
@@ -94,7 +107,12 @@ impl Subscriptions {
                 match &delivery.pattern {
                     Some(pattern) => {
                         wire.push(
-                            &[kind("pmessage"), Reply::Bulk(pattern.clone()), channel, payload],
+                            &[
+                                kind("pmessage"),
+                                Reply::Bulk(pattern.clone()),
+                                channel,
+                                payload,
+                            ],
                             resp_version,
                         )
                         .await?;
@@ -102,7 +120,11 @@ impl Subscriptions {
                     None => {
                         wire.push(
                             &[
-                                kind(if message.is_sharded { "smessage" } else { "message" }),
+                                kind(if message.is_sharded {
+                                    "smessage"
+                                } else {
+                                    "message"
+                                }),
                                 channel,
                                 payload,
                             ],
@@ -127,7 +149,12 @@ impl Subscriptions {
 
     /// No task is woken when a key is revoked, but each timeout check polls the connection.
     fn poll_closed(&self, context: &Context<'_>) -> Poll<io::Error> {
-        match self.requester.edge.authorizer.is_still_valid(&self.requester.principal) {
+        match self
+            .requester
+            .edge
+            .authorizer
+            .is_still_valid(&self.requester.principal)
+        {
             true => self.subscriber.poll_closed(context).map(io::Error::other),
             false => Poll::Ready(io::Error::other("the subscriber's API key has changed")),
         }
@@ -139,29 +166,52 @@ impl Subscriptions {
         resp_version: RespVersion,
         wire: &mut Wire,
     ) -> io::Result<Result<(), Error>> {
-        let (Change { command, namespace, mut names, is_removal }, subscriber) =
-            (change, &mut self.subscriber);
+        let (
+            Change {
+                command,
+                namespace,
+                mut names,
+                is_removal,
+            },
+            subscriber,
+        ) = (change, &mut self.subscriber);
         if names.is_empty() {
             names.extend(subscriber.names(namespace));
         }
         let mut count = match namespace {
             Namespace::Sharded => subscriber.names(namespace).len(),
-            _ => subscriber.names(Namespace::Channel).len() + subscriber.names(Namespace::Pattern).len(),
+            _ => {
+                subscriber.names(Namespace::Channel).len()
+                    + subscriber.names(Namespace::Pattern).len()
+            }
         };
-        let mut changed =
-            BTreeSet::from_iter(names.iter().filter(|name| subscriber.has(namespace, name) == is_removal));
+        let mut changed = BTreeSet::from_iter(
+            names
+                .iter()
+                .filter(|name| subscriber.has(namespace, name) == is_removal),
+        );
         if is_removal {
-            names.iter().for_each(|name| subscriber.unsubscribe(namespace, name));
+            names
+                .iter()
+                .for_each(|name| subscriber.unsubscribe(namespace, name));
             self.send_messages(resp_version, wire).await?;
         } else if let Err(error) = subscriber.subscribe(namespace, &names) {
             return Ok(Err(NodeError::from(error).into()));
         }
-        for name in names.iter().map(Some).chain(names.is_empty().then_some(None)) {
+        for name in names
+            .iter()
+            .map(Some)
+            .chain(names.is_empty().then_some(None))
+        {
             if name.is_some_and(|name| changed.remove(name)) {
                 count = if is_removal { count - 1 } else { count + 1 };
             }
             wire.push(
-                &[Reply::Bulk(command.into()), name.cloned().into(), Reply::count(count)],
+                &[
+                    Reply::Bulk(command.into()),
+                    name.cloned().into(),
+                    Reply::count(count),
+                ],
                 resp_version,
             )
             .await?;
@@ -172,7 +222,10 @@ impl Subscriptions {
     /// The number of channels, patterns and sharded channels, and the messages that wait to be sent.
     pub(super) fn describe(&self) -> ([usize; 3], Backlog) {
         let namespaces = [Namespace::Channel, Namespace::Pattern, Namespace::Sharded];
-        (namespaces.map(|namespace| self.subscriber.names(namespace).len()), self.subscriber.watch_backlog())
+        (
+            namespaces.map(|namespace| self.subscriber.names(namespace).len()),
+            self.subscriber.watch_backlog(),
+        )
     }
 
     /// Whether the subscriptions belong to the API key of `requester`.

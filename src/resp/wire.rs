@@ -22,7 +22,9 @@ use super::parser::{CommandLimits, Parser};
 use super::reply::{Elements, Output, Remainder, RespVersion};
 use super::shed::Shed;
 use crate::commands::Reply;
-use crate::edge::{BUFFER_BYTES_MAX, BodyPermit, Tenant, TimeoutStream, UNCOUNTED_BYTES, send_and_close};
+use crate::edge::{
+    BUFFER_BYTES_MAX, BodyPermit, Tenant, TimeoutStream, UNCOUNTED_BYTES, send_and_close,
+};
 use crate::node::NodeError;
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 
@@ -113,7 +115,10 @@ impl Wire {
 
     async fn read_at_most(&mut self, bytes_max: usize) -> io::Result<bool> {
         self.input.reserve(bytes_max);
-        let bytes = self.stream.read_buf(&mut (&mut self.input).limit(bytes_max)).await?;
+        let bytes = self
+            .stream
+            .read_buf(&mut (&mut self.input).limit(bytes_max))
+            .await?;
         self.is_filled = bytes == bytes_max;
         self.has_new_input |= bytes > 0;
         Ok(bytes > 0)
@@ -122,15 +127,23 @@ impl Wire {
     /// Reads any pipelined input that has already arrived, without blocking. Does nothing if no memory can be
     /// reserved for the input.
     pub(super) fn read_rest(&mut self) -> io::Result<()> {
-        if self.is_filled && self.input.len() < BUFFER_BYTES_MAX && self.try_reserve(BUFFER_BYTES_MAX) {
-            self.read_at_most(BUFFER_BYTES_MAX - self.input.len()).now_or_never().transpose()?;
+        if self.is_filled
+            && self.input.len() < BUFFER_BYTES_MAX
+            && self.try_reserve(BUFFER_BYTES_MAX)
+        {
+            self.read_at_most(BUFFER_BYTES_MAX - self.input.len())
+                .now_or_never()
+                .transpose()?;
         }
         Ok(())
     }
 
     fn try_reserve(&mut self, bytes: usize) -> bool {
         self.limits.is_authenticated
-            && self.tenant.bodies.try_count(self.permit.get_or_insert_default(), bytes)
+            && self
+                .tenant
+                .bodies
+                .try_count(self.permit.get_or_insert_default(), bytes)
     }
 
     /// Reserves memory for the input buffer, plus `taken` bytes for commands that are already parsed.
@@ -140,7 +153,10 @@ impl Wire {
     pub(super) async fn count(&mut self, taken: usize) -> Result<(), NodeError> {
         let bytes = self.input.len() + self.parser.overhead_bytes() + taken;
         if bytes > UNCOUNTED_BYTES {
-            self.tenant.bodies.count(self.permit.get_or_insert_default(), bytes, false).await?;
+            self.tenant
+                .bodies
+                .count(self.permit.get_or_insert_default(), bytes, false)
+                .await?;
         }
         Ok(())
     }
@@ -148,7 +164,9 @@ impl Wire {
     /// Releases the memory of the commands that have completed. `taken` is the size of the connection's
     /// transaction in bytes. Returns whether there was any.
     pub(super) fn shrink(&mut self, taken: usize) -> bool {
-        let Some(permit) = &mut self.permit else { return false };
+        let Some(permit) = &mut self.permit else {
+            return false;
+        };
         let bytes = self.input.len() + self.parser.overhead_bytes() + taken;
         if bytes <= SMALL_VALUE_BYTES {
             self.permit = None;
@@ -165,18 +183,31 @@ impl Wire {
     }
 
     /// Buffers a reply, and flushes if the buffer is full.
-    pub(super) async fn send(&mut self, reply: &Reply, resp_version: RespVersion) -> io::Result<()> {
+    pub(super) async fn send(
+        &mut self,
+        reply: &Reply,
+        resp_version: RespVersion,
+    ) -> io::Result<()> {
         if let Some(elements) = self.output.begin(reply, resp_version) {
             // Boxed to keep the fast path's future small.
             Box::pin(self.send_elements(smallvec![elements], resp_version)).await?;
         }
-        if self.is_output_full() { self.flush().await } else { Ok(()) }
+        if self.is_output_full() {
+            self.flush().await
+        } else {
+            Ok(())
+        }
     }
 
     /// Like `send`, for a message to a subscriber.
-    pub(super) async fn push(&mut self, elements: &[Reply], resp_version: RespVersion) -> io::Result<()> {
+    pub(super) async fn push(
+        &mut self,
+        elements: &[Reply],
+        resp_version: RespVersion,
+    ) -> io::Result<()> {
         self.output.begin_push(elements.len(), resp_version);
-        self.send_elements(smallvec![Elements::Replies(elements)], resp_version).await
+        self.send_elements(smallvec![Elements::Replies(elements)], resp_version)
+            .await
     }
 
     /// Flushes between elements, so that a large reply is never buffered in full. For example, `MGET k k k ...`
@@ -200,9 +231,11 @@ impl Wire {
     fn is_output_full(&mut self) -> bool {
         match self.output.copied_bytes() {
             Some(..=UNCOUNTED_BYTES) => false,
-            Some(..=OUTPUT_BYTES_MAX) => {
-                !self.tenant.bodies.buffers.try_charge(&mut self.output_permit, BUFFER_BYTES_MAX)
-            }
+            Some(..=OUTPUT_BYTES_MAX) => !self
+                .tenant
+                .bodies
+                .buffers
+                .try_charge(&mut self.output_permit, BUFFER_BYTES_MAX),
             _ => true,
         }
     }
@@ -247,13 +280,18 @@ impl Wire {
         };
         drop(slices);
         self.output.advance(written);
-        Poll::Ready(if written == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(()) })
+        Poll::Ready(if written == 0 {
+            Err(io::ErrorKind::WriteZero.into())
+        } else {
+            Ok(())
+        })
     }
 
     /// Waits until some output has been written. Keeps reading meanwhile, to avoid a deadlock: many clients
     /// write a whole pipeline before they read any replies. If it does not fit in memory, it is shed.
     async fn write_blocked(&mut self) -> io::Result<()> {
-        let (mut stalled, mut expects_input) = (pin!(sleep(SHED_AFTER)), self.limits.is_authenticated);
+        let (mut stalled, mut expects_input) =
+            (pin!(sleep(SHED_AFTER)), self.limits.is_authenticated);
         loop {
             let may_read = expects_input
                 && (self.shed.is_some() || self.try_reserve(self.input.len() + SMALL_VALUE_BYTES));
@@ -262,7 +300,9 @@ impl Wire {
                 Poll::Pending if may_read => pin!(self.read_at_most(SMALL_VALUE_BYTES))
                     .poll(cx)
                     .map_ok(|has_more| Progress::Read { is_eof: !has_more }),
-                Poll::Pending if expects_input => stalled.as_mut().poll(cx).map(|()| Ok(Progress::None)),
+                Poll::Pending if expects_input => {
+                    stalled.as_mut().poll(cx).map(|()| Ok(Progress::None))
+                }
                 Poll::Pending => Poll::Pending,
             });
             match progress.await? {
@@ -270,7 +310,11 @@ impl Wire {
                 Progress::Read { is_eof } => expects_input = !is_eof,
                 // A client whose input has all been read is slow, but is not waiting for this node.
                 Progress::None if self.try_reserve(self.input.len() + SMALL_VALUE_BYTES) => {}
-                Progress::None => match self.read_at_most(UNCOUNTED_BYTES).now_or_never().transpose()? {
+                Progress::None => match self
+                    .read_at_most(UNCOUNTED_BYTES)
+                    .now_or_never()
+                    .transpose()?
+                {
                     None => stalled.set(sleep(SHED_AFTER)),
                     Some(false) => expects_input = false,
                     Some(true) => self.shed = Some(Shed::default()),
@@ -286,10 +330,17 @@ impl Wire {
     /// Waits until the client has gone. Never returns if there is no memory to read its remaining input.
     pub(super) async fn until_gone(&mut self) {
         if !self.is_disconnected && !self.has_canceled {
-            sleep_until(*self.cancel_at.get_or_insert_with(|| Instant::now() + CANCEL_AFTER)).await;
+            sleep_until(
+                *self
+                    .cancel_at
+                    .get_or_insert_with(|| Instant::now() + CANCEL_AFTER),
+            )
+            .await;
         }
         while !self.is_disconnected && !self.has_canceled {
-            if self.input.len() >= UNCOUNTED_BYTES && !self.try_reserve(self.input.len() + UNCOUNTED_BYTES) {
+            if self.input.len() >= UNCOUNTED_BYTES
+                && !self.try_reserve(self.input.len() + UNCOUNTED_BYTES)
+            {
                 return pending().await;
             }
             self.has_canceled = !matches!(self.read_at_most(UNCOUNTED_BYTES).await, Ok(true));

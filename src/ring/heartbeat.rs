@@ -35,12 +35,19 @@ impl Heartbeat {
         let mut non_co_owners = BTreeMap::new();
         if ring.copies().get() > 1 && ring.has_member(me) {
             non_co_owners.extend(ring.members().iter().map(|member| (member.clone(), 0)));
-            for owner in ring.slots_owned(me).iter().flat_map(|slot| ring.owners(slot)) {
+            for owner in ring
+                .slots_owned(me)
+                .iter()
+                .flat_map(|slot| ring.owners(slot))
+            {
                 non_co_owners.remove(owner);
             }
         }
         // Start each node's round-robin cycle at a different member, to spread the load.
-        Heartbeat { non_co_owners, turn: ring.members().partition_point(|member| member < me) }
+        Heartbeat {
+            non_co_owners,
+            turn: ring.members().partition_point(|member| member < me),
+        }
     }
 
     /// Returns whether this node and `member` poll each other on every heartbeat. If so, `member` can save a
@@ -53,13 +60,19 @@ impl Heartbeat {
     ///
     /// `answered_us(member)` returns the send time of the last poll that `member` has answered.
     /// Returning `None` forces a poll.
-    pub fn tick(&mut self, now_us: u64, answered_us: impl Fn(&NodeId) -> Option<u64>) -> BTreeSet<NodeId> {
+    pub fn tick(
+        &mut self,
+        now_us: u64,
+        answered_us: impl Fn(&NodeId) -> Option<u64>,
+    ) -> BTreeSet<NodeId> {
         self.turn = (self.turn + 1) % self.non_co_owners.len().max(ROUND_HEARTBEATS_MIN);
         let mut skipped = BTreeSet::new();
         for (index, (member, due_us)) in self.non_co_owners.iter_mut().enumerate() {
             match answered_us(member).filter(|_| index != self.turn) {
                 None => *due_us = now_us,
-                Some(answered_us) => skipped.extend((answered_us >= *due_us).then(|| member.clone())),
+                Some(answered_us) => {
+                    skipped.extend((answered_us >= *due_us).then(|| member.clone()))
+                }
             }
         }
         skipped
@@ -82,9 +95,14 @@ mod tests {
     fn heartbeat_polls_co_owners_and_one_other_member() {
         let (ring, me) = (ring(300, 2), id(0));
         let (mut heartbeat, shares) = (Heartbeat::new(&me, &ring), ring.slots_by_member());
-        let is_non_co_owner = |member: &&NodeId| shares[*member].intersection(&shares[&me]).is_empty();
-        let non_co_owners: BTreeSet<NodeId> =
-            ring.members().iter().filter(is_non_co_owner).cloned().collect();
+        let is_non_co_owner =
+            |member: &&NodeId| shares[*member].intersection(&shares[&me]).is_empty();
+        let non_co_owners: BTreeSet<NodeId> = ring
+            .members()
+            .iter()
+            .filter(is_non_co_owner)
+            .cloned()
+            .collect();
         assert!(non_co_owners.len() > 180);
         let mut polled = BTreeSet::new();
         for now_us in 0..non_co_owners.len() as u64 {
@@ -109,7 +127,11 @@ mod tests {
     #[test]
     fn sole_owner_and_node_outside_ring_poll_all_members() {
         for (me, copies) in [(0, 1), (300, 2)] {
-            assert!(Heartbeat::new(&id(me), &ring(300, copies)).tick(1, |_| Some(1)).is_empty());
+            assert!(
+                Heartbeat::new(&id(me), &ring(300, copies))
+                    .tick(1, |_| Some(1))
+                    .is_empty()
+            );
         }
     }
 }

@@ -55,7 +55,13 @@ impl Ring {
     /// assert_eq!(here.owners(slot).count(), 2);
     /// ```
     pub fn build(members: impl IntoIterator<Item = NodeId>, copies: NonZeroU8) -> Ring {
-        Ring::with_zones(&members.into_iter().map(|member| (member.clone(), member)).collect(), copies)
+        Ring::with_zones(
+            &members
+                .into_iter()
+                .map(|member| (member.clone(), member))
+                .collect(),
+            copies,
+        )
     }
 
     /// Builds a ring from the zone of each member. It only matters which members share a zone, not what the zones
@@ -64,8 +70,9 @@ impl Ring {
     ///
     /// This takes several milliseconds for 100 members, so keep it off the request path.
     pub fn with_zones(members: &BTreeMap<NodeId, impl Ord>, copies: NonZeroU8) -> Ring {
-        let (members, zones): (Vec<NodeId>, Vec<u16>) =
-            number_zones(members).map(|(member, zone)| (member.clone(), zone)).unzip();
+        let (members, zones): (Vec<NodeId>, Vec<u16>) = number_zones(members)
+            .map(|(member, zone)| (member.clone(), zone))
+            .unzip();
         let width = members.len().min(usize::from(copies.get()));
         let mut owners = matching::assign(&members, &zones, width).into_boxed_slice();
         // For tests only: assign each slot to consecutive members. Some members of a small simulated cluster
@@ -76,7 +83,14 @@ impl Ring {
             }
         }
         let fingerprint = Fingerprint::of(&members, &zones, copies);
-        Ring { members: members.into(), zones: zones.into(), copies, owners, width, fingerprint }
+        Ring {
+            members: members.into(),
+            zones: zones.into(),
+            copies,
+            owners,
+            width,
+            fingerprint,
+        }
     }
 
     /// Returns whether the ring has exactly these members, and groups them into zones in the same way.
@@ -86,14 +100,22 @@ impl Ring {
 
     /// Returns the number of zones that have a member.
     pub fn zone_count(&self) -> usize {
-        self.zones.iter().max().map_or(0, |last| usize::from(*last) + 1)
+        self.zones
+            .iter()
+            .max()
+            .map_or(0, |last| usize::from(*last) + 1)
     }
 
     /// Returns the number of slots whose owners are all in one zone, and that the loss of that zone would empty.
     pub fn single_zone_slot_count(&self) -> usize {
         let zone = |owner: &u16| self.zones[usize::from(*owner)];
-        let is_single = |owners: &&[u16]| owners.iter().all(|owner| zone(owner) == zone(&owners[0]));
-        self.owners.chunks(self.width.max(1)).take(Slot::used()).filter(is_single).count()
+        let is_single =
+            |owners: &&[u16]| owners.iter().all(|owner| zone(owner) == zone(&owners[0]));
+        self.owners
+            .chunks(self.width.max(1))
+            .take(Slot::used())
+            .filter(is_single)
+            .count()
     }
 
     /// All members, sorted.
@@ -109,7 +131,9 @@ impl Ring {
     /// Returns the distinct owners of a slot, primary first. A slot has `copies` owners, or fewer if the ring
     /// does not have that many members.
     pub fn owners(&self, slot: Slot) -> impl ExactSizeIterator<Item = &NodeId> + '_ {
-        self.owner_indices(slot).iter().map(|member| &self.members[usize::from(*member)])
+        self.owner_indices(slot)
+            .iter()
+            .map(|member| &self.members[usize::from(*member)])
     }
 
     /// Returns the slot's primary, or `None` if the ring is empty. The primary is the first owner, and it
@@ -130,23 +154,35 @@ impl Ring {
 
     /// Returns the slots that `node` owns.
     pub fn slots_owned(&self, node: &NodeId) -> SlotSet {
-        let Ok(member) = self.members.binary_search(node) else { return SlotSet::empty() };
-        Slot::all().filter(|slot| self.owner_indices(*slot).contains(&(member as u16))).collect()
+        let Ok(member) = self.members.binary_search(node) else {
+            return SlotSet::empty();
+        };
+        Slot::all()
+            .filter(|slot| self.owner_indices(*slot).contains(&(member as u16)))
+            .collect()
     }
 
     /// Returns the slots owned by each member.
     pub fn slots_by_member(&self) -> BTreeMap<&NodeId, SlotSet> {
         let mut slots = vec![SlotSet::empty(); self.members.len()];
         for slot in Slot::all() {
-            self.owner_indices(slot).iter().for_each(|member| slots[usize::from(*member)].insert(slot));
+            self.owner_indices(slot)
+                .iter()
+                .for_each(|member| slots[usize::from(*member)].insert(slot));
         }
         self.members.iter().zip(slots).collect()
     }
 
     /// Returns the number of slots for which `node` is the primary.
     pub fn primary_slot_count(&self, node: &NodeId) -> usize {
-        let Ok(member) = self.members.binary_search(node) else { return 0 };
-        self.owners.iter().step_by(self.width).filter(|primary| usize::from(**primary) == member).count()
+        let Ok(member) = self.members.binary_search(node) else {
+            return 0;
+        };
+        self.owners
+            .iter()
+            .step_by(self.width)
+            .filter(|primary| usize::from(**primary) == member)
+            .count()
     }
 
     /// Returns the ring's fingerprint. Nodes compare fingerprints to check that they use the same ring.
@@ -163,10 +199,13 @@ impl Ring {
 /// Numbers the zones from 0, in the order of their first members.
 fn number_zones(members: &BTreeMap<NodeId, impl Ord>) -> impl Iterator<Item = (&NodeId, u16)> {
     let mut numbers = BTreeMap::new();
-    members.iter().take(u16::MAX.into()).map(move |(member, zone)| {
-        let next = numbers.len() as u16;
-        (member, *numbers.entry(zone).or_insert(next))
-    })
+    members
+        .iter()
+        .take(u16::MAX.into())
+        .map(move |(member, zone)| {
+            let next = numbers.len() as u16;
+            (member, *numbers.entry(zone).or_insert(next))
+        })
 }
 
 /// The settings that determine how a ring is built from its members. Nodes with different settings can never
@@ -204,9 +243,14 @@ pub struct Fingerprint(u64);
 
 impl Fingerprint {
     fn of(members: &[NodeId], zones: &[u16], copies: NonZeroU8) -> Fingerprint {
-        Fingerprint(members.iter().zip(zones).fold(copies.get().into(), |state, (member, zone)| {
-            splitmix::hash(state ^ u64::from(*zone), member.as_str().as_bytes())
-        }))
+        Fingerprint(
+            members
+                .iter()
+                .zip(zones)
+                .fold(copies.get().into(), |state, (member, zone)| {
+                    splitmix::hash(state ^ u64::from(*zone), member.as_str().as_bytes())
+                }),
+        )
     }
 
     /// Returns the raw bits, for seeding other hashes.
@@ -231,8 +275,14 @@ impl FromStr for Fingerprint {
     type Err = FingerprintError;
 
     fn from_str(text: &str) -> Result<Fingerprint, FingerprintError> {
-        let bits = u64::from_str_radix(text, 16).map(Fingerprint).map_err(|_| FingerprintError)?;
-        if bits.to_string() == text { Ok(bits) } else { Err(FingerprintError) }
+        let bits = u64::from_str_radix(text, 16)
+            .map(Fingerprint)
+            .map_err(|_| FingerprintError)?;
+        if bits.to_string() == text {
+            Ok(bits)
+        } else {
+            Err(FingerprintError)
+        }
     }
 }
 
@@ -251,7 +301,9 @@ impl Serialize for Fingerprint {
 impl<'de> Deserialize<'de> for Fingerprint {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Fingerprint, D::Error> {
         if deserializer.is_human_readable() {
-            String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
+            String::deserialize(deserializer)?
+                .parse()
+                .map_err(de::Error::custom)
         } else {
             u64::deserialize(deserializer).map(Fingerprint)
         }

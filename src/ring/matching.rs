@@ -45,12 +45,17 @@ pub(crate) fn assign(members: &[NodeId], zones: &[u16], width: usize) -> Vec<u16
     let zones = if has_zones { zones } else { &nodes };
     for rank in 0..width {
         let replicas = (rank + 1) * Slot::used();
-        let balanced = replicas.div_ceil(nodes.len()).max(replicas * 105 / (nodes.len() * 100));
+        let balanced = replicas
+            .div_ceil(nodes.len())
+            .max(replicas * 105 / (nodes.len() * 100));
         let stretched = ((1 + 2 * rank) * Slot::used()).div_ceil(nodes.len());
         let mut slots = Slot::all().take(Slot::used()).collect();
-        for (domains, slots_max) in
-            [(zones, balanced), (zones, stretched), (&nodes, balanced), (&nodes, SLOTS)]
-        {
+        for (domains, slots_max) in [
+            (zones, balanced),
+            (zones, stretched),
+            (&nodes, balanced),
+            (&nodes, SLOTS),
+        ] {
             slots = matching.fill(slots, rank, domains, slots_max);
         }
     }
@@ -73,15 +78,36 @@ impl Matching {
     fn new(members: &[NodeId], width: usize) -> Matching {
         let seeds: Vec<u64> = members.iter().map(NodeId::hash64).collect();
         let blocks = (1..=(SLOTS / BLOCK_SLOTS) as u64).map(splitmix::mix);
-        let tokens: Vec<Vec<u64>> =
-            blocks.map(|block| seeds.iter().map(|seed| splitmix::mix(seed ^ block)).collect()).collect();
-        let best = Slot::all().take(Slot::used()).map(|slot| best_of(scores(&tokens, slot))).collect();
-        Matching { tokens, best, loads: vec![0; members.len()], owners: vec![0; SLOTS * width], width }
+        let tokens: Vec<Vec<u64>> = blocks
+            .map(|block| {
+                seeds
+                    .iter()
+                    .map(|seed| splitmix::mix(seed ^ block))
+                    .collect()
+            })
+            .collect();
+        let best = Slot::all()
+            .take(Slot::used())
+            .map(|slot| best_of(scores(&tokens, slot)))
+            .collect();
+        Matching {
+            tokens,
+            best,
+            loads: vec![0; members.len()],
+            owners: vec![0; SLOTS * width],
+            width,
+        }
     }
 
     /// Assigns the owner at position `rank` (0 is the primary) to as many of `slots` as possible, and returns the
     /// others. No node exceeds `slots_max`, and no slot gets a node whose entry in `domains` it already has.
-    fn fill(&mut self, slots: Vec<Slot>, rank: usize, domains: &[u16], slots_max: usize) -> Vec<Slot> {
+    fn fill(
+        &mut self,
+        slots: Vec<Slot>,
+        rank: usize,
+        domains: &[u16],
+        slots_max: usize,
+    ) -> Vec<Slot> {
         let (mut held, mut unmatched) = (vec![BinaryHeap::new(); self.loads.len()], Vec::new());
         for slot in slots {
             // A slot without an owner, and the score of the last node that rejected it.
@@ -97,7 +123,9 @@ impl Matching {
                 if self.loads[node] < slots_max {
                     self.loads[node] += 1;
                 } else {
-                    pending = held[node].pop().map(|Reverse((score, slot))| (slot, Some(score)));
+                    pending = held[node]
+                        .pop()
+                        .map(|Reverse((score, slot))| (slot, Some(score)));
                 }
             }
         }
@@ -105,15 +133,26 @@ impl Matching {
     }
 
     /// Returns the highest score below `after` among the nodes that are eligible for `slot`.
-    fn next_choice(&self, slot: Slot, rank: usize, domains: &[u16], after: Option<Score>) -> Option<Score> {
+    fn next_choice(
+        &self,
+        slot: Slot,
+        rank: usize,
+        domains: &[u16],
+        after: Option<Score>,
+    ) -> Option<Score> {
         let owners = &self.owners[slot.index() * self.width..][..rank];
         let domain = |node: u16| domains[usize::from(node)];
         let is_eligible = |score: &Score| {
             after.is_none_or(|after| *score < after)
-                && owners.iter().all(|owner| domain(*owner) != domain(score.node()))
+                && owners
+                    .iter()
+                    .all(|owner| domain(*owner) != domain(score.node()))
         };
-        let mut best = self.best[slot.index()].into_iter().filter(|score| *score != Score::NONE);
-        best.find(is_eligible).or_else(|| scores(&self.tokens, slot).filter(is_eligible).max())
+        let mut best = self.best[slot.index()]
+            .into_iter()
+            .filter(|score| *score != Score::NONE);
+        best.find(is_eligible)
+            .or_else(|| scores(&self.tokens, slot).filter(is_eligible).max())
     }
 }
 
@@ -140,7 +179,10 @@ fn scores(tokens: &[Vec<u64>], slot: Slot) -> impl Iterator<Item = Score> + '_ {
     let index = slot.index() * (SLOTS / Slot::used());
     let position = (index % BLOCK_SLOTS) as u64 * (u64::MAX / BLOCK_SLOTS as u64);
     let distance = move |token: &u64| token.wrapping_sub(position).cast_signed().unsigned_abs();
-    tokens[index / BLOCK_SLOTS].iter().zip(0..).map(move |(token, node)| Score::new(distance(token), node))
+    tokens[index / BLOCK_SLOTS]
+        .iter()
+        .zip(0..)
+        .map(move |(token, node)| Score::new(distance(token), node))
 }
 
 /// Returns the top scores in descending order, padded with [`Score::NONE`] if there are too few.

@@ -5,7 +5,9 @@ use proptest::prelude::*;
 use super::*;
 
 fn nodes(count: usize) -> Vec<NodeId> {
-    (1..=count).map(|number| NodeId::parse(&format!("node{number}")).unwrap()).collect()
+    (1..=count)
+        .map(|number| NodeId::parse(&format!("node{number}")).unwrap())
+        .collect()
 }
 
 fn ring(members: &[NodeId], copies: u8) -> Ring {
@@ -14,20 +16,37 @@ fn ring(members: &[NodeId], copies: u8) -> Ring {
 
 /// Builds a ring with the given number of nodes in each zone. `salt` varies their names.
 fn zoned(sizes: &[usize], copies: u8, salt: u32) -> Ring {
-    let zones = sizes.iter().enumerate().flat_map(|(zone, size)| vec![zone; *size]).enumerate();
-    let members = zones.map(|(node, zone)| (NodeId::parse(&format!("{salt}-{node}")).unwrap(), zone));
+    let zones = sizes
+        .iter()
+        .enumerate()
+        .flat_map(|(zone, size)| vec![zone; *size])
+        .enumerate();
+    let members =
+        zones.map(|(node, zone)| (NodeId::parse(&format!("{salt}-{node}")).unwrap(), zone));
     Ring::with_zones(&members.collect(), NonZeroU8::new(copies).unwrap())
 }
 
 /// Returns the number of slots of the fullest node, divided by the mean.
 fn imbalance(ring: &Ring) -> f64 {
-    let most = ring.slots_by_member().values().map(SlotSet::len).max().unwrap();
+    let most = ring
+        .slots_by_member()
+        .values()
+        .map(SlotSet::len)
+        .max()
+        .unwrap();
     (most * ring.members().len()) as f64 / ring.owners.len() as f64
 }
 
 /// Counts the replicas of slots that have to be copied to a new owner.
 fn moved(before: &Ring, after: &Ring) -> usize {
-    Slot::all().map(|slot| after.owners(slot).filter(|owner| !before.owns(owner, slot)).count()).sum()
+    Slot::all()
+        .map(|slot| {
+            after
+                .owners(slot)
+                .filter(|owner| !before.owns(owner, slot))
+                .count()
+        })
+        .sum()
 }
 
 #[test]
@@ -65,15 +84,24 @@ fn every_slot_has_distinct_owners() {
 fn no_node_has_more_than_105_percent_of_the_mean() {
     for (count, copies) in (1..=100).flat_map(|count| [1, 2, 3].map(|copies| (count, copies))) {
         let imbalance = imbalance(&ring(&nodes(count), copies));
-        assert!(imbalance <= 1.05, "{count} nodes, {copies} replicas: {imbalance}");
+        assert!(
+            imbalance <= 1.05,
+            "{count} nodes, {copies} replicas: {imbalance}"
+        );
     }
 }
 
 #[test]
 fn slots_are_separated_until_a_node_would_exceed_the_bound() {
     let single_zone_slots = |sizes: &[usize]| zoned(sizes, 2, 0).single_zone_slot_count();
-    assert_eq!([&[1, 2][..], &[2, 3], &[1, 2, 2]].map(single_zone_slots), [0; 3]);
-    assert_eq!([&[1, 5][..], &[3]].map(single_zone_slots), [SLOTS / 2, SLOTS]);
+    assert_eq!(
+        [&[1, 2][..], &[2, 3], &[1, 2, 2]].map(single_zone_slots),
+        [0; 3]
+    );
+    assert_eq!(
+        [&[1, 5][..], &[3]].map(single_zone_slots),
+        [SLOTS / 2, SLOTS]
+    );
 }
 
 #[test]
@@ -91,7 +119,15 @@ fn only_the_grouping_of_zones_matters() {
 fn membership_change_moves_near_minimum_of_slots() {
     // `bound` limits how many slots may move, as a multiple of the theoretical minimum. With 100 nodes, about
     // 1.17 times the minimum is normal, so that case has a higher bound.
-    for (count, bound) in [(2, 1.10), (3, 1.10), (5, 1.10), (10, 1.10), (20, 1.10), (50, 1.10), (100, 1.25)] {
+    for (count, bound) in [
+        (2, 1.10),
+        (3, 1.10),
+        (5, 1.10),
+        (10, 1.10),
+        (20, 1.10),
+        (50, 1.10),
+        (100, 1.25),
+    ] {
         let all = nodes(count + 1);
         let (fewer, more) = (ring(&all[..count], 2), ring(&all, 2));
         let unavoidable = more.slots_owned(&all[count]).len();
@@ -106,11 +142,13 @@ fn replica_usually_succeeds_dead_primary() {
     for count in [3, 5, 10, 50, 100] {
         let members = nodes(count);
         let (before, after) = (ring(&members, 2), ring(&members[1..], 2));
-        let orphans: Vec<Slot> =
-            Slot::all().filter(|slot| before.primary(*slot) == Some(&members[0])).collect();
-        let followed =
-            orphans.iter().filter(|slot| before.owners(**slot).nth(1) == after.primary(**slot)).count()
-                as f64;
+        let orphans: Vec<Slot> = Slot::all()
+            .filter(|slot| before.primary(*slot) == Some(&members[0]))
+            .collect();
+        let followed = orphans
+            .iter()
+            .filter(|slot| before.owners(**slot).nth(1) == after.primary(**slot))
+            .count() as f64;
         let share = followed / orphans.len() as f64;
         println!("{count} nodes: {share:.3} of a dead primary's slots go to their replica");
         assert!(share > 0.85, "{count} nodes: {share}");
@@ -124,7 +162,11 @@ fn the_ring_never_changes_between_releases() {
     let ring = zoned(&[1, 1, 6], 3, 0);
     assert_eq!(ring.fingerprint().to_string(), "e0c875d47cf03bfd");
     let all: Vec<u8> = Slot::all()
-        .flat_map(|slot| ring.owners(slot).flat_map(|id| id.as_str().bytes()).collect::<Vec<_>>())
+        .flat_map(|slot| {
+            ring.owners(slot)
+                .flat_map(|id| id.as_str().bytes())
+                .collect::<Vec<_>>()
+        })
         .collect();
     assert_eq!(splitmix::hash(0, &all), 0x705b_a80b_c53a_727c);
 }
@@ -136,7 +178,10 @@ fn fingerprint_identifies_ring_and_round_trips_as_text() {
     assert_ne!(of(3, 2), of(3, 1));
     let text = serde_json::to_string(&of(3, 2)).unwrap();
     assert_eq!(text.len(), 18);
-    assert_eq!(serde_json::from_str::<Fingerprint>(&text).unwrap(), of(3, 2));
+    assert_eq!(
+        serde_json::from_str::<Fingerprint>(&text).unwrap(),
+        of(3, 2)
+    );
     assert!("+00000000000000f".parse::<Fingerprint>().is_err());
 }
 
@@ -152,7 +197,10 @@ fn print_rebuild_time_for_100_nodes_and_3_replicas() {
         })
         .collect();
     times.sort();
-    println!("rebuild, 100 nodes, 3 replicas: median {:?}, slowest {:?}", times[10], times[20]);
+    println!(
+        "rebuild, 100 nodes, 3 replicas: median {:?}, slowest {:?}",
+        times[10], times[20]
+    );
 }
 
 /// The maximum number of slots whose owners may all be replaced when one member joins or fails. This is an
@@ -191,7 +239,10 @@ fn print_how_many_slots_a_change_leaves_without_an_old_owner() {
                 let name = |number| NodeId::parse(&format!("cluster{round}-node{number}")).unwrap();
                 let all: Vec<NodeId> = (0..=count).map(name).collect();
                 let before = ring(&all[..count], copies);
-                for (sum, after) in slots.iter_mut().zip([&all[..], &all[1..count], &all[2..count]]) {
+                for (sum, after) in slots
+                    .iter_mut()
+                    .zip([&all[..], &all[1..count], &all[2..count]])
+                {
                     *sum += without_an_old_owner(&before, &ring(after, copies));
                 }
             }

@@ -22,7 +22,11 @@ impl WallClock {
     #[must_use]
     pub fn system() -> WallClock {
         // Use 0 if the system time is before 1970. The versions of a slot still increase.
-        WallClock(Arc::new(|| SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()))
+        WallClock(Arc::new(|| {
+            SystemTime::now()
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+        }))
     }
 
     /// Returns the current time.
@@ -102,14 +106,20 @@ impl NodeClock {
     /// Creates a `NodeClock` backed by the system clocks. Uptime is measured from this call.
     #[must_use]
     pub fn system() -> NodeClock {
-        NodeClock { wall: WallClock::system(), started: MonotonicInstant::System(system_uptime()) }
+        NodeClock {
+            wall: WallClock::system(),
+            started: MonotonicInstant::System(system_uptime()),
+        }
     }
 
     /// Creates a `NodeClock` for a simulated node. Uptime is measured from this call on tokio's clock, which
     /// the simulation advances.
     #[must_use]
     pub fn simulated(wall: WallClock) -> NodeClock {
-        NodeClock { wall, started: MonotonicInstant::Tokio(Instant::now()) }
+        NodeClock {
+            wall,
+            started: MonotonicInstant::Tokio(Instant::now()),
+        }
     }
 
     /// Reads the wall clock, which can jump in either direction.
@@ -166,9 +176,10 @@ impl NodeClock {
     #[must_use]
     pub fn work_clock(&self) -> fn() -> Elapsed {
         match self.started {
-            MonotonicInstant::System(_) => {
-                || Elapsed { cpu: read(ClockId::ThreadCPUTime), wall: system_uptime() }
-            }
+            MonotonicInstant::System(_) => || Elapsed {
+                cpu: read(ClockId::ThreadCPUTime),
+                wall: system_uptime(),
+            },
             MonotonicInstant::Tokio(_) => Elapsed::default,
         }
     }

@@ -37,8 +37,8 @@ pub use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
 pub use self::clock::{NodeClock, Now, WallClock, timestamp};
 pub use self::memory::{
-    Account, AccountRules, BudgetExhausted, MemoryBudget, MemoryPermit, Overdraft, SMALL_VALUE_BYTES,
-    with_reservation,
+    Account, AccountRules, BudgetExhausted, MemoryBudget, MemoryPermit, Overdraft,
+    SMALL_VALUE_BYTES, with_reservation,
 };
 pub use self::quota::TimeQuota;
 pub use self::resource_limits::{AvailableMemory, open_files_max};
@@ -78,7 +78,10 @@ where
 
         fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
             // Take the future while polling it, so that it is not resumed after a panic.
-            let mut future = self.0.take().expect("future should not be polled after completion");
+            let mut future = self
+                .0
+                .take()
+                .expect("future should not be polled after completion");
             let polled = future.as_mut().poll(context);
             self.0 = polled.is_pending().then_some(future);
             polled
@@ -121,14 +124,20 @@ where
 pub async fn critical<F: Future>(what: &'static str, future: F) -> F::Output {
     let result = AssertUnwindSafe(future).catch_unwind().await;
     result.unwrap_or_else(|panic| {
-        exit_process(&format!("critical task {what:?} panicked; exiting"), Some(panic))
+        exit_process(
+            &format!("critical task {what:?} panicked; exiting"),
+            Some(panic),
+        )
     })
 }
 
 /// Runs a [`critical`] task that must never finish. The process exits if the task returns.
 pub async fn critical_forever(what: &'static str, future: impl Future<Output = ()>) {
     critical(what, future).await;
-    exit_process(&format!("critical task {what:?} returned unexpectedly; exiting"), None)
+    exit_process(
+        &format!("critical task {what:?} returned unexpectedly; exiting"),
+        None,
+    )
 }
 
 fn exit_process(reason: &str, panic: Option<Box<dyn Any + Send>>) -> ! {
@@ -151,7 +160,9 @@ pub fn set_dead_peer_timeout(stream: &TcpStream, within: Duration) -> io::Result
     // Skip simulated connections. They have no retransmission backoff, so they recover as soon as a partition
     // heals and do not need to be closed.
     #[cfg(feature = "testing")]
-    let Some(stream) = stream.as_real() else { return Ok(()) };
+    let Some(stream) = stream.as_real() else {
+        return Ok(());
+    };
     sockopt::set_socket_keepalive(stream, true)?;
     // Start keepalive probes halfway through the timeout, so that several can be sent before it expires.
     sockopt::set_tcp_keepidle(stream, within / 2)?;
@@ -166,7 +177,10 @@ pub fn set_dead_peer_timeout(stream: &TcpStream, within: Duration) -> io::Result
 pub fn local_socket(stream: &TcpStream) -> Option<(SocketAddr, i32)> {
     #[cfg(feature = "testing")]
     let stream = stream.as_real()?;
-    Some((stream.local_addr().ok()?, std::os::fd::AsRawFd::as_raw_fd(stream)))
+    Some((
+        stream.local_addr().ok()?,
+        std::os::fd::AsRawFd::as_raw_fd(stream),
+    ))
 }
 
 /// Stops the kernel from growing the receive buffer to hold more than about `bytes` bytes.
@@ -175,8 +189,12 @@ pub fn local_socket(stream: &TcpStream) -> Option<(SocketAddr, i32)> {
 /// Fails if the connection is already closed.
 pub fn set_receive_buffer(stream: &TcpStream, bytes: usize) -> io::Result<()> {
     #[cfg(feature = "testing")]
-    let Some(stream) = stream.as_real() else { return Ok(()) };
-    Ok(rustix::net::sockopt::set_socket_recv_buffer_size(stream, bytes)?)
+    let Some(stream) = stream.as_real() else {
+        return Ok(());
+    };
+    Ok(rustix::net::sockopt::set_socket_recv_buffer_size(
+        stream, bytes,
+    )?)
 }
 
 /// Sets how many connections may wait to be accepted. The kernel caps `backlog` at `net.core.somaxconn`.
@@ -185,8 +203,13 @@ pub fn set_receive_buffer(stream: &TcpStream, bytes: usize) -> io::Result<()> {
 /// Returns the error of listen(2).
 pub fn set_backlog(listener: &TcpListener, backlog: usize) -> io::Result<()> {
     #[cfg(feature = "testing")]
-    let Some(listener) = listener.as_real() else { return Ok(()) };
-    Ok(rustix::net::listen(listener, backlog.try_into().unwrap_or(i32::MAX))?)
+    let Some(listener) = listener.as_real() else {
+        return Ok(());
+    };
+    Ok(rustix::net::listen(
+        listener,
+        backlog.try_into().unwrap_or(i32::MAX),
+    )?)
 }
 
 /// Peeks at the first byte without consuming it. Returns `None` if the peer closes the connection without
@@ -234,7 +257,9 @@ pub fn limit_key(address: IpAddr) -> IpAddr {
 #[must_use]
 pub fn prefix(address: IpAddr, segments: usize) -> IpAddr {
     match address.to_canonical() {
-        IpAddr::V6(v6) if !(v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local()) => {
+        IpAddr::V6(v6)
+            if !(v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local()) =>
+        {
             let mut kept = v6.segments();
             kept[segments..].fill(0);
             IpAddr::V6(kept.into())
@@ -271,8 +296,10 @@ mod tests {
         let off = "off".parse().expect("log filter should be valid");
         logs.init(Some(shoal_telemetry::LogFormat::Json), &off, &id)
             .expect("logging should not be initialized yet");
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("runtime should start");
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .enable_all()
+            .build()
+            .expect("runtime should start");
         runtime.block_on(async {
             match mode {
                 "panics" => drop(spawn_critical("gossip", panics())),
@@ -288,7 +315,9 @@ mod tests {
     fn child(test: &str, mode: &str) -> Command {
         let mut command =
             Command::new(std::env::current_exe().expect("test binary path should be available"));
-        command.args(["--exact", &format!("tests::{test}"), "--nocapture"]).env(CHILD, mode);
+        command
+            .args(["--exact", &format!("tests::{test}"), "--nocapture"])
+            .env(CHILD, mode);
         command
     }
 
@@ -306,9 +335,16 @@ mod tests {
             let child = child(name, mode).output().unwrap();
             assert_eq!(child.status.code(), Some(PANIC_EXIT_CODE), "{mode}");
             let log = String::from_utf8(child.stderr).unwrap();
-            let lines: Vec<serde_json::Value> =
-                log.lines().map(|line| serde_json::from_str(line).expect(line)).collect();
-            assert!(lines.iter().any(|line| line["message"].as_str().unwrap().contains(expected)), "{log}");
+            let lines: Vec<serde_json::Value> = log
+                .lines()
+                .map(|line| serde_json::from_str(line).expect(line))
+                .collect();
+            assert!(
+                lines
+                    .iter()
+                    .any(|line| line["message"].as_str().unwrap().contains(expected)),
+                "{log}"
+            );
         }
     }
 
@@ -318,7 +354,12 @@ mod tests {
             return run_child(&mode);
         }
         let name = "critical_task_failure_exits_even_if_logging_fails";
-        let full = || std::fs::File::options().write(true).open("/dev/full").unwrap();
+        let full = || {
+            std::fs::File::options()
+                .write(true)
+                .open("/dev/full")
+                .unwrap()
+        };
         for mode in ["panics", "returns"] {
             let (reader, writer) = io::pipe().unwrap();
             drop(reader);
@@ -326,14 +367,22 @@ mod tests {
             let other = stuck.try_clone().unwrap();
             std::thread::spawn(move || while stuck.write_all(&[b'\n'; 4096]).is_ok() {});
             for log in [Stdio::from(full()), writer.into(), other.into()] {
-                let mut child = child(name, mode).stdout(Stdio::null()).stderr(log).spawn().unwrap();
+                let mut child = child(name, mode)
+                    .stdout(Stdio::null())
+                    .stderr(log)
+                    .spawn()
+                    .unwrap();
                 let status = (0..500).find_map(|_| {
                     std::thread::sleep(Duration::from_millis(20));
                     child.try_wait().unwrap()
                 });
                 // Ignore the result, because the child has normally exited by now.
                 let _ = child.kill();
-                assert_eq!(status.and_then(|status| status.code()), Some(PANIC_EXIT_CODE), "{mode}");
+                assert_eq!(
+                    status.and_then(|status| status.code()),
+                    Some(PANIC_EXIT_CODE),
+                    "{mode}"
+                );
             }
             drop(stalled);
         }

@@ -107,14 +107,26 @@ impl MemoryBudget {
     #[must_use]
     pub fn new(bytes_max: usize, metrics: Arc<Metrics>) -> MemoryBudget {
         let (reserved, waiting, released) = Default::default();
-        let totals = Arc::new(Totals { bytes_max: bytes_max.into(), reserved, waiting, released, metrics });
-        MemoryBudget { totals, held: Arc::default() }
+        let totals = Arc::new(Totals {
+            bytes_max: bytes_max.into(),
+            reserved,
+            waiting,
+            released,
+            metrics,
+        });
+        MemoryBudget {
+            totals,
+            held: Arc::default(),
+        }
     }
 
     /// Returns the same budget for another holder of several accounts, such as a tenant.
     #[must_use]
     pub fn for_holder(&self) -> MemoryBudget {
-        MemoryBudget { totals: self.totals.clone(), held: Arc::default() }
+        MemoryBudget {
+            totals: self.totals.clone(),
+            held: Arc::default(),
+        }
     }
 
     /// Changes the size of the budget. Existing reservations are kept.
@@ -126,7 +138,13 @@ impl MemoryBudget {
     #[must_use]
     pub fn account(&self, rules: AccountRules) -> Account {
         let (reserved, waiting, queue) = Default::default();
-        Account(Arc::new(Share { budget: self.clone(), rules, reserved, waiting, queue }))
+        Account(Arc::new(Share {
+            budget: self.clone(),
+            rules,
+            reserved,
+            waiting,
+            queue,
+        }))
     }
 
     /// The size of the largest reservation that needs no overdraft. It is less than an account can hold, so
@@ -172,15 +190,27 @@ impl Account {
     ///
     /// # Errors
     /// Same as [`Account::reserve`].
-    pub async fn grow(&self, permit: &mut MemoryPermit, bytes: usize) -> Result<(), BudgetExhausted> {
-        if bytes <= SMALL_VALUE_BYTES { Ok(()) } else { self.charge(permit, bytes).await }
+    pub async fn grow(
+        &self,
+        permit: &mut MemoryPermit,
+        bytes: usize,
+    ) -> Result<(), BudgetExhausted> {
+        if bytes <= SMALL_VALUE_BYTES {
+            Ok(())
+        } else {
+            self.charge(permit, bytes).await
+        }
     }
 
     /// Like [`Account::grow`], but reserves memory for a small value too.
     ///
     /// # Errors
     /// Same as [`Account::reserve`].
-    pub async fn charge(&self, permit: &mut MemoryPermit, bytes: usize) -> Result<(), BudgetExhausted> {
+    pub async fn charge(
+        &self,
+        permit: &mut MemoryPermit,
+        bytes: usize,
+    ) -> Result<(), BudgetExhausted> {
         if self.try_charge(permit, bytes) {
             return Ok(());
         }
@@ -202,13 +232,20 @@ impl Account {
             return false;
         }
         let bytes = bytes.next_multiple_of(GRANULARITY_BYTES);
-        let is_own = permit.account.as_ref().is_some_and(|account| Arc::ptr_eq(&account.0, &self.0));
+        let is_own = permit
+            .account
+            .as_ref()
+            .is_some_and(|account| Arc::ptr_eq(&account.0, &self.0));
         let more = if is_own { bytes - permit.bytes } else { bytes };
         let admit = |total: usize| {
-            let (held, free) =
-                (self.reserved_bytes() + more, totals.bytes_max.load(SeqCst).saturating_sub(total + more));
-            let has_room = held <= free && share.budget.held.load(SeqCst) + more <= HOLDER_FACTOR * free;
-            let is_admitted = held <= share.rules.bytes_max && (has_room || held <= share.rules.bytes_min);
+            let (held, free) = (
+                self.reserved_bytes() + more,
+                totals.bytes_max.load(SeqCst).saturating_sub(total + more),
+            );
+            let has_room =
+                held <= free && share.budget.held.load(SeqCst) + more <= HOLDER_FACTOR * free;
+            let is_admitted =
+                held <= share.rules.bytes_max && (has_room || held <= share.rules.bytes_min);
             is_admitted.then_some(total + more)
         };
         if totals.reserved.fetch_update(SeqCst, SeqCst, admit).is_err() {
@@ -242,7 +279,17 @@ impl Account {
                 released.await;
             }
         };
-        let overdraft = async { share.rules.overdraft.as_ref()?.0.clone().acquire_owned().await.ok() };
+        let overdraft = async {
+            share
+                .rules
+                .overdraft
+                .as_ref()?
+                .0
+                .clone()
+                .acquire_owned()
+                .await
+                .ok()
+        };
         let overdraft = tokio::select! {
             biased;
             () = within_budget => return Ok(()),
@@ -316,8 +363,13 @@ impl MemoryPermit {
 
     /// Releases all but `kept` bytes.
     fn release(&mut self, kept: usize) {
-        let Some(Account(share)) = self.account.as_ref().filter(|_| self.bytes > kept) else { return };
-        let (totals, bytes) = (&share.budget.totals, std::mem::replace(&mut self.bytes, kept) - kept);
+        let Some(Account(share)) = self.account.as_ref().filter(|_| self.bytes > kept) else {
+            return;
+        };
+        let (totals, bytes) = (
+            &share.budget.totals,
+            std::mem::replace(&mut self.bytes, kept) - kept,
+        );
         share.reserved.fetch_sub(bytes, SeqCst);
         share.budget.held.fetch_sub(bytes, SeqCst);
         totals.reserved.fetch_sub(bytes, SeqCst);
@@ -335,7 +387,12 @@ impl Drop for MemoryPermit {
 
 impl fmt::Debug for MemoryPermit {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "MemoryPermit({} bytes, unbounded: {})", self.bytes, self.is_unbounded())
+        write!(
+            out,
+            "MemoryPermit({} bytes, unbounded: {})",
+            self.bytes,
+            self.is_unbounded()
+        )
     }
 }
 
@@ -347,7 +404,10 @@ pub fn with_reservation(bytes: Bytes, reservation: impl Send + 'static) -> Bytes
 
 struct ReservedBytes<R> {
     bytes: Bytes,
-    #[expect(dead_code, reason = "keeps the memory reserved until the bytes are dropped")]
+    #[expect(
+        dead_code,
+        reason = "keeps the memory reserved until the bytes are dropped"
+    )]
     reservation: R,
 }
 
@@ -370,8 +430,12 @@ mod tests {
     fn accounts<const N: usize>(has_overdraft: bool) -> [Account; N] {
         let budget = MemoryBudget::new(16 * MIB, Metrics::new(&NodeId::parse("test").unwrap()));
         let overdraft = has_overdraft.then(Overdraft::default);
-        let rules =
-            AccountRules { bytes_min: 64 << 10, bytes_max: usize::MAX, overdraft, limit: Limit::BodyMemory };
+        let rules = AccountRules {
+            bytes_min: 64 << 10,
+            bytes_max: usize::MAX,
+            overdraft,
+            limit: Limit::BodyMemory,
+        };
         [(); N].map(|()| budget.for_holder().account(rules.clone()))
     }
 
@@ -383,18 +447,31 @@ mod tests {
     fn each_account_takes_at_most_half_of_what_is_left() {
         let accounts = accounts::<12>(false);
         let _held = accounts.each_ref().map(exhaust);
-        let kib = accounts.each_ref().map(|account| account.reserved_bytes() >> 10);
-        assert_eq!(kib, [8192, 4096, 2048, 1024, 512, 256, 128, 64, 64, 64, 64, 64]);
+        let kib = accounts
+            .each_ref()
+            .map(|account| account.reserved_bytes() >> 10);
+        assert_eq!(
+            kib,
+            [8192, 4096, 2048, 1024, 512, 256, 128, 64, 64, 64, 64, 64]
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn one_reservation_leaves_room_in_its_account() {
         let [account] = accounts(true);
         let mut greedy = account.reserve(5 * MIB).await.unwrap();
-        assert!(!account.try_charge(&mut greedy, 6 * MIB) && account.try_reserve(2 * MIB).is_some());
-        account.charge(&mut greedy, 100 * MIB).await.expect("the overdraft should be free");
+        assert!(
+            !account.try_charge(&mut greedy, 6 * MIB) && account.try_reserve(2 * MIB).is_some()
+        );
+        account
+            .charge(&mut greedy, 100 * MIB)
+            .await
+            .expect("the overdraft should be free");
         assert_eq!(account.reserved_bytes(), 0);
-        assert!(account.reserve(6 * MIB).await.is_err(), "the overdraft should be taken");
+        assert!(
+            account.reserve(6 * MIB).await.is_err(),
+            "the overdraft should be taken"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -415,8 +492,14 @@ mod tests {
         let [account, other] = accounts(false);
         let mut permit = other.reserve(MIB).await.unwrap();
         account.charge(&mut permit, 3 * MIB).await.unwrap();
-        let part = permit.shrink_to(2 * MIB).attach_to(vec![1; 2 * MIB].into()).slice(..1);
-        assert_eq!([account.reserved_bytes(), other.reserved_bytes()], [2 * MIB, 0]);
+        let part = permit
+            .shrink_to(2 * MIB)
+            .attach_to(vec![1; 2 * MIB].into())
+            .slice(..1);
+        assert_eq!(
+            [account.reserved_bytes(), other.reserved_bytes()],
+            [2 * MIB, 0]
+        );
         drop(part);
         assert_eq!(account.reserved_bytes(), 0);
     }

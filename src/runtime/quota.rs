@@ -21,7 +21,10 @@ impl TimeQuota {
     /// Creates a quota whose share is averaged over `period`.
     #[must_use]
     pub fn new(period: Duration) -> TimeQuota {
-        TimeQuota { period_us: period.as_micros() as u64, empty_at_us: AtomicU64::new(0) }
+        TimeQuota {
+            period_us: period.as_micros() as u64,
+            empty_at_us: AtomicU64::new(0),
+        }
     }
 
     /// Whether more work may start.
@@ -33,8 +36,10 @@ impl TimeQuota {
     /// Accounts for work that has run from `started` to `ended`.
     pub fn charge(&self, started: Duration, ended: Duration) {
         let elapsed = ended.saturating_sub(started).min(CHARGE_MAX);
-        self.empty_at_us.fetch_max(started.as_micros() as u64, Ordering::Relaxed);
-        self.empty_at_us.fetch_add(SHARE * elapsed.as_micros() as u64, Ordering::Relaxed);
+        self.empty_at_us
+            .fetch_max(started.as_micros() as u64, Ordering::Relaxed);
+        self.empty_at_us
+            .fetch_add(SHARE * elapsed.as_micros() as u64, Ordering::Relaxed);
     }
 }
 
@@ -47,7 +52,10 @@ mod tests {
         let quota = TimeQuota::new(Duration::from_millis(20));
         let work_for_a_millisecond = |ms: &u64| {
             let [started, ended] = [*ms, ms + 1].map(Duration::from_millis);
-            quota.has_capacity(started).then(|| quota.charge(started, ended)).is_some()
+            quota
+                .has_capacity(started)
+                .then(|| quota.charge(started, ended))
+                .is_some()
         };
         assert_eq!((0..1000).filter(work_for_a_millisecond).count(), 255);
     }

@@ -35,21 +35,33 @@ impl AvailableMemory {
     #[must_use]
     pub fn try_read() -> Option<AvailableMemory> {
         let groups = read_if_present(Path::new("/proc/self/cgroup")).ok()?;
-        cgroup_limit(&groups, Path::new("/sys/fs/cgroup")).ok().map(AvailableMemory::with_limit)
+        cgroup_limit(&groups, Path::new("/sys/fs/cgroup"))
+            .ok()
+            .map(AvailableMemory::with_limit)
     }
 
     fn with_limit(limit: Option<usize>) -> AvailableMemory {
         let machine = machine_bytes();
         match limit.filter(|limit| *limit < machine) {
-            Some(bytes) => AvailableMemory { bytes, is_limited: true },
-            None => AvailableMemory { bytes: machine, is_limited: false },
+            Some(bytes) => AvailableMemory {
+                bytes,
+                is_limited: true,
+            },
+            None => AvailableMemory {
+                bytes: machine,
+                is_limited: false,
+            },
         }
     }
 }
 
 impl fmt::Display for AvailableMemory {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let source = if self.is_limited { "the container allows" } else { "the machine has" };
+        let source = if self.is_limited {
+            "the container allows"
+        } else {
+            "the machine has"
+        };
         write!(out, "{source} {}MiB", self.bytes >> 20)
     }
 }
@@ -82,18 +94,33 @@ fn cgroup_limit(groups: &str, mount_point: &Path) -> io::Result<Option<usize>> {
     });
     let texts = files.flat_map(|(hierarchy, file, path)| {
         let groups = Path::new(path.trim_start_matches('/')).ancestors();
-        groups.map(move |group| read_if_present(&mount_point.join(hierarchy).join(group).join(file)))
+        groups
+            .map(move |group| read_if_present(&mount_point.join(hierarchy).join(group).join(file)))
     });
     // An unlimited cgroup needs no special case. cgroup v2 reports `max`, which is skipped because it is not a
     // number. cgroup v1 reports a number larger than any machine's memory.
-    Ok(texts.collect::<io::Result<Vec<_>>>()?.iter().filter_map(|text| text.trim().parse().ok()).min())
+    Ok(texts
+        .collect::<io::Result<Vec<_>>>()?
+        .iter()
+        .filter_map(|text| text.trim().parse().ok())
+        .min())
 }
 
 /// Reads a file. One that does not exist, or that a sandbox hides, counts as empty.
 fn read_if_present(path: &Path) -> io::Result<String> {
-    let is_hidden =
-        |error: &io::Error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied);
-    fs::read_to_string(path).or_else(|error| if is_hidden(&error) { Ok(String::new()) } else { Err(error) })
+    let is_hidden = |error: &io::Error| {
+        matches!(
+            error.kind(),
+            ErrorKind::NotFound | ErrorKind::PermissionDenied
+        )
+    };
+    fs::read_to_string(path).or_else(|error| {
+        if is_hidden(&error) {
+            Ok(String::new())
+        } else {
+            Err(error)
+        }
+    })
 }
 
 #[cfg(test)]
@@ -111,11 +138,17 @@ mod tests {
         write("pod/memory.max", "1000\n");
         write("pod/node/memory.max", "max\n");
         write("memory/memory.limit_in_bytes", "500\n");
-        write("memory/docker/memory.limit_in_bytes", "9223372036854771712\n");
+        write(
+            "memory/docker/memory.limit_in_bytes",
+            "9223372036854771712\n",
+        );
         let limit = |groups| cgroup_limit(groups, &mount_point).unwrap();
         assert_eq!(limit("0::/pod/node\n"), Some(1000));
         assert_eq!(limit("0::/elsewhere\n"), None);
-        assert_eq!(limit("5:cpu,cpuacct:/docker\n4:memory:/docker/of-the-host\n"), Some(500));
+        assert_eq!(
+            limit("5:cpu,cpuacct:/docker\n4:memory:/docker/of-the-host\n"),
+            Some(500)
+        );
         assert_eq!(limit("4:memory:/\n0::/pod\n"), Some(500));
         fs::remove_dir_all(mount_point).unwrap();
     }

@@ -81,8 +81,14 @@ impl Process {
     pub fn run<F: Future>(&self, future: F) -> Task<F> {
         let mut state = self.0.lock();
         state.tasks_started += 1;
-        let registration = Registration { process: self.clone(), id: state.tasks_started };
-        Task { registration: Some(registration), future: Some(Box::pin(future)) }
+        let registration = Registration {
+            process: self.clone(),
+            id: state.tasks_started,
+        };
+        Task {
+            registration: Some(registration),
+            future: Some(Box::pin(future)),
+        }
     }
 
     /// Pauses the process, like SIGSTOP: its clock keeps running and its socket buffers fill up.
@@ -141,7 +147,10 @@ impl Process {
     /// Returns the run state, and registers `waker` to be woken on the next state change.
     fn check(&self, task: u64, waker: &Waker) -> RunState {
         let mut state = self.0.lock();
-        let known = state.wakers.get(&task).is_some_and(|known| known.will_wake(waker));
+        let known = state
+            .wakers
+            .get(&task)
+            .is_some_and(|known| known.will_wake(waker));
         if !known {
             state.wakers.insert(task, waker.clone());
         }
@@ -151,7 +160,12 @@ impl Process {
     /// Applies the configured faults to `datagram` and returns the datagrams that should actually be sent.
     fn inject_faults(&self, datagram: &[u8], to: IpAddr) -> Vec<Vec<u8>> {
         let mut state = self.0.lock();
-        let DatagramFaults { loss, duplication, corruption, .. } = state.datagrams;
+        let DatagramFaults {
+            loss,
+            duplication,
+            corruption,
+            ..
+        } = state.datagrams;
         if state.datagrams.unreachable.contains(&to) || state.rng.random_bool(loss) {
             return Vec::new();
         }
@@ -160,7 +174,11 @@ impl Process {
             let at = state.rng.random_range(0..sent.len());
             sent[at] ^= state.rng.random_range(1..=255_u8);
         }
-        let count = if state.rng.random_bool(duplication) { 2 } else { 1 };
+        let count = if state.rng.random_bool(duplication) {
+            2
+        } else {
+            1
+        };
         vec![sent; count]
     }
 }
@@ -188,7 +206,10 @@ pub struct Task<F> {
 pub(crate) fn attach<F: Future>(future: F) -> Task<F> {
     match CURRENT.try_with(Process::clone) {
         Ok(process) => process.run(future),
-        Err(_) => Task { registration: None, future: Some(Box::pin(future)) },
+        Err(_) => Task {
+            registration: None,
+            future: Some(Box::pin(future)),
+        },
     }
 }
 
@@ -197,12 +218,16 @@ impl<F: Future> Future for Task<F> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.get_mut();
-        let Some(future) = &mut this.future else { return Poll::Pending };
+        let Some(future) = &mut this.future else {
+            return Poll::Pending;
+        };
         let Some(Registration { process, id }) = &this.registration else {
             return future.as_mut().poll(context);
         };
         match process.check(*id, context.waker()) {
-            RunState::Running => CURRENT.sync_scope(process.clone(), || future.as_mut().poll(context)),
+            RunState::Running => {
+                CURRENT.sync_scope(process.clone(), || future.as_mut().poll(context))
+            }
             RunState::Stopped => Poll::Pending,
             RunState::Killed => {
                 this.future = None;
@@ -214,7 +239,10 @@ impl<F: Future> Future for Task<F> {
 
 /// In a simulation, panics so that the test can catch the fatal error. All simulated nodes share one OS
 /// process, so a failing node must not exit. Outside a simulation, returns `panic` unchanged.
-pub(super) fn unwind(reason: &str, panic: Option<Box<dyn Any + Send>>) -> Option<Box<dyn Any + Send>> {
+pub(super) fn unwind(
+    reason: &str,
+    panic: Option<Box<dyn Any + Send>>,
+) -> Option<Box<dyn Any + Send>> {
     match panic {
         _ if !turmoil::in_simulation() => panic,
         Some(panic) => std::panic::resume_unwind(panic),
@@ -250,7 +278,11 @@ impl UdpSocket {
 
     /// Returns the real socket, or `None` if it is simulated.
     pub(crate) fn as_real_mut(&mut self) -> Option<&mut tokio::net::UdpSocket> {
-        if let Either::Left(socket) = &mut self.0 { Some(socket) } else { None }
+        if let Either::Left(socket) = &mut self.0 {
+            Some(socket)
+        } else {
+            None
+        }
     }
 
     /// Waits until the socket is readable.

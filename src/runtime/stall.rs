@@ -30,7 +30,11 @@ impl StallDetector {
     /// as a stall.
     #[must_use]
     pub fn new(threshold_ms: u64) -> StallDetector {
-        StallDetector { threshold_ms, last_tick_ms: AtomicU64::new(0), resumed_ms: AtomicU64::new(0) }
+        StallDetector {
+            threshold_ms,
+            last_tick_ms: AtomicU64::new(0),
+            resumed_ms: AtomicU64::new(0),
+        }
     }
 
     /// Records that the process resumed from a stall at `now`. Also called when this node rejoins after its
@@ -66,8 +70,14 @@ mod tests {
         let stalls = StallDetector::new(STALLED_MS);
         assert_eq!(stalls.tick(UptimeMs(STALLED_MS - 1)), UptimeMs(0));
         assert_eq!(stalls.tick(UptimeMs(2 * STALLED_MS - 2)), UptimeMs(0));
-        assert_eq!(stalls.tick(UptimeMs(3 * STALLED_MS)), UptimeMs(3 * STALLED_MS));
-        assert_eq!(stalls.tick(UptimeMs(3 * STALLED_MS + 1)), UptimeMs(3 * STALLED_MS));
+        assert_eq!(
+            stalls.tick(UptimeMs(3 * STALLED_MS)),
+            UptimeMs(3 * STALLED_MS)
+        );
+        assert_eq!(
+            stalls.tick(UptimeMs(3 * STALLED_MS + 1)),
+            UptimeMs(3 * STALLED_MS)
+        );
         stalls.mark_resumed(UptimeMs(3 * STALLED_MS + 5));
         assert_eq!(
             stalls.tick(UptimeMs(3 * STALLED_MS + 6)),

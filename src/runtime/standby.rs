@@ -54,7 +54,10 @@ struct Load {
 impl Standby {
     /// Gives a multi-threaded runtime `workers` workers, and replaces its park and unpark hooks.
     pub fn install(builder: &mut Builder, workers: usize) {
-        let standby = Arc::new(Standby { running: workers.into(), load: Mutex::new(Load::new()) });
+        let standby = Arc::new(Standby {
+            running: workers.into(),
+            load: Mutex::new(Load::new()),
+        });
         let shared = standby.clone();
         builder
             .worker_threads(workers)
@@ -66,13 +69,19 @@ impl Standby {
         if self.running.fetch_sub(1, SeqCst) == 1 {
             return;
         }
-        let Some(mut load) = self.load.try_lock() else { return };
+        let Some(mut load) = self.load.try_lock() else {
+            return;
+        };
         let mut was_waiting = false;
         while load.is_moderate() {
             let is_alert = load.measured_at < load.alert_until;
-            thread::sleep(if is_alert { ALERT_CHECK_INTERVAL } else { CHECK_INTERVAL });
-            let is_waiting =
-                self.running.load(SeqCst) == 0 && Handle::current().metrics().global_queue_depth() > 0;
+            thread::sleep(if is_alert {
+                ALERT_CHECK_INTERVAL
+            } else {
+                CHECK_INTERVAL
+            });
+            let is_waiting = self.running.load(SeqCst) == 0
+                && Handle::current().metrics().global_queue_depth() > 0;
             // Scripts and elections wake many tasks from outside. A heartbeat wakes one, which can wait for the next request.
             let is_repeated = std::mem::replace(&mut was_waiting, is_waiting);
             if is_waiting && (is_alert || is_repeated) {
@@ -103,20 +112,35 @@ impl Load {
         if now >= self.measured_at + PERIOD {
             let metrics = Handle::current().metrics();
             let workers = 0..metrics.num_workers();
-            let busy_time = workers.map(|worker| metrics.worker_total_busy_duration(worker)).sum();
+            let busy_time = workers
+                .map(|worker| metrics.worker_total_busy_duration(worker))
+                .sum();
             self.record(now, clock::read(ClockId::ProcessCPUTime), busy_time);
         }
         self.is_moderate
     }
 
     fn record(&mut self, now: Instant, cpu_time: Duration, busy_time: Duration) {
-        let cpus = cpu_time.saturating_sub(self.cpu_time).div_duration_f64(now - self.measured_at);
-        let next_trial = if self.is_moderate { self.next_trial } else { now + TRIAL_INTERVAL };
+        let cpus = cpu_time
+            .saturating_sub(self.cpu_time)
+            .div_duration_f64(now - self.measured_at);
+        let next_trial = if self.is_moderate {
+            self.next_trial
+        } else {
+            now + TRIAL_INTERVAL
+        };
         let is_trial_due = cpus >= SATURATED_LOAD && now >= next_trial;
         // On a busy machine, one long task can block a worker although it gets little CPU time.
         let is_blocked = busy_time == self.busy_time;
         let is_moderate = MODERATE_LOAD.contains(&cpus) && !is_trial_due && !is_blocked;
-        *self = Load { measured_at: now, next_trial, cpu_time, busy_time, is_moderate, ..*self };
+        *self = Load {
+            measured_at: now,
+            next_trial,
+            cpu_time,
+            busy_time,
+            is_moderate,
+            ..*self
+        };
     }
 }
 
@@ -127,8 +151,15 @@ mod tests {
     /// Returns the state of two workers, under a moderate load that is not measured again for a minute.
     fn moderate(running: usize) -> Standby {
         let measured_at = Instant::now() + Duration::from_secs(60);
-        let load = Load { measured_at, is_moderate: true, ..Load::new() };
-        Standby { running: running.into(), load: Mutex::new(load) }
+        let load = Load {
+            measured_at,
+            is_moderate: true,
+            ..Load::new()
+        };
+        Standby {
+            running: running.into(),
+            load: Mutex::new(load),
+        }
     }
 
     #[test]
@@ -156,7 +187,11 @@ mod tests {
         let mut load = Load::new();
         let stands_by = |_: &u8| {
             let used = PERIOD.mul_f64(if load.is_moderate { alone } else { together });
-            load.record(load.measured_at + PERIOD, load.cpu_time + used, load.busy_time + finished);
+            load.record(
+                load.measured_at + PERIOD,
+                load.cpu_time + used,
+                load.busy_time + finished,
+            );
             load.is_moderate
         };
         (0..22).filter(stands_by).count()

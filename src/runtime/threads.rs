@@ -54,11 +54,16 @@ impl Threads {
             .on_thread_unpark(move || watchdog.lock().check())
             .build()?;
         let control = runtime.handle().clone();
-        thread::Builder::new().name("control".into()).spawn(move || {
-            IS_CONTROL_THREAD.set(true);
-            runtime.block_on(std::future::pending::<()>());
-        })?;
-        Ok(Threads { workers: Some(workers), control: Some(control) })
+        thread::Builder::new()
+            .name("control".into())
+            .spawn(move || {
+                IS_CONTROL_THREAD.set(true);
+                runtime.block_on(std::future::pending::<()>());
+            })?;
+        Ok(Threads {
+            workers: Some(workers),
+            control: Some(control),
+        })
     }
 
     /// Calls `start`. The tasks that it spawns run on the control thread.
@@ -93,7 +98,9 @@ impl Threads {
     /// Fails if the process is out of file descriptors. The stream is unchanged in that case.
     pub fn move_to_control(&self, stream: &mut TcpStream) -> io::Result<()> {
         #[cfg(feature = "testing")]
-        let Some(stream) = stream.as_real_mut() else { return Ok(()) };
+        let Some(stream) = stream.as_real_mut() else {
+            return Ok(());
+        };
         // A duplicate, because the stream may be inside a TLS session, which cannot be taken apart.
         let socket = stream.as_fd().try_clone_to_owned()?;
         *stream = self.on_control(|| RealStream::from_std(socket.into()))?;
@@ -106,7 +113,9 @@ impl Threads {
     /// Fails if the process is out of file descriptors.
     pub fn move_udp_to_control(&self, socket: &mut UdpSocket) -> io::Result<()> {
         #[cfg(feature = "testing")]
-        let Some(socket) = socket.as_real_mut() else { return Ok(()) };
+        let Some(socket) = socket.as_real_mut() else {
+            return Ok(());
+        };
         let duplicate = socket.as_fd().try_clone_to_owned()?;
         *socket = self.on_control(|| RealSocket::from_std(duplicate.into()))?;
         Ok(())
@@ -148,7 +157,12 @@ impl Watchdog {
     fn new(workers: Handle) -> Watchdog {
         workers.spawn(task(async {}));
         let now = Instant::now();
-        Watchdog { workers, checked_at: now, polled_at: now, cpu_time: Duration::ZERO }
+        Watchdog {
+            workers,
+            checked_at: now,
+            polled_at: now,
+            cpu_time: Duration::ZERO,
+        }
     }
 
     /// Called whenever the control thread wakes up.
@@ -191,8 +205,14 @@ mod tests {
 
     #[test]
     fn control_thread_runs_beside_busy_workers_but_not_beside_stuck_ones() {
-        let workers = Builder::new_multi_thread().worker_threads(1).build().unwrap();
-        let (threads, (tick, ticks)) = (Threads::start(workers.handle().clone()).unwrap(), mpsc::channel());
+        let workers = Builder::new_multi_thread()
+            .worker_threads(1)
+            .build()
+            .unwrap();
+        let (threads, (tick, ticks)) = (
+            Threads::start(workers.handle().clone()).unwrap(),
+            mpsc::channel(),
+        );
         threads.on_control(|| {
             tokio::spawn(async move {
                 while tick.send(()).is_ok() {
@@ -202,7 +222,8 @@ mod tests {
         });
         // Runs `polls` polls of `work`, and returns the longest pause of the control thread meanwhile.
         let longest_pause = |polls: usize, work: fn()| {
-            let tasks = Vec::from_iter((0..polls).map(|_| workers.spawn(task(async move { work() }))));
+            let tasks =
+                Vec::from_iter((0..polls).map(|_| workers.spawn(task(async move { work() }))));
             let mut longest = Duration::ZERO;
             while !tasks.iter().all(JoinHandle::is_finished) {
                 let started = Instant::now();
@@ -212,10 +233,22 @@ mod tests {
             longest
         };
         let second = Duration::from_secs(1);
-        assert!(longest_pause(3000, || thread::sleep(Duration::from_micros(500))) < second, "a long queue");
-        assert!(longest_pause(70, || thread::sleep(Duration::from_millis(30))) < second, "slow polls");
-        assert!(longest_pause(1, || spin(Duration::from_secs(2))) < second, "a long poll");
-        assert!(longest_pause(1, || thread::sleep(Duration::from_secs(2))) > second, "a deadlock");
+        assert!(
+            longest_pause(3000, || thread::sleep(Duration::from_micros(500))) < second,
+            "a long queue"
+        );
+        assert!(
+            longest_pause(70, || thread::sleep(Duration::from_millis(30))) < second,
+            "slow polls"
+        );
+        assert!(
+            longest_pause(1, || spin(Duration::from_secs(2))) < second,
+            "a long poll"
+        );
+        assert!(
+            longest_pause(1, || thread::sleep(Duration::from_secs(2))) > second,
+            "a deadlock"
+        );
         assert!(
             longest_pause(1, || spin(POLL_TIME_MAX + Duration::from_secs(2))) > second,
             "an endless loop"

@@ -36,7 +36,10 @@ impl AtomicRun<'_> {
         let is_inline = self.inline_vm.is_some();
         let vm = self.inline_vm.take().unwrap_or_else(|| engine.vm(tenant));
         let mut execution = Execution::new(vm, invocation.clone());
-        self.time_limit.take().into_iter().for_each(TimeLimit::start);
+        self.time_limit
+            .take()
+            .into_iter()
+            .for_each(TimeLimit::start);
         execution.renew(time_us);
         let mut reply = Ok(Reply::Null);
         let mut deletes = 0;
@@ -50,11 +53,14 @@ impl AtomicRun<'_> {
                         .filter(|call| call.is_delete())
                         .map_or(0, |call| call.keys().len());
                     reply = self.serve(draft, request);
-                    has_large_reply |=
-                        reply.as_ref().is_ok_and(|reply| reply.size().memory_bytes() >= LARGE_REPLY_BYTES);
+                    has_large_reply |= reply
+                        .as_ref()
+                        .is_ok_and(|reply| reply.size().memory_bytes() >= LARGE_REPLY_BYTES);
                 }
                 Ok(Ok(Step::Done(reply))) => break Ok(reply),
-                Ok(Err(Limit::Time)) if self.program.turn.is_none() => break Err(Abort::OverAllowance),
+                Ok(Err(Limit::Time)) if self.program.turn.is_none() => {
+                    break Err(Abort::OverAllowance);
+                }
                 Ok(Err(_)) if is_inline => break Err(Abort::OverAllowance),
                 Ok(Err(limit)) => break Err(limit.into()),
                 Err(abort) => break Err(abort),
@@ -65,14 +71,19 @@ impl AtomicRun<'_> {
         engine.release(tenant, execution.into_vm());
         match result {
             // It may be invalidating a large tag. In a transaction, it holds no slot, and may take longer.
-            Err(Abort::TooLarge(_)) if deletes > BULK_DELETES || has_large_reply => Err(Abort::CrossSlot),
+            Err(Abort::TooLarge(_)) if deletes > BULK_DELETES || has_large_reply => {
+                Err(Abort::CrossSlot)
+            }
             result => result,
         }
     }
 
     fn serve(&self, draft: &mut Draft, request: Request) -> Result<Reply, Abort> {
-        let call =
-            request.call.filter(|call| call.keys().iter().all(|key| key.slot() == self.program.slot()));
+        let call = request.call.filter(|call| {
+            call.keys()
+                .iter()
+                .all(|key| key.slot() == self.program.slot())
+        });
         let call = call.ok_or(Abort::CrossSlot)?;
         for key in call.keys() {
             draft.load(key, || (self.read)(key))?;

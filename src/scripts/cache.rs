@@ -50,7 +50,12 @@ pub struct Script {
 
 impl Script {
     pub(crate) fn new(tenant: String, is_loaded: bool, source: Bytes) -> Script {
-        Script { tenant, is_loaded, source, spans_slots: false }
+        Script {
+            tenant,
+            is_loaded,
+            source,
+            spans_slots: false,
+        }
     }
 }
 
@@ -65,7 +70,10 @@ struct Partition {
 
 impl Default for Partition {
     fn default() -> Partition {
-        Partition { scripts: LruCache::unbounded(), bytes: 0 }
+        Partition {
+            scripts: LruCache::unbounded(),
+            bytes: 0,
+        }
     }
 }
 
@@ -75,7 +83,9 @@ impl Cache {
         match request {
             ScriptRequest::Store(script) => self.insert(script),
             ScriptRequest::Flush(tenant) => _ = self.0.lock().remove(&tenant),
-            ScriptRequest::Find(tenant, sha) => return self.get(&tenant, &sha).into_iter().collect(),
+            ScriptRequest::Find(tenant, sha) => {
+                return self.get(&tenant, &sha).into_iter().collect();
+            }
             ScriptRequest::Loaded => {
                 let tenants = self.0.lock();
                 return tenants
@@ -90,15 +100,30 @@ impl Cache {
 
     pub(crate) fn insert(&self, script: Script) {
         let (sha, mut tenants) = (sha1(&script.source), self.0.lock());
-        let partition = &mut tenants.entry(script.tenant.clone()).or_default()[usize::from(script.is_loaded)];
+        let partition =
+            &mut tenants.entry(script.tenant.clone()).or_default()[usize::from(script.is_loaded)];
         if partition.scripts.get(&sha).is_some() {
             return;
         }
         partition.bytes += OVERHEAD_BYTES + script.source.len();
         // Copy the text, because it may be a slice of a large request.
-        partition.scripts.put(sha, Script { source: Bytes::copy_from_slice(&script.source), ..script });
-        while tenants.values().flatten().map(|partition| partition.bytes).sum::<usize>() > BYTES_MAX
-            && let Some(largest) = tenants.values_mut().flatten().max_by_key(|partition| partition.bytes)
+        partition.scripts.put(
+            sha,
+            Script {
+                source: Bytes::copy_from_slice(&script.source),
+                ..script
+            },
+        );
+        while tenants
+            .values()
+            .flatten()
+            .map(|partition| partition.bytes)
+            .sum::<usize>()
+            > BYTES_MAX
+            && let Some(largest) = tenants
+                .values_mut()
+                .flatten()
+                .max_by_key(|partition| partition.bytes)
             && let Some((_, evicted)) = largest.scripts.pop_lru()
         {
             largest.bytes -= OVERHEAD_BYTES + evicted.source.len();
@@ -116,15 +141,24 @@ impl Cache {
 
     pub(crate) fn set_spans_slots(&self, tenant: &str, sha: &str, spans_slots: bool) {
         for partition in self.0.lock().get_mut(tenant).into_iter().flatten() {
-            partition.scripts.peek_mut(sha).into_iter().for_each(|script| script.spans_slots = spans_slots);
+            partition
+                .scripts
+                .peek_mut(sha)
+                .into_iter()
+                .for_each(|script| script.spans_slots = spans_slots);
         }
     }
 
     /// The number of scripts of all tenants, or only of `tenant`.
     pub(crate) fn len(&self, tenant: Option<&str>) -> usize {
         let tenants = self.0.lock();
-        let counted = tenants.iter().filter(|(name, _)| tenant.is_none_or(|tenant| tenant == *name));
-        counted.flat_map(|(_, partitions)| partitions).map(|partition| partition.scripts.len()).sum()
+        let counted = tenants
+            .iter()
+            .filter(|(name, _)| tenant.is_none_or(|tenant| tenant == *name));
+        counted
+            .flat_map(|(_, partitions)| partitions)
+            .map(|partition| partition.scripts.len())
+            .sum()
     }
 }
 
@@ -143,7 +177,9 @@ mod tests {
             insert("a", false, format!("{number:60000}"));
             insert("b", true, format!("{number:60000}"));
         }
-        assert!(cache.get("a", &sha1(b"kept")).is_some() && cache.get("b", &sha1(b"kept")).is_none());
+        assert!(
+            cache.get("a", &sha1(b"kept")).is_some() && cache.get("b", &sha1(b"kept")).is_none()
+        );
         assert_eq!(cache.len(None), 1 + BYTES_MAX / (60_000 + OVERHEAD_BYTES));
     }
 }

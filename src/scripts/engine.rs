@@ -132,16 +132,25 @@ impl Engine {
             let mut queues = self.queues.lock();
             let start = queues.start(tenant);
             // Sending fails only if the caller was canceled.
-            (start, queues.push(tenant, Box::new(move || _ = sender.send(work()))))
+            (
+                start,
+                queues.push(tenant, Box::new(move || _ = sender.send(work()))),
+            )
         };
-        let place = Place { queues: &self.queues, tenant, number };
+        let place = Place {
+            queues: &self.queues,
+            tenant,
+            number,
+        };
         if start == Start::AtOnce {
             let queues = self.queues.clone();
             self.threads.spawn_blocking(move || drain(&queues));
         }
         let result = match timeout_at(deadline, &mut result).await {
             Ok(result) => result,
-            Err(_) if start == Start::Later && place.leave().is_some() => return Err(JobError::Expired),
+            Err(_) if start == Start::Later && place.leave().is_some() => {
+                return Err(JobError::Expired);
+            }
             Err(_) => result.await,
         };
         result.map_err(|_| JobError::Panicked)
@@ -150,7 +159,10 @@ impl Engine {
     /// Returns a state for `tenant`. Call this on a script thread.
     pub(crate) fn vm(&self, tenant: &str) -> Vm {
         let mut idle = self.idle.lock();
-        let found = idle.iter().rposition(|(owner, _)| owner == tenant).and_then(|index| idle.remove(index));
+        let found = idle
+            .iter()
+            .rposition(|(owner, _)| owner == tenant)
+            .and_then(|index| idle.remove(index));
         drop(idle);
         found.map_or_else(|| Vm::new(self.heap_bytes_max), |(_, vm)| vm)
     }
@@ -160,13 +172,16 @@ impl Engine {
     pub(crate) fn inline_vm(&self, program: &Program, now: Duration) -> Option<Vm> {
         let mut scripts = program.scripts();
         let script = scripts.next()?;
-        if scripts.next().is_some() || program.turn.is_some() || !self.inline_quota.has_capacity(now) {
+        if scripts.next().is_some()
+            || program.turn.is_some()
+            || !self.inline_quota.has_capacity(now)
+        {
             return None;
         }
         let mut idle = self.idle.lock();
-        let index = idle
-            .iter()
-            .rposition(|(owner, vm)| *owner == script.rights.tenant && vm.has_compiled(&script.source))?;
+        let index = idle.iter().rposition(|(owner, vm)| {
+            *owner == script.rights.tenant && vm.has_compiled(&script.source)
+        })?;
         let (_, mut vm) = idle.remove(index)?;
         vm.restrict();
         Some(vm)
@@ -175,7 +190,12 @@ impl Engine {
     /// Takes back a state whose script has ended, and logs what the script has logged.
     pub(crate) fn release(&self, tenant: &str, mut vm: Vm) {
         if let Some(text) = vm.take_log().filter(|_| self.log_limiter.should_log(())) {
-            info!(key = tenant, text, log_rate_limited = true, "script called redis.log");
+            info!(
+                key = tenant,
+                text,
+                log_rate_limited = true,
+                "script called redis.log"
+            );
         }
         if vm.reset() {
             let mut idle = self.idle.lock();
@@ -188,7 +208,11 @@ impl Engine {
 
     /// The time of a script that holds no slot.
     pub(crate) fn time_limit(&self) -> TimeLimit {
-        TimeLimit { cpu: self.time_max, wall: Duration::MAX, is_wanted: self.is_wanted.clone() }
+        TimeLimit {
+            cpu: self.time_max,
+            wall: Duration::MAX,
+            is_wanted: self.is_wanted.clone(),
+        }
     }
 
     /// The time of the scripts of a program, which may hold its slot for `wall`. A simulation must not depend on how
@@ -197,8 +221,16 @@ impl Engine {
         if self.threads.is_inline() {
             return self.time_limit();
         }
-        let cpu = if program.turn.is_some() { self.time_max } else { self.short_time.min(self.time_max) };
-        TimeLimit { cpu, wall, ..self.time_limit() }
+        let cpu = if program.turn.is_some() {
+            self.time_max
+        } else {
+            self.short_time.min(self.time_max)
+        };
+        TimeLimit {
+            cpu,
+            wall,
+            ..self.time_limit()
+        }
     }
 }
 
@@ -206,7 +238,9 @@ impl Engine {
 fn drain(queues: &Mutex<Queues>) {
     let mut previous = None;
     loop {
-        let Some((tenant, job)) = queues.lock().next(previous) else { return };
+        let Some((tenant, job)) = queues.lock().next(previous) else {
+            return;
+        };
         // The panic hook has logged a panic, and the job's caller sees that there is no result.
         let _ = catch_unwind(AssertUnwindSafe(job));
         previous = Some(tenant);
@@ -216,7 +250,11 @@ fn drain(queues: &Mutex<Queues>) {
 impl Place<'_> {
     /// Removes and returns the job, unless it has started.
     fn leave(&self) -> Option<Job> {
-        self.queues.lock().jobs.get_mut(self.tenant)?.remove(&self.number)
+        self.queues
+            .lock()
+            .jobs
+            .get_mut(self.tenant)?
+            .remove(&self.number)
     }
 }
 
@@ -243,7 +281,8 @@ impl Queues {
         if let Some(jobs) = self.jobs.get_mut(tenant) {
             jobs.insert(self.last_number, job);
         } else {
-            self.jobs.insert(tenant.into(), [(self.last_number, job)].into());
+            self.jobs
+                .insert(tenant.into(), [(self.last_number, job)].into());
             self.ready.push_back(tenant.into());
             self.publish();
         }
@@ -265,7 +304,8 @@ impl Queues {
     }
 
     fn publish(&self) {
-        self.is_wanted.store(self.jobs.len() > THREADS_MAX, Ordering::Relaxed);
+        self.is_wanted
+            .store(self.jobs.len() > THREADS_MAX, Ordering::Relaxed);
     }
 }
 
@@ -283,9 +323,20 @@ mod tests {
         });
         assert_eq!(started, [true, false, false, true, false]);
         let next = |previous: Option<&str>| {
-            queues.next(previous.map(String::from)).map_or("-".into(), |(tenant, _)| tenant)
+            queues
+                .next(previous.map(String::from))
+                .map_or("-".into(), |(tenant, _)| tenant)
         };
-        let served = [None, None, Some("a"), Some("b"), Some("c"), Some("a"), Some("a")].map(next);
+        let served = [
+            None,
+            None,
+            Some("a"),
+            Some("b"),
+            Some("c"),
+            Some("a"),
+            Some("a"),
+        ]
+        .map(next);
         assert_eq!(served, ["a", "b", "c", "a", "-", "a", "-"]);
         assert!(queues.jobs.is_empty() && queues.threads == 0);
     }

@@ -42,7 +42,12 @@ pub(crate) struct Scripts<M: Message> {
 
 impl<M: Carries<ScriptRequest, Vec<Script>>> Scripts<M> {
     pub(crate) fn new(engine: Engine, clock: NodeClock, peers: Peers<M>) -> Scripts<M> {
-        Scripts { engine, cache: Cache::default(), clock: ScriptClock::new(clock), peers }
+        Scripts {
+            engine,
+            cache: Cache::default(),
+            clock: ScriptClock::new(clock),
+            peers,
+        }
     }
 
     pub(crate) fn engine(&self) -> &Engine {
@@ -72,14 +77,23 @@ impl<M: Carries<ScriptRequest, Vec<Script>>> Scripts<M> {
         inline_vm: Option<Vm>,
     ) -> AtomicRun<'a> {
         let time_limit = Some(self.engine.time_limit_of(program, wall));
-        AtomicRun { engine: &self.engine, program, read, time_limit, inline_vm }
+        AtomicRun {
+            engine: &self.engine,
+            program,
+            read,
+            time_limit,
+            inline_vm,
+        }
     }
 
     /// Reserves the times of `count` scripts.
     pub(crate) fn reserve_times(&self, count: usize) -> Times {
         let view = self.peers.view();
         let members = view.ring.members();
-        let index = members.iter().position(|member| member == self.peers.id()).unwrap_or_default();
+        let index = members
+            .iter()
+            .position(|member| member == self.peers.id())
+            .unwrap_or_default();
         self.clock.reserve(index, members.len(), count)
     }
 
@@ -108,12 +122,19 @@ impl<M: Carries<ScriptRequest, Vec<Script>>> Scripts<M> {
     async fn ask(&self, count: usize, request: ScriptRequest) {
         let ring = self.peers.view().ring.clone();
         let deadline = self.peers.deadline();
-        let others = ring.members().iter().filter(|member| *member != self.peers.id()).take(count);
-        let mut replies: FuturesUnordered<_> =
-            others.map(|member| self.peers.call(member, request.clone(), deadline)).collect();
+        let others = ring
+            .members()
+            .iter()
+            .filter(|member| *member != self.peers.id())
+            .take(count);
+        let mut replies: FuturesUnordered<_> = others
+            .map(|member| self.peers.call(member, request.clone(), deadline))
+            .collect();
         while let Some(reply) = replies.next().await {
             if let Some(scripts) = reply {
-                scripts.into_iter().for_each(|script| self.cache.insert(script));
+                scripts
+                    .into_iter()
+                    .for_each(|script| self.cache.insert(script));
             }
         }
     }

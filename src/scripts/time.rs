@@ -44,14 +44,26 @@ pub(crate) struct Times {
 
 impl ScriptClock {
     pub(super) fn new(clock: NodeClock) -> ScriptClock {
-        ScriptClock { clock, offset_ms: 0.into(), free: FreeTime::default() }
+        ScriptClock {
+            clock,
+            offset_ms: 0.into(),
+            free: FreeTime::default(),
+        }
     }
 
     /// Takes how far the clock of each member is ahead, including this node's own.
     pub(crate) fn adjust(&self, mut offsets_ms: Vec<i64>) {
         offsets_ms.sort_unstable();
-        let median = offsets_ms.get(offsets_ms.len() / 2).filter(|ms| ms.abs() >= OFFSET_MS_MIN);
-        self.offset_ms.store(median.filter(|_| !is_injected("own-clock")).copied().unwrap_or(0), Relaxed);
+        let median = offsets_ms
+            .get(offsets_ms.len() / 2)
+            .filter(|ms| ms.abs() >= OFFSET_MS_MIN);
+        self.offset_ms.store(
+            median
+                .filter(|_| !is_injected("own-clock"))
+                .copied()
+                .unwrap_or(0),
+            Relaxed,
+        );
     }
 
     /// The present time, in Unix microseconds.
@@ -77,7 +89,9 @@ impl ScriptClock {
     }
 
     fn median_us(&self) -> u64 {
-        self.clock.wall_us().saturating_add_signed(self.offset_ms.load(Relaxed).saturating_mul(1000))
+        self.clock
+            .wall_us()
+            .saturating_add_signed(self.offset_ms.load(Relaxed).saturating_mul(1000))
     }
 }
 
@@ -87,7 +101,10 @@ impl FreeTime {
         let mut free_us = self.0.lock();
         let start_us = later(now_us, *free_us).next_multiple_of(step_us);
         *free_us = start_us + count as u64 * step_us;
-        Times { next_us: start_us + index as u64 % step_us, step_us }
+        Times {
+            next_us: start_us + index as u64 % step_us,
+            step_us,
+        }
     }
 }
 
@@ -102,7 +119,11 @@ impl Times {
 
 /// Returns the later time, unless `other_us` is too far ahead.
 fn later(now_us: u64, other_us: u64) -> u64 {
-    if other_us.wrapping_sub(now_us) < AHEAD_US_MAX { other_us } else { now_us }
+    if other_us.wrapping_sub(now_us) < AHEAD_US_MAX {
+        other_us
+    } else {
+        now_us
+    }
 }
 
 #[cfg(test)]
@@ -119,7 +140,10 @@ mod tests {
             for now_us in [1000, 1000, 1001, 1100] {
                 let mut times = clock.reserve(now_us, index, 3, 2);
                 for time_us in [times.take_us(), times.take_us()] {
-                    assert!(seen.insert(time_us) && (now_us..now_us + 30).contains(&time_us), "{time_us}");
+                    assert!(
+                        seen.insert(time_us) && (now_us..now_us + 30).contains(&time_us),
+                        "{time_us}"
+                    );
                 }
             }
         }

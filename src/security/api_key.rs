@@ -28,7 +28,9 @@ pub enum ApiKeyError {
     Name(String),
     /// The hash field is malformed. The error message omits the field, because it might contain a plaintext
     /// API key.
-    #[error("invalid hash: expected the key's SHA-256 as 64 hex digits, as printed by `shoal key NAME`")]
+    #[error(
+        "invalid hash: expected the key's SHA-256 as 64 hex digits, as printed by `shoal key NAME`"
+    )]
     Hash,
     /// The permission name is not recognized.
     #[error("unknown right {0:?}: expected read, write, metrics or operate")]
@@ -122,7 +124,10 @@ impl Grant {
         rng: &mut impl CryptoRng,
     ) -> Result<(String, Grant), ApiKeyError> {
         check_name(name)?;
-        if let Some(prefix) = prefixes.iter().find(|prefix| prefix.split_whitespace().count() != 1) {
+        if let Some(prefix) = prefixes
+            .iter()
+            .find(|prefix| prefix.split_whitespace().count() != 1)
+        {
             return Err(ApiKeyError::Prefix(prefix.clone()));
         }
         let mut secret = Hash::default();
@@ -156,13 +161,18 @@ impl Grant {
     /// Returns whether the client has `right`, ignoring prefixes. `Operate` implies `Metrics`.
     #[must_use]
     pub fn has(&self, right: Right) -> bool {
-        self.rights.contains(&right) || right == Right::Metrics && self.rights.contains(&Right::Operate)
+        self.rights.contains(&right)
+            || right == Right::Metrics && self.rights.contains(&Right::Operate)
     }
 
     /// Formats the prefixes for an error message.
     #[must_use]
     pub fn describe_prefixes(&self) -> String {
-        let prefixes: Vec<String> = self.prefixes.iter().map(|prefix| format!("{prefix:?}")).collect();
+        let prefixes: Vec<String> = self
+            .prefixes
+            .iter()
+            .map(|prefix| format!("{prefix:?}"))
+            .collect();
         prefixes.join(" or ")
     }
 }
@@ -170,10 +180,14 @@ impl Grant {
 impl fmt::Display for Grant {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{} ", self.name)?;
-        self.hash.iter().try_for_each(|byte| write!(out, "{byte:02x}"))?;
+        self.hash
+            .iter()
+            .try_for_each(|byte| write!(out, "{byte:02x}"))?;
         let rights: Vec<&str> = self.rights.iter().map(|right| right.name()).collect();
         write!(out, " {}", rights.join(","))?;
-        self.prefixes.iter().try_for_each(|prefix| write!(out, " {prefix}"))
+        self.prefixes
+            .iter()
+            .try_for_each(|prefix| write!(out, " {prefix}"))
     }
 }
 
@@ -182,13 +196,23 @@ impl FromStr for Grant {
 
     fn from_str(line: &str) -> Result<Grant, ApiKeyError> {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let (&[name, hash, rights], prefixes) =
-            fields.split_first_chunk::<3>().ok_or(ApiKeyError::MissingFields)?;
+        let (&[name, hash, rights], prefixes) = fields
+            .split_first_chunk::<3>()
+            .ok_or(ApiKeyError::MissingFields)?;
         check_name(name)?;
-        let rights = rights.split(',').map(Right::from_str).collect::<Result<_, _>>()?;
+        let rights = rights
+            .split(',')
+            .map(Right::from_str)
+            .collect::<Result<_, _>>()?;
         let prefixes = prefixes.iter().map(ToString::to_string).collect();
         let hash = parse_hash(hash).ok_or(ApiKeyError::Hash)?;
-        Ok(Grant { name: name.into(), rights, prefixes, hash, expires_at: UptimeMs::NEVER })
+        Ok(Grant {
+            name: name.into(),
+            rights,
+            prefixes,
+            hash,
+            expires_at: UptimeMs::NEVER,
+        })
     }
 }
 
@@ -197,7 +221,8 @@ impl FromStr for Grant {
 #[must_use]
 pub fn looks_like_api_key(text: &str) -> bool {
     let is_base64url = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    text.rsplit_once('.').is_some_and(|(_, secret)| secret.len() >= 40 && secret.bytes().all(is_base64url))
+    text.rsplit_once('.')
+        .is_some_and(|(_, secret)| secret.len() >= 40 && secret.bytes().all(is_base64url))
 }
 
 fn parse_hash(text: &str) -> Option<Hash> {
@@ -212,7 +237,9 @@ fn parse_hash(text: &str) -> Option<Hash> {
 }
 
 fn check_name(name: &str) -> Result<(), ApiKeyError> {
-    NodeId::parse(name).map(drop).map_err(|_| ApiKeyError::Name(name.into()))
+    NodeId::parse(name)
+        .map(drop)
+        .map_err(|_| ApiKeyError::Name(name.into()))
 }
 
 /// All API keys, indexed by hash. Lookups need not be constant-time, because their timing reveals information
@@ -257,17 +284,27 @@ impl ApiKeys {
     pub fn find_hash_by_prefix(&self, prefix: &[u8]) -> Option<Hash> {
         let mut lower_bound = Hash::default();
         lower_bound.get_mut(..prefix.len())?.copy_from_slice(prefix);
-        self.0.range(lower_bound..).next().map(|(hash, _)| *hash).filter(|hash| hash.starts_with(prefix))
+        self.0
+            .range(lower_bound..)
+            .next()
+            .map(|(hash, _)| *hash)
+            .filter(|hash| hash.starts_with(prefix))
     }
 
     /// Returns whether the API key of `grant` is still in this set, with the same client name and
     /// permissions.
     #[must_use]
     pub fn is_current(&self, grant: &Grant) -> bool {
-        let Grant { name, rights, prefixes, hash, expires_at: _ } = grant;
-        self.0
-            .get(hash)
-            .is_some_and(|key| key.name == *name && key.rights == *rights && key.prefixes == *prefixes)
+        let Grant {
+            name,
+            rights,
+            prefixes,
+            hash,
+            expires_at: _,
+        } = grant;
+        self.0.get(hash).is_some_and(|key| {
+            key.name == *name && key.rights == *rights && key.prefixes == *prefixes
+        })
     }
 
     /// Returns whether the API key of `grant` is still in this set, with any permissions.
@@ -282,7 +319,10 @@ impl ApiKeys {
     pub fn fingerprint(&self) -> String {
         let mut lines: Vec<String> = self.0.values().map(ToString::to_string).collect();
         lines.sort_unstable();
-        hash(lines.join("\n").as_bytes())[..4].iter().map(|byte| format!("{byte:02x}")).collect()
+        hash(lines.join("\n").as_bytes())[..4]
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect()
     }
 }
 
@@ -295,7 +335,12 @@ mod tests {
 
     fn issue(seed: u64, name: &str, prefixes: &[&str]) -> Result<(String, Grant), ApiKeyError> {
         let prefixes: Vec<String> = prefixes.iter().map(ToString::to_string).collect();
-        Grant::issue(name, &[Right::Read], &prefixes, &mut StdRng::seed_from_u64(seed))
+        Grant::issue(
+            name,
+            &[Right::Read],
+            &prefixes,
+            &mut StdRng::seed_from_u64(seed),
+        )
     }
 
     #[test]
@@ -306,17 +351,31 @@ mod tests {
         assert_eq!(keys.grant(&web).as_deref(), Some(&web_grant));
         assert_eq!(keys.grant(&batch).as_deref(), Some(&batch_grant));
         let swapped = format!("web.1.{}", batch.rsplit_once('.').unwrap().1);
-        for wrong in
-            ["", ".", "web.1", "web.1.", &swapped, &web[1..], &format!("{web}A"), &web_grant.to_string()]
-        {
+        for wrong in [
+            "",
+            ".",
+            "web.1",
+            "web.1.",
+            &swapped,
+            &web[1..],
+            &format!("{web}A"),
+            &web_grant.to_string(),
+        ] {
             assert_eq!(keys.grant(wrong), None, "{wrong}");
         }
         let secret = web.rsplit_once('.').unwrap().1;
         assert!(!format!("{web_grant} {keys:?}").contains(secret));
         let reordered = ApiKeys::parse(&format!("{batch_grant}\n{web_grant}")).unwrap();
         assert_eq!(keys.fingerprint(), reordered.fingerprint());
-        assert_ne!(keys.fingerprint(), ApiKeys::parse(&batch_grant.to_string()).unwrap().fingerprint());
-        assert!(keys.is_current(&web_grant) && !keys.is_current(&issue(3, "web.1", &[]).unwrap().1));
+        assert_ne!(
+            keys.fingerprint(),
+            ApiKeys::parse(&batch_grant.to_string())
+                .unwrap()
+                .fingerprint()
+        );
+        assert!(
+            keys.is_current(&web_grant) && !keys.is_current(&issue(3, "web.1", &[]).unwrap().1)
+        );
     }
 
     /// The hash format must not change, because Helm charts and scripts compute it themselves with
@@ -340,13 +399,22 @@ mod tests {
         let line = issue(1, "web", &[]).unwrap().1.to_string();
         for (text, error) in [
             ("web".to_string(), "line 1: expected NAME HASH RIGHTS"),
-            (format!("#\n{line},admin"), "line 2: unknown right \"admin\": expected read, write, metrics"),
+            (
+                format!("#\n{line},admin"),
+                "line 2: unknown right \"admin\": expected read, write, metrics",
+            ),
             (
                 line.replace(" read", "0 read"),
                 "line 1: invalid hash: expected the key's SHA-256 as 64 hex digits",
             ),
-            (line.replace("web", "w/b"), "line 1: invalid client name \"w/b\""),
-            (format!("{line}\n{line}"), "line 2: client web has the same API key"),
+            (
+                line.replace("web", "w/b"),
+                "line 1: invalid client name \"w/b\"",
+            ),
+            (
+                format!("{line}\n{line}"),
+                "line 2: client web has the same API key",
+            ),
             (
                 format!("{line}\n{}", line.replace("web", "other")),
                 "line 2: client other has the same API key as an earlier line",

@@ -44,9 +44,15 @@ fn element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
         short @ 0..0x80 => (short, rest),
         // Long form: the low bits give the number of length bytes that follow.
         long => {
-            let (digits, rest) =
-                rest.split_at_checked(long - 0x80).filter(|(digits, _)| digits.len() <= 4)?;
-            (digits.iter().fold(0, |length, digit| length << 8 | usize::from(*digit)), rest)
+            let (digits, rest) = rest
+                .split_at_checked(long - 0x80)
+                .filter(|(digits, _)| digits.len() <= 4)?;
+            (
+                digits
+                    .iter()
+                    .fold(0, |length, digit| length << 8 | usize::from(*digit)),
+                rest,
+            )
         }
     };
     let (contents, rest) = rest.split_at_checked(length)?;
@@ -63,7 +69,10 @@ mod tests {
     fn expiry_is_parsed_in_both_date_formats() {
         let key = KeyPair::generate().unwrap();
         // Dates from 2050 onward are encoded with a four-digit year.
-        for (year, date) in [(2031, "2031-02-03T00:00:00Z"), (2051, "2051-02-03T00:00:00Z")] {
+        for (year, date) in [
+            (2031, "2031-02-03T00:00:00Z"),
+            (2051, "2051-02-03T00:00:00Z"),
+        ] {
             let mut params = CertificateParams::new(["node".to_string()]).unwrap();
             params.not_after = date_time_ymd(year, 2, 3);
             let certificate = params.self_signed(&key).unwrap();

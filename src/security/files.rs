@@ -89,7 +89,10 @@ pub enum FileError {
 impl FileError {
     /// Creates an error for a file with invalid contents.
     pub fn contents(path: &Path, reason: impl std::fmt::Display) -> FileError {
-        FileError::Contents { path: path.into(), reason: reason.to_string() }
+        FileError::Contents {
+            path: path.into(),
+            reason: reason.to_string(),
+        }
     }
 }
 
@@ -114,7 +117,9 @@ impl User {
     fn current() -> User {
         // `getgroups` fails only when out of memory. In that case, use only the primary group.
         let supplementary = rustix::process::getgroups().unwrap_or_default();
-        let groups = supplementary.into_iter().chain([rustix::process::getegid()]);
+        let groups = supplementary
+            .into_iter()
+            .chain([rustix::process::getegid()]);
         User {
             id: rustix::process::geteuid().as_raw(),
             groups: groups.map(rustix::process::Gid::as_raw).collect(),
@@ -148,7 +153,10 @@ impl User {
 
 /// Reads a whole file as text, after checking its path, owner and permissions.
 pub(super) fn read(path: &Path, access: Access) -> Result<String, FileError> {
-    let unreadable = |source| FileError::Unreadable { path: path.into(), source };
+    let unreadable = |source| FileError::Unreadable {
+        path: path.into(),
+        source,
+    };
     let user = User::current();
     check_path(path, &user)?;
     let file = File::open(path).map_err(unreadable)?;
@@ -159,7 +167,12 @@ pub(super) fn read(path: &Path, access: Access) -> Result<String, FileError> {
         check_owner(path, &metadata, &user)?;
     }
     let (mode, untrusted_bits) = (metadata.mode() & 0o777, user.untrusted_bits(&metadata));
-    let insecure = |verb, remedy| FileError::InsecurePermissions { path: path.into(), mode, verb, remedy };
+    let insecure = |verb, remedy| FileError::InsecurePermissions {
+        path: path.into(),
+        mode,
+        verb,
+        remedy,
+    };
     match access {
         Access::Public if untrusted_bits & WRITE != 0 => {
             return Err(insecure("modify", format!("chmod 644 {}", path.display())));
@@ -173,9 +186,14 @@ pub(super) fn read(path: &Path, access: Access) -> Result<String, FileError> {
         _ => {}
     }
     let mut text = String::new();
-    file.take(BYTES_MAX + 1).read_to_string(&mut text).map_err(unreadable)?;
+    file.take(BYTES_MAX + 1)
+        .read_to_string(&mut text)
+        .map_err(unreadable)?;
     if text.len() as u64 > BYTES_MAX {
-        return Err(FileError::contents(path, format!("file is larger than {BYTES_MAX} bytes")));
+        return Err(FileError::contents(
+            path,
+            format!("file is larger than {BYTES_MAX} bytes"),
+        ));
     }
     Ok(text)
 }
@@ -191,12 +209,19 @@ fn check_owner(path: &Path, metadata: &Metadata, user: &User) -> Result<(), File
     if owner == 0 || owner == user.id {
         return Ok(());
     }
-    Err(FileError::Owner { path: path.into(), owner, user: user.id })
+    Err(FileError::Owner {
+        path: path.into(),
+        owner,
+        user: user.id,
+    })
 }
 
 /// Checks every directory on the path to a file, following symbolic links.
 fn check_path(path: &Path, user: &User) -> Result<(), FileError> {
-    let unreadable = |source| FileError::Unreadable { path: path.into(), source };
+    let unreadable = |source| FileError::Unreadable {
+        path: path.into(),
+        source,
+    };
     let absolute = path::absolute(path).map_err(unreadable)?;
     let mut remaining = reversed_components(&absolute);
     let (mut current, mut links) = (PathBuf::from("/"), 0);
@@ -207,7 +232,11 @@ fn check_path(path: &Path, user: &User) -> Result<(), FileError> {
             check_owner(&current, &directory, user)?;
             let mode = directory.mode() & 0o7777;
             if user.untrusted_bits(&directory) & WRITE != 0 && mode & STICKY == 0 {
-                return Err(FileError::InsecureDirectory { dir: current, path: path.into(), mode });
+                return Err(FileError::InsecureDirectory {
+                    dir: current,
+                    path: path.into(),
+                    mode,
+                });
             }
         }
         if component == ".." {
@@ -230,7 +259,9 @@ fn check_path(path: &Path, user: &User) -> Result<(), FileError> {
         }
         links += 1;
         if links > SYMLINKS_MAX {
-            return Err(unreadable(io::Error::other("too many levels of symbolic links")));
+            return Err(unreadable(io::Error::other(
+                "too many levels of symbolic links",
+            )));
         }
         let target = next.read_link().map_err(unreadable)?;
         if target.is_absolute() {
@@ -246,5 +277,8 @@ fn reversed_components(path: &Path) -> Vec<OsString> {
     let names = path
         .components()
         .filter(|component| matches!(component, Component::Normal(_) | Component::ParentDir));
-    names.map(|component| component.as_os_str().to_owned()).rev().collect()
+    names
+        .map(|component| component.as_os_str().to_owned())
+        .rev()
+        .collect()
 }

@@ -94,8 +94,14 @@ impl SecurityConfig {
             Some(SecretSource::Environment(_)) | None => None,
         };
         let tls = self.tls.iter();
-        let tls =
-            tls.flat_map(|tls| [Some(&tls.cert), Some(&tls.key), Some(&tls.ca), tls.client_ca.as_ref()]);
+        let tls = tls.flat_map(|tls| {
+            [
+                Some(&tls.cert),
+                Some(&tls.key),
+                Some(&tls.ca),
+                tls.client_ca.as_ref(),
+            ]
+        });
         let all = [secret, self.api_keys.as_ref()].into_iter().chain(tls);
         all.flatten().cloned().collect()
     }
@@ -149,7 +155,10 @@ impl Security {
         }
         if let (Some(sender), Some(keyring)) = (&self.keyring, new_keyring) {
             let ids: Vec<String> = keyring.ids().map(|id| id.to_string()).collect();
-            info!(secrets = ids.join(","), "cluster secrets reloaded; encrypting with the first secret");
+            info!(
+                secrets = ids.join(","),
+                "cluster secrets reloaded; encrypting with the first secret"
+            );
             sender.send_replace(keyring);
         }
         if let (Some(keys), Some(new)) = (&self.api_keys, new_keys) {
@@ -200,14 +209,23 @@ pub fn keyring(source: &SecretSource) -> Result<Arc<Keyring>, FileError> {
         SecretSource::Credential(path) => (path, Access::Managed),
     };
     let text = files::read(path, access)?;
-    Keyring::parse(&text).map(Arc::new).map_err(|error| FileError::contents(path, error))
+    Keyring::parse(&text)
+        .map(Arc::new)
+        .map_err(|error| FileError::contents(path, error))
 }
 
 fn api_keys(path: &Path) -> Result<ApiKeys, FileError> {
     // Skip the file permission check for a systemd credential, because systemd controls access to it.
     let is_systemd_credential =
         std::env::var_os("CREDENTIALS_DIRECTORY").is_some_and(|dir| path.starts_with(dir));
-    let text = files::read(path, if is_systemd_credential { Access::Managed } else { Access::Private })?;
+    let text = files::read(
+        path,
+        if is_systemd_credential {
+            Access::Managed
+        } else {
+            Access::Private
+        },
+    )?;
     ApiKeys::parse(&text).map_err(|reason| FileError::contents(path, reason))
 }
 

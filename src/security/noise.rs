@@ -71,7 +71,10 @@ impl Handshake {
     ///
     /// # Errors
     /// Fails unless a holder of the secret sent the message in response to this handshake.
-    pub fn finish(mut self, second: &[u8]) -> Result<(Vec<u8>, (Encryptor, Decryptor)), NoiseError> {
+    pub fn finish(
+        mut self,
+        second: &[u8],
+    ) -> Result<(Vec<u8>, (Encryptor, Decryptor)), NoiseError> {
         let mut payload = vec![0; second.len()];
         let bytes = self.0.read_message(second, &mut payload)?;
         payload.truncate(bytes);
@@ -82,7 +85,9 @@ impl Handshake {
 fn builder<'a>(keys: &'a Keys, prologue: &'a [u8]) -> Result<Builder<'a>, snow::Error> {
     // `ring` provides everything except X25519 with a key that snow can store.
     let resolver = FallbackResolver::new(Box::new(RingResolver), Box::new(DefaultResolver));
-    Builder::with_resolver(PROTOCOL.parse()?, Box::new(resolver)).psk(0, &keys.links)?.prologue(prologue)
+    Builder::with_resolver(PROTOCOL.parse()?, Box::new(resolver))
+        .psk(0, &keys.links)?
+        .prologue(prologue)
 }
 
 fn write(state: &mut HandshakeState, payload: &[u8]) -> Result<Vec<u8>, snow::Error> {
@@ -93,7 +98,12 @@ fn write(state: &mut HandshakeState, payload: &[u8]) -> Result<Vec<u8>, snow::Er
 /// Uses snow's stateless mode, so that a link's reader and writer need no lock.
 fn split(state: HandshakeState) -> Result<(Encryptor, Decryptor), snow::Error> {
     let keys = Arc::new(state.into_stateless_transport_mode()?);
-    let encryptor = Encryptor { keys: keys.clone(), nonce: 0, sent_bytes: 0, message: Vec::new() };
+    let encryptor = Encryptor {
+        keys: keys.clone(),
+        nonce: 0,
+        sent_bytes: 0,
+        message: Vec::new(),
+    };
     Ok((encryptor, Decryptor { keys, nonce: 0 }))
 }
 
@@ -115,7 +125,9 @@ impl Encryptor {
     /// Fails if `plaintext` exceeds [`Encryptor::PLAINTEXT_BYTES_MAX`], or after 2^56 bytes in total.
     pub fn encrypt(&mut self, plaintext: &[u8]) -> Result<&[u8], NoiseError> {
         let length = u16::try_from(plaintext.len() + TAG_BYTES).ok();
-        let length = length.filter(|_| self.sent_bytes < KEY_BYTES_MAX).ok_or(NoiseError)?;
+        let length = length
+            .filter(|_| self.sent_bytes < KEY_BYTES_MAX)
+            .ok_or(NoiseError)?;
         self.message.resize(LENGTH_BYTES + usize::from(length), 0);
         let (prefix, ciphertext) = self.message.split_at_mut(LENGTH_BYTES);
         prefix.copy_from_slice(&length.to_le_bytes());
@@ -138,8 +150,14 @@ impl Decryptor {
     ///
     /// # Errors
     /// See [`NoiseError`]. Nothing is appended.
-    pub fn decrypt(&mut self, received: &mut BytesMut, plaintext: &mut BytesMut) -> Result<bool, NoiseError> {
-        let Some(length) = received.first_chunk() else { return Ok(false) };
+    pub fn decrypt(
+        &mut self,
+        received: &mut BytesMut,
+        plaintext: &mut BytesMut,
+    ) -> Result<bool, NoiseError> {
+        let Some(length) = received.first_chunk() else {
+            return Ok(false);
+        };
         let end = LENGTH_BYTES + usize::from(u16::from_le_bytes(*length));
         let Some(message) = received.get(LENGTH_BYTES..end) else {
             received.reserve(end - received.len());
@@ -148,8 +166,13 @@ impl Decryptor {
         // Without room for the tag, snow decrypts into a temporary buffer. That is still cheaper than growing the
         // buffer of a large frame at its last message.
         let (start, spare) = (plaintext.len(), plaintext.capacity() - plaintext.len());
-        plaintext.resize(start + spare.clamp(message.len().saturating_sub(TAG_BYTES), message.len()), 0);
-        let decrypted = self.keys.read_message(self.nonce, message, &mut plaintext[start..]);
+        plaintext.resize(
+            start + spare.clamp(message.len().saturating_sub(TAG_BYTES), message.len()),
+            0,
+        );
+        let decrypted = self
+            .keys
+            .read_message(self.nonce, message, &mut plaintext[start..]);
         plaintext.truncate(start + decrypted.as_ref().unwrap_or(&0));
         decrypted?;
         self.nonce += 1;
@@ -177,22 +200,34 @@ mod tests {
     #[test]
     fn handshake_requires_the_same_secret_and_prologue() {
         let (_, first) = Handshake::initiate(keyring(1).first(), b"a");
-        let accepts =
-            |secret, prologue| Handshake::respond(keyring(secret).first(), prologue, &first, b"").is_ok();
-        assert_eq!([accepts(1, b"a"), accepts(2, b"a"), accepts(1, b"b")], [true, false, false]);
+        let accepts = |secret, prologue| {
+            Handshake::respond(keyring(secret).first(), prologue, &first, b"").is_ok()
+        };
+        assert_eq!(
+            [accepts(1, b"a"), accepts(2, b"a"), accepts(1, b"b")],
+            [true, false, false]
+        );
     }
 
     #[test]
     fn replayed_skipped_and_reflected_messages_yield_no_plaintext() {
-        for (order, is_reflected, expected) in
-            [([0, 1], false, "ab"), ([0, 0], false, "a"), ([1, 0], false, ""), ([0, 1], true, "")]
-        {
+        for (order, is_reflected, expected) in [
+            ([0, 1], false, "ab"),
+            ([0, 0], false, "a"),
+            ([1, 0], false, ""),
+            ([0, 1], true, ""),
+        ] {
             let [(mut encryptor, own), (_, other)] = link();
             let messages = [b"a", b"b"].map(|text| encryptor.encrypt(text).unwrap().to_vec());
             let mut received: BytesMut = order.iter().flat_map(|index| &messages[*index]).collect();
-            let (mut decryptor, mut plaintext) = (if is_reflected { own } else { other }, BytesMut::new());
-            let result = (0..2).try_for_each(|_| decryptor.decrypt(&mut received, &mut plaintext).map(drop));
-            assert_eq!((&plaintext[..], result.is_ok()), (expected.as_bytes(), expected == "ab"));
+            let (mut decryptor, mut plaintext) =
+                (if is_reflected { own } else { other }, BytesMut::new());
+            let result =
+                (0..2).try_for_each(|_| decryptor.decrypt(&mut received, &mut plaintext).map(drop));
+            assert_eq!(
+                (&plaintext[..], result.is_ok()),
+                (expected.as_bytes(), expected == "ab")
+            );
         }
     }
 
@@ -201,7 +236,10 @@ mod tests {
         let [(_, mut decryptor), _] = link();
         for length in 0..TAG_BYTES as u8 {
             let mut received = [length].iter().chain(&[0; 20]).collect();
-            assert_eq!(decryptor.decrypt(&mut received, &mut BytesMut::new()), Err(NoiseError));
+            assert_eq!(
+                decryptor.decrypt(&mut received, &mut BytesMut::new()),
+                Err(NoiseError)
+            );
         }
     }
 }

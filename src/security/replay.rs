@@ -88,15 +88,24 @@ mod tests {
         assert_eq!(guard.admit(NOW, 2, NOW), Ok(()));
         assert_eq!(guard.admit(NOW - WINDOW_MS, 3, NOW), Ok(()));
         assert_eq!(guard.admit(NOW + WINDOW_MS, 3, NOW), Ok(()));
-        assert_eq!(guard.admit(NOW - WINDOW_MS - 1, 3, NOW), Err(ReplayError::OutsideWindow(WINDOW_MS + 1)));
-        assert_eq!(guard.admit(NOW + WINDOW_MS + 1, 3, NOW), Err(ReplayError::OutsideWindow(WINDOW_MS + 1)));
+        assert_eq!(
+            guard.admit(NOW - WINDOW_MS - 1, 3, NOW),
+            Err(ReplayError::OutsideWindow(WINDOW_MS + 1))
+        );
+        assert_eq!(
+            guard.admit(NOW + WINDOW_MS + 1, 3, NOW),
+            Err(ReplayError::OutsideWindow(WINDOW_MS + 1))
+        );
     }
 
     #[test]
     fn evicted_nonce_is_still_rejected() {
         let mut guard = ReplayGuard::default();
         for index in 0..=NONCES_MAX as u64 {
-            assert_eq!(guard.admit(NOW + index / 100, u128::from(index), NOW), Ok(()));
+            assert_eq!(
+                guard.admit(NOW + index / 100, u128::from(index), NOW),
+                Ok(())
+            );
         }
         assert_eq!(guard.seen.len(), NONCES_MAX);
         assert_eq!(guard.admit(NOW, 0, NOW), Err(ReplayError::Evicted));

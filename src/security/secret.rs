@@ -179,7 +179,10 @@ mod tests {
         let text = format!("# since May\n{}\n\n  {}  \n", new.to_text(), old.to_text());
         let keyring = Keyring::parse(&text).unwrap();
         assert_eq!(keyring.first().id, Keys::derive(&new).id);
-        assert_eq!(keyring.ids().collect::<Vec<_>>(), [Keys::derive(&new).id, Keys::derive(&old).id]);
+        assert_eq!(
+            keyring.ids().collect::<Vec<_>>(),
+            [Keys::derive(&new).id, Keys::derive(&old).id]
+        );
         assert!(keyring.get(Keys::derive(&old).id).is_some());
         assert!(keyring.get(Keys::derive(&secret(3)).id).is_none());
     }
@@ -189,9 +192,12 @@ mod tests {
     #[test]
     fn derived_keys_are_stable_across_releases() {
         let keys = Keys::derive(&Secret([7; 32]));
-        let tag = keys.gossip.encrypt_inout_detached(&[0; 24].into(), b"", (&mut [][..]).into()).unwrap();
-        let keys =
-            [&keys.id.0[..], &keys.requests, &keys.links, &tag].map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
+        let tag = keys
+            .gossip
+            .encrypt_inout_detached(&[0; 24].into(), b"", (&mut [][..]).into())
+            .unwrap();
+        let keys = [&keys.id.0[..], &keys.requests, &keys.links, &tag]
+            .map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
         let expected = [
             "Ytz04w",
             "EC4yiWxW1SzZIYXTHcqAqlNCYFxz3VS9NvsbbQGnWO8",
@@ -224,7 +230,10 @@ mod tests {
         let text = secret.to_text();
         let keyring = Keyring::parse(&text).unwrap();
         let output = format!("{secret:?} {keyring:?}");
-        assert_eq!(output, format!("Secret(…) Keyring([Keys({})])", keyring.first().id));
+        assert_eq!(
+            output,
+            format!("Secret(…) Keyring([Keys({})])", keyring.first().id)
+        );
     }
 
     #[test]

@@ -35,14 +35,24 @@ impl Session {
         name: Option<ServerName<'static>>,
     ) -> io::Result<Session> {
         // Derive the channel binding as specified in RFC 9266, section 2.
-        let channel =
-            connection.export_keying_material(Hash::default(), b"EXPORTER-Channel-Binding", Some(b""));
+        let channel = connection.export_keying_material(
+            Hash::default(),
+            b"EXPORTER-Channel-Binding",
+            Some(b""),
+        );
         let peer = connection.peer_certificates().map(|chain| PeerCertificate {
-            chain: chain.iter().map(|certificate| certificate.clone().into_owned()).collect(),
+            chain: chain
+                .iter()
+                .map(|certificate| certificate.clone().into_owned())
+                .collect(),
             name,
             verified_at: UnixTime::now(),
         });
-        Ok(Session { channel: channel.map_err(io::Error::other)?, local_chain: local_chain.clone(), peer })
+        Ok(Session {
+            channel: channel.map_err(io::Error::other)?,
+            local_chain: local_chain.clone(),
+            peer,
+        })
     }
 
     /// Returns whether the remote end presented a certificate.

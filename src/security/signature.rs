@@ -46,7 +46,9 @@ pub enum SignatureError {
     )]
     Missing,
     /// The request was signed with a secret that is not in this node's keyring.
-    #[error("request is signed with an unknown cluster secret (key ID {0}): sign it with this node's secret")]
+    #[error(
+        "request is signed with an unknown cluster secret (key ID {0}): sign it with this node's secret"
+    )]
     UnknownKey(KeyId),
     /// The signature does not match the request.
     #[error(
@@ -89,7 +91,9 @@ impl SignedRequest<'_> {
         now: UnixMs,
     ) -> Result<Hash, SignatureError> {
         let parsed = header.and_then(parse).ok_or(SignatureError::Missing)?;
-        let keys = keyring.get(parsed.key).ok_or(SignatureError::UnknownKey(parsed.key))?;
+        let keys = keyring
+            .get(parsed.key)
+            .ok_or(SignatureError::UnknownKey(parsed.key))?;
         if !verify_mac(
             &parsed.mac,
             &keys.requests,
@@ -125,7 +129,10 @@ struct ParsedHeader {
 }
 
 fn parse(header: &str) -> Option<ParsedHeader> {
-    let mut fields = header.strip_prefix(FORMAT_VERSION)?.strip_prefix(' ')?.split(' ');
+    let mut fields = header
+        .strip_prefix(FORMAT_VERSION)?
+        .strip_prefix(' ')?
+        .split(' ');
     let parsed = ParsedHeader {
         key: KeyId::parse(fields.next()?)?,
         timestamp: UnixMs(fields.next()?.parse().ok()?),
@@ -167,7 +174,9 @@ fn verify_mac(tag: &[u8], key: &[u8], message: &[u8]) -> bool {
 /// Derives a purpose-specific key from `secret` with HKDF-Expand (RFC 5869).
 pub(super) fn expand(secret: &Prk, purpose: &[&[u8]]) -> Hash {
     let mut key = Hash::default();
-    let expanded = secret.expand(purpose, HKDF_SHA256).and_then(|expanded| expanded.fill(&mut key));
+    let expanded = secret
+        .expand(purpose, HKDF_SHA256)
+        .and_then(|expanded| expanded.fill(&mut key));
     expanded.expect("32 bytes should be within HKDF's output limit");
     key
 }
@@ -200,7 +209,12 @@ mod tests {
     }
 
     fn verify(request: SignedRequest<'_>, header: &str) -> Result<Hash, SignatureError> {
-        request.verify(&keyring(1), Some(header), &mut ReplayGuard::default(), UnixMs(NOW))
+        request.verify(
+            &keyring(1),
+            Some(header),
+            &mut ReplayGuard::default(),
+            UnixMs(NOW),
+        )
     }
 
     #[test]
@@ -225,22 +239,54 @@ mod tests {
             Err(SignatureError::Stale(ReplayError::Replayed))
         );
         for other in [
-            SignedRequest { method: "DELETE", ..*REQUEST },
-            SignedRequest { target: "/internal/cache/b", ..*REQUEST },
-            SignedRequest { target: "/internal/cache/a?ttl=1", ..*REQUEST },
-            SignedRequest { cluster: "herring", ..*REQUEST },
-            SignedRequest { node: &NodeId::parse("node2").unwrap(), ..*REQUEST },
-            SignedRequest { cluster: "shoalnode1", ..*REQUEST },
+            SignedRequest {
+                method: "DELETE",
+                ..*REQUEST
+            },
+            SignedRequest {
+                target: "/internal/cache/b",
+                ..*REQUEST
+            },
+            SignedRequest {
+                target: "/internal/cache/a?ttl=1",
+                ..*REQUEST
+            },
+            SignedRequest {
+                cluster: "herring",
+                ..*REQUEST
+            },
+            SignedRequest {
+                node: &NodeId::parse("node2").unwrap(),
+                ..*REQUEST
+            },
+            SignedRequest {
+                cluster: "shoalnode1",
+                ..*REQUEST
+            },
         ] {
-            assert_eq!(verify(other, &header), Err(SignatureError::Mismatch), "{other:?}");
+            assert_eq!(
+                verify(other, &header),
+                Err(SignatureError::Mismatch),
+                "{other:?}"
+            );
         }
         let late = NOW + 30_001;
         assert_eq!(
-            REQUEST.verify(&keyring(1), Some(&header), &mut ReplayGuard::default(), UnixMs(late)),
+            REQUEST.verify(
+                &keyring(1),
+                Some(&header),
+                &mut ReplayGuard::default(),
+                UnixMs(late)
+            ),
             Err(SignatureError::Stale(ReplayError::OutsideWindow(30_001)))
         );
         assert_eq!(
-            REQUEST.verify(&keyring(2), Some(&header), &mut ReplayGuard::default(), UnixMs(NOW)),
+            REQUEST.verify(
+                &keyring(2),
+                Some(&header),
+                &mut ReplayGuard::default(),
+                UnixMs(NOW)
+            ),
             Err(SignatureError::UnknownKey(keyring(1).first().id))
         );
     }
@@ -255,8 +301,18 @@ mod tests {
             let changed = String::from_utf8(changed).unwrap();
             assert!(verify(*REQUEST, &changed).is_err(), "{changed}");
         }
-        for other in ["", "v1", "v2 x", &header[..header.len() - 1], &format!("{header} x")] {
-            assert_eq!(verify(*REQUEST, other), Err(SignatureError::Missing), "{other}");
+        for other in [
+            "",
+            "v1",
+            "v2 x",
+            &header[..header.len() - 1],
+            &format!("{header} x"),
+        ] {
+            assert_eq!(
+                verify(*REQUEST, other),
+                Err(SignatureError::Missing),
+                "{other}"
+            );
         }
     }
 }

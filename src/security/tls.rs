@@ -63,12 +63,17 @@ impl TlsFailure {
     /// Categorizes an error returned by [`Tls::accept`].
     #[must_use]
     pub fn of(error: &io::Error) -> TlsFailure {
-        let error = error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>());
+        let error = error
+            .get_ref()
+            .and_then(|error| error.downcast_ref::<rustls::Error>());
         let certificate = match error {
             Some(rustls::Error::InvalidCertificate(reason)) => Some(discriminant(reason)),
             _ => None,
         };
-        TlsFailure { kind: error.map(discriminant), certificate }
+        TlsFailure {
+            kind: error.map(discriminant),
+            certificate,
+        }
     }
 }
 
@@ -103,7 +108,11 @@ impl Tls {
     /// Fails if a file is unreadable, insecure or malformed.
     pub fn load(config: TlsConfig) -> Result<Tls, FileError> {
         let state = ArcSwap::from_pointee(TlsState::load(&config)?);
-        Ok(Tls { config, state, reloads: watch::Sender::new(()) })
+        Ok(Tls {
+            config,
+            state,
+            reloads: watch::Sender::new(()),
+        })
     }
 
     /// Reloads the certificates and returns a closure that activates them. This lets the caller postpone
@@ -134,9 +143,17 @@ impl Tls {
     ///
     /// # Errors
     /// Fails if the remote end does not speak TLS or its certificate fails verification.
-    pub async fn connect(&self, stream: TcpStream, address: SocketAddr) -> io::Result<(Stream, Session)> {
+    pub async fn connect(
+        &self,
+        stream: TcpStream,
+        address: SocketAddr,
+    ) -> io::Result<(Stream, Session)> {
         let state = self.state.load_full();
-        let name = self.config.server_name.clone().unwrap_or_else(|| ServerName::from(address.ip()));
+        let name = self
+            .config
+            .server_name
+            .clone()
+            .unwrap_or_else(|| ServerName::from(address.ip()));
         let stream = state.connector.connect(name.clone(), stream).await?;
         let session = Session::new(stream.get_ref().1, &state.chain, Some(name))?;
         Ok((Stream::Tls(Box::new(stream.into())), session))
@@ -147,8 +164,12 @@ impl Tls {
     #[must_use]
     pub fn accepts(&self, session: &Session) -> bool {
         let state = self.state.load();
-        let Some(peer) = &session.peer else { return true };
-        let Some((certificate, intermediates)) = peer.chain.split_first() else { return false };
+        let Some(peer) = &session.peer else {
+            return true;
+        };
+        let Some((certificate, intermediates)) = peer.chain.split_first() else {
+            return false;
+        };
         // Verify the certificate as of the time of the original handshake. This check is only about whether
         // the CA is still trusted, so a certificate that has since expired is accepted.
         match (&peer.name, &state.clients) {
@@ -156,9 +177,9 @@ impl Tls {
                 .peers
                 .verify_server_cert(certificate, intermediates, name, &[], peer.verified_at)
                 .is_ok(),
-            (None, Some(clients)) => {
-                clients.verify_client_cert(certificate, intermediates, peer.verified_at).is_ok()
-            }
+            (None, Some(clients)) => clients
+                .verify_client_cert(certificate, intermediates, peer.verified_at)
+                .is_ok(),
             (None, None) => true,
         }
     }
@@ -207,19 +228,35 @@ impl TlsState {
         let key = private_key(&config.key)?;
         let invalid_cert = |error| FileError::contents(&config.cert, error);
         let server = ServerConfig::builder_with_provider(provider());
-        let server = server.with_safe_default_protocol_versions().map_err(invalid_cert)?;
-        let clients = config.client_ca.as_deref().map(client_verifier).transpose()?;
+        let server = server
+            .with_safe_default_protocol_versions()
+            .map_err(invalid_cert)?;
+        let clients = config
+            .client_ca
+            .as_deref()
+            .map(client_verifier)
+            .transpose()?;
         let server = match &clients {
             None => server.with_no_client_auth(),
             Some(clients) => server.with_client_cert_verifier(clients.clone()),
         };
-        let mut server = server.with_single_cert(chain.clone(), key.clone_key()).map_err(invalid_cert)?;
+        let mut server = server
+            .with_single_cert(chain.clone(), key.clone_key())
+            .map_err(invalid_cert)?;
         server.alpn_protocols = vec![b"http/1.1".to_vec()];
         let peers = peer_verifier(&config.ca)?;
         let ca_certificates = certificates(&config.ca)?;
-        let ca_expiry = ca_certificates.iter().filter_map(|ca| expiry::parse(ca)).max();
-        let expiry = chain.iter().filter_map(|certificate| expiry::parse(certificate)).chain(ca_expiry).min();
-        let client = client_config(peers.clone(), Some((chain.clone(), key))).map_err(invalid_cert)?;
+        let ca_expiry = ca_certificates
+            .iter()
+            .filter_map(|ca| expiry::parse(ca))
+            .max();
+        let expiry = chain
+            .iter()
+            .filter_map(|certificate| expiry::parse(certificate))
+            .chain(ca_expiry)
+            .min();
+        let client =
+            client_config(peers.clone(), Some((chain.clone(), key))).map_err(invalid_cert)?;
         Ok(TlsState {
             acceptor: Arc::new(server).into(),
             connector: Arc::new(client).into(),
@@ -235,7 +272,8 @@ fn client_config(
     peers: Arc<WebPkiServerVerifier>,
     identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
 ) -> Result<ClientConfig, rustls::Error> {
-    let config = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    let config =
+        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     let config = config.with_webpki_verifier(peers);
     Ok(match identity {
         Some((chain, key)) => config.with_client_auth_cert(chain, key)?,
@@ -252,15 +290,19 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> 
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match certificates {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        Ok(_) => Err(FileError::contents(path, "no certificate found; expected PEM format")),
+        Ok(_) => Err(FileError::contents(
+            path,
+            "no certificate found; expected PEM format",
+        )),
         Err(error) => Err(FileError::contents(path, error)),
     }
 }
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
     let text = files::read(path, Access::Private)?;
-    PrivateKeyDer::from_pem_slice(text.as_bytes())
-        .map_err(|error| FileError::contents(path, format!("no private key found in PEM format: {error}")))
+    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| {
+        FileError::contents(path, format!("no private key found in PEM format: {error}"))
+    })
 }
 
 /// Builds a verifier for peer certificates from the CA file at `path`.
@@ -275,15 +317,18 @@ fn client_verifier(path: &Path) -> Result<Arc<dyn ClientCertVerifier>, FileError
     let roots = Arc::new(load_root_store(path)?);
     // Allow the handshake to complete without a client certificate, because health probes do not present one.
     // If a client has no certificate, any request other than a health probe is rejected later.
-    let verifier =
-        WebPkiClientVerifier::builder_with_provider(roots, provider()).allow_unauthenticated().build();
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
+        .allow_unauthenticated()
+        .build();
     verifier.map_err(|error| FileError::contents(path, error))
 }
 
 fn load_root_store(path: &Path) -> Result<RootCertStore, FileError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(path)? {
-        roots.add(certificate).map_err(|error| FileError::contents(path, error))?;
+        roots
+            .add(certificate)
+            .map_err(|error| FileError::contents(path, error))?;
     }
     Ok(roots)
 }

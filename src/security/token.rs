@@ -73,13 +73,26 @@ mod tests {
         let token = issuer.issue(&grant, now, rng);
         let verified = issuer.verify(&token, &keys, now).unwrap();
         assert_eq!(verified.to_string(), grant.to_string());
-        assert_eq!(issuer.verify(&TokenIssuer::default().issue(&grant, now, rng), &keys, now), None);
-        assert!((0..token.len()).all(|length| issuer.verify(&token[..length], &keys, now).is_none()));
+        assert_eq!(
+            issuer.verify(&TokenIssuer::default().issue(&grant, now, rng), &keys, now),
+            None
+        );
+        assert!(
+            (0..token.len()).all(|length| issuer.verify(&token[..length], &keys, now).is_none())
+        );
         assert_eq!(issuer.verify(&token, &ApiKeys::default(), now), None);
         let reduced = ApiKeys::parse(&grant.to_string().replace("operate", "read")).unwrap();
-        assert!(!issuer.verify(&token, &reduced, now).unwrap().has(Right::Operate));
+        assert!(
+            !issuer
+                .verify(&token, &reduced, now)
+                .unwrap()
+                .has(Right::Operate)
+        );
         let mut extended = URL_SAFE_NO_PAD.decode(&token).unwrap();
         extended[PREFIX_BYTES] = 1;
-        assert_eq!(issuer.verify(&URL_SAFE_NO_PAD.encode(extended), &keys, now), None);
+        assert_eq!(
+            issuer.verify(&URL_SAFE_NO_PAD.encode(extended), &keys, now),
+            None
+        );
     }
 }

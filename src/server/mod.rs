@@ -96,13 +96,27 @@ pub enum StartError {
 /// # Errors
 /// Fails if a port is in use or an address is not local to this machine.
 pub async fn bind(config: &Config, threads: Threads) -> Result<BoundSockets, StartError> {
-    let mut attempts = if config.listen.port() == 0 { PORT_ATTEMPTS } else { 1 };
+    let mut attempts = if config.listen.port() == 0 {
+        PORT_ATTEMPTS
+    } else {
+        1
+    };
     let mut bound = loop {
         attempts -= 1;
         let (tcp, address) = listen(config, config.listen, "listen").await?;
         match UdpSocket::bind(address).await {
-            Ok(udp) => break BoundSockets { tcp, udp, address, redis: Vec::new(), threads },
-            Err(error) if attempts == 0 => return Err(start_error(address, "UDP", "listen", error)),
+            Ok(udp) => {
+                break BoundSockets {
+                    tcp,
+                    udp,
+                    address,
+                    redis: Vec::new(),
+                    threads,
+                };
+            }
+            Err(error) if attempts == 0 => {
+                return Err(start_error(address, "UDP", "listen", error));
+            }
             Err(_) => {}
         }
     };
@@ -111,7 +125,11 @@ pub async fn bind(config: &Config, threads: Threads) -> Result<BoundSockets, Sta
         .move_udp_to_control(&mut bound.udp)
         .map_err(|error| start_error(bound.address, "UDP", "listen", error))?;
     let extra_ports = [
-        (Port::Sentinel, config.redis.sentinel, "redis-sentinel-listen"),
+        (
+            Port::Sentinel,
+            config.redis.sentinel,
+            "redis-sentinel-listen",
+        ),
         (Port::Cluster, config.redis.cluster, "redis-cluster-listen"),
     ];
     for (port, address, flag) in extra_ports {
@@ -143,9 +161,17 @@ fn start_error(
     source: io::Error,
 ) -> StartError {
     if source.kind() == io::ErrorKind::AddrInUse {
-        StartError::PortInUse { address, protocol, flag }
+        StartError::PortInUse {
+            address,
+            protocol,
+            flag,
+        }
     } else {
-        StartError::Listen { address, protocol, source }
+        StartError::Listen {
+            address,
+            protocol,
+            source,
+        }
     }
 }
 
@@ -168,7 +194,10 @@ pub fn start(
     clock: NodeClock,
     random: &mut impl rand::Rng,
 ) -> Server {
-    let (node_id, advertised) = (config.node_id(bound.address), config.advertised(bound.address));
+    let (node_id, advertised) = (
+        config.node_id(bound.address),
+        config.advertised(bound.address),
+    );
     let metrics = Metrics::new(&node_id);
     let ring = RingSettings::new(config.node.copies);
     let identity = Identity {
@@ -177,8 +206,11 @@ pub fn start(
         ..Identity::new(node_id, advertised, clock.wall(), random.random())
     };
     info!(id = %identity.node_id, address = %advertised, zone = %identity.effective_zone(), "starting node");
-    let local =
-        PeerIdentity { address: advertised, node_id: identity.node_id.clone(), boot_id: identity.boot_id };
+    let local = PeerIdentity {
+        address: advertised,
+        node_id: identity.node_id.clone(),
+        boot_id: identity.boot_id,
+    };
     let mut tasks = JoinSet::new();
     let link = LinkConfig {
         cluster: config.gossip.cluster.clone(),
@@ -195,7 +227,10 @@ pub fn start(
         frame_memory: FrameMemory::default(),
     };
     let links = Arc::new(Pool::new(link.clone(), Arc::clone(&metrics)));
-    let encryption = GossipEncryption { keyring: security.keyring(), nonce_seed: random.random() };
+    let encryption = GossipEncryption {
+        keyring: security.keyring(),
+        nonce_seed: random.random(),
+    };
     let (gossip, gossip_task) = bound.threads.on_control(|| {
         gossip::start(
             bound.udp,
@@ -211,14 +246,38 @@ pub fn start(
         // Ignore the join error: if the gossip task panics, the process exits anyway.
         let _ = gossip_task.await;
     }));
-    let address_of = |port| bound.redis.iter().find(|(kind, ..)| *kind == port).map(|(.., address)| *address);
-    let endpoints = config.redis.endpoints(advertised, address_of(Port::Sentinel), address_of(Port::Cluster));
+    let address_of = |port| {
+        bound
+            .redis
+            .iter()
+            .find(|(kind, ..)| *kind == port)
+            .map(|(.., address)| *address)
+    };
+    let endpoints = config.redis.endpoints(
+        advertised,
+        address_of(Port::Sentinel),
+        address_of(Port::Cluster),
+    );
     config.node.endpoints = (!bound.redis.is_empty()).then(|| Arc::new(endpoints.clone()));
     let (admin_sender, admin_receiver) = mpsc::channel(1);
-    let node = Node::start(config.node, gossip, links, clock, metrics, admin_sender, &mut tasks);
+    let node = Node::start(
+        config.node,
+        gossip,
+        links,
+        clock,
+        metrics,
+        admin_sender,
+        &mut tasks,
+    );
     node.count_frames();
     node.limit_buffers(config.memory_limits.buffers);
-    let edge = Edge::new(node, config.limits, config.access_log, &security, CancellationToken::new());
+    let edge = Edge::new(
+        node,
+        config.limits,
+        config.access_log,
+        &security,
+        CancellationToken::new(),
+    );
     let resp = Resp::new(
         edge.clone(),
         endpoints,
@@ -227,7 +286,10 @@ pub fn start(
         config.http.value_bytes_max,
     );
     let http = Http::new(edge.clone(), config.http, link, &security);
-    tasks.spawn(critical_forever("admin requests", http.serve_admin_requests(admin_receiver)));
+    tasks.spawn(critical_forever(
+        "admin requests",
+        http.serve_admin_requests(admin_receiver),
+    ));
     let extra_ports = bound.redis.into_iter().map(|(port, listener, address)| {
         info!(%address, mode = port.mode(), "listening for Redis clients");
         if port == Port::Cluster {
@@ -239,20 +301,37 @@ pub fn start(
     let shared = edge.clone().serve(bound.tcp, SharedPort { http, resp });
     let serving = spawn_critical("clients", async { drop(tokio::join!(shared, extra_ports)) });
     if security.tls().is_some() {
-        tasks.spawn(critical_forever("certificates", warn_on_certificate_expiry(edge.clone())));
+        tasks.spawn(critical_forever(
+            "certificates",
+            warn_on_certificate_expiry(edge.clone()),
+        ));
     }
     let (stop_delay, drain_timeout) = (config.stop_delay, config.drain_timeout);
-    Server { edge, address: bound.address, security, serving, tasks, stop_delay, drain_timeout }
+    Server {
+        edge,
+        address: bound.address,
+        security,
+        serving,
+        tasks,
+        stop_delay,
+        drain_timeout,
+    }
 }
 
 /// Logs a daily warning while a certificate is close to expiry.
 async fn warn_on_certificate_expiry(edge: Edge) {
     loop {
-        let remaining_ms = edge.certificate_expiry().map(|at| at.0 as i64 - edge.node.clock.wall().0 as i64);
-        if let Some(days) =
-            remaining_ms.map(|ms| ms.div_euclid(DAY.as_millis() as i64)).filter(|days| *days < RENEWAL_DAYS)
+        let remaining_ms = edge
+            .certificate_expiry()
+            .map(|at| at.0 as i64 - edge.node.clock.wall().0 as i64);
+        if let Some(days) = remaining_ms
+            .map(|ms| ms.div_euclid(DAY.as_millis() as i64))
+            .filter(|days| *days < RENEWAL_DAYS)
         {
-            warn!(days, "node or CA certificate expires soon; renew it (no restart required)");
+            warn!(
+                days,
+                "node or CA certificate expires soon; renew it (no restart required)"
+            );
         }
         tokio::time::sleep(DAY).await;
     }
@@ -296,7 +375,14 @@ impl Server {
     }
 
     /// Applies new memory limits.
-    pub fn set_memory(&self, MemoryLimits { entry_bytes, body_bytes, buffers }: MemoryLimits) {
+    pub fn set_memory(
+        &self,
+        MemoryLimits {
+            entry_bytes,
+            body_bytes,
+            buffers,
+        }: MemoryLimits,
+    ) {
         let store = self.edge.node.store();
         store.set_bytes_max(StoreConfig::for_resident(entry_bytes, 0, 0).memory_bytes_max);
         self.edge.node.limit_buffers(buffers);

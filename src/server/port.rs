@@ -40,7 +40,12 @@ impl Protocol for SharedPort {
                 break true;
             }
             // Skip leading empty lines, which both protocols ignore.
-            first.advance(first.iter().take_while(|byte| b"\r\n".contains(byte)).count());
+            first.advance(
+                first
+                    .iter()
+                    .take_while(|byte| b"\r\n".contains(byte))
+                    .count(),
+            );
             if let Some(is_http) = is_http(&first, searched) {
                 break is_http;
             }
@@ -54,7 +59,11 @@ impl Protocol for SharedPort {
     }
 
     fn rejection(rejection: Rejection, first: u8) -> Vec<u8> {
-        if first == b'*' { Resp::rejection(rejection, first) } else { Http::rejection(rejection, first) }
+        if first == b'*' {
+            Resp::rejection(rejection, first)
+        } else {
+            Http::rejection(rejection, first)
+        }
     }
 }
 
@@ -69,12 +78,19 @@ fn is_http(first: &[u8], searched: usize) -> Option<bool> {
         _ => {}
     }
     match first[searched..].iter().position(|byte| *byte == b'\n') {
-        Some(end) => Some(first[..searched + end].windows(6).any(|part| part == b" HTTP/")),
+        Some(end) => Some(
+            first[..searched + end]
+                .windows(6)
+                .any(|part| part == b" HTTP/"),
+        ),
         // The first line is too long to be valid, so stop waiting for a newline. If the second word looks
         // like a URL path, treat the connection as HTTP so that the client gets a more useful error.
-        None if first.len() > SMALL_VALUE_BYTES => {
-            Some(first.split(|byte| *byte == b' ').nth(1).is_some_and(|target| target.starts_with(b"/")))
-        }
+        None if first.len() > SMALL_VALUE_BYTES => Some(
+            first
+                .split(|byte| *byte == b' ')
+                .nth(1)
+                .is_some_and(|target| target.starts_with(b"/")),
+        ),
         None => None,
     }
 }

@@ -27,7 +27,9 @@ async fn run(node: &Node, call: Call, turn: Option<u64>) -> Result<Reply, NodeEr
     let mut program = Program::new(call, node.clock.wall()).unwrap();
     program.turn = turn;
     let done = node.perform(&Operation::from(program)).await?;
-    let Outcome::Ran { mut replies, .. } = done.outcome else { panic!("a program should have replies") };
+    let Outcome::Ran { mut replies, .. } = done.outcome else {
+        panic!("a program should have replies")
+    };
     Ok(replies.remove(0))
 }
 
@@ -36,20 +38,43 @@ async fn script_holds_no_slot_while_it_waits_for_its_thread() {
     let server = start_alone(Threads::start(Handle::current()).unwrap()).await;
     let node = server.node();
     let (unblock, blocked) = mpsc::channel::<()>();
-    let mut blocking = pin!(node.scripts.engine().run("", Instant::now() + AMPLE, move || blocked.recv()));
+    let mut blocking = pin!(
+        node.scripts
+            .engine()
+            .run("", Instant::now() + AMPLE, move || blocked.recv())
+    );
     assert!((&mut blocking).now_or_never().is_none());
 
     let source = "return redis.call('incr', 'key')".into();
-    let rights = Rights { may_read: true, may_write: true, ..Rights::default() };
-    let script = Call::script(key(), Arc::new(Invocation { source, rights, ..Invocation::default() }));
+    let rights = Rights {
+        may_read: true,
+        may_write: true,
+        ..Rights::default()
+    };
+    let script = Call::script(
+        key(),
+        Arc::new(Invocation {
+            source,
+            rights,
+            ..Invocation::default()
+        }),
+    );
     let mut waiting = pin!(run(node, script, Some(1)));
     assert!((&mut waiting).now_or_never().is_none());
-    assert_eq!(run(node, Call::new("incr", key(), []), Some(1)).await.unwrap(), Reply::Integer(1));
+    assert_eq!(
+        run(node, Call::new("incr", key(), []), Some(1))
+            .await
+            .unwrap(),
+        Reply::Integer(1)
+    );
     drop(unblock);
     assert_eq!(waiting.await.unwrap(), Reply::Encoded(":2\r\n".into()));
 }
 
-#[allow(clippy::redundant_closure_for_method_calls, reason = "a method path fixes the lifetime of the shard")]
+#[allow(
+    clippy::redundant_closure_for_method_calls,
+    reason = "a method path fixes the lifetime of the shard"
+)]
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_whose_program_has_kept_others_waiting_lets_them_go_first() {
     let server = start_alone(Threads::default()).await;
@@ -57,8 +82,14 @@ async fn tenant_whose_program_has_kept_others_waiting_lets_them_go_first() {
     // This set is too small for an index, so each lookup passes over all of its members.
     let set = Key::parse("{key}set").unwrap();
     let members = (0..128).map(|number| format!("{number:0200}").into());
-    run(node, Call::new("sadd", set.clone(), members), Some(1)).await.unwrap();
-    let long = run(node, Call::new("srem", set, vec![Bytes::new(); 500_000]), Some(1));
+    run(node, Call::new("sadd", set.clone(), members), Some(1))
+        .await
+        .unwrap();
+    let long = run(
+        node,
+        Call::new("srem", set, vec![Bytes::new(); 500_000]),
+        Some(1),
+    );
     let append = |turn| run(node, Call::new("append", key(), ["x".into()]), turn);
     let until = async |condition: fn(&LockedShard<'_>, Slot) -> bool| {
         while !condition(&node.replicas.lock(key().slot(), 0), key().slot()) {
@@ -67,9 +98,17 @@ async fn tenant_whose_program_has_kept_others_waiting_lets_them_go_first() {
     };
     let expensive = until(|shard, slot| shard.is_held(slot)).then(|()| append(Some(1)));
     let cheap = until(|shard, slot| shard.has_waiters(slot)).then(|()| append(None));
-    let (_, expensive, cheap) = timeout(AMPLE, async { tokio::join!(long, expensive, cheap) }).await.unwrap();
+    let (_, expensive, cheap) = timeout(AMPLE, async { tokio::join!(long, expensive, cheap) })
+        .await
+        .unwrap();
     assert_eq!(cheap.unwrap(), Reply::Integer(1));
-    assert!(matches!(expensive, Ok(Reply::Integer(2)) | Err(NodeError::Overloaded(_))), "{expensive:?}");
+    assert!(
+        matches!(
+            expensive,
+            Ok(Reply::Integer(2)) | Err(NodeError::Overloaded(_))
+        ),
+        "{expensive:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

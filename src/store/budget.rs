@@ -99,7 +99,12 @@ impl Budget {
 
     /// Returns the earliest last use in the store, or a lower bound, and its shard.
     pub(super) fn oldest(&self) -> Option<(Moment, usize)> {
-        let (ms, shard) = self.oldest.iter().map(|ms| ms.load(Relaxed)).zip(0..).min_by_key(|(ms, _)| *ms)?;
+        let (ms, shard) = self
+            .oldest
+            .iter()
+            .map(|ms| ms.load(Relaxed))
+            .zip(0..)
+            .min_by_key(|(ms, _)| *ms)?;
         (ms != NEVER).then(|| (Moment::from_ms(ms), shard))
     }
 
@@ -109,13 +114,17 @@ impl Budget {
     }
 
     fn due_for_sweep(&self, now: UptimeMs) -> Option<usize> {
-        self.sweep_at.iter().position(|ms| ms.load(Relaxed) <= now.0)
+        self.sweep_at
+            .iter()
+            .position(|ms| ms.load(Relaxed) <= now.0)
     }
 
     /// Returns whether an entry is among the next that the store should evict.
     pub(super) fn is_next(&self, used_at: Moment, now: UptimeMs) -> bool {
         self.due_for_sweep(now).is_none()
-            && self.oldest().is_none_or(|(oldest, _)| used_at - oldest.age_ms(now) / AGE_SHARE <= oldest)
+            && self
+                .oldest()
+                .is_none_or(|(oldest, _)| used_at - oldest.age_ms(now) / AGE_SHARE <= oldest)
     }
 }
 

@@ -56,7 +56,10 @@ pub(super) struct Buffers {
 
 impl Buffers {
     pub(super) fn new() -> Buffers {
-        Buffers { allowance_bytes: usize::MAX.into(), ..Buffers::default() }
+        Buffers {
+            allowance_bytes: usize::MAX.into(),
+            ..Buffers::default()
+        }
     }
 
     /// Returns how much of the `budget` is left for entries.
@@ -71,7 +74,10 @@ impl Buffers {
 
     /// Returns how many bytes count against the budget.
     pub(super) fn excess_bytes(&self) -> usize {
-        let counted = self.bytes.load(Relaxed).saturating_sub(self.allowance_bytes.load(Relaxed));
+        let counted = self
+            .bytes
+            .load(Relaxed)
+            .saturating_sub(self.allowance_bytes.load(Relaxed));
         counted.max(self.shortage_bytes.load(Relaxed))
     }
 }
@@ -79,9 +85,18 @@ impl Buffers {
 impl Store {
     /// Changes the limits. By default, buffers never displace entries.
     pub fn set_buffer_limits(&self, limits: BufferLimits) {
-        self.budget.buffers.allowance_bytes.store(limits.allowance_bytes, Relaxed);
-        self.budget.buffers.evictable_bytes.store(limits.evictable_bytes, Relaxed);
-        self.budget.buffers.container_bytes.store(limits.container_bytes.unwrap_or(0), Relaxed);
+        self.budget
+            .buffers
+            .allowance_bytes
+            .store(limits.allowance_bytes, Relaxed);
+        self.budget
+            .buffers
+            .evictable_bytes
+            .store(limits.evictable_bytes, Relaxed);
+        self.budget
+            .buffers
+            .container_bytes
+            .store(limits.container_bytes.unwrap_or(0), Relaxed);
         self.budget.buffers.shortage_bytes.store(0, Relaxed);
     }
 
@@ -89,10 +104,16 @@ impl Store {
     /// longer fit. Call this before filling the buffer, and with a `new_bytes` of 0 after freeing it.
     pub fn resize_buffer(&self, old_bytes: usize, new_bytes: usize, now: UptimeMs) {
         if new_bytes <= old_bytes {
-            self.budget.buffers.bytes.fetch_sub(old_bytes - new_bytes, Relaxed);
+            self.budget
+                .buffers
+                .bytes
+                .fetch_sub(old_bytes - new_bytes, Relaxed);
             return;
         }
-        self.budget.buffers.bytes.fetch_add(new_bytes - old_bytes, Relaxed);
+        self.budget
+            .buffers
+            .bytes
+            .fetch_add(new_bytes - old_bytes, Relaxed);
         self.displace_entries(new_bytes - old_bytes, now);
         self.make_room(new_bytes, now);
     }
@@ -111,7 +132,9 @@ impl Store {
             && let Some(heap) = self.heap.get()
             && let Some(resident) = heap.resident_bytes()
         {
-            let recoverable = heap.fragmented_bytes().saturating_sub(self.tolerated_fragmentation());
+            let recoverable = heap
+                .fragmented_bytes()
+                .saturating_sub(self.tolerated_fragmentation());
             let others = resident.saturating_sub(self.bytes() + recoverable) + KERNEL_BYTES;
             let bytes = bytes.max((container_bytes / MARGIN_SHARE).min(MARGIN_BYTES_MAX));
             let shortage = (self.bytes_max() + others + bytes).saturating_sub(container_bytes);
@@ -143,7 +166,10 @@ impl Store {
     pub fn reserve_copy(&self, bytes: usize, now: UptimeMs) -> Option<impl Drop> {
         (bytes > UNCOUNTED_COPY_BYTES).then(|| {
             self.resize_buffer(0, bytes, now);
-            ReservedCopy { buffers: &self.budget.buffers, bytes }
+            ReservedCopy {
+                buffers: &self.budget.buffers,
+                bytes,
+            }
         })
     }
 }

@@ -65,8 +65,17 @@ mod tests {
     #[test]
     fn sizes_match_jemalloc_size_classes() {
         // The expected values come from the table of size classes in jemalloc(3).
-        let table =
-            [(0, 0), (1, 16), (16, 16), (17, 32), (64, 64), (65, 80), (94, 96), (97, 112), (129, 160)];
+        let table = [
+            (0, 0),
+            (1, 16),
+            (16, 16),
+            (17, 32),
+            (64, 64),
+            (65, 80),
+            (94, 96),
+            (97, 112),
+            (129, 160),
+        ];
         for (len, taken) in table.into_iter().chain([(5000, 5120), (600_000, 602_112)]) {
             assert_eq!(allocated(len), taken, "{len}");
         }
@@ -75,7 +84,11 @@ mod tests {
     #[test]
     fn allocation_overhead_is_at_most_one_third() {
         for len in 65..1_000_000 {
-            assert!((len..=len + len / 3).contains(&allocated(len)), "{len}: {}", allocated(len));
+            assert!(
+                (len..=len + len / 3).contains(&allocated(len)),
+                "{len}: {}",
+                allocated(len)
+            );
         }
     }
 

@@ -76,7 +76,9 @@ impl Store {
     /// Does any defragmentation that is due for recent writes. The caller must not hold a shard's lock.
     pub(super) fn defragment(&self) {
         let defrag = &*self.defrag;
-        let Some(heap) = self.heap.get().filter(|_| defrag.is_due()) else { return };
+        let Some(heap) = self.heap.get().filter(|_| defrag.is_due()) else {
+            return;
+        };
         let allocated = defrag.allocated_bytes.swap(0, Relaxed);
         let due = (allocated.min(self.measure_excess(*heap)) * MOVES_PER_BYTE).min(self.bytes());
         if due > 0 {
@@ -106,7 +108,9 @@ impl Store {
         let (budget, fragmented) = (self.bytes_max(), heap.fragmented_bytes());
         let unused = budget.saturating_sub(self.bytes() + self.budget.buffers.excess_bytes());
         let tolerated = unused + self.tolerated_fragmentation();
-        self.defrag.headroom_bytes.store(tolerated.saturating_sub(fragmented), Relaxed);
+        self.defrag
+            .headroom_bytes
+            .store(tolerated.saturating_sub(fragmented), Relaxed);
         fragmented.saturating_sub(tolerated)
     }
 
@@ -116,7 +120,8 @@ impl Store {
         if cursor.ahead_bytes == 0 {
             let mut shard = self.shards[cursor.table / TABLES % self.shards.len()].lock();
             let table = &mut shard.tables[cursor.table % TABLES];
-            let (moved, position) = table.reallocate(cursor.position.unwrap_or(Position::START), STEP_BYTES);
+            let (moved, position) =
+                table.reallocate(cursor.position.unwrap_or(Position::START), STEP_BYTES);
             shard.statistics.defragmented_bytes += moved;
             *cursor = Cursor {
                 table: cursor.table + usize::from(position.is_none()),

@@ -52,18 +52,30 @@ impl Dropped {
     fn unpack(mut packed: &[u8]) -> Dropped {
         let version = Version::new(packed.get_u64(), packed.get_u32());
         let idle_ms = packed.get_u64();
-        let key = Key::from_bytes(&packed[size_of::<u16>()..]).expect("a stored key should be valid");
-        Dropped { key, version, idle_ms }
+        let key =
+            Key::from_bytes(&packed[size_of::<u16>()..]).expect("a stored key should be valid");
+        Dropped {
+            key,
+            version,
+            idle_ms,
+        }
     }
 }
 
 impl DroppedQueue {
     pub(super) fn push(&mut self, key: Key, version: Version, idle_ms: u64) {
-        let dropped = Dropped { key, version, idle_ms };
+        let dropped = Dropped {
+            key,
+            version,
+            idle_ms,
+        };
         if self.queue.len() < QUEUED_MAX && !is_injected("late-evictions") {
             return self.queue.push(dropped);
         }
-        let page = self.deferred.entry(self.page_of(dropped.key.position())).or_default();
+        let page = self
+            .deferred
+            .entry(self.page_of(dropped.key.position()))
+            .or_default();
         dropped.pack(page);
         if page.len() >= PAGE_BYTES {
             let upper = split(page);
@@ -85,8 +97,9 @@ impl DroppedQueue {
 
     /// Queues the pages that may have deferred reports of a slot.
     pub(super) fn recall_slot(&mut self, slot: Slot) {
-        let first =
-            self.page_of(Position::first_of(slot.index()).expect("a slot should have a first position"));
+        let first = self.page_of(
+            Position::first_of(slot.index()).expect("a slot should have a first position"),
+        );
         while let Some((&start, page)) = self.deferred.range(first..).next()
             && start.slot() <= slot.index()
         {
@@ -126,7 +139,11 @@ impl DroppedQueue {
             return;
         }
         for (index, dropped) in self.queue.drain(..).enumerate() {
-            if self.canceled.get(&dropped.key).is_none_or(|first| *first <= index) {
+            if self
+                .canceled
+                .get(&dropped.key)
+                .is_none_or(|first| *first <= index)
+            {
                 out.push(dropped);
             }
         }
@@ -136,7 +153,10 @@ impl DroppedQueue {
     }
 
     fn page_of(&self, position: Position) -> Position {
-        self.deferred.range(..=position).next_back().map_or(Position::START, |(start, _)| *start)
+        self.deferred
+            .range(..=position)
+            .next_back()
+            .map_or(Position::START, |(start, _)| *start)
     }
 }
 
@@ -150,11 +170,13 @@ fn reports(mut page: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// Moves the upper half of a page to a new one, unless that would split a position.
 fn split(page: &mut Vec<u8>) -> Option<(Position, Vec<u8>)> {
-    let mut sorted =
-        Vec::from_iter(reports(page).map(|report| (Dropped::unpack(report).key.position(), report)));
+    let mut sorted = Vec::from_iter(
+        reports(page).map(|report| (Dropped::unpack(report).key.position(), report)),
+    );
     sorted.sort_unstable();
     let (positions, sorted): (Vec<_>, Vec<_>) = sorted.into_iter().unzip();
-    let middle = (sorted.len().div_ceil(2)..sorted.len()).find(|at| positions[at - 1] < positions[*at])?;
+    let middle =
+        (sorted.len().div_ceil(2)..sorted.len()).find(|at| positions[at - 1] < positions[*at])?;
     let upper = sorted[middle..].concat();
     *page = sorted[..middle].concat();
     Some((positions[middle], upper))

@@ -52,14 +52,19 @@ impl Shard {
     /// Hides the entries of `slot` that are in one of `scopes` and have a version below `version`.
     /// [`Store::free_flushed`] frees them, unless so many flushes are pending that this call has to.
     pub fn flush(&mut self, slot: Slot, scopes: &Arc<[Scope]>, version: Version) {
-        if self.slots.len(slot.index()) > 0 && self.flushes.add(slot, scopes, version) > PENDING_MAX {
+        if self.slots.len(slot.index()) > 0 && self.flushes.add(slot, scopes, version) > PENDING_MAX
+        {
             self.finish_flushes(slot);
         }
     }
 
     /// Like [`Shard::flush`], for all present entries of `slot`.
     pub fn clear(&mut self, slot: Slot) {
-        self.flush(slot, &[Scope::default()].into(), Version::new(u64::MAX, u32::MAX));
+        self.flush(
+            slot,
+            &[Scope::default()].into(),
+            Version::new(u64::MAX, u32::MAX),
+        );
     }
 
     /// Frees the flushed entries of `slot`, and forgets its flushes.
@@ -93,9 +98,16 @@ impl Flushes {
         if self.last_scopes != *scopes {
             self.last_scopes = scopes.clone();
         }
-        let flush = Flush { scopes: self.last_scopes.clone(), version };
-        let freed_until = Position::first_of(slot.index()).expect("a slot should have a first position");
-        let pending = self.slots.entry(slot).or_insert(Pending { flushes: Vec::new(), freed_until });
+        let flush = Flush {
+            scopes: self.last_scopes.clone(),
+            version,
+        };
+        let freed_until =
+            Position::first_of(slot.index()).expect("a slot should have a first position");
+        let pending = self.slots.entry(slot).or_insert(Pending {
+            flushes: Vec::new(),
+            freed_until,
+        });
         pending.freed_until = freed_until;
         pending.flushes.retain(|earlier| !flush.covers(earlier));
         pending.flushes.reserve_exact(1);
@@ -105,7 +117,10 @@ impl Flushes {
 
     /// Returns the position from which to free entries next.
     fn next_turn(&mut self) -> Option<Position> {
-        let later = self.slots.iter().find(|(slot, _)| Some(**slot) > self.cursor);
+        let later = self
+            .slots
+            .iter()
+            .find(|(slot, _)| Some(**slot) > self.cursor);
         let (slot, pending) = later.or(self.slots.first_key_value())?;
         self.cursor = Some(*slot);
         Some(pending.freed_until)

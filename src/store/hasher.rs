@@ -31,7 +31,10 @@ pub(super) struct Seeded {
 
 impl Seeded {
     pub(super) fn new(seed: u64) -> Seeded {
-        Seeded { start: mix(seed), factor: mix(!seed) | 1 }
+        Seeded {
+            start: mix(seed),
+            factor: mix(!seed) | 1,
+        }
     }
 }
 
@@ -41,7 +44,10 @@ impl BuildHasher for Seeded {
     #[inline]
     fn build_hasher(&self) -> KeyHasher {
         HASHED.set(HASHED.get().wrapping_add(1));
-        KeyHasher { state: self.start, factor: self.factor }
+        KeyHasher {
+            state: self.start,
+            factor: self.factor,
+        }
     }
 }
 

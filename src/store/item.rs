@@ -22,8 +22,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use shoal_types::{
-    ContentType, Entry, Expiry, Key, Kind, Moment, Position, Sequence, Slot, UnixMs, UptimeMs, Value,
-    Version, prefetch,
+    ContentType, Entry, Expiry, Key, Kind, Moment, Position, Sequence, Slot, UnixMs, UptimeMs,
+    Value, Version, prefetch,
 };
 
 use super::cost;
@@ -48,7 +48,10 @@ enum Data {
     Large(Box<Large>),
 }
 
-const _: () = assert!(size_of::<Item>() == 32, "a list node must fit in the allocator's 48-byte size class");
+const _: () = assert!(
+    size_of::<Item>() == 32,
+    "a list node must fit in the allocator's 48-byte size class"
+);
 
 const USED_AT_SHIFT: u32 = i64::BITS - Moment::BITS;
 const SLOT_SHIFT: u32 = u8::BITS;
@@ -94,8 +97,14 @@ impl Item {
     /// whole buffer alive. A large value is kept without a copy if it `is_unshared`: its buffer holds nothing else.
     pub(super) fn new(key: &Key, entry: &Entry, is_unshared: bool, used_at: Moment) -> Item {
         let large = |value| {
-            let entry = Entry { value, ..entry.without_value() };
-            Data::Large(Box::new(Large { key: key.as_bytes().into(), entry }))
+            let entry = Entry {
+                value,
+                ..entry.without_value()
+            };
+            Data::Large(Box::new(Large {
+                key: key.as_bytes().into(),
+                entry,
+            }))
         };
         let data = match Layout::of(entry) {
             Layout::Small(value) => Data::Small(pack(key.as_bytes(), entry, value)),
@@ -103,9 +112,16 @@ impl Item {
             Layout::Buffer(_) | Layout::Tree(_) => large(entry.value.clone()),
             Layout::NewTree(packed) => large(Sequence::new(packed).into()),
         };
-        let expires_at = entry.expiry.map_or(UptimeMs::NEVER, |expiry| expiry.at.min(UptimeMs::NEVER - 1));
-        let usage = used_at.as_ms() << USED_AT_SHIFT | i64::from(u16::from(key.slot())) << SLOT_SHIFT;
-        Item { data, expires_at, usage: Cell::new(usage) }
+        let expires_at = entry
+            .expiry
+            .map_or(UptimeMs::NEVER, |expiry| expiry.at.min(UptimeMs::NEVER - 1));
+        let usage =
+            used_at.as_ms() << USED_AT_SHIFT | i64::from(u16::from(key.slot())) << SLOT_SHIFT;
+        Item {
+            data,
+            expires_at,
+            usage: Cell::new(usage),
+        }
     }
 
     /// Returns the [`Item::cost`] of an entry without building its item.
@@ -116,7 +132,9 @@ impl Item {
                 Layout::Small(_) => cost::allocated(packed_bytes(key, entry)),
                 Layout::Buffer(value) => Large::overhead(key, entry) + buffer_cost(value),
                 Layout::Tree(tree) => Large::overhead(key, entry) + tree.memory_bytes(),
-                Layout::NewTree(packed) => Large::overhead(key, entry) + Sequence::memory_bytes_of(packed),
+                Layout::NewTree(packed) => {
+                    Large::overhead(key, entry) + Sequence::memory_bytes_of(packed)
+                }
             }
     }
 
@@ -170,7 +188,9 @@ impl Item {
     pub(super) fn prefetch(&self) {
         match &self.data {
             Data::Small(packed) => {
-                [0, packed.len().min(64) - 1].into_iter().for_each(|at| prefetch(&packed[at]));
+                [0, packed.len().min(64) - 1]
+                    .into_iter()
+                    .for_each(|at| prefetch(&packed[at]));
             }
             Data::Large(large) => prefetch(&**large),
         }
@@ -210,7 +230,8 @@ impl Item {
     }
 
     pub(super) fn set_reported_in(&self, period: u8) {
-        self.usage.set(self.usage.get() & !i64::from(u8::MAX) | i64::from(period));
+        self.usage
+            .set(self.usage.get() & !i64::from(u8::MAX) | i64::from(period));
     }
 
     pub(super) fn value_bytes(&self) -> usize {
@@ -222,8 +243,14 @@ impl Item {
 
     /// Returns the value if it is a large collection.
     pub(super) fn tree(&self) -> Option<Arc<Sequence>> {
-        let Data::Large(large) = &self.data else { return None };
-        if let Value::Tree(tree) = &large.entry.value { Some(tree.clone()) } else { None }
+        let Data::Large(large) = &self.data else {
+            return None;
+        };
+        if let Value::Tree(tree) = &large.entry.value {
+            Some(tree.clone())
+        } else {
+            None
+        }
     }
 
     pub(super) fn kind(&self) -> Kind {
@@ -278,10 +305,15 @@ const LIST_NODE: usize = cost::allocated(size_of::<Item>() + 2 * size_of::<usize
 
 impl Layout<'_> {
     fn of(entry: &Entry) -> Layout<'_> {
-        let content_type_bytes = entry.content_type.as_ref().map_or(0, |text| text.as_str().len());
+        let content_type_bytes = entry
+            .content_type
+            .as_ref()
+            .map_or(0, |text| text.as_str().len());
         match &entry.value {
             Value::Tree(tree) => Layout::Tree(tree),
-            Value::Flat(packed) if entry.kind != Kind::String && packed.len() > Sequence::LEAF_BYTES_MAX => {
+            Value::Flat(packed)
+                if entry.kind != Kind::String && packed.len() > Sequence::LEAF_BYTES_MAX =>
+            {
                 Layout::NewTree(packed)
             }
             Value::Flat(value)
@@ -305,9 +337,13 @@ impl Large {
 
     /// Returns the cost of everything but the value. A Content-Type has two words of reference counts.
     fn overhead(key: &[u8], entry: &Entry) -> usize {
-        let content_type =
-            entry.content_type.as_ref().map_or(0, |text| text.as_str().len() + 2 * size_of::<usize>());
-        cost::allocated(size_of::<Large>()) + cost::allocated(key.len()) + cost::allocated(content_type)
+        let content_type = entry
+            .content_type
+            .as_ref()
+            .map_or(0, |text| text.as_str().len() + 2 * size_of::<usize>());
+        cost::allocated(size_of::<Large>())
+            + cost::allocated(key.len())
+            + cost::allocated(content_type)
     }
 }
 
@@ -318,7 +354,10 @@ fn buffer_cost(bytes: &Bytes) -> usize {
 
 fn packed_bytes(key: &[u8], entry: &Entry) -> usize {
     let unix_time = entry.unix_expiry().map_or(0, |_| UNIX_TIME);
-    let content_type = entry.content_type.as_ref().map_or(0, |text| 1 + text.as_str().len());
+    let content_type = entry
+        .content_type
+        .as_ref()
+        .map_or(0, |text| 1 + text.as_str().len());
     HEADER + unix_time + content_type + key.len() + entry.value.len()
 }
 
@@ -372,7 +411,10 @@ impl<'a> Packed<'a> {
     }
 
     fn version(self) -> Version {
-        Version::new(u64::from_le_bytes(self.array(TIME)), u32::from_le_bytes(self.array(TIEBREAKER)))
+        Version::new(
+            u64::from_le_bytes(self.array(TIME)),
+            u32::from_le_bytes(self.array(TIEBREAKER)),
+        )
     }
 
     fn expiry(self, at: UptimeMs) -> Option<Expiry> {
@@ -383,7 +425,12 @@ impl<'a> Packed<'a> {
 
     fn content_type_and_value(self) -> (Option<&'a [u8]>, &'a [u8]) {
         let tag = self.tag();
-        let rest = &self.0[self.key_end() + if tag & HAS_UNIX_TIME == 0 { 0 } else { UNIX_TIME }..];
+        let rest = &self.0[self.key_end()
+            + if tag & HAS_UNIX_TIME == 0 {
+                0
+            } else {
+                UNIX_TIME
+            }..];
         if tag & HAS_CONTENT_TYPE == 0 {
             return (None, rest);
         }
@@ -440,10 +487,23 @@ mod tests {
     #[test]
     fn ttl_adds_no_memory() {
         let key = Key::parse("0123456789abcdef").unwrap();
-        for expiry in [None, Some(Expiry { at: UptimeMs(5), unix_time: None })] {
+        for expiry in [
+            None,
+            Some(Expiry {
+                at: UptimeMs(5),
+                unix_time: None,
+            }),
+        ] {
             let version = Version::new(1, 1);
-            let entry = Entry { value: vec![0; 64].into(), expiry, ..Entry::empty(Kind::String, version) };
-            assert_eq!(Item::new(&key, &entry, false, Moment::EARLIEST).cost(), 96 + 48);
+            let entry = Entry {
+                value: vec![0; 64].into(),
+                expiry,
+                ..Entry::empty(Kind::String, version)
+            };
+            assert_eq!(
+                Item::new(&key, &entry, false, Moment::EARLIEST).cost(),
+                96 + 48
+            );
         }
     }
 

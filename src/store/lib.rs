@@ -80,7 +80,9 @@ impl FromStr for EvictionPolicy {
 
     fn from_str(text: &str) -> Result<EvictionPolicy, &'static str> {
         let mut policies = [EvictionPolicy::AllKeysLru, EvictionPolicy::VolatileLru].into_iter();
-        policies.find(|policy| policy.to_string() == text).ok_or("expected allkeys-lru or volatile-lru")
+        policies
+            .find(|policy| policy.to_string() == text)
+            .ok_or("expected allkeys-lru or volatile-lru")
     }
 }
 
@@ -106,9 +108,18 @@ impl StoreConfig {
     /// short-lived request buffers. The ratio was measured with `benches/memory.rs`, which fills real nodes
     /// over HTTP.
     #[must_use]
-    pub fn for_resident(resident_bytes_max: usize, value_bytes_max: usize, hash_seed: u64) -> StoreConfig {
+    pub fn for_resident(
+        resident_bytes_max: usize,
+        value_bytes_max: usize,
+        hash_seed: u64,
+    ) -> StoreConfig {
         let (memory_bytes_max, policy) = (resident_bytes_max / 16 * 15, EvictionPolicy::default());
-        StoreConfig { memory_bytes_max, value_bytes_max, hash_seed, policy }
+        StoreConfig {
+            memory_bytes_max,
+            value_bytes_max,
+            hash_seed,
+            policy,
+        }
     }
 }
 
@@ -140,15 +151,25 @@ const SHRINK_STEP_BYTES: usize = 128 << 10;
 impl Store {
     /// Creates an empty store.
     pub fn new(config: StoreConfig) -> Store {
-        let StoreConfig { memory_bytes_max, value_bytes_max, hash_seed, policy } = config;
-        let wanted = value_bytes_max.saturating_add(Key::BYTES_MAX).saturating_mul(ENTRIES_PER_SHARD_MIN);
+        let StoreConfig {
+            memory_bytes_max,
+            value_bytes_max,
+            hash_seed,
+            policy,
+        } = config;
+        let wanted = value_bytes_max
+            .saturating_add(Key::BYTES_MAX)
+            .saturating_mul(ENTRIES_PER_SHARD_MIN);
         let shards = (memory_bytes_max / wanted).clamp(1, SHARDS_MAX);
         let budget = Arc::new(Budget::new(memory_bytes_max, shards));
         let defrag = Arc::<Defrag>::default();
         // Each shard gets its own hash seed, which it uses for all of its hash tables.
         let shard = |number| {
             let hash_seed = splitmix::mix(hash_seed.wrapping_add(number as u64));
-            let config = StoreConfig { hash_seed, ..config };
+            let config = StoreConfig {
+                hash_seed,
+                ..config
+            };
             ShardLock::new(Shard::new(
                 number,
                 slots_of(number, shards),
@@ -249,7 +270,8 @@ impl Store {
 
     /// Changes the memory budget; see [`StoreConfig::memory_bytes_max`]. Call [`Store::resize`] to apply it.
     pub fn set_bytes_max(&self, bytes_max: usize) {
-        self.bytes_max.store(bytes_max.max(self.bytes_min), Ordering::Relaxed);
+        self.bytes_max
+            .store(bytes_max.max(self.bytes_min), Ordering::Relaxed);
         self.defrag.reset_headroom();
     }
 
@@ -275,7 +297,11 @@ pub fn cost_of(key: &Key, entry: &Entry) -> usize {
 
 fn slots_of(shard: usize, shards: usize) -> Range<usize> {
     let first_slot = |shard: usize| (shard * Slot::used()).div_ceil(shards);
-    first_slot(shard)..if shard + 1 < shards { first_slot(shard + 1) } else { Slot::COUNT.into() }
+    first_slot(shard)..if shard + 1 < shards {
+        first_slot(shard + 1)
+    } else {
+        Slot::COUNT.into()
+    }
 }
 
 #[cfg(test)]

@@ -25,7 +25,10 @@ impl ShardLock {
     }
 
     pub(super) fn lock(&self) -> ShardGuard<'_> {
-        ShardGuard { shard: self.0.lock(), garbage: Vec::new() }
+        ShardGuard {
+            shard: self.0.lock(),
+            garbage: Vec::new(),
+        }
     }
 }
 

@@ -24,7 +24,11 @@ pub(super) fn peek<R>(
     key: &[u8],
     read: impl Fn(&Item) -> R,
 ) -> Option<R> {
-    let reader = Reader { key, read, result: Cell::new(None) };
+    let reader = Reader {
+        key,
+        read,
+        result: Cell::new(None),
+    };
     lru.contains::<dyn Probe + '_>(&reader);
     reader.result.into_inner()
 }

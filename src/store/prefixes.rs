@@ -40,7 +40,9 @@ impl Store {
 
     /// Returns the hash tag whose keys take the most memory. A key without a tag is its own.
     pub fn largest_tag(&self, now: UptimeMs) -> Option<(Vec<u8>, PrefixUsage)> {
-        self.usage_by(|key| Some(hash_tag(key)), now).into_iter().max_by_key(|(_, usage)| usage.bytes)
+        self.usage_by(|key| Some(hash_tag(key)), now)
+            .into_iter()
+            .max_by_key(|(_, usage)| usage.bytes)
     }
 
     fn usage_by(
@@ -59,7 +61,9 @@ impl Store {
                 return;
             }
             passed -= interval;
-            if let Some(prefix) = group(Database::strip(item.key())).filter(|_| !item.is_expired(now)) {
+            if let Some(prefix) =
+                group(Database::strip(item.key())).filter(|_| !item.is_expired(now))
+            {
                 let bytes = cost.max(interval) * stride;
                 let total = usage.entry(prefix.to_vec()).or_default();
                 total.bytes += bytes;
@@ -75,14 +79,26 @@ fn prefix<'a>(key: &'a [u8], parent: &[u8]) -> Option<&'a [u8]> {
     let rest = key.strip_prefix(parent)?;
     // Django's keys start with `:1:`, which says nothing about them. After a name, a number is an ID.
     let is_filler = |byte: &&u8| parent.is_empty() && !byte.is_ascii_alphabetic();
-    let skipped = rest.iter().take(PART_BYTES_MAX).take_while(is_filler).count();
+    let skipped = rest
+        .iter()
+        .take(PART_BYTES_MAX)
+        .take_while(is_filler)
+        .count();
     let end = |separators: &[u8]| {
-        rest[skipped..].iter().take(PART_BYTES_MAX).position(|byte| separators.contains(byte))
+        rest[skipped..]
+            .iter()
+            .take(PART_BYTES_MAX)
+            .position(|byte| separators.contains(byte))
     };
-    let length = SEPARATORS.into_iter().find_map(end).map_or(0, |end| skipped + end + 1);
+    let length = SEPARATORS
+        .into_iter()
+        .find_map(end)
+        .map_or(0, |end| skipped + end + 1);
     // A row for each UUID or hash would hide their total.
     let is_id = length > ID_DIGITS_MIN
-        && rest[..length - 1].iter().all(|byte| byte.is_ascii_hexdigit() || *byte == b'-');
+        && rest[..length - 1]
+            .iter()
+            .all(|byte| byte.is_ascii_hexdigit() || *byte == b'-');
     Some(&key[..parent.len() + if is_id { 0 } else { length }])
 }
 
@@ -102,7 +118,11 @@ mod tests {
             ("plain", "", Some("")),
             ("9f86d081-884c-4d65", "", Some("")),
         ] {
-            assert_eq!(prefix(key.as_bytes(), parent.as_bytes()), expected.map(str::as_bytes), "{key}");
+            assert_eq!(
+                prefix(key.as_bytes(), parent.as_bytes()),
+                expected.map(str::as_bytes),
+                "{key}"
+            );
         }
     }
 }

@@ -21,7 +21,11 @@ impl Statistics {
         if item.is_expired(now) {
             self.expirations += 1;
         } else {
-            self.evicted.add(Evicted { entries: 1, bytes: item.cost(), idle_ms: item.used_at().age_ms(now) });
+            self.evicted.add(Evicted {
+                entries: 1,
+                bytes: item.cost(),
+                idle_ms: item.used_at().age_ms(now),
+            });
         }
     }
 

@@ -48,14 +48,24 @@ impl Store {
         slots.map(move |slot| {
             let number = self.shard_of(slot);
             locked.take_if(|(held, _)| *held != number);
-            read(&locked.get_or_insert_with(|| (number, self.shards[number].lock())).1, slot)
+            read(
+                &locked
+                    .get_or_insert_with(|| (number, self.shards[number].lock()))
+                    .1,
+                slot,
+            )
         })
     }
 
     /// Returns the end position for a scan of `slots` from `first`, chosen so that the scan covers at least
     /// `entries` entries. Only whole slots are counted, so the result is always the start of a slot. Returns
     /// `None` if the scan would reach the end of the keyspace.
-    pub fn position_after(&self, first: Position, slots: &SlotSet, entries: usize) -> Option<Position> {
+    pub fn position_after(
+        &self,
+        first: Position,
+        slots: &SlotSet,
+        entries: usize,
+    ) -> Option<Position> {
         let (slots, mut counted) = (slots.within(first.slot()..Slot::COUNT.into()), 0);
         let mut sizes = self.map_slots(slots, |shard, slot| (slot, shard.slots.len(slot.index())));
         let (last, _) = sizes.find(|(_, size)| {
@@ -80,7 +90,9 @@ impl Store {
     ) -> Option<Position> {
         self.visit(&filter.slots, first, end, |item| {
             let has_type = filter.kind.is_none_or(|kind| kind == item.kind());
-            if !item.is_expired(now) && has_type && filter.scopes.iter().any(|scope| scope.covers(item.key()))
+            if !item.is_expired(now)
+                && has_type
+                && filter.scopes.iter().any(|scope| scope.covers(item.key()))
             {
                 visitor(item.position(), item.key());
             }
@@ -97,7 +109,10 @@ impl Store {
                 self.visit(slots, first, None, &mut visitor)
             } else {
                 let (number, after_shard) = first.shard(self.shards.len());
-                after_shard.into_iter().chain(self.shards[number].lock().list_after(first)).min()
+                after_shard
+                    .into_iter()
+                    .chain(self.shards[number].lock().list_after(first))
+                    .min()
             };
         }
     }
@@ -113,8 +128,13 @@ impl Store {
     ) -> Option<Position> {
         let (number, after_shard) = first.shard(self.shards.len());
         let shard = self.lock(number);
-        let end = [end, after_shard, shard.list_after(first)].into_iter().flatten().min();
-        shard.items(first, end, |slot| slots.contains(slot)).for_each(visitor);
+        let end = [end, after_shard, shard.list_after(first)]
+            .into_iter()
+            .flatten()
+            .min();
+        shard
+            .items(first, end, |slot| slots.contains(slot))
+            .for_each(visitor);
         end?.next_in(slots)
     }
 
@@ -127,7 +147,8 @@ impl Store {
             let items = shard.tables.iter().flat_map(Table::iter);
             for item in items.filter(|item| !item.is_expired(now) && !shard.flushes.hides(item)) {
                 let bytes = item.value_bytes();
-                if largest.len() == count && largest.last().is_none_or(|(least, _)| bytes <= *least) {
+                if largest.len() == count && largest.last().is_none_or(|(least, _)| bytes <= *least)
+                {
                     continue;
                 }
                 let index = largest.partition_point(|(other, _)| *other >= bytes);
@@ -148,8 +169,9 @@ impl Shard {
             return (Vec::new(), None);
         }
         let next = self.list_after_in_slot(from);
-        let live =
-            self.items(from, next, |slot| slot.index() == from.slot()).filter(|item| !item.is_expired(now));
+        let live = self
+            .items(from, next, |slot| slot.index() == from.slot())
+            .filter(|item| !item.is_expired(now));
         let list = |item: &Item| Listed {
             key: item.to_key(),
             version: item.version(),
@@ -172,7 +194,9 @@ impl Shard {
         while let Some(first) = next
             && self.slots.len(from.slot()) > 0
         {
-            next = self.list_after_in_slot(first).filter(|next| end.is_none_or(|end| *next < end));
+            next = self
+                .list_after_in_slot(first)
+                .filter(|next| end.is_none_or(|end| *next < end));
             self.remove_where(first, |item| {
                 item.slot().index() == from.slot()
                     && is_between(item, first, next.or(end))
@@ -182,7 +206,8 @@ impl Shard {
     }
 
     fn list_after_in_slot(&self, position: Position) -> Option<Position> {
-        self.list_after(position).filter(|next| next.slot() == position.slot())
+        self.list_after(position)
+            .filter(|next| next.slot() == position.slot())
     }
 
     /// Returns the unflushed items of the wanted slots from `first` to `end`, in the LRU lists that cover `first`.
@@ -192,7 +217,10 @@ impl Shard {
         end: Option<Position>,
         is_wanted: impl Fn(Slot) -> bool,
     ) -> impl Iterator<Item = &Item> {
-        let items = self.tables.iter().flat_map(move |table| table.iter_at(first));
+        let items = self
+            .tables
+            .iter()
+            .flat_map(move |table| table.iter_at(first));
         items.filter(move |item| {
             is_wanted(item.slot()) && is_between(item, first, end) && !self.flushes.hides(item)
         })

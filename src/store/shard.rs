@@ -10,7 +10,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use shoal_types::{Entry, Key, Kind, Moment, Position, Sequence, Slot, UptimeMs, Version, is_injected};
+use shoal_types::{
+    Entry, Key, Kind, Moment, Position, Sequence, Slot, UptimeMs, Version, is_injected,
+};
 
 use super::budget::{Budget, Usage};
 use super::defrag::Defrag;
@@ -141,7 +143,9 @@ impl Shard {
 
     /// Returns the time since a live entry was last used, in milliseconds.
     pub fn idle_ms(&self, key: &Key, now: UptimeMs) -> Option<u64> {
-        self.read(key, |item| (!item.is_expired(now)).then(|| item.used_at().age_ms(now)))?
+        self.read(key, |item| {
+            (!item.is_expired(now)).then(|| item.used_at().age_ms(now))
+        })?
     }
 
     /// Marks an entry as most recently used, because another replica has reported a read.
@@ -170,7 +174,10 @@ impl Shard {
     /// # Errors
     /// - [`StoreError::TooLarge`] if an entry exceeds a size limit.
     /// - [`StoreError::OutOfMemory`] if eviction cannot free enough space.
-    pub fn check<'a>(&self, writes: impl Iterator<Item = (&'a Key, &'a Entry)>) -> Result<bool, StoreError> {
+    pub fn check<'a>(
+        &self,
+        writes: impl Iterator<Item = (&'a Key, &'a Entry)>,
+    ) -> Result<bool, StoreError> {
         let mut adds_data = false;
         let mut has_space = true;
         let mut total_bytes = self.total(Usage::Protected) + self.total(Usage::Reserved);
@@ -181,12 +188,18 @@ impl Shard {
             if self.policy == EvictionPolicy::AllKeysLru {
                 adds_data = true;
             } else if self.read(key, |older| older.has_room_for(entry, cost)) != Some(true) {
-                let replaced = self.tables[PROTECTED].peek(key, Item::cost).unwrap_or_default();
+                let replaced = self.tables[PROTECTED]
+                    .peek(key, Item::cost)
+                    .unwrap_or_default();
                 adds_data = true;
                 has_space &= total_bytes - replaced <= self.client_bytes_max();
             }
         }
-        if has_space { Ok(adds_data) } else { Err(StoreError::OutOfMemory) }
+        if has_space {
+            Ok(adds_data)
+        } else {
+            Err(StoreError::OutOfMemory)
+        }
     }
 
     /// Replaces the key's entry, whatever its version, and evicts others as needed. If nothing is left to evict,
@@ -196,7 +209,14 @@ impl Shard {
     /// `used_at` is `now`, except for a transferred entry.
     ///
     /// An entry that is too large, or a transferred one that would be the next to be evicted, is dropped at once.
-    pub fn put(&mut self, key: &Key, entry: &Entry, is_unshared: bool, used_at: Moment, now: UptimeMs) {
+    pub fn put(
+        &mut self,
+        key: &Key,
+        entry: &Entry,
+        is_unshared: bool,
+        used_at: Moment,
+        now: UptimeMs,
+    ) {
         let item = Item::new(key, entry, is_unshared, rounded_use(used_at, now));
         if used_at < now.into() {
             self.budget.reads.record_unshared(&item);
@@ -217,7 +237,9 @@ impl Shard {
             self.insert(key, item, now);
             self.budget.reads.advance(
                 grown_bytes,
-                self.budget.bytes_max().saturating_sub(self.total(Usage::Protected)),
+                self.budget
+                    .bytes_max()
+                    .saturating_sub(self.total(Usage::Protected)),
                 now,
             );
         } else {
@@ -227,7 +249,10 @@ impl Shard {
 
     /// Deletes the key's entry. An expired one counts as an expiration.
     pub fn remove(&mut self, key: &Key, now: UptimeMs) {
-        if self.take(key).is_some_and(|item| item.is_expired(now) && !self.flushes.hides(&item)) {
+        if self
+            .take(key)
+            .is_some_and(|item| item.is_expired(now) && !self.flushes.hides(&item))
+        {
             self.statistics.expirations += 1;
         }
     }
@@ -271,7 +296,11 @@ impl Shard {
     pub fn sweep(&mut self, sweep: Sweep, now: UptimeMs) -> Option<usize> {
         let due_at = |item: &Item| {
             let is_waiting = item.is_expired(now) && !self.slots.is_primary(item.slot());
-            if is_waiting { item.expires_at() + EXPIRY_GRACE_MS } else { item.expires_at() }
+            if is_waiting {
+                item.expires_at() + EXPIRY_GRACE_MS
+            } else {
+                item.expires_at()
+            }
         };
         let (expired, visited) = self.tables[EVICTABLE].take_expired(sweep, now, due_at)?;
         for item in expired {
@@ -283,7 +312,9 @@ impl Shard {
 
     /// Returns how many bytes can be put without evicting; see [`cost_of`](super::cost_of).
     pub fn free_bytes(&self) -> usize {
-        self.budget.entry_bytes_max().saturating_sub(self.total(Usage::Entries))
+        self.budget
+            .entry_bytes_max()
+            .saturating_sub(self.total(Usage::Entries))
     }
 
     /// Returns whether non-evictable entries exceed the clients' limit by more than a quarter of the headroom.
@@ -293,20 +324,26 @@ impl Shard {
 
     /// Returns how many bytes of non-evictable entries fit before the store is overfull, or `None` if it is.
     pub fn protected_room(&self) -> Option<usize> {
-        (self.client_bytes_max() + self.headroom_bytes() / 4).checked_sub(self.total(Usage::Protected))
+        (self.client_bytes_max() + self.headroom_bytes() / 4)
+            .checked_sub(self.total(Usage::Protected))
     }
 
     /// Runs when the lock is released. Any earlier, a small request on another thread would defragment for a large one.
     pub(super) fn publish(&mut self) {
         for usage in Usage::ALL {
             let bytes = self.own(usage);
-            self.budget.update(usage, std::mem::replace(&mut self.published[usage as usize], bytes), bytes);
+            self.budget.update(
+                usage,
+                std::mem::replace(&mut self.published[usage as usize], bytes),
+                bytes,
+            );
         }
         if std::mem::take(&mut self.needs_others) {
             self.budget.is_exceeded.store(true, Relaxed);
         }
         if self.grown_bytes > 0 {
-            self.defrag.record_growth(std::mem::take(&mut self.grown_bytes));
+            self.defrag
+                .record_growth(std::mem::take(&mut self.grown_bytes));
         }
     }
 
@@ -320,11 +357,15 @@ impl Shard {
     }
 
     /// Removes the flushed and the matching entries of the LRU lists that cover `position`. Returns their number.
-    pub(super) fn remove_where(&mut self, position: Position, matches: impl Fn(&Item) -> bool) -> usize {
+    pub(super) fn remove_where(
+        &mut self,
+        position: Position,
+        matches: impl Fn(&Item) -> bool,
+    ) -> usize {
         let before = self.len();
         for table in 0..TABLES {
-            for item in
-                self.tables[table].take_where(position, |item| self.flushes.hides(item) || matches(item))
+            for item in self.tables[table]
+                .take_where(position, |item| self.flushes.hides(item) || matches(item))
             {
                 self.release(&item);
             }
@@ -334,12 +375,17 @@ impl Shard {
 
     /// Returns the start position of the next LRU list after `position` in either table.
     pub(super) fn list_after(&self, position: Position) -> Option<Position> {
-        self.tables.iter().filter_map(|table| table.list_after(position)).min()
+        self.tables
+            .iter()
+            .filter_map(|table| table.list_after(position))
+            .min()
     }
 
     fn own(&self, usage: Usage) -> usize {
         match usage {
-            Usage::Entries => self.tables.iter().map(Table::bytes).sum::<usize>() + self.partial_bytes,
+            Usage::Entries => {
+                self.tables.iter().map(Table::bytes).sum::<usize>() + self.partial_bytes
+            }
             Usage::Protected => self.tables[PROTECTED].bytes(),
             Usage::Reserved => self.reserved_bytes,
         }
@@ -353,7 +399,9 @@ impl Shard {
     /// Reads the key's item, unless a flush hides it.
     fn read<R>(&self, key: &Key, read: impl Fn(&Item) -> R) -> Option<R> {
         let visible = |item: &Item| (!self.flushes.hides(item)).then(|| read(item));
-        self.tables.iter().find_map(|table| table.peek(key, visible))?
+        self.tables
+            .iter()
+            .find_map(|table| table.peek(key, visible))?
     }
 
     fn read_live<R>(&mut self, key: &Key, now: UptimeMs, read: impl Fn(&Item) -> R) -> Option<R> {
@@ -377,7 +425,11 @@ impl Shard {
 
     fn check_size(&self, entry: &Entry, cost: usize) -> Result<(), StoreError> {
         let check = |bytes, bytes_max| {
-            if bytes > bytes_max { Err(StoreError::TooLarge { bytes, bytes_max }) } else { Ok(()) }
+            if bytes > bytes_max {
+                Err(StoreError::TooLarge { bytes, bytes_max })
+            } else {
+                Ok(())
+            }
         };
         if entry.kind == Kind::String {
             check(entry.value.len(), self.value_bytes_max)?;
@@ -387,11 +439,17 @@ impl Shard {
 
     /// Returns how much memory clients can fill with non-evictable entries.
     fn client_bytes_max(&self) -> usize {
-        self.budget.buffers.protected_part_of(self.budget.bytes_max()) - self.headroom_bytes()
+        self.budget
+            .buffers
+            .protected_part_of(self.budget.bytes_max())
+            - self.headroom_bytes()
     }
 
     fn headroom_bytes(&self) -> usize {
-        self.budget.buffers.protected_part_of(self.budget.bytes_max()) / HEADROOM_SHARE
+        self.budget
+            .buffers
+            .protected_part_of(self.budget.bytes_max())
+            / HEADROOM_SHARE
     }
 
     /// Inserts the item for a key that has no entry, and evicts other entries if necessary.
@@ -401,7 +459,9 @@ impl Shard {
         let cost = item.cost();
         let used_at = item.used_at();
         let budget = self.budget.entry_bytes_max();
-        while self.total(Usage::Entries) + cost + self.tables[table].growth_at(key.position()) > budget {
+        while self.total(Usage::Entries) + cost + self.tables[table].growth_at(key.position())
+            > budget
+        {
             if is_evictable && used_at < now.into() && self.is_oldest(used_at) {
                 return self.decline(key, &item, reported_idle_ms(&item, now));
             }
@@ -421,7 +481,10 @@ impl Shard {
             let is_alone = is_evictable && self.tables[EVICTABLE].len() == 1;
             if is_alone || !self.make_space(now) {
                 self.tables[table].compact(key.position());
-                self.needs_others = self.budget.next_shard(now).is_some_and(|shard| shard != self.number);
+                self.needs_others = self
+                    .budget
+                    .next_shard(now)
+                    .is_some_and(|shard| shard != self.number);
                 break;
             }
         }
@@ -442,10 +505,15 @@ impl Shard {
             }
             self.budget.sweep_at[self.number].store(self.tables[EVICTABLE].dense_at().0, Relaxed);
         }
-        if !self.publish_oldest().is_some_and(|used_at| self.budget.is_next(used_at, now)) {
+        if !self
+            .publish_oldest()
+            .is_some_and(|used_at| self.budget.is_next(used_at, now))
+        {
             return false;
         }
-        let Some(item) = self.tables[EVICTABLE].take_oldest() else { return false };
+        let Some(item) = self.tables[EVICTABLE].take_oldest() else {
+            return false;
+        };
         self.release(&item);
         self.report(&item, now);
         true
@@ -454,7 +522,9 @@ impl Shard {
     /// Returns whether an entry would be evicted before all that the store has.
     fn is_oldest(&mut self, used_at: Moment) -> bool {
         self.publish_oldest();
-        self.budget.oldest().is_some_and(|(oldest, _)| used_at < oldest)
+        self.budget
+            .oldest()
+            .is_some_and(|(oldest, _)| used_at < oldest)
     }
 
     fn publish_oldest(&mut self) -> Option<Moment> {
@@ -479,17 +549,26 @@ impl Shard {
     fn report(&mut self, item: &Item, now: UptimeMs) {
         if !self.flushes.hides(item) {
             self.statistics.count(item, now);
-            self.dropped.push(item.to_key(), item.version(), reported_idle_ms(item, now));
+            self.dropped
+                .push(item.to_key(), item.version(), reported_idle_ms(item, now));
         }
     }
 }
 
 /// Returns the last-use time to store; see `RECENT_MS`.
 fn rounded_use(used_at: Moment, now: UptimeMs) -> Moment {
-    if used_at.age_ms(now) <= RECENT_MS || is_injected("transfer-is-use") { now.into() } else { used_at }
+    if used_at.age_ms(now) <= RECENT_MS || is_injected("transfer-is-use") {
+        now.into()
+    } else {
+        used_at
+    }
 }
 
 /// Returns [`Dropped::idle_ms`].
 fn reported_idle_ms(item: &Item, now: UptimeMs) -> u64 {
-    if item.is_expired(now) { u64::MAX } else { item.used_at().age_ms(now) }
+    if item.is_expired(now) {
+        u64::MAX
+    } else {
+        item.used_at().age_ms(now)
+    }
 }

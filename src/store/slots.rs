@@ -32,7 +32,11 @@ struct SlotState {
 impl Slots {
     pub(super) fn new(slots: Range<usize>) -> Slots {
         let states = vec![SlotState::default(); slots.len()].into();
-        Slots { first: slots.start, states, entries: Default::default() }
+        Slots {
+            first: slots.start,
+            states,
+            entries: Default::default(),
+        }
     }
 
     /// Returns the number of entries in the slot with this number, including expired and flushed ones.

@@ -130,7 +130,11 @@ impl Table {
     fn list_at(&self, position: Position) -> usize {
         let bounds = self.starts.get(self.last_list.get()..).unwrap_or_default();
         if !matches!(bounds, [start, end, ..] if (*start..*end).contains(&position)) {
-            self.last_list.set(self.starts.partition_point(|start| *start <= position).saturating_sub(1));
+            self.last_list.set(
+                self.starts
+                    .partition_point(|start| *start <= position)
+                    .saturating_sub(1),
+            );
         }
         self.last_list.get()
     }
@@ -149,7 +153,11 @@ impl Table {
         if self.len == 0 {
             return None;
         }
-        peek(&self.lists[self.list_at(key.position())].lru, key.as_bytes(), read)
+        peek(
+            &self.lists[self.list_at(key.position())].lru,
+            key.as_bytes(),
+            read,
+        )
     }
 
     /// Loads the items of `keys` into the CPU's cache.
@@ -167,7 +175,9 @@ impl Table {
         for (list, hint) in &lookups {
             list.lru.contains(hint);
             // A write also reads these.
-            list.lru.peek_mru().inspect(|(newest, ())| prefetch(*newest));
+            list.lru
+                .peek_mru()
+                .inspect(|(newest, ())| prefetch(*newest));
             list.expiries.peek().into_iter().for_each(prefetch);
         }
     }
@@ -181,9 +191,13 @@ impl Table {
     /// their cache misses.
     pub(super) fn iter_at(&self, position: Position) -> impl Iterator<Item = &Item> {
         let mut items = self.lists[self.list_at(position)].iter();
-        std::iter::from_fn(
-            move || if items.len().is_multiple_of(2) { items.next() } else { items.next_back() },
-        )
+        std::iter::from_fn(move || {
+            if items.len().is_multiple_of(2) {
+                items.next()
+            } else {
+                items.next_back()
+            }
+        })
     }
 
     /// Finds the list that covers `position`, and returns the start position of the next list.
@@ -222,7 +236,8 @@ impl Table {
 
     /// Returns the last-use time of the item that [`Table::take_oldest`] would remove.
     pub(super) fn oldest(&mut self) -> Option<Moment> {
-        self.list_to_evict().and_then(|list| self.lists[list].oldest)
+        self.list_to_evict()
+            .and_then(|list| self.lists[list].oldest)
     }
 
     /// Removes and returns the least recently used item. The LRU order across lists is approximate.
@@ -242,7 +257,11 @@ impl Table {
 
     /// Moves the items from `start` on to new allocations, up to about `bytes_max` bytes or the end of their list.
     /// Returns the bytes moved and the position at which to continue, if any.
-    pub(super) fn reallocate(&mut self, start: Position, bytes_max: usize) -> (usize, Option<Position>) {
+    pub(super) fn reallocate(
+        &mut self,
+        start: Position,
+        bytes_max: usize,
+    ) -> (usize, Option<Position>) {
         let (list, hash_seed) = (self.list_at(start), self.hash_seed);
         let (mut moved, mut next) = (0, self.list_after(start));
         self.change(list, |list| {
@@ -265,7 +284,11 @@ impl Table {
 
     /// Returns the time from which [`Sweep::Dense`] scans a list.
     pub(super) fn dense_at(&self) -> UptimeMs {
-        self.lists.iter().map(List::dense_at).min().unwrap_or(UptimeMs::NEVER)
+        self.lists
+            .iter()
+            .map(List::dense_at)
+            .min()
+            .unwrap_or(UptimeMs::NEVER)
     }
 
     fn list_to_evict(&mut self) -> Option<usize> {
@@ -279,16 +302,20 @@ impl Table {
         // order.
         let (count, lists) = (self.lists.len(), &self.lists);
         let turns = (last + 1..count).chain(0..count.min(last + 1));
-        let (list, _) =
-            turns.filter_map(|list| Some((list, lists[list].oldest?))).min_by_key(|pair| pair.1)?;
+        let (list, _) = turns
+            .filter_map(|list| Some((list, lists[list].oldest?)))
+            .min_by_key(|pair| pair.1)?;
         let hash_seed = self.hash_seed;
         if !self.lists[list].is_sorted {
-            self.change(list, |list| *list = List::of(list.drain().collect(), hash_seed));
+            self.change(list, |list| {
+                *list = List::of(list.drain().collect(), hash_seed)
+            });
         }
         self.evicting = (list, self.lists[list].lru.len().div_ceil(EVICTED_SHARE));
         let List { lru, oldest, .. } = &self.lists[list];
         let (oldest, newest) = ((*oldest)?.as_ms(), lru.peek_mru()?.0.used_at().as_ms());
-        self.evicting_until = Moment::from_ms(oldest + (newest - oldest).max(0) / (EVICTED_SHARE as i64 / 2));
+        self.evicting_until =
+            Moment::from_ms(oldest + (newest - oldest).max(0) / (EVICTED_SHARE as i64 / 2));
         Some(list)
     }
 
@@ -302,7 +329,11 @@ impl Table {
         now: UptimeMs,
         due_at: impl Fn(&Item) -> UptimeMs,
     ) -> Option<(Vec<Item>, usize)> {
-        let due = self.lists.iter().enumerate().filter(|(_, list)| list.is_due(sweep, now));
+        let due = self
+            .lists
+            .iter()
+            .enumerate()
+            .filter(|(_, list)| list.is_due(sweep, now));
         let (list, _) = due.min_by_key(|(_, list)| list.first_expiry)?;
         let visited = self.lists[list].lru.len();
         let taken = self.lists[list].take_where(|item| due_at(item) <= now, &due_at);
@@ -311,7 +342,11 @@ impl Table {
     }
 
     /// Removes and returns the matching items of the list that covers `position`.
-    pub(super) fn take_where(&mut self, position: Position, matches: impl Fn(&Item) -> bool) -> Vec<Item> {
+    pub(super) fn take_where(
+        &mut self,
+        position: Position,
+        matches: impl Fn(&Item) -> bool,
+    ) -> Vec<Item> {
         let list = self.list_at(position);
         let taken = self.lists[list].take_where(matches, Item::expires_at);
         self.account_removal(list, &taken);
@@ -331,15 +366,23 @@ impl Table {
     fn merge_around(&mut self, list: usize) {
         let are_short = |first: &usize| {
             let both = self.lists.get(*first..first + 2);
-            both.is_some_and(|both| both.iter().map(|list| list.lru.len()).sum::<usize>() <= MERGED_MAX)
+            both.is_some_and(|both| {
+                both.iter().map(|list| list.lru.len()).sum::<usize>() <= MERGED_MAX
+            })
         };
-        let Some(first) = [Some(list), list.checked_sub(1)].into_iter().flatten().find(are_short) else {
+        let Some(first) = [Some(list), list.checked_sub(1)]
+            .into_iter()
+            .flatten()
+            .find(are_short)
+        else {
             return;
         };
         let (mut other, hash_seed) = (self.lists.remove(first + 1), self.hash_seed);
         self.starts.remove(first + 1);
         self.bytes -= cost::table(other.buckets);
-        self.change(first, |list| *list = List::of(list.drain().chain(other.drain()).collect(), hash_seed));
+        self.change(first, |list| {
+            *list = List::of(list.drain().chain(other.drain()).collect(), hash_seed)
+        });
         self.evicting = (first, 0);
         self.merge_around(first);
     }
@@ -440,7 +483,11 @@ impl List {
 
     fn dense_at(&self) -> UptimeMs {
         let has_enough = self.expiries.len() * VISITS_PER_EXPIRY >= self.lru.len();
-        self.expiries.peek().copied().filter(|_| has_enough).unwrap_or(UptimeMs::NEVER)
+        self.expiries
+            .peek()
+            .copied()
+            .filter(|_| has_enough)
+            .unwrap_or(UptimeMs::NEVER)
     }
 
     fn push(&mut self, item: Item) {
@@ -450,7 +497,11 @@ impl List {
         self.is_sorted &= self.lru.is_empty() || self.newest - JITTER_MS <= used_at;
         self.newest = used_at;
         self.oldest = Some(self.oldest.map_or(used_at, |oldest| oldest.min(used_at)));
-        track(&mut self.expiries, &mut self.first_expiry, item.expires_at());
+        track(
+            &mut self.expiries,
+            &mut self.first_expiry,
+            item.expires_at(),
+        );
         let hashed = hashed_keys();
         self.lru.put(item, ());
         // Detect a rehash by counting hash computations. A normal `put` computes only two hashes: one for the
@@ -485,7 +536,11 @@ impl List {
         // without evicting anything, alternate between two effectively unlimited capacities.
         let unbounded = NonZeroUsize::MAX;
         let other = NonZeroUsize::MIN.saturating_add(usize::MAX - 2);
-        self.lru.resize(if self.lru.cap() == unbounded { other } else { unbounded });
+        self.lru.resize(if self.lru.cap() == unbounded {
+            other
+        } else {
+            unbounded
+        });
         self.buckets = self.buckets.min(buckets_for(self.lru.len()));
     }
 
@@ -533,7 +588,12 @@ mod tests {
     fn batch_of_evictions_ends_when_a_transfer_has_replaced_the_oldest_items() {
         let key = |number: i64| Key::parse(number.to_string()).unwrap();
         let insert = |table: &mut Table, number, used_ms| {
-            let item = Item::new(&key(number), &crate::tests::entry(1, 1), false, Moment::from_ms(used_ms));
+            let item = Item::new(
+                &key(number),
+                &crate::tests::entry(1, 1),
+                false,
+                Moment::from_ms(used_ms),
+            );
             table.insert(key(number).position(), item);
         };
         let mut table = Table::new(7);

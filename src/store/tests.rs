@@ -11,7 +11,12 @@ mod properties;
 const NOW: UptimeMs = UptimeMs(100_000_000);
 
 fn config(memory_bytes_max: usize, value_bytes_max: usize) -> StoreConfig {
-    StoreConfig { memory_bytes_max, value_bytes_max, hash_seed: 7, policy: EvictionPolicy::AllKeysLru }
+    StoreConfig {
+        memory_bytes_max,
+        value_bytes_max,
+        hash_seed: 7,
+        policy: EvictionPolicy::AllKeysLru,
+    }
 }
 
 fn store(memory_bytes_max: usize) -> Store {
@@ -39,7 +44,13 @@ pub(crate) fn entry(time: u64, bytes: usize) -> Entry {
 
 /// Makes an entry expire at `at`.
 fn until(at: UptimeMs, entry: Entry) -> Entry {
-    Entry { expiry: Some(Expiry { at, unix_time: None }), ..entry }
+    Entry {
+        expiry: Some(Expiry {
+            at,
+            unix_time: None,
+        }),
+        ..entry
+    }
 }
 
 /// Makes the store the primary of all slots.
@@ -100,7 +111,10 @@ fn dropped(store: &Store) -> Vec<(Key, u64)> {
         }
         shard.take_dropped(&mut dropped);
     }
-    dropped.into_iter().map(|Dropped { key, idle_ms, .. }| (key, idle_ms)).collect()
+    dropped
+        .into_iter()
+        .map(|Dropped { key, idle_ms, .. }| (key, idle_ms))
+        .collect()
 }
 
 /// Returns all pages of a slot.
@@ -122,7 +136,10 @@ fn entry_is_readable_until_removed() {
     assert_eq!(get(&store, &key(1), NOW), Some(entry(1, 100)));
     assert_eq!(get(&store, &key(2), NOW), None);
     delete(&store, 1, NOW);
-    assert_eq!((get(&store, &key(1), NOW), store.len(), store.bytes()), (None, 0, 0));
+    assert_eq!(
+        (get(&store, &key(1), NOW), store.len(), store.bytes()),
+        (None, 0, 0)
+    );
 }
 
 #[test]
@@ -130,7 +147,10 @@ fn last_put_wins_whatever_its_version() {
     let store = store(1 << 20);
     put(&store, 1, &entry(5, 10));
     put(&store, 1, &entry(4, 20));
-    assert_eq!(shard(&store, &key(1)).version(&key(1), NOW), Some(Version::new(4, 1)));
+    assert_eq!(
+        shard(&store, &key(1)).version(&key(1), NOW),
+        Some(Version::new(4, 1))
+    );
 }
 
 #[test]
@@ -140,9 +160,16 @@ fn replicated_evictions_and_expirations_are_counted_but_not_reported() {
     delete(&store, 0, NOW);
     delete(&store, 1, NOW + 10);
     store.lock(0).evict(&key(2), NOW + 7);
-    let Statistics { evicted, expirations, .. } = store.take_statistics();
+    let Statistics {
+        evicted,
+        expirations,
+        ..
+    } = store.take_statistics();
     assert_eq!((evicted.entries, evicted.idle_ms, expirations), (1, 7, 1));
-    assert_eq!((dropped(&store), store.take_statistics()), Default::default());
+    assert_eq!(
+        (dropped(&store), store.take_statistics()),
+        Default::default()
+    );
 }
 
 #[test]
@@ -150,17 +177,35 @@ fn expired_entry_is_removed_on_read() {
     let store = primary(store(64 << 10));
     (0..2).for_each(|number| put(&store, number, &until(NOW + 10, entry(1, 10))));
     assert!(get(&store, &key(0), NOW + 9).is_some());
-    assert_eq!((get(&store, &key(0), NOW + 10), peek(&store, 1, NOW + 10), store.len()), (None, None, 0));
-    assert_eq!(dropped(&store), [0, 1].map(|number| (key(number), u64::MAX)));
+    assert_eq!(
+        (
+            get(&store, &key(0), NOW + 10),
+            peek(&store, 1, NOW + 10),
+            store.len()
+        ),
+        (None, None, 0)
+    );
+    assert_eq!(
+        dropped(&store),
+        [0, 1].map(|number| (key(number), u64::MAX))
+    );
 }
 
 #[test]
 fn expired_entry_waits_for_its_primary_without_repeated_scans() {
     let store = store(64 << 10);
     put(&store, 1, &until(NOW, entry(1, 10)));
-    assert_eq!((get(&store, &key(1), NOW), peek(&store, 1, NOW)), (None, None));
-    let scans = (0..2000).filter_map(|ms| store.lock(0).sweep(Sweep::All, NOW + ms)).count();
-    assert_eq!((scans, store.lock(0).base(&key(1))), (1, Some(until(NOW, entry(1, 10)))));
+    assert_eq!(
+        (get(&store, &key(1), NOW), peek(&store, 1, NOW)),
+        (None, None)
+    );
+    let scans = (0..2000)
+        .filter_map(|ms| store.lock(0).sweep(Sweep::All, NOW + ms))
+        .count();
+    assert_eq!(
+        (scans, store.lock(0).base(&key(1))),
+        (1, Some(until(NOW, entry(1, 10))))
+    );
     assert_eq!(sweep(&store, Sweep::All, NOW + 2000), 1);
     assert_eq!(dropped(&store), [(key(1), u64::MAX)]);
 }
@@ -177,7 +222,11 @@ fn oversized_put_drops_the_key() {
 fn sweep_frees_only_expired_entries() {
     let store = primary(store(8 << 20));
     for number in 0..1000 {
-        put(&store, number, &until(NOW + 1 + number as u64, entry(1, 10)));
+        put(
+            &store,
+            number,
+            &until(NOW + 1 + number as u64, entry(1, 10)),
+        );
     }
     put(&store, 1000, &entry(1, 10));
     sweep(&store, Sweep::All, NOW + 500);
@@ -189,7 +238,11 @@ fn sweep_frees_only_expired_entries() {
 fn dense_sweep_skips_lists_with_few_expired_entries() {
     let store = primary(Store::new(config(8 << 20, 8 << 20)));
     for number in 0..1000 {
-        put(&store, number, &until(NOW + 1000 - number as u64, entry(1, 10)));
+        put(
+            &store,
+            number,
+            &until(NOW + 1000 - number as u64, entry(1, 10)),
+        );
     }
     let freed = |now| sweep(&store, Sweep::Dense, now);
     assert_eq!([freed(NOW + 10), freed(NOW + 100)], [0, 100]);
@@ -212,8 +265,20 @@ fn oversized_entry_is_rejected_without_changes() {
     let store = Store::new(config(8 << 10, 16 << 10));
     put(&store, 1, &entry(1, 100));
     let refused = |bytes| write(&store, 1, &entry(2, bytes));
-    assert_eq!(refused((16 << 10) + 1), Err(StoreError::TooLarge { bytes: 16385, bytes_max: 16384 }));
-    assert!(matches!(refused(8 << 10), Err(StoreError::TooLarge { bytes_max: 8032, .. })));
+    assert_eq!(
+        refused((16 << 10) + 1),
+        Err(StoreError::TooLarge {
+            bytes: 16385,
+            bytes_max: 16384
+        })
+    );
+    assert!(matches!(
+        refused(8 << 10),
+        Err(StoreError::TooLarge {
+            bytes_max: 8032,
+            ..
+        })
+    ));
     assert_eq!(peek(&store, 1, NOW), Some(entry(1, 100)));
     assert!(refused(7 << 10).is_ok());
     assert_eq!(store.len(), 1);
@@ -223,8 +288,13 @@ fn oversized_entry_is_rejected_without_changes() {
 fn a_large_value_is_shared_with_its_readers() {
     let store = store(1 << 20);
     put(&store, 1, &entry(1, 16 << 10));
-    let (Some(one), Some(other)) = (peek(&store, 1, NOW), peek(&store, 1, NOW)) else { panic!() };
-    assert_eq!(one.string().unwrap().as_ptr(), other.string().unwrap().as_ptr());
+    let (Some(one), Some(other)) = (peek(&store, 1, NOW), peek(&store, 1, NOW)) else {
+        panic!()
+    };
+    assert_eq!(
+        one.string().unwrap().as_ptr(),
+        other.string().unwrap().as_ptr()
+    );
 }
 
 #[test]
@@ -238,12 +308,18 @@ fn live_keys_are_listed_by_slot_and_prefix() {
     let listed = |prefix: &str, slots: &SlotSet, now| {
         let (mut listing, mut at) = (Listing::new(Position::START, 1000), Some(Position::START));
         while let Some(position) = at {
-            let filter = Filter { slots: slots.clone(), ..Scope::new(prefix.as_bytes()).into() };
+            let filter = Filter {
+                slots: slots.clone(),
+                ..Scope::new(prefix.as_bytes()).into()
+            };
             at = store.keys_at((position, None), &filter, now, |position, key| {
                 listing.add_at(position, key.into());
             });
         }
-        let mut keys: Vec<Key> = listing.keys().map(|key| Key::from_bytes(key).unwrap()).collect();
+        let mut keys: Vec<Key> = listing
+            .keys()
+            .map(|key| Key::from_bytes(key).unwrap())
+            .collect();
         keys.sort_unstable_by(|one, other| one.as_bytes().cmp(other.as_bytes()));
         keys
     };
@@ -251,8 +327,14 @@ fn live_keys_are_listed_by_slot_and_prefix() {
     all.sort_unstable_by(|one, other| one.as_bytes().cmp(other.as_bytes()));
     assert_eq!(listed("", &SlotSet::full(), NOW), all);
     assert_eq!(listed("", &SlotSet::full(), NOW + 1).len(), 98);
-    assert_eq!(listed(&key(7).to_string(), &SlotSet::full(), NOW)[0], key(7));
-    assert_eq!(listed("", &[key(7).slot()].into_iter().collect(), NOW), [key(7)]);
+    assert_eq!(
+        listed(&key(7).to_string(), &SlotSet::full(), NOW)[0],
+        key(7)
+    );
+    assert_eq!(
+        listed("", &[key(7).slot()].into_iter().collect(), NOW),
+        [key(7)]
+    );
 }
 
 #[test]
@@ -274,7 +356,11 @@ fn listing_reads_bounded_number_of_keys_per_lock() {
     }
     let tagged = self::listed(&store, Slot::of(b"tag"), NOW);
     let in_slot = (0..KEYS).filter(|number| key(*number).slot() == Slot::of(b"tag"));
-    assert_eq!(tagged.len(), in_slot.count(), "a slot that spans many lists should be read completely");
+    assert_eq!(
+        tagged.len(),
+        in_slot.count(),
+        "a slot that spans many lists should be read completely"
+    );
     listed.sort_unstable_by(|one, other| one.as_bytes().cmp(other.as_bytes()));
     listed.dedup();
     assert_eq!(listed.len(), KEYS);
@@ -288,7 +374,10 @@ fn entries_stay_readable_while_store_grows_and_shrinks() {
     for step in 0..300_000_u64 {
         let random = splitmix::mix(step) as usize;
         // Alternate between phases of mostly writes and mostly removals.
-        let (number, is_write) = (random % KEYS, (random >> 32) % 8 < [7, 1][step as usize / 50_000 % 2]);
+        let (number, is_write) = (
+            random % KEYS,
+            (random >> 32) % 8 < [7, 1][step as usize / 50_000 % 2],
+        );
         if is_write {
             put(&store, number, &entry(1, 10));
         } else {
@@ -332,8 +421,9 @@ fn pages_list_the_live_entries_of_their_slot() {
 
 #[test]
 fn shard_count_depends_on_max_value_size() {
-    let shards =
-        |memory_bytes_max, value_bytes_max| Store::new(config(memory_bytes_max, value_bytes_max)).shards();
+    let shards = |memory_bytes_max, value_bytes_max| {
+        Store::new(config(memory_bytes_max, value_bytes_max)).shards()
+    };
     assert_eq!(shards(256 << 20, 8 << 20), 6);
     assert_eq!(shards(256 << 20, 1 << 20), 36);
     assert_eq!(shards(1 << 20, 8 << 20), 1);
@@ -355,7 +445,11 @@ fn large_entry_evicts_small_entries_and_shrinks_their_table() {
 #[test]
 fn entries_whose_cost_fits_in_the_free_memory_evict_nothing() {
     let list = shoal_types::packed::from_iter([&[7; 100][..]; 6000]);
-    let list = Entry { kind: shoal_types::Kind::List, value: list.into(), ..entry(1, 0) };
+    let list = Entry {
+        kind: shoal_types::Kind::List,
+        value: list.into(),
+        ..entry(1, 0)
+    };
     for entry in [entry(1, 10), entry(1, 5000), list] {
         let store = Store::new(config(4 << 20, 4 << 20));
         let count = store.lock(0).free_bytes() / cost_of(&key(99_999), &entry);

@@ -19,8 +19,8 @@ use super::{Access, Protocol};
 
 /// The upper bounds of the latency buckets, in microseconds: from a local hit to a request that times out.
 const BOUNDS_US: [u64; 17] = [
-    10, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 750_000,
-    1_000_000, 2_500_000,
+    10, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
+    750_000, 1_000_000, 2_500_000,
 ];
 /// The limit on [`CommandName::index`].
 const NAMES_MAX: usize = 384;
@@ -64,13 +64,25 @@ impl Commands {
     pub fn of(&self, protocol: Protocol, command: &'static CommandName) -> &CommandStats {
         self.0[protocol as usize][command.index].get_or_init(|| {
             let (buckets, nanoseconds, hits, misses, rejected, errors) = Default::default();
-            Box::new(CommandStats { protocol, command, buckets, nanoseconds, hits, misses, rejected, errors })
+            Box::new(CommandStats {
+                protocol,
+                command,
+                buckets,
+                nanoseconds,
+                hits,
+                misses,
+                rejected,
+                errors,
+            })
         })
     }
 
     /// Returns the commands that have been used.
     pub fn iter(&self) -> impl Iterator<Item = &CommandStats> {
-        self.0.iter().flatten().filter_map(|stats| Some(&**stats.get()?))
+        self.0
+            .iter()
+            .flatten()
+            .filter_map(|stats| Some(&**stats.get()?))
     }
 
     /// The number of lookups that found their key.
@@ -88,16 +100,29 @@ impl Commands {
     /// Writes the metrics in the Prometheus text format.
     pub(super) fn render(&self, out: &mut String, node: &NodeId) -> fmt::Result {
         for (name, help, count) in [
-            ("cache_hits_total", "Lookups by this node's clients that found the key.", self.hits()),
+            (
+                "cache_hits_total",
+                "Lookups by this node's clients that found the key.",
+                self.hits(),
+            ),
             (
                 "cache_misses_total",
                 "Lookups by this node's clients that did not find the key.",
                 self.misses(),
             ),
         ] {
-            writeln!(out, "# HELP {name} {help}\n# TYPE {name} counter\n{name}{{node=\"{node}\"}} {count}")?;
+            writeln!(
+                out,
+                "# HELP {name} {help}\n# TYPE {name} counter\n{name}{{node=\"{node}\"}} {count}"
+            )?;
         }
-        for Family { name, kind, help, write } in FAMILIES {
+        for Family {
+            name,
+            kind,
+            help,
+            write,
+        } in FAMILIES
+        {
             writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}")?;
             for stats in self.iter() {
                 let (command, protocol) = (stats.command.name, stats.protocol.as_str());
@@ -118,7 +143,10 @@ impl CommandStats {
     #[inline]
     pub fn add_calls(&self, calls: u64, elapsed: Duration) {
         let nanoseconds = elapsed.as_nanos() as u64;
-        let bucket = BOUNDS_US.iter().take_while(|bound| **bound * 1000 < nanoseconds).count();
+        let bucket = BOUNDS_US
+            .iter()
+            .take_while(|bound| **bound * 1000 < nanoseconds)
+            .count();
         self.buckets[bucket].fetch_add(calls, Relaxed);
         add(&self.nanoseconds, calls * nanoseconds);
     }
@@ -158,7 +186,10 @@ impl CommandStats {
 
     /// The cumulative histogram of the calls: each bucket's upper bound in seconds, and the calls up to it.
     pub fn histogram(&self) -> Vec<(f64, f64)> {
-        let bounds = BOUNDS_US.iter().map(|us| *us as f64 / 1e6).chain([f64::INFINITY]);
+        let bounds = BOUNDS_US
+            .iter()
+            .map(|us| *us as f64 / 1e6)
+            .chain([f64::INFINITY]);
         let calls = self.buckets.iter().scan(0, |sum, calls| {
             *sum += calls.load(Relaxed);
             Some(*sum as f64)
@@ -167,7 +198,12 @@ impl CommandStats {
     }
 
     fn write_calls(&self, out: &mut String, name: &str, labels: &str) -> fmt::Result {
-        writeln!(out, "{name}{{access=\"{}\",{labels}}} {}", self.command.access.as_str(), self.calls())
+        writeln!(
+            out,
+            "{name}{{access=\"{}\",{labels}}} {}",
+            self.command.access.as_str(),
+            self.calls()
+        )
     }
 
     fn write_histogram(&self, out: &mut String, name: &str, labels: &str) -> fmt::Result {
@@ -198,9 +234,9 @@ impl CommandStats {
     }
 
     fn write_errors(&self, out: &mut String, name: &str, labels: &str) -> fmt::Result {
-        self.errors()
-            .iter()
-            .try_for_each(|(code, count)| writeln!(out, "{name}{{code=\"{code}\",{labels}}} {count}"))
+        self.errors().iter().try_for_each(|(code, count)| {
+            writeln!(out, "{name}{{code=\"{code}\",{labels}}} {count}")
+        })
     }
 }
 
@@ -254,9 +290,15 @@ fn add(counter: &AtomicU64, amount: u64) {
 pub fn quantile(histogram: &[(f64, f64)], fraction: f64) -> Option<f64> {
     let rank = fraction * histogram.last().filter(|(_, count)| *count > 0.0)?.1;
     let index = histogram.iter().position(|(_, count)| *count >= rank)?;
-    let (lower, below) = index.checked_sub(1).map_or((0.0, 0.0), |previous| histogram[previous]);
+    let (lower, below) = index
+        .checked_sub(1)
+        .map_or((0.0, 0.0), |previous| histogram[previous]);
     let (upper, count) = histogram[index];
-    Some(if upper.is_finite() { lower + (upper - lower) * (rank - below) / (count - below) } else { lower })
+    Some(if upper.is_finite() {
+        lower + (upper - lower) * (rank - below) / (count - below)
+    } else {
+        lower
+    })
 }
 
 #[cfg(test)]
@@ -266,8 +308,14 @@ mod tests {
     #[test]
     fn quantile_lies_in_the_bucket_of_its_call() {
         let commands = Commands::new();
-        let stats =
-            commands.of(Protocol::Redis, &CommandName { index: 0, name: "get", access: Access::Read });
+        let stats = commands.of(
+            Protocol::Redis,
+            &CommandName {
+                index: 0,
+                name: "get",
+                access: Access::Read,
+            },
+        );
         assert_eq!(quantile(&stats.histogram(), 0.5), None);
         stats.add_calls(2, Duration::from_millis(500));
         stats.add_calls(2, Duration::from_secs(9));

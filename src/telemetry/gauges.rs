@@ -95,7 +95,12 @@ impl Gauges {
     /// Rebuilds the labeled gauges from `snapshot`. This removes stale time series, such as those of members
     /// that have left.
     fn set_families(&self, snapshot: &NodeSnapshot) {
-        for family in [&self.ring, &self.clock_offset, &self.round_trip, &self.silence] {
+        for family in [
+            &self.ring,
+            &self.clock_offset,
+            &self.round_trip,
+            &self.silence,
+        ] {
             family.reset();
         }
         if let Some(ring) = &snapshot.ring {
@@ -107,8 +112,14 @@ impl Gauges {
                     family.with_label_values(&[peer.member.as_str()]).set(value);
                 }
             };
-            set(&self.clock_offset, peer.clock_offset_ms.map(|ms| ms as f64 / 1000.0));
-            set(&self.round_trip, peer.round_trip.map(|time| time.as_secs_f64()));
+            set(
+                &self.clock_offset,
+                peer.clock_offset_ms.map(|ms| ms as f64 / 1000.0),
+            );
+            set(
+                &self.round_trip,
+                peer.round_trip.map(|time| time.as_secs_f64()),
+            );
             set(&self.silence, peer.silence.map(|time| time.as_secs_f64()));
         }
     }

@@ -28,7 +28,9 @@ use self::counters::Counters;
 use self::gauges::Gauges;
 pub use self::gauges::{NodeSnapshot, PeerSnapshot};
 pub use self::log_limiter::LogLimiter;
-pub use self::logs::{ACCESS_LOG, LogFilter, LogFilterError, LogFormat, Logs, LogsError, log_fatal};
+pub use self::logs::{
+    ACCESS_LOG, LogFilter, LogFilterError, LogFormat, Logs, LogsError, log_fatal,
+};
 use self::process::Process;
 pub use self::process::ProcessUsage;
 pub use self::traces::Traces;
@@ -167,7 +169,8 @@ impl Metrics {
     #[must_use]
     pub fn new(node_id: &NodeId) -> Arc<Metrics> {
         let labels = [("node".to_string(), node_id.to_string())].into();
-        let registry = Registry::new_custom(None, Some(labels)).expect("node label should be valid");
+        let registry =
+            Registry::new_custom(None, Some(labels)).expect("node label should be valid");
         let gauge = |name: &str, help: &str| register(&registry, IntGauge::new(name, help));
         let counters = |name: &str, help: &str, labels: &[&str]| {
             register(&registry, IntCounterVec::new(Opts::new(name, help), labels))
@@ -187,14 +190,19 @@ impl Metrics {
             &["error"],
         );
         // Initialize the counters to zero, so that `rate()` does not miss the first error.
-        ERRORS.iter().for_each(|error| drop(errors.with_label_values(&[error])));
+        ERRORS
+            .iter()
+            .for_each(|error| drop(errors.with_label_values(&[error])));
         let build = Opts::new(
             "shoal_build_info",
             "Always 1, labeled with the shoal version that this node is running.",
         );
         let build = register(&registry, IntGaugeVec::new(build, &["version"]));
         build.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
-        let members = Opts::new("shoal_members", "Members known to this node, including itself, by status.");
+        let members = Opts::new(
+            "shoal_members",
+            "Members known to this node, including itself, by status.",
+        );
         register(&registry, Ok(logs::dropped().clone()));
         Arc::new(Metrics {
             counters: Counters::register(&registry),
@@ -213,7 +221,10 @@ impl Metrics {
                 &["reason"],
             ),
             refused: refusal_counters(&registry),
-            connections: gauge("shoal_http_connections", "Open connections, including those from peers."),
+            connections: gauge(
+                "shoal_http_connections",
+                "Open connections, including those from peers.",
+            ),
             timeout_multiplier: gauge(
                 "shoal_timeout_multiplier",
                 "The factor by which an overloaded cluster has lengthened its timeouts; normally 1.",
@@ -260,7 +271,9 @@ impl Metrics {
     /// Initializes the rejection counters for `reasons` to zero, so that `rate()` does not miss the first
     /// rejection.
     pub fn init_rejection_counters(&self, reasons: &[&str]) {
-        reasons.iter().for_each(|reason| drop(self.gossip_rejected.with_label_values(&[reason])));
+        reasons
+            .iter()
+            .for_each(|reason| drop(self.gossip_rejected.with_label_values(&[reason])));
     }
 
     /// Counts a rejected datagram. Keep the cardinality of `reason` low, because each value creates a time
@@ -309,14 +322,22 @@ impl fmt::Debug for Metrics {
 }
 
 /// Registers a metric. Panics if its name is invalid or already registered.
-fn register<M: Collector + Clone + 'static>(registry: &Registry, metric: prometheus::Result<M>) -> M {
+fn register<M: Collector + Clone + 'static>(
+    registry: &Registry,
+    metric: prometheus::Result<M>,
+) -> M {
     let metric = metric.expect("metric name should be valid");
-    registry.register(Box::new(metric.clone())).expect("metric name should be unique");
+    registry
+        .register(Box::new(metric.clone()))
+        .expect("metric name should be unique");
     metric
 }
 
 fn refusal_counters(registry: &Registry) -> [Counter; Limit::TEXTS.len()] {
-    let options = Opts::new("shoal_http_refused_total", "Requests and connections rejected, by reason.");
+    let options = Opts::new(
+        "shoal_http_refused_total",
+        "Requests and connections rejected, by reason.",
+    );
     let family = register(registry, IntCounterVec::new(options, &["reason"]));
     Limit::TEXTS.map(|reason| family.with_label_values(&[reason]))
 }
@@ -328,14 +349,27 @@ mod tests {
     #[test]
     fn hits_use_the_metric_name_dashboards_expect() {
         let metrics = Metrics::new(&NodeId::parse("node1").unwrap());
-        let get =
-            metrics.commands.of(Protocol::Http, &CommandName { index: 0, name: "get", access: Access::Read });
+        let get = metrics.commands.of(
+            Protocol::Http,
+            &CommandName {
+                index: 0,
+                name: "get",
+                access: Access::Read,
+            },
+        );
         get.add_lookups(1, 0);
         get.add_calls(1, std::time::Duration::from_millis(2));
         let text = String::from_utf8(metrics.render(&NodeSnapshot::default())).unwrap();
-        assert!(text.contains("cache_hits_total{node=\"node1\"} 1\n"), "{text}");
-        assert!(text.contains("cache_misses_total{node=\"node1\"} 0\n"), "{text}");
-        let count = r#"shoal_command_duration_seconds_count{command="get",protocol="http",node="node1"} 1"#;
+        assert!(
+            text.contains("cache_hits_total{node=\"node1\"} 1\n"),
+            "{text}"
+        );
+        assert!(
+            text.contains("cache_misses_total{node=\"node1\"} 0\n"),
+            "{text}"
+        );
+        let count =
+            r#"shoal_command_duration_seconds_count{command="get",protocol="http",node="node1"} 1"#;
         assert!(text.contains(count), "{text}");
     }
 

@@ -26,7 +26,9 @@ impl<K: Eq + Hash> LogLimiter<K> {
     /// suppressed for one minute.
     pub fn should_log(&self, kind: K) -> bool {
         let mut last_logged = self.0.lock();
-        let due = last_logged.get(&kind).is_none_or(|at| at.elapsed() >= INTERVAL);
+        let due = last_logged
+            .get(&kind)
+            .is_none_or(|at| at.elapsed() >= INTERVAL);
         if due {
             last_logged.insert(kind, Instant::now());
         }

@@ -40,8 +40,11 @@ static QUEUE: OnceLock<Arc<Queue>> = OnceLock::new();
 /// The formatter for lines that bypass `tracing`. Set when logging is initialized.
 static FORMATTER: OnceLock<LineFormatter> = OnceLock::new();
 static DROPPED: LazyLock<Counter> = LazyLock::new(|| {
-    Counter::new("shoal_log_lines_dropped_total", "Log lines dropped because they could not be written.")
-        .expect("metric name should be valid")
+    Counter::new(
+        "shoal_log_lines_dropped_total",
+        "Log lines dropped because they could not be written.",
+    )
+    .expect("metric name should be valid")
 });
 
 /// The log output format.
@@ -87,17 +90,34 @@ impl Logs {
         node_id: &NodeId,
     ) -> Result<(), LogsError> {
         let is_terminal = io::stderr().is_terminal();
-        let format = format.unwrap_or(if is_terminal { LogFormat::Text } else { LogFormat::Json });
-        let lines = fmt::layer().with_writer(MakeLineWriter).log_internal_errors(false);
+        let format = format.unwrap_or(if is_terminal {
+            LogFormat::Text
+        } else {
+            LogFormat::Json
+        });
+        let lines = fmt::layer()
+            .with_writer(MakeLineWriter)
+            .log_internal_errors(false);
         let (formatter, lines) = match format {
-            LogFormat::Text => (LineFormatter::Text, lines.with_ansi(is_terminal).with_target(false).boxed()),
+            LogFormat::Text => (
+                LineFormatter::Text,
+                lines.with_ansi(is_terminal).with_target(false).boxed(),
+            ),
             LogFormat::Json => {
-                let json = JsonLines { node_id: node_id.to_string() };
-                (LineFormatter::Json(json.clone()), lines.event_format(json).boxed())
+                let json = JsonLines {
+                    node_id: node_id.to_string(),
+                };
+                (
+                    LineFormatter::Json(json.clone()),
+                    lines.event_format(json).boxed(),
+                )
             }
         };
         let (filter, handle) = reload::Layer::new(filter.0.clone());
-        let started = tracing_subscriber::registry().with(filter).with(lines).try_init();
+        let started = tracing_subscriber::registry()
+            .with(filter)
+            .with(lines)
+            .try_init();
         started.map_err(|error| LogsError(error.into()))?;
         let _ = FILTER.set(handle);
         // Cannot fail: a second initialization would have returned an error above.
@@ -144,16 +164,25 @@ impl FromStr for LogFilter {
     /// Parses a filter. The `Targets` parser is not used because it is too lenient: it accepts any text as a
     /// module name, and an empty string as a level.
     fn from_str(text: &str) -> Result<LogFilter, LogFilterError> {
-        let level = |text: &str| text.parse::<LevelFilter>().ok().filter(|_| !text.is_empty());
+        let level = |text: &str| {
+            text.parse::<LevelFilter>()
+                .ok()
+                .filter(|_| !text.is_empty())
+        };
         let is_module = |text: &str| {
-            !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-:".contains(c))
+            !text.is_empty()
+                && text
+                    .chars()
+                    .all(|c| c.is_ascii_alphanumeric() || "_-:".contains(c))
         };
         let mut filter = Targets::new();
         for part in text.split(',').map(str::trim) {
             let (module, module_level) = part.split_once('=').unwrap_or((part, "trace"));
             filter = match (level(part), level(module_level)) {
                 (Some(all), _) => filter.with_default(all),
-                (None, Some(level)) if is_module(module) => with_module_level(filter, module, level),
+                (None, Some(level)) if is_module(module) => {
+                    with_module_level(filter, module, level)
+                }
                 _ => return Err(LogFilterError(part.into())),
             };
         }
@@ -164,9 +193,13 @@ impl FromStr for LogFilter {
 /// Sets the log level for `module`. A name such as `shoal::x` also matches the crate `shoal_x`, so that users
 /// do not need to know which modules are separate crates.
 fn with_module_level(filter: Targets, module: &str, level: LevelFilter) -> Targets {
-    let Some(part) = module.strip_prefix("shoal::") else { return filter.with_target(module, level) };
+    let Some(part) = module.strip_prefix("shoal::") else {
+        return filter.with_target(module, level);
+    };
     let prefixes = ["shoal::", "shoal_"];
-    prefixes.iter().fold(filter, |filter, prefix| filter.with_target(format!("{prefix}{part}"), level))
+    prefixes.iter().fold(filter, |filter, prefix| {
+        filter.with_target(format!("{prefix}{part}"), level)
+    })
 }
 
 impl Drop for Logs {
@@ -213,7 +246,9 @@ fn format_line(level: Level, message: &str, fields: &[(&str, Value)]) -> String 
 fn log_panic(panic: &PanicHookInfo<'_>) {
     let payload = panic.payload();
     let reason = payload.downcast_ref::<&str>().copied();
-    let reason = reason.or(payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("?");
+    let reason = reason
+        .or(payload.downcast_ref::<String>().map(String::as_str))
+        .unwrap_or("?");
     let thread = std::thread::current().name().unwrap_or("?").to_string();
     let location = panic.location().map(ToString::to_string);
     let mut fields = vec![("thread", thread.into()), ("location", location.into())];
@@ -238,7 +273,11 @@ impl MakeWriter<'_> for MakeLineWriter {
     }
 
     fn make_writer_for(&self, meta: &Metadata<'_>) -> LineWriter {
-        LineWriter(if meta.target() == ACCESS_LOG { LogClass::Access } else { LogClass::Node })
+        LineWriter(if meta.target() == ACCESS_LOG {
+            LogClass::Access
+        } else {
+            LogClass::Node
+        })
     }
 }
 
@@ -261,16 +300,28 @@ mod tests {
 
     #[test]
     fn filter_has_default_and_per_module_levels() {
-        let filter: LogFilter = "WARN, shoal::telemetry=debug,hyper=off,shoal::client".parse().unwrap();
+        let filter: LogFilter = "WARN, shoal::telemetry=debug,hyper=off,shoal::client"
+            .parse()
+            .unwrap();
         for (module, max_level) in [
             ("shoal::node", Some(Level::WARN)),
             (module_path!(), Some(Level::DEBUG)),
             ("shoal_client::cluster", Some(Level::TRACE)),
             ("hyper::client", None),
         ] {
-            for level in [Level::ERROR, Level::WARN, Level::INFO, Level::DEBUG, Level::TRACE] {
+            for level in [
+                Level::ERROR,
+                Level::WARN,
+                Level::INFO,
+                Level::DEBUG,
+                Level::TRACE,
+            ] {
                 let is_logged = max_level.is_some_and(|max_level| level <= max_level);
-                assert_eq!(filter.0.would_enable(module, &level), is_logged, "{module} {level}");
+                assert_eq!(
+                    filter.0.would_enable(module, &level),
+                    is_logged,
+                    "{module} {level}"
+                );
             }
         }
         let off: LogFilter = "off".parse().unwrap();
@@ -288,7 +339,10 @@ mod tests {
             ("info,", ""),
         ] {
             let error = text.parse::<LogFilter>().unwrap_err().to_string();
-            assert!(error.starts_with(&format!("invalid log filter directive {part:?}")), "{error}");
+            assert!(
+                error.starts_with(&format!("invalid log filter directive {part:?}")),
+                "{error}"
+            );
         }
     }
 }

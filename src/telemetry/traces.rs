@@ -17,8 +17,8 @@ use hyper_util::rt::TokioIo;
 use opentelemetry::context::FutureExt;
 use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::{
-    SpanContext, SpanId, SpanKind, Status, TraceContextExt, TraceFlags, TraceId, TraceState, Tracer,
-    TracerProvider,
+    SpanContext, SpanId, SpanKind, Status, TraceContextExt, TraceFlags, TraceId, TraceState,
+    Tracer, TracerProvider,
 };
 use opentelemetry::{Context, KeyValue};
 use opentelemetry_http::{Bytes, HeaderExtractor, HttpClient, HttpError, Request, Response};
@@ -59,22 +59,30 @@ impl Traces {
     ///
     /// # Errors
     /// Fails if the exporter cannot be built for `endpoint`.
-    pub fn init(endpoint: &Uri, node_id: &NodeId) -> Result<Traces, opentelemetry_otlp::ExporterBuildError> {
+    pub fn init(
+        endpoint: &Uri,
+        node_id: &NodeId,
+    ) -> Result<Traces, opentelemetry_otlp::ExporterBuildError> {
         let exporter = SpanExporter::builder()
             .with_http()
             .with_http_client(CollectorClient {
                 runtime: Handle::current(),
                 log_limiter: LogLimiter::default(),
             })
-            .with_endpoint(format!("{}/v1/traces", endpoint.to_string().trim_end_matches('/')))
+            .with_endpoint(format!(
+                "{}/v1/traces",
+                endpoint.to_string().trim_end_matches('/')
+            ))
             .build()?;
         let resource = Resource::builder()
             .with_service_name("shoal")
             .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
             .with_attribute(KeyValue::new("service.instance.id", node_id.to_string()))
             .build();
-        let provider =
-            SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build();
+        let provider = SdkTracerProvider::builder()
+            .with_batch_exporter(exporter)
+            .with_resource(resource)
+            .build();
         TRACER.get_or_init(|| provider.tracer("shoal"));
         Ok(Traces(provider))
     }
@@ -100,7 +108,9 @@ impl HttpClient for CollectorClient {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         // Spawn the request on the tokio runtime, because the exporter calls this method from a non-tokio
         // thread.
-        let sending = self.runtime.spawn(async { timeout(COLLECTOR_TIMEOUT, send(request)).await });
+        let sending = self
+            .runtime
+            .spawn(async { timeout(COLLECTOR_TIMEOUT, send(request)).await });
         let response = sending.await?.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let failure = match &response {
             Ok(response) if response.status().is_success() => None,
@@ -116,15 +126,29 @@ impl HttpClient for CollectorClient {
 
 async fn send(request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
     let (mut head, body) = request.into_parts();
-    let collector = head.uri.authority().ok_or("collector endpoint has no host")?.clone();
-    let address = format!("{}:{}", collector.host(), collector.port_u16().unwrap_or(80));
+    let collector = head
+        .uri
+        .authority()
+        .ok_or("collector endpoint has no host")?
+        .clone();
+    let address = format!(
+        "{}:{}",
+        collector.host(),
+        collector.port_u16().unwrap_or(80)
+    );
     head.headers.insert(HOST, collector.as_str().parse()?);
     head.uri = head.uri.path().parse()?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(TcpStream::connect(address).await?)).await?;
+    let (mut sender, connection) =
+        http1::handshake(TokioIo::new(TcpStream::connect(address).await?)).await?;
     let exchange = async move {
-        let response = sender.send_request(Request::from_parts(head, Full::new(body))).await?;
+        let response = sender
+            .send_request(Request::from_parts(head, Full::new(body)))
+            .await?;
         let (head, body) = response.into_parts();
-        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await?.to_bytes();
+        let body = Limited::new(body, RESPONSE_BYTES_MAX)
+            .collect()
+            .await?
+            .to_bytes();
         Ok(Response::from_parts(head, body))
     };
     // Drive the connection alongside the request. The connection closes when `exchange` finishes and drops
@@ -146,15 +170,24 @@ impl TraceContext {
         let (trace_id, rest) = self.0.split_first_chunk()?;
         let (span_id, flags) = rest.split_first_chunk()?;
         let (trace_id, span_id) = (TraceId::from_bytes(*trace_id), SpanId::from_bytes(*span_id));
-        let span =
-            SpanContext::new(trace_id, span_id, TraceFlags::new(flags[0]), true, TraceState::default());
+        let span = SpanContext::new(
+            trace_id,
+            span_id,
+            TraceFlags::new(flags[0]),
+            true,
+            TraceState::default(),
+        );
         span.is_valid().then_some(span)
     }
 }
 
 /// Attaches the current span to a future that will run on another task.
 pub fn in_current_span<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    if is_enabled() { Either::Left(future.with_current_context()) } else { Either::Right(future) }
+    if is_enabled() {
+        Either::Left(future.with_current_context())
+    } else {
+        Either::Right(future)
+    }
 }
 
 /// A request span. It ends when the last clone of its context is dropped.
@@ -176,7 +209,10 @@ impl Span {
     /// Records the response status on the span.
     pub fn record_status(&self, status: StatusCode) {
         let span = self.0.span();
-        span.set_attribute(KeyValue::new("http.response.status_code", i64::from(status.as_u16())));
+        span.set_attribute(KeyValue::new(
+            "http.response.status_code",
+            i64::from(status.as_u16()),
+        ));
         if status.is_server_error() {
             span.set_status(Status::error(status.to_string()));
         }
@@ -189,25 +225,47 @@ pub fn is_enabled() -> bool {
 }
 
 /// Starts the span for a client request, if tracing is enabled. `route` is the matched path pattern.
-pub fn client_request_span(method: &Method, route: &'static str, headers: &HeaderMap) -> Option<Span> {
+pub fn client_request_span(
+    method: &Method,
+    route: &'static str,
+    headers: &HeaderMap,
+) -> Option<Span> {
     let tracer = TRACER.get()?;
-    let extracted =
-        TraceContextPropagator::new().extract_with_context(&Context::new(), &HeaderExtractor(headers));
+    let extracted = TraceContextPropagator::new()
+        .extract_with_context(&Context::new(), &HeaderExtractor(headers));
     // Keep only the IDs and flags from the client's trace context, and drop `tracestate`. Spans stay in
     // memory until they are exported, so a client could waste memory by sending a large `tracestate`.
     let parent = TraceContext::of(extracted.span().span_context()).span();
-    let parent = parent.map_or_else(Context::new, |parent| Context::new().with_remote_span_context(parent));
-    let method = METHODS.into_iter().find(|known| method == known).unwrap_or("_OTHER");
-    let attributes = [KeyValue::new("http.request.method", method), KeyValue::new("http.route", route)];
-    let span = tracer.span_builder(format!("{method} {route}")).with_kind(SpanKind::Server);
-    Some(Span(parent.with_span(span.with_attributes(attributes).start_with_context(tracer, &parent))))
+    let parent = parent.map_or_else(Context::new, |parent| {
+        Context::new().with_remote_span_context(parent)
+    });
+    let method = METHODS
+        .into_iter()
+        .find(|known| method == known)
+        .unwrap_or("_OTHER");
+    let attributes = [
+        KeyValue::new("http.request.method", method),
+        KeyValue::new("http.route", route),
+    ];
+    let span = tracer
+        .span_builder(format!("{method} {route}"))
+        .with_kind(SpanKind::Server);
+    Some(Span(
+        parent.with_span(
+            span.with_attributes(attributes)
+                .start_with_context(tracer, &parent),
+        ),
+    ))
 }
 
 /// Starts the span for a peer request, if tracing is enabled.
 pub fn peer_request_span(trace: TraceContext, name: &'static str) -> Option<Span> {
     let tracer = TRACER.get()?;
     let parent = Context::new().with_remote_span_context(trace.span()?);
-    let span = tracer.span_builder(name).with_kind(SpanKind::Server).start_with_context(tracer, &parent);
+    let span = tracer
+        .span_builder(name)
+        .with_kind(SpanKind::Server)
+        .start_with_context(tracer, &parent);
     Some(Span(parent.with_span(span)))
 }
 
@@ -215,7 +273,9 @@ pub fn peer_request_span(trace: TraceContext, name: &'static str) -> Option<Span
 pub fn current() -> Option<TraceContext> {
     TRACER.get()?;
     Context::map_current(|context| {
-        context.has_active_span().then(|| TraceContext::of(context.span().span_context()))
+        context
+            .has_active_span()
+            .then(|| TraceContext::of(context.span().span_context()))
     })
 }
 
@@ -235,7 +295,10 @@ mod tests {
     fn trace_context_round_trips_and_rejects_zeros() {
         let bytes = std::array::from_fn(|at| at as u8 + 1);
         let span = TraceContext(bytes).span().unwrap();
-        assert_eq!(span.trace_id().to_string(), "0102030405060708090a0b0c0d0e0f10");
+        assert_eq!(
+            span.trace_id().to_string(),
+            "0102030405060708090a0b0c0d0e0f10"
+        );
         assert_eq!(span.span_id().to_string(), "1112131415161718");
         assert_eq!(TraceContext::of(&span), TraceContext(bytes));
         assert!(TraceContext([0; TraceContext::BYTES]).span().is_none());

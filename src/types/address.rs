@@ -20,10 +20,14 @@ pub fn host_port(text: &str) -> Option<String> {
     let text = text.strip_prefix("tcp://").unwrap_or(text);
     let (host, port) = text.rsplit_once(':')?;
     port.parse::<u16>().ok()?;
-    match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+    match host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'))
+    {
         Some(ip) if ip.parse::<Ipv4Addr>().is_ok() => Some(format!("{ip}:{port}")),
         Some(_) => text.parse::<SocketAddr>().is_ok().then(|| text.into()),
-        None => (!host.is_empty() && !host.contains([':', '[', ']', '/', ',', ' '])).then(|| text.into()),
+        None => (!host.is_empty() && !host.contains([':', '[', ']', '/', ',', ' ']))
+            .then(|| text.into()),
     }
 }
 
@@ -33,19 +37,32 @@ mod tests {
 
     #[test]
     fn accepts_dns_and_kubernetes_address_formats() {
-        for text in
-            ["node1:1", "127.0.0.1:8001", "[::1]:8001", "[fe80::1%3]:1", "a_b.default.svc.cluster.local.:1"]
-        {
+        for text in [
+            "node1:1",
+            "127.0.0.1:8001",
+            "[::1]:8001",
+            "[fe80::1%3]:1",
+            "a_b.default.svc.cluster.local.:1",
+        ] {
             assert_eq!(host_port(text).as_deref(), Some(text));
         }
-        for (text, normalized) in
-            [("tcp://[fd00::5]:1", "[fd00::5]:1"), ("[10.0.0.5]:1", "10.0.0.5:1"), (" a:1\n", "a:1")]
-        {
+        for (text, normalized) in [
+            ("tcp://[fd00::5]:1", "[fd00::5]:1"),
+            ("[10.0.0.5]:1", "10.0.0.5:1"),
+            (" a:1\n", "a:1"),
+        ] {
             assert_eq!(host_port(text).as_deref(), Some(normalized));
         }
-        for text in
-            ["::1:8001", "[::1:8001", "[node1]:1", ":8001", "node1", "node1:65536", "http://a:1", "a,b:1"]
-        {
+        for text in [
+            "::1:8001",
+            "[::1:8001",
+            "[node1]:1",
+            ":8001",
+            "node1",
+            "node1:65536",
+            "http://a:1",
+            "a,b:1",
+        ] {
             assert_eq!(host_port(text), None, "{text}");
         }
     }

@@ -24,9 +24,13 @@ impl Condition {
     /// Evaluates the condition. `live` is the key's current version, or `None` if the key does not exist.
     pub fn holds(&self, live: Option<Version>) -> bool {
         match (self, live) {
-            (Condition::Always, _) | (Condition::Absent, None) | (Condition::Present, Some(_)) => true,
+            (Condition::Always, _) | (Condition::Absent, None) | (Condition::Present, Some(_)) => {
+                true
+            }
             (Condition::Versions(wanted), Some(version)) => wanted.contains(&version),
-            (Condition::Absent, Some(_)) | (Condition::Present | Condition::Versions(_), None) => false,
+            (Condition::Absent, Some(_)) | (Condition::Present | Condition::Versions(_), None) => {
+                false
+            }
         }
     }
 

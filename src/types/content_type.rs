@@ -36,7 +36,11 @@ impl ContentType {
     /// Same as [`ContentType::parse`].
     pub fn check(text: &str) -> Result<(), ContentTypeError> {
         let bytes = text.len();
-        if bytes > ContentType::BYTES_MAX { Err(ContentTypeError { bytes }) } else { Ok(()) }
+        if bytes > ContentType::BYTES_MAX {
+            Err(ContentTypeError { bytes })
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns the default Content-Type, [`ContentType::OCTETS`].
@@ -82,7 +86,10 @@ impl fmt::Debug for ContentType {
 
 /// The error returned when a Content-Type is too long.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("Content-Type too long: {bytes} bytes (limit {})", ContentType::BYTES_MAX)]
+#[error(
+    "Content-Type too long: {bytes} bytes (limit {})",
+    ContentType::BYTES_MAX
+)]
 pub struct ContentTypeError {
     bytes: usize,
 }
@@ -93,9 +100,15 @@ mod tests {
 
     #[test]
     fn content_type_is_limited_to_256_bytes() {
-        assert_eq!(ContentType::parse("image/png").unwrap().as_str(), "image/png");
+        assert_eq!(
+            ContentType::parse("image/png").unwrap().as_str(),
+            "image/png"
+        );
         assert!(ContentType::parse("t".repeat(256)).is_ok());
         let error = ContentType::parse("t".repeat(257)).unwrap_err();
-        assert_eq!(error.to_string(), "Content-Type too long: 257 bytes (limit 256)");
+        assert_eq!(
+            error.to_string(),
+            "Content-Type too long: 257 bytes (limit 256)"
+        );
     }
 }

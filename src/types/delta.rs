@@ -39,7 +39,12 @@ impl Delta {
     pub fn apply(&self, kind: Kind, base: Value, bytes_max: usize) -> Option<Value> {
         if kind != Kind::String {
             let mut sequence = base.to_sequence();
-            for Splice { start, removed, bytes } in &self.splices {
+            for Splice {
+                start,
+                removed,
+                bytes,
+            } in &self.splices
+            {
                 sequence.splice(*start..start.saturating_add(*removed), bytes);
             }
             return Some(sequence.into());
@@ -48,12 +53,20 @@ impl Delta {
         let apply = |string: Bytes, splice: &Splice| {
             (splice.length_after(string.len()) <= bytes_max).then(|| splice.apply(string))
         };
-        self.splices.iter().try_fold(base.into_bytes(), apply).map(Value::Flat)
+        self.splices
+            .iter()
+            .try_fold(base.into_bytes(), apply)
+            .map(Value::Flat)
     }
 
     /// Turns the first elements of the base, which is a collection, into the first elements of the result.
     pub fn apply_to_prefix(&self, prefix: &mut Sequence) {
-        for Splice { start, removed, bytes } in &self.splices {
+        for Splice {
+            start,
+            removed,
+            bytes,
+        } in &self.splices
+        {
             if *start <= prefix.len() {
                 prefix.splice(*start..start.saturating_add(*removed), bytes);
             }
@@ -64,7 +77,11 @@ impl Delta {
 impl Splice {
     /// Creates a splice that replaces `range` with `bytes`.
     pub fn new(range: Range<usize>, bytes: Bytes) -> Splice {
-        Splice { start: range.start, removed: range.len(), bytes }
+        Splice {
+            start: range.start,
+            removed: range.len(),
+            bytes,
+        }
     }
 
     /// Returns the length of the inserted bytes.
@@ -74,17 +91,21 @@ impl Splice {
 
     /// Returns the length that a string of `length` bytes has after this splice.
     pub fn length_after(&self, length: usize) -> usize {
-        self.end().saturating_add(length.saturating_sub(self.start.saturating_add(self.removed)))
+        self.end()
+            .saturating_add(length.saturating_sub(self.start.saturating_add(self.removed)))
     }
 
     /// Applies the splice to a string, in place if that is not shared. The result's buffer has no spare capacity.
     pub fn apply(&self, string: Bytes) -> Bytes {
         let length = self.length_after(string.len());
-        let own = string.try_into_mut().map(Vec::from).unwrap_or_else(|shared| {
-            let mut copy = Vec::with_capacity(length.max(shared.len()));
-            copy.extend_from_slice(&shared);
-            copy
-        });
+        let own = string
+            .try_into_mut()
+            .map(Vec::from)
+            .unwrap_or_else(|shared| {
+                let mut copy = Vec::with_capacity(length.max(shared.len()));
+                copy.extend_from_slice(&shared);
+                copy
+            });
         self.apply_in_place(own, length).into_boxed_slice().into()
     }
 

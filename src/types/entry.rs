@@ -73,7 +73,13 @@ pub struct Expiry {
 
 impl Kind {
     /// All data types.
-    pub const ALL: [Kind; 5] = [Kind::String, Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet];
+    pub const ALL: [Kind; 5] = [
+        Kind::String,
+        Kind::Hash,
+        Kind::List,
+        Kind::Set,
+        Kind::SortedSet,
+    ];
 
     /// The name that the `TYPE` command reports.
     pub fn name(self) -> &'static str {
@@ -90,12 +96,22 @@ impl Kind {
 impl NewValue {
     /// Creates a string without a content type.
     pub fn string(value: Bytes, ttl: Option<Duration>) -> NewValue {
-        NewValue { value, kind: Kind::String, content_type: None, ttl }
+        NewValue {
+            value,
+            kind: Kind::String,
+            content_type: None,
+            ttl,
+        }
     }
 
     /// Returns the entry that results if the value is stored under `version` at `now`.
     pub fn into_entry(self, version: Version, now: UptimeMs) -> Entry {
-        let NewValue { value, kind, content_type, ttl } = self;
+        let NewValue {
+            value,
+            kind,
+            content_type,
+            ttl,
+        } = self;
         Entry {
             value: value.into(),
             kind,
@@ -109,18 +125,32 @@ impl NewValue {
 impl Entry {
     /// Creates an empty value without a TTL.
     pub fn empty(kind: Kind, version: Version) -> Entry {
-        Entry { value: Value::default(), kind, content_type: None, version, expiry: None }
+        Entry {
+            value: Value::default(),
+            kind,
+            content_type: None,
+            version,
+            expiry: None,
+        }
     }
 
     /// Returns the entry with an empty value.
     #[must_use]
     pub fn without_value(&self) -> Entry {
-        Entry { value: Value::default(), content_type: self.content_type.clone(), ..*self }
+        Entry {
+            value: Value::default(),
+            content_type: self.content_type.clone(),
+            ..*self
+        }
     }
 
     /// Returns the value if it is a string.
     pub fn string(&self) -> Option<&Bytes> {
-        if let (Value::Flat(bytes), Kind::String) = (&self.value, self.kind) { Some(bytes) } else { None }
+        if let (Value::Flat(bytes), Kind::String) = (&self.value, self.kind) {
+            Some(bytes)
+        } else {
+            None
+        }
     }
 
     /// Whether the entry has expired.
@@ -130,7 +160,8 @@ impl Entry {
 
     /// Returns the remaining TTL: `None` if the entry has no TTL, and zero if it has expired.
     pub fn ttl_left(&self, now: UptimeMs) -> Option<Duration> {
-        self.expiry.map(|expiry| Duration::from_millis(expiry.at.since(now)))
+        self.expiry
+            .map(|expiry| Duration::from_millis(expiry.at.since(now)))
     }
 
     /// Returns the absolute expiration time, if the client specified one.
@@ -144,7 +175,10 @@ impl Expiry {
     #[must_use]
     pub fn from_ttl(ttl: Duration, now: UptimeMs) -> Expiry {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        Expiry { at: now + ttl_ms, unix_time: None }
+        Expiry {
+            at: now + ttl_ms,
+            unix_time: None,
+        }
     }
 }
 
@@ -153,16 +187,28 @@ mod tests {
     use super::*;
 
     fn entry(at: Option<UptimeMs>) -> Entry {
-        let expiry = at.map(|at| Expiry { at, unix_time: None });
-        Entry { expiry, ..Entry::empty(Kind::String, Version::new(1, 1)) }
+        let expiry = at.map(|at| Expiry {
+            at,
+            unix_time: None,
+        });
+        Entry {
+            expiry,
+            ..Entry::empty(Kind::String, Version::new(1, 1))
+        }
     }
 
     #[test]
     fn entry_expires_at_exact_millisecond() {
         assert!(!entry(Some(UptimeMs(1000))).is_expired(UptimeMs(999)));
-        assert_eq!(entry(Some(UptimeMs(1000))).ttl_left(UptimeMs(999)), Some(Duration::from_millis(1)));
+        assert_eq!(
+            entry(Some(UptimeMs(1000))).ttl_left(UptimeMs(999)),
+            Some(Duration::from_millis(1))
+        );
         assert!(entry(Some(UptimeMs(1000))).is_expired(UptimeMs(1000)));
-        assert_eq!(entry(Some(UptimeMs(1000))).ttl_left(UptimeMs(2000)), Some(Duration::ZERO));
+        assert_eq!(
+            entry(Some(UptimeMs(1000))).ttl_left(UptimeMs(2000)),
+            Some(Duration::ZERO)
+        );
     }
 
     #[test]
@@ -175,13 +221,22 @@ mod tests {
     fn remaining_ttl_survives_replication() {
         let sent = |expiry: Expiry, at, then| {
             let (message, _) = wire::write(at, || serde_json::to_string(&expiry).unwrap());
-            wire::read(then, None, || serde_json::from_str::<Expiry>(&message).unwrap()).0
+            wire::read(then, None, || {
+                serde_json::from_str::<Expiry>(&message).unwrap()
+            })
+            .0
         };
         let local = Expiry::from_ttl(Duration::from_secs(15), UptimeMs(1_000_000));
         let remote = sent(local, UptimeMs(1_010_000), UptimeMs(77_000));
         assert_eq!(remote.at, UptimeMs(82_000));
         let long = Expiry::from_ttl(Duration::MAX, UptimeMs(5));
-        assert_eq!(long, Expiry { at: UptimeMs::NEVER, unix_time: None });
+        assert_eq!(
+            long,
+            Expiry {
+                at: UptimeMs::NEVER,
+                unix_time: None
+            }
+        );
         assert_eq!(sent(long, UptimeMs(7), UptimeMs(9)), long);
     }
 }

@@ -8,7 +8,10 @@ pub const BYTES_MAX: usize = 2 * crate::Key::BYTES_MAX;
 
 /// Returns the pattern's literal prefix. Every matching key starts with this prefix.
 pub fn prefix(pattern: &[u8]) -> &[u8] {
-    pattern.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default()
+    pattern
+        .split(|byte| b"*?[\\".contains(byte))
+        .next()
+        .unwrap_or_default()
 }
 
 /// Whether the pattern matches the entire key.
@@ -24,7 +27,11 @@ pub fn matches_within(mut pattern: &[u8], mut key: &[u8], steps: &mut usize) -> 
     let mut star = None;
     loop {
         // A class can reach to the end of the pattern.
-        *steps = steps.checked_sub(if pattern.starts_with(b"[") { pattern.len() } else { 1 })?;
+        *steps = steps.checked_sub(if pattern.starts_with(b"[") {
+            pattern.len()
+        } else {
+            1
+        })?;
         if pattern == b"*" {
             return Some(true);
         }
@@ -32,7 +39,9 @@ pub fn matches_within(mut pattern: &[u8], mut key: &[u8], steps: &mut usize) -> 
             (pattern, star) = (rest, Some((rest, key)));
             continue;
         }
-        let Some((byte, key_rest)) = key.split_first() else { return Some(pattern.is_empty()) };
+        let Some((byte, key_rest)) = key.split_first() else {
+            return Some(pattern.is_empty());
+        };
         match (step(pattern, *byte), star) {
             (Some(rest), _) => (pattern, key) = (rest, key_rest),
             (None, Some((after, [_, shorter @ ..]))) => {
@@ -48,10 +57,12 @@ fn step(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     match pattern {
         [] => None,
         [b'?', rest @ ..] => Some(rest),
-        [b'[', b'^', class @ ..] => {
-            Some(in_class(class, byte)).filter(|(is_in, _)| !is_in).map(|(_, rest)| rest)
-        }
-        [b'[', class @ ..] => Some(in_class(class, byte)).filter(|(is_in, _)| *is_in).map(|(_, rest)| rest),
+        [b'[', b'^', class @ ..] => Some(in_class(class, byte))
+            .filter(|(is_in, _)| !is_in)
+            .map(|(_, rest)| rest),
+        [b'[', class @ ..] => Some(in_class(class, byte))
+            .filter(|(is_in, _)| *is_in)
+            .map(|(_, rest)| rest),
         [b'\\', literal, rest @ ..] | [literal, rest @ ..] => (*literal == byte).then_some(rest),
     }
 }
@@ -87,8 +98,14 @@ mod tests {
             ("[c-a\\]]", "]", Some("d")),
             ("a\\*", "a*", Some("ab")),
         ] {
-            assert!(matches(pattern.as_bytes(), matching.as_bytes()), "{pattern}");
-            assert!(!other.is_some_and(|other| matches(pattern.as_bytes(), other.as_bytes())), "{pattern}");
+            assert!(
+                matches(pattern.as_bytes(), matching.as_bytes()),
+                "{pattern}"
+            );
+            assert!(
+                !other.is_some_and(|other| matches(pattern.as_bytes(), other.as_bytes())),
+                "{pattern}"
+            );
         }
     }
 

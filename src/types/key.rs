@@ -84,7 +84,9 @@ impl Slot {
 /// Returns the part of the key that determines its slot. This is the hash tag (the bytes between the first
 /// `{` and the next `}`), or the whole key if the tag is missing or empty.
 pub fn hash_tag(key: &[u8]) -> &[u8] {
-    let Some(open) = memchr(b'{', key) else { return key };
+    let Some(open) = memchr(b'{', key) else {
+        return key;
+    };
     let inside = &key[open + 1..];
     match memchr(b'}', inside) {
         Some(close) if close > 0 => &inside[..close],
@@ -140,9 +142,10 @@ impl Key {
     pub fn from_bytes(bytes: &[u8]) -> Result<Key, KeyError> {
         match bytes.len() - Database::of(bytes).prefix().len() {
             _ if bytes.is_empty() => Err(KeyError::Empty),
-            0..=Key::BYTES_MAX => {
-                Ok(Key { bytes: KeyBytes::new(bytes), position: Position::of(Slot::of(bytes), bytes) })
-            }
+            0..=Key::BYTES_MAX => Ok(Key {
+                bytes: KeyBytes::new(bytes),
+                position: Position::of(Slot::of(bytes), bytes),
+            }),
             bytes => Err(KeyError::TooLong { bytes }),
         }
     }
@@ -172,7 +175,10 @@ impl Key {
 /// Invariant: the length determines the variant, and unused bytes are zero. The derived traits rely on this.
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum KeyBytes {
-    Inline { length: u8, bytes: [u8; KeyBytes::INLINE_MAX] },
+    Inline {
+        length: u8,
+        bytes: [u8; KeyBytes::INLINE_MAX],
+    },
     Heap(Box<[u8]>),
 }
 
@@ -182,16 +188,23 @@ impl KeyBytes {
 
     fn new(key: &[u8]) -> KeyBytes {
         let mut bytes = [0; KeyBytes::INLINE_MAX];
-        let Some(used) = bytes.get_mut(..key.len()) else { return KeyBytes::Heap(key.into()) };
+        let Some(used) = bytes.get_mut(..key.len()) else {
+            return KeyBytes::Heap(key.into());
+        };
         used.copy_from_slice(key);
-        KeyBytes::Inline { length: key.len() as u8, bytes }
+        KeyBytes::Inline {
+            length: key.len() as u8,
+            bytes,
+        }
     }
 }
 
 /// The order of `SCAN`.
 impl Ord for Key {
     fn cmp(&self, other: &Key) -> std::cmp::Ordering {
-        self.position.cmp(&other.position).then_with(|| self.as_bytes().cmp(other.as_bytes()))
+        self.position
+            .cmp(&other.position)
+            .then_with(|| self.as_bytes().cmp(other.as_bytes()))
     }
 }
 
@@ -368,7 +381,10 @@ mod tests {
 
     #[test]
     fn hash_tag_determines_the_slot() {
-        assert_eq!(Slot::of(b"{user1000}.following"), Slot::of(b"{user1000}.followers"));
+        assert_eq!(
+            Slot::of(b"{user1000}.following"),
+            Slot::of(b"{user1000}.followers")
+        );
         assert_eq!(hash_tag(b"{user1000}.following"), b"user1000");
         assert_eq!(hash_tag(b"foo{bar}{zap}"), b"bar");
         assert_eq!(hash_tag(b"foo{{bar}}zap"), b"{bar");
@@ -385,7 +401,10 @@ mod tests {
     fn key_length_is_1_to_1024_bytes() {
         assert_eq!(Key::parse(""), Err(KeyError::Empty));
         assert!(Key::parse("k".repeat(1024)).is_ok());
-        assert_eq!(Key::parse("k".repeat(1025)), Err(KeyError::TooLong { bytes: 1025 }));
+        assert_eq!(
+            Key::parse("k".repeat(1025)),
+            Err(KeyError::TooLong { bytes: 1025 })
+        );
         assert_eq!(Key::from_bytes(b"a\xff").unwrap().to_string(), "a\\xff");
         assert_eq!(Key::from_bytes("schön".as_bytes()), Key::parse("schön"));
     }
@@ -397,7 +416,10 @@ mod tests {
             let bytes: Vec<u8> = (0..length).map(|index| (index + length) as u8).collect();
             let key = Key::from_bytes(&bytes).unwrap();
             assert_eq!((key.as_bytes(), key.slot()), (&bytes[..], Slot::of(&bytes)));
-            assert_ne!(Key::from_bytes(&zeros[..length]), Key::from_bytes(&zeros[..=length]));
+            assert_ne!(
+                Key::from_bytes(&zeros[..length]),
+                Key::from_bytes(&zeros[..=length])
+            );
         }
     }
 
@@ -416,7 +438,10 @@ mod tests {
         }
         for bad in ["", "two words", "ä", "a:1", &"n".repeat(65)] {
             assert!(NodeId::parse(bad).is_err(), "{bad:?}");
-            assert!(serde_json::from_value::<NodeId>(bad.into()).is_err(), "{bad:?}");
+            assert!(
+                serde_json::from_value::<NodeId>(bad.into()).is_err(),
+                "{bad:?}"
+            );
         }
     }
 }

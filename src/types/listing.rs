@@ -32,14 +32,21 @@ impl Position {
 
     /// Returns the position of `key`, which belongs to `slot`.
     pub fn of(slot: Slot, key: &[u8]) -> Position {
-        Position((slot.index() as u64) << HASH_BITS | splitmix::hash(0, key) >> (u64::BITS - HASH_BITS))
+        Position(
+            (slot.index() as u64) << HASH_BITS | splitmix::hash(0, key) >> (u64::BITS - HASH_BITS),
+        )
     }
 
     /// Returns the first position at or after `self` that lies in one of `slots`.
     pub fn next_in(self, slots: &SlotSet) -> Option<Position> {
-        let is_wanted = |slot: &usize| Slot::new(*slot as u16).is_some_and(|slot| slots.contains(slot));
+        let is_wanted =
+            |slot: &usize| Slot::new(*slot as u16).is_some_and(|slot| slots.contains(slot));
         let next = (self.slot()..SLOTS).find(is_wanted)?;
-        if next == self.slot() { Some(self) } else { Position::first_of(next) }
+        if next == self.slot() {
+            Some(self)
+        } else {
+            Position::first_of(next)
+        }
     }
 
     /// Returns the first position in the slot with this number, or `None` if the number is out of range.
@@ -100,13 +107,20 @@ impl Filter {
     /// Returns whether a stored key matches the pattern. A malicious pattern can take milliseconds per key,
     /// so do not call this while holding a lock.
     pub fn matches_pattern(&self, key: &[u8]) -> bool {
-        self.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, Database::strip(key)))
+        self.pattern
+            .as_ref()
+            .is_none_or(|pattern| glob::matches(pattern, Database::strip(key)))
     }
 }
 
 impl From<Scope> for Filter {
     fn from(scope: Scope) -> Filter {
-        Filter { scopes: vec![scope], slots: SlotSet::full(), kind: None, pattern: None }
+        Filter {
+            scopes: vec![scope],
+            slots: SlotSet::full(),
+            kind: None,
+            pattern: None,
+        }
     }
 }
 
@@ -127,7 +141,13 @@ impl Listing {
 
     /// Creates an empty page that starts at `first` and holds at most `keys_max` keys.
     pub fn new(first: Position, keys_max: usize) -> Listing {
-        Listing { first, keys: BTreeSet::new(), bytes: 0, keys_max, end: None }
+        Listing {
+            first,
+            keys: BTreeSet::new(),
+            bytes: 0,
+            keys_max,
+            end: None,
+        }
     }
 
     /// Returns the page's start position.
@@ -155,7 +175,9 @@ impl Listing {
             self.bytes += bytes;
         }
         while self.keys.len() > self.keys_max || self.bytes > Listing::BYTES_MAX {
-            let Some((last, key)) = self.keys.pop_last() else { break };
+            let Some((last, key)) = self.keys.pop_last() else {
+                break;
+            };
             self.bytes -= key.len();
             // A cursor cannot point between keys with the same position (a hash collision), so leave all keys
             // at `last` for the next page. If the page has no other keys, keep those that fit and skip the
@@ -209,7 +231,10 @@ mod tests {
             while let Some(position) = at {
                 let (shard, next) = position.shard(shards);
                 let slots = position.slot()..next.map_or(SLOTS, Position::slot);
-                assert!(slots.clone().all(|slot| shard_of(slot, shards) == shard), "{shards}: {slots:?}");
+                assert!(
+                    slots.clone().all(|slot| shard_of(slot, shards) == shard),
+                    "{shards}: {slots:?}"
+                );
                 seen.push(shard);
                 at = next;
             }
@@ -223,8 +248,15 @@ mod tests {
         let wanted = [first, last].into_iter().collect();
         let within = Position::of(first, b"key");
         assert_eq!(Position::START.next_in(&wanted), Position::first_of(7));
-        assert_eq!(within.next_in(&wanted), Some(within), "a listing should resume in the middle of a slot");
-        assert_eq!(Position::first_of(8).unwrap().next_in(&wanted), Position::first_of(9000));
+        assert_eq!(
+            within.next_in(&wanted),
+            Some(within),
+            "a listing should resume in the middle of a slot"
+        );
+        assert_eq!(
+            Position::first_of(8).unwrap().next_in(&wanted),
+            Position::first_of(9000)
+        );
         assert_eq!(Position::first_of(9001).unwrap().next_in(&wanted), None);
     }
 
@@ -237,10 +269,15 @@ mod tests {
             let (mut first, mut seen, mut pages) = (Some(Position::START), BTreeSet::new(), 0);
             while let Some(from) = first {
                 let mut page = Listing::new(from, keys_max);
-                keys.iter().for_each(|key| page.add(Slot::of(key.as_bytes()), key.as_bytes()));
+                keys.iter()
+                    .for_each(|key| page.add(Slot::of(key.as_bytes()), key.as_bytes()));
                 assert!(page.keys().count() <= keys_max);
                 for key in page.keys() {
-                    assert!(seen.insert(key.to_vec()), "{} was listed twice", String::from_utf8_lossy(key));
+                    assert!(
+                        seen.insert(key.to_vec()),
+                        "{} was listed twice",
+                        String::from_utf8_lossy(key)
+                    );
                 }
                 (first, pages) = (page.end(), pages + 1);
                 if keys_max == 1 && pages > 100 {
@@ -254,6 +291,9 @@ mod tests {
             let key = format!("{{tag}}{number:01000}");
             page.add(Slot::of(key.as_bytes()), key.as_bytes());
         }
-        assert!(page.keys().map(<[u8]>::len).sum::<usize>() <= Listing::BYTES_MAX && page.end().is_some());
+        assert!(
+            page.keys().map(<[u8]>::len).sum::<usize>() <= Listing::BYTES_MAX
+                && page.end().is_some()
+        );
     }
 }

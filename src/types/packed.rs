@@ -17,7 +17,9 @@ pub fn push(out: &mut Vec<u8>, parts: &[&[u8]]) {
 /// Packs `strings`.
 pub fn from_iter(strings: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
     let mut out = Vec::new();
-    strings.into_iter().for_each(|string| push(&mut out, &[string.as_ref()]));
+    strings
+        .into_iter()
+        .for_each(|string| push(&mut out, &[string.as_ref()]));
     out
 }
 

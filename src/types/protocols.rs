@@ -24,12 +24,18 @@ pub struct Protocols {
 impl Protocols {
     /// Increment `newest` when a release sends messages that the previous release cannot parse. Leave `oldest`
     /// unchanged in that release, so that a rolling upgrade works. See `docs/release.md`.
-    const RELEASED: Protocols = Protocols { oldest: 1, newest: 1 };
+    const RELEASED: Protocols = Protocols {
+        oldest: 1,
+        newest: 1,
+    };
 
     /// Returns the versions that this build supports.
     pub fn supported() -> Protocols {
         let newest = Protocols::RELEASED.newest + u8::from(is_injected("next-protocol"));
-        Protocols { newest, ..Protocols::RELEASED }
+        Protocols {
+            newest,
+            ..Protocols::RELEASED
+        }
     }
 
     /// Returns the newest version in both ranges.
@@ -39,14 +45,20 @@ impl Protocols {
     pub fn negotiate(self, theirs: Protocols) -> Result<u8, ProtocolError> {
         let newest = self.newest.min(theirs.newest);
         let is_shared = newest >= self.oldest.max(theirs.oldest);
-        is_shared.then_some(newest).ok_or(ProtocolError::Disjoint { ours: self, theirs })
+        is_shared
+            .then_some(newest)
+            .ok_or(ProtocolError::Disjoint { ours: self, theirs })
     }
 }
 
 impl fmt::Display for Protocols {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Protocols { oldest, newest } = self;
-        if oldest == newest { write!(f, "{newest}") } else { write!(f, "{oldest}-{newest}") }
+        if oldest == newest {
+            write!(f, "{newest}")
+        } else {
+            write!(f, "{oldest}-{newest}")
+        }
     }
 }
 
@@ -56,7 +68,10 @@ impl FromStr for Protocols {
     fn from_str(text: &str) -> Result<Protocols, ProtocolError> {
         let (oldest, newest) = text.split_once('-').unwrap_or((text, text));
         let version = |text: &str| text.parse().map_err(|_| ProtocolError::Malformed);
-        Ok(Protocols { oldest: version(oldest)?, newest: version(newest)? })
+        Ok(Protocols {
+            oldest: version(oldest)?,
+            newest: version(newest)?,
+        })
     }
 }
 
@@ -85,12 +100,21 @@ mod tests {
 
     #[test]
     fn nodes_negotiate_the_newest_common_version() {
-        let negotiate = |theirs: &str| Protocols { oldest: 1, newest: 3 }.negotiate(theirs.parse()?);
+        let negotiate = |theirs: &str| {
+            Protocols {
+                oldest: 1,
+                newest: 3,
+            }
+            .negotiate(theirs.parse()?)
+        };
         assert_eq!(["2", "2-4", "0-2"].map(negotiate), [Ok(2), Ok(3), Ok(2)]);
         for theirs in ["4-5", "0", "3-1", "", "two"] {
             assert!(negotiate(theirs).is_err(), "{theirs:?}");
         }
         let error = negotiate("4-5").unwrap_err().to_string();
-        assert!(error.contains("this node supports 1-3, the peer supports 4-5"), "{error}");
+        assert!(
+            error.contains("this node supports 1-3, the peer supports 4-5"),
+            "{error}"
+        );
     }
 }

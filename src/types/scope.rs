@@ -61,7 +61,10 @@ impl Database {
         if key.first() != Some(&0) {
             return Database(0);
         }
-        Database::all().skip(1).find(|database| key.starts_with(database.prefix())).unwrap_or_default()
+        Database::all()
+            .skip(1)
+            .find(|database| key.starts_with(database.prefix()))
+            .unwrap_or_default()
     }
 
     /// Returns a stored key without its database prefix.
@@ -97,7 +100,10 @@ impl Database {
     /// Returns a scope that matches `prefix` within this database.
     pub fn scope(self, prefix: &[u8]) -> Scope {
         let scope = Scope::new(&[self.prefix(), prefix].concat());
-        Scope { is_database_0_only: self == Database(0) && scope.may_include_other_databases(), ..scope }
+        Scope {
+            is_database_0_only: self == Database(0) && scope.may_include_other_databases(),
+            ..scope
+        }
     }
 }
 
@@ -119,7 +125,10 @@ pub struct Scope {
 impl Scope {
     /// Creates a scope that contains all stored keys that start with `prefix`.
     pub fn new(prefix: &[u8]) -> Scope {
-        Scope { prefix: prefix.into(), is_database_0_only: false }
+        Scope {
+            prefix: prefix.into(),
+            is_database_0_only: false,
+        }
     }
 
     /// Returns the key prefix.
@@ -134,7 +143,8 @@ impl Scope {
 
     /// Returns whether the scope includes this stored key.
     pub fn covers(&self, key: &[u8]) -> bool {
-        key.starts_with(&self.prefix) && (!self.is_database_0_only || Database::of(key) == Database(0))
+        key.starts_with(&self.prefix)
+            && (!self.is_database_0_only || Database::of(key) == Database(0))
     }
 
     /// Returns `true` if every key in `other` is guaranteed to be in this scope.

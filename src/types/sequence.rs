@@ -45,7 +45,9 @@ impl Sequence {
     /// Creates a sequence from a packed list, without any malformed tail. A large list is copied.
     pub fn new(packed: &Bytes) -> Sequence {
         match measure(packed, Sequence::LEAF_BYTES_MAX) {
-            (len, bytes @ ..=Sequence::LEAF_BYTES_MAX) if bytes == packed.len() => leaf(packed.clone(), len),
+            (len, bytes @ ..=Sequence::LEAF_BYTES_MAX) if bytes == packed.len() => {
+                leaf(packed.clone(), len)
+            }
             _ => root(leaves(packed)),
         }
     }
@@ -81,7 +83,12 @@ impl Sequence {
     pub fn to_packed(&self) -> Bytes {
         match &self.node {
             Node::Leaf(packed) => packed.clone(),
-            Node::Branch(_) => self.chunks().map(|chunk| &chunk[..]).collect::<Vec<_>>().concat().into(),
+            Node::Branch(_) => self
+                .chunks()
+                .map(|chunk| &chunk[..])
+                .collect::<Vec<_>>()
+                .concat()
+                .into(),
         }
     }
 
@@ -92,23 +99,30 @@ impl Sequence {
 
     /// Returns the element at `index`.
     pub fn get(&self, index: usize) -> Option<&[u8]> {
-        self.leaf_at(index).and_then(|(range, leaf)| packed::iter(leaf).nth(index - range.start))
+        self.leaf_at(index)
+            .and_then(|(range, leaf)| packed::iter(leaf).nth(index - range.start))
     }
 
     /// Iterates over the elements in `range` that exist.
     pub fn iter(&self, range: Range<usize>) -> impl Iterator<Item = &[u8]> {
         let leaves = self.leaves_from(range.start);
         leaves
-            .flat_map(move |(own, leaf)| packed::iter(leaf).skip(range.start.saturating_sub(own.start)))
+            .flat_map(move |(own, leaf)| {
+                packed::iter(leaf).skip(range.start.saturating_sub(own.start))
+            })
             .take(range.end.saturating_sub(range.start))
     }
 
     /// Like [`Sequence::iter`], in reverse.
     pub fn iter_back(&self, range: Range<usize>) -> impl Iterator<Item = &[u8]> {
-        let (end, before) = (range.end.min(self.len), |end: usize| self.leaf_at(end.checked_sub(1)?));
+        let (end, before) = (range.end.min(self.len), |end: usize| {
+            self.leaf_at(end.checked_sub(1)?)
+        });
         std::iter::successors(before(end), move |(own, _)| before(own.start))
             .flat_map(move |(own, leaf)| {
-                Vec::from_iter(packed::iter(leaf).take(end - own.start)).into_iter().rev()
+                Vec::from_iter(packed::iter(leaf).take(end - own.start))
+                    .into_iter()
+                    .rev()
             })
             .take(end.saturating_sub(range.start))
     }
@@ -116,16 +130,21 @@ impl Sequence {
     /// Returns the first index in `range` whose element is not `is_before`, or the end of `range`. As for
     /// [`slice::partition_point`], the elements in `range` must be partitioned.
     pub fn partition_point(&self, range: Range<usize>, is_before: impl Fn(&[u8]) -> bool) -> usize {
-        let is_before = |index, element| index < range.start || index < range.end && is_before(element);
+        let is_before =
+            |index, element| index < range.start || index < range.end && is_before(element);
         let (mut tree, mut start) = (self, 0);
         while let Node::Branch(children) = &tree.node {
             let placed: SmallVec<[_; CHILDREN_MAX]> = with_starts(children, start).collect();
-            let after =
-                placed.partition_point(|(start, child)| is_before(*start, child.get(0).unwrap_or_default()));
+            let after = placed.partition_point(|(start, child)| {
+                is_before(*start, child.get(0).unwrap_or_default())
+            });
             (start, tree) = placed[after.saturating_sub(1)];
         }
         let elements = (start..).zip(tree.iter(0..tree.len));
-        start + elements.take_while(|(index, element)| is_before(*index, element)).count()
+        start
+            + elements
+                .take_while(|(index, element)| is_before(*index, element))
+                .count()
     }
 
     /// Replaces the elements in `range`, which is cut off at the end of the sequence, with a packed list.
@@ -140,7 +159,9 @@ impl Sequence {
         match &mut self.node {
             Node::Leaf(packed) => *packed = copy(packed),
             Node::Branch(children) => {
-                let Some(old) = Arc::get_mut(children) else { return };
+                let Some(old) = Arc::get_mut(children) else {
+                    return;
+                };
                 let mut new = Vec::with_capacity(old.len());
                 new.append(old);
                 new.iter_mut().for_each(|child| child.reallocate(copy));
@@ -160,7 +181,11 @@ impl Sequence {
             Node::Leaf(packed) => {
                 let (before, rest) = packed::split_at(&packed, range.start);
                 let (added, bytes) = measure(inserted, usize::MAX);
-                let parts = [before, &inserted[..bytes], packed::split_at(rest, range.len()).1];
+                let parts = [
+                    before,
+                    &inserted[..bytes],
+                    packed::split_at(rest, range.len()).1,
+                ];
                 // Joining the parts first would copy a large insertion twice.
                 if bytes > Sequence::LEAF_BYTES_MAX {
                     return parts.into_iter().flat_map(leaves).collect();
@@ -176,7 +201,8 @@ impl Sequence {
             Node::Branch(children) => {
                 let (mut children, mut changed) = (Arc::unwrap_or_clone(children), Siblings::new());
                 let (first, start) = child_at(&children, range.start);
-                let (last, last_start) = child_at(&children, range.end.saturating_sub(1).max(range.start));
+                let (last, last_start) =
+                    child_at(&children, range.end.saturating_sub(1).max(range.start));
                 let mut affected = children.drain(first..=last);
                 if let Some(child) = affected.next() {
                     let own = range.start - start..child.len.min(range.end - start);
@@ -192,7 +218,9 @@ impl Sequence {
                 let seams = first.max(1)..=first + changed.len();
                 children.splice(first..first, changed);
                 for right in seams.rev() {
-                    if let Some(both) = children.get(right).and_then(|next| children[right - 1].merged(next))
+                    if let Some(both) = children
+                        .get(right)
+                        .and_then(|next| children[right - 1].merged(next))
                     {
                         children.splice(right - 1..=right, [both]);
                     }
@@ -205,10 +233,17 @@ impl Sequence {
     /// Returns this node and its right sibling as one, if they fit.
     fn merged(&self, next: &Sequence) -> Option<Sequence> {
         match (&self.node, &next.node) {
-            (Node::Leaf(left), Node::Leaf(right)) if left.len() + right.len() <= Sequence::LEAF_BYTES_MAX => {
-                Some(leaf([&left[..], right].concat().into(), self.len + next.len))
+            (Node::Leaf(left), Node::Leaf(right))
+                if left.len() + right.len() <= Sequence::LEAF_BYTES_MAX =>
+            {
+                Some(leaf(
+                    [&left[..], right].concat().into(),
+                    self.len + next.len,
+                ))
             }
-            (Node::Branch(left), Node::Branch(right)) if left.len() + right.len() <= CHILDREN_MAX => {
+            (Node::Branch(left), Node::Branch(right))
+                if left.len() + right.len() <= CHILDREN_MAX =>
+            {
                 Some(branch([&left[..], right].concat()))
             }
             _ => None,
@@ -242,13 +277,19 @@ impl Default for Sequence {
 
 /// Pairs each child with the index of its first element.
 fn with_starts(children: &[Sequence], start: usize) -> impl Iterator<Item = (usize, &Sequence)> {
-    children.iter().scan(start, |next, child| Some((std::mem::replace(next, *next + child.len), child)))
+    children.iter().scan(start, |next, child| {
+        Some((std::mem::replace(next, *next + child.len), child))
+    })
 }
 
 /// Returns the position and the first index of the child that has `index`, or else of the last child.
 fn child_at(children: &[Sequence], index: usize) -> (usize, usize) {
     let starts = with_starts(children, 0).map(|(start, _)| start);
-    starts.take_while(|start| *start <= index).enumerate().last().unwrap_or_default()
+    starts
+        .take_while(|start| *start <= index)
+        .enumerate()
+        .last()
+        .unwrap_or_default()
 }
 
 /// Returns the number and the size of the first elements that fit in `bytes_max`, but at least of one.
@@ -263,12 +304,19 @@ fn measure(packed: &[u8], bytes_max: usize) -> (usize, usize) {
 }
 
 fn leaf(packed: Bytes, len: usize) -> Sequence {
-    Sequence { len, packed_bytes: packed.len(), nodes: 1, node: Node::Leaf(packed) }
+    Sequence {
+        len,
+        packed_bytes: packed.len(),
+        nodes: 1,
+        node: Node::Leaf(packed),
+    }
 }
 
 /// Copies a packed list into leaves of about equal size.
 fn leaves(packed: &[u8]) -> Siblings {
-    leaf_contents(packed).map(|(own, len)| leaf(Bytes::copy_from_slice(own), len)).collect()
+    leaf_contents(packed)
+        .map(|(own, len)| leaf(Bytes::copy_from_slice(own), len))
+        .collect()
 }
 
 /// Splits a packed list into the parts for [`leaves`], each with its number of elements.
@@ -300,7 +348,10 @@ fn branches(children: Vec<Sequence>) -> Siblings {
     match children.len().div_ceil(CHILDREN_MAX) {
         0 => Siblings::new(),
         1 => smallvec![branch(children)],
-        count => children.chunks(children.len().div_ceil(count)).map(|own| branch(own.into())).collect(),
+        count => children
+            .chunks(children.len().div_ceil(count))
+            .map(|own| branch(own.into()))
+            .collect(),
     }
 }
 
@@ -330,7 +381,10 @@ mod tests {
     fn height(tree: &Sequence) -> usize {
         match &tree.node {
             Node::Leaf(packed) => {
-                assert_eq!(measure(packed, Sequence::LEAF_BYTES_MAX), (tree.len, tree.packed_bytes));
+                assert_eq!(
+                    measure(packed, Sequence::LEAF_BYTES_MAX),
+                    (tree.len, tree.packed_bytes)
+                );
                 0
             }
             Node::Branch(children) => {
@@ -388,7 +442,11 @@ mod tests {
         };
         after.splice(50_000..50_001, &packed::from_iter(["four"]));
         assert_eq!(
-            before.chunks().zip(after.chunks()).filter(|(old, new)| old.as_ptr() != new.as_ptr()).count(),
+            before
+                .chunks()
+                .zip(after.chunks())
+                .filter(|(old, new)| old.as_ptr() != new.as_ptr())
+                .count(),
             1
         );
     }

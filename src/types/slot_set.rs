@@ -66,22 +66,32 @@ impl SlotSet {
     /// Adds the slots in `other` to this set.
     pub fn add(&mut self, other: &SlotSet) {
         if let Some(more) = &other.0 {
-            self.as_words_mut().iter_mut().zip(more.iter()).for_each(|(word, more)| *word |= more);
+            self.as_words_mut()
+                .iter_mut()
+                .zip(more.iter())
+                .for_each(|(word, more)| *word |= more);
         }
     }
 
     /// Removes the slots in `other` from this set.
     pub fn subtract(&mut self, other: &SlotSet) {
         if let (Some(words), Some(less)) = (&mut self.0, &other.0) {
-            words.iter_mut().zip(less.iter()).for_each(|(word, less)| *word &= !less);
+            words
+                .iter_mut()
+                .zip(less.iter())
+                .for_each(|(word, less)| *word &= !less);
         }
     }
 
     /// The slots that are in both sets.
     pub fn intersection(&self, other: &SlotSet) -> SlotSet {
-        let (Some(words), Some(other)) = (&self.0, &other.0) else { return SlotSet::empty() };
+        let (Some(words), Some(other)) = (&self.0, &other.0) else {
+            return SlotSet::empty();
+        };
         let mut both = words.clone();
-        both.iter_mut().zip(other.iter()).for_each(|(word, other)| *word &= other);
+        both.iter_mut()
+            .zip(other.iter())
+            .for_each(|(word, other)| *word &= other);
         SlotSet(Some(both))
     }
 
@@ -108,9 +118,13 @@ impl SlotSet {
 
     /// Iterates over the slots whose numbers are in `numbers`, in ascending order.
     pub fn within(&self, numbers: Range<usize>) -> impl Iterator<Item = Slot> + '_ {
-        let words = self.0.as_deref().map_or(&[][..], |words| &words[..numbers.end.div_ceil(64).min(WORDS)]);
+        let words = self.0.as_deref().map_or(&[][..], |words| {
+            &words[..numbers.end.div_ceil(64).min(WORDS)]
+        });
         let mut index = numbers.start / 64;
-        let mut rest = words.get(index).map_or(0, |word| word & (u64::MAX << (numbers.start % 64)));
+        let mut rest = words
+            .get(index)
+            .map_or(0, |word| word & (u64::MAX << (numbers.start % 64)));
         std::iter::from_fn(move || {
             while rest == 0 {
                 index += 1;
@@ -143,7 +157,9 @@ impl SlotSet {
         // Encode the bitmap one `u64` at a time, which is ten times faster than byte by byte. Speed matters
         // here, because a node sends a slot set to every member when the ring changes.
         let words = self.0.as_deref().filter(|words| **words != NO_WORDS);
-        words.map(|words| words.map(u64::to_le_bytes).as_flattened().to_vec()).unwrap_or_default()
+        words
+            .map(|words| words.map(u64::to_le_bytes).as_flattened().to_vec())
+            .unwrap_or_default()
     }
 
     /// Decodes the output of [`SlotSet::to_bytes`]. Returns `None` if the length is invalid.
@@ -195,7 +211,9 @@ impl FromIterator<Slot> for SlotSet {
 
 impl std::fmt::Debug for SlotSet {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_set().entries(self.iter().take(16)).finish_non_exhaustive()
+        f.debug_set()
+            .entries(self.iter().take(16))
+            .finish_non_exhaustive()
     }
 }
 
@@ -216,7 +234,10 @@ mod tests {
     }
 
     fn set(numbers: &BTreeSet<u16>) -> SlotSet {
-        numbers.iter().filter_map(|number| Slot::new(*number)).collect()
+        numbers
+            .iter()
+            .filter_map(|number| Slot::new(*number))
+            .collect()
     }
 
     fn numbers(set: &SlotSet) -> BTreeSet<u16> {

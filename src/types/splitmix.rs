@@ -31,7 +31,10 @@ pub fn hash(seed: u64, bytes: &[u8]) -> u64 {
 /// call `memcpy`, which costs more than the hash.
 #[inline]
 pub fn partial_word(bytes: &[u8]) -> u64 {
-    bytes.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte))
+    bytes
+        .iter()
+        .rev()
+        .fold(0, |word, byte| word << 8 | u64::from(*byte))
 }
 
 #[cfg(test)]

@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 
 /// A monotonic timestamp in milliseconds since process start. Timestamps from different processes are not
 /// comparable.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct UptimeMs(pub u64);
 
 /// A wall-clock timestamp in Unix milliseconds. The wall clock can be adjusted, so do not use it to measure
@@ -81,7 +83,11 @@ impl Moment {
     /// share a clock, so they send each other this age instead of a `Moment`.
     #[must_use]
     pub fn age_ms(self, now: UptimeMs) -> u64 {
-        Moment::from(now).0.saturating_sub(self.0).max(0).unsigned_abs()
+        Moment::from(now)
+            .0
+            .saturating_sub(self.0)
+            .max(0)
+            .unsigned_abs()
     }
 }
 
@@ -110,12 +116,18 @@ pub struct Elapsed {
 
 impl Elapsed {
     /// A limit that is never exceeded.
-    pub const MAX: Elapsed = Elapsed { cpu: Duration::MAX, wall: Duration::MAX };
+    pub const MAX: Elapsed = Elapsed {
+        cpu: Duration::MAX,
+        wall: Duration::MAX,
+    };
 
     /// The time between an `earlier` reading on the same thread and this one.
     #[must_use]
     pub fn since(self, earlier: Elapsed) -> Elapsed {
-        Elapsed { cpu: self.cpu.saturating_sub(earlier.cpu), wall: self.wall.saturating_sub(earlier.wall) }
+        Elapsed {
+            cpu: self.cpu.saturating_sub(earlier.cpu),
+            wall: self.wall.saturating_sub(earlier.wall),
+        }
     }
 
     /// Whether either time is over its `limit`.

@@ -32,7 +32,10 @@ impl Version {
 
     /// Returns the lowest version with this wall-clock time.
     pub fn first_at(time: UnixMs) -> Version {
-        Version { time: time.0.min(u64::MAX >> COUNTER_BITS) << COUNTER_BITS, tiebreaker: 0 }
+        Version {
+            time: time.0.min(u64::MAX >> COUNTER_BITS) << COUNTER_BITS,
+            tiebreaker: 0,
+        }
     }
 
     /// Returns the timestamp, which consists of Unix milliseconds (high 48 bits) and a counter (low 16 bits).
@@ -91,7 +94,10 @@ impl FromStr for Version {
         // `from_str_radix` accepts a sign and any number of digits. Validate the format first, so that each
         // version has exactly one string form.
         let exact = |part: &str, digits: usize| {
-            part.len() == digits && part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+            part.len() == digits
+                && part
+                    .bytes()
+                    .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
         };
         if !exact(time, TIME_DIGITS) || !exact(tiebreaker, TIEBREAKER_DIGITS) {
             return Err(VersionError);
@@ -121,7 +127,12 @@ mod tests {
 
     #[test]
     fn only_canonical_version_strings_are_parsed() {
-        for bad in ["", "1-2", "+00000000000000f-00000001", "000000000000000F-00000001"] {
+        for bad in [
+            "",
+            "1-2",
+            "+00000000000000f-00000001",
+            "000000000000000F-00000001",
+        ] {
             assert_eq!(bad.parse::<Version>(), Err(VersionError), "{bad:?}");
         }
     }

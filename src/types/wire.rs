@@ -47,7 +47,14 @@ pub fn write<T>(now: impl Into<Moment>, write: impl FnOnce() -> T) -> (T, Values
         message.bytes.set(0);
         let written = write();
         let has_values = message.bytes.get() > 0;
-        (written, if has_values { message.values.take() } else { Values::new() })
+        (
+            written,
+            if has_values {
+                message.values.take()
+            } else {
+                Values::new()
+            },
+        )
     })
 }
 
@@ -57,7 +64,11 @@ pub fn write<T>(now: impl Into<Moment>, write: impl FnOnce() -> T) -> (T, Values
 /// The argument `then` is the time at which the sender encoded the message, converted to this node's clock.
 /// `values` holds the bytes that follow the message. If it is `None`, only the message itself is validated,
 /// and every value decodes as empty.
-pub fn read<T>(then: impl Into<Moment>, values: Option<Bytes>, read: impl FnOnce() -> T) -> (T, usize) {
+pub fn read<T>(
+    then: impl Into<Moment>,
+    values: Option<Bytes>,
+    read: impl FnOnce() -> T,
+) -> (T, usize) {
     MESSAGE.with(|message| {
         message.now_ms.set(then.into().as_ms());
         message.bytes.set(values.as_ref().map_or(ANY, Bytes::len));
@@ -74,7 +85,9 @@ pub fn read<T>(then: impl Into<Moment>, values: Option<Bytes>, read: impl FnOnce
 }
 
 /// Deserializes an `Arc` with one allocation. serde's own implementation copies it out of a `Box`.
-pub fn shared<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Arc<T>, D::Error> {
+pub fn shared<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Arc<T>, D::Error> {
     T::deserialize(deserializer).map(Arc::new)
 }
 
@@ -137,12 +150,19 @@ pub(crate) mod time_left {
     use super::now_ms;
     use crate::UptimeMs;
 
-    pub(crate) fn serialize<S: Serializer>(at: &UptimeMs, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(
+        at: &UptimeMs,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         at.0.saturating_add_signed(-now_ms()).serialize(serializer)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<UptimeMs, D::Error> {
-        Ok(UptimeMs(u64::deserialize(deserializer)?.saturating_add_signed(now_ms())))
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<UptimeMs, D::Error> {
+        Ok(UptimeMs(
+            u64::deserialize(deserializer)?.saturating_add_signed(now_ms()),
+        ))
     }
 }
 
@@ -155,7 +175,9 @@ pub mod age {
 
     /// Serializes `at` as its age in milliseconds at the time the message is encoded.
     pub fn serialize<S: Serializer>(at: &UptimeMs, serializer: S) -> Result<S::Ok, S::Error> {
-        UptimeMs(now_ms().max(0).unsigned_abs()).since(*at).serialize(serializer)
+        UptimeMs(now_ms().max(0).unsigned_abs())
+            .since(*at)
+            .serialize(serializer)
     }
 
     /// Deserializes an age and converts it to a time on this node's clock.
@@ -178,7 +200,9 @@ pub mod moment {
 
     /// Deserializes an age and converts it to a time on this node's clock.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Moment, D::Error> {
-        Ok(Moment::from_ms(now_ms().saturating_sub(i64::deserialize(deserializer)?)))
+        Ok(Moment::from_ms(
+            now_ms().saturating_sub(i64::deserialize(deserializer)?),
+        ))
     }
 }
 

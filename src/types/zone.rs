@@ -30,7 +30,11 @@ impl FromStr for Zone {
     fn from_str(text: &str) -> Result<Zone, ZoneError> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte);
         let is_valid = (1..=Zone::BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed);
-        if is_valid { Ok(Zone(text.into())) } else { Err(ZoneError(text.into())) }
+        if is_valid {
+            Ok(Zone(text.into()))
+        } else {
+            Err(ZoneError(text.into()))
+        }
     }
 }
 
@@ -65,17 +69,25 @@ mod tests {
 
     #[test]
     fn default_zone_can_also_be_named() {
-        for (host, name) in
-            [("10.0.0.1", "10.0.0.1"), ("::ffff:10.0.0.1", "10.0.0.1"), ("fd00::1", "fd00::1")]
-        {
-            assert_eq!(Ok(Zone::from(host.parse::<IpAddr>().unwrap())), name.parse());
+        for (host, name) in [
+            ("10.0.0.1", "10.0.0.1"),
+            ("::ffff:10.0.0.1", "10.0.0.1"),
+            ("fd00::1", "fd00::1"),
+        ] {
+            assert_eq!(
+                Ok(Zone::from(host.parse::<IpAddr>().unwrap())),
+                name.parse()
+            );
         }
     }
 
     #[test]
     fn invalid_name_is_rejected_when_decoded() {
         for name in ["", "two words", "a,b", "ä", &"z".repeat(65)] {
-            assert!(serde_json::from_value::<Zone>(name.into()).is_err(), "{name:?}");
+            assert!(
+                serde_json::from_value::<Zone>(name.into()).is_err(),
+                "{name:?}"
+            );
         }
     }
 }

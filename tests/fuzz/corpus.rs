@@ -4,7 +4,10 @@ use std::fs;
 use std::path::PathBuf;
 
 fn main() -> std::io::Result<()> {
-    let dir: PathBuf = std::env::args_os().nth(1).expect("usage: corpus DIRECTORY").into();
+    let dir: PathBuf = std::env::args_os()
+        .nth(1)
+        .expect("usage: corpus DIRECTORY")
+        .into();
     for target in shoal::fuzzing::TARGETS {
         let target_dir = dir.join(target.name);
         fs::create_dir_all(&target_dir)?;

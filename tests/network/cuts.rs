@@ -42,7 +42,10 @@ fn long_cut_loses_no_more_keys_than_the_write_sets_predict() {
         (mean + 6.0 * mean.sqrt()).ceil() as usize
     };
     assert!(losses.idle <= collisions_max(IDLE_KEYS), "{losses:?}");
-    assert!(losses.written <= losses.victim_writes + collisions_max(losses.acknowledged), "{losses:?}");
+    assert!(
+        losses.written <= losses.victim_writes + collisions_max(losses.acknowledged),
+        "{losses:?}"
+    );
 }
 
 #[derive(Debug)]
@@ -58,7 +61,13 @@ struct Losses {
 
 /// Cuts off the victim for `duration`. Asserts that no write fails at another node, and that no key ends up stale.
 fn cut_off(duration: Duration) -> Losses {
-    let net = Net::start(5, NetOptions { flags: &["--max-memory=16MiB"], ..NetOptions::default() });
+    let net = Net::start(
+        5,
+        NetOptions {
+            flags: &["--max-memory=16MiB"],
+            ..NetOptions::default()
+        },
+    );
     full::fill(&net.cluster);
     let idle = keys("idle", 0..IDLE_KEYS);
     let mut client = Client::connect(net.address(1));
@@ -103,11 +112,15 @@ fn write_during(net: &Net, event: impl FnOnce()) -> Vec<Vec<(String, Reply)>> {
     thread::scope(|scope| {
         let stop = SetOnDrop(&is_done);
         let nodes = net.cluster.running();
-        let writers =
-            Vec::from_iter(nodes.map(|node| scope.spawn(|| write(node.address, &node.id, &is_done))));
+        let writers = Vec::from_iter(
+            nodes.map(|node| scope.spawn(|| write(node.address, &node.id, &is_done))),
+        );
         event();
         drop(stop);
-        writers.into_iter().map(|writer| writer.join().expect("writer should not panic")).collect()
+        writers
+            .into_iter()
+            .map(|writer| writer.join().expect("writer should not panic"))
+            .collect()
     })
 }
 
@@ -117,7 +130,9 @@ fn write(node: SocketAddr, prefix: &str, is_done: &AtomicBool) -> Vec<(String, R
     let mut writes = Vec::new();
     while !is_done.load(Ordering::Relaxed) {
         let keys = keys(prefix, writes.len()..writes.len() + 10);
-        let replies = client.pipeline(&Vec::from_iter(keys.iter().map(|key| format!("SET {key} new"))));
+        let replies = client.pipeline(&Vec::from_iter(
+            keys.iter().map(|key| format!("SET {key} new")),
+        ));
         writes.extend(keys.into_iter().zip(replies));
         sleep(Duration::from_millis(10));
     }
@@ -129,12 +144,19 @@ fn count_misses(net: &Net, keys: &[String], value: &str) -> usize {
     let gets = Vec::from_iter(keys.iter().map(|key| format!("GET {key}")));
     let mut is_missing = vec![false; keys.len()];
     for number in [1, VICTIM] {
-        for (index, reply) in Client::connect(net.address(number)).pipeline(&gets).into_iter().enumerate() {
+        for (index, reply) in Client::connect(net.address(number))
+            .pipeline(&gets)
+            .into_iter()
+            .enumerate()
+        {
             match reply {
                 Reply::Nil => is_missing[index] = true,
                 reply => assert_eq!(reply.text(), value, "{} at n{number}", keys[index]),
             }
         }
     }
-    is_missing.into_iter().filter(|is_missing| *is_missing).count()
+    is_missing
+        .into_iter()
+        .filter(|is_missing| *is_missing)
+        .count()
 }

@@ -67,17 +67,39 @@ const OTHERS: &[usize] = &[2, 3, 4];
 
 /// A fault that affects one node out of four.
 const fn node_fault(name: &'static str, reaches_majority: bool, steps: &'static [Step]) -> Fault {
-    Fault { name, nodes: 4, affected: &[1], reaches_majority, steps }
+    Fault {
+        name,
+        nodes: 4,
+        affected: &[1],
+        reaches_majority,
+        steps,
+    }
 }
 
 /// A fault on the link between nodes 1 and 2 of a three-node cluster.
 const fn link_fault(name: &'static str, steps: &'static [Step]) -> Fault {
-    Fault { name, nodes: 3, affected: &[1, 2], reaches_majority: true, steps }
+    Fault {
+        name,
+        nodes: 3,
+        affected: &[1, 2],
+        reaches_majority: true,
+        steps,
+    }
 }
 
 /// A fault that separates two nodes out of five from the other three.
-const fn partition_fault(name: &'static str, reaches_majority: bool, steps: &'static [Step]) -> Fault {
-    Fault { name, nodes: 5, affected: &[1, 2], reaches_majority, steps }
+const fn partition_fault(
+    name: &'static str,
+    reaches_majority: bool,
+    steps: &'static [Step],
+) -> Fault {
+    Fault {
+        name,
+        nodes: 5,
+        affected: &[1, 2],
+        reaches_majority,
+        steps,
+    }
 }
 
 /// All faults.
@@ -85,10 +107,29 @@ pub(crate) const FAULTS: &[Fault] = &[
     node_fault("tcp", false, &[DropPackets(1, Both, Tcp, OTHERS)]),
     node_fault("tcp-in", false, &[DropPackets(1, In, Tcp, OTHERS)]),
     node_fault("tcp-out", false, &[DropPackets(1, Out, Tcp, OTHERS)]),
-    node_fault("new-connections", true, &[DropPackets(1, Both, Syn, OTHERS)]),
-    node_fault("calls-to-it", false, &[DropPackets(1, In, ToListener, OTHERS)]),
-    node_fault("calls-from-it", false, &[DropPackets(1, Out, ToListener, OTHERS)]),
-    node_fault("firewall", false, &[DropPackets(1, In, ToListener, OTHERS), DropPackets(1, In, Udp, OTHERS)]),
+    node_fault(
+        "new-connections",
+        true,
+        &[DropPackets(1, Both, Syn, OTHERS)],
+    ),
+    node_fault(
+        "calls-to-it",
+        false,
+        &[DropPackets(1, In, ToListener, OTHERS)],
+    ),
+    node_fault(
+        "calls-from-it",
+        false,
+        &[DropPackets(1, Out, ToListener, OTHERS)],
+    ),
+    node_fault(
+        "firewall",
+        false,
+        &[
+            DropPackets(1, In, ToListener, OTHERS),
+            DropPackets(1, In, Udp, OTHERS),
+        ],
+    ),
     node_fault("rst", false, &[Refuse(1, OTHERS)]),
     node_fault("udp", true, &[DropPackets(1, Both, Udp, OTHERS)]),
     node_fault("udp-in", true, &[DropPackets(1, In, Udp, OTHERS)]),
@@ -97,18 +138,28 @@ pub(crate) const FAULTS: &[Fault] = &[
     node_fault("clock-40s", true, &[Clock(1, 40)]),
     node_fault("stalls", false, &[Stall(1, 200)]),
     node_fault("no-files", false, &[ExhaustFds(1), Reset(1, OTHERS)]),
-    node_fault("full-queue", false, &[ExhaustFds(1), FullBacklog(1, 8), Reset(1, OTHERS)]),
+    node_fault(
+        "full-queue",
+        false,
+        &[ExhaustFds(1), FullBacklog(1, 8), Reset(1, OTHERS)],
+    ),
     link_fault("pair", &[DropPackets(1, Both, All, &[2])]),
     link_fault("pair-tcp", &[DropPackets(1, Both, Tcp, &[2])]),
     partition_fault(
         "halves-tcp",
         false,
-        &[DropPackets(1, Both, Tcp, &[3, 4, 5]), DropPackets(2, Both, Tcp, &[3, 4, 5])],
+        &[
+            DropPackets(1, Both, Tcp, &[3, 4, 5]),
+            DropPackets(2, Both, Tcp, &[3, 4, 5]),
+        ],
     ),
     partition_fault(
         "halves-udp",
         true,
-        &[DropPackets(1, Both, Udp, &[3, 4, 5]), DropPackets(2, Both, Udp, &[3, 4, 5])],
+        &[
+            DropPackets(1, Both, Udp, &[3, 4, 5]),
+            DropPackets(2, Both, Udp, &[3, 4, 5]),
+        ],
     ),
     Fault {
         name: "one-of-five",
@@ -177,9 +228,9 @@ impl Step {
     pub(crate) fn inject(self, net: &mut Net, active: &mut ActiveFault) {
         match self {
             DropPackets(node, direction, packets, peers) => {
-                peers
-                    .iter()
-                    .for_each(|peer| net.drop_packets(node, direction, packets.iptables_args(), *peer));
+                peers.iter().for_each(|peer| {
+                    net.drop_packets(node, direction, packets.iptables_args(), *peer)
+                });
             }
             Refuse(node, peers) => peers.iter().for_each(|peer| net.refuse(node, *peer)),
             Reset(node, peers) => {
@@ -195,8 +246,10 @@ impl Step {
                 let (stalls, stop) = mpsc::channel::<()>();
                 active.stalls = Some(stalls);
                 spawn(move || {
-                    let keeps_running =
-                        |ms| stop.recv_timeout(Duration::from_millis(ms)) == Err(RecvTimeoutError::Timeout);
+                    let keeps_running = |ms| {
+                        stop.recv_timeout(Duration::from_millis(ms))
+                            == Err(RecvTimeoutError::Timeout)
+                    };
                     while keeps_running(1000 - stalled_ms) {
                         kill_process(pid, Signal::STOP).expect("node should be running");
                         sleep(Duration::from_millis(stalled_ms));
@@ -207,16 +260,21 @@ impl Step {
             ExhaustFds(node) => {
                 let pid = pid(net, node);
                 // Lower only the soft limit. The node inherited its hard limit from this process.
-                let zero = Rlimit { current: Some(0), maximum: getrlimit(Resource::Nofile).maximum };
-                let previous =
-                    prlimit(Some(pid), Resource::Nofile, zero).expect("file limit should be lowered");
+                let zero = Rlimit {
+                    current: Some(0),
+                    maximum: getrlimit(Resource::Nofile).maximum,
+                };
+                let previous = prlimit(Some(pid), Resource::Nofile, zero)
+                    .expect("file limit should be lowered");
                 active.files = Some((pid, previous));
             }
             FullBacklog(node, length) => {
                 // Open `length + 1` connections. The kernel queues that many before it starts to drop SYNs.
                 let to = net.address(node);
                 for _ in 0..=length {
-                    active.queued.push(http::connect(to).expect("backlog should accept the connection"));
+                    active
+                        .queued
+                        .push(http::connect(to).expect("backlog should accept the connection"));
                 }
             }
         }

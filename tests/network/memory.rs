@@ -40,7 +40,11 @@ impl Cgroup {
     pub(crate) fn new(name: &str, bytes: Option<usize>) -> Cgroup {
         let version_1 = Path::new("/sys/fs/cgroup/memory");
         let (parent, limit, peak) = match version_1.exists() {
-            true => (version_1, "memory.limit_in_bytes", "memory.max_usage_in_bytes"),
+            true => (
+                version_1,
+                "memory.limit_in_bytes",
+                "memory.max_usage_in_bytes",
+            ),
             false => (Path::new("/sys/fs/cgroup"), "memory.max", "memory.peak"),
         };
         let dir = parent.join(format!("shoal-{name}-{}", std::process::id()));
@@ -51,21 +55,30 @@ impl Cgroup {
     }
 
     fn set_limit(&self, bytes: usize) {
-        fs::write(self.dir.join(self.limit), bytes.to_string()).expect("memory limit should be set");
+        fs::write(self.dir.join(self.limit), bytes.to_string())
+            .expect("memory limit should be set");
     }
 
     /// Starts a node in this cgroup.
     pub(crate) fn start(&self, id: &str, flags: &[&str]) -> Node {
         let dir = self.dir.to_str().expect("cgroup path should be UTF-8");
-        let command = ["sh", "-c", r#"echo $$ >"$0/cgroup.procs" && exec "$@""#, dir, &binary()];
+        let command = [
+            "sh",
+            "-c",
+            r#"echo $$ >"$0/cgroup.procs" && exec "$@""#,
+            dir,
+            &binary(),
+        ];
         Node::start_with_command(&command, id, ([127, 0, 0, 1], 0).into(), flags)
     }
 
     /// Returns the peak memory usage of the cgroup.
     pub(crate) fn peak_bytes(&self) -> usize {
-        let text =
-            fs::read_to_string(self.dir.join(self.peak)).expect("peak memory usage should be readable");
-        text.trim().parse().expect("peak memory usage should be a number")
+        let text = fs::read_to_string(self.dir.join(self.peak))
+            .expect("peak memory usage should be readable");
+        text.trim()
+            .parse()
+            .expect("peak memory usage should be a number")
     }
 }
 
@@ -114,7 +127,12 @@ struct Outcome {
 impl Workload<'_> {
     fn run(&self) -> Outcome {
         let cgroups: Vec<Cgroup> = (1..=self.nodes)
-            .map(|number| Cgroup::new(&format!("memory-{number}"), self.limit_mib.map(|mib| mib * MIB)))
+            .map(|number| {
+                Cgroup::new(
+                    &format!("memory-{number}"),
+                    self.limit_mib.map(|mib| mib * MIB),
+                )
+            })
             .collect();
         let mut nodes: Vec<Node> = Vec::new();
         for (number, cgroup) in cgroups.iter().enumerate() {
@@ -124,17 +142,35 @@ impl Workload<'_> {
             nodes.push(cgroup.start(&format!("n{}", number + 1), &flags));
         }
         let addresses: Vec<SocketAddr> = nodes.iter().map(|node| node.address).collect();
-        let has_all = |node: &Node| node.view().is_some_and(|view| view.members.len() == self.nodes);
-        let formed = poll(WAIT_TIMEOUT, || nodes.iter().all(|node| has_all(node) && node.is_ready()));
+        let has_all = |node: &Node| {
+            node.view()
+                .is_some_and(|view| view.members.len() == self.nodes)
+        };
+        let formed = poll(WAIT_TIMEOUT, || {
+            nodes.iter().all(|node| has_all(node) && node.is_ready())
+        });
         assert!(formed, "cluster should form");
         let refused = self.fill(&addresses);
         if self.value_bytes < OVERHEAD_BYTES {
             // Each of these values displaces about 28,000 entries at once.
-            Workload { value_bytes: 3 * MIB, sent_mib: 0, ..*self }.fill(&addresses);
-            Workload { sent_mib: 20, ..*self }.fill(&addresses);
+            Workload {
+                value_bytes: 3 * MIB,
+                sent_mib: 0,
+                ..*self
+            }
+            .fill(&addresses);
+            Workload {
+                sent_mib: 20,
+                ..*self
+            }
+            .fill(&addresses);
         }
         let estimate_mib = memory_limit_mib(&nodes[0].log().text());
-        let mut outcome = Outcome { refused, estimate_mib, ..Outcome::default() };
+        let mut outcome = Outcome {
+            refused,
+            estimate_mib,
+            ..Outcome::default()
+        };
         for (node, cgroup) in nodes.iter_mut().zip(&cgroups) {
             outcome.peak_mib = outcome.peak_mib.max(cgroup.peak_bytes() / MIB);
             if node.process().exit_status().is_some() {
@@ -162,7 +198,8 @@ impl Workload<'_> {
             let to = nodes[node % nodes.len()];
             // Retry on 503, and ignore I/O errors. An I/O error means that the node was killed, and
             // `Outcome::killed` already counts that.
-            while let Ok(Response { status: 503, .. }) = http::request(to, method, path, &[], body) {
+            while let Ok(Response { status: 503, .. }) = http::request(to, method, path, &[], body)
+            {
                 refused.fetch_add(1, Ordering::Relaxed);
                 sleep(Duration::from_millis(10));
             }
@@ -170,7 +207,11 @@ impl Workload<'_> {
         let write_until = |end: usize| {
             let numbers = iter::from_fn(|| Some(next.fetch_add(1, Ordering::Relaxed)));
             for number in numbers.take_while(|number| *number < end) {
-                let key = if self.hot_from.is_some_and(|first| number >= first) { 0 } else { number };
+                let key = if self.hot_from.is_some_and(|first| number >= first) {
+                    0
+                } else {
+                    number
+                };
                 if batch_size == 1 {
                     let path = key_path(&key.to_string());
                     send(number, "PUT", &path, value.as_bytes());
@@ -178,8 +219,9 @@ impl Workload<'_> {
                     continue;
                 }
                 let batch = |operation: &dyn Fn(String) -> serde_json::Value| {
-                    let operations: Vec<_> =
-                        (0..batch_size).map(|index| operation(format!("{key}-{index}"))).collect();
+                    let operations: Vec<_> = (0..batch_size)
+                        .map(|index| operation(format!("{key}-{index}")))
+                        .collect();
                     json!({"operations": operations}).to_string()
                 };
                 let puts = batch(&|key| json!({"op": "put", "key": key, "value": value}));
@@ -188,7 +230,9 @@ impl Workload<'_> {
                 send(number + 1, "POST", "/api/v1/batch", gets.as_bytes());
             }
         };
-        thread::scope(|scope| (0..self.writers).for_each(|_| drop(scope.spawn(|| write_until(requests)))));
+        thread::scope(|scope| {
+            (0..self.writers).for_each(|_| drop(scope.spawn(|| write_until(requests))))
+        });
         write_until(next.load(Ordering::Relaxed) + REFILL_REQUESTS * nodes.len());
         refused.into_inner()
     }
@@ -202,9 +246,23 @@ fn print_header() {
 
 fn run(workload: &Workload) -> Outcome {
     let outcome = workload.run();
-    let Outcome { peak_mib, held_bytes, counted_mib, refused, killed, estimate_mib } = outcome;
+    let Outcome {
+        peak_mib,
+        held_bytes,
+        counted_mib,
+        refused,
+        killed,
+        estimate_mib,
+    } = outcome;
     let held_mib = held_bytes as f64 / MIB as f64;
-    let Workload { nodes, limit_mib, value_bytes, request_bytes, writers, .. } = workload;
+    let Workload {
+        nodes,
+        limit_mib,
+        value_bytes,
+        request_bytes,
+        writers,
+        ..
+    } = workload;
     let limit = limit_mib.map_or("-".to_string(), |mib| mib.to_string());
     println!(
         "{nodes:>6}{limit:>11}{value_bytes:>9}{request_bytes:>11}{writers:>9}{peak_mib:>10}{estimate_mib:>10}{held_mib:>12.1}{counted_mib:>13}{refused:>9}{killed:>8}"
@@ -226,9 +284,13 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
     print_header();
     let mut failures = Vec::new();
     for nodes in [1, 3] {
-        for (value_bytes, request_bytes) in
-            [(1, MIB), (1000, MIB), (20_000, 6 * MIB), (MIB, MIB), (7 * MIB, MIB)]
-        {
+        for (value_bytes, request_bytes) in [
+            (1, MIB),
+            (1000, MIB),
+            (20_000, 6 * MIB),
+            (MIB, MIB),
+            (7 * MIB, MIB),
+        ] {
             // Write enough to overfill the cluster. Three nodes hold only 1.5 times as much as one node,
             // because each value is stored twice.
             let sent_mib = if nodes == 1 { 160 } else { 280 };
@@ -236,14 +298,24 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
             let workload = Workload {
                 nodes,
                 limit_mib,
-                flags: if value_bytes > MIB || request_bytes > MIB { &[LARGE_VALUES] } else { &[] },
+                flags: if value_bytes > MIB || request_bytes > MIB {
+                    &[LARGE_VALUES]
+                } else {
+                    &[]
+                },
                 value_bytes,
                 request_bytes,
                 writers: 40,
                 sent_mib,
                 hot_from: None,
             };
-            let Outcome { held_bytes, counted_mib, killed, refused, .. } = run(&workload);
+            let Outcome {
+                held_bytes,
+                counted_mib,
+                killed,
+                refused,
+                ..
+            } = run(&workload);
             // Check that the store makes good use of the memory limit. Tiny entries are mostly overhead, so
             // use the store size that the node reports. For larger entries, sum the value sizes, and add one
             // value because a full store can have almost that much space left. In a cluster, an eviction at
@@ -254,7 +326,10 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
             } else {
                 held_bytes + free_values * value_bytes
             };
-            if killed > 0 || used * 100 < LIMIT_MIB * MIB * MIN_USED_PERCENT || refused > MAX_REFUSED {
+            if killed > 0
+                || used * 100 < LIMIT_MIB * MIB * MIN_USED_PERCENT
+                || refused > MAX_REFUSED
+            {
                 failures.push((nodes, value_bytes));
             }
         }
@@ -269,9 +344,11 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
 #[test]
 fn full_node_survives_large_writes_from_all_peers_in_a_container() {
     print_header();
-    for (value_bytes, writers, policy) in
-        [(7 * MIB, 40, "allkeys-lru"), (7 * MIB, 40, "volatile-lru"), (60_000, 800, "allkeys-lru")]
-    {
+    for (value_bytes, writers, policy) in [
+        (7 * MIB, 40, "allkeys-lru"),
+        (7 * MIB, 40, "volatile-lru"),
+        (60_000, 800, "allkeys-lru"),
+    ] {
         let Outcome { killed, .. } = run(&Workload {
             nodes: 10,
             limit_mib: Some(128),
@@ -292,7 +369,9 @@ fn full_node_survives_connection_flood_in_a_container() {
     /// The number of connections to open. It exceeds the node's connection limit.
     const CONNECTIONS: usize = 8192;
     let files = format!("--nofile={}", 2 * CONNECTIONS);
-    let raised = Command::new("prlimit").args(["--pid", &std::process::id().to_string(), &files]).status();
+    let raised = Command::new("prlimit")
+        .args(["--pid", &std::process::id().to_string(), &files])
+        .status();
     assert!(raised.expect("prlimit should run").success());
     let cgroup = Cgroup::new("connections", Some(LIMIT_MIB * MIB));
     let node = cgroup.start("n1", &["--max-connections-per-address", "8192"]);
@@ -309,17 +388,26 @@ fn full_node_survives_connection_flood_in_a_container() {
     full.fill(&[node.address]);
     // Send a large header to maximize memory usage. The HTTP parser keeps its buffer until the connection
     // closes.
-    let request = format!("GET /livez HTTP/1.1\r\nhost: localhost\r\nx: {}\r\n\r\n", "x".repeat(15_000));
+    let request = format!(
+        "GET /livez HTTP/1.1\r\nhost: localhost\r\nx: {}\r\n\r\n",
+        "x".repeat(15_000)
+    );
     let connections: Vec<_> = (0..CONNECTIONS)
         .map_while(|_| {
             let mut stream = http::connect(node.address).ok()?;
             // Ignore I/O errors. They are expected, because the node closes any connection that exceeds its
             // connection limit.
-            let _ = stream.write_all(request.as_bytes()).and_then(|()| stream.read(&mut [0; 1000]));
+            let _ = stream
+                .write_all(request.as_bytes())
+                .and_then(|()| stream.read(&mut [0; 1000]));
             Some(stream)
         })
         .collect();
-    println!("{} connections, peak memory {} MiB", connections.len(), cgroup.peak_bytes() / MIB);
+    println!(
+        "{} connections, peak memory {} MiB",
+        connections.len(),
+        cgroup.peak_bytes() / MIB
+    );
     assert_eq!(connections.len(), CONNECTIONS, "the node was killed");
     assert_eq!(node.get("/livez").status, 200);
 }
@@ -340,7 +428,11 @@ fn peak_memory_stays_within_the_startup_estimate() {
             sent_mib: 600,
             hot_from: None,
         };
-        let Outcome { peak_mib, estimate_mib, .. } = run(&workload);
+        let Outcome {
+            peak_mib,
+            estimate_mib,
+            ..
+        } = run(&workload);
         assert!(peak_mib <= estimate_mib);
     }
 }
@@ -352,7 +444,11 @@ fn store_follows_the_memory_limit_of_its_container() {
     for (limit_mib, store_mib) in [(512, 321), (128, 80)] {
         cgroup.set_limit(limit_mib * MIB);
         let actual_mib = || node.metric("shoal_store_max_bytes") as usize / MIB;
-        assert!(poll(WAIT_TIMEOUT, || actual_mib() == store_mib), "{} MiB", actual_mib());
+        assert!(
+            poll(WAIT_TIMEOUT, || actual_mib() == store_mib),
+            "{} MiB",
+            actual_mib()
+        );
     }
 }
 
@@ -365,11 +461,21 @@ fn busy_subscriber_of_many_channels_gets_a_whole_burst() {
     let mut subscriber = Client::connect(node.address);
     for names in Vec::from_iter((0..100_000).map(channel)).chunks(1000) {
         subscriber.send(format!("SUBSCRIBE {}\r\n", names.join(" ")).as_bytes());
-        names.iter().for_each(|name| assert_eq!(subscriber.reply().array()[1].text(), name));
+        names
+            .iter()
+            .for_each(|name| assert_eq!(subscriber.reply().array()[1].text(), name));
     }
     let mut publisher = Client::connect(node.address);
-    let burst =
-        Vec::from_iter((0..150_000).map(|number| format!("PUBLISH {} {number:024}", channel(number))));
-    burst.chunks(1000).for_each(|commands| publisher.set_up(commands));
-    (0..150_000).for_each(|number| assert_eq!(subscriber.reply().array()[2].text(), format!("{number:024}")));
+    let burst = Vec::from_iter(
+        (0..150_000).map(|number| format!("PUBLISH {} {number:024}", channel(number))),
+    );
+    burst
+        .chunks(1000)
+        .for_each(|commands| publisher.set_up(commands));
+    (0..150_000).for_each(|number| {
+        assert_eq!(
+            subscriber.reply().array()[2].text(),
+            format!("{number:024}")
+        )
+    });
 }

@@ -23,17 +23,30 @@ const OCTETS: (&str, &str) = ("accept", "application/octet-stream");
 /// Returns keys whose primary is n1 and whose second owner is n2.
 fn keys_owned_by_n1_n2(cluster: &Cluster, count: usize) -> Vec<String> {
     let keys = (0..).map(|number| format!("scheduled-{number}"));
-    keys.filter(|key| cluster.owners_of(key) == ["n1", "n2"]).take(count).collect()
+    keys.filter(|key| cluster.owners_of(key) == ["n1", "n2"])
+        .take(count)
+        .collect()
 }
 
 fn put(node: &Node, key: &str, value: &str) {
     let response = node.request("PUT", &key_path(key), &[], value.as_bytes());
-    assert_eq!(response.status, 204, "PUT {key} at {}: {}", node.id, response.text());
+    assert_eq!(
+        response.status,
+        204,
+        "PUT {key} at {}: {}",
+        node.id,
+        response.text()
+    );
 }
 
 /// Sends a PUT that succeeds only if the key does not exist.
 fn create(node: &Node, key: &str, value: &str) -> Response {
-    node.request("PUT", &key_path(key), &[("if-none-match", "*")], value.as_bytes())
+    node.request(
+        "PUT",
+        &key_path(key),
+        &[("if-none-match", "*")],
+        value.as_bytes(),
+    )
 }
 
 fn value(node: &Node, key: &str) -> String {
@@ -48,24 +61,45 @@ fn inject(net: &mut Net, step: Step) {
 #[track_caller]
 fn assert_no_violations(violations: &[&String], keys: &[String], anomaly: &str) {
     println!("{anomaly}: {} of {} keys", violations.len(), keys.len());
-    assert!(violations.is_empty(), "{anomaly}: {} of {} keys, {violations:?}", violations.len(), keys.len());
+    assert!(
+        violations.is_empty(),
+        "{anomaly}: {} of {} keys, {violations:?}",
+        violations.len(),
+        keys.len()
+    );
 }
 
 #[test]
 fn peers_sync_an_owner_that_a_leaving_node_could_not_reach() {
-    if !is_in_private_network("schedules::peers_sync_an_owner_that_a_leaving_node_could_not_reach") {
+    if !is_in_private_network("schedules::peers_sync_an_owner_that_a_leaving_node_could_not_reach")
+    {
         return;
     }
     // With a short drain timeout, n1 cannot wait for its link to n2.
-    let mut net = Net::start(4, NetOptions { flags: &["--drain-timeout", "1s"], ..NetOptions::default() });
+    let mut net = Net::start(
+        4,
+        NetOptions {
+            flags: &["--drain-timeout", "1s"],
+            ..NetOptions::default()
+        },
+    );
     let keys = keys_owned_by_n1_n2(&net.cluster, 10);
-    keys.iter().for_each(|key| put(&net.cluster[3], key, "former"));
+    keys.iter()
+        .for_each(|key| put(&net.cluster[3], key, "former"));
     inject(&mut net, DropPackets(1, Both, Tcp, &[2]));
-    keys.iter().for_each(|key| put(&net.cluster[3], key, "latter"));
+    keys.iter()
+        .for_each(|key| put(&net.cluster[3], key, "latter"));
     net.cluster.terminate(1);
-    net.cluster.wait_until("every slot is at its owners", WAIT_TIMEOUT, || net.cluster.is_replicated());
+    net.cluster
+        .wait_until("every slot is at its owners", WAIT_TIMEOUT, || {
+            net.cluster.is_replicated()
+        });
     let is_hidden = |key: &&String| (2..=4).any(|node| value(&net.cluster[node], key) != "latter");
-    assert_no_violations(&keys.iter().filter(is_hidden).collect::<Vec<_>>(), &keys, "stale read");
+    assert_no_violations(
+        &keys.iter().filter(is_hidden).collect::<Vec<_>>(),
+        &keys,
+        "stale read",
+    );
 }
 
 #[test]
@@ -76,11 +110,18 @@ fn key_is_created_once_while_its_owners_are_partitioned() {
     let mut net = Net::start(3, NetOptions::default());
     let keys = keys_owned_by_n1_n2(&net.cluster, 10);
     inject(&mut net, DropPackets(1, Both, All, &[2]));
-    let first: Vec<_> = keys.iter().map(|key| create(&net.cluster[3], key, "first").status).collect();
+    let first: Vec<_> = keys
+        .iter()
+        .map(|key| create(&net.cluster[3], key, "first").status)
+        .collect();
     sleep(Duration::from_secs(2));
-    let second: Vec<_> = keys.iter().map(|key| create(&net.cluster[2], key, "second").status).collect();
-    let twice: Vec<_> =
-        (0..keys.len()).filter(|index| (first[*index], second[*index]) == (204, 204)).collect();
+    let second: Vec<_> = keys
+        .iter()
+        .map(|key| create(&net.cluster[2], key, "second").status)
+        .collect();
+    let twice: Vec<_> = (0..keys.len())
+        .filter(|index| (first[*index], second[*index]) == (204, 204))
+        .collect();
     assert_no_violations(
         &twice.iter().map(|index| &keys[*index]).collect::<Vec<_>>(),
         &keys,
@@ -91,7 +132,9 @@ fn key_is_created_once_while_its_owners_are_partitioned() {
 
 #[test]
 fn key_is_created_once_while_its_primary_drops_inbound_connections() {
-    if !is_in_private_network("schedules::key_is_created_once_while_its_primary_drops_inbound_connections") {
+    if !is_in_private_network(
+        "schedules::key_is_created_once_while_its_primary_drops_inbound_connections",
+    ) {
         return;
     }
     let mut net = Net::start(3, NetOptions::default());
@@ -110,10 +153,17 @@ fn key_is_created_once_while_its_primary_drops_inbound_connections() {
             let first = scope.spawn(|| create(&cluster[3], key, "first").status);
             sleep(Duration::from_millis(12));
             let second = create(&cluster[1], key, "second").status;
-            (first.join().expect("client thread should not panic"), second) == (204, 204)
+            (
+                first.join().expect("client thread should not panic"),
+                second,
+            ) == (204, 204)
         })
     };
-    assert_no_violations(&keys.iter().filter(is_created_twice).collect::<Vec<_>>(), &keys, "created twice");
+    assert_no_violations(
+        &keys.iter().filter(is_created_twice).collect::<Vec<_>>(),
+        &keys,
+        "created twice",
+    );
 }
 
 #[test]
@@ -128,7 +178,11 @@ fn key_is_created_once_while_its_primary_pauses_briefly() {
     let mut attempts = 0;
     let is_created_twice = |(key, other): &(&String, &String)| {
         attempts += 1;
-        assert!(poll(WAIT_TIMEOUT, || cluster.is_replicated()), "{}", cluster[1].log().tail(5));
+        assert!(
+            poll(WAIT_TIMEOUT, || cluster.is_replicated()),
+            "{}",
+            cluster[1].log().tail(5)
+        );
         cluster[1].signal(Signal::STOP);
         std::thread::scope(|scope| {
             // n1 is paused, so this write stalls, and n3 finds n1 unresponsive before the next one.
@@ -139,16 +193,26 @@ fn key_is_created_once_while_its_primary_pauses_briefly() {
             // Resume n1 before its lease expires, and send it a competing write.
             cluster[1].signal(Signal::CONT);
             let second = create(&cluster[1], key, "second").status;
-            (first.join().expect("client thread should not panic"), second) == (204, 204)
+            (
+                first.join().expect("client thread should not panic"),
+                second,
+            ) == (204, 204)
         })
     };
-    let twice: Vec<_> = keys.iter().zip(others).filter(is_created_twice).map(|(key, _)| key).collect();
+    let twice: Vec<_> = keys
+        .iter()
+        .zip(others)
+        .filter(is_created_twice)
+        .map(|(key, _)| key)
+        .collect();
     assert_no_violations(&twice, keys, "created twice");
 }
 
 #[test]
 fn conditional_write_succeeds_when_the_primary_response_is_lost() {
-    if !is_in_private_network("schedules::conditional_write_succeeds_when_the_primary_response_is_lost") {
+    if !is_in_private_network(
+        "schedules::conditional_write_succeeds_when_the_primary_response_is_lost",
+    ) {
         return;
     }
     let mut net = Net::start(3, NetOptions::default());
@@ -156,7 +220,11 @@ fn conditional_write_succeeds_when_the_primary_response_is_lost() {
     let is_refused = |key: &&String| {
         let mut etag = None;
         (0..3).any(|number| {
-            assert!(poll(WAIT_TIMEOUT, || net.cluster.is_replicated()), "{}", net.cluster[1].log().tail(5));
+            assert!(
+                poll(WAIT_TIMEOUT, || net.cluster.is_replicated()),
+                "{}",
+                net.cluster[1].log().tail(5)
+            );
             // n1 applies the write and replicates it to n2, but its response to n3 is dropped.
             inject(&mut net, DropPackets(1, Out, FromListener, &[3]));
             let condition = match &etag {
@@ -164,7 +232,8 @@ fn conditional_write_succeeds_when_the_primary_response_is_lost() {
                 Some(etag) => ("if-match", String::as_str(etag)),
             };
             let value = number.to_string();
-            let response = net.cluster[3].request("PUT", &key_path(key), &[condition], value.as_bytes());
+            let response =
+                net.cluster[3].request("PUT", &key_path(key), &[condition], value.as_bytes());
             net.clear_rules();
             etag = response.header("etag").map(str::to_owned);
             println!("{} {}", response.status, response.text());
@@ -185,7 +254,8 @@ fn owner_that_refuses_connections_is_not_considered_dead() {
     }
     let mut net = Net::start(3, NetOptions::default());
     let keys = keys_owned_by_n1_n2(&net.cluster, 24);
-    keys.iter().for_each(|key| put(&net.cluster[1], key, "former"));
+    keys.iter()
+        .for_each(|key| put(&net.cluster[1], key, "former"));
     inject(&mut net, Refuse(2, &[1, 3]));
     let has_stale_read = |key: &&String| {
         put(&net.cluster[1], key, "latter");
@@ -209,9 +279,18 @@ fn quorum_protects_counters_and_locks_during_a_partition() {
     if !is_in_private_network("schedules::quorum_protects_counters_and_locks_during_a_partition") {
         return;
     }
-    let mut net = Net::start(3, NetOptions { flags: &["--quorum", "2"], ..NetOptions::default() });
-    let [counters, locks] =
-        ["counter", "lock"].map(|kind| (0..90).map(|number| format!("{kind}-{number}")).collect::<Vec<_>>());
+    let mut net = Net::start(
+        3,
+        NetOptions {
+            flags: &["--quorum", "2"],
+            ..NetOptions::default()
+        },
+    );
+    let [counters, locks] = ["counter", "lock"].map(|kind| {
+        (0..90)
+            .map(|number| format!("{kind}-{number}"))
+            .collect::<Vec<_>>()
+    });
     for (counter, lock) in counters.iter().zip(&locks) {
         put(&net.cluster[2], counter, "1000");
         assert_eq!(create(&net.cluster[2], lock, "holder").status, 204);
@@ -223,8 +302,12 @@ fn quorum_protects_counters_and_locks_during_a_partition() {
     let contend = |node: &Node, counter: &str, lock: &str| {
         let (mut count, mut is_granted) = (1000, false);
         while Instant::now() < until {
-            let json = [("content-type", "application/json"), ("accept", "application/json")];
-            let response = node.request("PATCH", &key_path(counter), &json, br#"{"op":"increment"}"#);
+            let json = [
+                ("content-type", "application/json"),
+                ("accept", "application/json"),
+            ];
+            let response =
+                node.request("PATCH", &key_path(counter), &json, br#"{"op":"increment"}"#);
             if response.status == 200 {
                 count = count.max(
                     response.json()["value"]
@@ -234,7 +317,11 @@ fn quorum_protects_counters_and_locks_during_a_partition() {
                 );
             }
             is_granted |= create(node, lock, &node.id).status == 204;
-            sleep(Duration::from_millis(if node.id == "n1" { 900 } else { 300 }));
+            sleep(Duration::from_millis(if node.id == "n1" {
+                900
+            } else {
+                300
+            }));
         }
         (count, is_granted)
     };
@@ -249,18 +336,33 @@ fn quorum_protects_counters_and_locks_during_a_partition() {
             .map(|pair| pair.map(|client| client.join().expect("client thread should not panic")))
             .collect()
     });
-    assert!(cluster[1].log().wait_for("quorum lost"), "{}", cluster[1].log().tail(10));
+    assert!(
+        cluster[1].log().wait_for("quorum lost"),
+        "{}",
+        cluster[1].log().tail(10)
+    );
     for lock in &locks[..3] {
-        assert_eq!(cluster[1].request("PUT", &key_path(lock), &[], b"overwritten").status, 503);
+        assert_eq!(
+            cluster[1]
+                .request("PUT", &key_path(lock), &[], b"overwritten")
+                .status,
+            503
+        );
     }
     net.clear_rules();
-    cluster.wait_until("the partition has healed", WAIT_TIMEOUT, || cluster.is_replicated());
+    cluster.wait_until("the partition has healed", WAIT_TIMEOUT, || {
+        cluster.is_replicated()
+    });
 
     let (mut decreased, mut stolen) = (Vec::new(), Vec::new());
     for ((counter, lock), [isolated, majority]) in counters.iter().zip(&locks).zip(results) {
-        assert!(majority.0 > 1000, "the majority should keep incrementing {counter}");
-        let has_decreased =
-            |node: &Node| value(node, counter).parse::<u64>().ok() < Some(isolated.0.max(majority.0));
+        assert!(
+            majority.0 > 1000,
+            "the majority should keep incrementing {counter}"
+        );
+        let has_decreased = |node: &Node| {
+            value(node, counter).parse::<u64>().ok() < Some(isolated.0.max(majority.0))
+        };
         decreased.extend(cluster.running().any(has_decreased).then_some(counter));
         let is_held = cluster.running().all(|node| value(node, lock) == "holder");
         stolen.extend((isolated.1 || majority.1 || !is_held).then_some(lock));
@@ -271,15 +373,24 @@ fn quorum_protects_counters_and_locks_during_a_partition() {
 
 #[test]
 fn excluded_node_is_reported_by_the_log_the_cli_and_a_metric() {
-    if !is_in_private_network("schedules::excluded_node_is_reported_by_the_log_the_cli_and_a_metric") {
+    if !is_in_private_network(
+        "schedules::excluded_node_is_reported_by_the_log_the_cli_and_a_metric",
+    ) {
         return;
     }
     let net = Net::start(3, NetOptions::default());
     for peer in [1, 2] {
         net.drop_packets(3, In, &["-p", "tcp"], peer);
     }
-    assert!(net.cluster[1].log().wait_for("members excluded from the ring"));
-    for (command, expected) in [("nodes", " excluded "), ("doctor", "n3 is excluded from the ring")] {
+    assert!(
+        net.cluster[1]
+            .log()
+            .wait_for("members excluded from the ring")
+    );
+    for (command, expected) in [
+        ("nodes", " excluded "),
+        ("doctor", "n3 is excluded from the ring"),
+    ] {
         let output = run(&[command, "--node", &net.address(1).to_string()]).stdout;
         assert!(output.contains(expected), "{output}");
     }
@@ -298,16 +409,25 @@ fn mtu_black_hole_is_reported_by_the_log_and_by_doctor() {
     }
     let assert_diagnosed = |when: &str| {
         let output = run(&["doctor", "--node", &net.address(1).to_string()]).stdout;
-        let expected =
-            format!("full-size TCP packets from {} to {} are dropped", net.address(1), net.address(3));
-        assert!(output.contains(&expected) && output.contains("lower the MTU"), "{when}: {output}");
+        let expected = format!(
+            "full-size TCP packets from {} to {} are dropped",
+            net.address(1),
+            net.address(3)
+        );
+        assert!(
+            output.contains(&expected) && output.contains("lower the MTU"),
+            "{when}: {output}"
+        );
     };
     assert_diagnosed("before a large value is sent");
 
     let node = &net.cluster[1];
     let is_logged = poll(WAIT_TIMEOUT, || {
         node.request("PUT", &key_path(&key), &[], &[b'x'; 3000]);
-        !node.log().with_message("full-size TCP packets are dropped").is_empty()
+        !node
+            .log()
+            .with_message("full-size TCP packets are dropped")
+            .is_empty()
     });
     assert!(is_logged, "{}", node.log().tail(20));
     assert_diagnosed("while the link is blocked");

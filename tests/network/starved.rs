@@ -24,15 +24,24 @@ fn eighty_nodes_form_a_cluster_and_suspect_no_member() {
         cluster.adopt(Node::launch(&format!("n{number}"), address, &[&seeds]));
     }
     let wait = |timeout, condition: fn(&Cluster) -> bool| {
-        assert!(poll_every(Duration::from_secs(1), timeout, || condition(&cluster)));
+        assert!(poll_every(Duration::from_secs(1), timeout, || condition(
+            &cluster
+        )));
     };
     wait(MINUTE, Cluster::has_one_ring);
     let formed = started.elapsed();
-    let suspicions =
-        || cluster.running().map(|node| node.log().text().matches("member suspect").count()).sum::<usize>();
+    let suspicions = || {
+        cluster
+            .running()
+            .map(|node| node.log().text().matches("member suspect").count())
+            .sum::<usize>()
+    };
     let before = suspicions();
     wait(MINUTE, |cluster| cluster.running().all(Node::is_ready));
-    println!("one ring after {formed:.0?}; all slots at their owners after {:.0?}", started.elapsed());
+    println!(
+        "one ring after {formed:.0?}; all slots at their owners after {:.0?}",
+        started.elapsed()
+    );
     assert!(formed <= MINUTE);
 
     let pids = Vec::from_iter(cluster.running().map(Node::pid));

@@ -70,16 +70,22 @@ fn sustained_faults_stay_within_the_slo() {
     println!("{HEADER}");
     let mut violations = Vec::new();
     for fault in faults {
-        let Some(measurement) = measurements.iter().find(|measurement| measurement.fault.name == fault.name)
+        let Some(measurement) = measurements
+            .iter()
+            .find(|measurement| measurement.fault.name == fault.name)
         else {
             continue;
         };
         for group in measurement.groups() {
             println!("{}", measurement.row(&group));
-            violations.extend((group.has_slo && !measurement.meets_slo(&group)).then_some(fault.name));
+            violations
+                .extend((group.has_slo && !measurement.meets_slo(&group)).then_some(fault.name));
         }
     }
-    assert!(violations.is_empty(), "SLO violated under faults {violations:?}");
+    assert!(
+        violations.is_empty(),
+        "SLO violated under faults {violations:?}"
+    );
 }
 
 /// The measurements for one fault.
@@ -112,7 +118,14 @@ fn measure(fault: &'static Fault) -> Measurement {
     let load = Load::start(&keys, &nodes, PER_SECOND * nodes.len() as f64, ALL_KINDS);
     sleep(BASELINE);
     let logs = |net: &Net| -> Vec<Vec<String>> {
-        let lines = |node| net.cluster[node].log().text().lines().map(str::to_owned).collect();
+        let lines = |node| {
+            net.cluster[node]
+                .log()
+                .text()
+                .lines()
+                .map(str::to_owned)
+                .collect()
+        };
         net.numbers().map(lines).collect()
     };
     let before = logs(&net);
@@ -123,31 +136,56 @@ fn measure(fault: &'static Fault) -> Measurement {
     let active = fault.inject(&mut net);
     sleep(FAULT_DURATION);
     let ended = load.now();
-    let logs =
-        logs(&net).into_iter().zip(before).map(|(mut all, before)| all.split_off(before.len())).collect();
+    let logs = logs(&net)
+        .into_iter()
+        .zip(before)
+        .map(|(mut all, before)| all.split_off(before.len()))
+        .collect();
     let packets = net.blocked_packets();
     active.heal(&net);
     let samples = load.stop();
     let healing = Instant::now();
-    let recovery_time = poll(RECOVERY_TIMEOUT, || net.cluster.is_replicated()).then(|| healing.elapsed());
+    let recovery_time =
+        poll(RECOVERY_TIMEOUT, || net.cluster.is_replicated()).then(|| healing.elapsed());
     let slot = |key| Slot::of(name(key).as_bytes());
     let diverged: HashSet<Slot> = keys.written_in_isolation().into_iter().map(slot).collect();
     let may_miss = |key| fault.is_partition() && diverged.contains(&slot(key));
-    let bad_reads = nodes.iter().map(|node| keys.wrong_at(*node, may_miss).len()).collect();
-    Measurement { fault, samples, started, ended, logs, packets, recovery_time, bad_reads }
+    let bad_reads = nodes
+        .iter()
+        .map(|node| keys.wrong_at(*node, may_miss).len())
+        .collect();
+    Measurement {
+        fault,
+        samples,
+        started,
+        ended,
+        logs,
+        packets,
+        recovery_time,
+        bad_reads,
+    }
 }
 
 impl Measurement {
     fn groups(&self) -> Vec<Group> {
-        let (affected, healthy) = (1..=self.fault.nodes).partition(|node| self.fault.affected.contains(node));
+        let (affected, healthy) =
+            (1..=self.fault.nodes).partition(|node| self.fault.affected.contains(node));
         let label = if self.fault.reaches_majority {
             "affected, with majority"
         } else {
             "affected, without majority"
         };
         vec![
-            Group { name: "healthy".into(), nodes: healthy, has_slo: true },
-            Group { name: label.into(), nodes: affected, has_slo: self.fault.reaches_majority },
+            Group {
+                name: "healthy".into(),
+                nodes: healthy,
+                has_slo: true,
+            },
+            Group {
+                name: label.into(),
+                nodes: affected,
+                has_slo: self.fault.reaches_majority,
+            },
         ]
     }
 
@@ -158,33 +196,58 @@ impl Measurement {
         from: Duration,
         until: Duration,
     ) -> impl Iterator<Item = &Sample> + Clone {
-        let is_selected =
-            |sample: &&Sample| group.nodes.contains(&sample.node) && (from..until).contains(&sample.due);
+        let is_selected = |sample: &&Sample| {
+            group.nodes.contains(&sample.node) && (from..until).contains(&sample.due)
+        };
         // Collect so that the returned iterator does not borrow `group`.
-        self.samples.iter().filter(is_selected).collect::<Vec<_>>().into_iter()
+        self.samples
+            .iter()
+            .filter(is_selected)
+            .collect::<Vec<_>>()
+            .into_iter()
     }
 
     fn meets_slo(&self, group: &Group) -> bool {
         let after = latencies(self.samples_in(group, self.started + TRANSIENT, self.ended));
-        let bad_reads: usize = group.nodes.iter().map(|node| self.bad_reads[node - 1]).sum();
-        self.samples_in(group, self.started, self.ended).filter_map(Sample::fault).count() + bad_reads == 0
+        let bad_reads: usize = group
+            .nodes
+            .iter()
+            .map(|node| self.bad_reads[node - 1])
+            .sum();
+        self.samples_in(group, self.started, self.ended)
+            .filter_map(Sample::fault)
+            .count()
+            + bad_reads
+            == 0
             && after.quantile(0.99) <= P99_MS_MAX
     }
 
     fn row(&self, group: &Group) -> String {
         let transient_end = self.started + TRANSIENT;
         let count = |from, until, predicate: fn(&Outcome) -> bool| {
-            self.samples_in(group, from, until).filter(|sample| predicate(&sample.outcome)).count()
+            self.samples_in(group, from, until)
+                .filter(|sample| predicate(&sample.outcome))
+                .count()
         };
         let failed = |outcome: &Outcome| matches!(outcome, Outcome::Failed(_));
         let span = |from, until| {
             let histogram = latencies(self.samples_in(group, from, until));
-            format!("{:.1}, {:.0} ms", histogram.median(), histogram.quantile(0.99))
+            format!(
+                "{:.1}, {:.0} ms",
+                histogram.median(),
+                histogram.quantile(0.99)
+            )
         };
-        let lines = group.nodes.iter().map(|node| self.logs[node - 1].len()).max().unwrap_or_default();
+        let lines = group
+            .nodes
+            .iter()
+            .map(|node| self.logs[node - 1].len())
+            .max()
+            .unwrap_or_default();
         let minutes = (self.ended - self.started).as_secs_f64() / 60.0;
-        let recovery =
-            self.recovery_time.map_or("timed out".into(), |after| format!("{:.1} s", after.as_secs_f64()));
+        let recovery = self.recovery_time.map_or("timed out".into(), |after| {
+            format!("{:.1} s", after.as_secs_f64())
+        });
         let mut row = format!("| {} | {} ", self.fault.name, group.name);
         let all = count(self.started, self.ended, |_| true);
         let _ = write!(
@@ -193,12 +256,33 @@ impl Measurement {
             count(self.started, transient_end, failed),
             count(transient_end, self.ended, failed)
         );
-        let stale = count(self.started, self.ended, |outcome| matches!(outcome, Outcome::Stale(_)));
-        let degraded = count(self.started, self.ended, |outcome| matches!(outcome, Outcome::Degraded));
-        let _ = write!(row, "| {stale} | {degraded} | {} ", span(Duration::ZERO, self.started));
-        let _ = write!(row, "| {} | {} ", span(self.started, transient_end), span(transient_end, self.ended));
-        let bad_reads: usize = group.nodes.iter().map(|node| self.bad_reads[node - 1]).sum();
-        let _ = write!(row, "| {:.0} | {recovery} | {bad_reads} ", lines as f64 / minutes);
+        let stale = count(self.started, self.ended, |outcome| {
+            matches!(outcome, Outcome::Stale(_))
+        });
+        let degraded = count(self.started, self.ended, |outcome| {
+            matches!(outcome, Outcome::Degraded)
+        });
+        let _ = write!(
+            row,
+            "| {stale} | {degraded} | {} ",
+            span(Duration::ZERO, self.started)
+        );
+        let _ = write!(
+            row,
+            "| {} | {} ",
+            span(self.started, transient_end),
+            span(transient_end, self.ended)
+        );
+        let bad_reads: usize = group
+            .nodes
+            .iter()
+            .map(|node| self.bad_reads[node - 1])
+            .sum();
+        let _ = write!(
+            row,
+            "| {:.0} | {recovery} | {bad_reads} ",
+            lines as f64 / minutes
+        );
         let slo = match (group.has_slo, self.meets_slo(group)) {
             (false, _) => "",
             (true, true) => "met",
@@ -211,18 +295,30 @@ impl Measurement {
     /// Formats some of the failed requests for debugging, with SLO violations first.
     fn details(&self) -> String {
         let (name, requests) = (self.fault.name, self.samples.len());
-        let mut details =
-            format!("{name}: {requests} requests, {} packets dropped or rejected", self.packets);
-        let failures = self.samples.iter().filter_map(|sample| Some((sample, sample.fault()?)));
-        let is_under_slo =
-            |node| self.groups().iter().any(|group| group.has_slo && group.nodes.contains(&node));
+        let mut details = format!(
+            "{name}: {requests} requests, {} packets dropped or rejected",
+            self.packets
+        );
+        let failures = self
+            .samples
+            .iter()
+            .filter_map(|sample| Some((sample, sample.fault()?)));
+        let is_under_slo = |node| {
+            self.groups()
+                .iter()
+                .any(|group| group.has_slo && group.nodes.contains(&node))
+        };
         let mut failures: Vec<_> = failures.collect();
         failures.sort_by_key(|(sample, _)| !is_under_slo(sample.node));
         for (sample, reason) in failures.into_iter().take(6) {
             let since = sample.due.as_secs_f64() - self.started.as_secs_f64();
             let _ = write!(details, "\n  at n{} {since:+.2} s: {reason}", sample.node);
         }
-        if self.groups().iter().any(|group| group.has_slo && !self.meets_slo(group)) {
+        if self
+            .groups()
+            .iter()
+            .any(|group| group.has_slo && !self.meets_slo(group))
+        {
             for (node, lines) in self.logs.iter().enumerate() {
                 let _ = write!(details, "\n  log of n{}:\n{}", node + 1, lines.join("\n"));
             }

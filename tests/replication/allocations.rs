@@ -25,8 +25,13 @@ fn write_allocates_only_its_record() {
         // The queues grow to their working size.
         (0..2).for_each(|_| cluster.write_pipeline());
 
-        let allocations = allocation_counter::measure(|| (0..ROUNDS).for_each(|_| cluster.write_pipeline()));
-        assert_eq!(allocations.count_total, ROUNDS * PIPELINE, "with {copies} copies");
+        let allocations =
+            allocation_counter::measure(|| (0..ROUNDS).for_each(|_| cluster.write_pipeline()));
+        assert_eq!(
+            allocations.count_total,
+            ROUNDS * PIPELINE,
+            "with {copies} copies"
+        );
         assert_eq!(allocations.bytes_current, 0, "with {copies} copies");
     }
 }
@@ -66,10 +71,22 @@ impl Cluster {
             replies: 0,
         };
         for me in owners {
-            let config = Config { slots: SLOTS.into(), ..Config::new(me, copies) };
-            let control = Control::new(config, cluster.now, view.clone(), &mut cluster.control_outputs);
+            let config = Config {
+                slots: SLOTS.into(),
+                ..Config::new(me, copies)
+            };
+            let control = Control::new(
+                config,
+                cluster.now,
+                view.clone(),
+                &mut cluster.control_outputs,
+            );
             let shard = Logs::new(config, 0..config.slots);
-            cluster.nodes.push(Node { control, routes: Routes::new(config), shard });
+            cluster.nodes.push(Node {
+                control,
+                routes: Routes::new(config),
+                shard,
+            });
             cluster.flush_control(me);
         }
         cluster
@@ -81,8 +98,10 @@ impl Cluster {
             assert!(self.now < UptimeMs(5000), "deadline exceeded");
             self.now = self.now + HEARTBEAT_MS;
             for node in (0..self.nodes.len() as u64).map(Instance) {
-                self.inputs.push_back((node, Input::Control(control::Input::Tick)));
-                self.inputs.push_back((node, Input::Shard(logs::Input::Tick)));
+                self.inputs
+                    .push_back((node, Input::Control(control::Input::Tick)));
+                self.inputs
+                    .push_back((node, Input::Shard(logs::Input::Tick)));
             }
             self.deliver();
         }
@@ -94,15 +113,35 @@ impl Cluster {
         for number in watermark..watermark + PIPELINE {
             let slot = Slot::new(number as u16 % SLOTS).expect("a slot");
             let epoch = routes.row(slot).expect("a row").epoch;
-            let id = RequestId { coordinator: Instance(0), number };
-            let permit =
-                shard.admit(self.now, routes, Request { slot, epoch, id, watermark }).expect("a permit");
-            let write =
-                Write { keys: Keys::one(number as u16), effects: Some(()), adds_data: true, reply: () };
-            shard.write(self.now, routes, permit, write, &mut self.shard_outputs).expect("no refusal");
+            let id = RequestId {
+                coordinator: Instance(0),
+                number,
+            };
+            let permit = shard
+                .admit(
+                    self.now,
+                    routes,
+                    Request {
+                        slot,
+                        epoch,
+                        id,
+                        watermark,
+                    },
+                )
+                .expect("a permit");
+            let write = Write {
+                keys: Keys::one(number as u16),
+                effects: Some(()),
+                adds_data: true,
+                reply: (),
+            };
+            shard
+                .write(self.now, routes, permit, write, &mut self.shard_outputs)
+                .expect("no refusal");
         }
         self.flush_shard(Instance(0));
-        self.inputs.push_back((Instance(0), Input::Shard(logs::Input::Tick)));
+        self.inputs
+            .push_back((Instance(0), Input::Shard(logs::Input::Tick)));
         self.deliver();
         assert_eq!(self.replies, watermark + PIPELINE);
     }
@@ -111,7 +150,10 @@ impl Cluster {
         while let Some((me, input)) = self.inputs.pop_front() {
             let node = &mut self.nodes[me.0 as usize];
             match input {
-                Input::Control(input) => node.control.step(self.now, input, &mut self.control_outputs),
+                Input::Control(input) => {
+                    node.control
+                        .step(self.now, input, &mut self.control_outputs)
+                }
                 Input::Shard(input) => node.shard.step(input, &mut self.shard_outputs),
             }
             self.flush_control(me);
@@ -124,7 +166,9 @@ impl Cluster {
         let mut send = |to, input| self.inputs.push_back((to, input));
         for output in self.control_outputs.drain(..) {
             match output {
-                Output::Send(to, message) => send(to, Input::Control(control::Input::Message(me, message))),
+                Output::Send(to, message) => {
+                    send(to, Input::Control(control::Input::Message(me, message)))
+                }
                 Output::Command(slot, command) => {
                     send(me, Input::Shard(logs::Input::Command(slot, command)));
                 }
@@ -139,13 +183,21 @@ impl Cluster {
         let mut send = |to, input| self.inputs.push_back((to, input));
         for output in self.shard_outputs.drain(..) {
             match output {
-                Output::Send(to, _, message) => send(to, Input::Shard(logs::Input::Message(me, message))),
-                Output::Event(slot, event) => send(me, Input::Control(control::Input::Event(slot, event))),
+                Output::Send(to, _, message) => {
+                    send(to, Input::Shard(logs::Input::Message(me, message)))
+                }
+                Output::Event(slot, event) => {
+                    send(me, Input::Control(control::Input::Event(slot, event)))
+                }
                 Output::Digest(slot, cursor) => {
                     send(me, Input::Shard(logs::Input::Digest(slot, cursor, ())));
                 }
                 Output::ReadChunk(slot, learner, cursor, ()) => {
-                    let chunk = logs::Chunk { cursor, next: None, entries: () };
+                    let chunk = logs::Chunk {
+                        cursor,
+                        next: None,
+                        entries: (),
+                    };
                     send(me, Input::Shard(logs::Input::Chunk(slot, learner, chunk)));
                 }
                 Output::Reply(..) => self.replies += 1,

@@ -32,16 +32,28 @@ const SCRIPTED_BUGS: [(&str, &str); 9] = [
 ];
 
 /// States of large or busy clusters, in which the guarantees must hold. The columns are those of [`BUGS`].
-const RARE_STATES: [(&str, u64, u64); 3] =
-    [("few-co-owners", 0, 1), ("full-request-lane", 0, 1), ("late-evictions", 7, 8)];
+const RARE_STATES: [(&str, u64, u64); 3] = [
+    ("few-co-owners", 0, 1),
+    ("full-request-lane", 0, 1),
+    ("late-evictions", 7, 8),
+];
 
 #[test]
 #[ignore = "takes minutes; `make prove` runs it"]
 fn random_faults_find_each_bug() {
     for (bug, first, step) in BUGS {
-        let (_, text) = run(RANDOM_TEST, bug, &[("FIRST", first), ("STEP", step), ("SEEDS", 500)]);
-        let seed =
-            text.lines().find_map(|line| line.strip_prefix("seed ")?.split_once(" fails")?.0.parse().ok());
+        let (_, text) = run(
+            RANDOM_TEST,
+            bug,
+            &[("FIRST", first), ("STEP", step), ("SEEDS", 500)],
+        );
+        let seed = text.lines().find_map(|line| {
+            line.strip_prefix("seed ")?
+                .split_once(" fails")?
+                .0
+                .parse()
+                .ok()
+        });
         let seed = seed.unwrap_or_else(|| panic!("no seed finds {bug}:\n{text}"));
         let (passes, _) = run(RANDOM_TEST, "", &[("SEED", seed)]);
         assert!(passes, "seed {seed} also fails without {bug}");
@@ -53,11 +65,17 @@ fn random_faults_find_each_bug() {
 #[ignore = "takes minutes; `make prove` runs it"]
 fn scenarios_find_each_scripted_bug() {
     let is_violation = |line: &str| {
-        line.starts_with("seed ") && ["old", "wrong", "lost"].iter().any(|kind| line.contains(kind))
+        line.starts_with("seed ")
+            && ["old", "wrong", "lost"]
+                .iter()
+                .any(|kind| line.contains(kind))
     };
     for (bug, scenario) in SCRIPTED_BUGS {
         let (passes, text) = run(scenario, bug, &[]);
-        assert!(!passes && text.lines().any(is_violation), "{scenario} does not find {bug}:\n{text}");
+        assert!(
+            !passes && text.lines().any(is_violation),
+            "{scenario} does not find {bug}:\n{text}"
+        );
     }
 }
 
@@ -65,7 +83,11 @@ fn scenarios_find_each_scripted_bug() {
 #[ignore = "takes minutes; `make prove` runs it"]
 fn guarantees_hold_in_rare_states() {
     for (state, first, step) in RARE_STATES {
-        let (passes, text) = run(RANDOM_TEST, state, &[("FIRST", first), ("STEP", step), ("SEEDS", 20)]);
+        let (passes, text) = run(
+            RANDOM_TEST,
+            state,
+            &[("FIRST", first), ("STEP", step), ("SEEDS", 20)],
+        );
         assert!(passes, "with {state}:\n{text}");
     }
 }
@@ -77,7 +99,11 @@ fn run(filter: &str, bug: &str, variables: &[(&str, u64)]) -> (bool, String) {
             .args([filter, "--nocapture"])
             .env_remove("SEED")
             .envs([("INJECTED_BUG", bug), ("UNTIL_FAILURE", "1")])
-            .envs(variables.iter().map(|(name, value)| (name, value.to_string())))
+            .envs(
+                variables
+                    .iter()
+                    .map(|(name, value)| (name, value.to_string())),
+            )
             .output()
             .expect("test should start");
     (status.success(), String::from_utf8_lossy(&stderr).into())

@@ -56,21 +56,37 @@ impl Client {
         // client's request.
         static CLIENTS: AtomicU64 = AtomicU64::new(0);
         let nonce = u128::from(CLIENTS.fetch_add(1, Ordering::Relaxed)) << 64;
-        Client { access, nonce, connections: BTreeMap::new() }
+        Client {
+            access,
+            nonce,
+            connections: BTreeMap::new(),
+        }
     }
 
     /// Performs one operation on a key through the given node.
-    pub(crate) async fn perform(&mut self, node: SocketAddr, key: usize, action: &Action) -> Outcome {
+    pub(crate) async fn perform(
+        &mut self,
+        node: SocketAddr,
+        key: usize,
+        action: &Action,
+    ) -> Outcome {
         let path = format!("/api/v1/cache/k{key}");
         let octets = (CONTENT_TYPE, "application/octet-stream".to_string());
         let result = match action {
             Action::Get => self.get(node, &path).await,
             Action::Put(value) => {
-                self.send(node, Method::PUT, &path, &[octets], &self.access.pad(value)).await
+                self.send(node, Method::PUT, &path, &[octets], &self.access.pad(value))
+                    .await
             }
             Action::PutWithTtl(value, ttl) => {
-                self.send(node, Method::PUT, &format!("{path}?ttl={ttl}"), &[octets], &self.access.pad(value))
-                    .await
+                self.send(
+                    node,
+                    Method::PUT,
+                    &format!("{path}?ttl={ttl}"),
+                    &[octets],
+                    &self.access.pad(value),
+                )
+                .await
             }
             Action::Create(value) => {
                 self.send(
@@ -84,7 +100,14 @@ impl Client {
             }
             Action::Replace(value, version) => {
                 let condition = (IF_MATCH, format!("\"{version}\""));
-                self.send(node, Method::PUT, &path, &[octets, condition], &self.access.pad(value)).await
+                self.send(
+                    node,
+                    Method::PUT,
+                    &path,
+                    &[octets, condition],
+                    &self.access.pad(value),
+                )
+                .await
             }
             Action::Delete => self.send(node, Method::DELETE, &path, &[], "").await,
         };
@@ -93,7 +116,15 @@ impl Client {
 
     /// Flushes all keys with the given prefix. Returns the same outcomes as a delete.
     pub(crate) async fn flush(&mut self, node: SocketAddr, prefix: &str) -> Outcome {
-        let result = self.send(node, Method::POST, &format!("/api/v1/flush?prefix={prefix}"), &[], "").await;
+        let result = self
+            .send(
+                node,
+                Method::POST,
+                &format!("/api/v1/flush?prefix={prefix}"),
+                &[],
+                "",
+            )
+            .await;
         self.outcome(&Action::Delete, result)
     }
 
@@ -106,8 +137,19 @@ impl Client {
     }
 
     /// Sends a GET that requests the value as raw bytes.
-    pub(crate) async fn get(&mut self, node: SocketAddr, path: &str) -> Result<HttpResponse, Failure> {
-        self.send(node, Method::GET, path, &[(ACCEPT, "application/octet-stream".into())], "").await
+    pub(crate) async fn get(
+        &mut self,
+        node: SocketAddr,
+        path: &str,
+    ) -> Result<HttpResponse, Failure> {
+        self.send(
+            node,
+            Method::GET,
+            path,
+            &[(ACCEPT, "application/octet-stream".into())],
+            "",
+        )
+        .await
     }
 
     async fn send(
@@ -119,20 +161,36 @@ impl Client {
         body: &str,
     ) -> Result<HttpResponse, Failure> {
         // Take the connection out of the map so that it is not reused if the response never arrives.
-        let connection = self.connections.remove(&node).filter(|connection| !connection.is_closed());
+        let connection = self
+            .connections
+            .remove(&node)
+            .filter(|connection| !connection.is_closed());
         let exchange = async {
             let mut connection = match connection {
                 Some(connection) => connection,
                 None => connect(node).await?,
             };
-            let mut request = Request::builder().method(&method).uri(path).header(HOST, node.to_string());
-            if let Some(keyring) = self.access.keyring.as_ref().filter(|_| path.starts_with("/internal")) {
+            let mut request = Request::builder()
+                .method(&method)
+                .uri(path)
+                .header(HOST, node.to_string());
+            if let Some(keyring) = self
+                .access
+                .keyring
+                .as_ref()
+                .filter(|_| path.starts_with("/internal"))
+            {
                 self.nonce += 1;
                 // The node ID is the host name up to the first dot.
                 let name = turmoil::reverse_lookup(node.ip()).unwrap_or_default();
-                let id = NodeId::parse(name.split('.').next().unwrap_or_default()).map_err(unknown)?;
-                let call =
-                    SignedRequest { cluster: CLUSTER, node: &id, method: method.as_str(), target: path };
+                let id =
+                    NodeId::parse(name.split('.').next().unwrap_or_default()).map_err(unknown)?;
+                let call = SignedRequest {
+                    cluster: CLUSTER,
+                    node: &id,
+                    method: method.as_str(),
+                    target: path,
+                };
                 request = request.header(
                     PROOF_HEADER,
                     call.sign(keyring, body.as_bytes(), UnixMs(clock_ms()), self.nonce),
@@ -141,12 +199,23 @@ impl Client {
             for (name, value) in headers {
                 request = request.header(name, value);
             }
-            let request = request.body(Full::from(body.to_string())).map_err(unknown)?;
+            let request = request
+                .body(Full::from(body.to_string()))
+                .map_err(unknown)?;
             let response = connection.send_request(request).await.map_err(unknown)?;
             let status = response.status().as_u16();
-            let etag = response.headers().get(ETAG).and_then(|etag| etag.to_str().ok()).unwrap_or_default();
+            let etag = response
+                .headers()
+                .get(ETAG)
+                .and_then(|etag| etag.to_str().ok())
+                .unwrap_or_default();
             let etag = etag.trim_matches('"').to_string();
-            let body = response.into_body().collect().await.map_err(unknown)?.to_bytes();
+            let body = response
+                .into_body()
+                .collect()
+                .await
+                .map_err(unknown)?
+                .to_bytes();
             Ok((connection, HttpResponse { status, etag, body }))
         };
         let timed_out = |_| Failure::Unknown(format!("no answer within {} s", TIMEOUT.as_secs()));
@@ -159,7 +228,10 @@ impl Client {
 /// Sends a Redis command on a new connection. Returns the content of a bulk string reply, or the first line
 /// of any other reply.
 pub(crate) async fn redis(node: SocketAddr, command: &str) -> Result<String, Failure> {
-    Ok(redis_pipeline(node, &[command.into()]).await?.concat().concat())
+    Ok(redis_pipeline(node, &[command.into()])
+        .await?
+        .concat()
+        .concat())
 }
 
 /// Sends Redis commands in one pipeline on a new connection. Each command is split into arguments at spaces.
@@ -170,16 +242,30 @@ pub(crate) async fn redis_pipeline(
 ) -> Result<Vec<Vec<String>>, Failure> {
     let mut request = String::new();
     for command in commands {
-        let arguments: Vec<_> =
-            command.split(' ').map(|text| format!("${}\r\n{text}\r\n", text.len())).collect();
+        let arguments: Vec<_> = command
+            .split(' ')
+            .map(|text| format!("${}\r\n{text}\r\n", text.len()))
+            .collect();
         request += &format!("*{}\r\n{}", arguments.len(), arguments.concat());
     }
     let exchange = async {
-        let mut stream = BufReader::new(TcpStream::connect(node).await.map_err(|_| Failure::NotSent)?);
-        stream.write_all(request.as_bytes()).await.map_err(unknown)?;
+        let mut stream = BufReader::new(
+            TcpStream::connect(node)
+                .await
+                .map_err(|_| Failure::NotSent)?,
+        );
+        stream
+            .write_all(request.as_bytes())
+            .await
+            .map_err(unknown)?;
         let mut lines = stream.lines();
-        let mut next_line =
-            async || lines.next_line().await.map_err(unknown)?.ok_or_else(|| unknown("connection closed"));
+        let mut next_line = async || {
+            lines
+                .next_line()
+                .await
+                .map_err(unknown)?
+                .ok_or_else(|| unknown("connection closed"))
+        };
         let mut replies = vec![Vec::new(); commands.len()];
         for reply in &mut replies {
             let mut pending = 1;
@@ -199,7 +285,9 @@ pub(crate) async fn redis_pipeline(
 }
 
 async fn connect(node: SocketAddr) -> Result<SendRequest<Full<Bytes>>, Failure> {
-    let stream = TcpStream::connect(node).await.map_err(|_| Failure::NotSent)?;
+    let stream = TcpStream::connect(node)
+        .await
+        .map_err(|_| Failure::NotSent)?;
     let (connection, task) = handshake(TokioIo::new(stream)).await.map_err(unknown)?;
     tokio::spawn(async move {
         // Ignore connection errors here, because the pending request also receives them.
@@ -215,17 +303,24 @@ fn unknown(error: impl std::fmt::Display) -> Failure {
 fn to_outcome(action: &Action, response: HttpResponse, access: &Access) -> Outcome {
     let text = || access.unpad(&response.body);
     match (action, response.status) {
-        (Action::Get, 200) => Outcome::Found { value: text(), version: response.etag },
+        (Action::Get, 200) => Outcome::Found {
+            value: text(),
+            version: response.etag,
+        },
         (Action::Get, 404) => Outcome::Missing,
-        (Action::Put(_) | Action::PutWithTtl(..) | Action::Create(_) | Action::Replace(..), 200 | 204) => {
-            Outcome::Stored { version: response.etag }
-        }
+        (
+            Action::Put(_) | Action::PutWithTtl(..) | Action::Create(_) | Action::Replace(..),
+            200 | 204,
+        ) => Outcome::Stored {
+            version: response.etag,
+        },
         (Action::Delete, 200) => Outcome::Deleted,
         (_, 412) => Outcome::ConditionFailed,
         (_, status) => {
             // Keep only the error code and message. The timestamp in the body comes from the real clock, so
             // it is not deterministic.
-            let error: serde_json::Value = serde_json::from_slice(&response.body).unwrap_or_default();
+            let error: serde_json::Value =
+                serde_json::from_slice(&response.body).unwrap_or_default();
             if error["error"] == "joining" {
                 return Outcome::Joining;
             }

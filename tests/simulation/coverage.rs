@@ -37,7 +37,10 @@ impl ScheduleKind {
     pub(crate) fn of(schedule: &Schedule) -> ScheduleKind {
         match schedule {
             schedule if schedule.is_full_cache() => ScheduleKind::FullCache,
-            schedule if schedule.has_partition() || schedule.nodes == 2 && schedule.has_broken_link() => {
+            schedule
+                if schedule.has_partition()
+                    || schedule.nodes == 2 && schedule.has_broken_link() =>
+            {
                 ScheduleKind::Partition
             }
             schedule if schedule.down_zone_count() > usize::from(!schedule.has_broken_link()) => {
@@ -69,7 +72,10 @@ impl Coverage {
     /// Returns the schedule kinds whose coverage (the fraction of strict reads) is below the minimum.
     pub(crate) fn below_minimum(&self) -> Vec<ScheduleKind> {
         let sampled = self.0.iter().filter(|(_, count)| count.reads >= READS_MIN);
-        sampled.filter(|(kind, count)| share(count) < kind.min_coverage()).map(|(kind, _)| *kind).collect()
+        sampled
+            .filter(|(kind, count)| share(count) < kind.min_coverage())
+            .map(|(kind, _)| *kind)
+            .collect()
     }
 }
 
@@ -80,7 +86,12 @@ fn share(count: &OpCounts) -> f64 {
 impl fmt::Display for Coverage {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (kind, count) in &self.0 {
-            let OpCounts { operations, reads, errors, .. } = count;
+            let OpCounts {
+                operations,
+                reads,
+                errors,
+                ..
+            } = count;
             let (share, minimum) = (share(count), kind.min_coverage());
             let kind = format!("{kind:?}");
             writeln!(
@@ -98,32 +109,57 @@ mod tests {
     use crate::schedule::{Event, Fault};
 
     fn kind_of(faults: &[Fault]) -> ScheduleKind {
-        let events = faults.iter().cloned().map(|fault| Event { fault, start_ms: 1, end_ms: 2 });
-        ScheduleKind::of(&Schedule { nodes: 5, copies: 2, events: events.collect(), ..Schedule::default() })
+        let events = faults.iter().cloned().map(|fault| Event {
+            fault,
+            start_ms: 1,
+            end_ms: 2,
+        });
+        ScheduleKind::of(&Schedule {
+            nodes: 5,
+            copies: 2,
+            events: events.collect(),
+            ..Schedule::default()
+        })
     }
 
     #[test]
     fn schedule_kind_is_the_most_permissive_match() {
         let (pause, crash) = (Fault::Pause { node: 0 }, Fault::Crash { node: 1 });
-        let (pair, partition) = (Fault::OneWayPartition { from: 0, to: 1 }, Fault::Isolate { node: 1 });
+        let (pair, partition) = (
+            Fault::OneWayPartition { from: 0, to: 1 },
+            Fault::Isolate { node: 1 },
+        );
         assert_eq!(kind_of(&[]), ScheduleKind::Basic);
-        assert_eq!(kind_of(&[pause.clone(), pause.clone()]), ScheduleKind::Basic);
+        assert_eq!(
+            kind_of(&[pause.clone(), pause.clone()]),
+            ScheduleKind::Basic
+        );
         assert_eq!(kind_of(&[pause.clone(), crash]), ScheduleKind::NodesDown);
-        assert_eq!(kind_of(std::slice::from_ref(&pair)), ScheduleKind::BrokenLink);
+        assert_eq!(
+            kind_of(std::slice::from_ref(&pair)),
+            ScheduleKind::BrokenLink
+        );
         assert_eq!(kind_of(&[pair.clone(), pause]), ScheduleKind::NodesDown);
         assert_eq!(kind_of(&[pair, partition]), ScheduleKind::Partition);
     }
 
     #[test]
     fn low_coverage_is_reported_only_with_enough_reads() {
-        let count = |reads, strict_reads| OpCounts { reads, strict_reads, ..OpCounts::default() };
+        let count = |reads, strict_reads| OpCounts {
+            reads,
+            strict_reads,
+            ..OpCounts::default()
+        };
         let below = |count| {
             let mut counts = Coverage::default();
             counts.add(ScheduleKind::Basic, count);
             counts.below_minimum()
         };
         assert_eq!(below(count(READS_MIN, READS_MIN * 9 / 10)), []);
-        assert_eq!(below(count(READS_MIN, READS_MIN * 9 / 10 - 1)), [ScheduleKind::Basic]);
+        assert_eq!(
+            below(count(READS_MIN, READS_MIN * 9 / 10 - 1)),
+            [ScheduleKind::Basic]
+        );
         assert_eq!(below(count(READS_MIN - 1, 0)), []);
         assert_eq!(below(OpCounts::default()), []);
     }

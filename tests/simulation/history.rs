@@ -66,16 +66,33 @@ impl History {
     /// Returns the timestamp for a new event at time `ms`, and advances the event counter.
     pub(crate) fn next_time(&mut self, ms: u64) -> EventTime {
         self.events += 1;
-        EventTime { order: self.events, ms }
+        EventTime {
+            order: self.events,
+            ms,
+        }
     }
 
     /// Records the start of an operation. Returns its index, to be passed to [`History::end`].
-    pub(crate) fn begin(&mut self, ms: u64, client: usize, node: usize, key: usize, action: Action) -> usize {
+    pub(crate) fn begin(
+        &mut self,
+        ms: u64,
+        client: usize,
+        node: usize,
+        key: usize,
+        action: Action,
+    ) -> usize {
         let start = self.next_time(ms);
         if let Some(value) = action.value() {
             self.written.record(ms, 1, value.len());
         }
-        self.operations.push(Operation { client, node, key, action, start, end: None });
+        self.operations.push(Operation {
+            client,
+            node,
+            key,
+            action,
+            start,
+            end: None,
+        });
         self.operations.len() - 1
     }
 
@@ -90,17 +107,21 @@ impl History {
         let latest = self.operations.iter().rev().take(FORWARDED_MAX);
         let mut writes = latest.filter(|op| op.is_write_of(key) && op.end.is_none());
         writes.any(|op| {
-            !nodes.contains(&op.node) && (FORWARDED_MS.contains(&now_ms.saturating_sub(op.start.ms)))
+            !nodes.contains(&op.node)
+                && (FORWARDED_MS.contains(&now_ms.saturating_sub(op.start.ms)))
         })
     }
 
     /// Formats the history of one key.
     pub(crate) fn format_key(&self, key: usize) -> String {
-        self.operations.iter().filter(|operation| operation.key == key).fold(String::new(), |mut text, op| {
-            // Writing to a `String` cannot fail.
-            let _ = writeln!(text, "  {op}");
-            text
-        })
+        self.operations
+            .iter()
+            .filter(|operation| operation.key == key)
+            .fold(String::new(), |mut text, op| {
+                // Writing to a `String` cannot fail.
+                let _ = writeln!(text, "  {op}");
+                text
+            })
     }
 
     /// Returns the rules for `key`, on which the clients have run `operations`.
@@ -111,12 +132,16 @@ impl History {
         operations: impl Iterator<Item = &'b Operation> + Clone,
     ) -> AllowedAnomalies<'a> {
         let writes = operations.map(Operation::context).filter(|op| op.is_write);
-        schedule.allowed_anomalies(key).with_writes(writes.chain(self.flushes.iter().copied()))
+        schedule
+            .allowed_anomalies(key)
+            .with_writes(writes.chain(self.flushes.iter().copied()))
     }
 
     fn operations_by_key(&self) -> BTreeMap<usize, Vec<&Operation>> {
         let mut by_key = BTreeMap::<usize, Vec<&Operation>>::new();
-        self.operations.iter().for_each(|operation| by_key.entry(operation.key).or_default().push(operation));
+        self.operations
+            .iter()
+            .for_each(|operation| by_key.entry(operation.key).or_default().push(operation));
         by_key
     }
 
@@ -127,17 +152,34 @@ impl History {
             let anomalies = self.allowed_anomalies(schedule, key, operations.iter().copied());
             let recency = Recency::new(&operations, &self.written, schedule);
             consistency.extend(
-                order::check(&operations, &anomalies, &recency).into_iter().map(|verdict| (key, verdict)),
+                order::check(&operations, &anomalies, &recency)
+                    .into_iter()
+                    .map(|verdict| (key, verdict)),
             );
-            availability.extend(operations.iter().map(|op| (key, check_availability(op, &anomalies))));
+            availability.extend(
+                operations
+                    .iter()
+                    .map(|op| (key, check_availability(op, &anomalies))),
+            );
         }
-        let violation = |(key, verdict)| used.record(verdict).err().map(|message| Violation { key, message });
-        consistency.into_iter().chain(availability).filter_map(violation).collect()
+        let violation = |(key, verdict)| {
+            used.record(verdict)
+                .err()
+                .map(|message| Violation { key, message })
+        };
+        consistency
+            .into_iter()
+            .chain(availability)
+            .filter_map(violation)
+            .collect()
     }
 
     /// Counts the operations, reads and errors in this history; see [`OpCounts`].
     pub(crate) fn count(&self, schedule: &Schedule) -> OpCounts {
-        let mut count = OpCounts { operations: self.operations.len(), ..OpCounts::default() };
+        let mut count = OpCounts {
+            operations: self.operations.len(),
+            ..OpCounts::default()
+        };
         for (key, operations) in self.operations_by_key() {
             let anomalies = self.allowed_anomalies(schedule, key, operations.iter().copied());
             let recency = Recency::new(&operations, &self.written, schedule);
@@ -145,12 +187,15 @@ impl History {
             for read in &operations {
                 let (start, end) = read.span();
                 let is_up = schedule.was_up(read.node, start, end);
-                count.errors += usize::from(is_up && matches!(read.outcome(), Some(Outcome::Unknown(_))));
+                count.errors +=
+                    usize::from(is_up && matches!(read.outcome(), Some(Outcome::Unknown(_))));
                 if read.action == Action::Get {
                     count.reads += 1;
                     let must_see = |write: &&&Operation| {
                         order::should_see(read, write)
-                            && anomalies.missing_value(write.context(), read.context()).is_none()
+                            && anomalies
+                                .missing_value(write.context(), read.context())
+                                .is_none()
                             && recency.evicted(write, read).is_none()
                     };
                     count.strict_reads += usize::from(writes.iter().rev().any(must_see));
@@ -162,17 +207,25 @@ impl History {
 }
 
 /// Checks that a request succeeded within its deadline.
-pub(crate) fn check_availability(operation: &Operation, anomalies: &AllowedAnomalies<'_>) -> Verdict {
+pub(crate) fn check_availability(
+    operation: &Operation,
+    anomalies: &AllowedAnomalies<'_>,
+) -> Verdict {
     let (start, end) = operation.span();
     let deadline = start + RESPONSE_MS_MAX;
     let (anomaly, violation) = match operation.outcome() {
-        _ if end > deadline => (anomalies.late_response(operation, deadline), "response deadline exceeded"),
+        _ if end > deadline => (
+            anomalies.late_response(operation, deadline),
+            "response deadline exceeded",
+        ),
         Some(Outcome::Unknown(_) | Outcome::NotSent | Outcome::Joining) => {
             (anomalies.failed_request(operation), "unexpected error")
         }
         _ => return Ok(None),
     };
-    anomaly.map(Some).ok_or_else(|| format!("{violation}: {operation}"))
+    anomaly
+        .map(Some)
+        .ok_or_else(|| format!("{violation}: {operation}"))
 }
 
 #[cfg(test)]

@@ -18,8 +18,16 @@ pub(crate) fn init() {
         }
     }
     let filter = std::env::var("SHOAL_LOG").unwrap_or_else(|_| "warn,shoal=debug".into());
-    let filter: LogFilter = filter.parse().expect("SHOAL_LOG should be a valid --log filter");
-    let layer = fmt::layer().with_timer(SimulatedTime).with_ansi(false).with_writer(std::io::stderr);
+    let filter: LogFilter = filter
+        .parse()
+        .expect("SHOAL_LOG should be a valid --log filter");
+    let layer = fmt::layer()
+        .with_timer(SimulatedTime)
+        .with_ansi(false)
+        .with_writer(std::io::stderr);
     // Ignore the error if an earlier test has already installed a subscriber.
-    let _ = tracing_subscriber::registry().with(Targets::from(filter)).with(layer).try_init();
+    let _ = tracing_subscriber::registry()
+        .with(Targets::from(filter))
+        .with(layer)
+        .try_init();
 }

@@ -43,17 +43,36 @@ thread_local! {
 
 fn env_u64(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
+    Some(
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name}={text} is not a number")),
+    )
 }
 
 /// Runs one seed. Returns its operation counts, the allowed anomalies that occurred, and its failures, if
 /// any.
-fn run_seed(seed: u64) -> (Option<(ScheduleKind, OpCounts)>, AnomalyCounts, Option<FailedSeed>) {
+fn run_seed(
+    seed: u64,
+) -> (
+    Option<(ScheduleKind, OpCounts)>,
+    AnomalyCounts,
+    Option<FailedSeed>,
+) {
     PANICS.take();
     let caught = std::panic::catch_unwind(|| run::run(seed));
     let panics = PANICS.take();
-    let Ok(RunResult { schedule, history, mut failures, anomalies }) = caught else {
-        let failed = FailedSeed { seed, schedule: String::new(), failures: panics };
+    let Ok(RunResult {
+        schedule,
+        history,
+        mut failures,
+        anomalies,
+    }) = caught
+    else {
+        let failed = FailedSeed {
+            seed,
+            schedule: String::new(),
+            failures: panics,
+        };
         return (None, AnomalyCounts::default(), Some(failed));
     };
     failures.extend(panics);
@@ -61,7 +80,11 @@ fn run_seed(seed: u64) -> (Option<(ScheduleKind, OpCounts)>, AnomalyCounts, Opti
     (
         Some(count),
         anomalies,
-        (!failures.is_empty()).then(|| FailedSeed { seed, schedule: schedule.to_string(), failures }),
+        (!failures.is_empty()).then(|| FailedSeed {
+            seed,
+            schedule: schedule.to_string(),
+            failures,
+        }),
     )
 }
 
@@ -75,19 +98,29 @@ impl FailedSeed {
     /// Returns the distinct failure categories. A category is the part of a failure message before the first
     /// colon or newline.
     fn kinds(&self) -> BTreeSet<&str> {
-        self.failures.iter().filter_map(|failure| failure.split([':', '\n']).next()).collect()
+        self.failures
+            .iter()
+            .filter_map(|failure| failure.split([':', '\n']).next())
+            .collect()
     }
 }
 
 impl fmt::Display for FailedSeed {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let FailedSeed { seed, schedule, failures } = self;
+        let FailedSeed {
+            seed,
+            schedule,
+            failures,
+        } = self;
         let count = failures.len();
         writeln!(
             out,
             "seed {seed} fails with {count} violations; to reproduce: SEED={seed} make simulate\n{schedule}"
         )?;
-        failures.iter().take(FAILURES_SHOWN).try_for_each(|failure| writeln!(out, "{failure}"))
+        failures
+            .iter()
+            .take(FAILURES_SHOWN)
+            .try_for_each(|failure| writeln!(out, "{failure}"))
     }
 }
 
@@ -123,12 +156,18 @@ fn promises_hold_under_random_faults() {
     let until_failure = std::env::var_os("UNTIL_FAILURE").is_some();
     let step = env_u64("STEP").map_or(1, |step| step.max(1) as usize);
     let seeds = seeds::choose(env_u64("FIRST"), env_u64("SEEDS"), step);
-    let (next, results, started) = (AtomicUsize::new(0), Mutex::new(Results::default()), Instant::now());
+    let (next, results, started) = (
+        AtomicUsize::new(0),
+        Mutex::new(Results::default()),
+        Instant::now(),
+    );
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
                 loop {
-                    let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) else { return };
+                    let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) else {
+                        return;
+                    };
                     if until_failure && !results.lock().failed.is_empty() {
                         return;
                     }
@@ -151,7 +190,12 @@ fn promises_hold_under_random_faults() {
 }
 
 fn summarize(results: &Results, elapsed: Duration) {
-    let Results { seeds, counts, anomalies, failed } = results;
+    let Results {
+        seeds,
+        counts,
+        anomalies,
+        failed,
+    } = results;
     let mut seeds_by_kind = BTreeMap::<&str, Vec<u64>>::new();
     for failure in failed {
         failure
@@ -159,14 +203,30 @@ fn summarize(results: &Results, elapsed: Duration) {
             .into_iter()
             .for_each(|kind| seeds_by_kind.entry(kind).or_default().push(failure.seed));
     }
-    eprintln!("{seeds} seeds in {:.0} s, {} failed", elapsed.as_secs_f64(), failed.len());
+    eprintln!(
+        "{seeds} seeds in {:.0} s, {} failed",
+        elapsed.as_secs_f64(),
+        failed.len()
+    );
     for (kind, mut seeds) in seeds_by_kind {
         seeds.sort_unstable();
-        eprintln!("{:5} {kind}: {:?}", seeds.len(), &seeds[..seeds.len().min(SEEDS_SHOWN)]);
+        eprintln!(
+            "{:5} {kind}: {:?}",
+            seeds.len(),
+            &seeds[..seeds.len().min(SEEDS_SHOWN)]
+        );
     }
     eprintln!("{counts}\n{anomalies}");
-    assert!(failed.is_empty(), "{} of {seeds} seeds failed", failed.len());
-    assert_eq!(counts.below_minimum(), [], "strict read coverage is below the minimum");
+    assert!(
+        failed.is_empty(),
+        "{} of {seeds} seeds failed",
+        failed.len()
+    );
+    assert_eq!(
+        counts.below_minimum(),
+        [],
+        "strict read coverage is below the minimum"
+    );
 }
 
 #[test]
@@ -174,14 +234,23 @@ fn same_seed_produces_same_history() {
     // The default seed is a hard case for determinism: it repeatedly pauses and resumes a node, so many tasks
     // become ready at the same time.
     let is_hard = |schedule: Schedule| schedule.targets_writes() && schedule.events.len() > 10;
-    let seed = env_u64("SEED").or_else(|| (0..).find(|seed| is_hard(Schedule::generate(*seed, WORKLOAD_MS))));
+    let seed = env_u64("SEED")
+        .or_else(|| (0..).find(|seed| is_hard(Schedule::generate(*seed, WORKLOAD_MS))));
     let seed = seed.expect("some seed should pause a node repeatedly");
     let runs = [(); 2].map(|()| std::thread::spawn(move || run::run(seed).history));
     let [first, second] = runs.map(|run| run.join().unwrap());
     // tokio's `watch` wakes its waiters in random order, so events in the same millisecond may be ordered
     // differently in each run. Compare the operations as strings, which omit the event order.
-    let [first, second] =
-        [first, second].map(|history| history.operations.iter().map(ToString::to_string).collect::<Vec<_>>());
+    let [first, second] = [first, second].map(|history| {
+        history
+            .operations
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+    });
     let mismatch = first.iter().zip(&second).find(|(a, b)| a != b);
-    assert!(mismatch.is_none() && first.len() == second.len(), "{mismatch:?}");
+    assert!(
+        mismatch.is_none() && first.len() == second.len(),
+        "{mismatch:?}"
+    );
 }

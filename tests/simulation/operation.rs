@@ -9,7 +9,9 @@ use crate::world::SLOTS;
 /// Returns the slot of the key with this number. Like a new world, it limits this thread to [`SLOTS`] slots.
 pub(crate) fn slot_of(key: usize) -> Slot {
     Slot::set_used(SLOTS);
-    Key::parse(format!("k{key}")).expect("key should be valid").slot()
+    Key::parse(format!("k{key}"))
+        .expect("key should be valid")
+        .slot()
 }
 
 /// When an event happened. `order` is the event's sequence number among all events, and `ms` is the time in
@@ -121,7 +123,10 @@ impl Operation {
     /// Whether the operation is a write that may have been applied.
     pub(crate) fn may_be_applied(&self) -> bool {
         self.action != Action::Get
-            && !matches!(self.outcome(), Some(Outcome::ConditionFailed | Outcome::NotSent | Outcome::Joining))
+            && !matches!(
+                self.outcome(),
+                Some(Outcome::ConditionFailed | Outcome::NotSent | Outcome::Joining)
+            )
     }
 
     /// Whether the node rejected the operation because its ring has fewer members than the quorum.
@@ -154,7 +159,10 @@ impl Operation {
 
     /// Returns `true` if the written value has definitely expired by time `ms`, assuming no clock skew.
     pub(crate) fn must_be_expired_at(&self, ms: u64) -> bool {
-        let expired = |ttl| self.acknowledged().is_some_and(|at| ms > at.ms + ttl * 1000);
+        let expired = |ttl| {
+            self.acknowledged()
+                .is_some_and(|at| ms > at.ms + ttl * 1000)
+        };
         matches!(self.action, Action::PutWithTtl(_, ttl) if expired(ttl))
     }
 
@@ -164,11 +172,19 @@ impl Operation {
 
     pub(crate) fn context(&self) -> OpContext {
         let (start_ms, end_ms) = self.span();
-        OpContext { node: self.node, start_ms, end_ms, is_write: self.action != Action::Get }
+        OpContext {
+            node: self.node,
+            start_ms,
+            end_ms,
+            is_write: self.action != Action::Get,
+        }
     }
 
     pub(crate) fn span(&self) -> (u64, u64) {
-        (self.start.ms, self.end.as_ref().map_or(u64::MAX, |(at, _)| at.ms))
+        (
+            self.start.ms,
+            self.end.as_ref().map_or(u64::MAX, |(at, _)| at.ms),
+        )
     }
 }
 

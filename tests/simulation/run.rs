@@ -94,9 +94,19 @@ pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> RunResult {
     // rejects encrypted messages whose timestamp is too far from its own clock.
     let access = Access::new(seed, seed / 16 % 2 == 1 && !schedule.has_skew());
     world.set_secret(&access);
-    let healed_ms = schedule.events.iter().map(|event| event.end_ms).max().unwrap_or(0) + RECOVERY_MS;
+    let healed_ms = schedule
+        .events
+        .iter()
+        .map(|event| event.end_ms)
+        .max()
+        .unwrap_or(0)
+        + RECOVERY_MS;
     // After a partition, few reads are strict before the cluster has recovered.
-    let until_ms = if schedule.has_partition() { WORKLOAD_MS } else { healed_ms.min(WORKLOAD_MS) };
+    let until_ms = if schedule.has_partition() {
+        WORKLOAD_MS
+    } else {
+        healed_ms.min(WORKLOAD_MS)
+    };
     let workload = Rc::new(Workload {
         until_ms,
         recovered_ms: (until_ms + QUIET_MS).max(healed_ms + 1_000),
@@ -116,10 +126,18 @@ pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> RunResult {
     let (history, mut anomalies) = (workload.history.take(), workload.anomalies.take());
     let mut failures: Vec<String> = result.err().into_iter().collect();
     for Violation { key, message } in history.check(&schedule, &mut anomalies) {
-        failures.push(format!("{message}\nHistory of k{key}:\n{}", history.format_key(key)));
+        failures.push(format!(
+            "{message}\nHistory of k{key}:\n{}",
+            history.format_key(key)
+        ));
     }
     failures.extend(workload.failures.take());
-    RunResult { schedule, history, failures, anomalies }
+    RunResult {
+        schedule,
+        history,
+        failures,
+        anomalies,
+    }
 }
 
 /// Steps the simulation, injecting and healing faults on schedule, until the clients finish.
@@ -132,9 +150,15 @@ fn drive(world: &mut World, workload: &Workload) -> Result<(), String> {
     let (mut applied, started) = (vec![false; events.len()], cpu_seconds());
     loop {
         if world.now_ms().is_multiple_of(100) && cpu_seconds() - started > CPU_SECONDS_MAX {
-            return Err(format!("CPU time limit exceeded: simulated {} s so far", world.now_ms() / 1000));
+            return Err(format!(
+                "CPU time limit exceeded: simulated {} s so far",
+                world.now_ms() / 1000
+            ));
         }
-        let (now_ms, mut schedule) = (world.now_ms().checked_sub(FORM_MS), workload.injected.borrow_mut());
+        let (now_ms, mut schedule) = (
+            world.now_ms().checked_sub(FORM_MS),
+            workload.injected.borrow_mut(),
+        );
         if let (Some(now_ms), Some(key)) = (now_ms, schedule.target_key) {
             schedule.delay_pauses_until_write(now_ms, |nodes| {
                 workload.history.borrow().is_forwarded(key, nodes, now_ms)
@@ -146,7 +170,11 @@ fn drive(world: &mut World, workload: &Workload) -> Result<(), String> {
                 applied[number] = is_active;
                 apply_fault(world, &schedule, event, is_active);
                 workload.nodes.replace(world.addresses());
-                let active = schedule.events.iter().zip(&applied).filter(|(_, applied)| **applied);
+                let active = schedule
+                    .events
+                    .iter()
+                    .zip(&applied)
+                    .filter(|(_, applied)| **applied);
                 set_network(world, &schedule, active.map(|(event, _)| &event.fault));
             }
         }
@@ -182,17 +210,30 @@ fn apply_fault(world: &mut World, schedule: &Schedule, event: &Event, inject: bo
 }
 
 /// Applies the combined effect of all active faults to the network.
-fn set_network<'a>(world: &mut World, schedule: &Schedule, active: impl Iterator<Item = &'a Fault>) {
+fn set_network<'a>(
+    world: &mut World,
+    schedule: &Schedule,
+    active: impl Iterator<Item = &'a Fault>,
+) {
     let (mut faults, mut datagrams) = (NetworkFaults::default(), DatagramFaults::default());
     for fault in active {
-        faults.pairs.extend(fault.blocked_links(schedule.total_nodes()));
+        faults
+            .pairs
+            .extend(fault.blocked_links(schedule.total_nodes()));
         match (fault, fault.filtered_links(schedule.total_nodes())) {
             (Fault::PowerLoss { node }, _) => drop(faults.silent.insert(*node)),
             (Fault::Unreachable { node }, _) => drop(faults.unreachable.insert(*node)),
             (Fault::Refuse { node }, _) => drop(faults.refusing.insert(*node)),
             (_, Some((Traffic::Tcp, links))) => faults.tcp.extend(links),
             (_, Some((Traffic::Udp, links))) => faults.udp.extend(links),
-            (Fault::Datagrams { loss, duplication, corruption }, _) => {
+            (
+                Fault::Datagrams {
+                    loss,
+                    duplication,
+                    corruption,
+                },
+                _,
+            ) => {
                 datagrams.loss = datagrams.loss.max(*loss);
                 datagrams.duplication = datagrams.duplication.max(*duplication);
                 datagrams.corruption = datagrams.corruption.max(*corruption);
@@ -235,7 +276,11 @@ impl Workload {
             self.fail(format!("cluster failed to form: {reason}"));
             return Ok(());
         }
-        let clients = if self.schedule.is_full_cache() { CLIENTS_FULL_CACHE } else { CLIENTS };
+        let clients = if self.schedule.is_full_cache() {
+            CLIENTS_FULL_CACHE
+        } else {
+            CLIENTS
+        };
         let clients = (0..clients).map(|client| {
             let random = StdRng::seed_from_u64(seed ^ ((client as u64 + 1) << 40));
             tokio::task::spawn_local(self.clone().run_client(client, random))
@@ -244,25 +289,37 @@ impl Workload {
         let (mut appenders, mut transferrers) = (Vec::new(), Vec::new());
         if rmw::is_enabled(seed, &self.schedule) {
             let random = |number: usize| StdRng::seed_from_u64(seed ^ ((number as u64 + 1) << 50));
-            clients.push(tokio::task::spawn_local(self.clone().flush_periodically(random(0))));
-            appenders.extend(
-                (1..4).map(|number| tokio::task::spawn_local(self.clone().append(number, random(number)))),
+            clients.push(tokio::task::spawn_local(
+                self.clone().flush_periodically(random(0)),
+            ));
+            appenders.extend((1..4).map(|number| {
+                tokio::task::spawn_local(self.clone().append(number, random(number)))
+            }));
+            transferrers.extend(
+                (4..6)
+                    .map(|number| tokio::task::spawn_local(self.clone().transfer(random(number)))),
             );
-            transferrers
-                .extend((4..6).map(|number| tokio::task::spawn_local(self.clone().transfer(random(number)))));
         }
-        if self.schedule.load != Load::Light || self.schedule.is_planned() && !self.schedule.is_full_cache() {
+        if self.schedule.load != Load::Light
+            || self.schedule.is_planned() && !self.schedule.is_full_cache()
+        {
             let random = StdRng::seed_from_u64(seed ^ (1 << 58));
-            clients.push(tokio::task::spawn_local(self.clone().increment_counters(random)));
+            clients.push(tokio::task::spawn_local(
+                self.clone().increment_counters(random),
+            ));
         }
         // In a full cache, a list could be evicted while a paused node holds up its clients.
-        let has_ledger = (seed % 5 < 3 || self.schedule.quorum > 0) && !self.schedule.is_full_cache();
+        let has_ledger =
+            (seed % 5 < 3 || self.schedule.quorum > 0) && !self.schedule.is_full_cache();
         let ledger = Vec::from_iter((0..4).filter(|_| has_ledger).map(|client| {
             let random = StdRng::seed_from_u64(seed ^ ((client as u64 + 1) << 45));
             tokio::task::spawn_local(self.clone().use_ledger(client, random))
         }));
         let messages = (seed % 3 == 1 || self.schedule.is_planned()).then(|| {
-            tokio::task::spawn_local(self.clone().exchange_messages(StdRng::seed_from_u64(seed ^ (1 << 59))))
+            tokio::task::spawn_local(
+                self.clone()
+                    .exchange_messages(StdRng::seed_from_u64(seed ^ (1 << 59))),
+            )
         });
         let locks = match self.schedule.is_protected_by_quorum() {
             true => self.contend_for_locks(StdRng::seed_from_u64(!seed)).await,
@@ -270,7 +327,10 @@ impl Workload {
         };
         let mut keys: Vec<usize> = (0..self.keys()).collect();
         if self.schedule.is_full_cache() {
-            keys.extend(self.use_full_cache(StdRng::seed_from_u64(seed ^ (1 << 60))).await);
+            keys.extend(
+                self.use_full_cache(StdRng::seed_from_u64(seed ^ (1 << 60)))
+                    .await,
+            );
         }
         keys.extend(self.add_load(StdRng::seed_from_u64(seed ^ (1 << 61))).await);
         for client in clients {
@@ -310,7 +370,11 @@ impl Workload {
     }
 
     fn keys(&self) -> usize {
-        if self.schedule.has_short_drain { KEYS_SHORT_DRAIN } else { KEYS }
+        if self.schedule.has_short_drain {
+            KEYS_SHORT_DRAIN
+        } else {
+            KEYS
+        }
     }
 
     fn fail(&self, message: String) {
@@ -333,19 +397,28 @@ impl Workload {
                 return;
             }
             let node = random.random_range(0..self.schedule.total_nodes());
-            let keys = if random.random() { HOT_KEYS } else { self.keys() };
+            let keys = if random.random() {
+                HOT_KEYS
+            } else {
+                self.keys()
+            };
             let key = random.random_range(0..keys);
             let key = match self.schedule.target_key {
                 Some(target) if random.random_bool(TARGETED) => target,
                 _ => key,
             };
-            let conditional =
-                if self.schedule.target_key == Some(key) { CONDITIONAL_TARGETED } else { CONDITIONAL };
+            let conditional = if self.schedule.target_key == Some(key) {
+                CONDITIONAL_TARGETED
+            } else {
+                CONDITIONAL
+            };
             let value = format!("{number}-{sequence}");
             let action = match random.random_range(0..100) {
                 0..55 => Action::Get,
                 55..82 if random.random_bool(conditional) => match versions.get(&key) {
-                    Some(version) if random.random() => Action::Replace(value, String::clone(version)),
+                    Some(version) if random.random() => {
+                        Action::Replace(value, String::clone(version))
+                    }
                     _ => Action::Create(value),
                 },
                 55..82 if random.random_bool(WITH_TTL) => {
@@ -360,7 +433,11 @@ impl Workload {
                     versions.insert(key, version);
                 }
             }
-            let think_ms = if self.schedule.targets_writes() { SHORT_THINK_MS } else { THINK_MS };
+            let think_ms = if self.schedule.targets_writes() {
+                SHORT_THINK_MS
+            } else {
+                THINK_MS
+            };
             sleep(Duration::from_millis(random.random_range(think_ms))).await;
         }
     }
@@ -370,7 +447,8 @@ impl Workload {
     }
 
     fn is_started(&self, node: usize) -> bool {
-        let joins_later = |event: &Event| event.fault == Fault::Join { node } && now_ms() < event.start_ms;
+        let joins_later =
+            |event: &Event| event.fault == Fault::Join { node } && now_ms() < event.start_ms;
         !self.schedule.events.iter().any(joins_later)
     }
 
@@ -382,9 +460,14 @@ impl Workload {
         key: usize,
         action: Action,
     ) -> Outcome {
-        let operation = self.history.borrow_mut().begin(now_ms(), number, node, key, action.clone());
+        let operation =
+            self.history
+                .borrow_mut()
+                .begin(now_ms(), number, node, key, action.clone());
         let outcome = client.perform(self.address(node), key, &action).await;
-        self.history.borrow_mut().end(operation, now_ms(), outcome.clone());
+        self.history
+            .borrow_mut()
+            .end(operation, now_ms(), outcome.clone());
         outcome
     }
 
@@ -394,9 +477,14 @@ impl Workload {
     }
 
     fn serving_node(&self, random: &mut StdRng) -> usize {
-        let serving: Vec<_> =
-            (0..self.schedule.total_nodes()).filter(|node| self.is_serving(*node)).collect();
-        if serving.is_empty() { 0 } else { serving[random.random_range(0..serving.len())] }
+        let serving: Vec<_> = (0..self.schedule.total_nodes())
+            .filter(|node| self.is_serving(*node))
+            .collect();
+        if serving.is_empty() {
+            0
+        } else {
+            serving[random.random_range(0..serving.len())]
+        }
     }
 
     /// Whether `node` is serving requests now and will still be serving shortly. The workload prefers such

@@ -80,8 +80,12 @@ fn lost_datagrams_move_no_slot() {
         cluster.start(0..4);
         cluster.wait(3_000);
         let before = cluster.metric("shoal_elections");
-        let udp = (0..2).flat_map(|left| (2..4).flat_map(move |right| [(left, right), (right, left)]));
-        cluster.world.set_network_faults(NetworkFaults { udp: udp.collect(), ..NetworkFaults::default() });
+        let udp =
+            (0..2).flat_map(|left| (2..4).flat_map(move |right| [(left, right), (right, left)]));
+        cluster.world.set_network_faults(NetworkFaults {
+            udp: udp.collect(),
+            ..NetworkFaults::default()
+        });
         cluster.wait(15_000);
         assert_eq!(
             cluster.metric("shoal_elections"),
@@ -93,31 +97,67 @@ fn lost_datagrams_move_no_slot() {
 
 fn serve_during_partition(drops: Traffic) {
     for (seed, nodes) in seeds().flat_map(|seed| [(seed, 4), (seed, 5)]) {
-        let halves = Fault::Partition { left: BTreeSet::from([0, 1]), drops };
-        let RunResult { history, failures, .. } = run_workload(seed, nodes, [(halves, 1_000..16_000)]);
-        assert!(failures.is_empty(), "seed {seed}, {nodes} nodes: {}", failures[0]);
-        let during_fault = history.operations.iter().filter(|op| (6_000..14_000).contains(&op.start.ms));
-        let failed = during_fault.clone().filter(|op| matches!(op.outcome(), Some(Outcome::Unknown(_))));
+        let halves = Fault::Partition {
+            left: BTreeSet::from([0, 1]),
+            drops,
+        };
+        let RunResult {
+            history, failures, ..
+        } = run_workload(seed, nodes, [(halves, 1_000..16_000)]);
+        assert!(
+            failures.is_empty(),
+            "seed {seed}, {nodes} nodes: {}",
+            failures[0]
+        );
+        let during_fault = history
+            .operations
+            .iter()
+            .filter(|op| (6_000..14_000).contains(&op.start.ms));
+        let failed = during_fault
+            .clone()
+            .filter(|op| matches!(op.outcome(), Some(Outcome::Unknown(_))));
         let failed: Vec<String> = failed.map(ToString::to_string).collect();
-        assert!(during_fault.count() > 500 && failed.is_empty(), "seed {seed}, {nodes} nodes: {failed:#?}");
+        assert!(
+            during_fault.count() > 500 && failed.is_empty(),
+            "seed {seed}, {nodes} nodes: {failed:#?}"
+        );
     }
 }
 
 #[test]
 fn quorum_protects_locks_and_counters_from_an_isolated_node() {
     for seed in seeds() {
-        let isolation = Event { fault: Fault::Isolate { node: 0 }, start_ms: 2_000, end_ms: 6_000 };
-        let schedule =
-            Schedule { nodes: 3, copies: 2, quorum: 2, events: vec![isolation], ..Schedule::default() };
-        let RunResult { history, failures, .. } = run_schedule(seed, schedule);
+        let isolation = Event {
+            fault: Fault::Isolate { node: 0 },
+            start_ms: 2_000,
+            end_ms: 6_000,
+        };
+        let schedule = Schedule {
+            nodes: 3,
+            copies: 2,
+            quorum: 2,
+            events: vec![isolation],
+            ..Schedule::default()
+        };
+        let RunResult {
+            history, failures, ..
+        } = run_schedule(seed, schedule);
         assert!(failures.is_empty(), "seed {seed}: {}", failures[0]);
         let isolated = |op: &&Operation| op.node == 0 && (4_500..5_900).contains(&op.start.ms);
         let isolated: Vec<_> = history.operations.iter().filter(isolated).collect();
-        assert!(isolated.len() > 10, "seed {seed}: {} operations", isolated.len());
+        assert!(
+            isolated.len() > 10,
+            "seed {seed}: {} operations",
+            isolated.len()
+        );
         for op in isolated {
             let is_error = matches!(op.outcome(), Some(Outcome::Unknown(_)));
             assert!(
-                if op.action == Action::Get { !is_error } else { op.is_quorum_error() },
+                if op.action == Action::Get {
+                    !is_error
+                } else {
+                    op.is_quorum_error()
+                },
                 "seed {seed}: {op}"
             );
         }
@@ -139,13 +179,16 @@ fn node_that_stalls_while_joining_starts_no_second_cluster() {
         cluster.world.pause(1, true);
         cluster.world.pause(0, false);
         cluster.wait(6_000);
-        let increment =
-            cluster.run(async move |_| Box::new(tokio::task::spawn_local(redis(second, "INCR k0"))));
+        let increment = cluster
+            .run(async move |_| Box::new(tokio::task::spawn_local(redis(second, "INCR k0"))));
         cluster.wait(20);
         cluster.world.pause(1, false);
         let reply = cluster.run(async move |_| increment.await.expect("client should not panic"));
         let reply = reply.expect("node should respond");
-        assert!(reply == ":2" || reply.contains("has not joined"), "seed {seed}: {reply}");
+        assert!(
+            reply == ":2" || reply.contains("has not joined"),
+            "seed {seed}: {reply}"
+        );
     }
 }
 
@@ -179,7 +222,8 @@ fn resumed_node_serves_no_stale_value_before_it_reconnects() {
         cluster.wait(3_000);
         assert_eq!(cluster.perform(other, 0, Action::Delete), Outcome::Deleted);
         let address = cluster.world.addresses()[paused];
-        let read = cluster.run(async move |_| Box::new(tokio::task::spawn_local(redis(address, "GET k0"))));
+        let read = cluster
+            .run(async move |_| Box::new(tokio::task::spawn_local(redis(address, "GET k0"))));
         cluster.world.pause(paused, false);
         cluster.wait(300);
         cluster.world.set_network_faults(NetworkFaults::default());
@@ -198,10 +242,23 @@ fn slow_node_stops_delaying_other_nodes_after_five_seconds() {
     let stalling = (1_000..WORKLOAD_MS).step_by(1_000).map(stall).collect();
     for (seed, faults) in seeds().flat_map(|seed| [(seed, &late), (seed, &stalling)]) {
         let RunResult { history, .. } = run_workload(seed, 4, faults.clone());
-        let others = history.operations.iter().filter(|op| op.node != SLOW && op.start.ms > 6_000);
-        let latencies: Vec<u64> = others.map(Operation::span).map(|(start, end)| end - start).collect();
-        let (late, all) = (latencies.iter().filter(|ms| **ms > 50).count(), latencies.len());
-        assert!(all > 500 && late * 100 <= all, "seed {seed}, {:?}: {late} of {all} over 50 ms", faults[0]);
+        let others = history
+            .operations
+            .iter()
+            .filter(|op| op.node != SLOW && op.start.ms > 6_000);
+        let latencies: Vec<u64> = others
+            .map(Operation::span)
+            .map(|(start, end)| end - start)
+            .collect();
+        let (late, all) = (
+            latencies.iter().filter(|ms| **ms > 50).count(),
+            latencies.len(),
+        );
+        assert!(
+            all > 500 && late * 100 <= all,
+            "seed {seed}, {:?}: {late} of {all} over 50 ms",
+            faults[0]
+        );
     }
 }
 
@@ -262,7 +319,11 @@ fn short_pause_causes_no_relaying_while_all_members_are_slow() {
         cluster.wait(700);
         cluster.world.pause(1, false);
         cluster.wait(1_000);
-        assert_eq!(cluster.metric("shoal_link_relayed_total"), before, "seed {seed}");
+        assert_eq!(
+            cluster.metric("shoal_link_relayed_total"),
+            before,
+            "seed {seed}"
+        );
     }
 }
 
@@ -310,7 +371,12 @@ fn conditional_write_commits_before_deadline_when_an_owner_loses_tcp() {
         let mut cluster = Cluster::new(1, 4);
         cluster.start(0..4);
         cluster.wait(after_ms);
-        let owners = Schedule { nodes: 4, copies: 2, ..Schedule::default() }.owners(0);
+        let owners = Schedule {
+            nodes: 4,
+            copies: 2,
+            ..Schedule::default()
+        }
+        .owners(0);
         cluster.block_tcp(owners[1], direction);
         let started_ms = cluster.world.now_ms();
         let outcome = cluster.perform(owners[0], 0, Action::Create("lock".into()));
@@ -326,8 +392,9 @@ fn conditional_write_commits_before_deadline_when_an_owner_loses_tcp() {
 #[test]
 fn writes_wait_for_the_lease_of_a_crashed_replica_only_once() {
     // The skew shifts the replica's heartbeats against the primary's.
-    let phases =
-        [0, 70, 140].into_iter().flat_map(|skew_ms| [10, 80, 150].map(|after_ms| (skew_ms, after_ms)));
+    let phases = [0, 70, 140]
+        .into_iter()
+        .flat_map(|skew_ms| [10, 80, 150].map(|after_ms| (skew_ms, after_ms)));
     for (skew_ms, after_ms) in phases {
         let (mut cluster, [primary, replica, _]) = (Cluster::new(1, 3), nodes_by_role());
         cluster.world.set_skew(replica, skew_ms);
@@ -373,11 +440,16 @@ fn distant_writer_is_not_starved_on_a_hot_key() {
                 let outcome = client.perform(address, 0, &Action::Put("hot".into())).await;
                 let elapsed_ms = started.elapsed().as_millis();
                 let is_in_time = matches!(outcome, Outcome::Stored { .. }) && elapsed_ms <= 100;
-                assert!(is_in_time, "seed {seed}, {address}: {outcome:?} after {elapsed_ms} ms");
+                assert!(
+                    is_in_time,
+                    "seed {seed}, {address}: {outcome:?} after {elapsed_ms} ms"
+                );
             }
         };
         let clients = repeat_n((addresses[primary], 100), 8).chain([(addresses[distant], 10)]);
-        cluster.run(async move |_| join_all(clients.map(|(address, times)| put(address, times))).await);
+        cluster.run(async move |_| {
+            join_all(clients.map(|(address, times)| put(address, times))).await
+        });
     }
 }
 
@@ -390,10 +462,15 @@ fn a_degraded_write_is_visible_after_its_only_holder_has_left() {
         // Make `lagging` miss the write: block its links to `leaving` and to `successor`, which could relay
         // the write. The link to `successor` is restored soon, so that `lagging` stays in the ring.
         let blocked = |nodes: &[usize]| NetworkFaults {
-            tcp: nodes.iter().flat_map(|node| [(*node, lagging), (lagging, *node)]).collect(),
+            tcp: nodes
+                .iter()
+                .flat_map(|node| [(*node, lagging), (lagging, *node)])
+                .collect(),
             ..NetworkFaults::default()
         };
-        cluster.world.set_network_faults(blocked(&[leaving, successor]));
+        cluster
+            .world
+            .set_network_faults(blocked(&[leaving, successor]));
         cluster.put(leaving, 0..1, "new");
         cluster.world.leave(leaving);
         // Give the leaving node time to hand off to the successor.
@@ -413,10 +490,13 @@ fn flush_survives_partition_join_crash_and_restart() {
         let mut cluster = Cluster::new(seed, 5);
         cluster.start(0..4);
         cluster.put(0, KEYS, "old");
-        let pairs = [0, 1].into_iter().flat_map(|left| [(left, 2), (2, left), (left, 3), (3, left)]);
-        cluster
-            .world
-            .set_network_faults(NetworkFaults { pairs: pairs.collect(), ..NetworkFaults::default() });
+        let pairs = [0, 1]
+            .into_iter()
+            .flat_map(|left| [(left, 2), (2, left), (left, 3), (3, left)]);
+        cluster.world.set_network_faults(NetworkFaults {
+            pairs: pairs.collect(),
+            ..NetworkFaults::default()
+        });
         cluster.wait(5_000);
         cluster.flush(0);
         cluster.assert_value(0..2, None);
@@ -457,10 +537,14 @@ fn read_modify_write_carries_no_old_value_past_a_flush() {
         // keep appending on the primary, which receives the flush last. In the final round, the link between
         // the flush's coordinator and the primary is also broken.
         for (round, coordinator) in [other, third].repeat(3).into_iter().enumerate() {
-            let call =
-                async move |address, command| redis(address, command).await.expect("node should respond");
+            let call = async move |address, command| {
+                redis(address, command).await.expect("node should respond")
+            };
             let (near, far) = (addresses[primary], addresses[coordinator]);
-            assert_eq!(cluster.run(async move |_| call(near, "SET k0 old").await), "+OK");
+            assert_eq!(
+                cluster.run(async move |_| call(near, "SET k0 old").await),
+                "+OK"
+            );
             if round == 5 {
                 cluster.block_link(third, primary);
             }
@@ -478,7 +562,10 @@ fn read_modify_write_carries_no_old_value_past_a_flush() {
                 assert_eq!(flushed.get().map(String::as_str), Some("+OK"));
                 call(near, "GET k0").await
             });
-            assert!(!value.contains("old"), "seed {seed}, round {round}: {value:.20}");
+            assert!(
+                !value.contains("old"),
+                "seed {seed}, round {round}: {value:.20}"
+            );
         }
     }
 }
@@ -493,13 +580,22 @@ fn distant_increment_is_not_starved_on_a_hot_counter() {
         let count = async move |address, times| {
             for _ in 0..times {
                 let started = Instant::now();
-                let (reply, elapsed_ms) = (redis(address, "INCR k0").await, started.elapsed().as_millis());
-                let is_in_time = reply.as_ref().is_ok_and(|reply| reply.starts_with(':')) && elapsed_ms <= 60;
-                assert!(is_in_time, "seed {seed}, {address}: {reply:?} after {elapsed_ms} ms");
+                let (reply, elapsed_ms) = (
+                    redis(address, "INCR k0").await,
+                    started.elapsed().as_millis(),
+                );
+                let is_in_time =
+                    reply.as_ref().is_ok_and(|reply| reply.starts_with(':')) && elapsed_ms <= 60;
+                assert!(
+                    is_in_time,
+                    "seed {seed}, {address}: {reply:?} after {elapsed_ms} ms"
+                );
             }
         };
         let clients = repeat_n((addresses[primary], 100), 8).chain([(addresses[distant], 10)]);
-        cluster.run(async move |_| join_all(clients.map(|(address, times)| count(address, times))).await);
+        cluster.run(async move |_| {
+            join_all(clients.map(|(address, times)| count(address, times))).await
+        });
         assert_eq!(
             cluster.run(async move |_| redis(addresses[distant], "GET k0").await.ok()),
             Some("810".into())
@@ -509,7 +605,12 @@ fn distant_increment_is_not_starved_on_a_hot_counter() {
 
 /// Returns the nodes of a three-node cluster by their role for key 0: primary, second owner, non-owner.
 fn nodes_by_role() -> [usize; 3] {
-    let ranked = Schedule { nodes: 3, copies: 3, ..Schedule::default() }.owners(0);
+    let ranked = Schedule {
+        nodes: 3,
+        copies: 3,
+        ..Schedule::default()
+    }
+    .owners(0);
     ranked.try_into().expect("all three nodes should be owners")
 }
 
@@ -519,9 +620,25 @@ fn seeds() -> Range<u64> {
 
 /// Runs the standard workload with the given faults. Each fault is paired with the time range, in
 /// milliseconds, during which it is injected.
-fn run_workload(seed: u64, nodes: usize, faults: impl IntoIterator<Item = (Fault, Range<u64>)>) -> RunResult {
-    let events = faults.into_iter().map(|(fault, ms)| Event { fault, start_ms: ms.start, end_ms: ms.end });
-    run_schedule(seed, Schedule { nodes, copies: 2, events: events.collect(), ..Schedule::default() })
+fn run_workload(
+    seed: u64,
+    nodes: usize,
+    faults: impl IntoIterator<Item = (Fault, Range<u64>)>,
+) -> RunResult {
+    let events = faults.into_iter().map(|(fault, ms)| Event {
+        fault,
+        start_ms: ms.start,
+        end_ms: ms.end,
+    });
+    run_schedule(
+        seed,
+        Schedule {
+            nodes,
+            copies: 2,
+            events: events.collect(),
+            ..Schedule::default()
+        },
+    )
 }
 
 /// A simulated cluster with one client. Simulated time advances only during method calls.
@@ -566,9 +683,14 @@ impl Cluster {
     }
 
     fn block_tcp(&mut self, node: usize, direction: Direction) {
-        let filter = Fault::Filter { node, drops: Traffic::Tcp, direction };
-        let (_, links) =
-            filter.filtered_links(self.world.addresses().len()).expect("fault should be a filter");
+        let filter = Fault::Filter {
+            node,
+            drops: Traffic::Tcp,
+            direction,
+        };
+        let (_, links) = filter
+            .filtered_links(self.world.addresses().len())
+            .expect("fault should be a filter");
         self.world.set_network_faults(NetworkFaults {
             tcp: links.into_iter().collect(),
             ..NetworkFaults::default()
@@ -578,7 +700,10 @@ impl Cluster {
     /// Blocks TCP between two nodes, in both directions.
     fn block_link(&mut self, a: usize, b: usize) {
         let tcp = [(a, b), (b, a)].into();
-        self.world.set_network_faults(NetworkFaults { tcp, ..NetworkFaults::default() });
+        self.world.set_network_faults(NetworkFaults {
+            tcp,
+            ..NetworkFaults::default()
+        });
     }
 
     fn set_clocks(&mut self, ahead_ms: i64) {
@@ -588,13 +713,20 @@ impl Cluster {
     fn put(&mut self, node: usize, keys: Range<usize>, value: &str) {
         for key in keys {
             let outcome = self.perform(node, key, Action::Put(value.into()));
-            assert!(matches!(outcome, Outcome::Stored { .. }), "seed {}, k{key}: {outcome:?}", self.seed);
+            assert!(
+                matches!(outcome, Outcome::Stored { .. }),
+                "seed {}, k{key}: {outcome:?}",
+                self.seed
+            );
         }
     }
 
     fn flush(&mut self, node: usize) {
         let address = self.world.addresses()[node];
-        assert_eq!(self.run(async move |client| client.flush(address, "k").await), Outcome::Deleted);
+        assert_eq!(
+            self.run(async move |client| client.flush(address, "k").await),
+            Outcome::Deleted
+        );
     }
 
     /// Creates the keys from eight concurrent clients with no think time, so that some creates are always in
@@ -605,8 +737,13 @@ impl Cluster {
         let create = async move |keys: Range<usize>| {
             let mut client = Client::new(Access::new(seed, false));
             for key in keys.step_by(CLIENTS) {
-                let outcome = client.perform(address, key, &Action::Create("lock".into())).await;
-                assert!(matches!(outcome, Outcome::Stored { .. }), "seed {seed}, k{key}: {outcome:?}");
+                let outcome = client
+                    .perform(address, key, &Action::Create("lock".into()))
+                    .await;
+                assert!(
+                    matches!(outcome, Outcome::Stored { .. }),
+                    "seed {seed}, k{key}: {outcome:?}"
+                );
             }
         };
         self.run(async move |_| {
@@ -626,8 +763,16 @@ impl Cluster {
     }
 
     fn assert_none_reported_unreachable(&mut self) {
-        for member in self.status()["nodes"].as_array().expect("nodes should be an array") {
-            assert_eq!(member["unreachable_from"], json!([]), "seed {}: {member}", self.seed);
+        for member in self.status()["nodes"]
+            .as_array()
+            .expect("nodes should be an array")
+        {
+            assert_eq!(
+                member["unreachable_from"],
+                json!([]),
+                "seed {}: {member}",
+                self.seed
+            );
         }
     }
 
@@ -639,7 +784,8 @@ impl Cluster {
     /// Sends a Redis command, and returns the reply, which may be an error.
     fn call(&mut self, address: SocketAddr, command: &str) -> String {
         let command = command.to_owned();
-        self.run(async move |_| redis(address, &command).await).expect("node should respond")
+        self.run(async move |_| redis(address, &command).await)
+            .expect("node should respond")
     }
 
     /// Returns the cluster status as seen by the first node.
@@ -657,7 +803,10 @@ impl Cluster {
         let response = self.run(async move |client| client.get(address, "/metrics").await);
         let text = String::from_utf8(response.expect("node should respond").body.to_vec())
             .expect("body should be UTF-8");
-        text.lines().find(|line| line.starts_with(name)).expect("metric should exist").into()
+        text.lines()
+            .find(|line| line.starts_with(name))
+            .expect("metric should exist")
+            .into()
     }
 
     fn run<T: 'static>(&mut self, job: impl AsyncFnOnce(&mut Client) -> T + 'static) -> T {

@@ -51,16 +51,28 @@ pub(crate) enum Fault {
     /// The process is paused. It resumes when the fault ends.
     Pause { node: usize },
     /// Drops one kind of traffic between the nodes in `left` and all other nodes.
-    Partition { left: BTreeSet<usize>, drops: Traffic },
+    Partition {
+        left: BTreeSet<usize>,
+        drops: Traffic,
+    },
     /// Partitions this node from all other nodes.
     Isolate { node: usize },
     /// Drops messages from one node to another. The reverse direction still works.
     OneWayPartition { from: usize, to: usize },
     /// Drops one kind of traffic from one node to another, and also in the reverse direction if
     /// `bidirectional` is set.
-    Pair { from: usize, to: usize, drops: Traffic, bidirectional: bool },
+    Pair {
+        from: usize,
+        to: usize,
+        drops: Traffic,
+        bidirectional: bool,
+    },
     /// Drops one kind of traffic between this node and all other nodes, in the given direction.
-    Filter { node: usize, drops: Traffic, direction: Direction },
+    Filter {
+        node: usize,
+        drops: Traffic,
+        direction: Direction,
+    },
     /// Inbound connections to this node are reset. Its outbound connections work.
     Refuse { node: usize },
     /// Inbound connections to this node are silently dropped. Outbound connections and UDP still work.
@@ -68,7 +80,11 @@ pub(crate) enum Fault {
     /// Every message to or from this node has a latency of `ms` milliseconds.
     Slow { node: usize, ms: u64 },
     /// Every node's datagrams are dropped, duplicated and corrupted with these probabilities.
-    Datagrams { loss: f64, duplication: f64, corruption: f64 },
+    Datagrams {
+        loss: f64,
+        duplication: f64,
+        corruption: f64,
+    },
     /// The node's wall clock is off by `ms` milliseconds.
     Skew { node: usize, ms: i64 },
     /// A new node joins and stays in the cluster.
@@ -163,8 +179,14 @@ impl Fault {
         match self {
             Fault::OneWayPartition { from, to } => vec![(*from, *to)],
             Fault::Isolate { .. }
-            | Fault::Partition { drops: Traffic::All, .. }
-            | Fault::Pair { drops: Traffic::All, .. } => self.affected_links(nodes),
+            | Fault::Partition {
+                drops: Traffic::All,
+                ..
+            }
+            | Fault::Pair {
+                drops: Traffic::All,
+                ..
+            } => self.affected_links(nodes),
             _ => Vec::new(),
         }
     }
@@ -172,9 +194,9 @@ impl Fault {
     /// Returns the kind of traffic that the fault drops, and the directed links that it affects.
     pub(crate) fn filtered_links(&self, nodes: usize) -> Option<(Traffic, Vec<(usize, usize)>)> {
         match self {
-            Fault::Partition { drops, .. } | Fault::Pair { drops, .. } | Fault::Filter { drops, .. } => {
-                Some((*drops, self.affected_links(nodes)))
-            }
+            Fault::Partition { drops, .. }
+            | Fault::Pair { drops, .. }
+            | Fault::Filter { drops, .. } => Some((*drops, self.affected_links(nodes))),
             _ => None,
         }
     }
@@ -187,13 +209,27 @@ impl Fault {
         match self {
             Fault::Partition { left, .. } => across(&|node| left.contains(&node)),
             Fault::Isolate { node } => across(&|other| other == *node),
-            Fault::Pair { from, to, bidirectional: false, .. } => vec![(*from, *to)],
+            Fault::Pair {
+                from,
+                to,
+                bidirectional: false,
+                ..
+            } => vec![(*from, *to)],
             Fault::Pair { from, to, .. } => vec![(*from, *to), (*to, *from)],
-            Fault::Filter { node, direction, .. } => {
+            Fault::Filter {
+                node, direction, ..
+            } => {
                 let others = (0..nodes).filter(|other| other != node);
-                let links =
-                    others.flat_map(|other| [(other, *node, Direction::Out), (*node, other, Direction::In)]);
-                links.filter(|(.., skip_for)| direction != skip_for).map(|(from, to, _)| (from, to)).collect()
+                let links = others.flat_map(|other| {
+                    [
+                        (other, *node, Direction::Out),
+                        (*node, other, Direction::In),
+                    ]
+                });
+                links
+                    .filter(|(.., skip_for)| direction != skip_for)
+                    .map(|(from, to, _)| (from, to))
+                    .collect()
             }
             _ => Vec::new(),
         }
@@ -258,24 +294,46 @@ impl Schedule {
     /// Returns the cluster's capacity at the point in the run when the fewest nodes are up, or `None` if the
     /// nodes never evict.
     pub(crate) fn smallest_capacity_bytes(&self) -> Option<usize> {
-        let down_at = |ms| (0..self.nodes).filter(|node| !self.was_up(*node, ms, ms)).count();
-        let down = self.events.iter().map(|event| down_at(event.start_ms)).max().unwrap_or(0);
-        self.is_full_cache().then(|| self.capacity_bytes((self.nodes - down).max(1)))
+        let down_at = |ms| {
+            (0..self.nodes)
+                .filter(|node| !self.was_up(*node, ms, ms))
+                .count()
+        };
+        let down = self
+            .events
+            .iter()
+            .map(|event| down_at(event.start_ms))
+            .max()
+            .unwrap_or(0);
+        self.is_full_cache()
+            .then(|| self.capacity_bytes((self.nodes - down).max(1)))
     }
 
     /// Returns `true` if no fault starts or ends in the interval, or in the `SYNC_MS` before it.
     pub(crate) fn is_steady(&self, start_ms: u64, end_ms: u64) -> bool {
-        let mut changes = self.events.iter().flat_map(|event| [event.start_ms, event.end_ms]);
+        let mut changes = self
+            .events
+            .iter()
+            .flat_map(|event| [event.start_ms, event.end_ms]);
         changes.all(|at_ms| end_ms < at_ms || at_ms + SYNC_MS < start_ms)
     }
 
     fn add(&mut self, fault: Fault, start_ms: u64, duration_ms: u64) {
-        self.events.push(Event { fault, start_ms, end_ms: start_ms + duration_ms });
+        self.events.push(Event {
+            fault,
+            start_ms,
+            end_ms: start_ms + duration_ms,
+        });
     }
 
     /// Adds consecutive faults. `next_fault` returns a fault, its duration, and the delay before the next
     /// fault.
-    fn repeat(&mut self, start_ms: u64, until_ms: u64, mut next_fault: impl FnMut() -> (Fault, u64, u64)) {
+    fn repeat(
+        &mut self,
+        start_ms: u64,
+        until_ms: u64,
+        mut next_fault: impl FnMut() -> (Fault, u64, u64),
+    ) {
         let mut at_ms = start_ms;
         while at_ms < until_ms {
             let (fault, duration_ms, pause_ms) = next_fault();
@@ -290,26 +348,61 @@ impl Schedule {
         let (nodes, mut node) = (self.nodes, random.random_range(0..self.nodes));
         self.repeat(start_ms, end_ms - LEAVE_MS, || {
             node = (node + 1) % nodes;
-            (Fault::Leave { node }, LEAVE_MS, ADMISSION_MS + random.random_range(1..500))
+            (
+                Fault::Leave { node },
+                LEAVE_MS,
+                ADMISSION_MS + random.random_range(1..500),
+            )
         });
     }
 
     fn joined(&self) -> usize {
-        self.events.iter().filter(|event| matches!(event.fault, Fault::Join { .. })).count()
+        self.events
+            .iter()
+            .filter(|event| matches!(event.fault, Fault::Join { .. }))
+            .count()
     }
 }
 
 impl fmt::Display for Schedule {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Schedule { nodes, copies, quorum, target_key, memory, hot_reader, has_short_drain, .. } = self;
-        let target_key = target_key.map(|key| format!(", target key k{key}")).unwrap_or_default();
-        let hot_reader =
-            hot_reader.map(|node| format!(", hot set read at node{}", node + 1)).unwrap_or_default();
-        let short_drain = if *has_short_drain { ", short drain" } else { "" };
+        let Schedule {
+            nodes,
+            copies,
+            quorum,
+            target_key,
+            memory,
+            hot_reader,
+            has_short_drain,
+            ..
+        } = self;
+        let target_key = target_key
+            .map(|key| format!(", target key k{key}"))
+            .unwrap_or_default();
+        let hot_reader = hot_reader
+            .map(|node| format!(", hot set read at node{}", node + 1))
+            .unwrap_or_default();
+        let short_drain = if *has_short_drain {
+            ", short drain"
+        } else {
+            ""
+        };
         let zones = if self.zones == 0 { *nodes } else { self.zones };
-        write!(out, "{nodes} nodes in {zones} zones, {copies} copies, quorum {quorum}, memory {memory:?}")?;
-        writeln!(out, ", load {:?}{hot_reader}{short_drain}{target_key}", self.load)?;
-        for Event { fault, start_ms, end_ms } in &self.events {
+        write!(
+            out,
+            "{nodes} nodes in {zones} zones, {copies} copies, quorum {quorum}, memory {memory:?}"
+        )?;
+        writeln!(
+            out,
+            ", load {:?}{hot_reader}{short_drain}{target_key}",
+            self.load
+        )?;
+        for Event {
+            fault,
+            start_ms,
+            end_ms,
+        } in &self.events
+        {
             let [start, end] = [start_ms, end_ms].map(|ms| *ms as f64 / 1000.0);
             writeln!(out, "  {start:7.3} to {end:7.3} s  {fault:?}")?;
         }

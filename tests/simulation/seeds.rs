@@ -16,7 +16,9 @@ const DEFAULT_SEEDS: u64 = 60;
 ///   single kind. See [`crate::schedule::Schedule::generate`].
 pub(crate) fn choose(first: Option<u64>, seeds: Option<u64>, step: usize) -> Vec<u64> {
     let first = first.unwrap_or_else(|| {
-        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let since_epoch = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
         since_epoch.as_secs() / 60 * 1000
     });
     let count = seeds.unwrap_or(DEFAULT_SEEDS);

@@ -119,7 +119,9 @@ impl World {
             .udp_capacity(SOCKET_CAPACITY)
             .enable_random_order();
         let mut sim = builder.build();
-        let hosts = (1..=nodes).map(|number| Host::new(&mut sim, &format!("node{number}"))).collect();
+        let hosts = (1..=nodes)
+            .map(|number| Host::new(&mut sim, &format!("node{number}")))
+            .collect();
         let clients = sim.lookup("clients");
         World {
             sim,
@@ -128,7 +130,10 @@ impl World {
             quorum: 0,
             zones: Vec::new(),
             // Allow remote clients, because the simulated clients run on a separate host.
-            security: SecurityConfig { open_to: OpenTo::Everyone, ..SecurityConfig::default() },
+            security: SecurityConfig {
+                open_to: OpenTo::Everyone,
+                ..SecurityConfig::default()
+            },
             hosts,
             former_hosts: Vec::new(),
             clients,
@@ -170,7 +175,9 @@ impl World {
 
     /// Sets the `--zone` of each node that is started after this call.
     pub(crate) fn set_zones(&mut self, zones: impl Iterator<Item = usize>) {
-        self.zones = zones.map(|zone| zone.to_string().parse().expect("zone should be valid")).collect();
+        self.zones = zones
+            .map(|zone| zone.to_string().parse().expect("zone should be valid"))
+            .collect();
     }
 
     /// Adds the clients' host and runs `clients` on it.
@@ -182,7 +189,10 @@ impl World {
     pub(crate) fn step(&mut self) -> Result<bool, String> {
         self.deliver_unfiltered();
         let finished = self.sim.step().map_err(|error| error.to_string())?;
-        self.fatal_errors.borrow_mut().pop().map_or(Ok(finished), Err)
+        self.fatal_errors
+            .borrow_mut()
+            .pop()
+            .map_or(Ok(finished), Err)
     }
 
     /// Milliseconds since the simulation started.
@@ -197,15 +207,27 @@ impl World {
 
     /// Starts a node with an empty store. The node uses the first `seeds` hosts as its seed nodes.
     pub(crate) fn start(&mut self, node: usize, seeds: usize) {
-        let join: Vec<String> = self.addresses()[..seeds].iter().map(ToString::to_string).collect();
+        let join: Vec<String> = self.addresses()[..seeds]
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         let now_ms = self.now_ms();
         let host = &mut self.hosts[node];
         host.launched += 1;
-        let mut random = StdRng::seed_from_u64(self.seed ^ ((node as u64 + 1) << 48) ^ (host.launched << 32));
+        let mut random =
+            StdRng::seed_from_u64(self.seed ^ ((node as u64 + 1) << 48) ^ (host.launched << 32));
         let (process, skew_ms) = (Process::new(random.random()), host.skew_ms.clone());
-        let running = Running { process: process.clone(), leave: CancellationToken::new() };
-        let mut config =
-            config(node, host.address, &join, (self.copies, self.memory, self.drain), &mut random);
+        let running = Running {
+            process: process.clone(),
+            leave: CancellationToken::new(),
+        };
+        let mut config = config(
+            node,
+            host.address,
+            &join,
+            (self.copies, self.memory, self.drain),
+            &mut random,
+        );
         config.node.quorum = self.quorum;
         if self.has_slow_transfers {
             config.node.transfer_bytes_per_second = SLOW_TRANSFER_BYTES_PER_SECOND;
@@ -244,7 +266,9 @@ impl World {
         let name = format!("node{}.{}", node + 1, self.former_hosts.len() + 1);
         let host = Host::new(&mut self.sim, &name);
         let previous = std::mem::replace(&mut self.hosts[node], host);
-        self.hosts[node].skew_ms.store(previous.skew_ms.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.hosts[node]
+            .skew_ms
+            .store(previous.skew_ms.load(Ordering::Relaxed), Ordering::Relaxed);
         self.hosts[node].launched = previous.launched;
         self.former_hosts.push(previous);
         // The old host's network faults do not apply to the new host.
@@ -287,7 +311,14 @@ impl Host {
         // starts, and this simulation never restarts a host, only the node process on it.
         let inbox = RefCell::new(Some(inbox));
         sim.host(name, move || supervise(inbox.borrow_mut().take()));
-        Host { address, launches, launched: 0, skew_ms: Arc::default(), process: None, killed_at_ms: None }
+        Host {
+            address,
+            launches,
+            launched: 0,
+            skew_ms: Arc::default(),
+            process: None,
+            killed_at_ms: None,
+        }
     }
 }
 
@@ -308,14 +339,27 @@ async fn supervise(launches: Option<mpsc::UnboundedReceiver<Launch>>) -> turmoil
 }
 
 async fn run(launch: Launch) {
-    let Launch { config, security, wall, seed, leave, fatal_errors, .. } = launch;
+    let Launch {
+        config,
+        security,
+        wall,
+        seed,
+        leave,
+        fatal_errors,
+        ..
+    } = launch;
     let report_fatal = |reason: String| fatal_errors.borrow_mut().push(reason);
     let bound = match server::bind(&config, Threads::default()).await {
         Ok(bound) => bound,
         Err(error) => return report_fatal(error.to_string()),
     };
-    let server =
-        server::start(config, security, bound, NodeClock::simulated(wall), &mut StdRng::seed_from_u64(seed));
+    let server = server::start(
+        config,
+        security,
+        bound,
+        NodeClock::simulated(wall),
+        &mut StdRng::seed_from_u64(seed),
+    );
     tokio::select! {
         biased;
         () = leave.cancelled() => {}
@@ -343,8 +387,24 @@ fn config(
 ) -> Config {
     let (listen, advertise) = (format!("0.0.0.0:{PORT}"), address.to_string());
     let (id, copies) = (format!("node{}", node + 1), copies.to_string());
-    let mut flags = vec!["node", "--insecure", "--listen", &listen, "--advertise", &advertise, "--id", &id];
-    flags.extend(["--cluster", CLUSTER, "--copies", &copies, "--drain-timeout", drain]);
+    let mut flags = vec![
+        "node",
+        "--insecure",
+        "--listen",
+        &listen,
+        "--advertise",
+        &advertise,
+        "--id",
+        &id,
+    ];
+    flags.extend([
+        "--cluster",
+        CLUSTER,
+        "--copies",
+        &copies,
+        "--drain-timeout",
+        drain,
+    ]);
     flags.extend(["--max-memory", memory, "--max-value-size", value_size]);
     let join = join.join(",");
     if !join.is_empty() {

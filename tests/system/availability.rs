@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use shoal_kit::full::{self, keys, size, total};
 use shoal_kit::resp::{Client, Reply};
-use shoal_kit::workload::{ALL_JOBS, CHURN, DELETE_FLOOD, GET, INCR, Job, LOCK, SCRIPT, SET, Workload};
+use shoal_kit::workload::{
+    ALL_JOBS, CHURN, DELETE_FLOOD, GET, INCR, Job, LOCK, SCRIPT, SET, Workload,
+};
 
 use crate::cluster::Cluster;
 use crate::node::Node;
@@ -49,7 +51,9 @@ fn pause_of_one_of_two_nodes_under_heavy_deletes_loses_no_write() {
 
     for seconds in [2, 2, 4].into_iter().cycle().take(size(1, 6)) {
         assert_keeps_keys(&mut cluster, &tag, |cluster| {
-            workload.during(&cluster.addresses_except(2), || pause(cluster, 2, Duration::from_secs(seconds)));
+            workload.during(&cluster.addresses_except(2), || {
+                pause(cluster, 2, Duration::from_secs(seconds))
+            });
         });
     }
 
@@ -64,7 +68,12 @@ fn slot_that_changes_both_owners_under_heavy_deletes_loses_no_write() {
     let _exclusive = run_exclusively();
     let add = |cluster: &mut Cluster, index: usize| {
         let mut flags = vec![memory(4), format!("--zone=z{}", index % 3)];
-        flags.extend(cluster.addresses().first().map(|seed| format!("--join={seed}")));
+        flags.extend(
+            cluster
+                .addresses()
+                .first()
+                .map(|seed| format!("--join={seed}")),
+        );
         let flags = Vec::from_iter(flags.iter().map(String::as_str));
         cluster.adopt(Node::start(&format!("node{index}"), &flags))
     };
@@ -81,7 +90,10 @@ fn slot_that_changes_both_owners_under_heavy_deletes_loses_no_write() {
             workload.during(&cluster.addresses(), || {
                 let fifth = add(cluster, 4);
                 wait_until_ready(cluster);
-                assert!(owners(cluster).is_disjoint(&former_owners), "both owners should change");
+                assert!(
+                    owners(cluster).is_disjoint(&former_owners),
+                    "both owners should change"
+                );
                 leave(cluster, fifth);
             });
         });
@@ -97,7 +109,8 @@ fn pipelined_appends_to_keys_that_are_being_evicted_never_fail() {
     let _exclusive = run_exclusively();
     let cluster = full_cluster(3, size(12, 48));
     let suffix = "v".repeat(BYTES as usize);
-    let appends = Vec::from_iter((0..size(1000, 4000)).map(|number| format!("APPEND log:{number} {suffix}")));
+    let appends =
+        Vec::from_iter((0..size(1000, 4000)).map(|number| format!("APPEND log:{number} {suffix}")));
     let mut lengths = vec![0; appends.len()];
     let mut evicted = 0;
     let mut client = Client::connect(cluster[1].address);
@@ -161,7 +174,9 @@ fn kills_and_pauses_fail_no_write_and_keep_every_count_exact() {
             cluster.kill(victim);
             // In the other rounds, the node is back before its failure is detected.
             if round % 2 == 0 {
-                cluster.wait_until("the node is declared dead", READY_TIMEOUT, || cluster.has_one_ring());
+                cluster.wait_until("the node is declared dead", READY_TIMEOUT, || {
+                    cluster.has_one_ring()
+                });
             }
             rejoin(&mut cluster, victim, NODE_MIB);
         });
@@ -171,7 +186,9 @@ fn kills_and_pauses_fail_no_write_and_keep_every_count_exact() {
     for round in 0..size(1, 20) {
         let victim = 1 + round % 3;
         let duration = Duration::from_millis(PAUSES_MS[round % PAUSES_MS.len()]);
-        workload.during(&cluster.addresses_except(victim), || pause(&mut cluster, victim, duration));
+        workload.during(&cluster.addresses_except(victim), || {
+            pause(&mut cluster, victim, duration)
+        });
     }
     workload.assert_exact("pauses");
 }
@@ -188,7 +205,11 @@ fn rolling_restart_of_a_nearly_full_cache_keeps_its_keys() {
     while total(&cluster, "shoal_store_bytes") < total(&cluster, "shoal_store_max_bytes") * 9 / 10 {
         client.set_all(&keys("key", written..written + step), &full::filler());
         written += step;
-        assert_eq!(total(&cluster, "shoal_evictions_total"), 0, "90% should fit without evictions");
+        assert_eq!(
+            total(&cluster, "shoal_evictions_total"),
+            0,
+            "90% should fit without evictions"
+        );
     }
 
     for number in 1..=3 {
@@ -196,7 +217,9 @@ fn rolling_restart_of_a_nearly_full_cache_keeps_its_keys() {
         rejoin(&mut cluster, number, node_mib);
     }
 
-    let kept = Client::connect(cluster[1].address).existing(&keys("key", 0..written)).len();
+    let kept = Client::connect(cluster[1].address)
+        .existing(&keys("key", 0..written))
+        .len();
     println!("  {kept} of {written} keys kept");
     assert!(kept * 100 >= written * 99);
 }
@@ -221,15 +244,17 @@ fn transfers_across_slots_keep_their_sum_through_kills_joins_and_leaves() {
                     move || transfer(address, || is_done.get().is_none())
                 })
             };
-            let [doomed, others] =
-                [vec![doomed; 2], others].map(|addresses| Vec::from_iter(addresses.into_iter().map(start)));
+            let [doomed, others] = [vec![doomed; 2], others]
+                .map(|addresses| Vec::from_iter(addresses.into_iter().map(start)));
             let change = AssertUnwindSafe(|| {
                 cluster.wait_until("the victim coordinates", READY_TIMEOUT, || {
                     cluster[victim].metric("shoal_transactions_total") > 50
                 });
                 if round % 2 == 0 {
                     cluster.kill(victim);
-                    cluster.wait_until("the node is declared dead", READY_TIMEOUT, || cluster.has_one_ring());
+                    cluster.wait_until("the node is declared dead", READY_TIMEOUT, || {
+                        cluster.has_one_ring()
+                    });
                 } else {
                     leave(&mut cluster, victim);
                 }
@@ -239,7 +264,11 @@ fn transfers_across_slots_keep_their_sum_through_kills_joins_and_leaves() {
             // They have lost their connections.
             doomed.into_iter().for_each(|client| drop(client.join()));
             for client in others {
-                slowest = slowest.max(client.join().expect("the other nodes should fail no transfer"));
+                slowest = slowest.max(
+                    client
+                        .join()
+                        .expect("the other nodes should fail no transfer"),
+                );
             }
         });
     }
@@ -249,8 +278,7 @@ fn transfers_across_slots_keep_their_sum_through_kills_joins_and_leaves() {
 
 /// Moves amounts between ten keys, and checks that their sum stays 0. Returns the time of the slowest request.
 fn transfer(address: SocketAddr, goes_on: impl Fn() -> bool) -> Duration {
-    const SUM: &str =
-        "local sum = 0 for i = 0, 9 do sum = sum + (redis.call('get', 'account' .. i) or 0) end return sum";
+    const SUM: &str = "local sum = 0 for i = 0, 9 do sum = sum + (redis.call('get', 'account' .. i) or 0) end return sum";
     let mut client = Client::connect(address);
     let request = |count: usize| {
         let started = Instant::now();
@@ -258,17 +286,29 @@ fn transfer(address: SocketAddr, goes_on: impl Fn() -> bool) -> Duration {
         match count % 3 {
             0 => assert_eq!(client.eval(SUM), Reply::Integer(0)),
             1 => {
-                let commands = ["MULTI", &format!("DECRBY {from} 7"), &format!("INCRBY {to} 7"), "EXEC"];
+                let commands = [
+                    "MULTI",
+                    &format!("DECRBY {from} 7"),
+                    &format!("INCRBY {to} 7"),
+                    "EXEC",
+                ];
                 client.pipeline(&commands)[3].array();
             }
             _ => {
-                let debit = format!("redis.call('set', '{from}', (redis.call('get', '{from}') or 0) - 1)");
-                client.eval(&format!("{debit} return redis.call('incr', '{to}')")).integer();
+                let debit =
+                    format!("redis.call('set', '{from}', (redis.call('get', '{from}') or 0) - 1)");
+                client
+                    .eval(&format!("{debit} return redis.call('incr', '{to}')"))
+                    .integer();
             }
         }
         started.elapsed()
     };
-    (0..).take_while(|_| goes_on()).map(request).max().unwrap_or_default()
+    (0..)
+        .take_while(|_| goes_on())
+        .map(request)
+        .max()
+        .unwrap_or_default()
 }
 
 fn memory(mib: usize) -> String {
@@ -293,14 +333,20 @@ fn wait_until_ready(cluster: &Cluster) {
 /// Starts a node that has exited, with a seed. Without one, the first node would start a new cluster.
 fn rejoin(cluster: &mut Cluster, number: usize, node_mib: usize) {
     let seed = format!("--join={}", cluster.addresses()[0]);
-    let node = Node::start_at(&cluster[number].id, cluster[number].address, &[&memory(node_mib), &seed]);
+    let node = Node::start_at(
+        &cluster[number].id,
+        cluster[number].address,
+        &[&memory(node_mib), &seed],
+    );
     cluster.replace(number, node);
     wait_until_ready(cluster);
 }
 
 /// Removes a node for good, so that the others evict for its slots at once.
 fn leave(cluster: &mut Cluster, number: usize) {
-    cluster[number].request("POST", "/admin/cluster/leave", &[], b"").expect(200);
+    cluster[number]
+        .request("POST", "/admin/cluster/leave", &[], b"")
+        .expect(200);
     assert!(cluster.wait_for_exit(number).success());
     wait_until_ready(cluster);
 }
@@ -321,6 +367,11 @@ fn assert_keeps_keys(cluster: &mut Cluster, tag: &str, event: impl FnOnce(&mut C
     Client::connect(cluster[1].address).set_all(&written, "v");
     event(cluster);
     for node in cluster.running() {
-        assert_eq!(Client::connect(node.address).existing(&written).len(), written.len(), "at {}", node.id);
+        assert_eq!(
+            Client::connect(node.address).existing(&written).len(),
+            written.len(),
+            "at {}",
+            node.id
+        );
     }
 }

@@ -16,14 +16,27 @@ use crate::redis::Redis;
 fn bytes_between_nodes_follow_the_request_and_not_the_value() {
     const ROUNDS: u64 = 200;
     let mut cluster = Cluster::start(3);
-    let is_remote = |key: &String| cluster.owners_of(key) == [cluster[2].id.clone(), cluster[3].id.clone()];
-    let [text, hash] = ["text", "hash"].map(|name| keys(name, 0..100).into_iter().find(is_remote).unwrap());
+    let is_remote =
+        |key: &String| cluster.owners_of(key) == [cluster[2].id.clone(), cluster[3].id.clone()];
+    let [text, hash] =
+        ["text", "hash"].map(|name| keys(name, 0..100).into_iter().find(is_remote).unwrap());
     let (mut client, large) = (Client::connect(cluster[1].address), "v".repeat(1 << 20));
-    client.set_up(&[format!("SET {text} {large}"), format!("HSET {hash} first 1 large {large} last 1")]);
-    let sent = || cluster.running().map(|node| node.metric("shoal_link_sent_bytes_total")).sum::<u64>();
+    client.set_up(&[
+        format!("SET {text} {large}"),
+        format!("HSET {hash} first 1 large {large} last 1"),
+    ]);
+    let sent = || {
+        cluster
+            .running()
+            .map(|node| node.metric("shoal_link_sent_bytes_total"))
+            .sum::<u64>()
+    };
     let commands = "TTL text,TYPE text,EXISTS text,STRLEN text,GETRANGE text 5 9,WATCH text,EXPIRE text 600,\
         APPEND text x,SETRANGE text 7 x,HGET hash last,HSET hash first 22 last 22";
-    for command in commands.split(',').map(|command| command.replace("text", &text).replace("hash", &hash)) {
+    for command in commands
+        .split(',')
+        .map(|command| command.replace("text", &text).replace("hash", &hash))
+    {
         let before = sent();
         (0..ROUNDS).for_each(|_| assert!(!matches!(client.query(&command), Reply::Error(_))));
         let bytes = (sent() - before) / ROUNDS;
@@ -40,7 +53,8 @@ fn bytes_between_nodes_follow_the_request_and_not_the_value() {
 
 #[test]
 fn owners_agree_on_an_append_to_a_key_that_the_replica_has_evicted() {
-    let mut cluster = Cluster::start_with(1, &["--max-memory", "1MiB", "--max-value-size", "64KiB"]);
+    let mut cluster =
+        Cluster::start_with(1, &["--max-memory", "1MiB", "--max-value-size", "64KiB"]);
     cluster.add(&[]);
     shoal_kit::full::wait_until_replicated(&cluster);
     let mut client = Client::connect(cluster[2].address);
@@ -49,18 +63,27 @@ fn owners_agree_on_an_append_to_a_key_that_the_replica_has_evicted() {
     let stored_at = |number: usize| cluster[number].get(&format!("/internal/cache/{key}"));
     client.set_up(&[format!("SET {key} {value}")]);
     client.set_all(&keys("filler", 0..1000), &value);
-    cluster.wait_until("the primary deletes what n1 has evicted", WAIT_TIMEOUT, || {
-        cluster[1].metric("shoal_store_entries") == cluster[2].metric("shoal_store_entries")
-    });
+    cluster.wait_until(
+        "the primary deletes what n1 has evicted",
+        WAIT_TIMEOUT,
+        || cluster[1].metric("shoal_store_entries") == cluster[2].metric("shoal_store_entries"),
+    );
     assert_eq!(client.query(&format!("APPEND {key} !")), Reply::Integer(1));
-    assert_eq!([1, 2].map(|number| stored_at(number).expect(200)["value"].take()), ["!", "!"]);
+    assert_eq!(
+        [1, 2].map(|number| stored_at(number).expect(200)["value"].take()),
+        ["!", "!"]
+    );
 }
 
 #[test]
 fn rename_across_slots_loses_no_concurrent_update() {
     let (cluster, is_done) = (Cluster::start(3), AtomicBool::new(false));
     let mut redis = Redis::connect(cluster[1].address);
-    redis.expect(&[("HSET old user 7", ":1"), ("EXPIRE old 600", ":1"), ("RENAME old new", "OK")]);
+    redis.expect(&[
+        ("HSET old user 7", ":1"),
+        ("EXPIRE old 600", ":1"),
+        ("RENAME old new", "OK"),
+    ]);
     redis.expect(&[
         ("EXISTS old", ":0"),
         ("HGET new user", "7"),
@@ -89,9 +112,16 @@ fn rename_across_slots_loses_no_concurrent_update() {
         is_done.store(true, Ordering::Relaxed);
         (counting.join().unwrap(), renamed)
     });
-    let count = |key: &str| cluster[3].value(key).map_or(0, |digits| digits.parse::<i64>().unwrap());
+    let count = |key: &str| {
+        cluster[3]
+            .value(key)
+            .map_or(0, |digits| digits.parse::<i64>().unwrap())
+    };
     assert_eq!(
-        (renamed.len(), renamed.iter().map(|key| count(key)).sum::<i64>() + count("visits")),
+        (
+            renamed.len(),
+            renamed.iter().map(|key| count(key)).sum::<i64>() + count("visits")
+        ),
         (40, increments)
     );
 }
@@ -100,7 +130,11 @@ fn rename_across_slots_loses_no_concurrent_update() {
 fn key_limit_does_not_count_the_database() {
     let cluster = Cluster::start(2);
     let (mut redis, key) = (Redis::connect(cluster[1].address), "k".repeat(1024));
-    redis.expect(&[("SELECT 15", "OK"), (&format!("SET {key} 1"), "OK"), (&format!("INCR {key}"), ":2")]);
+    redis.expect(&[
+        ("SELECT 15", "OK"),
+        (&format!("SET {key} 1"), "OK"),
+        (&format!("INCR {key}"), ":2"),
+    ]);
     redis.expect(&[
         ("KEYS *", &format!("[{key}]")),
         (&format!("DEL {key}"), ":1"),
@@ -135,11 +169,15 @@ fn refusals_have_their_own_codes_and_are_counted_by_command() {
         })
         .collect();
     let is_counted = |name| {
-        counted.iter().any(|line| line.contains(&format!("command=\"{name}\"")) && line.ends_with(" 1"))
+        counted
+            .iter()
+            .any(|line| line.contains(&format!("command=\"{name}\"")) && line.ends_with(" 1"))
     };
     assert!(
         counted.len() == 6
-            && ["blpop", "other", "eval", "xlen", "set", "setrange"].into_iter().all(is_counted),
+            && ["blpop", "other", "eval", "xlen", "set", "setrange"]
+                .into_iter()
+                .all(is_counted),
         "{counted:#?}"
     );
     assert_eq!(node.metric("shoal_refused_commands_total"), 5);
@@ -152,10 +190,15 @@ fn info_counts_keys_by_database_and_commands() {
     client.query("SELECT 1");
     client.set_all(&keys("expiring", 0..600), "v EX 600");
     client.set_all(&keys("lasting", 0..5), "v");
-    assert_eq!(client.query("INFO keyspace").text(), "# Keyspace\r\ndb1:keys=605,expires=600,avg_ttl=0\r\n");
+    assert_eq!(
+        client.query("INFO keyspace").text(),
+        "# Keyspace\r\ndb1:keys=605,expires=600,avg_ttl=0\r\n"
+    );
     assert_eq!(client.info("total_commands_processed"), "607");
     let mut bytes = |field| client.info(field).parse::<u64>().unwrap();
-    assert!(bytes("used_memory_rss") > bytes("used_memory_peak") && bytes("used_memory_peak") > 10_000);
+    assert!(
+        bytes("used_memory_rss") > bytes("used_memory_peak") && bytes("used_memory_peak") > 10_000
+    );
 }
 
 #[test]
@@ -163,23 +206,42 @@ fn scan_on_the_cluster_port_survives_a_join_and_a_leave() {
     let _exclusive = crate::run_with_all_slots();
     let flags = ["--redis-cluster-listen", "127.0.0.1:0"];
     let (mut cluster, stored) = (Cluster::start_with(3, &flags), keys("key", 0..10_000));
-    let connect = |cluster: &Cluster, number: usize| Client::connect(redis_port(&cluster[number], "cluster"));
+    let connect =
+        |cluster: &Cluster, number: usize| Client::connect(redis_port(&cluster[number], "cluster"));
     let wait_for_masters = |cluster: &Cluster, count: usize| {
-        let lists_all =
-            |number| connect(cluster, number).query("CLUSTER NODES").text().lines().count() == count;
-        cluster.wait_until("the slot tables agree", WAIT_TIMEOUT, || (1..=count).all(lists_all));
+        let lists_all = |number| {
+            connect(cluster, number)
+                .query("CLUSTER NODES")
+                .text()
+                .lines()
+                .count()
+                == count
+        };
+        cluster.wait_until("the slot tables agree", WAIT_TIMEOUT, || {
+            (1..=count).all(lists_all)
+        });
     };
     let page = |client: &mut Client, cursor: &str, found: &mut BTreeSet<String>| {
         let page = client.retrying([format!("SCAN {cursor}")]).remove(0);
-        found.extend(page.array()[1].array().iter().map(|key| key.text().to_owned()));
+        found.extend(
+            page.array()[1]
+                .array()
+                .iter()
+                .map(|key| key.text().to_owned()),
+        );
         page.array()[0].text().to_owned()
     };
     shoal_kit::full::wait_until_replicated(&cluster);
     Client::connect(cluster[1].address).set_all(&stored, "v");
 
     // Like redis-py, take turns at all nodes.
-    let (mut found, mut clients) = (BTreeSet::new(), [1, 2, 3].map(|number| connect(&cluster, number)));
-    let cursors = clients.each_mut().map(|client| page(client, "0", &mut found));
+    let (mut found, mut clients) = (
+        BTreeSet::new(),
+        [1, 2, 3].map(|number| connect(&cluster, number)),
+    );
+    let cursors = clients
+        .each_mut()
+        .map(|client| page(client, "0", &mut found));
     cluster.add(&flags);
     wait_for_masters(&cluster, 4);
     for (client, mut cursor) in clients.iter_mut().zip(cursors) {
@@ -193,7 +255,9 @@ fn scan_on_the_cluster_port_survives_a_join_and_a_leave() {
     let mut found = BTreeSet::from_iter(clients[0].scan("COUNT 1000"));
     cluster.terminate(4);
     wait_for_masters(&cluster, 3);
-    clients[1..].iter_mut().for_each(|client| found.extend(client.scan("COUNT 1000")));
+    clients[1..]
+        .iter_mut()
+        .for_each(|client| found.extend(client.scan("COUNT 1000")));
     assert_eq!(found.len(), stored.len());
 }
 
@@ -206,7 +270,10 @@ fn scan_covers_the_former_slots_of_a_node_that_had_no_cluster_client() {
     shoal_kit::resp::slot_table(ports[0], 2);
     Client::connect(cluster[1].address).set_all(&stored, "v");
     let mut found = BTreeSet::from_iter(Client::connect(ports[0]).scan("COUNT 1000"));
-    assert!(found.len() < stored.len(), "n1 should not cover the slots that it had while it was empty");
+    assert!(
+        found.len() < stored.len(),
+        "n1 should not cover the slots that it had while it was empty"
+    );
     cluster.add(&flags);
     shoal_kit::full::wait_until_replicated(&cluster);
     found.extend(Client::connect(ports[1]).scan("COUNT 1000"));

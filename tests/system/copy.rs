@@ -46,13 +46,19 @@ const ODD_KEYS: &str = r"
 #[test]
 #[ignore = "requires the copy feature; run make test-release"]
 fn keys_survive_a_round_trip_through_shoal_and_a_file() {
-    let Some([first, last]) = redis_servers() else { return };
+    let Some([first, last]) = redis_servers() else {
+        return;
+    };
     let keys = std::env::var("COPY_KEYS").map_or(20_000, |keys| keys.parse().unwrap());
     let databases = [(0, keys / 10 * 9), (15, keys / 10)];
     for (database, keys) in databases {
         let mut client = first.client();
         client.query(&format!("SELECT {database}"));
-        eval(&mut client, &[SMALL_KEYS, LARGE_KEYS, ODD_KEYS].concat(), keys);
+        eval(
+            &mut client,
+            &[SMALL_KEYS, LARGE_KEYS, ODD_KEYS].concat(),
+            keys,
+        );
     }
     let dir = TempDir::new();
     let file = dir.path("keys").display().to_string();
@@ -61,14 +67,20 @@ fn keys_survive_a_round_trip_through_shoal_and_a_file() {
         copy_in_bounded_memory(source, &url(cluster[1].address));
         copy_in_bounded_memory(&url(cluster[2].address), target);
     }
-    assert_eq!(fs::metadata(file).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(
+        fs::metadata(file).unwrap().permissions().mode() & 0o777,
+        0o600
+    );
     assert_eq!(digest(&first), digest(&last));
     for (database, keys) in databases {
         let mut commands = vec![format!("SELECT {database}"), "PEXPIRETIME hash".into()];
         commands.extend((1..=keys).map(|number| format!("PEXPIRETIME key:{number}")));
         let [before, after] = [&first, &last].map(|server| server.client().pipeline(&commands));
         let times = before.iter().zip(&after).skip(1);
-        let drift_ms = times.map(|(before, after)| before.integer().abs_diff(after.integer())).max().unwrap();
+        let drift_ms = times
+            .map(|(before, after)| before.integer().abs_diff(after.integer()))
+            .max()
+            .unwrap();
         println!("database {database}: TTLs are within {drift_ms} ms");
         assert!(drift_ms < 2000);
     }
@@ -77,7 +89,9 @@ fn keys_survive_a_round_trip_through_shoal_and_a_file() {
 #[test]
 #[ignore = "requires the copy feature; run make test-release"]
 fn large_values_are_copied_in_bounded_memory() {
-    let Some([source, target]) = redis_servers() else { return };
+    let Some([source, target]) = redis_servers() else {
+        return;
+    };
     let script = "
         local value = string.rep('v', 200000)
         for n = 1, ARGV[1] do
@@ -94,14 +108,26 @@ fn large_values_are_copied_in_bounded_memory() {
 #[test]
 #[ignore = "requires the copy feature; run make test-release"]
 fn existing_keys_are_overwritten_only_on_request() {
-    let Some([redis]) = redis_servers() else { return };
+    let Some([redis]) = redis_servers() else {
+        return;
+    };
     eval(&mut redis.client(), &[SMALL_KEYS, LARGE_KEYS].concat(), 5);
     let node = Node::start("node", &[]);
     let mut client = Client::connect(node.address);
     client.query("MSET key:1 kept key:5 kept list kept");
     let [source, target] = [redis.address, node.address].map(url);
-    copy(&[&source, &target], 0, "7 copied, 3 already in the target, 0 expired, 0 failed");
-    assert!(client.query("MGET key:1 key:5 list").array().iter().all(|value| value.text() == "kept"));
+    copy(
+        &[&source, &target],
+        0,
+        "7 copied, 3 already in the target, 0 expired, 0 failed",
+    );
+    assert!(
+        client
+            .query("MGET key:1 key:5 list")
+            .array()
+            .iter()
+            .all(|value| value.text() == "kept")
+    );
     copy(&[&source, &target, "--replace"], 0, "10 copied");
     assert_eq!(
         client.pipeline(&["LLEN key:1", "STRLEN key:5", "LLEN list"]),
@@ -113,16 +139,30 @@ fn existing_keys_are_overwritten_only_on_request() {
 #[test]
 #[ignore = "requires the copy feature; run make test-release"]
 fn keys_that_cannot_be_copied_are_named_and_counted() {
-    let Some([redis]) = redis_servers() else { return };
+    let Some([redis]) = redis_servers() else {
+        return;
+    };
     eval(&mut redis.client(), &[SMALL_KEYS, LARGE_KEYS].concat(), 50);
     let long = "k".repeat(1025);
-    redis.client().pipeline(&["XADD a\nstream * f v", &format!("SET {long} v"), "SELECT 16", "SET high v"]);
-    let node = Node::start("node", &["--max-value-size", "300KiB", "--max-memory", "2400KiB"]);
+    redis.client().pipeline(&[
+        "XADD a\nstream * f v",
+        &format!("SET {long} v"),
+        "SELECT 16",
+        "SET high v",
+    ]);
+    let node = Node::start(
+        "node",
+        &["--max-value-size", "300KiB", "--max-memory", "2400KiB"],
+    );
     let summary = "50 copied, 0 already in the target, 0 expired, 8 failed";
     let output = copy(&[&url(redis.address), &url(node.address)], 1, summary);
-    for text in
-        [r#""a\nstream" in database 0: unsupported type"#, r#""zset""#, "TOOLARGE", &long, r#""high""#]
-    {
+    for text in [
+        r#""a\nstream" in database 0: unsupported type"#,
+        r#""zset""#,
+        "TOOLARGE",
+        &long,
+        r#""high""#,
+    ] {
         assert!(output.contains(text), "{text} is not in {output}");
     }
     assert_eq!(Client::connect(node.address).scan("MATCH *").len(), 50);
@@ -131,7 +171,9 @@ fn keys_that_cannot_be_copied_are_named_and_counted() {
 #[test]
 #[ignore = "requires the copy feature; run make test-release"]
 fn copy_is_limited_by_pattern_database_and_rate() {
-    let Some([redis]) = redis_servers() else { return };
+    let Some([redis]) = redis_servers() else {
+        return;
+    };
     let mut client = redis.client();
     eval(&mut client, &[SMALL_KEYS, LARGE_KEYS].concat(), 100);
     let dir = TempDir::new();
@@ -153,7 +195,9 @@ fn copy_is_limited_by_pattern_database_and_rate() {
 #[test]
 #[ignore = "requires the copy feature; run make test-release"]
 fn interrupted_copy_leaves_no_partial_value_or_file() {
-    let Some([redis]) = redis_servers() else { return };
+    let Some([redis]) = redis_servers() else {
+        return;
+    };
     eval(&mut redis.client(), LARGE_KEYS, 0);
     let node = Node::start("node", &[]);
     let mut client = Client::connect(node.address);
@@ -168,35 +212,69 @@ fn interrupted_copy_leaves_no_partial_value_or_file() {
 
     let dir = TempDir::new();
     let file = dir.write("keys", "earlier");
-    let files =
-        || fs::read_dir(dir.path("")).unwrap().flatten().filter(|file| file.metadata().unwrap().len() > 0);
+    let files = || {
+        fs::read_dir(dir.path(""))
+            .unwrap()
+            .flatten()
+            .filter(|file| file.metadata().unwrap().len() > 0)
+    };
     copy(&[&source, &file], 2, "--replace");
     let mut process = Process::spawn(["copy", &source, &file, "--replace", "--rate", "1"]);
     assert!(poll(WAIT_TIMEOUT, || files().count() == 2));
     process.signal(Signal::TERM);
     assert_eq!(process.wait(WAIT_TIMEOUT).code(), Some(1));
-    assert_eq!((files().count(), &*fs::read_to_string(file).unwrap()), (1, "earlier"));
+    assert_eq!(
+        (files().count(), &*fs::read_to_string(file).unwrap()),
+        (1, "earlier")
+    );
 }
 
 #[test]
 #[ignore = "requires the copy feature; run make test-release"]
 fn eviction_and_cluster_mode_are_reported() {
-    let Some([redis]) = redis_servers() else { return };
-    redis.client().retrying((0..2000).map(|key| format!("SETRANGE {key} 10000 v")));
-    let node = Node::start("node", &["--max-memory", "8MiB", "--redis-cluster-listen", "127.0.0.1:0"]);
+    let Some([redis]) = redis_servers() else {
+        return;
+    };
+    redis
+        .client()
+        .retrying((0..2000).map(|key| format!("SETRANGE {key} 10000 v")));
+    let node = Node::start(
+        "node",
+        &[
+            "--max-memory",
+            "8MiB",
+            "--redis-cluster-listen",
+            "127.0.0.1:0",
+        ],
+    );
     let cluster_port = url(redis_port(&node, "cluster"));
-    copy(&[&url(redis.address), &url(node.address)], 1, "the target evicted keys");
-    copy(&[&cluster_port, &url(redis.address)], 0, "copy from each primary");
+    copy(
+        &[&url(redis.address), &url(node.address)],
+        1,
+        "the target evicted keys",
+    );
+    copy(
+        &[&cluster_port, &url(redis.address)],
+        0,
+        "copy from each primary",
+    );
     copy(&[&url(redis.address), &cluster_port], 2, "cluster mode");
 }
 
 #[test]
 #[ignore = "requires the copy feature; run make test-release"]
 fn copy_uses_tls_and_restricted_api_keys_without_printing_them() {
-    let Some([redis]) = redis_servers() else { return };
+    let Some([redis]) = redis_servers() else {
+        return;
+    };
     eval(
         &mut redis.client(),
-        &[SMALL_KEYS, LARGE_KEYS, " redis.call('RENAME', 'set', 'key:set')"].concat(),
+        &[
+            SMALL_KEYS,
+            LARGE_KEYS,
+            " redis.call('RENAME', 'set', 'key:set')",
+        ]
+        .concat(),
         5,
     );
     let keys = ApiKeys::new();
@@ -209,22 +287,55 @@ fn copy_uses_tls_and_restricted_api_keys_without_printing_them() {
     let ca = format!("--tls-ca={}", dir.path("ca").display());
     let plain = url(redis.address);
     let secure = |credentials: &str| format!("rediss://{credentials}{}", node.address);
-    copy(&[&plain, &secure(""), &ca, "--target-key-file", &writer, "--match", "key:*"], 0, "6 copied");
-    copy(&[&secure(&format!("reader:{reader}@")), &plain, &ca, "--replace"], 0, "6 copied");
+    copy(
+        &[
+            &plain,
+            &secure(""),
+            &ca,
+            "--target-key-file",
+            &writer,
+            "--match",
+            "key:*",
+        ],
+        0,
+        "6 copied",
+    );
+    copy(
+        &[
+            &secure(&format!("reader:{reader}@")),
+            &plain,
+            &ca,
+            "--replace",
+        ],
+        0,
+        "6 copied",
+    );
     copy(&[&plain, &secure(""), &ca], 1, "NOAUTH");
     let other_ca = dir.write("other", &TestCa::new("other").pem);
     for output in [
-        copy(&[&plain, &secure(":hunter2@"), &ca], 1, "authentication failed"),
+        copy(
+            &[&plain, &secure(":hunter2@"), &ca],
+            1,
+            "authentication failed",
+        ),
         copy(&[&plain, &secure(":hunter2/@"), &ca], 2, "invalid target"),
-        copy(&[&plain, &secure(":hunter2@"), "--tls-ca", &other_ca], 3, "certificate"),
+        copy(
+            &[&plain, &secure(":hunter2@"), "--tls-ca", &other_ca],
+            3,
+            "certificate",
+        ),
     ] {
         assert!(!output.contains("hunter2"), "{output}");
     }
 }
 
 fn redis_servers<const N: usize>() -> Option<[Server; N]> {
-    let start =
-        |()| Server::start_with("redis-server", &["--enable-debug-command", "yes", "--databases", "17"]);
+    let start = |()| {
+        Server::start_with(
+            "redis-server",
+            &["--enable-debug-command", "yes", "--databases", "17"],
+        )
+    };
     (!skip_if_missing(&[Tool("redis-server")])).then(|| [(); N].map(start))
 }
 
@@ -247,7 +358,11 @@ fn digest(server: &Server) -> String {
 fn copy(arguments: &[&str], code: i32, text: &str) -> String {
     let result = run(&[&["copy"], arguments].concat());
     let output = result.stderr + &result.stdout;
-    assert!(result.code == code && output.contains(text), "exit code {}: {output}", result.code);
+    assert!(
+        result.code == code && output.contains(text),
+        "exit code {}: {output}",
+        result.code
+    );
     output
 }
 
@@ -256,12 +371,24 @@ fn copy_in_bounded_memory(source: &str, target: &str) {
     let mut peak_kib = 0;
     poll(Duration::from_secs(600), || {
         // The field disappears when the process exits.
-        let status = fs::read_to_string(format!("/proc/{}/status", process.id())).unwrap_or_default();
-        let field = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1);
+        let status =
+            fs::read_to_string(format!("/proc/{}/status", process.id())).unwrap_or_default();
+        let field = status
+            .split_whitespace()
+            .skip_while(|word| *word != "VmHWM:")
+            .nth(1);
         peak_kib = field.and_then(|kib| kib.parse().ok()).unwrap_or(peak_kib);
         process.exit_status().is_some()
     });
-    assert!(process.wait(WAIT_TIMEOUT).success(), "{}", process.log().tail(20));
-    println!("{source} to {target}: {}, {} MiB", process.output().text().trim(), peak_kib >> 10);
+    assert!(
+        process.wait(WAIT_TIMEOUT).success(),
+        "{}",
+        process.log().tail(20)
+    );
+    println!(
+        "{source} to {target}: {}, {} MiB",
+        process.output().text().trim(),
+        peak_kib >> 10
+    );
     assert!((1..100 << 10).contains(&peak_kib));
 }

@@ -18,12 +18,16 @@ const REJECTED: &str = "shoal_gossip_rejected_total";
 /// Returns the number of datagrams that the node has rejected for each reason. Omits zero counts.
 fn reasons(node: &Node) -> Vec<(String, u64)> {
     let text = node.get("/metrics").text();
-    let rejected = text.lines().filter(|line| line.starts_with("shoal_gossip_rejected_total{"));
+    let rejected = text
+        .lines()
+        .filter(|line| line.starts_with("shoal_gossip_rejected_total{"));
     let parsed = rejected.map(|line| {
         let reason = line.split("reason=\"").nth(1)?.split('"').next()?;
         Some((reason.to_string(), line.rsplit(' ').next()?.parse().ok()?))
     });
-    let all = parsed.collect::<Option<Vec<_>>>().expect("metric lines should parse");
+    let all = parsed
+        .collect::<Option<Vec<_>>>()
+        .expect("metric lines should parse");
     all.into_iter().filter(|(_, count)| *count > 0).collect()
 }
 
@@ -34,11 +38,21 @@ fn proxied(flags: &[&str], cluster: &mut Cluster) -> [Proxy; 2] {
     let seed = proxies[0].address.to_string();
     for number in [1, 2] {
         let advertised = proxies[number - 1].address.to_string();
-        let join = if number == 2 { &["--join", &*seed][..] } else { &[] };
+        let join = if number == 2 {
+            &["--join", &*seed][..]
+        } else {
+            &[]
+        };
         let flags = [&["--advertise", &*advertised], join, flags].concat();
-        cluster.adopt(Node::start_at(&format!("n{number}"), listen[number - 1], &flags));
+        cluster.adopt(Node::start_at(
+            &format!("n{number}"),
+            listen[number - 1],
+            &flags,
+        ));
     }
-    cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || cluster.is_converged());
+    cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || {
+        cluster.is_converged()
+    });
     let enough = || proxies.iter().all(|proxy| proxy.captured().len() >= 50);
     cluster.wait_until("each proxy captures 50 datagrams", WAIT_TIMEOUT, enough);
     proxies
@@ -52,13 +66,17 @@ fn send_all(cluster: &Cluster, number: usize, datagrams: &[Vec<u8>], counter: &s
     let expected = node.metric(counter) + datagrams.len() as u64;
     for datagrams in datagrams.chunks(50) {
         for datagram in datagrams {
-            socket.send_to(datagram, node.address).expect("write should succeed");
+            socket
+                .send_to(datagram, node.address)
+                .expect("write should succeed");
         }
         // Pause between chunks so that the socket's receive buffer does not overflow.
         sleep(Duration::from_millis(5));
     }
     let condition = format!("{counter} reaches {expected}");
-    cluster.wait_until(&condition, WAIT_TIMEOUT, || node.metric(counter) >= expected);
+    cluster.wait_until(&condition, WAIT_TIMEOUT, || {
+        node.metric(counter) >= expected
+    });
 }
 
 #[test]
@@ -87,7 +105,11 @@ fn forged_datagrams_change_nothing() {
     assert!(forged.len() > 100, "{} datagrams", forged.len());
     for number in [1, 2] {
         send_all(&cluster, number, &forged, REJECTED);
-        let log_lines = cluster[number].log().text().matches("dropped gossip datagram").count();
+        let log_lines = cluster[number]
+            .log()
+            .text()
+            .matches("dropped gossip datagram")
+            .count();
         assert_eq!(
             log_lines,
             reasons(&cluster[number]).len(),
@@ -103,7 +125,10 @@ fn junk_datagrams_do_not_suppress_other_log_reasons() {
     let (foreign, version) = (vec![0; 64], vec![0xB5; 64]);
     let junk = [vec![foreign; 100], vec![version; 100]].concat();
     send_all(&cluster, 1, &junk, REJECTED);
-    assert_eq!(reasons(&cluster[1]), [("foreign".to_string(), 100), ("version".to_string(), 100)]);
+    assert_eq!(
+        reasons(&cluster[1]),
+        [("foreign".to_string(), 100), ("version".to_string(), 100)]
+    );
     let log = cluster[1].log();
     cluster.wait_until("both reasons are logged", WAIT_TIMEOUT, || {
         let text = log.text();
@@ -122,7 +147,9 @@ fn replayed_datagrams_are_rejected() {
     // has rejoined.
     cluster.terminate(2);
     cluster.wait_until("n2 leaves", WAIT_TIMEOUT, || {
-        cluster[1].view().is_some_and(|view| view.members.len() == 1)
+        cluster[1]
+            .view()
+            .is_some_and(|view| view.members.len() == 1)
     });
     let captured = proxies[0].captured();
     assert!(captured.len() > 10, "{} datagrams", captured.len());
@@ -166,7 +193,9 @@ fn datagram_flood_does_not_block_join_or_leave() {
         let _flood = SetOnDrop(&stop);
         let started = Instant::now();
         cluster.add(&["--cluster-secret-file", &file]);
-        cluster.wait_until("all nodes list the new member", WAIT_TIMEOUT, || cluster.is_converged());
+        cluster.wait_until("all nodes list the new member", WAIT_TIMEOUT, || {
+            cluster.is_converged()
+        });
         println!("joined after {:?}", started.elapsed());
         let started = Instant::now();
         let status = cluster.terminate(1);

@@ -27,7 +27,9 @@ impl Terminal {
     fn open() -> Terminal {
         // Use ports below the ephemeral range, so that the kernel does not assign them to other tests. Use
         // four-digit ports, as the docs do, so that printed tables have the same width as in the docs.
-        let mut ports = (8100..8990).step_by(10).map(|port| port + (std::process::id() % 7) as u16);
+        let mut ports = (8100..8990)
+            .step_by(10)
+            .map(|port| port + (std::process::id() % 7) as u16);
         let is_free = |port: &u16| {
             (0..NODES).all(|next| std::net::TcpListener::bind(("127.0.0.1", port + next)).is_ok())
         };
@@ -36,7 +38,12 @@ impl Terminal {
         fs::create_dir_all(&dir).expect("working directory should be writable");
         symlink(Path::new(ROOT).join("deploy"), dir.join("deploy"))
             .expect("working directory should be writable");
-        Terminal { dir, first_port: ports.find(is_free).expect("three adjacent ports should be free") }
+        Terminal {
+            dir,
+            first_port: ports
+                .find(is_free)
+                .expect("three adjacent ports should be free"),
+        }
     }
 
     /// Replaces the documented ports with the actual ones.
@@ -52,26 +59,41 @@ impl Terminal {
     /// Runs a program and returns its stdout, with the actual ports replaced by the ports in the docs.
     fn run(&self, program: &str, arguments: &[&str]) -> String {
         let shoal = binary();
-        let binaries = Path::new(&shoal).parent().expect("binary should have a parent directory").display();
+        let binaries = Path::new(&shoal)
+            .parent()
+            .expect("binary should have a parent directory")
+            .display();
         let output = Command::new(program)
             // Makes redis-cli format its output as it does on a TTY.
             .env("FAKETTY", "1")
             .args(arguments)
             .current_dir(&self.dir)
-            .env("PATH", format!("{binaries}:{}", std::env::var("PATH").expect("PATH should be set")))
+            .env(
+                "PATH",
+                format!(
+                    "{binaries}:{}",
+                    std::env::var("PATH").expect("PATH should be set")
+                ),
+            )
             .env("SHOAL_NODE", format!("127.0.0.1:{}", self.first_port))
             .env("GOCACHE", self.dir.with_file_name("go"))
             .output()
             .expect("program should start");
         let stderr_text = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{program} {arguments:?}: {stderr_text}");
+        assert!(
+            output.status.success(),
+            "{program} {arguments:?}: {stderr_text}"
+        );
         self.to_documented_ports(&String::from_utf8_lossy(&output.stdout))
     }
 
     /// Runs a code block and returns its stdout, or `None` if the required tool is missing.
     fn run_block(&self, language: &str, program: &str) -> Option<String> {
-        fs::write(self.dir.join(format!("example.{language}")), self.to_actual_ports(program))
-            .expect("working directory should be writable");
+        fs::write(
+            self.dir.join(format!("example.{language}")),
+            self.to_actual_ports(program),
+        )
+        .expect("working directory should be writable");
         let (tool, arguments) = match language {
             "python" => ("python3", &["example.python"][..]),
             "go" => ("go", &["run", "example.go"][..]),
@@ -94,25 +116,40 @@ impl Drop for Demo {
 }
 
 fn with_ports(text: &str, from: u16, to: u16) -> String {
-    let port = |text: String, node: u16| text.replace(&(from + node).to_string(), &(to + node).to_string());
+    let port = |text: String, node: u16| {
+        text.replace(&(from + node).to_string(), &(to + node).to_string())
+    };
     (0..NODES).fold(text.into(), port)
 }
 
 /// Returns the language and contents of each code block in a page.
 fn blocks(page: &str) -> Vec<(&str, &str)> {
     let blocks = page.split("```").skip(1).step_by(2);
-    blocks.map(|block| block.split_once('\n').expect("code block should have a language line")).collect()
+    blocks
+        .map(|block| {
+            block
+                .split_once('\n')
+                .expect("code block should have a language line")
+        })
+        .collect()
 }
 
 /// Returns each command in a console block with its documented output.
 fn commands(block: &str) -> impl Iterator<Item = (&str, &str)> {
-    let whole = block.strip_prefix("$ ").expect("console block should start with a command");
-    whole.split("\n$ ").map(|command| command.split_once('\n').unwrap_or((command, "")))
+    let whole = block
+        .strip_prefix("$ ")
+        .expect("console block should start with a command");
+    whole
+        .split("\n$ ")
+        .map(|command| command.split_once('\n').unwrap_or((command, "")))
 }
 
 /// Replaces consecutive spaces with a single space, because column widths vary between test runs.
 fn collapse_spaces(text: &str) -> String {
-    text.split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ")
+    text.split(' ')
+        .filter(|word| !word.is_empty())
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 #[track_caller]
@@ -134,8 +171,13 @@ fn assert_output_matches(page: &Path, command: &str, printed: &str, expected: &s
             _ => rest.split_once(part).map(|(_, after)| after),
         });
     }
-    let is_match =
-        rest.is_some_and(|rest| if parts.is_empty() { rest == last } else { rest.ends_with(last) });
+    let is_match = rest.is_some_and(|rest| {
+        if parts.is_empty() {
+            rest == last
+        } else {
+            rest.ends_with(last)
+        }
+    });
     assert!(
         is_match,
         "{}: {command}\nactual output:\n{printed}\ndocumented output:\n{expected}",
@@ -152,11 +194,18 @@ fn documented_commands_print_the_documented_output() {
     let terminal = Terminal::open();
     let port = terminal.first_port.to_string();
     let mut demo = Demo(Process::spawn(["demo", "--port", &port]));
-    let is_up = poll(WAIT_TIMEOUT, || demo.0.output().text().contains("Ctrl-C stops the nodes"));
+    let is_up = poll(WAIT_TIMEOUT, || {
+        demo.0.output().text().contains("Ctrl-C stops the nodes")
+    });
     assert!(is_up, "{}{}", demo.0.output().text(), demo.0.log().text());
 
-    let mut pages = vec![Path::new(ROOT).join("README.md"), Path::new(ROOT).join("README.zh-CN.md")];
-    let docs = fs::read_dir(Path::new(ROOT).join("docs")).unwrap().map(|entry| entry.unwrap().path());
+    let mut pages = vec![
+        Path::new(ROOT).join("README.md"),
+        Path::new(ROOT).join("README.zh-CN.md"),
+    ];
+    let docs = fs::read_dir(Path::new(ROOT).join("docs"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
     pages.extend(docs.filter(|path| path.extension().is_some_and(|extension| extension == "md")));
     pages[2..].sort_unstable();
     let mut commands_run = 0;
@@ -181,21 +230,44 @@ fn documented_commands_print_the_documented_output() {
             }
         }
     }
-    assert!(commands_run > 15, "found only {commands_run} commands in the docs");
+    assert!(
+        commands_run > 15,
+        "found only {commands_run} commands in the docs"
+    );
 
     demo.0.signal(Signal::INT);
     assert!(demo.0.wait(WAIT_TIMEOUT).success());
     for node in 0..NODES {
         let address = format!("127.0.0.1:{}", terminal.first_port + node);
-        assert_eq!(run(&["nodes", "--node", &address]).code, 3, "node at {address} is still running");
+        assert_eq!(
+            run(&["nodes", "--node", &address]).code,
+            3,
+            "node at {address} is still running"
+        );
     }
 
     let readme = fs::read_to_string(&pages[0]).unwrap();
-    let nodes = readme.lines().filter_map(|line| line.strip_prefix("shoal node "));
+    let nodes = readme
+        .lines()
+        .filter_map(|line| line.strip_prefix("shoal node "));
     let nodes: Vec<_> = nodes
-        .map(|flags| Process::spawn(terminal.to_actual_ports(&format!("node {flags}")).split(' ')))
+        .map(|flags| {
+            Process::spawn(
+                terminal
+                    .to_actual_ports(&format!("node {flags}"))
+                    .split(' '),
+            )
+        })
         .collect();
     assert_eq!(nodes.len(), 2);
-    let waited = run(&["wait", "--healthy", "2", "--timeout", "15s", "--node", &format!("127.0.0.1:{port}")]);
+    let waited = run(&[
+        "wait",
+        "--healthy",
+        "2",
+        "--timeout",
+        "15s",
+        "--node",
+        &format!("127.0.0.1:{port}"),
+    ]);
     assert_eq!(waited.code, 0, "{}", waited.stderr);
 }

@@ -35,7 +35,9 @@ fn doctor_finds_nothing_in_a_healthy_cluster() {
     let result = run(&["doctor", "--node", &cluster[2].address.to_string()]);
     assert_eq!(result.code, 0, "{}", result.stderr);
     assert!(
-        result.stdout.starts_with("no problems found on n2, n1, n3\nnote: all nodes are in one zone"),
+        result
+            .stdout
+            .starts_with("no problems found on n2, n1, n3\nnote: all nodes are in one zone"),
         "{}",
         result.stdout
     );
@@ -50,14 +52,23 @@ fn doctor_reports_mismatched_settings_and_low_limits() {
     cluster.add(&["--max-value-size", "1KiB"]);
     let seed = cluster[1].address.to_string();
     let low_fd_limit = ["prlimit", "--nofile=600:600", &binary()];
-    cluster.adopt(Node::start_with_command(&low_fd_limit, "n3", unused_address(), &["--join", &seed]));
-    let found =
-        |problem: &str, remedy: &str| poll(WAIT_TIMEOUT, || finds(cluster[1].address, problem, remedy));
+    cluster.adopt(Node::start_with_command(
+        &low_fd_limit,
+        "n3",
+        unused_address(),
+        &["--join", &seed],
+    ));
+    let found = |problem: &str, remedy: &str| {
+        poll(WAIT_TIMEOUT, || finds(cluster[1].address, problem, remedy))
+    };
     assert!(found(
         "maximum value size mismatch: 1024 bytes on n2; 8388608 bytes on n1, n3",
         "the same --max-value-size"
     ));
-    assert!(found("n3 has an open file limit of 600 but needs 8704", "raise the limit"));
+    assert!(found(
+        "n3 has an open file limit of 600 but needs 8704",
+        "raise the limit"
+    ));
 }
 
 #[test]
@@ -73,15 +84,38 @@ fn doctor_explains_why_a_node_cannot_join() {
         "the same cluster secret file"
     )));
     let closed = unused_address().to_string();
-    let flags = ["--join", &seed, "--cluster-secret-file", &ours, "--advertise", &closed];
+    let flags = [
+        "--join",
+        &seed,
+        "--cluster-secret-file",
+        &ours,
+        "--advertise",
+        &closed,
+    ];
     let wrong_address = Node::start_at("n3", unused_address(), &flags);
-    assert!(poll(WAIT_TIMEOUT, || finds(wrong_address.address, "has not joined: ", "--advertise")));
+    assert!(poll(WAIT_TIMEOUT, || finds(
+        wrong_address.address,
+        "has not joined: ",
+        "--advertise"
+    )));
 }
 
 #[test]
 fn doctor_reports_a_lone_node_with_seeds() {
-    let node = Node::start("n1", &["--join", &unused_address().to_string(), "--join-timeout", "1s"]);
-    assert!(poll(WAIT_TIMEOUT, || node.is_healthy()), "{}", node.log().tail(8));
+    let node = Node::start(
+        "n1",
+        &[
+            "--join",
+            &unused_address().to_string(),
+            "--join-timeout",
+            "1s",
+        ],
+    );
+    assert!(
+        poll(WAIT_TIMEOUT, || node.is_healthy()),
+        "{}",
+        node.log().tail(8)
+    );
     assert!(finds(
         node.address,
         "n1 has no peers although --join is set: connection refused",
@@ -111,7 +145,10 @@ fn doctor_does_not_blame_a_firewall_for_a_rejected_certificate() {
     };
     let mut nodes = tls::start(2, &flags(&dir), &client);
     let join = format!("--join={}", nodes[0].address);
-    nodes.push(Node::start("n3", &[&tls::strs(&flags(&n3_dir))[..], &[&join]].concat()));
+    nodes.push(Node::start(
+        "n3",
+        &[&tls::strs(&flags(&n3_dir))[..], &[&join]].concat(),
+    ));
     assert!(poll(WAIT_TIMEOUT, || tls::members(&nodes[1], &client) == Some(3)));
     let (cert, key) = TestCa::new("theirs").issue(&["127.0.0.1", "localhost"]);
     n3_dir.write("cert", &cert);
@@ -120,7 +157,13 @@ fn doctor_does_not_blame_a_firewall_for_a_rejected_certificate() {
     // Existing connections keep using n3's old certificate, so restart n2 to force a new handshake with n3.
     nodes[1].restart();
     let (node, ca) = (nodes[1].address.to_string(), dir.path("ca"));
-    let doctor = ["doctor", "--node", &node, "--tls-ca", ca.to_str().expect("path should be UTF-8")];
+    let doctor = [
+        "doctor",
+        "--node",
+        &node,
+        "--tls-ca",
+        ca.to_str().expect("path should be UTF-8"),
+    ];
     let mut found = String::new();
     let is_found = poll(WAIT_TIMEOUT, || {
         let result = run(&doctor);
@@ -132,7 +175,11 @@ fn doctor_does_not_blame_a_firewall_for_a_rejected_certificate() {
 
 #[test]
 fn doctor_and_the_log_name_refused_commands_and_a_full_memory() {
-    let flags = ["--eviction-policy=volatile-lru", "--max-memory=8MiB", "--max-value-size=64KiB"];
+    let flags = [
+        "--eviction-policy=volatile-lru",
+        "--max-memory=8MiB",
+        "--max-value-size=64KiB",
+    ];
     let cluster = Cluster::start_with(2, &flags);
     let mut client = Client::connect(cluster[2].address);
     client.pipeline(&[
@@ -151,16 +198,34 @@ fn doctor_and_the_log_name_refused_commands_and_a_full_memory() {
         "CLUSTER SLOTS",
     ]);
     let value = "v".repeat(50_000);
-    assert!((0..400).any(|number| client.query(&format!("SET {number} {value}")).is_out_of_memory()));
+    assert!((0..400).any(|number| {
+        client
+            .query(&format!("SET {number} {value}"))
+            .is_out_of_memory()
+    }));
     let expected = [
-        ("BRPOP was refused with UNSUPPORTED 2 times on n2", "keep it on Redis"),
-        ("CLIENT TRACKING was refused with ERR 1 time", "turn off the feature"),
+        (
+            "BRPOP was refused with UNSUPPORTED 2 times on n2",
+            "keep it on Redis",
+        ),
+        (
+            "CLIENT TRACKING was refused with ERR 1 time",
+            "turn off the feature",
+        ),
         ("XADD was refused with UNSUPPORTED", "called from a script"),
         ("SET failed with OOM", "give them a TTL"),
     ];
-    assert!(expected.iter().all(|(problem, remedy)| finds(cluster[1].address, problem, remedy)));
+    assert!(
+        expected
+            .iter()
+            .all(|(problem, remedy)| finds(cluster[1].address, problem, remedy))
+    );
     let problems = &cluster[2].get("/admin/diagnosis").expect(200)["problems"];
-    assert_eq!(problems.as_array().map(Vec::len), Some(expected.len()), "probes are no problems: {problems}");
+    assert_eq!(
+        problems.as_array().map(Vec::len),
+        Some(expected.len()),
+        "probes are no problems: {problems}"
+    );
     assert!(cluster[2].log().wait_for("command failed"));
     assert_eq!(cluster[2].log().with_message("command refused").len(), 3);
 }
@@ -172,7 +237,14 @@ fn doctor_reports_a_failed_reload_until_one_succeeds() {
     for (text, has_failed) in [("malformed", true), ("", false)] {
         dir.write("shoal.toml", text);
         run(&["reload", "--node", &node.address.to_string()]);
-        assert_eq!(finds(node.address, "n1 failed to reload its configuration", "fix the file"), has_failed);
+        assert_eq!(
+            finds(
+                node.address,
+                "n1 failed to reload its configuration",
+                "fix the file"
+            ),
+            has_failed
+        );
         assert_eq!(node.metric("shoal_reload_failed"), u64::from(has_failed));
     }
 }
@@ -182,7 +254,12 @@ fn hash_tag_can_fill_its_owners_and_doctor_names_it() {
     let cluster = Cluster::start_with(3, &["--max-memory=16MiB", "--max-value-size=64KiB"]);
     let mut client = Client::connect(cluster[1].address);
     let keys = shoal_kit::full::keys("{app}", 0..2000);
-    keys.chunks(100).for_each(|keys| client.set_all(keys, &"v".repeat(10_000)));
+    keys.chunks(100)
+        .for_each(|keys| client.set_all(keys, &"v".repeat(10_000)));
     assert_eq!(client.existing(&keys[700..]).len(), 1300);
-    assert!(finds(cluster[1].address, "the hash tag or key {app} takes", "remove the tag"));
+    assert!(finds(
+        cluster[1].address,
+        "the hash tag or key {app} takes",
+        "remove the tag"
+    ));
 }

@@ -13,23 +13,52 @@ const ANY_PORT_ARGS: [&str; 5] = ["node", "--listen", "127.0.0.1:0", "--log-form
 fn assert_starts(variables: &[(&str, &str)], arguments: &[&str]) {
     let process = Process::spawn_with(variables, arguments);
     let started = poll(WAIT_TIMEOUT, || process.log().address().is_some());
-    assert!(started, "{variables:?} {arguments:?}: {}", process.log().tail(20));
+    assert!(
+        started,
+        "{variables:?} {arguments:?}: {}",
+        process.log().tail(20)
+    );
 }
 
 #[test]
 fn variables_are_accepted_in_orchestrator_formats() {
-    let empty =
-        ["SHOAL_JOIN", "SHOAL_ID", "SHOAL_ADVERTISE", "SHOAL_MAX_MEMORY", "SHOAL_LISTEN", "SHOAL_INSECURE"];
+    let empty = [
+        "SHOAL_JOIN",
+        "SHOAL_ID",
+        "SHOAL_ADVERTISE",
+        "SHOAL_MAX_MEMORY",
+        "SHOAL_LISTEN",
+        "SHOAL_INSECURE",
+    ];
     assert_starts(&empty.map(|name| (name, "")), &ANY_PORT_ARGS);
-    assert_starts(&[("SHOAL_JOIN", "127.0.0.1:1,"), ("SHOAL_MAX_MEMORY", "512Mi")], &ANY_PORT_ARGS);
-    let non_loopback =
-        ["node", "--listen", "0.0.0.0:0", "--advertise", "127.0.0.1:9", "--log-format", "json"];
+    assert_starts(
+        &[
+            ("SHOAL_JOIN", "127.0.0.1:1,"),
+            ("SHOAL_MAX_MEMORY", "512Mi"),
+        ],
+        &ANY_PORT_ARGS,
+    );
+    let non_loopback = [
+        "node",
+        "--listen",
+        "0.0.0.0:0",
+        "--advertise",
+        "127.0.0.1:9",
+        "--log-format",
+        "json",
+    ];
     for yes in ["1", "true", "yes"] {
-        assert_starts(&[("SHOAL_INSECURE", yes), ("SHOAL_ACCESS_LOG", yes)], &non_loopback);
+        assert_starts(
+            &[("SHOAL_INSECURE", yes), ("SHOAL_ACCESS_LOG", yes)],
+            &non_loopback,
+        );
     }
     // Kubernetes injects these variables for a Service named `shoal`.
     assert_starts(
-        &[("SHOAL_PORT", "tcp://10.0.0.1:8001"), ("SHOAL_SERVICE_HOST", "10.0.0.1")],
+        &[
+            ("SHOAL_PORT", "tcp://10.0.0.1:8001"),
+            ("SHOAL_SERVICE_HOST", "10.0.0.1"),
+        ],
         &ANY_PORT_ARGS,
     );
 }
@@ -47,7 +76,11 @@ fn unknown_or_invalid_variable_is_rejected_with_a_hint() {
     ] {
         let mut process = Process::spawn_with(&[variable], ANY_PORT_ARGS);
         assert_eq!(process.wait(WAIT_TIMEOUT).code(), Some(2), "{variable:?}");
-        assert!(process.log().wait_for(expected), "{variable:?}: {}", process.log().text());
+        assert!(
+            process.log().wait_for(expected),
+            "{variable:?}: {}",
+            process.log().text()
+        );
     }
 }
 
@@ -61,13 +94,24 @@ const DUAL_STACK: &str = "ip link set lo up && ip link add eth0 type veth peer n
 
 /// Starts a node with `flags` and returns the IP address that it advertises.
 fn advertised(flags: &[&str]) -> String {
-    let process =
-        Process::spawn([&["node", "--insecure", "--log-format", "json", "--id", "n1"], flags].concat());
+    let process = Process::spawn(
+        [
+            &["node", "--insecure", "--log-format", "json", "--id", "n1"],
+            flags,
+        ]
+        .concat(),
+    );
     let started = poll(WAIT_TIMEOUT, || process.log().address().is_some());
     assert!(started, "{flags:?}: {}", process.log().tail(20));
-    let address = process.log().address().expect("node should log its address");
+    let address = process
+        .log()
+        .address()
+        .expect("node should log its address");
     let responds = || http::request(address, "GET", "/api/v1/health", &[], b"").is_ok();
-    assert!(poll(WAIT_TIMEOUT, responds), "{flags:?}: nothing is listening on {address}");
+    assert!(
+        poll(WAIT_TIMEOUT, responds),
+        "{flags:?}: nothing is listening on {address}"
+    );
     address.ip().to_string()
 }
 
@@ -82,20 +126,47 @@ fn node_advertises_an_address_it_listens_on() {
     }
     for (flags, expected_ip) in [
         (&["--listen", ":0"][..], "10.77.0.5"),
-        (&["--listen", "0.0.0.0:0", "--advertise", "auto"], "10.77.0.5"),
-        (&["--listen", "0.0.0.0:0", "--join", "both:7001"], "10.77.0.5"),
-        (&["--listen", "[::]:0", "--join", "[fd00:77::9]:7001"], "fd00:77::5"),
-        (&["--listen", "[::]:0", "--join", "10.77.0.9:7001"], "10.77.0.5"),
-        (&["--listen", "0.0.0.0:8001", "--advertise", "both:8001"], "10.77.0.5"),
+        (
+            &["--listen", "0.0.0.0:0", "--advertise", "auto"],
+            "10.77.0.5",
+        ),
+        (
+            &["--listen", "0.0.0.0:0", "--join", "both:7001"],
+            "10.77.0.5",
+        ),
+        (
+            &["--listen", "[::]:0", "--join", "[fd00:77::9]:7001"],
+            "fd00:77::5",
+        ),
+        (
+            &["--listen", "[::]:0", "--join", "10.77.0.9:7001"],
+            "10.77.0.5",
+        ),
+        (
+            &["--listen", "0.0.0.0:8001", "--advertise", "both:8001"],
+            "10.77.0.5",
+        ),
         (&["--listen", "0.0.0.0"], "10.77.0.5"),
-        (&["--listen", ":8001", "--join", "127.0.0.1:7001"], "10.77.0.5"),
+        (
+            &["--listen", ":8001", "--join", "127.0.0.1:7001"],
+            "10.77.0.5",
+        ),
     ] {
         assert_eq!(advertised(flags), expected_ip, "{flags:?}");
     }
-    let refused = run(&["node", "--insecure", "--listen", "0.0.0.0:0", "--advertise", "[fd00:77::5]:8001"]);
+    let refused = run(&[
+        "node",
+        "--insecure",
+        "--listen",
+        "0.0.0.0:0",
+        "--advertise",
+        "[fd00:77::5]:8001",
+    ]);
     assert_eq!(refused.code, 2);
     assert!(
-        refused.stderr.contains("resolves to fd00:77::5, but the listen address 0.0.0.0:0"),
+        refused
+            .stderr
+            .contains("resolves to fd00:77::5, but the listen address 0.0.0.0:0"),
         "{}",
         refused.stderr
     );
@@ -108,23 +179,43 @@ fn long_host_names_give_distinct_ids_without_procfs() {
     }
     let name = "environment::long_host_names_give_distinct_ids_without_procfs";
     let setup = "ip link set lo up && mount -t tmpfs tmpfs /proc && exec \"$@\"";
-    if !is_inside_of(name, &["--map-root-user", "--net", "--uts", "--mount"], setup) {
+    if !is_inside_of(
+        name,
+        &["--map-root-user", "--net", "--uts", "--mount"],
+        setup,
+    ) {
         return;
     }
     let id_on = |host: &str| {
-        let status = std::process::Command::new("hostname").arg(host).status().expect("hostname should run");
+        let status = std::process::Command::new("hostname")
+            .arg(host)
+            .status()
+            .expect("hostname should run");
         assert!(status.success(), "{host}: {status}");
         let process = Process::spawn(ANY_PORT_ARGS);
-        assert!(poll(WAIT_TIMEOUT, || process.log().address().is_some()), "{}", process.log().tail(20));
+        assert!(
+            poll(WAIT_TIMEOUT, || process.log().address().is_some()),
+            "{}",
+            process.log().tail(20)
+        );
         let lines = process.log().with_message("starting node");
-        lines[0]["id"].as_str().expect("node ID should be a string").to_string()
+        lines[0]["id"]
+            .as_str()
+            .expect("node ID should be a string")
+            .to_string()
     };
     // Use long host names. Linux allows up to 64 characters.
-    let pods = ["7d4b9", "x2k8q"]
-        .map(|suffix| format!("{}-{suffix}", "a-deployment-with-a-name-that-fills-all-there-is-room-for"));
+    let pods = ["7d4b9", "x2k8q"].map(|suffix| {
+        format!(
+            "{}-{suffix}",
+            "a-deployment-with-a-name-that-fills-all-there-is-room-for"
+        )
+    });
     let [first, second] = pods.each_ref().map(|pod| id_on(pod));
     let [first, second] = [first, second].map(|id| {
-        id.rsplit_once('-').map(|(host, _)| host.to_string()).expect("node ID should end with a port")
+        id.rsplit_once('-')
+            .map(|(host, _)| host.to_string())
+            .expect("node ID should end with a port")
     });
     assert!(
         first != second && first.starts_with("a-deployment") && second.starts_with("a-deployment"),
@@ -143,9 +234,18 @@ fn cli_accepts_multiple_addresses_in_kubernetes_formats() {
         let mut process = Process::spawn_with(&[("SHOAL_NODE", &nodes)], command);
         (process.wait(WAIT_TIMEOUT).code(), process.log().text())
     };
-    for command in [&["put", "key", "value"][..], &["get", "key"], &["list"], &["nodes"], &["wait"]] {
+    for command in [
+        &["put", "key", "value"][..],
+        &["get", "key"],
+        &["list"],
+        &["nodes"],
+        &["wait"],
+    ] {
         assert_eq!(code(command), (Some(0), String::new()), "{command:?}");
     }
     let (refused, reason) = code(&["leave"]);
-    assert!(refused == Some(2) && reason.contains("choose one with --node"), "{reason}");
+    assert!(
+        refused == Some(2) && reason.contains("choose one with --node"),
+        "{reason}"
+    );
 }

@@ -16,17 +16,33 @@ fn crash_is_detected_within_two_and_a_half_seconds() {
     let mut cluster = Cluster::start(5);
     let _exclusive = crate::run_exclusively();
     cluster.kill(3);
-    let survivors =
-        [("n1", "healthy"), ("n2", "healthy"), ("n3", "unhealthy"), ("n4", "healthy"), ("n5", "healthy")];
-    cluster.wait_until("the survivors agree on one ring without n3", Duration::from_millis(2500), || {
-        cluster.agrees_on(&survivors)
-    });
+    let survivors = [
+        ("n1", "healthy"),
+        ("n2", "healthy"),
+        ("n3", "unhealthy"),
+        ("n4", "healthy"),
+        ("n5", "healthy"),
+    ];
+    cluster.wait_until(
+        "the survivors agree on one ring without n3",
+        Duration::from_millis(2500),
+        || cluster.agrees_on(&survivors),
+    );
 }
 
 #[test]
 fn forwarding_fails_until_owner_crash_is_detected() {
-    let mut cluster =
-        Cluster::start_with(2, &["--copies", "1", "--detection", "relaxed", "--request-timeout", "1s"]);
+    let mut cluster = Cluster::start_with(
+        2,
+        &[
+            "--copies",
+            "1",
+            "--detection",
+            "relaxed",
+            "--request-timeout",
+            "1s",
+        ],
+    );
     let key = cluster.key_owned_by(2);
     cluster[1].put(&key, "value");
     cluster.kill(2);
@@ -43,8 +59,14 @@ fn keys_lost_in_a_crash_are_misses_and_can_be_rewritten() {
     let holder = |cluster: &Cluster, key: &str| {
         cluster[1].get(&format!("/admin/locate/{key}")).expect(200)["owners"][0]["node_id"].clone()
     };
-    let lost: Vec<_> = pairs(60).filter(|(key, _)| holder(&cluster, key) == "n2").collect();
-    assert!((5..55).contains(&lost.len()), "n2 holds {} of 60", lost.len());
+    let lost: Vec<_> = pairs(60)
+        .filter(|(key, _)| holder(&cluster, key) == "n2")
+        .collect();
+    assert!(
+        (5..55).contains(&lost.len()),
+        "n2 holds {} of 60",
+        lost.len()
+    );
     cluster.kill(2);
     cluster.wait_until("the survivors declare the node dead", WAIT_TIMEOUT, || {
         cluster.agrees_on(&[("n1", "healthy"), ("n2", "unhealthy"), ("n3", "healthy")])
@@ -66,16 +88,25 @@ fn paused_node_is_declared_dead_and_rejoins_on_resume() {
     let mut cluster = Cluster::start(3);
     let _exclusive = crate::run_exclusively();
     cluster.stop(2);
-    cluster.wait_until("the paused node is declared dead", Duration::from_millis(2500), || {
-        cluster.agrees_on(&[("n1", "healthy"), ("n2", "unhealthy"), ("n3", "healthy")])
-    });
+    cluster.wait_until(
+        "the paused node is declared dead",
+        Duration::from_millis(2500),
+        || cluster.agrees_on(&[("n1", "healthy"), ("n2", "unhealthy"), ("n3", "healthy")]),
+    );
     cluster[1].put("meanwhile", "written");
     cluster.resume(2);
-    cluster.wait_until("all three nodes share one ring again", Duration::from_secs(3), || {
-        cluster.is_converged()
-    });
+    cluster.wait_until(
+        "all three nodes share one ring again",
+        Duration::from_secs(3),
+        || cluster.is_converged(),
+    );
     for node in cluster.running() {
-        assert_eq!(node.value("meanwhile").as_deref(), Some("written"), "at {}", node.id);
+        assert_eq!(
+            node.value("meanwhile").as_deref(),
+            Some("written"),
+            "at {}",
+            node.id
+        );
         node.put("afterwards", &node.id);
         assert_eq!(cluster[2].value("afterwards").as_deref(), Some(&*node.id));
     }
@@ -90,14 +121,24 @@ fn keys_stay_readable_while_a_node_leaves() {
     let reader = crate::handoff::Reader::start(cluster[3].address, pairs(300).collect());
     let status = cluster.terminate(2);
     assert!(status.success(), "{status}");
-    cluster.wait_until("n2 is removed rather than marked unhealthy", Duration::from_secs(1), || {
-        cluster.agrees_on(&[("n1", "healthy"), ("n3", "healthy")])
-    });
+    cluster.wait_until(
+        "n2 is removed rather than marked unhealthy",
+        Duration::from_secs(1),
+        || cluster.agrees_on(&[("n1", "healthy"), ("n3", "healthy")]),
+    );
     let (reads, failures) = reader.finish();
-    assert!(failures.is_empty(), "{} of {reads} reads failed: {failures:?}", failures.len());
+    assert!(
+        failures.is_empty(),
+        "{} of {reads} reads failed: {failures:?}",
+        failures.len()
+    );
     for node in cluster.running() {
         let deaths = node.log().with_message("member down").len();
-        assert_eq!(deaths, 0, "{} treated the graceful leave as a failure", node.id);
+        assert_eq!(
+            deaths, 0,
+            "{} treated the graceful leave as a failure",
+            node.id
+        );
         node.log().only("member left");
         for (key, value) in pairs(300) {
             assert_eq!(node.value(&key), Some(value), "{key} at {}", node.id);
@@ -109,9 +150,14 @@ fn keys_stay_readable_while_a_node_leaves() {
 fn node_that_leaves_and_rejoins_is_not_reported_unreachable() {
     let mut cluster = Cluster::start(4);
     cluster.terminate(4);
-    let any_unreachable =
-        |cluster: &Cluster| cluster.running().any(|node| node.metric("shoal_unreachable_members") > 0);
-    cluster.wait_until("no node counts n4 as unreachable", WAIT_TIMEOUT, || !any_unreachable(&cluster));
+    let any_unreachable = |cluster: &Cluster| {
+        cluster
+            .running()
+            .any(|node| node.metric("shoal_unreachable_members") > 0)
+    };
+    cluster.wait_until("no node counts n4 as unreachable", WAIT_TIMEOUT, || {
+        !any_unreachable(&cluster)
+    });
     // Wait long enough for an unresponsive member to be reported as unreachable.
     std::thread::sleep(Duration::from_secs(3));
     cluster.restart(4);
@@ -120,6 +166,10 @@ fn node_that_leaves_and_rejoins_is_not_reported_unreachable() {
     std::thread::sleep(Duration::from_millis(500));
     assert!(!any_unreachable(&cluster));
     for node in cluster.running() {
-        assert!(!node.log().text().contains("member unreachable over TCP"), "{}", node.log().tail(10));
+        assert!(
+            !node.log().text().contains("member unreachable over TCP"),
+            "{}",
+            node.log().tail(10)
+        );
     }
 }

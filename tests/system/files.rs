@@ -37,7 +37,11 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
         for flag in ["--cluster-secret-file", "--api-keys-file", "--config"] {
             let result = start(flag, file, &cluster_secret);
             let named = words.iter().all(|word| result.stderr.contains(word));
-            assert!(result.code == 2 && named, "{flag} {file}: {}", result.stderr);
+            assert!(
+                result.code == 2 && named,
+                "{flag} {file}: {}",
+                result.stderr
+            );
         }
     };
     // Rejected: the file is owned by another user.
@@ -52,7 +56,11 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
             let file = dir.write(name, &secret());
             assert_rejected(
                 &file,
-                &["open has insecure permissions ", &format!("permissions {mode:o}"), "chmod go-w "],
+                &[
+                    "open has insecure permissions ",
+                    &format!("permissions {mode:o}"),
+                    "chmod go-w ",
+                ],
             );
         }
     }
@@ -65,7 +73,12 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
     symlink(&safe, dir.path("open/link")).expect("symlink should succeed");
     symlink(dir.path("open/secret"), dir.path("to-open")).expect("symlink should succeed");
     symlink("open/inner", dir.path("to-inner")).expect("symlink should succeed");
-    for name in ["open/link", "to-open", "to-inner/secret", "to-inner/../../safe"] {
+    for name in [
+        "open/link",
+        "to-open",
+        "to-inner/secret",
+        "to-inner/../../safe",
+    ] {
         assert_rejected(
             dir.path(name).to_str().expect("path should be UTF-8"),
             &["open has insecure permissions "],
@@ -76,8 +89,12 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
     dir.set_mode("open", 0o1777);
     let foreign_link = dir.path("open/lent");
     symlink(&safe, &foreign_link).expect("symlink should succeed");
-    std::os::unix::fs::lchown(&foreign_link, Some(NOBODY), Some(NOBODY)).expect("chown should succeed");
-    assert_rejected(foreign_link.to_str().expect("path should be UTF-8"), &["lent is owned by user 65534"]);
+    std::os::unix::fs::lchown(&foreign_link, Some(NOBODY), Some(NOBODY))
+        .expect("chown should succeed");
+    assert_rejected(
+        foreign_link.to_str().expect("path should be UTF-8"),
+        &["lent is owned by user 65534"],
+    );
 }
 
 #[test]
@@ -91,10 +108,18 @@ fn secrets_mounted_by_orchestrators_are_accepted() {
     dir.set_mode("mount", 0o3777);
     symlink("..2026_11_25", dir.path("mount/..data")).expect("symlink should succeed");
     symlink("..data/secret", dir.path("mount/secret")).expect("symlink should succeed");
-    let mounted = dir.path("mount/secret").to_str().expect("path should be UTF-8").to_string();
+    let mounted = dir
+        .path("mount/secret")
+        .to_str()
+        .expect("path should be UTF-8")
+        .to_string();
     for file in [&mounted, &own] {
         let node = crate::node::Node::start("n1", &["--cluster-secret-file", file]);
-        assert!(poll(WAIT_TIMEOUT, || node.is_healthy()), "{}", node.log().tail(8));
+        assert!(
+            poll(WAIT_TIMEOUT, || node.is_healthy()),
+            "{}",
+            node.log().tail(8)
+        );
     }
 }
 
@@ -134,31 +159,101 @@ fn secret_checks_consider_permissions_and_mount_options() {
         directory_mode: 0o3777,
         is_read_only: true,
     };
-    let kubernetes = SecretMount { file: "..data/secret", group: POD_GROUP, mode: 0o440, ..docker };
+    let kubernetes = SecretMount {
+        file: "..data/secret",
+        group: POD_GROUP,
+        mode: 0o440,
+        ..docker
+    };
     // The kubelet makes a ConfigMap directory world-writable, without the sticky bit.
-    let config_map = SecretMount { directory_mode: 0o2777, ..kubernetes };
+    let config_map = SecretMount {
+        directory_mode: 0o2777,
+        ..kubernetes
+    };
     for (mounted, expected_error) in [
         (&docker, None),
         (&kubernetes, None),
         (&config_map, None),
-        (&SecretMount { is_read_only: false, ..config_map }, Some("has insecure permissions 2777")),
+        (
+            &SecretMount {
+                is_read_only: false,
+                ..config_map
+            },
+            Some("has insecure permissions 2777"),
+        ),
         // On a read-only mount, the node accepts a file owned by another user. This is common with Docker:
         // the file keeps its owner from the host, and only root could `chown` it to the node's user.
-        (&SecretMount { owner: 1_000, ..docker }, None),
-        (&SecretMount { owner: 1_000, is_read_only: false, ..docker }, Some("is owned by user 1000")),
-        (&SecretMount { mode: 0o640, is_read_only: false, ..kubernetes }, None),
-        (&SecretMount { is_read_only: false, ..docker }, Some("chown 65534 ")),
-        (&SecretMount { mode: 0o444, is_read_only: false, ..kubernetes }, Some("chmod 640 ")),
-        (&SecretMount { mode: 0o666, ..docker }, Some("can modify it")),
-        (&SecretMount { mode: 0o464, ..docker }, None),
-        (&SecretMount { group: 3_000, mode: 0o464, ..docker }, Some("can modify it")),
+        (
+            &SecretMount {
+                owner: 1_000,
+                ..docker
+            },
+            None,
+        ),
+        (
+            &SecretMount {
+                owner: 1_000,
+                is_read_only: false,
+                ..docker
+            },
+            Some("is owned by user 1000"),
+        ),
+        (
+            &SecretMount {
+                mode: 0o640,
+                is_read_only: false,
+                ..kubernetes
+            },
+            None,
+        ),
+        (
+            &SecretMount {
+                is_read_only: false,
+                ..docker
+            },
+            Some("chown 65534 "),
+        ),
+        (
+            &SecretMount {
+                mode: 0o444,
+                is_read_only: false,
+                ..kubernetes
+            },
+            Some("chmod 640 "),
+        ),
+        (
+            &SecretMount {
+                mode: 0o666,
+                ..docker
+            },
+            Some("can modify it"),
+        ),
+        (
+            &SecretMount {
+                mode: 0o464,
+                ..docker
+            },
+            None,
+        ),
+        (
+            &SecretMount {
+                group: 3_000,
+                mode: 0o464,
+                ..docker
+            },
+            Some("can modify it"),
+        ),
     ] {
         let result = start_as_pod(mounted);
         let is_expected = match expected_error {
             None => result.code == 0,
             Some(message) => result.code == 2 && result.stderr.contains(message),
         };
-        assert!(is_expected, "{:o} {expected_error:?}: {}", mounted.mode, result.stderr);
+        assert!(
+            is_expected,
+            "{:o} {expected_error:?}: {}",
+            mounted.mode, result.stderr
+        );
     }
 }
 
@@ -167,10 +262,24 @@ fn start_as_pod(mounted: &SecretMount) -> CommandOutput {
     let mount_point = PathBuf::from("/mnt/secrets");
     fs::create_dir_all(&mount_point).expect("mkdir should succeed");
     let mount = |arguments: &[&str]| {
-        let status = std::process::Command::new("mount").args(arguments).arg(&mount_point).status();
-        assert!(status.expect("mount should run (Debian package: mount)").success(), "{arguments:?}");
+        let status = std::process::Command::new("mount")
+            .args(arguments)
+            .arg(&mount_point)
+            .status();
+        assert!(
+            status
+                .expect("mount should run (Debian package: mount)")
+                .success(),
+            "{arguments:?}"
+        );
     };
-    mount(&["-t", "tmpfs", "-o", &format!("mode={:o}", mounted.directory_mode), "tmpfs"]);
+    mount(&[
+        "-t",
+        "tmpfs",
+        "-o",
+        &format!("mode={:o}", mounted.directory_mode),
+        "tmpfs",
+    ]);
     fs::create_dir_all(mount_point.join("..2026_11_25")).expect("mkdir should succeed");
     symlink("..2026_11_25", mount_point.join("..data")).expect("symlink should succeed");
     let file = mount_point.join(mounted.file);
@@ -199,11 +308,17 @@ fn start_as_pod(mounted: &SecretMount) -> CommandOutput {
         .arg(&file)
         .output()
         .expect("setpriv should run (Debian package: util-linux)");
-    let status = std::process::Command::new("umount").arg(&mount_point).status();
+    let status = std::process::Command::new("umount")
+        .arg(&mount_point)
+        .status();
     assert!(status.expect("umount should run").success());
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let code = output.status.code().unwrap_or(-1);
-    CommandOutput { code, stdout: text(&output.stdout), stderr: text(&output.stderr) }
+    CommandOutput {
+        code,
+        stdout: text(&output.stdout),
+        stderr: text(&output.stderr),
+    }
 }
 
 #[test]
@@ -224,14 +339,36 @@ fn paths_owned_by_root_or_the_node_user_are_accepted() {
     let sign = |file: &str| {
         let id = NOBODY.to_string();
         let result = std::process::Command::new("setpriv")
-            .args(["--reuid", &id, "--regid", &id, "--clear-groups", "--", shoal, "proof", "--to", "n1"])
-            .args(["GET", "/internal/cluster/health", "--cluster-secret-file", file])
+            .args([
+                "--reuid",
+                &id,
+                "--regid",
+                &id,
+                "--clear-groups",
+                "--",
+                shoal,
+                "proof",
+                "--to",
+                "n1",
+            ])
+            .args([
+                "GET",
+                "/internal/cluster/health",
+                "--cluster-secret-file",
+                file,
+            ])
             .output()
             .expect("setpriv should run");
-        (result.status.code(), String::from_utf8_lossy(&result.stderr).into_owned())
+        (
+            result.status.code(),
+            String::from_utf8_lossy(&result.stderr).into_owned(),
+        )
     };
     let (code, errors) = sign(&own);
     assert_eq!(code, Some(0), "{errors}");
     let (code, errors) = sign(&file);
-    assert!(code == Some(2) && errors.contains("cannot read"), "{errors}");
+    assert!(
+        code == Some(2) && errors.contains("cannot read"),
+        "{errors}"
+    );
 }

@@ -27,20 +27,37 @@ fn node_with_blocked_udp_cannot_join_and_logs_why_once() {
     namespace::block_udp_to(listen);
     let before: usize = cluster.running().map(log_lines).sum();
     let outsider = Node::start_at("n4", listen, &["--join", &seed]);
-    let reason = format!("TCP works, but UDP from {seed} to {listen} does not arrive; check the firewall");
+    let reason =
+        format!("TCP works, but UDP from {seed} to {listen} does not arrive; check the firewall");
     let health = || outsider.get("/api/v1/health");
-    let reports_reason = || health().json()["reason"].as_str().is_some_and(|why| why.contains(&reason));
+    let reports_reason = || {
+        health().json()["reason"]
+            .as_str()
+            .is_some_and(|why| why.contains(&reason))
+    };
     assert!(poll(WAIT_TIMEOUT, reports_reason), "{}", health().text());
     let deadline = Instant::now() + OBSERVATION_PERIOD;
     while Instant::now() < deadline {
-        assert_eq!((health().status, &health().json()["status"]), (503, &json!("joining")));
+        assert_eq!(
+            (health().status, &health().json()["status"]),
+            (503, &json!("joining"))
+        );
         assert!(cluster.is_converged());
         std::thread::sleep(Duration::from_millis(50));
     }
     let written = cluster.running().map(log_lines).sum::<usize>() - before;
     assert_eq!(written, 1, "the seed should log the rejection once");
-    assert!(cluster[1].log().wait_for(&reason), "{}", cluster[1].log().tail(5));
-    assert_eq!(outsider.log().text().matches(&reason).count(), 1, "{}", outsider.log().tail(5));
+    assert!(
+        cluster[1].log().wait_for(&reason),
+        "{}",
+        cluster[1].log().tail(5)
+    );
+    assert_eq!(
+        outsider.log().text().matches(&reason).count(),
+        1,
+        "{}",
+        outsider.log().tail(5)
+    );
 
     namespace::unblock_udp_to(listen);
     cluster.adopt(outsider);
@@ -53,12 +70,20 @@ fn member_with_blocked_udp_stays_and_suspects_no_peer() {
         return;
     }
     let mut cluster = Cluster::start(3);
-    let count = |cluster: &Cluster, number: usize, message| cluster[number].log().with_message(message).len();
+    let count = |cluster: &Cluster, number: usize, message| {
+        cluster[number].log().with_message(message).len()
+    };
     // Ignore earlier "member suspect" log lines. A busy machine can cause them during startup.
     let suspected_before = count(&cluster, 3, "member suspect");
     namespace::block_udp_to(cluster[3].address);
-    let is_suspect = |at: usize| cluster[at].view().is_some_and(|view| view.members["n3"].0 == "suspect");
-    cluster.wait_until("the other nodes suspect n3", WAIT_TIMEOUT, || (1..=2).all(is_suspect));
+    let is_suspect = |at: usize| {
+        cluster[at]
+            .view()
+            .is_some_and(|view| view.members["n3"].0 == "suspect")
+    };
+    cluster.wait_until("the other nodes suspect n3", WAIT_TIMEOUT, || {
+        (1..=2).all(is_suspect)
+    });
     cluster.add(&[]);
     // n3 must keep serving while slots move to n4.
     let deadline = Instant::now() + OBSERVATION_PERIOD;
@@ -70,15 +95,34 @@ fn member_with_blocked_udp_stays_and_suspects_no_peer() {
         std::thread::sleep(Duration::from_millis(20));
     }
     assert!(
-        cluster[3].view().is_some_and(|view| view.members["n4"].0 == "healthy"),
+        cluster[3]
+            .view()
+            .is_some_and(|view| view.members["n4"].0 == "healthy"),
         "n3 should learn of the new member"
     );
     for number in 1..=4 {
         let log = cluster[number].log();
-        assert_eq!(count(&cluster, number, "member down"), 0, "{}", log.tail(30));
-        assert_eq!(log.text().contains("is not responding over UDP"), number != 3, "{}", log.tail(30));
+        assert_eq!(
+            count(&cluster, number, "member down"),
+            0,
+            "{}",
+            log.tail(30)
+        );
+        assert_eq!(
+            log.text().contains("is not responding over UDP"),
+            number != 3,
+            "{}",
+            log.tail(30)
+        );
     }
-    assert_eq!(count(&cluster, 3, "member suspect"), suspected_before, "{}", cluster[3].log().tail(30));
+    assert_eq!(
+        count(&cluster, 3, "member suspect"),
+        suspected_before,
+        "{}",
+        cluster[3].log().tail(30)
+    );
     namespace::unblock_udp_to(cluster[3].address);
-    cluster.wait_until("no member is suspect", WAIT_TIMEOUT, || cluster.is_converged());
+    cluster.wait_until("no member is suspect", WAIT_TIMEOUT, || {
+        cluster.is_converged()
+    });
 }

@@ -19,7 +19,10 @@ const BODY: &str = r#"{"value":"v"}"#;
 #[track_caller]
 fn send(node: &Node, line: &str, fields: &str, body: &str) -> Response {
     let mut head = format!("{line} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n");
-    fields.split('|').filter(|field| !field.is_empty()).for_each(|field| head += &format!("{field}\r\n"));
+    fields
+        .split('|')
+        .filter(|field| !field.is_empty())
+        .for_each(|field| head += &format!("{field}\r\n"));
     let has_header = |name| fields.to_ascii_lowercase().contains(name);
     if !body.is_empty() && !has_header("transfer-encoding") && !has_header("content-length") {
         head += &format!("content-length: {}\r\n", body.len());
@@ -51,32 +54,84 @@ fn request_fields_are_honored_or_rejected_with_the_right_status() {
     // so that such a request needs no API key.
     let cluster = Cluster::start_with(1, &["--anonymous-clients"]);
     let node = &cluster[1];
-    let stored = node.request("PUT", &key_path("png"), &[("content-type", "image/png")], b"pixels");
+    let stored = node.request(
+        "PUT",
+        &key_path("png"),
+        &[("content-type", "image/png")],
+        b"pixels",
+    );
     assert_eq!(stored.status, 204);
-    let (put, get, delete) = ("PUT /api/v1/cache/a", "GET /api/v1/cache/png", "DELETE /api/v1/cache/gone");
+    let (put, get, delete) = (
+        "PUT /api/v1/cache/a",
+        "GET /api/v1/cache/png",
+        "DELETE /api/v1/cache/gone",
+    );
     let batch = "POST /api/v1/batch";
-    let (join, leave) = ("POST /internal/cluster/join", "POST /internal/cluster/leave");
+    let (join, leave) = (
+        "POST /internal/cluster/join",
+        "POST /internal/cluster/leave",
+    );
     let gets = r#"{"operations":[{"op":"get","key":"png"}]}"#;
     let chunked = "1\r\nv\r\n0\r\n\r\n";
     for (line, fields, body, status) in [
         // Transfer and content encodings.
         (put, "transfer-encoding: chunked", chunked, 204),
         (put, "Transfer-Encoding: CHUNKED", chunked, 204),
-        (put, "transfer-encoding: chunked|trailer: x", "1\r\nv\r\n0\r\nx: y\r\n\r\n", 204),
-        (put, "transfer-encoding: chunked", "1;extension=x\r\nv\r\n0\r\n\r\n", 204),
+        (
+            put,
+            "transfer-encoding: chunked|trailer: x",
+            "1\r\nv\r\n0\r\nx: y\r\n\r\n",
+            204,
+        ),
+        (
+            put,
+            "transfer-encoding: chunked",
+            "1;extension=x\r\nv\r\n0\r\n\r\n",
+            204,
+        ),
         (put, "transfer-encoding: gzip, chunked", chunked, 501),
-        (put, "transfer-encoding: gzip|transfer-encoding: chunked", chunked, 501),
+        (
+            put,
+            "transfer-encoding: gzip|transfer-encoding: chunked",
+            chunked,
+            501,
+        ),
         (put, "transfer-encoding: identity, chunked", chunked, 501),
         (put, "transfer-encoding: chunked, chunked", chunked, 400),
-        (put, "transfer-encoding: chunked|transfer-encoding: chunked", chunked, 400),
+        (
+            put,
+            "transfer-encoding: chunked|transfer-encoding: chunked",
+            chunked,
+            400,
+        ),
         (put, "content-encoding: gzip", "v", 415),
         (put, "Content-Encoding: identity, br", "v", 415),
-        (put, "content-encoding: identity|content-encoding: gzip", "v", 415),
+        (
+            put,
+            "content-encoding: identity|content-encoding: gzip",
+            "v",
+            415,
+        ),
         (put, "content-encoding: identity", "v", 204),
         (put, "content-encoding:", "v", 204),
-        (put, "content-type: application/json|content-encoding: gzip", BODY, 415),
-        (batch, "content-type: application/json|content-encoding: deflate", gets, 415),
-        (leave, "content-encoding: gzip", r#"{"node_id":"nobody"}"#, 415),
+        (
+            put,
+            "content-type: application/json|content-encoding: gzip",
+            BODY,
+            415,
+        ),
+        (
+            batch,
+            "content-type: application/json|content-encoding: deflate",
+            gets,
+            415,
+        ),
+        (
+            leave,
+            "content-encoding: gzip",
+            r#"{"node_id":"nobody"}"#,
+            415,
+        ),
         // An oversized `Content-Length` is rejected before the body is read.
         (put, "content-length: 99999999999", "start", 413),
         (batch, "content-length: 99999999999", "start", 413),
@@ -85,16 +140,56 @@ fn request_fields_are_honored_or_rejected_with_the_right_status() {
         (put, "content-language: de", "v", 415),
         (put, "content-location: /elsewhere", "v", 204),
         (put, "content-range: bytes 0-0/2", "v", 400),
-        (put, "content-type: text/plain|content-type: text/html", "v", 400),
-        (put, "content-type: multipart/form-data; boundary=x", "v", 204),
-        (put, "Content-Type: Application/X-WWW-Form-UrlEncoded", "v", 400),
-        (put, "content-type: application/json; charset=utf-8", BODY, 200),
-        (put, "content-type: application/json;Charset=\"UTF-8\"", BODY, 200),
-        (put, "content-type: application/json; charset=iso-8859-1", BODY, 415),
-        (put, "content-type: application/json; charset=utf-16", BODY, 415),
+        (
+            put,
+            "content-type: text/plain|content-type: text/html",
+            "v",
+            400,
+        ),
+        (
+            put,
+            "content-type: multipart/form-data; boundary=x",
+            "v",
+            204,
+        ),
+        (
+            put,
+            "Content-Type: Application/X-WWW-Form-UrlEncoded",
+            "v",
+            400,
+        ),
+        (
+            put,
+            "content-type: application/json; charset=utf-8",
+            BODY,
+            200,
+        ),
+        (
+            put,
+            "content-type: application/json;Charset=\"UTF-8\"",
+            BODY,
+            200,
+        ),
+        (
+            put,
+            "content-type: application/json; charset=iso-8859-1",
+            BODY,
+            415,
+        ),
+        (
+            put,
+            "content-type: application/json; charset=utf-16",
+            BODY,
+            415,
+        ),
         (batch, "content-type: application/xml", gets, 415),
         (batch, "content-type: APPLICATION/JSON", gets, 200),
-        (batch, "content-type: application/x-www-form-urlencoded", gets, 200),
+        (
+            batch,
+            "content-type: application/x-www-form-urlencoded",
+            gets,
+            200,
+        ),
         (batch, "content-type: text/plain;charset=UTF-8", gets, 200),
         (batch, "", gets, 200),
         // Content negotiation.
@@ -103,16 +198,36 @@ fn request_fields_are_honored_or_rejected_with_the_right_status() {
         (get, "accept: text/html", "", 200),
         (get, "accept: */*;q=0", "", 406),
         (get, "accept: application/json;q=0", "", 406),
-        (get, "accept: application/json; q=0.000|accept: text/html", "", 406),
+        (
+            get,
+            "accept: application/json; q=0.000|accept: text/html",
+            "",
+            406,
+        ),
         (get, "accept: application/json;q=0|accept: image/*", "", 200),
         (get, "accept: *; q=.2, */*; q=.2", "", 200),
         (get, "accept-encoding: gzip, deflate, br", "", 200),
         (get, "accept-encoding:", "", 200),
         (get, "accept-encoding: gzip, identity;q=0", "", 406),
-        (get, "accept-encoding: gzip|accept-encoding: *;q=0.0", "", 406),
+        (
+            get,
+            "accept-encoding: gzip|accept-encoding: *;q=0.0",
+            "",
+            406,
+        ),
         (get, "accept-encoding: *;q=0, identity;q=0.1", "", 200),
-        ("GET /api/v1/stats", "accept-encoding: identity;q=0", "", 406),
-        (get, "accept-charset: utf-16;q=1, *;q=0|accept-language: tlh", "", 200),
+        (
+            "GET /api/v1/stats",
+            "accept-encoding: identity;q=0",
+            "",
+            406,
+        ),
+        (
+            get,
+            "accept-charset: utf-16;q=1, *;q=0|accept-language: tlh",
+            "",
+            200,
+        ),
         // Expectations and preconditions.
         (put, "expect: 100-continue", "v", 204),
         (put, "Expect: 100-Continue", "v", 204),
@@ -132,28 +247,73 @@ fn request_fields_are_honored_or_rejected_with_the_right_status() {
         (leave, "if-none-match: *", r#"{"node_id":"nobody"}"#, 400),
         // The node does not store modification dates, so it must ignore date preconditions. HTTP also allows
         // it to ignore `Range`.
-        (get, "if-modified-since: Wed, 25 Nov 2026 00:00:00 GMT", "", 200),
-        (get, "if-unmodified-since: Wed, 25 Nov 2020 00:00:00 GMT", "", 200),
+        (
+            get,
+            "if-modified-since: Wed, 25 Nov 2026 00:00:00 GMT",
+            "",
+            200,
+        ),
+        (
+            get,
+            "if-unmodified-since: Wed, 25 Nov 2020 00:00:00 GMT",
+            "",
+            200,
+        ),
         (get, "range: bytes=0-1|if-range: \"x\"", "", 200),
         (get, "range: bytes=100-", "", 200),
         // Headers meant for caches, proxies or humans, which an origin server can ignore.
-        (get, "cache-control: no-store, only-if-cached, max-age=0|pragma: no-cache", "", 200),
+        (
+            get,
+            "cache-control: no-store, only-if-cached, max-age=0|pragma: no-cache",
+            "",
+            200,
+        ),
         (
             get,
             "te: trailers, gzip;q=0.5|via: 1.1 x|max-forwards: 0|from: a@b.example|warning: 199 x y",
             "",
             200,
         ),
-        (get, "referer: http://x.example/|user-agent: x/1|date: Wed, 25 Nov 2026 00:00:00 GMT", "", 200),
-        (get, "prefer: return=minimal, respond-async|upgrade: h2c, websocket|connection: upgrade", "", 200),
-        (get, "etag: \"x\"|expires: 0|last-modified: x|location: /x|vary: *|age: 1|allow: PUT", "", 200),
-        (put, "expires: Wed, 25 Nov 2026 00:00:00 GMT|cache-control: max-age=1", "v", 204),
+        (
+            get,
+            "referer: http://x.example/|user-agent: x/1|date: Wed, 25 Nov 2026 00:00:00 GMT",
+            "",
+            200,
+        ),
+        (
+            get,
+            "prefer: return=minimal, respond-async|upgrade: h2c, websocket|connection: upgrade",
+            "",
+            200,
+        ),
+        (
+            get,
+            "etag: \"x\"|expires: 0|last-modified: x|location: /x|vary: *|age: 1|allow: PUT",
+            "",
+            200,
+        ),
+        (
+            put,
+            "expires: Wed, 25 Nov 2026 00:00:00 GMT|cache-control: max-age=1",
+            "v",
+            204,
+        ),
         (get, "authorization: Basic YTpi", "", 200),
-        (get, "authorization: Bearer a|authorization: Bearer b", "", 400),
+        (
+            get,
+            "authorization: Bearer a|authorization: Bearer b",
+            "",
+            400,
+        ),
         (get, "x-api-key: a|x-api-key: b", "", 400),
         // Methods.
         ("TRACE /api/v1/cache/a", "", "", 405),
-        ("OPTIONS /api/v1/cache/a", "origin: http://localhost|access-control-request-method: PUT", "", 405),
+        (
+            "OPTIONS /api/v1/cache/a",
+            "origin: http://localhost|access-control-request-method: PUT",
+            "",
+            405,
+        ),
         ("OPTIONS *", "", "", 405),
         ("CONNECT localhost:80", "", "", 405),
         ("PATCH /api/v1/cache/a", "", "v", 400),
@@ -187,7 +347,12 @@ fn request_fields_are_honored_or_rejected_with_the_right_status() {
         ("PUT /api/v1/cache/a?TTL=60", "", "v", 400),
         ("PUT /api/v1/cache/a?ttl=60", JSON, BODY, 200),
         ("PUT /api/v1/cache/a?tll=60", JSON, BODY, 400),
-        ("PUT /api/v1/cache/a?ttl=60", JSON, r#"{"value":"v","ttl":60}"#, 400),
+        (
+            "PUT /api/v1/cache/a?ttl=60",
+            JSON,
+            r#"{"value":"v","ttl":60}"#,
+            400,
+        ),
         ("GET /api/v1/cache/png?_=1700000000", "", "", 200),
         ("GET /api/v1/cache/png?ttl=60", "", "", 400),
         ("DELETE /api/v1/cache/gone?ttl=60", "", "", 400),
@@ -238,28 +403,55 @@ fn request_fields_are_honored_or_rejected_with_the_right_status() {
         (put, JSON, r#"{"Value":"v"}"#, 400),
         (put, JSON, r#"{"value":"v","value":"w"}"#, 400),
         (put, JSON, r#"{"value":"v","ttl":60,"ttl":1}"#, 400),
-        (put, JSON, r#"{"value":"v","ttl":null,"encoding":null}"#, 200),
+        (
+            put,
+            JSON,
+            r#"{"value":"v","ttl":null,"encoding":null}"#,
+            200,
+        ),
         (put, JSON, r#"{"value":"v","encoding":64}"#, 400),
         (put, JSON, r#"{"value":"v","key":"b"}"#, 400),
-        (put, JSON, r#"{"value":"v","key":"a","found":true,"node_id":"n1","message":"success"}"#, 200),
+        (
+            put,
+            JSON,
+            r#"{"value":"v","key":"a","found":true,"node_id":"n1","message":"success"}"#,
+            200,
+        ),
         (batch, JSON, r#"{"operations":[],"atomic":true}"#, 400),
         (leave, JSON, r#"{"node_id":"nobody","force":true}"#, 400),
         (join, JSON, r#"{"node_id":"nobody","adress":"x:1"}"#, 400),
     ] {
         let response = send(node, line, fields, body);
-        assert_eq!(response.status, status, "{line} | {fields} | {body}: {}", response.text());
+        assert_eq!(
+            response.status,
+            status,
+            "{line} | {fields} | {body}: {}",
+            response.text()
+        );
         if status >= 400 {
             response.expect_error(status, code(status));
-            assert_eq!(node.value("a"), None, "{line} | {fields} | {body} was rejected but took effect");
+            assert_eq!(
+                node.value("a"),
+                None,
+                "{line} | {fields} | {body} was rejected but took effect"
+            );
         }
-        assert_eq!(response.header("allow").is_some(), status == 405, "{line}: {response:?}");
+        assert_eq!(
+            response.header("allow").is_some(),
+            status == 405,
+            "{line}: {response:?}"
+        );
         node.request("DELETE", &key_path("a"), &[], b"").expect(200);
     }
     let json = [("content-type", "application/json")];
     let invalid_utf8 = node.request("PUT", &key_path("a"), &json, b"{\"value\":\"\xff\"}");
     invalid_utf8.expect_error(400, "invalid_request");
     assert_eq!(node.value("png").as_deref(), Some("pixels"));
-    assert_eq!(node.metric("shoal_errors_total"), 0, "client errors should not count as node errors");
+    assert_eq!(
+        node.metric("shoal_errors_total"),
+        0,
+        "client errors should not count as node errors"
+    );
 }
 
 #[test]
@@ -268,12 +460,32 @@ fn error_message_lists_accepted_values() {
     let node = &cluster[1];
     let put = "PUT /api/v1/cache/a";
     for (line, fields, body, expected) in [
-        (put, "content-encoding: gzip", "v", "only \"identity\" is supported"),
-        (put, "transfer-encoding: gzip, chunked", "0\r\n\r\n", "only \"chunked\" is supported"),
+        (
+            put,
+            "content-encoding: gzip",
+            "v",
+            "only \"identity\" is supported",
+        ),
+        (
+            put,
+            "transfer-encoding: gzip, chunked",
+            "0\r\n\r\n",
+            "only \"chunked\" is supported",
+        ),
         (put, "expect: x", "v", "only \"100-continue\""),
-        (put, "content-type: application/json; charset=latin1", BODY, "must be UTF-8"),
+        (
+            put,
+            "content-type: application/json; charset=latin1",
+            BODY,
+            "must be UTF-8",
+        ),
         // curl sends this content type by default.
-        (put, "content-type: application/x-www-form-urlencoded", "v", "Content-Type: application/json"),
+        (
+            put,
+            "content-type: application/x-www-form-urlencoded",
+            "v",
+            "Content-Type: application/json",
+        ),
         ("PUT /api/v1/cache/a?ttl=0", "", "v", "invalid ttl 0"),
         (
             put,
@@ -281,12 +493,29 @@ fn error_message_lists_accepted_values() {
             r#"{"value":"v","TTL":60}"#,
             "unknown field `TTL`, expected one of `value`, `ttl`, `encoding`",
         ),
-        ("PUT /api/v1/cache/a?tll=60", JSON, BODY, "only ttl=SECONDS is supported"),
-        ("POST /api/v1/batch", "content-type: application/xml", "<x/>", "expected application/json"),
-        ("BREW /api/v1/cache/a", "", "", "GET, HEAD, PUT, PATCH, DELETE"),
+        (
+            "PUT /api/v1/cache/a?tll=60",
+            JSON,
+            BODY,
+            "only ttl=SECONDS is supported",
+        ),
+        (
+            "POST /api/v1/batch",
+            "content-type: application/xml",
+            "<x/>",
+            "expected application/json",
+        ),
+        (
+            "BREW /api/v1/cache/a",
+            "",
+            "",
+            "GET, HEAD, PUT, PATCH, DELETE",
+        ),
     ] {
-        let message =
-            send(node, line, fields, body).json()["message"].as_str().unwrap_or_default().to_string();
+        let message = send(node, line, fields, body).json()["message"]
+            .as_str()
+            .unwrap_or_default()
+            .to_string();
         assert!(message.contains(expected), "{line} | {fields}: {message}");
     }
     let gzip = send(node, put, "content-encoding: gzip", "v");
@@ -299,13 +528,23 @@ fn error_message_lists_accepted_values() {
 #[test]
 fn json_content_type_is_case_insensitive() {
     let cluster = Cluster::start(1);
-    for kind in ["Application/JSON", "APPLICATION/JSON; Charset=UTF-8", "application/json ;x=y"] {
+    for kind in [
+        "Application/JSON",
+        "APPLICATION/JSON; Charset=UTF-8",
+        "application/json ;x=y",
+    ] {
         let body = br#"{"value":"v","ttl":90}"#;
         let put = cluster[1].request("PUT", &key_path("a"), &[("content-type", kind)], body);
         assert_eq!(put.expect(200)["value"], "v", "{kind}");
         let read = cluster[1].read("a").expect(200);
-        assert_eq!((&read["value"], read["ttl"].is_number()), (&json!("v"), true), "{kind}");
-        cluster[1].request("DELETE", &key_path("a"), &[], b"").expect(200);
+        assert_eq!(
+            (&read["value"], read["ttl"].is_number()),
+            (&json!("v"), true),
+            "{kind}"
+        );
+        cluster[1]
+            .request("DELETE", &key_path("a"), &[], b"")
+            .expect(200);
     }
     let put = cluster[1].request(
         "PUT",
@@ -314,7 +553,10 @@ fn json_content_type_is_case_insensitive() {
         BODY.as_bytes(),
     );
     put.expect(200);
-    assert!(cluster[1].read("a").expect(200)["ttl"].is_number(), "the TTL in the query should apply");
+    assert!(
+        cluster[1].read("a").expect(200)["ttl"].is_number(),
+        "the TTL in the query should apply"
+    );
 }
 
 #[test]
@@ -328,11 +570,21 @@ fn batch_operation_rejects_unused_fields() {
         {"op": "get", "key": "a", "more": [1, 2]},
     ]});
     let response = cluster[1].post("/api/v1/batch", &operations).expect(200);
-    let results = response["results"].as_array().expect("results should be an array");
+    let results = response["results"]
+        .as_array()
+        .expect("results should be an array");
     let statuses: Vec<_> = results.iter().map(|result| &result["status"]).collect();
     assert_eq!(statuses, [200, 400, 400, 400, 400], "{response}");
-    assert!(results[1]["message"].as_str().is_some_and(|message| message.contains("\"TTL\"")), "{response}");
-    assert_eq!((cluster[1].value("a").as_deref(), cluster[1].value("b")), (Some("v"), None));
+    assert!(
+        results[1]["message"]
+            .as_str()
+            .is_some_and(|message| message.contains("\"TTL\"")),
+        "{response}"
+    );
+    assert_eq!(
+        (cluster[1].value("a").as_deref(), cluster[1].value("b")),
+        (Some("v"), None)
+    );
 }
 
 #[test]
@@ -340,23 +592,47 @@ fn json_array_is_rejected_in_place_of_an_object() {
     let node = Node::start("n1", &[]);
     let json = [("content-type", "application/json")];
     for (method, path, body) in [
-        ("PUT", "/api/v1/cache/a", r#"["v",null,null,null,null,null,null,null]"#),
+        (
+            "PUT",
+            "/api/v1/cache/a",
+            r#"["v",null,null,null,null,null,null,null]"#,
+        ),
         ("POST", "/api/v1/batch", "[[]]"),
-        ("POST", "/internal/cluster/join", r#"["n2","127.0.0.1:1",null,null,null]"#),
-        ("POST", "/internal/cluster/leave", r#" ["n1",null,null,null,null]"#),
+        (
+            "POST",
+            "/internal/cluster/join",
+            r#"["n2","127.0.0.1:1",null,null,null]"#,
+        ),
+        (
+            "POST",
+            "/internal/cluster/leave",
+            r#" ["n1",null,null,null,null]"#,
+        ),
     ] {
         let refused = node.request(method, path, &json, body.as_bytes());
         let message = refused.expect_error(400, "invalid_request");
-        assert!(message.contains("got an array"), "{method} {path}: {message}");
+        assert!(
+            message.contains("got an array"),
+            "{method} {path}: {message}"
+        );
     }
 }
 
 #[test]
 fn unchanged_ring_returns_not_modified() {
     let cluster = Cluster::start(1);
-    let send_get = |etag: &str| cluster[1].request("GET", "/api/v1/ring", &[("if-none-match", etag)], b"");
-    let version = send_get("\"other\"").header("etag").expect("response should have an ETag").to_string();
-    for etag in [&*version, "*", &format!("W/{version}"), &format!("\"other\", {version}")] {
+    let send_get =
+        |etag: &str| cluster[1].request("GET", "/api/v1/ring", &[("if-none-match", etag)], b"");
+    let version = send_get("\"other\"")
+        .header("etag")
+        .expect("response should have an ETag")
+        .to_string();
+    for etag in [
+        &*version,
+        "*",
+        &format!("W/{version}"),
+        &format!("\"other\", {version}"),
+    ] {
         assert_eq!(send_get(etag).status, 304, "{etag}");
     }
     send_get("other").expect_error(400, "invalid_request");
@@ -366,8 +642,11 @@ fn unchanged_ring_returns_not_modified() {
 fn request_requires_one_valid_host_header() {
     let cluster = Cluster::start(1);
     let send_get = |version: &str, hosts: &str| {
-        let request = format!("GET /api/v1/health HTTP/{version}\r\n{hosts}connection: close\r\n\r\n");
-        exchange(cluster[1].address, request.as_bytes()).expect("node should respond").status
+        let request =
+            format!("GET /api/v1/health HTTP/{version}\r\n{hosts}connection: close\r\n\r\n");
+        exchange(cluster[1].address, request.as_bytes())
+            .expect("node should respond")
+            .status
     };
     for (version, hosts, status) in [
         ("1.1", "host: localhost\r\n", 200),
@@ -405,7 +684,12 @@ fn every_response_has_browser_security_headers() {
         node.request("GET", &format!("/internal/cache/{}", "page"), &html, b""),
         node.request("PUT", &path, &json, BODY.as_bytes()),
         node.request("PUT", &path, &json, b"{"),
-        node.request("POST", "/api/v1/batch", &json, br#"{"operations":[{"op":"get","key":"page"}]}"#),
+        node.request(
+            "POST",
+            "/api/v1/batch",
+            &json,
+            br#"{"operations":[{"op":"get","key":"page"}]}"#,
+        ),
         node.request("DELETE", &path, &[], b""),
         node.request("GET", &path, &[], b""),
         node.request("GET", "/admin/locate/%3Cscript%3E", &[], b""),
@@ -415,12 +699,28 @@ fn every_response_has_browser_security_headers() {
         exchange(node.address, b"GET / HTTP/\r\n\r\n").expect("node should respond"),
     ];
     for response in &responses {
-        assert_eq!(response.header("x-content-type-options"), Some("nosniff"), "{response:?}");
-        let policy = response.header("content-security-policy").unwrap_or_default();
-        assert!(policy.contains("default-src 'none'") && policy.contains("sandbox"), "{response:?}");
-        assert_eq!(response.header("cross-origin-resource-policy"), Some("same-origin"), "{response:?}");
+        assert_eq!(
+            response.header("x-content-type-options"),
+            Some("nosniff"),
+            "{response:?}"
+        );
+        let policy = response
+            .header("content-security-policy")
+            .unwrap_or_default();
+        assert!(
+            policy.contains("default-src 'none'") && policy.contains("sandbox"),
+            "{response:?}"
+        );
+        assert_eq!(
+            response.header("cross-origin-resource-policy"),
+            Some("same-origin"),
+            "{response:?}"
+        );
     }
-    assert_eq!((responses[1].header("content-type"), &responses[1].body[..]), (Some("text/html"), &page[..]));
+    assert_eq!(
+        (responses[1].header("content-type"), &responses[1].body[..]),
+        (Some("text/html"), &page[..])
+    );
 }
 
 /// A shared HTTP cache must not serve one client's response to another client. In addition, no HTTP cache may
@@ -428,7 +728,9 @@ fn every_response_has_browser_security_headers() {
 #[test]
 fn http_caches_cannot_serve_responses_without_revalidation() {
     let cluster = Cluster::start(1);
-    cluster[1].put_json("lent", &json!({"value": "v", "ttl": 60})).expect(200);
+    cluster[1]
+        .put_json("lent", &json!({"value": "v", "ttl": 60}))
+        .expect(200);
     cluster[1].put("kept", "v");
     for (path, control) in [
         (key_path("lent"), "private, no-cache, max-age="),
@@ -439,10 +741,17 @@ fn http_caches_cannot_serve_responses_without_revalidation() {
         ("/api/v1/stats".into(), "no-store"),
         ("/nowhere".into(), "no-store"),
     ] {
-        for headers in [&[][..], &[("accept", "text/plain, */*")], &[("if-none-match", "*")]] {
+        for headers in [
+            &[][..],
+            &[("accept", "text/plain, */*")],
+            &[("if-none-match", "*")],
+        ] {
             let response = cluster[1].request("GET", &path, headers, b"");
             let actual = response.header("cache-control").unwrap_or_default();
-            assert!(actual.starts_with(control), "{path} {headers:?}: {response:?}");
+            assert!(
+                actual.starts_with(control),
+                "{path} {headers:?}: {response:?}"
+            );
             let varies = control.starts_with("private").then_some("accept");
             assert_eq!(response.header("vary"), varies, "{path} {headers:?}");
         }
@@ -496,6 +805,9 @@ fn every_standard_header_is_documented() {
         "Via",
         "Warning",
     ] {
-        assert!(page.contains(&format!("`{field}`")), "{field} is missing from docs/http.md");
+        assert!(
+            page.contains(&format!("`{field}`")),
+            "{field} is missing from docs/http.md"
+        );
     }
 }

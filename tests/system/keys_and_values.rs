@@ -30,7 +30,9 @@ fn put_raw(node: &Node, key: &str, query: &str, headers: &[(&str, &str)], value:
     let response = node.request("PUT", &format!("{}{query}", key_path(key)), headers, value);
     assert_eq!((response.status, response.text().as_str()), (204, ""));
     assert!(
-        response.header("etag").is_some_and(|tag| tag.starts_with('"') && tag.ends_with('"')),
+        response
+            .header("etag")
+            .is_some_and(|tag| tag.starts_with('"') && tag.ends_with('"')),
         "{response:?}"
     );
 }
@@ -40,8 +42,13 @@ fn any_node_can_read_and_delete_any_key() {
     let cluster = Cluster::start(3);
     for writer in 1..=3 {
         for reader in 1..=3 {
-            let (key, value) = (format!("from n{writer} to n{reader}"), format!("value {writer}{reader}"));
-            let stored = cluster[writer].put_json(&key, &json!({"value": value})).expect(200);
+            let (key, value) = (
+                format!("from n{writer} to n{reader}"),
+                format!("value {writer}{reader}"),
+            );
+            let stored = cluster[writer]
+                .put_json(&key, &json!({"value": value}))
+                .expect(200);
             let expected = json!({"key": key, "value": value, "found": true, "node_id": stored["node_id"],
                 "message": "success"});
             assert_eq!(stored, expected);
@@ -50,12 +57,19 @@ fn any_node_can_read_and_delete_any_key() {
             let read = hit.expect(200);
             assert_eq!([&read["key"], &read["value"]], [&json!(key), &json!(value)]);
             assert_eq!(read["found"], true);
-            assert!(read["node_id"].as_str().is_some_and(|id| id.starts_with('n')), "{read}");
+            assert!(
+                read["node_id"]
+                    .as_str()
+                    .is_some_and(|id| id.starts_with('n')),
+                "{read}"
+            );
             let head = cluster[reader].request("HEAD", &key_path(&key), &[], b"");
             assert_eq!((head.status, head.body.len()), (200, 0));
             assert_eq!(head.header("etag"), hit.header("etag"));
             let delete = |found: bool| {
-                let deleted = cluster[reader].request("DELETE", &key_path(&key), &[], b"").expect(200);
+                let deleted = cluster[reader]
+                    .request("DELETE", &key_path(&key), &[], b"")
+                    .expect(200);
                 let fields = [&deleted["message"], &deleted["key"], &deleted["found"]];
                 assert_eq!(fields, [&json!("deleted"), &json!(key), &json!(found)]);
                 assert!(deleted["node_id"].is_string());
@@ -63,10 +77,18 @@ fn any_node_can_read_and_delete_any_key() {
             delete(true);
             delete(false);
             let miss = cluster[writer].read(&key).expect(404);
-            assert_eq!([&miss["key"], &miss["message"]], [&json!(key), &json!("key not found")]);
+            assert_eq!(
+                [&miss["key"], &miss["message"]],
+                [&json!(key), &json!("key not found")]
+            );
             assert_eq!(miss["found"], false);
             assert!(miss["node_id"].is_string());
-            assert_eq!(cluster[writer].request("HEAD", &key_path(&key), &[], b"").status, 404);
+            assert_eq!(
+                cluster[writer]
+                    .request("HEAD", &key_path(&key), &[], b"")
+                    .status,
+                404
+            );
         }
     }
 }
@@ -75,24 +97,37 @@ fn any_node_can_read_and_delete_any_key() {
 fn batch_results_keep_request_order_across_owners() {
     let cluster = Cluster::start(3);
     let keys: Vec<String> = (0..30).map(|index| format!("batched {index}")).collect();
-    let mut operations: Vec<Value> =
-        keys.iter().map(|key| json!({"op": "put", "key": key, "value": key, "ttl": 60})).collect();
+    let mut operations: Vec<Value> = keys
+        .iter()
+        .map(|key| json!({"op": "put", "key": key, "value": key, "ttl": 60}))
+        .collect();
     operations.insert(7, json!({"op": "get", "key": "absent"}));
     operations.insert(19, json!({"op": "shout", "key": "what"}));
     operations.push(json!({"op": "get", "key": keys[3]}));
     operations.push(json!({"op": "delete", "key": keys[4]}));
-    let response = cluster[2].post("/api/v1/batch", &json!({"operations": operations})).expect(200);
+    let response = cluster[2]
+        .post("/api/v1/batch", &json!({"operations": operations}))
+        .expect(200);
     assert_eq!(response["node_id"], "n2");
-    let results = response["results"].as_array().expect("results should be an array");
+    let results = response["results"]
+        .as_array()
+        .expect("results should be an array");
     assert_eq!(results.len(), operations.len());
     let mut primaries = std::collections::BTreeSet::new();
     for (operation, result) in operations.iter().zip(results) {
         if operation["op"] == "shout" {
-            assert_eq!([&result["error"], &result["status"]], [&json!("invalid_request"), &json!(400)]);
+            assert_eq!(
+                [&result["error"], &result["status"]],
+                [&json!("invalid_request"), &json!(400)]
+            );
             continue;
         }
         assert_eq!(result["key"], operation["key"]);
-        let status = if operation["key"] == "absent" { 404 } else { 200 };
+        let status = if operation["key"] == "absent" {
+            404
+        } else {
+            200
+        };
         assert_eq!(result["status"], status, "{result}");
         // Accept a response from any owner. Right after nodes join, the primary may not have received its
         // keys yet, so another owner may respond instead.
@@ -103,22 +138,36 @@ fn batch_results_keep_request_order_across_owners() {
         );
         primaries.extend(owners.into_iter().next());
     }
-    assert_eq!(primaries.len(), 3, "keys should span all three primaries, got {primaries:?}");
+    assert_eq!(
+        primaries.len(),
+        3,
+        "keys should span all three primaries, got {primaries:?}"
+    );
     assert_eq!(results[32]["value"], keys[3]);
-    assert_eq!([&results[33]["message"], &results[33]["found"]], [&json!("deleted"), &json!(true)]);
+    assert_eq!(
+        [&results[33]["message"], &results[33]["found"]],
+        [&json!("deleted"), &json!(true)]
+    );
 }
 
 #[test]
 fn batch_accepts_at_most_a_thousand_operations() {
     let cluster = Cluster::start(2);
     let gets = |count: usize| -> Value {
-        let gets: Vec<_> = (0..count).map(|index| json!({"op": "get", "key": index.to_string()})).collect();
+        let gets: Vec<_> = (0..count)
+            .map(|index| json!({"op": "get", "key": index.to_string()}))
+            .collect();
         json!({ "operations": gets })
     };
     let response = cluster[1].post("/api/v1/batch", &gets(1000)).expect(200);
     assert_eq!(response["results"].as_array().map(Vec::len), Some(1000));
-    cluster[1].post("/api/v1/batch", &gets(1001)).expect_error(413, "too_large");
-    assert_eq!(cluster[1].post("/api/v1/batch", &gets(0)).expect(200)["results"], json!([]));
+    cluster[1]
+        .post("/api/v1/batch", &gets(1001))
+        .expect_error(413, "too_large");
+    assert_eq!(
+        cluster[1].post("/api/v1/batch", &gets(0)).expect(200)["results"],
+        json!([])
+    );
 }
 
 #[test]
@@ -130,13 +179,31 @@ fn values_round_trip_up_to_the_size_limit() {
             put_raw(&cluster[1], key, "", &[], &value);
             for node in cluster.running() {
                 let read = node.request("GET", &key_path(key), OCTETS, b"");
-                assert_eq!((read.status, read.body.len()), (200, bytes), "at {}", node.id);
-                assert!(read.body == value, "value of {bytes} bytes is corrupted at {}", node.id);
+                assert_eq!(
+                    (read.status, read.body.len()),
+                    (200, bytes),
+                    "at {}",
+                    node.id
+                );
+                assert!(
+                    read.body == value,
+                    "value of {bytes} bytes is corrupted at {}",
+                    node.id
+                );
             }
             let text = "x".repeat(bytes);
-            assert_eq!(cluster[1].put_json(key, &json!({"value": text})).expect(200)["value"], text);
+            assert_eq!(
+                cluster[1]
+                    .put_json(key, &json!({"value": text}))
+                    .expect(200)["value"],
+                text
+            );
             for node in cluster.running() {
-                assert!(node.value(key).as_ref() == Some(&text), "{bytes} bytes of text at {}", node.id);
+                assert!(
+                    node.value(key).as_ref() == Some(&text),
+                    "{bytes} bytes of text at {}",
+                    node.id
+                );
             }
         }
         cluster[1].put(key, "kept");
@@ -144,7 +211,9 @@ fn values_round_trip_up_to_the_size_limit() {
         let raw = cluster[1].request("PUT", &key_path(key), &[], &long);
         assert!(raw.expect_error(413, "too_large").contains("8388608"));
         let text = String::from_utf8(long).expect("value should be ASCII");
-        cluster[1].put_json(key, &json!({"value": text})).expect_error(413, "too_large");
+        cluster[1]
+            .put_json(key, &json!({"value": text}))
+            .expect_error(413, "too_large");
         assert_eq!(cluster[2].value(key).as_deref(), Some("kept"));
     }
 }
@@ -154,7 +223,9 @@ fn max_value_size_is_enforced() {
     let mut cluster = Cluster::default();
     cluster.add(&["--max-value-size", "1KiB"]);
     put_raw(&cluster[1], "key", "", &[], &[7; 1024]);
-    cluster[1].request("PUT", &key_path("key"), &[], &[7; 1025]).expect_error(413, "too_large");
+    cluster[1]
+        .request("PUT", &key_path("key"), &[], &[7; 1025])
+        .expect_error(413, "too_large");
 }
 
 #[test]
@@ -163,9 +234,17 @@ fn binary_values_are_base64_in_json() {
     for key in &keys {
         put_raw(&cluster[1], key, "", &[], &[0xff, 0x00, 0xfe]);
         let read = cluster[1].read(key).expect(200);
-        assert_eq!([&read["value"], &read["encoding"]], [&json!("/wD+"), &json!("base64")]);
-        cluster[1].put_json(key, &json!({"value": "AAECgA==", "encoding": "base64"})).expect(200);
-        assert_eq!(cluster[2].request("GET", &key_path(key), OCTETS, b"").body, [0, 1, 2, 0x80]);
+        assert_eq!(
+            [&read["value"], &read["encoding"]],
+            [&json!("/wD+"), &json!("base64")]
+        );
+        cluster[1]
+            .put_json(key, &json!({"value": "AAECgA==", "encoding": "base64"}))
+            .expect(200);
+        assert_eq!(
+            cluster[2].request("GET", &key_path(key), OCTETS, b"").body,
+            [0, 1, 2, 0x80]
+        );
     }
 }
 
@@ -185,9 +264,16 @@ fn content_type_round_trips_and_accept_selects_the_format() {
             let read = cluster[1].request("GET", &key_path(key), &[("accept", accept)], b"");
             assert_eq!(read.status, 200);
             if raw {
-                assert_eq!((read.header("content-type"), &read.body[..]), (Some(png.1), &b"pixels"[..]));
+                assert_eq!(
+                    (read.header("content-type"), &read.body[..]),
+                    (Some(png.1), &b"pixels"[..])
+                );
             } else {
-                assert_eq!(read.header("content-type"), Some("application/json"), "{accept}");
+                assert_eq!(
+                    read.header("content-type"),
+                    Some("application/json"),
+                    "{accept}"
+                );
                 assert_eq!(read.json()["value"], "pixels");
             }
         }
@@ -195,10 +281,16 @@ fn content_type_round_trips_and_accept_selects_the_format() {
         // `application/octet-stream`.
         cluster[1].put(key, "text");
         let read = cluster[1].request("GET", &key_path(key), &[("accept", "text/plain")], b"");
-        assert_eq!((read.header("content-type"), &*read.text()), (Some("text/plain; charset=utf-8"), "text"));
+        assert_eq!(
+            (read.header("content-type"), &*read.text()),
+            (Some("text/plain; charset=utf-8"), "text")
+        );
         put_raw(&cluster[1], key, "", &[], b"octets");
         let read = cluster[1].request("GET", &key_path(key), OCTETS, b"");
-        assert_eq!(read.header("content-type"), Some("application/octet-stream"));
+        assert_eq!(
+            read.header("content-type"),
+            Some("application/octet-stream")
+        );
     }
 }
 
@@ -209,7 +301,8 @@ fn client_without_a_preference_gets_a_value_as_it_was_stored() {
     for key in &keys {
         let path = key_path(key);
         let expect = |accept: &[(&str, &str)], content_type: &str| {
-            let [get, head] = ["GET", "HEAD"].map(|method| node.request(method, &path, accept, b""));
+            let [get, head] =
+                ["GET", "HEAD"].map(|method| node.request(method, &path, accept, b""));
             assert_eq!(get.header("content-type"), Some(content_type), "{accept:?}");
             for name in ["content-type", "content-length", "etag", "vary"] {
                 assert_eq!(head.header(name), get.header(name), "{name}");
@@ -221,18 +314,30 @@ fn client_without_a_preference_gets_a_value_as_it_was_stored() {
             assert_eq!(expect(accept, "application/octet-stream").body, b"\xff\0");
             put_raw(node, key, "", &[("content-type", "text/csv")], b"1,2");
             assert_eq!(expect(accept, "text/csv").body, b"1,2");
-            assert_eq!(node.request("PATCH", &path, accept, br#"{"op":"take"}"#).body, b"1,2");
+            assert_eq!(
+                node.request("PATCH", &path, accept, br#"{"op":"take"}"#)
+                    .body,
+                b"1,2"
+            );
         }
         // The last is the default of axios.
-        for accept in [&[][..], &[("accept", "*/*")], &[("accept", "application/json, text/plain, */*")]] {
+        for accept in [
+            &[][..],
+            &[("accept", "*/*")],
+            &[("accept", "application/json, text/plain, */*")],
+        ] {
             let value = || expect(accept, "application/json").json()["value"].take();
             node.put(key, "text");
             assert_eq!(value(), "text");
-            node.put_json(key, &json!({"value": "/wA=", "encoding": "base64"})).expect(200);
+            node.put_json(key, &json!({"value": "/wA=", "encoding": "base64"}))
+                .expect(200);
             assert_eq!(value(), "/wA=");
             Client::connect(node.address).query(&format!("SET {key} redis"));
             assert_eq!(value(), "redis");
-            assert_eq!(run(&["put", key, "cli", "--node", &node.address.to_string()]).code, 0);
+            assert_eq!(
+                run(&["put", key, "cli", "--node", &node.address.to_string()]).code,
+                0
+            );
             assert_eq!(value(), "cli");
         }
     }
@@ -249,7 +354,10 @@ fn ccache_gets_hits() {
     // Each node has its own local cache, so the second compilation can only get a remote hit.
     let ccache = |node: &Node, arguments: &[&str]| {
         let mut command = Command::new("ccache");
-        command.args(arguments).current_dir(dir.path("")).env("CCACHE_DIR", dir.path(&node.id));
+        command
+            .args(arguments)
+            .current_dir(dir.path(""))
+            .env("CCACHE_DIR", dir.path(&node.id));
         command.env(
             "CCACHE_REMOTE_STORAGE",
             format!("http://{}/api/v1/cache|connect-timeout=10000", node.address),
@@ -262,24 +370,42 @@ fn ccache_gets_hits() {
         ccache(node, &["cc", "-c", "main.c"]);
     }
     let statistics = ccache(&cluster[2], &["--print-stats"]);
-    assert!(statistics.lines().any(|line| line == "cache_miss\t0"), "{statistics}");
-    assert!(statistics.lines().any(|line| line.ends_with("_cache_hit\t1")), "{statistics}");
+    assert!(
+        statistics.lines().any(|line| line == "cache_miss\t0"),
+        "{statistics}"
+    );
+    assert!(
+        statistics
+            .lines()
+            .any(|line| line.ends_with("_cache_hit\t1")),
+        "{statistics}"
+    );
 }
 
 #[test]
 fn ttl_is_reported_and_expires_the_entry() {
     let (cluster, keys) = local_and_forwarded();
     for key in &keys {
-        cluster[1].put_json(key, &json!({"value": "brief", "ttl": 90})).expect(200);
+        cluster[1]
+            .put_json(key, &json!({"value": "brief", "ttl": 90}))
+            .expect(200);
         let read = cluster[1].read(key);
-        let remaining = read.expect(200)["ttl"].as_f64().expect("response should have a TTL");
+        let remaining = read.expect(200)["ttl"]
+            .as_f64()
+            .expect("response should have a TTL");
         assert!(remaining > 80.0 && remaining <= 90.0, "{remaining}");
-        let age =
-            read.header("cache-control").and_then(|text| text.strip_prefix("private, no-cache, max-age="));
-        assert!(age.and_then(|text| text.parse().ok()).is_some_and(|age: u32| (80..=90).contains(&age)));
+        let age = read
+            .header("cache-control")
+            .and_then(|text| text.strip_prefix("private, no-cache, max-age="));
+        assert!(
+            age.and_then(|text| text.parse().ok())
+                .is_some_and(|age: u32| (80..=90).contains(&age))
+        );
         put_raw(&cluster[1], key, "?ttl=0.4", &[], b"briefer");
         assert_eq!(cluster[2].value(key).as_deref(), Some("briefer"));
-        cluster.wait_until("the entry expires", Duration::from_secs(2), || cluster[1].value(key).is_none());
+        cluster.wait_until("the entry expires", Duration::from_secs(2), || {
+            cluster[1].value(key).is_none()
+        });
         cluster[1].put(key, "for ever");
         let read = cluster[1].read(key);
         assert!(read.expect(200)["ttl"].is_null());
@@ -293,14 +419,31 @@ fn keys_may_be_any_text_of_1_to_1024_bytes() {
     let cluster = Cluster::start(2);
     let longest = "k".repeat(1024);
     let fish = "🐟".repeat(256);
-    let keys = ["a b", "a/b/c", "{user:7}.name", "{}", "🐟", "+&?=#%", "..", "\u{0}\n\"\\", &longest, &fish];
+    let keys = [
+        "a b",
+        "a/b/c",
+        "{user:7}.name",
+        "{}",
+        "🐟",
+        "+&?=#%",
+        "..",
+        "\u{0}\n\"\\",
+        &longest,
+        &fish,
+    ];
     for (index, key) in keys.into_iter().enumerate() {
         cluster[1].put(key, &index.to_string());
         let read = cluster[2].read(key).expect(200);
-        assert_eq!([&read["key"], &read["value"]], [&json!(key), &json!(index.to_string())]);
+        assert_eq!(
+            [&read["key"], &read["value"]],
+            [&json!(key), &json!(index.to_string())]
+        );
     }
     // A slash in a key does not have to be percent-encoded, and `+` is not decoded as a space.
-    assert_eq!(cluster[1].get("/api/v1/cache/a/b/c").expect(200)["key"], "a/b/c");
+    assert_eq!(
+        cluster[1].get("/api/v1/cache/a/b/c").expect(200)["key"],
+        "a/b/c"
+    );
     assert_eq!(cluster[1].get("/api/v1/cache/+%26?x").status, 404);
     let slot = |key: &str| {
         let path = format!("/admin/locate/{}", crate::http::encode(key));
@@ -314,14 +457,24 @@ fn keys_may_be_any_text_of_1_to_1024_bytes() {
 #[test]
 fn empty_and_oversized_keys_are_rejected() {
     let cluster = Cluster::start(1);
-    for path in [String::new(), "k".repeat(1025), "%FF".repeat(1025), "🐟".repeat(257)] {
+    for path in [
+        String::new(),
+        "k".repeat(1025),
+        "%FF".repeat(1025),
+        "🐟".repeat(257),
+    ] {
         let path = format!("/api/v1/cache/{path}");
         for method in ["GET", "PUT", "DELETE"] {
-            cluster[1].request(method, &path, &[], b"").expect_error(400, "invalid_request");
+            cluster[1]
+                .request(method, &path, &[], b"")
+                .expect_error(400, "invalid_request");
         }
     }
     // Invalid percent-encodings are treated literally.
     for path in ["100%", "%zz"] {
-        assert_eq!(cluster[1].get(&format!("/api/v1/cache/{path}")).expect(404)["key"], path);
+        assert_eq!(
+            cluster[1].get(&format!("/api/v1/cache/{path}")).expect(404)["key"],
+            path
+        );
     }
 }

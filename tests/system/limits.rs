@@ -22,19 +22,31 @@ const JSON: (&str, &str) = ("content-type", "application/json");
 #[test]
 fn oversized_headers_and_paths_are_rejected() {
     let cluster = Cluster::start_with(1, &["--max-header-size", "16KiB", "--max-headers", "20"]);
-    let long = format!("GET / HTTP/1.1\r\nhost: localhost\r\nx: {}\r\n\r\n", "y".repeat(20 << 10));
+    let long = format!(
+        "GET / HTTP/1.1\r\nhost: localhost\r\nx: {}\r\n\r\n",
+        "y".repeat(20 << 10)
+    );
     exchange(cluster[1].address, long.as_bytes())
         .expect("node should respond")
         .expect_error(431, "too_large");
-    let many = format!("GET / HTTP/1.1\r\nhost: localhost\r\n{}\r\n", "x: y\r\n".repeat(21));
+    let many = format!(
+        "GET / HTTP/1.1\r\nhost: localhost\r\n{}\r\n",
+        "x: y\r\n".repeat(21)
+    );
     exchange(cluster[1].address, many.as_bytes())
         .expect("node should respond")
         .expect_error(431, "too_large");
     // Send requests that never end. As soon as a request exceeds the size limit, the node must return an
     // error or close the connection.
     for (endless, expected_prefixes) in [
-        (format!("GET /{}", "a".repeat(100 << 10)).into_bytes(), &["HTTP/1.1 431 ", "HTTP/1.1 414 "][..]),
-        (vec![0xff; 100 << 10], &["-ERR Protocol error: too big inline request"]),
+        (
+            format!("GET /{}", "a".repeat(100 << 10)).into_bytes(),
+            &["HTTP/1.1 431 ", "HTTP/1.1 414 "][..],
+        ),
+        (
+            vec![0xff; 100 << 10],
+            &["-ERR Protocol error: too big inline request"],
+        ),
     ] {
         let mut stream = http::connect(cluster[1].address).expect("connect should succeed");
         let _ = stream.write_all(&endless);
@@ -42,7 +54,10 @@ fn oversized_headers_and_paths_are_rejected() {
         let _ = stream.read_to_end(&mut response);
         let response = String::from_utf8_lossy(&response);
         assert!(
-            response.is_empty() || expected_prefixes.iter().any(|prefix| response.starts_with(prefix)),
+            response.is_empty()
+                || expected_prefixes
+                    .iter()
+                    .any(|prefix| response.starts_with(prefix)),
             "{response}"
         );
     }
@@ -51,14 +66,30 @@ fn oversized_headers_and_paths_are_rejected() {
         "GET /api/v1/stats HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\nx: {}\r\n\r\n",
         "y".repeat(8 << 10)
     );
-    assert_eq!(exchange(cluster[1].address, fits.as_bytes()).expect("node should respond").status, 200);
+    assert_eq!(
+        exchange(cluster[1].address, fits.as_bytes())
+            .expect("node should respond")
+            .status,
+        200
+    );
     let result = crate::process::run(&["node", "--max-header-size", "1KiB"]);
-    assert!(result.code == 2 && result.stderr.contains("from 8KiB to 1MiB"), "{}", result.stderr);
+    assert!(
+        result.code == 2 && result.stderr.contains("from 8KiB to 1MiB"),
+        "{}",
+        result.stderr
+    );
 }
 
 #[test]
 fn slow_clients_are_timed_out() {
-    let flags = ["--header-timeout", "1s", "--body-timeout", "1s", "--idle-timeout", "2s"];
+    let flags = [
+        "--header-timeout",
+        "1s",
+        "--body-timeout",
+        "1s",
+        "--idle-timeout",
+        "2s",
+    ];
     let cluster = Cluster::start_with(1, &flags);
     let started = Instant::now();
     let slow = |bytes: &[u8]| {
@@ -68,18 +99,28 @@ fn slow_clients_are_timed_out() {
     };
     let read_all = |mut stream: TcpStream| {
         let mut response = Vec::new();
-        stream.read_to_end(&mut response).expect("node should close the connection");
+        stream
+            .read_to_end(&mut response)
+            .expect("node should close the connection");
         String::from_utf8_lossy(&response).into_owned()
     };
-    let is_timeout =
-        |response: &str| response.starts_with("HTTP/1.1 408 ") && response.contains(r#""error":"timeout""#);
+    let is_timeout = |response: &str| {
+        response.starts_with("HTTP/1.1 408 ") && response.contains(r#""error":"timeout""#)
+    };
     // This client requests more data than the socket buffers can hold, and never reads the response.
     let value = vec![b'x'; 7 << 20];
-    assert_eq!(cluster[1].request("PUT", &key_path("long"), &[], &value).status, 204);
-    let stalled_reader = slow(&b"GET /api/v1/cache/long HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(4));
+    assert_eq!(
+        cluster[1]
+            .request("PUT", &key_path("long"), &[], &value)
+            .status,
+        204
+    );
+    let stalled_reader =
+        slow(&b"GET /api/v1/cache/long HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(4));
     let mut events = slow(b"GET /admin/events HTTP/1.1\r\nhost: localhost\r\n\r\n");
     let head = slow(b"GET /api/v1/health HTTP/1.1\r\nhost:");
-    let body = slow(b"PUT /api/v1/cache/a HTTP/1.1\r\nhost: localhost\r\ncontent-length: 10\r\n\r\nhalf");
+    let body =
+        slow(b"PUT /api/v1/cache/a HTTP/1.1\r\nhost: localhost\r\ncontent-length: 10\r\n\r\nhalf");
     let idle = slow(b"");
     let keep_alive = slow(b"GET /api/v1/stats HTTP/1.1\r\nhost: localhost\r\n\r\n");
     for response in [read_all(head), read_all(body)] {
@@ -87,14 +128,28 @@ fn slow_clients_are_timed_out() {
     }
     assert_eq!(read_all(idle), "");
     assert!(read_all(keep_alive).starts_with("HTTP/1.1 200 "));
-    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
-    cluster.wait_until("the client that never reads is disconnected", WAIT_TIMEOUT, || {
-        refused(&cluster[1], "response_time") == 1
-    });
+    assert!(
+        started.elapsed() < Duration::from_secs(5),
+        "{:?}",
+        started.elapsed()
+    );
+    cluster.wait_until(
+        "the client that never reads is disconnected",
+        WAIT_TIMEOUT,
+        || refused(&cluster[1], "response_time") == 1,
+    );
     drop(stalled_reader);
     // The idle timeout does not apply to an event stream, even if it carries no events.
-    assert!(events.read(&mut [0; 1 << 16]).is_ok_and(|bytes| bytes > 0), "event stream should still be open");
-    for (reason, count) in [("head_time", 1), ("body_time", 1), ("response_time", 1), ("idle", 2)] {
+    assert!(
+        events.read(&mut [0; 1 << 16]).is_ok_and(|bytes| bytes > 0),
+        "event stream should still be open"
+    );
+    for (reason, count) in [
+        ("head_time", 1),
+        ("body_time", 1),
+        ("response_time", 1),
+        ("idle", 2),
+    ] {
         assert_eq!(refused(&cluster[1], reason), count, "{reason}");
     }
     assert_eq!(cluster[1].value("a"), None);
@@ -114,12 +169,17 @@ fn peak_bytes(node: &mut Node) -> u64 {
 fn oversized_requests_are_rejected_before_buffering() {
     let mut cluster = Cluster::start(1);
     let before = resident_bytes(cluster.node(1));
-    let announced = "PUT /api/v1/cache/a HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1073741824\r\n\r\nx";
+    let announced =
+        "PUT /api/v1/cache/a HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1073741824\r\n\r\nx";
     let mut stream = http::connect(cluster[1].address).expect("connect should succeed");
     let started = Instant::now();
-    stream.write_all(announced.as_bytes()).expect("write should succeed");
+    stream
+        .write_all(announced.as_bytes())
+        .expect("write should succeed");
     let mut response = [0; 12];
-    stream.read_exact(&mut response).expect("node should respond");
+    stream
+        .read_exact(&mut response)
+        .expect("node should respond");
     assert_eq!(&response, b"HTTP/1.1 413");
     assert!(started.elapsed() < Duration::from_secs(1));
 
@@ -129,7 +189,9 @@ fn oversized_requests_are_rejected_before_buffering() {
         .write_all(b"PUT /api/v1/cache/a HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n")
         .expect("write should succeed");
     let chunk = [b"100000\r\n", &vec![b'x'; 1 << 20][..], b"\r\n"].concat();
-    let sent = (0..1024).take_while(|_| stream.write_all(&chunk).is_ok()).count();
+    let sent = (0..1024)
+        .take_while(|_| stream.write_all(&chunk).is_ok())
+        .count();
     assert!(sent < 100, "node accepted {sent} MiB");
 
     let bomb = |count: usize| {
@@ -140,10 +202,21 @@ fn oversized_requests_are_rejected_before_buffering() {
     };
     for (body, status, code) in [
         (bomb(800_000), 413, "too_large"),
-        (format!(r#"{{"operations":{}"#, "[".repeat(1 << 20)), 400, "invalid_request"),
-        (format!(r#"{{"operations":[{}]}}"#, r#"{"a":"#.repeat(100_000)), 400, "invalid_request"),
         (
-            format!(r#"{{"operations":[{{"op":"get","key":"a","more":[{}0]}}]}}"#, "0,".repeat(5_000_000)),
+            format!(r#"{{"operations":{}"#, "[".repeat(1 << 20)),
+            400,
+            "invalid_request",
+        ),
+        (
+            format!(r#"{{"operations":[{}]}}"#, r#"{"a":"#.repeat(100_000)),
+            400,
+            "invalid_request",
+        ),
+        (
+            format!(
+                r#"{{"operations":[{{"op":"get","key":"a","more":[{}0]}}]}}"#,
+                "0,".repeat(5_000_000)
+            ),
             200,
             "",
         ),
@@ -156,7 +229,8 @@ fn oversized_requests_are_rejected_before_buffering() {
             "",
         ),
     ] {
-        let response: Response = cluster[1].request("POST", "/api/v1/batch", &[JSON], body.as_bytes());
+        let response: Response =
+            cluster[1].request("POST", "/api/v1/batch", &[JSON], body.as_bytes());
         if status == 200 {
             response.expect(200);
         } else {
@@ -166,10 +240,19 @@ fn oversized_requests_are_rejected_before_buffering() {
     assert_eq!(refused(&cluster[1], "batch_size"), 1);
     // Send a small batch that reads the same large value 500 times.
     let value = vec![b'x'; 8 << 20];
-    assert_eq!(cluster[1].request("PUT", &key_path("long"), &[], &value).status, 204);
+    assert_eq!(
+        cluster[1]
+            .request("PUT", &key_path("long"), &[], &value)
+            .status,
+        204
+    );
     let gets = json!({"operations": vec![json!({"op": "get", "key": "long"}); 500]});
     let response = cluster[1].post("/api/v1/batch", &gets);
-    assert!(response.body.len() < 40 << 20, "{} MiB", response.body.len() >> 20);
+    assert!(
+        response.body.len() < 40 << 20,
+        "{} MiB",
+        response.body.len() >> 20
+    );
     let statuses: Vec<_> = response.expect(200)["results"]
         .as_array()
         .expect("results should be an array")
@@ -179,17 +262,28 @@ fn oversized_requests_are_rejected_before_buffering() {
     assert!(statuses[0] == 200 && statuses[499] == 413, "{statuses:?}");
     drop(response);
     let deep = format!(r#"{{"value":{}"#, "[".repeat(100_000));
-    cluster[1].request("PUT", &key_path("a"), &[JSON], deep.as_bytes()).expect_error(400, "invalid_request");
+    cluster[1]
+        .request("PUT", &key_path("a"), &[JSON], deep.as_bytes())
+        .expect_error(400, "invalid_request");
     assert_eq!(cluster[1].value("a"), None);
     let after = resident_bytes(cluster.node(1));
-    assert!(after < before + (128 << 20), "RSS grew by {} MiB", (after - before) >> 20);
+    assert!(
+        after < before + (128 << 20),
+        "RSS grew by {} MiB",
+        (after - before) >> 20
+    );
 }
 
 #[test]
 fn batch_fetches_remote_values_only_up_to_the_response_limit() {
     let mut cluster = Cluster::start_with(2, &["--copies", "1", "--request-timeout", "30s"]);
     let key = cluster.key_owned_by(2);
-    assert_eq!(cluster[2].request("PUT", &key_path(&key), &[], &vec![b'x'; 8 << 20]).status, 204);
+    assert_eq!(
+        cluster[2]
+            .request("PUT", &key_path(&key), &[], &vec![b'x'; 8 << 20])
+            .status,
+        204
+    );
     let before = resident_bytes(cluster.node(1));
     let gets = json!({"operations": vec![json!({"op": "get", "key": key}); 200]});
     let response = cluster[1].post("/api/v1/batch", &gets).expect(200);
@@ -199,18 +293,40 @@ fn batch_fetches_remote_values_only_up_to_the_response_limit() {
         .iter()
         .map(|result| &result["status"])
         .collect();
-    assert!(statuses[..3].iter().all(|status| **status == 200), "{statuses:?}");
-    assert!(statuses[4..].iter().all(|status| **status == 413), "{statuses:?}");
+    assert!(
+        statuses[..3].iter().all(|status| **status == 200),
+        "{statuses:?}"
+    );
+    assert!(
+        statuses[4..].iter().all(|status| **status == 413),
+        "{statuses:?}"
+    );
     let peak = peak_bytes(cluster.node(1));
-    assert!(peak < before + (160 << 20), "peak RSS grew by {} MiB", (peak - before) >> 20);
+    assert!(
+        peak < before + (160 << 20),
+        "peak RSS grew by {} MiB",
+        (peak - before) >> 20
+    );
 }
 
 #[test]
 fn slow_clients_use_bounded_memory_and_do_not_block_small_requests() {
-    let flags = ["--max-body-memory", "192MiB", "--max-requests", "3", "--body-timeout", "5s"];
+    let flags = [
+        "--max-body-memory",
+        "192MiB",
+        "--max-requests",
+        "3",
+        "--body-timeout",
+        "5s",
+    ];
     let mut cluster = Cluster::start_with(1, &flags);
     let value = vec![b'x'; 8 << 20];
-    assert_eq!(cluster[1].request("PUT", &key_path("long"), &[], &value).status, 204);
+    assert_eq!(
+        cluster[1]
+            .request("PUT", &key_path("long"), &[], &value)
+            .status,
+        204
+    );
     let address = cluster[1].address;
     let start_request = |bytes: &[u8]| {
         let mut stream = http::connect(address).expect("connect should succeed");
@@ -230,13 +346,19 @@ fn slow_clients_use_bounded_memory_and_do_not_block_small_requests() {
         refused(&cluster[1], "body_memory") >= 1
     });
     let during = resident_bytes(cluster.node(1));
-    assert!(during < before + (160 << 20), "RSS grew by {} MiB", (during - before) >> 20);
+    assert!(
+        during < before + (160 << 20),
+        "RSS grew by {} MiB",
+        (during - before) >> 20
+    );
     // Small requests still succeed, because slow uploads do not count toward `--max-requests`. Large
     // responses are also unaffected, because they have a separate memory budget.
     cluster[1].put("short", "value");
     assert_eq!(cluster[1].value("short").as_deref(), Some("value"));
     assert_eq!(cluster[1].read("long").status, 200);
-    cluster.wait_until("the slow uploads time out", WAIT_TIMEOUT, || refused(&cluster[1], "body_time") >= 10);
+    cluster.wait_until("the slow uploads time out", WAIT_TIMEOUT, || {
+        refused(&cluster[1], "body_time") >= 10
+    });
     drop(slow);
 
     // Repeat with clients that never read their responses.
@@ -247,14 +369,21 @@ fn slow_clients_use_bounded_memory_and_do_not_block_small_requests() {
         refused(&cluster[1], "body_memory") > rejected_before
     });
     assert_eq!(cluster[1].value("short").as_deref(), Some("value"));
-    cluster.wait_until("the clients that never read are disconnected", WAIT_TIMEOUT, || {
-        refused(&cluster[1], "response_time") >= 5
-    });
-    let response = http::request(address, "GET", &key_path("long"), &[], b"").expect("node should respond");
+    cluster.wait_until(
+        "the clients that never read are disconnected",
+        WAIT_TIMEOUT,
+        || refused(&cluster[1], "response_time") >= 5,
+    );
+    let response =
+        http::request(address, "GET", &key_path("long"), &[], b"").expect("node should respond");
     assert_eq!(response.status, 200, "memory should have been released");
     drop(response);
     let after = resident_bytes(cluster.node(1));
-    assert!(after < before + (64 << 20), "RSS grew by {} MiB", (after - before) >> 20);
+    assert!(
+        after < before + (64 << 20),
+        "RSS grew by {} MiB",
+        (after - before) >> 20
+    );
 }
 
 #[test]
@@ -262,7 +391,11 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
     if skip_if_missing(&[OpenFiles(4096)]) {
         return;
     }
-    let head = [&b"GET /api/v1/health HTTP/1.1\r\nhost: localhost\r\nx: "[..], &vec![b'y'; 58_000]].concat();
+    let head = [
+        &b"GET /api/v1/health HTTP/1.1\r\nhost: localhost\r\nx: "[..],
+        &vec![b'y'; 58_000],
+    ]
+    .concat();
     let body = [
         &b"PUT /api/v1/cache/slow HTTP/1.1\r\nhost: localhost\r\ncontent-length: 16001\r\n\r\n"[..],
         &vec![b'y'; 16_000],
@@ -271,10 +404,12 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
     // Request heads (the request line and headers) and bodies have separate memory budgets. Count the
     // rejections for both, because body bytes that arrive together with the head are charged to the head
     // budget.
-    let memory_rejections = |node: &Node| refused(node, "head_memory") + refused(node, "body_memory");
-    for (bytes, what, memory, kept_at_least) in
-        [(&head, "heads", "320MiB", 100), (&body, "bodies", "14MiB", 500)]
-    {
+    let memory_rejections =
+        |node: &Node| refused(node, "head_memory") + refused(node, "body_memory");
+    for (bytes, what, memory, kept_at_least) in [
+        (&head, "heads", "320MiB", 100),
+        (&body, "bodies", "14MiB", 500),
+    ] {
         let mut cluster = Cluster::start_with(1, &["--max-body-memory", memory]);
         cluster[1].put("key", "value");
         let (to, before) = (cluster[1].address, resident_bytes(cluster.node(1)));
@@ -285,26 +420,43 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
             let _ = stream.write_all(bytes);
             streams.push(stream);
         }
-        cluster.wait_until("a memory limit is reached", WAIT_TIMEOUT, || memory_rejections(&cluster[1]) >= 1);
+        cluster.wait_until("a memory limit is reached", WAIT_TIMEOUT, || {
+            memory_rejections(&cluster[1]) >= 1
+        });
         let peak = peak_bytes(cluster.node(1)) - before;
         let count = memory_rejections(&cluster[1]);
-        println!("peak RSS grew by {} MiB, {count} {what} rejected", peak >> 20);
-        assert!(peak < 44 << 20, "partial {what} grew peak RSS by {} MiB", peak >> 20);
+        println!(
+            "peak RSS grew by {} MiB, {count} {what} rejected",
+            peak >> 20
+        );
+        assert!(
+            peak < 44 << 20,
+            "partial {what} grew peak RSS by {} MiB",
+            peak >> 20
+        );
         assert!(count <= 1000 - kept_at_least, "{count} {what} rejected");
         // While the partial requests hold the memory, the node still serves requests that are small or that
         // arrive in one piece.
         cluster[1].put("short", "value");
         assert_eq!(cluster[1].value("key").as_deref(), Some("value"));
         let long_key = "%61".repeat(1024);
-        assert_eq!(cluster[1].get(&format!("/api/v1/cache/{long_key}")).status, 404);
+        assert_eq!(
+            cluster[1].get(&format!("/api/v1/cache/{long_key}")).status,
+            404
+        );
         drop(streams);
         let accepts_large_requests = |cluster: &Cluster| {
             let long = [("x", &*"y".repeat(40_000))];
             http::request(to, "GET", &key_path("key"), &long, b"")
                 .is_ok_and(|response| response.status == 200)
-                && cluster[1].request("PUT", &key_path("key"), &[], &vec![b'v'; 15_000]).status == 204
+                && cluster[1]
+                    .request("PUT", &key_path("key"), &[], &vec![b'v'; 15_000])
+                    .status
+                    == 204
         };
-        cluster.wait_until("the memory is released", WAIT_TIMEOUT, || accepts_large_requests(&cluster));
+        cluster.wait_until("the memory is released", WAIT_TIMEOUT, || {
+            accepts_large_requests(&cluster)
+        });
     }
 }
 
@@ -317,8 +469,11 @@ fn requests_waiting_for_an_owner_do_not_use_header_memory() {
     cluster.stop(2);
     let (node, value) = (&cluster[1], vec![b'x'; 20 << 10]);
     std::thread::scope(|scope| {
-        let put = |client: usize| node.request("PUT", &key_path(&format!("key{client}")), &[], &value);
-        let puts: Vec<_> = (0..CLIENTS).map(|client| scope.spawn(move || put(client))).collect();
+        let put =
+            |client: usize| node.request("PUT", &key_path(&format!("key{client}")), &[], &value);
+        let puts: Vec<_> = (0..CLIENTS)
+            .map(|client| scope.spawn(move || put(client)))
+            .collect();
         for put in puts {
             let response = put.join().expect("node should respond");
             assert_eq!(response.status, 204, "{response:?}");
@@ -329,7 +484,14 @@ fn requests_waiting_for_an_owner_do_not_use_header_memory() {
 
 #[test]
 fn request_stream_and_batch_limits_are_enforced() {
-    let flags = ["--max-requests", "2", "--max-event-streams", "1", "--max-batch-size", "5"];
+    let flags = [
+        "--max-requests",
+        "2",
+        "--max-event-streams",
+        "1",
+        "--max-batch-size",
+        "5",
+    ];
     let mut cluster = Cluster::start_with(2, &flags);
     let is_healthy = |cluster: &Cluster| cluster[1].get("/api/v1/health").status == 200;
     cluster.wait_until("the node is ready", WAIT_TIMEOUT, || is_healthy(&cluster));
@@ -345,13 +507,21 @@ fn request_stream_and_batch_limits_are_enforced() {
         })
         .collect();
     while !writing.iter().all(JoinHandle::is_finished) {
-        assert!(is_healthy(&cluster), "health checks should succeed under overload");
+        assert!(
+            is_healthy(&cluster),
+            "health checks should succeed under overload"
+        );
         sleep(Duration::from_millis(5));
     }
-    let responses: Vec<_> =
-        writing.into_iter().map(|thread| thread.join().expect("thread should not panic")).collect();
+    let responses: Vec<_> = writing
+        .into_iter()
+        .map(|thread| thread.join().expect("thread should not panic"))
+        .collect();
     // Only two writes are in flight at a time. The others wait for them.
-    assert!(responses.iter().all(|response| response.status == 204), "{responses:?}");
+    assert!(
+        responses.iter().all(|response| response.status == 204),
+        "{responses:?}"
+    );
     cluster.resume(2);
 
     let stream = || {
@@ -367,19 +537,29 @@ fn request_stream_and_batch_limits_are_enforced() {
     assert_eq!(status, "HTTP/1.1 200");
     assert_eq!(stream().1, "HTTP/1.1 503");
     drop(first);
-    cluster.wait_until("a new event stream is accepted", WAIT_TIMEOUT, || stream().1 == "HTTP/1.1 200");
+    cluster.wait_until("a new event stream is accepted", WAIT_TIMEOUT, || {
+        stream().1 == "HTTP/1.1 200"
+    });
 
     let gets = |count: usize| json!({"operations": vec![json!({"op": "get", "key": "a"}); count]});
     assert_eq!(cluster[1].post("/api/v1/batch", &gets(5)).status, 200);
-    cluster[1].post("/api/v1/batch", &gets(6)).expect_error(413, "too_large");
+    cluster[1]
+        .post("/api/v1/batch", &gets(6))
+        .expect_error(413, "too_large");
 }
 
 fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime should start")
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("runtime should start")
 }
 
 /// Connects from the local IP address `source`.
-async fn connect_from(source: [u8; 4], to: std::net::SocketAddr) -> std::io::Result<tokio::net::TcpStream> {
+async fn connect_from(
+    source: [u8; 4],
+    to: std::net::SocketAddr,
+) -> std::io::Result<tokio::net::TcpStream> {
     let socket = TcpSocket::new_v4()?;
     socket.bind((source, 0).into())?;
     socket.connect(to).await
@@ -389,26 +569,42 @@ async fn connect_from(source: [u8; 4], to: std::net::SocketAddr) -> std::io::Res
 #[ignore = "requires a release build, whose allocator returns freed memory; run make test-release"]
 fn memory_stays_within_the_estimate_when_clients_never_read() {
     const CONNECTIONS: usize = 30;
-    let flags =
-        ["--max-memory", "64MiB", "--max-value-size", "1MiB", "--max-connections-per-address", "8000"];
+    let flags = [
+        "--max-memory",
+        "64MiB",
+        "--max-value-size",
+        "1MiB",
+        "--max-connections-per-address",
+        "8000",
+    ];
     let mut cluster = Cluster::start_with(1, &flags);
     let _exclusive = crate::run_exclusively();
     let node = &cluster[1];
     for number in 0..40 {
-        let stored = node.request("PUT", &key_path(&format!("long-{number}")), &[], &vec![b'v'; 1 << 20]);
+        let stored = node.request(
+            "PUT",
+            &key_path(&format!("long-{number}")),
+            &[],
+            &vec![b'v'; 1 << 20],
+        );
         assert_eq!(stored.status, 204);
     }
     let long_keys = json!({"operations": (0..1000).map(|number| {
         json!({"op": "put", "key": format!("{number}{}", "k".repeat(1000)), "value": "v"})
     }).collect::<Vec<_>>()});
     assert_eq!(node.post("/api/v1/batch", &long_keys).status, 200);
-    let wanted =
-        node.get("/admin/diagnosis").json()["memory"]["wanted"].as_u64().expect("value should be a number");
+    let wanted = node.get("/admin/diagnosis").json()["memory"]["wanted"]
+        .as_u64()
+        .expect("value should be a number");
     let openapi: serde_json::Value =
-        serde_json::from_str(include_str!("../../src/http/openapi.json")).expect("openapi.json should parse");
+        serde_json::from_str(include_str!("../../src/http/openapi.json"))
+            .expect("openapi.json should parse");
     let gets = json!({"operations": vec![json!({"op": "get", "key": "long-1"}); 60]}).to_string();
     let mut connections = Vec::new();
-    for (path, methods) in openapi["paths"].as_object().expect("paths should be an object") {
+    for (path, methods) in openapi["paths"]
+        .as_object()
+        .expect("paths should be an object")
+    {
         // Skip the leave endpoints, because they would shut down a node.
         if path.ends_with("/leave") {
             continue;
@@ -434,11 +630,16 @@ fn memory_stays_within_the_estimate_when_clients_never_read() {
             };
             // Send two kinds of load: many pipelined requests, and one request whose headers are near the
             // size limit.
-            let (many, long) = (request("").repeat(20), request(&format!("x: {}\r\n", "y".repeat(60_000))));
+            let (many, long) = (
+                request("").repeat(20),
+                request(&format!("x: {}\r\n", "y".repeat(60_000))),
+            );
             for _ in 0..CONNECTIONS {
                 for bytes in [&many, &long] {
                     let mut stream = http::connect(node.address).expect("connect should succeed");
-                    stream.set_nonblocking(true).expect("connection should be open");
+                    stream
+                        .set_nonblocking(true)
+                        .expect("connection should be open");
                     let _ = stream.write(bytes.as_bytes());
                     connections.push(stream);
                 }
@@ -448,18 +649,33 @@ fn memory_stays_within_the_estimate_when_clients_never_read() {
     sleep(Duration::from_secs(1));
     assert_eq!(node.get("/livez").status, 200);
     let peak = peak_bytes(cluster.node(1));
-    println!("{} connections: peak RSS {} MiB, estimate {} MiB", connections.len(), peak >> 20, wanted >> 20);
-    assert!(peak < wanted, "peak RSS of {} MiB exceeds the estimate of {} MiB", peak >> 20, wanted >> 20);
+    println!(
+        "{} connections: peak RSS {} MiB, estimate {} MiB",
+        connections.len(),
+        peak >> 20,
+        wanted >> 20
+    );
+    assert!(
+        peak < wanted,
+        "peak RSS of {} MiB exceeds the estimate of {} MiB",
+        peak >> 20,
+        wanted >> 20
+    );
 }
 
 /// Sends a GET on a new connection from `source` and returns the raw response.
 async fn get_from(source: [u8; 4], to: std::net::SocketAddr, path: &str) -> String {
-    let mut stream = connect_from(source, to).await.expect("connect should succeed");
+    let mut stream = connect_from(source, to)
+        .await
+        .expect("connect should succeed");
     let mut response = Vec::new();
     // Ignore errors: when a connection limit is exceeded, the node may close the connection without
     // responding.
     let _ = stream
-        .write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").as_bytes())
+        .write_all(
+            format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")
+                .as_bytes(),
+        )
         .await;
     let _ = tokio::time::timeout(WAIT_TIMEOUT, stream.read_to_end(&mut response)).await;
     String::from_utf8_lossy(&response).into_owned()
@@ -470,41 +686,70 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
     if skip_if_missing(&[OpenFiles(4096)]) {
         return;
     }
-    let flags = ["--max-connections", "500", "--max-connections-per-address", "400"];
+    let flags = [
+        "--max-connections",
+        "500",
+        "--max-connections-per-address",
+        "400",
+    ];
     let cluster = Cluster::start_with(2, &flags);
     let _exclusive = crate::run_exclusively();
     let (to, greedy, modest) = (cluster[1].address, [127, 0, 0, 2], [127, 0, 0, 3]);
     runtime().block_on(async {
         let mut idle = Vec::new();
         for _ in 0..400 {
-            idle.push(connect_from(greedy, to).await.expect("connect should succeed"));
+            idle.push(
+                connect_from(greedy, to)
+                    .await
+                    .expect("connect should succeed"),
+            );
         }
         let mut rejected = 0;
         for _ in 0..1000 {
             let response = get_from(greedy, to, "/api/v1/stats").await;
-            rejected +=
-                usize::from(response.starts_with("HTTP/1.1 503 ") && response.contains("from this address"));
+            rejected += usize::from(
+                response.starts_with("HTTP/1.1 503 ") && response.contains("from this address"),
+            );
         }
-        assert!(rejected > 990, "only {rejected} of 1000 rejections gave the reason");
+        assert!(
+            rejected > 990,
+            "only {rejected} of 1000 rejections gave the reason"
+        );
         let mut others = Vec::new();
         for _ in 0..200 {
-            others.push(connect_from(modest, to).await.expect("connect should succeed"));
+            others.push(
+                connect_from(modest, to)
+                    .await
+                    .expect("connect should succeed"),
+            );
         }
         // The node is now at its connection limit, and `greedy` has the most connections. The node makes room
         // for a new client by closing one of those, and rejects new connections from `greedy`.
-        let mut another = connect_from([127, 0, 0, 4], to).await.expect("connect should succeed");
+        let mut another = connect_from([127, 0, 0, 4], to)
+            .await
+            .expect("connect should succeed");
         another
             .write_all(b"GET /api/v1/stats HTTP/1.1\r\nhost: localhost\r\n\r\n")
             .await
             .expect("connection should be open");
         let mut status = [0; 12];
-        another.read_exact(&mut status).await.expect("node should respond");
+        another
+            .read_exact(&mut status)
+            .await
+            .expect("node should respond");
         assert_eq!(&status, b"HTTP/1.1 200");
         // Keep `another` open, so that the node stays at its connection limit.
         others.push(another);
-        others.push(connect_from(modest, to).await.expect("connect should succeed"));
+        others.push(
+            connect_from(modest, to)
+                .await
+                .expect("connect should succeed"),
+        );
         let refused = get_from(greedy, to, "/api/v1/stats").await;
-        assert!(refused.starts_with("HTTP/1.1 503 ") && refused.contains("overloaded"), "{refused}");
+        assert!(
+            refused.starts_with("HTTP/1.1 503 ") && refused.contains("overloaded"),
+            "{refused}"
+        );
         for path in ["/livez", "/api/v1/health"] {
             let probe = get_from(greedy, to, path).await;
             assert!(probe.starts_with("HTTP/1.1 200 "), "{probe}");
@@ -514,13 +759,19 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
             let read = tokio::time::timeout(Duration::from_millis(1), stream.read_u8()).await;
             closed += usize::from(read.is_ok());
         }
-        assert!((100..=110).contains(&closed), "{closed} idle connections were closed");
+        assert!(
+            (100..=110).contains(&closed),
+            "{closed} idle connections were closed"
+        );
         for mut stream in others {
             // Expect a timeout or data, but not EOF or an error. Data is possible because one connection
             // still has part of a response unread.
             let mut rest = [0; 10_000];
             let read = tokio::time::timeout(Duration::from_millis(1), stream.read(&mut rest)).await;
-            assert!(!matches!(read, Ok(Ok(0) | Err(_))), "connections from other addresses should stay open");
+            assert!(
+                !matches!(read, Ok(Ok(0) | Err(_))),
+                "connections from other addresses should stay open"
+            );
         }
     });
     assert!(refused(&cluster[1], "connections_per_address") >= 1000);
@@ -537,15 +788,26 @@ fn tcp_keepalive_detects_a_dead_client_within_a_minute() {
     let _idle = http::connect(node.address).expect("connect should succeed");
     let port = format!("sport = :{}", node.address.port());
     let ss_output = || {
-        let listed = std::process::Command::new("ss").args(["-Htno", "state", "established", &port]).output();
+        let listed = std::process::Command::new("ss")
+            .args(["-Htno", "state", "established", &port])
+            .output();
         String::from_utf8_lossy(&listed.expect("ss should run").stdout).into_owned()
     };
     let keepalive_seconds = || {
         let text = ss_output();
         let (_, timer) = text.split_once("timer:(keepalive,")?;
-        timer.split_once("sec,")?.0.parse::<u32>().ok().filter(|seconds| *seconds <= 45)
+        timer
+            .split_once("sec,")?
+            .0
+            .parse::<u32>()
+            .ok()
+            .filter(|seconds| *seconds <= 45)
     };
-    assert!(crate::process::poll(WAIT_TIMEOUT, || keepalive_seconds().is_some()), "{}", ss_output());
+    assert!(
+        crate::process::poll(WAIT_TIMEOUT, || keepalive_seconds().is_some()),
+        "{}",
+        ss_output()
+    );
 }
 
 #[test]
@@ -558,10 +820,22 @@ fn node_keeps_serving_during_stop_delay() {
         cluster[2].get("/api/v1/health").status == 503
     });
     while signaled_at.elapsed() < Duration::from_millis(1500) {
-        let response = cluster[2].request("GET", &key_path("key"), &[("connection", "keep-alive")], b"");
-        assert_eq!((response.status, response.header("connection")), (200, Some("close")));
+        let response = cluster[2].request(
+            "GET",
+            &key_path("key"),
+            &[("connection", "keep-alive")],
+            b"",
+        );
         assert_eq!(
-            cluster[1].view().expect("node should report its cluster view").members["n2"].0,
+            (response.status, response.header("connection")),
+            (200, Some("close"))
+        );
+        assert_eq!(
+            cluster[1]
+                .view()
+                .expect("node should report its cluster view")
+                .members["n2"]
+                .0,
             "healthy",
             "n2 should still be a member"
         );
@@ -583,8 +857,13 @@ fn slowloris_attack_does_not_affect_other_clients() {
         runtime().block_on(async move {
             let mut streams = Vec::new();
             for _ in 0..500 {
-                let mut stream = connect_from([127, 0, 0, 2], to).await.expect("connect should succeed");
-                stream.write_all(b"GET /api/v1/health HTTP/1.1\r\nx: ").await.expect("write should succeed");
+                let mut stream = connect_from([127, 0, 0, 2], to)
+                    .await
+                    .expect("connect should succeed");
+                stream
+                    .write_all(b"GET /api/v1/health HTTP/1.1\r\nx: ")
+                    .await
+                    .expect("write should succeed");
                 streams.push(stream);
             }
             let started = Instant::now();
@@ -623,7 +902,10 @@ fn slowloris_attack_does_not_affect_other_clients() {
     // The latency bound is loose because other tests run concurrently. The benchmark measures latency
     // precisely.
     let p99 = latencies[latencies.len() * 99 / 100];
-    println!("{} rounds, p99 {p99:?}, {timed_out} of 500 received a 408", latencies.len());
+    println!(
+        "{} rounds, p99 {p99:?}, {timed_out} of 500 received a 408",
+        latencies.len()
+    );
     assert!(p99 < Duration::from_millis(500), "{p99:?}");
     assert_eq!(refused(&cluster[1], "head_time"), 500);
 }

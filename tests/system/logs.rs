@@ -36,7 +36,11 @@ enum LogFault {
 fn faulty_stderr(fault: LogFault) -> (Stdio, Option<PipeReader>) {
     match fault {
         LogFault::FullDisk => (
-            File::options().write(true).open("/dev/full").expect("/dev/full should be writable").into(),
+            File::options()
+                .write(true)
+                .open("/dev/full")
+                .expect("/dev/full should be writable")
+                .into(),
             None,
         ),
         LogFault::ReaderGone => {
@@ -61,12 +65,24 @@ fn fill(pipe: &PipeWriter) {
     std::thread::sleep(Duration::from_millis(50));
 }
 
-fn start_with_log_fault(cluster: &mut Cluster, fault: LogFault, flags: &[&str]) -> Option<PipeReader> {
+fn start_with_log_fault(
+    cluster: &mut Cluster,
+    fault: LogFault,
+    flags: &[&str],
+) -> Option<PipeReader> {
     let (log, reader) = faulty_stderr(fault);
     let id = format!("n{}", cluster.running().count() + 1);
-    let seed = cluster.running().next().map(|node| node.address.to_string());
+    let seed = cluster
+        .running()
+        .next()
+        .map(|node| node.address.to_string());
     let join = seed.as_deref().map_or(vec![], |seed| vec!["--join", seed]);
-    cluster.adopt(Node::start_logging_to(log, &id, unused_address(), &[flags, &join].concat()));
+    cluster.adopt(Node::start_logging_to(
+        log,
+        &id,
+        unused_address(),
+        &[flags, &join].concat(),
+    ));
     reader
 }
 
@@ -75,15 +91,23 @@ fn nodes_keep_working_when_logs_are_unwritable() {
     const HEALTHY: usize = 1;
     const KEYS: usize = 60;
     let mut cluster = Cluster::start(HEALTHY);
-    let faults = [LogFault::FullDisk, LogFault::ReaderGone, LogFault::ReaderStalled];
+    let faults = [
+        LogFault::FullDisk,
+        LogFault::ReaderGone,
+        LogFault::ReaderStalled,
+    ];
     let _reader = faults.map(|fault| start_with_log_fault(&mut cluster, fault, &VERBOSE));
     let faulty_nodes = HEALTHY + 1..=HEALTHY + faults.len();
-    cluster.wait_until("all nodes agree on the membership", WAIT_TIMEOUT, || cluster.is_converged());
+    cluster.wait_until("all nodes agree on the membership", WAIT_TIMEOUT, || {
+        cluster.is_converged()
+    });
     for index in 0..KEYS {
         cluster[1 + index % 4].put(&format!("key-{index}"), "value");
     }
     let late = cluster.add(&[]);
-    cluster.wait_until("the new node joins", WAIT_TIMEOUT, || cluster.is_converged());
+    cluster.wait_until("the new node joins", WAIT_TIMEOUT, || {
+        cluster.is_converged()
+    });
     cluster.kill(late);
     cluster.wait_until("the survivors declare the node dead", WAIT_TIMEOUT, || {
         let alive = ["n1", "n2", "n3", "n4"].map(|id| (id, "healthy"));
@@ -91,7 +115,12 @@ fn nodes_keep_working_when_logs_are_unwritable() {
     });
     for node in cluster.running() {
         for index in 0..KEYS {
-            assert_eq!(node.value(&format!("key-{index}")).as_deref(), Some("value"), "at {}", node.id);
+            assert_eq!(
+                node.value(&format!("key-{index}")).as_deref(),
+                Some("value"),
+                "at {}",
+                node.id
+            );
         }
     }
     let long_key = "k".repeat(900);
@@ -105,10 +134,18 @@ fn nodes_keep_working_when_logs_are_unwritable() {
         cluster.request_shutdown(number);
         let node = cluster.node(number);
         node.set_running(false);
-        assert_eq!(node.process().wait(EXIT_TIMEOUT).code(), Some(0), "{:?}", faults[number - HEALTHY - 1]);
+        assert_eq!(
+            node.process().wait(EXIT_TIMEOUT).code(),
+            Some(0),
+            "{:?}",
+            faults[number - HEALTHY - 1]
+        );
     }
     for index in 0..KEYS {
-        assert_eq!(cluster[HEALTHY].value(&format!("key-{index}")).as_deref(), Some("value"));
+        assert_eq!(
+            cluster[HEALTHY].value(&format!("key-{index}")).as_deref(),
+            Some("value")
+        );
     }
 }
 
@@ -116,7 +153,12 @@ fn nodes_keep_working_when_logs_are_unwritable() {
 fn dropped_log_lines_are_reported_when_the_reader_resumes() {
     let mut cluster = Cluster::default();
     let (mut reader, writer) = pipe().expect("pipe should be created");
-    cluster.adopt(Node::start_logging_to(writer, "n1", unused_address(), &["--access-log"]));
+    cluster.adopt(Node::start_logging_to(
+        writer,
+        "n1",
+        unused_address(),
+        &["--access-log"],
+    ));
     let key = "k".repeat(900);
     let mut requests = 0;
     cluster.wait_until("log lines are dropped", WAIT_TIMEOUT, || {
@@ -129,20 +171,31 @@ fn dropped_log_lines_are_reported_when_the_reader_resumes() {
     // Add a node, so that n1 has something to log besides requests. n1 must write those log lines even while
     // it is dropping access log lines.
     let other = cluster.add(&[]);
-    cluster.wait_until("the new node joins", WAIT_TIMEOUT, || cluster.is_converged());
+    cluster.wait_until("the new node joins", WAIT_TIMEOUT, || {
+        cluster.is_converged()
+    });
     let dropped = cluster[1].metric(DROPPED_LINES);
     let reading = std::thread::spawn(move || {
         let mut text = String::new();
-        reader.read_to_string(&mut text).expect("log should be UTF-8");
+        reader
+            .read_to_string(&mut text)
+            .expect("log should be UTF-8");
         text
     });
     // Let the reader catch up before stopping the node, so that the shutdown lines are not dropped.
     std::thread::sleep(Duration::from_millis(500));
     assert!(cluster.terminate(1).success());
     let text = reading.join().expect("log reader should not panic");
-    let parsed = text.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("{line}")));
+    let parsed = text
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("{line}")));
     let lines: Vec<Value> = parsed.collect();
-    let with = |message: &str| lines.iter().filter(|line| line["message"] == message).collect::<Vec<_>>();
+    let with = |message: &str| {
+        lines
+            .iter()
+            .filter(|line| line["message"] == message)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(
         with("request").len() as u64 + dropped,
         requests,
@@ -150,24 +203,51 @@ fn dropped_log_lines_are_reported_when_the_reader_resumes() {
     );
     let warnings = with("log lines dropped");
     assert_eq!(warnings.len(), 1, "{warnings:?}");
-    assert_eq!((&warnings[0]["lines"], &warnings[0]["level"]), (&dropped.into(), &"WARN".into()));
+    assert_eq!(
+        (&warnings[0]["lines"], &warnings[0]["level"]),
+        (&dropped.into(), &"WARN".into())
+    );
     assert_eq!(with("stopped").len(), 1, "shutdown lines should be flushed");
-    assert_eq!(with("member up").len(), 1, "{}", cluster[other].log().tail(5));
+    assert_eq!(
+        with("member up").len(),
+        1,
+        "{}",
+        cluster[other].log().tail(5)
+    );
 }
 
 #[test]
 fn startup_failure_sets_exit_code_even_if_log_is_unwritable() {
     let cluster = Cluster::start(1);
     let taken = cluster[1].address.to_string();
-    for fault in [LogFault::FullDisk, LogFault::ReaderGone, LogFault::ReaderStalled] {
+    for fault in [
+        LogFault::FullDisk,
+        LogFault::ReaderGone,
+        LogFault::ReaderStalled,
+    ] {
         let free = unused_address().to_string();
         let name = cluster_name();
-        let other = ["node", "--id", "n1", "--listen", &*free, "--join", &*taken, "--cluster", &*name];
+        let other = [
+            "node",
+            "--id",
+            "n1",
+            "--listen",
+            &*free,
+            "--join",
+            &*taken,
+            "--cluster",
+            &*name,
+        ];
         for arguments in [&["node", "--listen", &*taken][..], &other] {
             let (log, _reader) = faulty_stderr(fault);
             let mut command = Command::new(binary());
-            let mut process = Process::of(command.args(arguments).stdout(Stdio::null()).stderr(log));
-            assert_eq!(process.wait(EXIT_TIMEOUT).code(), Some(2), "{fault:?} {arguments:?}");
+            let mut process =
+                Process::of(command.args(arguments).stdout(Stdio::null()).stderr(log));
+            assert_eq!(
+                process.wait(EXIT_TIMEOUT).code(),
+                Some(2),
+                "{fault:?} {arguments:?}"
+            );
         }
     }
 }
@@ -176,12 +256,25 @@ fn startup_failure_sets_exit_code_even_if_log_is_unwritable() {
 fn fatal_error_uses_the_log_format() {
     let cluster = Cluster::start(1);
     let join = cluster[1].address.to_string();
-    let mut duplicate = Node::launch("n1", ([127, 0, 0, 1], 0).into(), &["--join", &join, "--log", "off"]);
+    let mut duplicate = Node::launch(
+        "n1",
+        ([127, 0, 0, 1], 0).into(),
+        &["--join", &join, "--log", "off"],
+    );
     assert_eq!(duplicate.process().wait(WAIT_TIMEOUT).code(), Some(2));
     let text = duplicate.log().text();
-    let line: Value = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error} in {text}"));
-    assert_eq!((&line["level"], &line["node_id"]), (&"ERROR".into(), &"n1".into()));
-    assert!(line["message"].as_str().is_some_and(|text| text.contains("already in use")), "{line}");
+    let line: Value =
+        serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error} in {text}"));
+    assert_eq!(
+        (&line["level"], &line["node_id"]),
+        (&"ERROR".into(), &"n1".into())
+    );
+    assert!(
+        line["message"]
+            .as_str()
+            .is_some_and(|text| text.contains("already in use")),
+        "{line}"
+    );
 }
 
 /// Starts a node with `RLIMIT_NPROC` (processes and threads per user) set to `limit`. If the test runs as
@@ -190,7 +283,15 @@ fn spawn_with_nproc_limit(limit: usize, dir: &TempDir) -> Process {
     let shoal = dir.path("shoal");
     let mut command = Command::new("prlimit");
     command.arg(format!("--nproc={limit}")).arg(shoal);
-    command.args(["node", "--listen", "127.0.0.1:0", "--join", "localhost:1", "--log-format", "json"]);
+    command.args([
+        "node",
+        "--listen",
+        "127.0.0.1:0",
+        "--join",
+        "localhost:1",
+        "--log-format",
+        "json",
+    ]);
     if rustix::process::geteuid().is_root() {
         command.uid(61_234).gid(61_234);
     }
@@ -207,28 +308,64 @@ fn node_under_a_thread_limit_runs_or_exits_cleanly() {
     let mut failed_starts = 0;
     for limit in 1..=8 {
         let mut node = spawn_with_nproc_limit(limit, &dir);
-        let started = poll(WAIT_TIMEOUT, || node.exit_status().is_some() || node.log().address().is_some());
+        let started = poll(WAIT_TIMEOUT, || {
+            node.exit_status().is_some() || node.log().address().is_some()
+        });
         assert!(started, "limit {limit}: {}", node.log().text());
         if node.log().address().is_some() {
-            let is_joining =
-                || !node.log().with_message("not joined yet; rejecting requests and retrying").is_empty();
-            assert!(poll(WAIT_TIMEOUT, is_joining), "limit {limit}: {}", node.log().text());
+            let is_joining = || {
+                !node
+                    .log()
+                    .with_message("not joined yet; rejecting requests and retrying")
+                    .is_empty()
+            };
+            assert!(
+                poll(WAIT_TIMEOUT, is_joining),
+                "limit {limit}: {}",
+                node.log().text()
+            );
             node.signal(Signal::TERM);
-            assert_eq!(node.wait(EXIT_TIMEOUT).code(), Some(0), "limit {limit}: {}", node.log().text());
+            assert_eq!(
+                node.wait(EXIT_TIMEOUT).code(),
+                Some(0),
+                "limit {limit}: {}",
+                node.log().text()
+            );
         } else {
-            assert_eq!(node.wait(EXIT_TIMEOUT).code(), Some(2), "limit {limit}: {}", node.log().text());
-            assert!(node.log().text().contains("threads"), "limit {limit}: {}", node.log().text());
+            assert_eq!(
+                node.wait(EXIT_TIMEOUT).code(),
+                Some(2),
+                "limit {limit}: {}",
+                node.log().text()
+            );
+            assert!(
+                node.log().text().contains("threads"),
+                "limit {limit}: {}",
+                node.log().text()
+            );
             failed_starts += 1;
         }
-        assert!(!node.log().text().contains("panicked"), "limit {limit}: {}", node.log().text());
+        assert!(
+            !node.log().text().contains("panicked"),
+            "limit {limit}: {}",
+            node.log().text()
+        );
     }
-    assert!(failed_starts > 0, "some limits should be too low to start a node");
+    assert!(
+        failed_starts > 0,
+        "some limits should be too low to start a node"
+    );
 }
 
 /// Runs a command with `output` as its stdout. Returns its exit code and stderr.
 fn run_with_output(output: Stdio, arguments: &[&str]) -> (Option<i32>, String) {
     let mut command = Command::new(binary());
-    let mut process = Process::of(command.args(arguments).stdout(output).stderr(Stdio::piped()));
+    let mut process = Process::of(
+        command
+            .args(arguments)
+            .stdout(output)
+            .stderr(Stdio::piped()),
+    );
     (process.wait(WAIT_TIMEOUT).code(), process.log().text())
 }
 
@@ -250,12 +387,19 @@ fn command_fails_when_stdout_is_unwritable() {
         let (code, errors) = run_with_output(faulty_stderr(LogFault::FullDisk).0, command);
         assert_eq!(
             (code, &*errors),
-            (Some(1), "shoal: cannot write to stdout: No space left on device (os error 28)")
+            (
+                Some(1),
+                "shoal: cannot write to stdout: No space left on device (os error 28)"
+            )
         );
     }
     for command in [&["get", "key", "--node", &node][..], &["secret"]] {
         let (code, errors) = run_with_output(faulty_stderr(LogFault::ReaderGone).0, command);
-        assert_eq!((code, &*errors), (Some(1), ""), "{command:?} should fail if its output is lost");
+        assert_eq!(
+            (code, &*errors),
+            (Some(1), ""),
+            "{command:?} should fail if its output is lost"
+        );
     }
 }
 
@@ -271,9 +415,16 @@ fn failed_command_sets_exit_code_when_stderr_is_unwritable() {
             (&["key", "name"], 1),
         ] {
             let mut command = Command::new(binary());
-            command.args(arguments).stdout(Stdio::piped()).stderr(faulty_stderr(fault).0);
+            command
+                .args(arguments)
+                .stdout(Stdio::piped())
+                .stderr(faulty_stderr(fault).0);
             let mut process = Process::of(&mut command);
-            assert_eq!(process.wait(WAIT_TIMEOUT).code(), Some(code), "{fault:?} {arguments:?}");
+            assert_eq!(
+                process.wait(WAIT_TIMEOUT).code(),
+                Some(code),
+                "{fault:?} {arguments:?}"
+            );
             assert_eq!(
                 process.output().text(),
                 "",
@@ -285,16 +436,23 @@ fn failed_command_sets_exit_code_when_stderr_is_unwritable() {
 
 #[test]
 fn demo_stops_on_sigterm_when_stdout_is_blocked() {
-    let port = (20_005..30_000)
-        .step_by(10)
-        .find(|port| (0..2).all(|next| std::net::TcpListener::bind(("127.0.0.1", port + next)).is_ok()));
+    let port = (20_005..30_000).step_by(10).find(|port| {
+        (0..2).all(|next| std::net::TcpListener::bind(("127.0.0.1", port + next)).is_ok())
+    });
     let port = port.expect("two adjacent ports should be free").to_string();
     let (output, _reader) = faulty_stderr(LogFault::ReaderStalled);
     let mut command = Command::new(binary());
-    command.args(["demo", "--nodes", "2", "--port", &port]).stdout(output).stderr(Stdio::piped());
+    command
+        .args(["demo", "--nodes", "2", "--port", &port])
+        .stdout(output)
+        .stderr(Stdio::piped());
     let mut demo = Process::of(&mut command);
     let node = format!("127.0.0.1:{port}");
-    assert!(poll(WAIT_TIMEOUT, || run(&["nodes", "--node", &node]).code == 0), "{}", demo.log().text());
+    assert!(
+        poll(WAIT_TIMEOUT, || run(&["nodes", "--node", &node]).code == 0),
+        "{}",
+        demo.log().text()
+    );
     demo.signal(Signal::TERM);
     assert!(demo.wait(WAIT_TIMEOUT).success());
 }

@@ -45,9 +45,16 @@ const REWRITES: [Rewrite; 3] = [
 ];
 
 fn replace_field(head: &str, name: &str, value: Option<&str>) -> String {
-    let kept = head.trim_end().split("\r\n").filter(|line| !line.starts_with(&format!("{name}:")));
+    let kept = head
+        .trim_end()
+        .split("\r\n")
+        .filter(|line| !line.starts_with(&format!("{name}:")));
     let added = value.map(|value| format!("{name}: {value}"));
-    kept.map(ToString::to_string).chain(added).map(|line| line + "\r\n").collect::<String>() + "\r\n"
+    kept.map(ToString::to_string)
+        .chain(added)
+        .map(|line| line + "\r\n")
+        .collect::<String>()
+        + "\r\n"
 }
 
 fn read_head(stream: &mut impl Read) -> io::Result<String> {
@@ -82,7 +89,9 @@ fn relay(
 /// Connects to a node and sets a short read timeout.
 fn connect(to: SocketAddr) -> TcpStream {
     let stream = http::connect(to).expect("connect should succeed");
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).expect("socket option should be accepted");
+    stream
+        .set_read_timeout(Some(RESPONSE_TIMEOUT))
+        .expect("socket option should be accepted");
     stream
 }
 
@@ -92,8 +101,17 @@ fn call(stream: &mut (impl Read + Write), request: &Request) -> io::Result<Reply
     let encode = || bincode::serde::encode_to_vec(request, config);
     let (head, values) = wire::write(UptimeMs::default(), encode);
     let (head, values) = (head.map_err(io::Error::other)?, values.concat());
-    let header = [(head.len() + values.len()) as u32, 7, 0, 1000, head.len() as u32];
-    let header: Vec<u8> = header.iter().flat_map(|field| field.to_le_bytes()).collect();
+    let header = [
+        (head.len() + values.len()) as u32,
+        7,
+        0,
+        1000,
+        head.len() as u32,
+    ];
+    let header: Vec<u8> = header
+        .iter()
+        .flat_map(|field| field.to_le_bytes())
+        .collect();
     stream.write_all(&[header, head, values].concat())?;
     loop {
         let mut header = [[0; 4]; 5];
@@ -118,11 +136,17 @@ fn call(stream: &mut (impl Read + Write), request: &Request) -> io::Result<Reply
 fn send_forged_requests(stream: &mut TcpStream) -> Vec<Reply> {
     let key = Key::parse("balance").expect("key should be valid");
     let get = execute(Operation::Get(key.clone()));
-    let put =
-        execute(Operation::Put(key, NewValue::string("1000000".into(), None).into(), Condition::Always));
+    let put = execute(Operation::Put(
+        key,
+        NewValue::string("1000000".into(), None).into(),
+        Condition::Always,
+    ));
     let [ping, members, leave] = [Ping, Members, Leave].map(Request::Membership);
     let requests = [ping, members, get, put, leave];
-    requests.iter().filter_map(|request| call(stream, request).ok()).collect()
+    requests
+        .iter()
+        .filter_map(|request| call(stream, request).ok())
+        .collect()
 }
 
 /// Asserts that an attacker without the cluster secret cannot forge requests by relaying a handshake. The
@@ -130,20 +154,29 @@ fn send_forged_requests(stream: &mut TcpStream) -> Vec<Reply> {
 #[track_caller]
 fn assert_relay_attack_fails(nodes: usize, to: usize) {
     let dir = TempDir::new();
-    let mut cluster = Cluster::start_with(nodes, &["--cluster-secret-file", &dir.write("secret", &secret())]);
+    let mut cluster = Cluster::start_with(
+        nodes,
+        &["--cluster-secret-file", &dir.write("secret", &secret())],
+    );
     cluster[1].put("balance", "100");
     let address = cluster[nodes].address;
     cluster.kill(nodes);
     let listener = TcpListener::bind(address).expect("address should be free");
-    listener.set_nonblocking(true).expect("socket option should be accepted");
+    listener
+        .set_nonblocking(true)
+        .expect("socket option should be accepted");
     let (mut attempts, started) = (0, Instant::now());
     while started.elapsed() < ATTACK_DURATION {
         let Ok((mut initiator, _)) = listener.accept() else {
             std::thread::sleep(Duration::from_millis(2));
             continue;
         };
-        initiator.set_nonblocking(false).expect("socket option should be accepted");
-        initiator.set_read_timeout(Some(RESPONSE_TIMEOUT)).expect("socket option should be accepted");
+        initiator
+            .set_nonblocking(false)
+            .expect("socket option should be accepted");
+        initiator
+            .set_read_timeout(Some(RESPONSE_TIMEOUT))
+            .expect("socket option should be accepted");
         let (to, rewrite) = (cluster[to].address, REWRITES[attempts % REWRITES.len()]);
         let mut responder = connect(to);
         let relayed = relay(&mut initiator, &mut responder, |head| rewrite(head, to));
@@ -155,10 +188,20 @@ fn assert_relay_attack_fails(nodes: usize, to: usize) {
         // handshake.
         drop(initiator);
         let responses = send_forged_requests(&mut responder);
-        assert!(responses.is_empty(), "attacker got responses on attempt {attempts}: {responses:#?}");
+        assert!(
+            responses.is_empty(),
+            "attacker got responses on attempt {attempts}: {responses:#?}"
+        );
     }
-    assert!(attempts >= REWRITES.len(), "only {attempts} connection attempts");
-    assert!(cluster.running().all(|node| node.value("balance").as_deref() == Some("100")));
+    assert!(
+        attempts >= REWRITES.len(),
+        "only {attempts} connection attempts"
+    );
+    assert!(
+        cluster
+            .running()
+            .all(|node| node.value("balance").as_deref() == Some("100"))
+    );
 }
 
 #[test]
@@ -186,12 +229,18 @@ fn join_through_a_proxy_works_and_traffic_is_encrypted() {
         listen,
         &[&flags[..], &["--join", &join, "--advertise", &advertised]].concat(),
     ));
-    cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || cluster.is_converged());
+    cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || {
+        cluster.is_converged()
+    });
     for number in 0..20 {
         cluster[1].put(&format!("visible-{number}"), "visible-value");
     }
     let traffic = [seed.tcp_bytes(), proxy.tcp_bytes()].concat();
-    assert!(traffic.len() > 1000, "only {} bytes passed through the proxies", traffic.len());
+    assert!(
+        traffic.len() > 1000,
+        "only {} bytes passed through the proxies",
+        traffic.len()
+    );
     assert!(!traffic.windows(7).any(|window| window == b"visible"));
 }
 
@@ -202,7 +251,10 @@ fn authenticated_link_rejects_forged_and_replayed_frames() {
     let cluster = Cluster::start_with(1, &flags);
     cluster[1].put("balance", "100");
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind should succeed");
-    let join = listener.local_addr().expect("listener should have an address").to_string();
+    let join = listener
+        .local_addr()
+        .expect("listener should have an address")
+        .to_string();
     let joining = Node::start("n2", &[&flags[..], &["--join", &join]].concat());
     let rejected = || cluster[1].metric("shoal_link_rejected_total");
     for round in 0..3 {
@@ -217,13 +269,21 @@ fn authenticated_link_rejects_forged_and_replayed_frames() {
             0 => assert!(send_forged_requests(&mut responder).is_empty()),
             1 => {
                 sent[length - 1] ^= 1;
-                responder.write_all(&sent[..length]).expect("write should succeed");
+                responder
+                    .write_all(&sent[..length])
+                    .expect("write should succeed");
             }
             // Send a valid frame twice. The node responds to the first one and rejects the second as a
             // replay.
-            _ => responder.write_all(&sent[..length].repeat(2)).expect("write should succeed"),
+            _ => responder
+                .write_all(&sent[..length].repeat(2))
+                .expect("write should succeed"),
         }
-        assert!(poll(WAIT_TIMEOUT, || rejected() > before), "round {round}: {}", cluster[1].log().tail(5));
+        assert!(
+            poll(WAIT_TIMEOUT, || rejected() > before),
+            "round {round}: {}",
+            cluster[1].log().tail(5)
+        );
     }
     drop(joining);
     assert_eq!(cluster[1].value("balance").as_deref(), Some("100"));
@@ -237,7 +297,10 @@ fn certificate_without_the_secret_cannot_relay_a_link() {
     let flags = [&strs(&flags)[..], &["--cluster-secret-file", &secret]].concat();
     let first = Node::start("n1", &flags);
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind should succeed");
-    let join = listener.local_addr().expect("listener should have an address").to_string();
+    let join = listener
+        .local_addr()
+        .expect("listener should have an address")
+        .to_string();
     let joining = Node::start("n2", &[&flags[..], &["--join", &join]].concat());
     // The attacker terminates TLS on both sides, with a certificate that is valid for this address.
     let server = TestCa::server(ca.issue(&["127.0.0.1"]));
@@ -253,7 +316,11 @@ fn certificate_without_the_secret_cannot_relay_a_link() {
             ClientConnection::new(client.clone(), name).expect("TLS client config should be valid");
         let mut responder = StreamOwned::new(connection, connect(first.address));
         let relayed = relay(&mut initiator, &mut responder, str::to_string);
-        assert!(relayed.is_err(), "{:?}", call(&mut responder, &Request::Membership(Members)));
+        assert!(
+            relayed.is_err(),
+            "{:?}",
+            call(&mut responder, &Request::Membership(Members))
+        );
     }
     let logs_error = || first.log().text().contains("link handshake failed");
     assert!(poll(WAIT_TIMEOUT, logs_error), "{}", first.log().tail(5));

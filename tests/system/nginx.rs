@@ -48,10 +48,26 @@ impl Nginx {
             }}"
         );
         let mut command = Command::new("nginx");
-        command.args(["-e", "stderr", "-c", &dir.write("nginx.conf", &config), "-p"]).arg(dir.path(""));
+        command
+            .args([
+                "-e",
+                "stderr",
+                "-c",
+                &dir.write("nginx.conf", &config),
+                "-p",
+            ])
+            .arg(dir.path(""));
         let process = Process::of(command.stderr(Stdio::piped()));
-        assert!(poll(WAIT_TIMEOUT, || http::connect(address).is_ok()), "{}", process.log().text());
-        Nginx { address, _process: process, _dir: dir }
+        assert!(
+            poll(WAIT_TIMEOUT, || http::connect(address).is_ok()),
+            "{}",
+            process.log().text()
+        );
+        Nginx {
+            address,
+            _process: process,
+            _dir: dir,
+        }
     }
 }
 
@@ -63,15 +79,24 @@ fn events_pass_nginx_at_once() {
     let cluster = Cluster::start(1);
     for location in [DEFAULT, TUNED] {
         let nginx = Nginx::start(cluster[1].address, location);
-        for (path, first) in [("/admin/events", "snapshot"), ("/api/v1/subscribe?channel=news", "subscribed")]
-        {
+        for (path, first) in [
+            ("/admin/events", "snapshot"),
+            ("/api/v1/subscribe?channel=news", "subscribed"),
+        ] {
             let mut stream = http::connect(nginx.address).unwrap();
             write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
             let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
             let mut receives = |kind: &str| lines.any(|line| line == format!("event: {kind}"));
             assert!(receives(first), "{path} with {location}");
             if first == "subscribed" {
-                http::request(nginx.address, "POST", "/api/v1/publish?channel=news", &[], b"hello").unwrap();
+                http::request(
+                    nginx.address,
+                    "POST",
+                    "/api/v1/publish?channel=news",
+                    &[],
+                    b"hello",
+                )
+                .unwrap();
                 assert!(receives("message"), "{location}");
             }
         }
@@ -85,8 +110,9 @@ fn etag_of_a_compressed_response_works_in_a_conditional_write() {
     }
     let cluster = Cluster::start(1);
     let nginx = Nginx::start(cluster[1].address, TUNED);
-    let send =
-        |method, header| http::request(nginx.address, method, "/api/v1/cache/a", &[header], b"").unwrap();
+    let send = |method, header| {
+        http::request(nginx.address, method, "/api/v1/cache/a", &[header], b"").unwrap()
+    };
     cluster[1].put("a", "value");
     let read = send("GET", ("accept-encoding", "gzip"));
     let etag = read.header("etag").unwrap();
@@ -108,7 +134,12 @@ fn keys_of_the_cli_survive_the_normalization_of_paths() {
     let nginx = Nginx::start(node.address, TUNED);
     let dir = TempDir::new();
     // The CLI encrypts its API key for the exact request target.
-    let flags = ["--node", &nginx.address.to_string(), "--key-file", &dir.write("key", &api_key)];
+    let flags = [
+        "--node",
+        &nginx.address.to_string(),
+        "--key-file",
+        &dir.write("key", &api_key),
+    ];
     let mut redis = Client::login(node.address, &api_key);
     for key in ["user:7", "https://example.org/a/../b", "..", "a+b&c=%"] {
         let put = run(&[&["put", key, key], &flags[..]].concat());
@@ -123,9 +154,16 @@ fn console_loads_under_a_path_prefix() {
         return;
     }
     let cluster = Cluster::start(1);
-    let nginx = Nginx::start(cluster[1].address, "location /cache/ { proxy_pass http://localhost/; }");
+    let nginx = Nginx::start(
+        cluster[1].address,
+        "location /cache/ { proxy_pass http://localhost/; }",
+    );
     let follow = |url: &str| {
-        let path = if url.starts_with('/') { url.into() } else { format!("/cache/{url}") };
+        let path = if url.starts_with('/') {
+            url.into()
+        } else {
+            format!("/cache/{url}")
+        };
         http::request(nginx.address, "GET", &path, &[], b"").unwrap()
     };
     let page = follow(follow("").header("location").unwrap()).text();

@@ -27,21 +27,32 @@ fn start(flags: &[&str]) -> Node {
 
 /// Whether no socket buffer holds data that is on its way to `server`.
 fn has_read_everything(server: SocketAddr) -> bool {
-    let SocketAddr::V4(server) = server else { panic!("the address should be IPv4") };
-    let server = format!("{:08X}:{:04X}", u32::from_ne_bytes(server.ip().octets()), server.port());
-    let sockets = std::fs::read_to_string("/proc/net/tcp").expect("the kernel should list its sockets");
-    sockets.lines().all(|line| match Vec::from_iter(line.split_whitespace())[..] {
-        [_, local, _, _, queues, ..] if local == server => queues.ends_with(":00000000"),
-        [_, _, remote, _, queues, ..] if remote == server => queues.starts_with("00000000:"),
-        _ => true,
-    })
+    let SocketAddr::V4(server) = server else {
+        panic!("the address should be IPv4")
+    };
+    let server = format!(
+        "{:08X}:{:04X}",
+        u32::from_ne_bytes(server.ip().octets()),
+        server.port()
+    );
+    let sockets =
+        std::fs::read_to_string("/proc/net/tcp").expect("the kernel should list its sockets");
+    sockets
+        .lines()
+        .all(|line| match Vec::from_iter(line.split_whitespace())[..] {
+            [_, local, _, _, queues, ..] if local == server => queues.ends_with(":00000000"),
+            [_, _, remote, _, queues, ..] if remote == server => queues.starts_with("00000000:"),
+            _ => true,
+        })
 }
 
 /// Sends `bytes` on a new connection, and returns all that arrives before the node closes it.
 fn exchange(address: SocketAddr, bytes: &[u8]) -> String {
     let (mut stream, mut replies) = (connect(address), Vec::new());
     stream.write_all(bytes).expect("write should succeed");
-    stream.read_to_end(&mut replies).expect("node should close the connection");
+    stream
+        .read_to_end(&mut replies)
+        .expect("node should close the connection");
     String::from_utf8_lossy(&replies).into_owned()
 }
 
@@ -57,20 +68,38 @@ fn assert_error(reply: &Reply, code: &str, flag: &str) {
 fn bulk_jobs_succeed_with_the_default_limits() {
     let _exclusive = crate::run_exclusively();
     let node = start(&[]);
-    let (mut client, key) = (Client::connect(node.address), |number| format!("page:{number:055}"));
+    let (mut client, key) = (Client::connect(node.address), |number| {
+        format!("page:{number:055}")
+    });
     let value = "v".repeat(200);
     let sets = (0..100_000).map(|number| encode(&["SET", &key(number), &value]));
-    client.send(&[encode(&["MULTI"]), sets.collect::<Vec<_>>().concat(), encode(&["EXEC"])].concat());
+    client.send(
+        &[
+            encode(&["MULTI"]),
+            sets.collect::<Vec<_>>().concat(),
+            encode(&["EXEC"]),
+        ]
+        .concat(),
+    );
     (0..=100_000).for_each(|_| assert!(matches!(client.reply().text(), "OK" | "QUEUED")));
     let replies = client.reply();
-    assert!(replies.array().len() == 100_000 && replies.array().iter().all(|reply| reply.text() == "OK"));
+    assert!(
+        replies.array().len() == 100_000
+            && replies.array().iter().all(|reply| reply.text() == "OK")
+    );
 
-    client
-        .send(&(0..250_000).flat_map(|number| encode(&["GET", &key(number % 100_000)])).collect::<Vec<_>>());
+    client.send(
+        &(0..250_000)
+            .flat_map(|number| encode(&["GET", &key(number % 100_000)]))
+            .collect::<Vec<_>>(),
+    );
     (0..250_000).for_each(|_| assert_eq!(client.reply().text(), value));
 
     let keys: Vec<String> = (0..70_000).map(key).collect();
-    assert_eq!(client.query(&format!("DEL {}", keys.join(" "))).integer(), 70_000);
+    assert_eq!(
+        client.query(&format!("DEL {}", keys.join(" "))).integer(),
+        70_000
+    );
 }
 
 #[test]
@@ -78,19 +107,41 @@ fn command_over_a_limit_fails_alone() {
     let node = start(&["--max-body-memory", "3MiB", "--max-value-size", "64KiB"]);
     let mut client = Client::connect(node.address);
     for (command, flag) in [
-        (format!("SET k {} IFEQ other", "v".repeat(70_000)), "--max-value-size"),
-        (format!("APPEND k {}", "v".repeat(70_000)), "--max-value-size"),
-        (format!("MSET{}", format!(" k {}", "v".repeat(60_000)).repeat(20)), "--max-body-memory"),
+        (
+            format!("SET k {} IFEQ other", "v".repeat(70_000)),
+            "--max-value-size",
+        ),
+        (
+            format!("APPEND k {}", "v".repeat(70_000)),
+            "--max-value-size",
+        ),
+        (
+            format!("MSET{}", format!(" k {}", "v".repeat(60_000)).repeat(20)),
+            "--max-body-memory",
+        ),
         (format!("DEL{}", " k".repeat(10_000)), "--max-body-memory"),
         (format!("DEL{}", " k".repeat(100_000)), "--max-body-memory"),
     ] {
-        let replies = client.pipeline(&["SET k kept", &command, "MULTI", "DEL k", &command, "EXEC", "GET k"]);
-        [1, 4].into_iter().for_each(|index| assert_error(&replies[index], "TOOLARGE", flag));
+        let replies = client.pipeline(&[
+            "SET k kept",
+            &command,
+            "MULTI",
+            "DEL k",
+            &command,
+            "EXEC",
+            "GET k",
+        ]);
+        [1, 4]
+            .into_iter()
+            .for_each(|index| assert_error(&replies[index], "TOOLARGE", flag));
         assert_error(&replies[5], "EXECABORT", "");
         assert_eq!(replies[6].text(), "kept");
     }
     let replies = client.pipeline(&[&["MULTI"][..], &["DEL k"; 5000], &["EXEC", "GET k"]].concat());
-    let errors: Vec<_> = replies.iter().filter(|reply| matches!(reply, Reply::Error(_))).collect();
+    let errors: Vec<_> = replies
+        .iter()
+        .filter(|reply| matches!(reply, Reply::Error(_)))
+        .collect();
     assert_error(errors[0], "TOOLARGE", "--max-body-memory");
     assert_eq!((errors.len(), replies[5002].text()), (2, "kept"));
 }
@@ -99,8 +150,12 @@ fn command_over_a_limit_fails_alone() {
 fn refused_overwrite_leaves_a_miss_and_not_the_stale_value() {
     let node = start(&["--max-value-size", "4KiB"]);
     for value in [5000, 3 * MIB].map(|bytes| "v".repeat(bytes)) {
-        for command in [format!("SET k {value} PX 9000"), format!("SETEX k 9 {value}")] {
-            let replies = Client::connect(node.address).pipeline(&["SET k stale", &command, "GET k"]);
+        for command in [
+            format!("SET k {value} PX 9000"),
+            format!("SETEX k 9 {value}"),
+        ] {
+            let replies =
+                Client::connect(node.address).pipeline(&["SET k stale", &command, "GET k"]);
             assert_error(&replies[1], "TOOLARGE", "--max-value-size");
             assert_eq!(replies[2], Reply::Nil);
         }
@@ -112,7 +167,14 @@ fn pipeline_that_does_not_fit_is_refused_instead_of_hanging() {
     const TRANSACTIONS: usize = 4000;
     let node = start(&["--max-body-memory", "3MiB"]);
     let (mut client, padding) = (Client::connect(node.address), "p".repeat(8000));
-    let transaction = [&["MULTI"][..], &["ECHO", &padding], &["INCR", "n"], &["EXEC"]].map(encode).concat();
+    let transaction = [
+        &["MULTI"][..],
+        &["ECHO", &padding],
+        &["INCR", "n"],
+        &["EXEC"],
+    ]
+    .map(encode)
+    .concat();
     // The pipeline ends in the middle of a transaction.
     client.send(&[transaction.repeat(TRANSACTIONS), encode(&["MULTI"])].concat());
     // The kernel can buffer most of it, and what the node reads after the client has caught up is not refused.
@@ -121,7 +183,10 @@ fn pipeline_that_does_not_fit_is_refused_instead_of_hanging() {
     assert_error(&replies[4 * TRANSACTIONS], "TOOLARGE", "--max-body-memory");
     let later = client.pipeline(&["INCR n", "EXEC", "GET n"]);
     assert_error(&later[1], "EXECABORT", "");
-    let committed = replies.iter().filter(|reply| matches!(reply, Reply::Array(_))).count();
+    let committed = replies
+        .iter()
+        .filter(|reply| matches!(reply, Reply::Array(_)))
+        .count();
     assert_eq!(later[2].text(), committed.to_string());
 }
 
@@ -133,7 +198,13 @@ fn idle_transaction_leaves_memory_for_other_clients() {
     idle.pipeline(&[&["MULTI"][..], &[&*line; 3000]].concat());
     let value = "v".repeat(100_000);
     assert_eq!(other.query(&format!("SET k {value}")).text(), "OK");
-    assert_eq!(other.query(&format!("MGET k{}", " none".repeat(100))).array()[0].text(), value);
+    assert_eq!(
+        other
+            .query(&format!("MGET k{}", " none".repeat(100)))
+            .array()[0]
+            .text(),
+        value
+    );
 }
 
 #[test]
@@ -149,7 +220,9 @@ fn write_is_not_applied_without_memory_for_its_reply() {
         stream
             .write_all(format!("AUTH {greedy}\r\nGETEX large PERSIST\r\n").as_bytes())
             .expect("write should succeed");
-        stream.read_exact(&mut [0; 10]).expect("node should start replying");
+        stream
+            .read_exact(&mut [0; 10])
+            .expect("node should start replying");
         stream
     });
     assert_error(&same.query("GETDEL taken"), "TRYAGAIN", "--max-body-memory");
@@ -169,7 +242,12 @@ fn transaction_does_not_wait_for_its_own_memory() {
     let setup = ["SETRANGE a 3000000 x", "SETRANGE b 3000000 x"];
     let replies = Client::connect(node.address)
         .pipeline(&[&setup[..], &["MULTI", "GETDEL a", "GETDEL b", "EXEC"]].concat());
-    assert!(replies[5].array().iter().all(|value| value.text().len() == 3_000_001));
+    assert!(
+        replies[5]
+            .array()
+            .iter()
+            .all(|value| value.text().len() == 3_000_001)
+    );
 }
 
 #[test]
@@ -190,8 +268,14 @@ fn expensive_commands_are_applied_once_and_in_order() {
             "GETDEL b",
             "EXEC",
         ]);
-        assert_eq!([1, 2, 4].map(|index| replies[index].integer()), [1, 5_000_001, 6_000_002]);
-        assert_eq!((replies[5].text(), replies[7].array().len()), ("yz", 20_000));
+        assert_eq!(
+            [1, 2, 4].map(|index| replies[index].integer()),
+            [1, 5_000_001, 6_000_002]
+        );
+        assert_eq!(
+            (replies[5].text(), replies[7].array().len()),
+            ("yz", 20_000)
+        );
         assert_eq!(replies[11].array()[1].text().len(), 5_000_002);
     }
 }
@@ -200,28 +284,46 @@ fn expensive_commands_are_applied_once_and_in_order() {
 fn connection_releases_the_memory_of_completed_commands() {
     let node = start(&["--max-body-memory", "8MiB"]);
     let (mut slow, mut other) = (Client::connect(node.address), Client::connect(node.address));
-    let (large, next) = ("v".repeat(3 * MIB), encode(&["SET", "k", &"v".repeat(30_000)]));
+    let (large, next) = (
+        "v".repeat(3 * MIB),
+        encode(&["SET", "k", &"v".repeat(30_000)]),
+    );
     slow.send(&[&encode(&["SET", "k", &large])[..], &next[..25_000]].concat());
-    assert_eq!([slow.reply().text(), other.query(&format!("SET k {large}")).text()], ["OK"; 2]);
+    assert_eq!(
+        [
+            slow.reply().text(),
+            other.query(&format!("SET k {large}")).text()
+        ],
+        ["OK"; 2]
+    );
 }
 
 #[test]
 fn scans_take_turns_and_end_with_their_clients() {
     let _exclusive = crate::run_exclusively();
     let keys = ApiKeys::new();
-    let (greedy, modest) =
-        (keys.issue(&["greedy", "--prefix", "t/", "--prefix", "u/"]), keys.issue(&["modest"]));
+    let (greedy, modest) = (
+        keys.issue(&["greedy", "--prefix", "t/", "--prefix", "u/"]),
+        keys.issue(&["modest"]),
+    );
     let node = start(&[&keys.flags()[..], &["--max-memory", "64MiB"]].concat());
     let mut other = Client::login(node.address, &modest);
-    other.set_all(&Vec::from_iter((0..1000).map(|number| format!("t/{number}{}", "a".repeat(1000)))), "v");
+    other.set_all(
+        &Vec::from_iter((0..1000).map(|number| format!("t/{number}{}", "a".repeat(1000)))),
+        "v",
+    );
     other.set_all(&["large".into()], &"v".repeat(20_000));
     let keys = format!("KEYS *{}x\r\n", "[ab]".repeat(500));
     let in_transaction = format!("MULTI\r\n{}EXEC\r\n", keys.repeat(5));
-    let scans = [[&keys, &in_transaction]; 32].as_flattened().to_vec().into_iter().map(|commands| {
-        let mut client = Client::login(node.address, &greedy);
-        client.send(commands.as_bytes());
-        client
-    });
+    let scans = [[&keys, &in_transaction]; 32]
+        .as_flattened()
+        .to_vec()
+        .into_iter()
+        .map(|commands| {
+            let mut client = Client::login(node.address, &greedy);
+            client.send(commands.as_bytes());
+            client
+        });
     let scans = Vec::from_iter(scans);
     let cpu_share = || {
         let (before, started) = (cpu_seconds(&[node.pid()]), Instant::now());
@@ -230,17 +332,28 @@ fn scans_take_turns_and_end_with_their_clients() {
     };
     let (share, started) = (cpu_share(), Instant::now());
     assert!(share < 0.75, "the scans use {share:.2} CPUs");
-    assert!(other.query("GET large").text().len() == 20_000 && started.elapsed() < Duration::from_secs(1));
+    assert!(
+        other.query("GET large").text().len() == 20_000
+            && started.elapsed() < Duration::from_secs(1)
+    );
     drop(scans);
-    assert!(poll(Duration::from_secs(5), || cpu_share() < 0.05), "the scans should have ended");
+    assert!(
+        poll(Duration::from_secs(5), || cpu_share() < 0.05),
+        "the scans should have ended"
+    );
 }
 
 #[test]
 fn scan_pages_do_not_reveal_the_keys_of_others() {
     let keys = ApiKeys::new();
-    let (narrow, all) = (keys.issue(&["narrow", "--prefix", "a/", "--prefix", "b/"]), keys.issue(&["all"]));
+    let (narrow, all) = (
+        keys.issue(&["narrow", "--prefix", "a/", "--prefix", "b/"]),
+        keys.issue(&["all"]),
+    );
     let node = start(&keys.flags());
-    let names = (0..2000).map(|number| format!("other/{number}")).chain(["a/1".into(), "b/1".into()]);
+    let names = (0..2000)
+        .map(|number| format!("other/{number}"))
+        .chain(["a/1".into(), "b/1".into()]);
     Client::login(node.address, &all).set_all(&Vec::from_iter(names), "v");
     // A page also ends after 50 ms, so a slow machine can need several attempts.
     let mut client = Client::login(node.address, &narrow);
@@ -253,16 +366,34 @@ fn scan_pages_do_not_reveal_the_keys_of_others() {
 #[test]
 fn statistics_do_not_count_what_others_have() {
     let keys = ApiKeys::new();
-    let issued = [keys.issue(&["narrow", "--prefix", "a/"]), keys.issue(&["all"])];
+    let issued = [
+        keys.issue(&["narrow", "--prefix", "a/"]),
+        keys.issue(&["all"]),
+    ];
     let node = start(&keys.flags());
-    let [mut narrow, mut all] = issued.each_ref().map(|key| Client::login(node.address, key));
+    let [mut narrow, mut all] = issued
+        .each_ref()
+        .map(|key| Client::login(node.address, key));
     let mut subscriber = Client::login(node.address, &issued[1]);
-    subscriber.pipeline(&["SET k v", "SCRIPT LOAD return(1)", "SUBSCRIBE c", "PSUBSCRIBE p", "SSUBSCRIBE s"]);
-    for field in ["number_of_cached_scripts", "pubsub_channels", "pubsub_patterns", "pubsubshard_channels"] {
+    subscriber.pipeline(&[
+        "SET k v",
+        "SCRIPT LOAD return(1)",
+        "SUBSCRIBE c",
+        "PSUBSCRIBE p",
+        "SSUBSCRIBE s",
+    ]);
+    for field in [
+        "number_of_cached_scripts",
+        "pubsub_channels",
+        "pubsub_patterns",
+        "pubsubshard_channels",
+    ] {
         assert_eq!([narrow.info(field), all.info(field)], ["0", "1"], "{field}");
     }
     let entries = issued.map(|key| {
-        let stats = node.request("GET", "/api/v1/stats", &[("x-api-key", &key)], b"").expect(200);
+        let stats = node
+            .request("GET", "/api/v1/stats", &[("x-api-key", &key)], b"")
+            .expect(200);
         stats["cache_stats"]["total_Size"].as_u64()
     });
     assert_eq!(entries, [None, Some(1)]);
@@ -288,9 +419,19 @@ fn connection_without_a_valid_key_is_closed() {
     let keys = ApiKeys::new();
     let key = keys.issue(&["web"]);
     let node = start(&[&keys.flags()[..], &["--idle-timeout", "1s"]].concat());
-    assert_eq!(exchange(node.address, &b"AUTH guess\r\n".repeat(100)).matches("-WRONGPASS").count(), 16);
+    assert_eq!(
+        exchange(node.address, &b"AUTH guess\r\n".repeat(100))
+            .matches("-WRONGPASS")
+            .count(),
+        16
+    );
     let requests = b"GET /api/v1/stats HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(20);
-    assert_eq!(exchange(node.address, &requests).matches("HTTP/1.1 401").count(), 16);
+    assert_eq!(
+        exchange(node.address, &requests)
+            .matches("HTTP/1.1 401")
+            .count(),
+        16
+    );
 
     let login = format!("AUTH {key}");
     let replies = Client::connect(node.address).pipeline(&["RESET", &login].repeat(20));
@@ -302,7 +443,11 @@ fn connection_without_a_valid_key_is_closed() {
         .expect("AUTH should succeed");
     keys.revoke_all();
     node.signal(Signal::HUP);
-    assert_eq!(idle.read(&mut [0]).expect("node should close the connection"), 0);
+    assert_eq!(
+        idle.read(&mut [0])
+            .expect("node should close the connection"),
+        0
+    );
 }
 
 #[test]
@@ -316,8 +461,14 @@ fn other_protocols_cannot_run_commands() {
         (cluster_port, "DEL /page HTTP/1.1"),
         (cluster_port, "\x16\x03\x01\x02"),
     ] {
-        let replies = exchange(address, format!("{first_line}\r\nDEL /page\r\nQUIT\r\n").as_bytes());
-        assert_eq!(replies, "-ERR Protocol error: the first line is not a Redis command\r\n");
+        let replies = exchange(
+            address,
+            format!("{first_line}\r\nDEL /page\r\nQUIT\r\n").as_bytes(),
+        );
+        assert_eq!(
+            replies,
+            "-ERR Protocol error: the first line is not a Redis command\r\n"
+        );
     }
     assert_eq!(client.query("GET /page").text(), "kept");
 }
@@ -329,10 +480,17 @@ fn listen_queue_holds_a_burst_of_connections() {
     }
     let node = start(&["--redis-cluster-listen", "127.0.0.1:0"]);
     for address in [node.address, redis_port(&node, "cluster")] {
-        let listed = Command::new("ss").args(["-Hltn", &format!("sport = :{}", address.port())]).output();
-        let listed = String::from_utf8(listed.expect("ss should run").stdout).expect("output should be text");
+        let listed = Command::new("ss")
+            .args(["-Hltn", &format!("sport = :{}", address.port())])
+            .output();
+        let listed = String::from_utf8(listed.expect("ss should run").stdout)
+            .expect("output should be text");
         assert!(
-            listed.split_whitespace().nth(2).and_then(|backlog| backlog.parse().ok()) >= Some(1024),
+            listed
+                .split_whitespace()
+                .nth(2)
+                .and_then(|backlog| backlog.parse().ok())
+                >= Some(1024),
             "{listed}"
         );
     }
@@ -348,14 +506,39 @@ fn memory_stays_within_the_estimate_for_every_command() {
     }
     let _exclusive = crate::run_exclusively();
     // With one copy, every value crosses a link, so each reply has a buffer of its own.
-    let cluster =
-        Cluster::start_with(2, &["--copies", "1", "--max-memory", "32MiB", "--max-value-size", "1MiB"]);
-    let (mut client, tag) = (Client::connect(cluster[1].address), format!("{{{}}}", cluster.key_owned_by(2)));
-    let (large, bound_mib) = ("v".repeat(MIB - 100), memory_limit_mib(&cluster[1].log().text()) as u64);
-    let names: Vec<String> =
-        client.query("COMMAND LIST").array().iter().map(|name| name.text().into()).collect();
-    for name in names.iter().filter(|name| !["flushall", "flushdb"].contains(&name.as_str())) {
-        client.retrying([format!("SET {tag}string {large}"), format!("HSET {tag}hash 1 {large}")]);
+    let cluster = Cluster::start_with(
+        2,
+        &[
+            "--copies",
+            "1",
+            "--max-memory",
+            "32MiB",
+            "--max-value-size",
+            "1MiB",
+        ],
+    );
+    let (mut client, tag) = (
+        Client::connect(cluster[1].address),
+        format!("{{{}}}", cluster.key_owned_by(2)),
+    );
+    let (large, bound_mib) = (
+        "v".repeat(MIB - 100),
+        memory_limit_mib(&cluster[1].log().text()) as u64,
+    );
+    let names: Vec<String> = client
+        .query("COMMAND LIST")
+        .array()
+        .iter()
+        .map(|name| name.text().into())
+        .collect();
+    for name in names
+        .iter()
+        .filter(|name| !["flushall", "flushdb"].contains(&name.as_str()))
+    {
+        client.retrying([
+            format!("SET {tag}string {large}"),
+            format!("HSET {tag}hash 1 {large}"),
+        ]);
         client.retrying([format!("HSET {tag}tiny 1 1"), format!("DEL {tag}list")]);
         client.retrying([
             format!("RPUSH {tag}list {large}"),
@@ -367,20 +550,36 @@ fn memory_stays_within_the_estimate_for_every_command() {
         // The same command with large arguments, whether or not they are valid.
         pipeline.extend(encode(&[name, &format!("{tag}key"), &large]).repeat(2));
         let batch = [restore, command.repeat(200)].concat();
-        let pipelines =
-            [pipeline, [encode(&["MULTI"]), batch.clone(), encode(&["EXEC"])].concat().repeat(3), batch];
+        let pipelines = [
+            pipeline,
+            [encode(&["MULTI"]), batch.clone(), encode(&["EXEC"])]
+                .concat()
+                .repeat(3),
+            batch,
+        ];
         let open = |pipeline: &Vec<u8>| {
             let mut stream = connect(cluster[1].address);
-            stream.set_nonblocking(true).expect("connection should be open");
+            stream
+                .set_nonblocking(true)
+                .expect("connection should be open");
             let _ = stream.write(pipeline);
             stream
         };
-        let streams: Vec<TcpStream> = pipelines.iter().cycle().take(CONNECTIONS).map(open).collect();
+        let streams: Vec<TcpStream> = pipelines
+            .iter()
+            .cycle()
+            .take(CONNECTIONS)
+            .map(open)
+            .collect();
         sleep(Duration::from_millis(300));
         drop(streams);
         for node in cluster.running() {
             let peak_mib = status_bytes(node.pid(), "VmHWM:") >> 20;
-            assert!(peak_mib <= bound_mib, "{name}: {} took {peak_mib} MiB of {bound_mib} MiB", node.id);
+            assert!(
+                peak_mib <= bound_mib,
+                "{name}: {} took {peak_mib} MiB of {bound_mib} MiB",
+                node.id
+            );
         }
     }
 }
@@ -388,19 +587,37 @@ fn memory_stays_within_the_estimate_for_every_command() {
 /// Returns commands that restore a large value, and then run the command `name` on it. Searches for the type
 /// and the arguments that give the longest reply.
 fn accepted_commands(address: SocketAddr, tag: &str, name: &str) -> [Vec<u8>; 2] {
-    let arguments =
-        ["", " 1", " 0 -1", " 1 1", " PERSIST", " 1 GET", " 1 WITHVALUES", " -50000", " 0", " - +"];
-    let candidates = ["string", "hash", "tiny", "list", "set", "zset"].into_iter().flat_map(|kind| {
-        arguments.map(|arguments| {
-            [format!("COPY {tag}{kind} {tag}key REPLACE"), format!("{name} {tag}key{arguments}")]
-        })
-    });
-    let reply_bytes = |commands: &[String; 2]| match &Client::connect(address).pipeline(commands)[1] {
+    let arguments = [
+        "",
+        " 1",
+        " 0 -1",
+        " 1 1",
+        " PERSIST",
+        " 1 GET",
+        " 1 WITHVALUES",
+        " -50000",
+        " 0",
+        " - +",
+    ];
+    let candidates = ["string", "hash", "tiny", "list", "set", "zset"]
+        .into_iter()
+        .flat_map(|kind| {
+            arguments.map(|arguments| {
+                [
+                    format!("COPY {tag}{kind} {tag}key REPLACE"),
+                    format!("{name} {tag}key{arguments}"),
+                ]
+            })
+        });
+    let reply_bytes = |commands: &[String; 2]| match &Client::connect(address).pipeline(commands)[1]
+    {
         Reply::Error(_) => 0,
         Reply::Text(text) => 1 + text.len(),
         Reply::Array(all) => 64 * all.len() + format!("{all:?}").len(),
         other => format!("{other:?}").len(),
     };
-    let longest = candidates.max_by_key(reply_bytes).expect("there should be candidates");
+    let longest = candidates
+        .max_by_key(reply_bytes)
+        .expect("there should be candidates");
     longest.map(|command| encode(&command.split(' ').collect::<Vec<_>>()))
 }

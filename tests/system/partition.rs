@@ -21,7 +21,9 @@ fn proxied_pair() -> (Cluster, [Proxy; 2]) {
     };
     cluster.adopt(start(0, &[]));
     cluster.adopt(start(1, &["--join", &advertised[0]]));
-    cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || cluster.is_replicated());
+    cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || {
+        cluster.is_replicated()
+    });
     (cluster, proxies)
 }
 
@@ -53,7 +55,9 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring() {
     let newcomer = Node::start("n5", &["--join", &seed]);
     for number in 1..=3 {
         cluster.wait_until("n5 joins", WAIT_TIMEOUT, || {
-            cluster[number].view().is_some_and(|view| view.members.contains_key("n5"))
+            cluster[number]
+                .view()
+                .is_some_and(|view| view.members.contains_key("n5"))
         });
     }
     // Give the nodes time to exclude n4, which none of them reaches over TCP.
@@ -62,14 +66,21 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring() {
     let exclusive = crate::run_exclusively();
     for number in 1..=3 {
         let slowest = read_all(number, "after");
-        assert!(slowest < Duration::from_millis(400), "{slowest:?} at n{number}");
+        assert!(
+            slowest < Duration::from_millis(400),
+            "{slowest:?} at n{number}"
+        );
     }
     drop(exclusive);
     proxy.heal();
     cluster.adopt(newcomer);
-    cluster.wait_until("all nodes share one ring again", WAIT_TIMEOUT, || cluster.is_converged());
+    cluster.wait_until("all nodes share one ring again", WAIT_TIMEOUT, || {
+        cluster.is_converged()
+    });
     for node in cluster.running() {
-        keys.iter().for_each(|key| assert_eq!(node.value(key).as_deref(), Some("after"), "at {}", node.id));
+        keys.iter().for_each(|key| {
+            assert_eq!(node.value(key).as_deref(), Some("after"), "at {}", node.id)
+        });
     }
 }
 
@@ -83,7 +94,12 @@ fn partitioned_pair_serves_on_both_sides_and_heals() {
 
     proxies.iter().for_each(Proxy::partition);
     let sees_as_dead = |observer: usize, peer: &str| {
-        cluster[observer].view().expect("node should still serve").members[peer].0 == "unhealthy"
+        cluster[observer]
+            .view()
+            .expect("node should still serve")
+            .members[peer]
+            .0
+            == "unhealthy"
     };
     cluster.wait_until("each node declares the other dead", WAIT_TIMEOUT, || {
         sees_as_dead(1, "n2") && sees_as_dead(2, "n1")
@@ -94,20 +110,38 @@ fn partitioned_pair_serves_on_both_sides_and_heals() {
         assert_eq!(node.value(&key).as_deref(), Some("alone"));
         node.put("contested", &node.id);
     }
-    cluster[2].request("DELETE", &key_path("deleted"), &[], b"").expect(200);
+    cluster[2]
+        .request("DELETE", &key_path("deleted"), &[], b"")
+        .expect(200);
 
     let _exclusive = crate::run_exclusively();
     proxies.iter().for_each(Proxy::heal);
-    cluster.wait_until("both nodes share one ring again", Duration::from_secs(5), || cluster.is_converged());
-    cluster.wait_until("the two sides have merged", WAIT_TIMEOUT, || cluster.is_replicated());
+    cluster.wait_until(
+        "both nodes share one ring again",
+        Duration::from_secs(5),
+        || cluster.is_converged(),
+    );
+    cluster.wait_until("the two sides have merged", WAIT_TIMEOUT, || {
+        cluster.is_replicated()
+    });
     for node in cluster.running() {
         let values = ["before", "deleted", "contested"].map(|key| node.value(key));
-        assert_eq!(values, [Some("the split".into()), None, None], "at {}", node.id);
+        assert_eq!(
+            values,
+            [Some("the split".into()), None, None],
+            "at {}",
+            node.id
+        );
     }
     // A side wins the merge of each slot to which only it has written.
     for key in ["written at n1", "written at n2"] {
         for node in cluster.running() {
-            assert_eq!(node.value(key).as_deref(), Some("alone"), "{key:?}, read at {}", node.id);
+            assert_eq!(
+                node.value(key).as_deref(),
+                Some("alone"),
+                "{key:?}, read at {}",
+                node.id
+            );
         }
     }
 }

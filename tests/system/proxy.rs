@@ -86,14 +86,17 @@ impl Shared {
     fn forward_streams(self: &Arc<Self>, listener: &TcpListener) {
         for client in listener.incoming().map_while(Result::ok) {
             // Close the connection immediately if the node is down or partitioned.
-            let Ok(upstream) = TcpStream::connect(self.to) else { continue };
+            let Ok(upstream) = TcpStream::connect(self.to) else {
+                continue;
+            };
             if self.is_partitioned() {
                 continue;
             }
             let mut streams = self.streams.lock();
             for (from, into) in [(&client, &upstream), (&upstream, &client)] {
                 let _ = from.set_nodelay(true);
-                let (Ok(from), Ok(into), Ok(handle)) = (from.try_clone(), into.try_clone(), from.try_clone())
+                let (Ok(from), Ok(into), Ok(handle)) =
+                    (from.try_clone(), into.try_clone(), from.try_clone())
                 else {
                     continue;
                 };

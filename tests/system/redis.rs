@@ -30,8 +30,13 @@ pub(crate) struct Redis<S = TcpStream> {
 impl Redis {
     pub(crate) fn connect(address: SocketAddr) -> Redis {
         let stream = TcpStream::connect(address).expect("connect should succeed");
-        stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("connection should be open");
-        Redis { stream, input: BytesMut::new() }
+        stream
+            .set_read_timeout(Some(WAIT_TIMEOUT))
+            .expect("connection should be open");
+        Redis {
+            stream,
+            input: BytesMut::new(),
+        }
     }
 }
 
@@ -52,7 +57,8 @@ impl<S: Read + Write> Redis<S> {
 
     /// Reads the next reply. Returns the string `"closed"` at EOF.
     pub(crate) fn reply(&mut self) -> String {
-        self.frame().map_or("closed".into(), |frame| format_frame(&frame))
+        self.frame()
+            .map_or("closed".into(), |frame| format_frame(&frame))
     }
 
     fn frame(&mut self) -> Option<Frame> {
@@ -67,7 +73,10 @@ impl<S: Read + Write> Redis<S> {
                 Err(error) => assert_eq!(error, resp_rs::ParseError::Incomplete),
             }
             self.input.extend_from_slice(&input);
-            let bytes = self.stream.read(&mut read).expect("node should reply or close the connection");
+            let bytes = self
+                .stream
+                .read(&mut read)
+                .expect("node should reply or close the connection");
             if bytes == 0 {
                 return None;
             }
@@ -80,8 +89,9 @@ impl<S: Read + Write> Redis<S> {
     pub(crate) fn expect(&mut self, script: &[(&str, &str)]) {
         for (command, expected) in script {
             let reply = self.query(command);
-            let is_match =
-                expected.strip_suffix('…').map_or(reply == *expected, |start| reply.starts_with(start));
+            let is_match = expected
+                .strip_suffix('…')
+                .map_or(reply == *expected, |start| reply.starts_with(start));
             assert!(is_match, "{command}: expected {expected:?}, got {reply:?}");
         }
     }
@@ -96,19 +106,23 @@ fn encode(arguments: &[&[u8]]) -> Vec<u8> {
 fn format_frame(frame: &Frame) -> String {
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
     match frame {
-        Frame::SimpleString(bytes) | Frame::BulkString(Some(bytes)) | Frame::VerbatimString(_, bytes) => {
-            text(bytes)
-        }
+        Frame::SimpleString(bytes)
+        | Frame::BulkString(Some(bytes))
+        | Frame::VerbatimString(_, bytes) => text(bytes),
         Frame::Error(bytes) => format!("-{}", text(bytes)),
         Frame::Integer(number) => format!(":{number}"),
         Frame::BulkString(None) | Frame::Array(None) => "nil".into(),
         Frame::Null => "null".into(),
         Frame::Array(Some(all)) => {
-            format!("[{}]", all.iter().map(format_frame).collect::<Vec<_>>().join(" "))
+            format!(
+                "[{}]",
+                all.iter().map(format_frame).collect::<Vec<_>>().join(" ")
+            )
         }
         Frame::Map(all) => {
-            let pairs =
-                all.iter().map(|(name, value)| format!("{}={}", format_frame(name), format_frame(value)));
+            let pairs = all
+                .iter()
+                .map(|(name, value)| format!("{}={}", format_frame(name), format_frame(value)));
             format!("{{{}}}", pairs.collect::<Vec<_>>().join(" "))
         }
         other => panic!("unexpected frame {other:?}"),
@@ -119,17 +133,31 @@ fn format_frame(frame: &Frame) -> String {
 fn redis_and_http_share_one_keyspace() {
     let cluster = Cluster::start(3);
     let mut redis = Redis::connect(cluster[1].address);
-    cluster[2].put_json("greeting", &json!({"value": "hello", "ttl": 60})).expect(200);
-    redis.expect(&[("GET greeting", "hello"), ("TTL greeting", ":60"), ("APPEND greeting !", ":6")]);
+    cluster[2]
+        .put_json("greeting", &json!({"value": "hello", "ttl": 60}))
+        .expect(200);
+    redis.expect(&[
+        ("GET greeting", "hello"),
+        ("TTL greeting", ":60"),
+        ("APPEND greeting !", ":6"),
+    ]);
     assert_eq!(cluster[3].value("greeting").as_deref(), Some("hello!"));
 
     assert_eq!(redis.call(&[b"SET", b"\xac\xed\0\x05", b"\xff"]), "OK");
     let hit = cluster[2].get("/api/v1/cache/%AC%ED%00%05").expect(200);
-    assert_eq!([&hit["key"], &hit["key_encoding"], &hit["value"]], ["rO0ABQ==", "base64", "/w=="]);
+    assert_eq!(
+        [&hit["key"], &hit["key_encoding"], &hit["value"]],
+        ["rO0ABQ==", "base64", "/w=="]
+    );
     let listed = cluster[2].get("/api/v1/keys").expect(200);
-    assert_eq!(listed["binary_keys"], json!([{"key": "rO0ABQ==", "key_encoding": "base64"}]));
-    let deleted =
-        batch(cluster[3].address, &[json!({"op": "delete", "key": "rO0ABQ==", "key_encoding": "base64"})]);
+    assert_eq!(
+        listed["binary_keys"],
+        json!([{"key": "rO0ABQ==", "key_encoding": "base64"}])
+    );
+    let deleted = batch(
+        cluster[3].address,
+        &[json!({"op": "delete", "key": "rO0ABQ==", "key_encoding": "base64"})],
+    );
     assert_eq!(deleted.unwrap()[0]["found"], true);
 
     redis.expect(&[
@@ -138,7 +166,10 @@ fn redis_and_http_share_one_keyspace() {
         ("HGET greeting a", "-WRONGTYPE…"),
     ]);
     let hash = cluster[2].read("user").expect(200);
-    assert_eq!((&hash["value"], &hash["type"]), (&json!({"name": "Alice", "age": "7"}), &json!("hash")));
+    assert_eq!(
+        (&hash["value"], &hash["type"]),
+        (&json!({"name": "Alice", "age": "7"}), &json!("hash"))
+    );
     redis.expect(&[
         ("HGETALL user", "[name Alice age 7]"),
         ("HELLO 3", "{server=redis…"),
@@ -152,12 +183,27 @@ fn pipeline_keeps_order_and_reads_its_writes_across_owners() {
     let cluster = Cluster::start(3);
     let mut redis = Redis::connect(cluster[1].address);
     let lines: String = (0..300)
-        .map(|n| format!("GET k{0}\r\nSET k{0} {n}\r\nINCR k{0}\r\nECHO {n}\r\nGET k{0}\r\n", n % 20))
+        .map(|n| {
+            format!(
+                "GET k{0}\r\nSET k{0} {n}\r\nINCR k{0}\r\nECHO {n}\r\nGET k{0}\r\n",
+                n % 20
+            )
+        })
         .collect();
     redis.send(lines.as_bytes());
     for n in 0..300 {
-        let before = if n < 20 { "nil".into() } else { (n - 19).to_string() };
-        let expected = [before, "OK".into(), format!(":{}", n + 1), n.to_string(), (n + 1).to_string()];
+        let before = if n < 20 {
+            "nil".into()
+        } else {
+            (n - 19).to_string()
+        };
+        let expected = [
+            before,
+            "OK".into(),
+            format!(":{}", n + 1),
+            n.to_string(),
+            (n + 1).to_string(),
+        ];
         assert_eq!([(); 5].map(|()| redis.reply()), expected);
     }
 }
@@ -168,18 +214,56 @@ fn each_read_counts_once_as_a_hit_or_a_miss() {
     let mut redis = Redis::connect(node.address);
     let long = "v".repeat(100_000);
     assert!(poll(WAIT_TIMEOUT, || redis.query("HSET hash field v") == ":1"));
-    assert_eq!(redis.call(&[b"MSET", b"short", b"v", b"long", long.as_bytes(), b"gone", b"v"]), "OK");
-    redis.expect(&[("DEL gone", ":1"), ("GET short", "v"), ("GET long", &long), ("GET hash", "-WRONGTYPE…")]);
-    redis.expect(&[("GET gone", "nil"), ("GET never", "nil"), ("MGET short gone never", "[v nil nil]")]);
-    assert_eq!((node.metric("cache_hits_total"), node.metric("cache_misses_total")), (4, 4));
+    assert_eq!(
+        redis.call(&[
+            b"MSET",
+            b"short",
+            b"v",
+            b"long",
+            long.as_bytes(),
+            b"gone",
+            b"v"
+        ]),
+        "OK"
+    );
+    redis.expect(&[
+        ("DEL gone", ":1"),
+        ("GET short", "v"),
+        ("GET long", &long),
+        ("GET hash", "-WRONGTYPE…"),
+    ]);
+    redis.expect(&[
+        ("GET gone", "nil"),
+        ("GET never", "nil"),
+        ("MGET short gone never", "[v nil nil]"),
+    ]);
+    assert_eq!(
+        (
+            node.metric("cache_hits_total"),
+            node.metric("cache_misses_total")
+        ),
+        (4, 4)
+    );
 }
 
 #[test]
 fn pipeline_can_read_more_data_than_fits_in_memory() {
-    let cluster =
-        Cluster::start_with(2, &["--copies", "1", "--max-memory", "16MiB", "--max-value-size", "1MiB"]);
+    let cluster = Cluster::start_with(
+        2,
+        &[
+            "--copies",
+            "1",
+            "--max-memory",
+            "16MiB",
+            "--max-value-size",
+            "1MiB",
+        ],
+    );
     let (mut redis, key) = (Redis::connect(cluster[1].address), cluster.key_owned_by(2));
-    assert_eq!(redis.call(&[b"SET", key.as_bytes(), &vec![b'v'; MIB / 2]]), "OK");
+    assert_eq!(
+        redis.call(&[b"SET", key.as_bytes(), &vec![b'v'; MIB / 2]]),
+        "OK"
+    );
     let gets = format!("GET {key}\r\n").repeat(30);
     redis.send(format!("{gets}INCRBYFLOAT other 1.5\r\n{gets}DEL {key}\r\n").as_bytes());
     for after in ["1.5", ":1"] {
@@ -198,11 +282,27 @@ fn small_commands_with_large_results_use_bounded_memory() {
     let mut non_readers: Vec<_> = (0..20).map(|_| Redis::connect(node.address)).collect();
     for redis in &mut non_readers {
         redis.send(format!("HMGET hash{}\r\n", " f".repeat(1024)).as_bytes());
-        assert_eq!(redis.stream.read(&mut [0]).expect("node should start replying"), 1);
+        assert_eq!(
+            redis
+                .stream
+                .read(&mut [0])
+                .expect("node should start replying"),
+            1
+        );
     }
-    redis.send((0..200).map(|key| format!("SETRANGE {key} 1000000 x\r\n")).collect::<String>().as_bytes());
+    redis.send(
+        (0..200)
+            .map(|key| format!("SETRANGE {key} 1000000 x\r\n"))
+            .collect::<String>()
+            .as_bytes(),
+    );
     let replies: Vec<_> = (0..200).map(|_| redis.reply()).collect();
-    assert!(replies.iter().all(|reply| reply == ":1000001" || reply.starts_with("-TRYAGAIN")), "{replies:?}");
+    assert!(
+        replies
+            .iter()
+            .all(|reply| reply == ":1000001" || reply.starts_with("-TRYAGAIN")),
+        "{replies:?}"
+    );
     let growth = process::status_bytes(node.pid(), "VmHWM:") - before;
     assert!(growth < 100 << 20, "peak RSS grew by {} MiB", growth >> 20);
 }
@@ -217,21 +317,38 @@ fn databases_are_isolated_including_scans_and_flushes() {
         ("GET k", "nil"),
         ("MSET k one other one", "OK"),
     ]);
-    redis.expect(&[("DBSIZE", ":2"), ("SELECT 16", "-ERR DB index is out of range"), ("SELECT 0", "OK")]);
+    redis.expect(&[
+        ("DBSIZE", ":2"),
+        ("SELECT 16", "-ERR DB index is out of range"),
+        ("SELECT 0", "OK"),
+    ]);
     redis.expect(&[
         ("KEYS *", "[k]"),
         ("GET \x001\0k", "-UNSUPPORTED reserved key prefix…"),
         ("FLUSHDB", "OK"),
         ("DBSIZE", ":0"),
     ]);
-    redis.expect(&[("SELECT 1", "OK"), ("SCAN 0 MATCH ?", "[0 [k]]"), ("FLUSHALL", "OK"), ("GET k", "nil")]);
+    redis.expect(&[
+        ("SELECT 1", "OK"),
+        ("SCAN 0 MATCH ?", "[0 [k]]"),
+        ("FLUSHALL", "OK"),
+        ("GET k", "nil"),
+    ]);
 }
 
 #[test]
 fn absolute_expiry_round_trips_on_every_node() {
     let cluster = Cluster::start(3);
-    let mut nodes: Vec<_> = cluster.running().map(|node| Redis::connect(node.address)).collect();
-    let commands = ["SET k 1 PXAT", "SET k 1 XX PXAT", "PEXPIREAT k", "GETEX k PXAT"];
+    let mut nodes: Vec<_> = cluster
+        .running()
+        .map(|node| Redis::connect(node.address))
+        .collect();
+    let commands = [
+        "SET k 1 PXAT",
+        "SET k 1 XX PXAT",
+        "PEXPIREAT k",
+        "GETEX k PXAT",
+    ];
     for (round, command) in commands.iter().cycle().take(60).enumerate() {
         let expires_at = 33_177_117_420_000 + round;
         nodes[round % 3].query(&format!("{command} {expires_at}"));
@@ -269,12 +386,22 @@ fn concurrent_incr_and_watch_lose_no_update() {
         sums
     };
     let mut sums: Vec<String> = thread::scope(|scope| {
-        let clients =
-            cluster.addresses().repeat(2).into_iter().map(|address| scope.spawn(move || count(address)));
-        clients.collect::<Vec<_>>().into_iter().flat_map(|client| client.join().unwrap()).collect()
+        let clients = cluster
+            .addresses()
+            .repeat(2)
+            .into_iter()
+            .map(|address| scope.spawn(move || count(address)));
+        clients
+            .collect::<Vec<_>>()
+            .into_iter()
+            .flat_map(|client| client.join().unwrap())
+            .collect()
     });
     sums.sort_by_key(|sum| sum[1..].parse::<u32>().ok());
-    assert_eq!(sums, (1..=600).map(|sum| format!(":{sum}")).collect::<Vec<_>>());
+    assert_eq!(
+        sums,
+        (1..=600).map(|sum| format!(":{sum}")).collect::<Vec<_>>()
+    );
     assert_eq!(cluster[1].value("watched").as_deref(), Some("60"));
 }
 
@@ -285,12 +412,19 @@ fn owner_crash_neither_loses_nor_repeats_increments() {
     let count = |client: usize| {
         let mut redis = Redis::connect(address);
         for sum in (1..).take_while(|_| !stop.load(Ordering::Relaxed)) {
-            assert_eq!(redis.query(&format!("INCR counter-{client}")), format!(":{sum}"));
+            assert_eq!(
+                redis.query(&format!("INCR counter-{client}")),
+                format!(":{sum}")
+            );
         }
     };
     thread::scope(|scope| {
         (0..8).for_each(|client| drop(scope.spawn(move || count(client))));
-        let is_busy = poll(WAIT_TIMEOUT, || cluster[2].value("counter-7").is_some_and(|sum| sum.len() > 1));
+        let is_busy = poll(WAIT_TIMEOUT, || {
+            cluster[2]
+                .value("counter-7")
+                .is_some_and(|sum| sum.len() > 1)
+        });
         cluster.kill(3);
         let is_repaired = poll(WAIT_TIMEOUT, || cluster.is_replicated());
         thread::sleep(Duration::from_millis(300));
@@ -303,9 +437,14 @@ fn owner_crash_neither_loses_nor_repeats_increments() {
 fn api_key_permissions_apply_until_the_key_is_revoked() {
     let keys = ApiKeys::new();
     let issue = |arguments: &[&str]| keys.issue(arguments);
-    let (web, reader) = (issue(&["web", "--prefix", "page/"]), issue(&["reader", "--rights", "read"]));
-    let (all, writer) =
-        (issue(&["all", "--rights", "read,write,operate"]), issue(&["writer", "--rights", "write"]));
+    let (web, reader) = (
+        issue(&["web", "--prefix", "page/"]),
+        issue(&["reader", "--rights", "read"]),
+    );
+    let (all, writer) = (
+        issue(&["all", "--rights", "read,write,operate"]),
+        issue(&["writer", "--rights", "write"]),
+    );
     let node = Node::start("n1", &keys.flags());
     assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
     let mut redis = Redis::connect(node.address);
@@ -318,7 +457,12 @@ fn api_key_permissions_apply_until_the_key_is_revoked() {
         (&format!("AUTH reader {web}"), "-WRONGPASS…"),
         (&format!("AUTH {all}"), "OK"),
         ("MSET page/1 a secret b", "OK"),
-        (&(0..300).fold("MSET".into(), |words: String, key| format!("{words} hidden{key} v")), "OK"),
+        (
+            &(0..300).fold("MSET".into(), |words: String, key| {
+                format!("{words} hidden{key} v")
+            }),
+            "OK",
+        ),
     ]);
     redis.expect(&[
         (&format!("HELLO 2 AUTH default {reader}"), "[server…"),
@@ -361,26 +505,53 @@ fn api_key_permissions_apply_until_the_key_is_revoked() {
     ]);
     let mut unauthenticated = Redis::connect(node.address);
     unauthenticated.send(format!("{}\r\n", "a ".repeat(11)).as_bytes());
-    assert_eq!(unauthenticated.reply(), "-ERR Protocol error: unauthenticated inline length");
+    assert_eq!(
+        unauthenticated.reply(),
+        "-ERR Protocol error: unauthenticated inline length"
+    );
     let headers = [("x-api-key", &*web)];
-    node.request("POST", "/api/v1/flush?prefix=page", &headers, b"").expect_error(403, "forbidden");
-    assert_eq!(node.request("PUT", "/api/v1/cache/%003%00page/1", &headers, b"v").status, 204);
-    node.request("GET", "/api/v1/cache/%003%00secret", &headers, b"").expect_error(403, "forbidden");
+    node.request("POST", "/api/v1/flush?prefix=page", &headers, b"")
+        .expect_error(403, "forbidden");
+    assert_eq!(
+        node.request("PUT", "/api/v1/cache/%003%00page/1", &headers, b"v")
+            .status,
+        204
+    );
+    node.request("GET", "/api/v1/cache/%003%00secret", &headers, b"")
+        .expect_error(403, "forbidden");
     keys.revoke_all();
     node.signal(process::Signal::HUP);
-    assert!(poll(WAIT_TIMEOUT, || redis.query("GET secret").starts_with("-NOAUTH")));
+    assert!(poll(WAIT_TIMEOUT, || redis
+        .query("GET secret")
+        .starts_with("-NOAUTH")));
 }
 
 #[test]
 fn client_may_idle_between_commands_but_not_within_one() {
-    let node = Node::start("n1", &["--header-timeout", "1s", "--body-timeout", "1s", "--idle-timeout", "3s"]);
+    let node = Node::start(
+        "n1",
+        &[
+            "--header-timeout",
+            "1s",
+            "--body-timeout",
+            "1s",
+            "--idle-timeout",
+            "3s",
+        ],
+    );
     assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
     let [mut silent, mut idle, mut slow, mut long] = [(); 4].map(|()| Redis::connect(node.address));
     idle.expect(&[("PING", "PONG")]);
     slow.send(b"*2\r\n$3\r\nGET\r\n");
-    long.expect(&[("MULTI", "OK"), (&format!("DEL{}", " key".repeat(1000)), "QUEUED")]);
+    long.expect(&[
+        ("MULTI", "OK"),
+        (&format!("DEL{}", " key".repeat(1000)), "QUEUED"),
+    ]);
     for late in [&mut slow, &mut long] {
-        assert_eq!([late.reply(), late.reply()], ["-ERR timed out reading the request", "closed"]);
+        assert_eq!(
+            [late.reply(), late.reply()],
+            ["-ERR timed out reading the request", "closed"]
+        );
     }
     thread::sleep(Duration::from_millis(700));
     silent.expect(&[("PING", "PONG")]);
@@ -393,9 +564,18 @@ fn oversized_commands_and_excess_connections_are_rejected() {
     let node = Node::start("n1", &["--max-connections", "8"]);
     assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
     for (bytes, reason) in [
-        ("*1000000000\r\n", "-ERR Protocol error: invalid multibulk length"),
-        ("*2\r\n$3\r\nset\r\n$9999999999\r\n", "-ERR Protocol error: invalid bulk length"),
-        ("*1\r\n*1\r\n*1\r\n", "-ERR Protocol error: expected '$', got '*'"),
+        (
+            "*1000000000\r\n",
+            "-ERR Protocol error: invalid multibulk length",
+        ),
+        (
+            "*2\r\n$3\r\nset\r\n$9999999999\r\n",
+            "-ERR Protocol error: invalid bulk length",
+        ),
+        (
+            "*1\r\n*1\r\n*1\r\n",
+            "-ERR Protocol error: expected '$', got '*'",
+        ),
     ] {
         let mut redis = Redis::connect(node.address);
         redis.send(format!("PING\r\n{bytes}").as_bytes());
@@ -405,10 +585,16 @@ fn oversized_commands_and_excess_connections_are_rejected() {
     // The limit is 8 connections, but the node may still be counting the three that were closed above. It
     // therefore accepts between 5 and 8 new clients.
     let connect = |_| Redis::connect(node.address);
-    let open: Vec<_> = (0..12).map(connect).map(|mut redis| (redis.query("PING"), redis)).collect();
+    let open: Vec<_> = (0..12)
+        .map(connect)
+        .map(|mut redis| (redis.query("PING"), redis))
+        .collect();
     let count = |expected: &str| open.iter().filter(|(reply, _)| reply == expected).count();
     let (served, refused) = (count("PONG"), count("-ERR max number of clients reached"));
-    assert!((5..=8).contains(&served) && served + refused == 12, "{served} served, {refused} refused");
+    assert!(
+        (5..=8).contains(&served) && served + refused == 12,
+        "{served} served, {refused} refused"
+    );
 }
 
 #[test]
@@ -416,7 +602,11 @@ fn client_that_never_reads_gets_backpressure_and_is_disconnected() {
     let _exclusive = crate::run_exclusively();
     let node = Node::start("n1", &["--max-memory", "64MiB", "--body-timeout", "2s"]);
     let (mut greedy, mut other) = (Redis::connect(node.address), Redis::connect(node.address));
-    assert!(poll(WAIT_TIMEOUT, || other.call(&[b"SET", b"long", &vec![b'v'; MIB]]) == "OK"));
+    assert!(poll(WAIT_TIMEOUT, || other.call(&[
+        b"SET",
+        b"long",
+        &vec![b'v'; MIB]
+    ]) == "OK"));
     let before = node.metric("process_resident_memory_bytes");
     let sending = thread::spawn(move || {
         let gets = encode(&[b"GET", b"long"]).repeat(10_000);
@@ -431,25 +621,43 @@ fn client_that_never_reads_gets_backpressure_and_is_disconnected() {
         sending.is_finished() && !sending.join().unwrap(),
         "node should disconnect the client before accepting ten million commands"
     );
-    assert!(peak.saturating_sub(before) < 16 * MIB as u64, "RSS grew from {before} to {peak} bytes");
+    assert!(
+        peak.saturating_sub(before) < 16 * MIB as u64,
+        "RSS grew from {before} to {peak} bytes"
+    );
 }
 
 #[test]
 fn sentinel_reports_its_own_node_and_other_sentinels() {
-    let cluster =
-        Cluster::start_with(2, &["--redis-sentinel-listen", "127.0.0.1:0", "--redis-sentinel-name", "cache"]);
+    let cluster = Cluster::start_with(
+        2,
+        &[
+            "--redis-sentinel-listen",
+            "127.0.0.1:0",
+            "--redis-sentinel-name",
+            "cache",
+        ],
+    );
     let mut sentinel = Redis::connect(redis_port(&cluster[1], "sentinel"));
     let master = format!("[127.0.0.1 {}]", cluster[1].address.port());
     sentinel.expect(&[
         ("SENTINEL get-master-addr-by-name any", &master),
         ("SENTINEL MASTERS", "[[name cache ip 127.0.0.1…"),
     ]);
-    sentinel.expect(&[("ROLE", "[sentinel [cache]]"), ("GET k", "-ERR unknown command…")]);
+    sentinel.expect(&[
+        ("ROLE", "[sentinel [cache]]"),
+        ("GET k", "-ERR unknown command…"),
+    ]);
     let other = format!("port {} ", redis_port(&cluster[2], "sentinel").port());
-    assert!(poll(WAIT_TIMEOUT, || sentinel.query("SENTINEL SENTINELS cache").contains(&other)));
+    assert!(poll(WAIT_TIMEOUT, || sentinel
+        .query("SENTINEL SENTINELS cache")
+        .contains(&other)));
     Redis::connect(cluster[1].address).expect(&[
         ("SENTINEL MASTERS", "-ERR unknown command…"),
-        ("CLUSTER SLOTS", "-ERR This instance has cluster support disabled"),
+        (
+            "CLUSTER SLOTS",
+            "-ERR This instance has cluster support disabled",
+        ),
     ]);
     sentinel.send(b"POST / HTTP/1.1\r\nPING\r\n");
     assert!(
@@ -464,27 +672,48 @@ fn cluster_mode_lists_the_primaries() {
     let mut cluster = Cluster::start_with(3, &["--redis-cluster-listen", "127.0.0.1:0"]);
     let ports = [1, 2, 3].map(|number| redis_port(&cluster[number], "cluster"));
     let masters = |port| Redis::connect(port).query("CLUSTER NODES").lines().count();
-    cluster.wait_until("every node lists three masters", WAIT_TIMEOUT, || ports.map(masters) == [3; 3]);
+    cluster.wait_until("every node lists three masters", WAIT_TIMEOUT, || {
+        ports.map(masters) == [3; 3]
+    });
     let mut nodes = ports.map(Redis::connect);
     let tables = nodes.each_mut().map(|node| node.query("CLUSTER SLOTS"));
     assert!(tables[1..] == tables[..2]);
     let ring = cluster[1].get("/api/v1/ring").expect(200);
-    let primaries = BASE64_STANDARD.decode(ring["primaries"].as_str().unwrap()).unwrap();
+    let primaries = BASE64_STANDARD
+        .decode(ring["primaries"].as_str().unwrap())
+        .unwrap();
     let listed = shoal_kit::resp::slot_table(ports[0], 3);
-    assert!(primaries.iter().map(|node| ports[usize::from(*node)]).eq(listed));
+    assert!(
+        primaries
+            .iter()
+            .map(|node| ports[usize::from(*node)])
+            .eq(listed)
+    );
     (0..90).for_each(|key| nodes[0].expect(&[(&format!("SET k{key} v"), "OK")]));
-    let sizes = nodes.each_mut().map(|node| node.query("DBSIZE")[1..].parse::<usize>().unwrap());
-    assert!(sizes.iter().sum::<usize>() == 90 && !sizes.contains(&0), "{sizes:?}");
+    let sizes = nodes
+        .each_mut()
+        .map(|node| node.query("DBSIZE")[1..].parse::<usize>().unwrap());
+    assert!(
+        sizes.iter().sum::<usize>() == 90 && !sizes.contains(&0),
+        "{sizes:?}"
+    );
     nodes[0].expect(&[("SELECT 1", "-ERR SELECT is not allowed in cluster mode")]);
     cluster.kill(3);
     shoal_kit::full::wait_until_replicated(&cluster);
-    cluster.wait_until("n1 lists two masters", WAIT_TIMEOUT, || masters(ports[0]) == 2);
+    cluster.wait_until("n1 lists two masters", WAIT_TIMEOUT, || {
+        masters(ports[0]) == 2
+    });
 }
 
 #[test]
 fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
     let _exclusive = crate::run_with_all_slots();
-    let flags = ["--redis-cluster-listen", "127.0.0.1:0", "--stop-delay", "20s"];
+    let flags = [
+        "--redis-cluster-listen",
+        "127.0.0.1:0",
+        "--stop-delay",
+        "20s",
+    ];
     let mut cluster = Cluster::start_with(1, &flags);
     let old = redis_port(&cluster[1], "cluster");
     let [mut client, mut pipelining, mut silent, mut subscriber] = [old; 4].map(Redis::connect);
@@ -510,20 +739,35 @@ fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
 
     // The client may have sent any of these before it read the redirect.
     client.query("CLUSTER SLOTS");
-    client.send(format!("EXPIRE {gone} 9\r\nEVAL return(1) 1 {gone}\r\nINCR {kept}\r\n").as_bytes());
+    client
+        .send(format!("EXPIRE {gone} 9\r\nEVAL return(1) 1 {gone}\r\nINCR {kept}\r\n").as_bytes());
     assert_eq!([(); 3].map(|()| client.reply()), [&moved, &moved, ":1"]);
     client.expect(&[(&format!("DEL {kept} {gone}"), &moved)]);
-    client.expect(&[("MULTI", "OK"), (&format!("INCR {gone}"), &moved), ("EXEC", "-EXECABORT…")]);
+    client.expect(&[
+        ("MULTI", "OK"),
+        (&format!("INCR {gone}"), &moved),
+        ("EXEC", "-EXECABORT…"),
+    ]);
 
     pipelining.send(format!("INCR {gone}\r\nINCR {gone}\r\n").as_bytes());
-    assert_eq!([pipelining.reply(), pipelining.reply()], [":1", ":2"], "a pipeline starts no redirect");
+    assert_eq!(
+        [pipelining.reply(), pipelining.reply()],
+        [":1", ":2"],
+        "a pipeline starts no redirect"
+    );
     let subscribed = subscriber.query(&format!("SSUBSCRIBE {gone}"));
-    assert!(subscribed.contains("ssubscribe"), "subscribers follow no redirect");
+    assert!(
+        subscribed.contains("ssubscribe"),
+        "subscribers follow no redirect"
+    );
     silent.send(format!("SET {gone} unanswered\r\n").as_bytes());
     let mut fresh = Redis::connect(old);
     fresh.query("CLIENT SETINFO LIB-NAME test");
     let is_written = || fresh.query(&format!("GET {gone}")) == "unanswered";
-    assert!(poll(WAIT_TIMEOUT, is_written), "an unseen redirect drops the write");
+    assert!(
+        poll(WAIT_TIMEOUT, is_written),
+        "an unseen redirect drops the write"
+    );
 
     // This connection knows n2, so it is not sent there after the next change either.
     cluster.add(&flags);
@@ -533,12 +777,18 @@ fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
             .map(|number| format!("k{number}"))
             .find(|key| masters[Slot::of(key.as_bytes()).index()] == master)
     };
-    let [known, newest] = [new, redis_port(&cluster[3], "cluster")].map(|master| key_of(master).unwrap());
-    assert!(poll(WAIT_TIMEOUT, || fresh.query(&format!("GET {newest}")).starts_with("-MOVED")));
+    let [known, newest] =
+        [new, redis_port(&cluster[3], "cluster")].map(|master| key_of(master).unwrap());
+    assert!(poll(WAIT_TIMEOUT, || fresh
+        .query(&format!("GET {newest}"))
+        .starts_with("-MOVED")));
     fresh.expect(&[(&format!("GET {known}"), "nil")]);
     cluster.request_shutdown(1);
     let is_sent_away = || fresh.query(&format!("GET {known}")).starts_with("-MOVED");
-    assert!(poll(WAIT_TIMEOUT, is_sent_away), "a node that stops should redirect its clients");
+    assert!(
+        poll(WAIT_TIMEOUT, is_sent_away),
+        "a node that stops should redirect its clients"
+    );
 }
 
 #[test]
@@ -557,15 +807,24 @@ fn probes_of_clients_find_one_server_with_a_replica() {
     let cluster = Cluster::start_with(3, &["--redis-cluster-listen", "127.0.0.1:0"]);
     let run_id = |address| shoal_kit::resp::Client::connect(address).info("run_id");
     assert_eq!(run_id(cluster[1].address), run_id(cluster[2].address));
-    assert_ne!(run_id(redis_port(&cluster[1], "cluster")), run_id(redis_port(&cluster[2], "cluster")));
+    assert_ne!(
+        run_id(redis_port(&cluster[1], "cluster")),
+        run_id(redis_port(&cluster[2], "cluster"))
+    );
     let mut redis = Redis::connect(cluster[1].address);
     redis.expect(&[
         ("WAIT 0 0", ":1"),
         ("WAIT 5 0", ":1"),
         ("WAIT 1 -1", "-ERR timeout is negative"),
         ("WAITAOF 0 0 0", "[:0 :0]"),
-        ("WAITAOF 1 0 0", "-ERR WAITAOF cannot be used when numlocal is set…"),
+        (
+            "WAITAOF 1 0 0",
+            "-ERR WAITAOF cannot be used when numlocal is set…",
+        ),
         ("CLIENT NO-TOUCH ON", "-UNSUPPORTED…"),
     ]);
-    assert!((0..20).any(|_| !redis.query("TIME").ends_with("000]")), "TIME should have microseconds");
+    assert!(
+        (0..20).any(|_| !redis.query("TIME").ends_with("000]")),
+        "TIME should have microseconds"
+    );
 }

@@ -27,15 +27,29 @@ fn fill(node: &Node) {
 /// Returns the owners that currently hold `key`.
 fn holders(node: &Node, key: &str) -> BTreeSet<String> {
     let located = node.get(&format!("/admin/locate/{key}")).expect(200);
-    let owners = located["owners"].as_array().expect("owners should be an array").iter();
+    let owners = located["owners"]
+        .as_array()
+        .expect("owners should be an array")
+        .iter();
     let holding = owners.filter(|owner| owner["holds"] == true);
-    holding.map(|owner| owner["node_id"].as_str().expect("ID should be present").to_string()).collect()
+    holding
+        .map(|owner| {
+            owner["node_id"]
+                .as_str()
+                .expect("ID should be present")
+                .to_string()
+        })
+        .collect()
 }
 
 /// Returns `count` keys that are owned by n1 and n2, in either order.
 fn keys_owned_by_n1_and_n2(cluster: &Cluster, count: usize) -> Vec<String> {
     let is_theirs = |key: &String| !cluster.owners_of(key).contains(&"n3".to_owned());
-    let keys: Vec<_> = (0..1000).map(|index| format!("key-{index}")).filter(is_theirs).take(count).collect();
+    let keys: Vec<_> = (0..1000)
+        .map(|index| format!("key-{index}"))
+        .filter(is_theirs)
+        .take(count)
+        .collect();
     assert_eq!(keys.len(), count);
     keys
 }
@@ -45,7 +59,10 @@ fn wait_until_replicated(cluster: &Cluster) {
     cluster.wait_until("every key has two replicas", WAIT_TIMEOUT, || {
         cluster.is_replicated()
             && (0..KEYS).step_by(10).all(|number| {
-                cluster.running().next().is_some_and(|node| holders(node, &key(number)).len() == 2)
+                cluster
+                    .running()
+                    .next()
+                    .is_some_and(|node| holders(node, &key(number)).len() == 2)
             })
     });
 }
@@ -86,12 +103,24 @@ fn owner_crash_fails_no_request_and_loses_no_value() {
                             let body = json!({"value": written[number].to_string()}).to_string();
                             let headers = [("content-type", "application/json")];
                             let path = key_path(&key(number));
-                            let put = crate::http::request(address, "PUT", &path, &headers, body.as_bytes());
+                            let put = crate::http::request(
+                                address,
+                                "PUT",
+                                &path,
+                                &headers,
+                                body.as_bytes(),
+                            );
                             put.expect("node should respond").expect(200);
                         } else {
-                            let read =
-                                crate::http::request(address, "GET", &key_path(&key(number)), &[], b"");
-                            let value = read.expect("node should respond").expect(200)["value"].clone();
+                            let read = crate::http::request(
+                                address,
+                                "GET",
+                                &key_path(&key(number)),
+                                &[],
+                                b"",
+                            );
+                            let value =
+                                read.expect("node should respond").expect(200)["value"].clone();
                             assert_eq!(value, written[number].to_string(), "{}", key(number));
                         }
                         assert!(sent_at.elapsed() < MAX_LATENCY, "{:?}", sent_at.elapsed());
@@ -105,7 +134,12 @@ fn owner_crash_fails_no_request_and_loses_no_value() {
         std::thread::sleep(Duration::from_millis(500));
         cluster.kill(3);
         cluster.wait_until("the survivors declare n3 dead", WAIT_TIMEOUT, || {
-            cluster.agrees_on(&[("n1", "healthy"), ("n2", "healthy"), ("n3", "unhealthy"), ("n4", "healthy")])
+            cluster.agrees_on(&[
+                ("n1", "healthy"),
+                ("n2", "healthy"),
+                ("n3", "unhealthy"),
+                ("n4", "healthy"),
+            ])
         });
         drop(stop_guard);
         for client in clients {
@@ -137,12 +171,19 @@ fn owner_crash_delays_writes_by_one_lease_at_most() {
         .collect();
     // n2's read lease outlives the crash by up to 600 ms, and writes wait for the lease to expire. The rest
     // of the time limit is slack for a busy machine.
-    assert!(killed.elapsed() < Duration::from_millis(1500), "all writes took {latencies:?}");
+    assert!(
+        killed.elapsed() < Duration::from_millis(1500),
+        "all writes took {latencies:?}"
+    );
     // The lease expires only once, so at most one write should be slow. Ignore delays of up to 300 ms,
     // because a busy machine can cause those.
-    let waited = latencies.iter().filter(|time| **time > Duration::from_millis(300)).count();
+    let waited = latencies
+        .iter()
+        .filter(|time| **time > Duration::from_millis(300))
+        .count();
     assert!(waited <= 1, "{latencies:?}");
-    keys.iter().for_each(|key| assert_eq!(cluster[3].value(key).as_deref(), Some("after"), "{key}"));
+    keys.iter()
+        .for_each(|key| assert_eq!(cluster[3].value(key).as_deref(), Some("after"), "{key}"));
 }
 
 #[test]
@@ -155,25 +196,40 @@ fn write_missed_by_a_paused_owner_is_degraded_and_never_read_stale() {
     for number in 0..KEYS {
         let sent_at = Instant::now();
         let response = if number % 3 == 0 {
-            cluster[3].request("DELETE", &key_path(&key(number)), &[], b"").expect(200)
+            cluster[3]
+                .request("DELETE", &key_path(&key(number)), &[], b"")
+                .expect(200)
         } else {
-            cluster[1].put_json(&key(number), &json!({"value": "1"})).expect(200)
+            cluster[1]
+                .put_json(&key(number), &json!({"value": "1"}))
+                .expect(200)
         };
         assert!(sent_at.elapsed() < MAX_LATENCY, "{:?}", sent_at.elapsed());
         degraded += usize::from(response["degraded"] == true);
     }
-    assert!(degraded > 0, "no write was degraded while an owner was paused");
+    assert!(
+        degraded > 0,
+        "no write was degraded while an owner was paused"
+    );
     cluster.resume(2);
     // Read immediately, while the resumed node still has its stale state.
     for number in 0..KEYS {
         let expected = (number % 3 != 0).then(|| "1".to_string());
-        assert_eq!(cluster[2].value(&key(number)), expected, "{} at the resumed node", key(number));
+        assert_eq!(
+            cluster[2].value(&key(number)),
+            expected,
+            "{} at the resumed node",
+            key(number)
+        );
     }
     cluster.wait_until("all nodes are in sync", WAIT_TIMEOUT, || {
         cluster.is_converged() && cluster.is_replicated()
     });
     for number in 0..KEYS {
-        assert_eq!(holders(&cluster[1], &key(number)).len(), if number % 3 == 0 { 0 } else { 2 });
+        assert_eq!(
+            holders(&cluster[1], &key(number)).len(),
+            if number % 3 == 0 { 0 } else { 2 }
+        );
     }
 }
 
@@ -186,12 +242,23 @@ fn restarted_node_is_refilled_and_misses_no_key() {
     // n2 serves no requests until it has rejoined. After that, every read must be a hit.
     cluster.wait_until("n2 is admitted", WAIT_TIMEOUT, || cluster[2].is_healthy());
     for number in 0..KEYS {
-        assert_eq!(cluster[2].value(&key(number)).as_deref(), Some("0"), "{}", key(number));
+        assert_eq!(
+            cluster[2].value(&key(number)).as_deref(),
+            Some("0"),
+            "{}",
+            key(number)
+        );
     }
     wait_until_replicated(&cluster);
-    cluster.wait_until("all three nodes share one ring again", WAIT_TIMEOUT, || cluster.is_converged());
+    cluster.wait_until("all three nodes share one ring again", WAIT_TIMEOUT, || {
+        cluster.is_converged()
+    });
     cluster[2].put("afterwards", "value");
-    assert!([1, 3].iter().all(|number| cluster[*number].value("afterwards").as_deref() == Some("value")));
+    assert!(
+        [1, 3]
+            .iter()
+            .all(|number| cluster[*number].value("afterwards").as_deref() == Some("value"))
+    );
     let held = cluster[2].get("/api/v1/stats").expect(200)["cache_stats"]["total_Size"].as_u64();
     assert!(
         held.is_some_and(|held| held > KEYS as u64 / 2),
@@ -204,7 +271,9 @@ fn rebalance_of_a_balanced_cluster_moves_nothing() {
     let cluster = Cluster::start(2);
     fill(&cluster[1]);
     let elections = cluster[1].metric("shoal_elections_total");
-    let done = cluster[1].post("/admin/cluster/rebalance", &json!({})).expect(200);
+    let done = cluster[1]
+        .post("/admin/cluster/rebalance", &json!({}))
+        .expect(200);
     assert_eq!(done["message"], "rebalance completed");
     assert_eq!(done["moved"]["keys"], 0);
     assert_eq!(cluster[1].metric("shoal_elections_total"), elections);
@@ -218,10 +287,16 @@ fn second_signal_aborts_graceful_shutdown() {
     cluster.stop(1);
     cluster.request_shutdown(2);
     let health = |cluster: &Cluster| cluster[2].get("/api/v1/health").status;
-    cluster.wait_until("n2 reports that it is stopping", WAIT_TIMEOUT, || health(&cluster) == 503);
+    cluster.wait_until("n2 reports that it is stopping", WAIT_TIMEOUT, || {
+        health(&cluster) == 503
+    });
     let sent_at = Instant::now();
     cluster.request_shutdown(2);
     let status = cluster.wait_for_exit(2);
     assert_eq!(status.code(), Some(1));
-    assert!(sent_at.elapsed() < Duration::from_millis(700), "{:?}", sent_at.elapsed());
+    assert!(
+        sent_at.elapsed() < Duration::from_millis(700),
+        "{:?}",
+        sent_at.elapsed()
+    );
 }

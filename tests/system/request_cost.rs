@@ -47,10 +47,17 @@ const ELEMENTS: &[&str] = &[",", "a;q=0.1,", "\"a\",", "\u{80}"];
 /// Returns the node's mean CPU time per request in seconds, and the size of the largest error body in bytes.
 fn cost(node: &Node, requests: &[Vec<u8>]) -> (f64, usize) {
     let before = cpu_seconds(&[node.pid()]);
-    let responses =
-        requests.iter().map(|request| exchange(node.address, request).expect("node should respond"));
-    let longest = responses.filter(|response| response.status >= 400).map(|error| error.body.len()).max();
-    ((cpu_seconds(&[node.pid()]) - before) / requests.len() as f64, longest.unwrap_or_default())
+    let responses = requests
+        .iter()
+        .map(|request| exchange(node.address, request).expect("node should respond"));
+    let longest = responses
+        .filter(|response| response.status >= 400)
+        .map(|error| error.body.len())
+        .max();
+    (
+        (cpu_seconds(&[node.pid()]) - before) / requests.len() as f64,
+        longest.unwrap_or_default(),
+    )
 }
 
 #[test]
@@ -59,15 +66,27 @@ fn pathological_requests_use_bounded_cpu_time() {
     let cluster = Cluster::start(1);
     let node = &cluster[1];
     let head = |line: &str, fields: &str| {
-        format!("{line} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{fields}\r\n").into_bytes()
+        format!("{line} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{fields}\r\n")
+            .into_bytes()
     };
     let mut kinds: Vec<(String, Vec<Vec<u8>>)> = Vec::new();
     for name in HEADER_NAMES {
-        let field = |element: &str| format!("{name}: {}\r\n", element.repeat(FIELD_BYTES / element.len()));
-        let lines = ["GET /api/v1/cache/a", "PUT /api/v1/cache/a", "GET /api/v1/ring"];
-        let heads = ELEMENTS
-            .iter()
-            .flat_map(|element| lines.iter().map(|line| head(line, &field(element).repeat(FIELDS))));
+        let field = |element: &str| {
+            format!(
+                "{name}: {}\r\n",
+                element.repeat(FIELD_BYTES / element.len())
+            )
+        };
+        let lines = [
+            "GET /api/v1/cache/a",
+            "PUT /api/v1/cache/a",
+            "GET /api/v1/ring",
+        ];
+        let heads = ELEMENTS.iter().flat_map(|element| {
+            lines
+                .iter()
+                .map(|line| head(line, &field(element).repeat(FIELDS)))
+        });
         kinds.push(((*name).into(), heads.collect()));
     }
     for (path, element) in [
@@ -86,7 +105,10 @@ fn pathological_requests_use_bounded_cpu_time() {
         kinds.push((format!("{path}{element}"), vec![head(&target, ""); 4]));
     }
     let body = |line: &str, body: &str| {
-        let fields = format!("content-type: application/json\r\ncontent-length: {}\r\n", body.len());
+        let fields = format!(
+            "content-type: application/json\r\ncontent-length: {}\r\n",
+            body.len()
+        );
         [head(line, &fields), body.into()].concat()
     };
     for (start, element, end) in [
@@ -94,12 +116,19 @@ fn pathological_requests_use_bounded_cpu_time() {
         ("{\"value\":\"", "\\u0061", "\"}"),
         ("{\"value\":\"a\",\"ttl\":1", "0", "}"),
         ("{", "\"value\":\"a\",", "\"value\":\"a\"}"),
-        ("{\"operations\":[", "{\"op\":\"get\",\"key\":\"a\"},", "{}]}"),
+        (
+            "{\"operations\":[",
+            "{\"op\":\"get\",\"key\":\"a\"},",
+            "{}]}",
+        ),
         ("{\"operations\":[", "{},", "{}]}"),
     ] {
         let json = format!("{start}{}{end}", element.repeat((60 << 10) / element.len()));
         let requests = ["PUT /api/v1/cache/a", "POST /api/v1/batch"].map(|line| body(line, &json));
-        kinds.push((format!("{start}{element}"), [requests.clone(), requests].concat()));
+        kinds.push((
+            format!("{start}{element}"),
+            [requests.clone(), requests].concat(),
+        ));
     }
     for (kind, requests) in kinds {
         let (seconds, longest) = cost(node, &requests);
@@ -120,8 +149,11 @@ fn key_listing_barely_delays_other_clients() {
     let _exclusive = crate::run_exclusively();
     for first in (0..KEYS).step_by(1000) {
         let put = |number| json!({"op": "put", "key": format!("key-{number}"), "value": "v"});
-        batch(cluster[1].address, &(first..first + 1000).map(put).collect::<Vec<_>>())
-            .expect("batch should succeed");
+        batch(
+            cluster[1].address,
+            &(first..first + 1000).map(put).collect::<Vec<_>>(),
+        )
+        .expect("batch should succeed");
     }
     let written = AtomicUsize::new(0);
     let (mut latencies, lists) = (Measurements::default(), AtomicUsize::new(0));
@@ -129,7 +161,9 @@ fn key_listing_barely_delays_other_clients() {
         for _ in 0..LISTERS {
             scope.spawn(|| {
                 while written.load(Ordering::Relaxed) < WRITES {
-                    cluster[1].get("/api/v1/keys?prefix=none-begins-so").expect(200);
+                    cluster[1]
+                        .get("/api/v1/keys?prefix=none-begins-so")
+                        .expect(200);
                     lists.fetch_add(1, Ordering::Relaxed);
                 }
             });
@@ -141,7 +175,10 @@ fn key_listing_barely_delays_other_clients() {
         }
     });
     let (p99, lists) = (latencies.quantile(0.99), lists.into_inner());
-    println!("{lists} pages listed; write latency: median {:.1} ms, p99 {p99:.1} ms", latencies.median());
+    println!(
+        "{lists} pages listed; write latency: median {:.1} ms, p99 {p99:.1} ms",
+        latencies.median()
+    );
     assert!(lists >= 2 * LISTERS, "listings should overlap the writes");
     assert!(p99 <= 20.0, "{p99:.1} ms");
 }
@@ -163,8 +200,12 @@ fn rejected_request_keeps_connection_usable_or_announces_close() {
         ("GET /admin/nodes", "host: localhost\r\n", 10),
     ] {
         let mut stream = connect(cluster[1].address).expect("connect should succeed");
-        let head = format!("{line} HTTP/1.1\r\nhost: localhost\r\n{fields}content-length: {bytes}\r\n\r\n");
-        stream.write_all(head.as_bytes()).expect("write should succeed");
+        let head = format!(
+            "{line} HTTP/1.1\r\nhost: localhost\r\n{fields}content-length: {bytes}\r\n\r\n"
+        );
+        stream
+            .write_all(head.as_bytes())
+            .expect("write should succeed");
         // Mimic clients that send the body separately from the headers.
         thread::sleep(Duration::from_millis(20));
         let _ = stream.write_all(&vec![b'x'; bytes]);
@@ -172,11 +213,17 @@ fn rejected_request_keeps_connection_usable_or_announces_close() {
         let read = stream.read(&mut response).expect("node should respond");
         let response = String::from_utf8_lossy(&response[..read]).to_ascii_lowercase();
         if !response.contains("connection: close") {
-            let next = b"GET /api/v1/health HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
+            let next =
+                b"GET /api/v1/health HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
             stream.write_all(next).expect("write should succeed");
             let mut health = String::new();
-            stream.read_to_string(&mut health).expect("node should respond");
-            assert!(health.starts_with("HTTP/1.1 200 "), "{line} {fields}: {response}, and then {health:?}");
+            stream
+                .read_to_string(&mut health)
+                .expect("node should respond");
+            assert!(
+                health.starts_with("HTTP/1.1 200 "),
+                "{line} {fields}: {response}, and then {health:?}"
+            );
         }
     }
 }

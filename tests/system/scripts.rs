@@ -33,14 +33,19 @@ fn script_in_one_slot_is_atomic_in_a_full_cluster() {
         redis.call('set', '{t}last', n)
         assert(redis.call('set', '{t}' .. n, 'taken', 'nx', 'px', 200))
         return n";
-    let run = format!("EVALSHA {} 1 not-a-key", load(&mut Client::connect(cluster[1].address), take_ticket));
+    let run = format!(
+        "EVALSHA {} 1 not-a-key",
+        load(&mut Client::connect(cluster[1].address), take_ticket)
+    );
     thread::scope(|scope| {
         for address in cluster.addresses().repeat(2) {
             let (mut client, run) = (Client::connect(address), &*run);
             scope.spawn(move || {
                 for _ in 0..40 {
                     let replies = client.pipeline(&[run, "MULTI", run, "GET {t}last", "EXEC"]);
-                    let [ticket, last] = replies[4].array() else { panic!("{replies:?}") };
+                    let [ticket, last] = replies[4].array() else {
+                        panic!("{replies:?}")
+                    };
                     assert!(
                         replies[0].integer() < ticket.integer()
                             && ticket.integer().to_string() == last.text()
@@ -49,7 +54,12 @@ fn script_in_one_slot_is_atomic_in_a_full_cluster() {
             });
         }
     });
-    assert_eq!(Client::connect(cluster[1].address).query("GET {t}last").text(), "480");
+    assert_eq!(
+        Client::connect(cluster[1].address)
+            .query("GET {t}last")
+            .text(),
+        "480"
+    );
     assert_eq!(full::total(&cluster, CROSS_SLOT_METRIC), 0);
 }
 
@@ -57,7 +67,9 @@ fn script_in_one_slot_is_atomic_in_a_full_cluster() {
 fn scripts_share_a_busy_slot_with_commands_while_their_thread_is_busy() {
     let cluster = Cluster::start(2);
     let key = cluster.key_owned_by(1);
-    let other = (0..).map(|number| format!("other{number}")).find(|key| cluster.owners_of(key)[0] == "n1");
+    let other = (0..)
+        .map(|number| format!("other{number}"))
+        .find(|key| cluster.owners_of(key)[0] == "n1");
     // Unless its second key is declared, the script runs twice.
     let check_time = "local t=redis.call('time')t=t[1]*1e6+t[2]local last='{'..KEYS[1]..'}time'\
         assert(t>tonumber(redis.call('getset',last,t)or(0)))return(redis.call('incr',KEYS[1]))"
@@ -66,7 +78,10 @@ fn scripts_share_a_busy_slot_with_commands_while_their_thread_is_busy() {
         format!("INCR {key}"),
         format!("EVAL {check_time} 1 {key}"),
         format!("EVAL {check_time} 2 {key} {{{key}}}time"),
-        format!("EVAL return(redis.call('incr',KEYS[1])) 1 {}", other.unwrap()),
+        format!(
+            "EVAL return(redis.call('incr',KEYS[1])) 1 {}",
+            other.unwrap()
+        ),
     ];
     thread::scope(|scope| {
         for command in commands.iter().cycle().take(12) {
@@ -74,7 +89,12 @@ fn scripts_share_a_busy_slot_with_commands_while_their_thread_is_busy() {
             scope.spawn(move || (0..200).for_each(|_| _ = client.query(command).integer()));
         }
     });
-    assert_eq!(Client::connect(cluster[2].address).query(&format!("GET {key}")).text(), "1800");
+    assert_eq!(
+        Client::connect(cluster[2].address)
+            .query(&format!("GET {key}"))
+            .text(),
+        "1800"
+    );
 }
 
 #[test]
@@ -100,17 +120,29 @@ fn script_that_leaves_its_slot_runs_once_and_is_counted() {
         until cursor == 0
         return deleted";
     assert_eq!(client.eval(flush).integer(), 1200);
-    assert_eq!((client.query("GET flushes").text(), client.query("DBSIZE").integer()), ("1", 1));
+    assert_eq!(
+        (
+            client.query("GET flushes").text(),
+            client.query("DBSIZE").integer()
+        ),
+        ("1", 1)
+    );
     assert_eq!(cluster[1].metric(CROSS_SLOT_METRIC), 1);
     let run = format!("EVALSHA {} 0", load(&mut client, flush));
     let replies = client.pipeline(&["WATCH flushes", "MULTI", &run, "EXEC", "GET flushes"]);
-    assert!(replies[3].array() == [Reply::Integer(0)] && replies[4].text() == "2", "{replies:?}");
+    assert!(
+        replies[3].array() == [Reply::Integer(0)] && replies[4].text() == "2",
+        "{replies:?}"
+    );
 }
 
 #[test]
 fn loaded_script_survives_a_rolling_restart() {
     let mut cluster = Cluster::start(2);
-    let run = format!("EVALSHA {} 0", load(&mut Client::connect(cluster[1].address), "return 7"));
+    let run = format!(
+        "EVALSHA {} 0",
+        load(&mut Client::connect(cluster[1].address), "return 7")
+    );
     for number in [1, 2] {
         cluster.kill(number);
         cluster.restart(number);
@@ -121,16 +153,25 @@ fn loaded_script_survives_a_rolling_restart() {
     }
     let [mut first, mut second] = [1, 2].map(|number| Redis::connect(cluster[number].address));
     first.expect(&[(&run, ":7"), ("EVAL return(8) 0", ":8")]);
-    second
-        .expect(&[(&format!("EVALSHA {} 0", shoal::lua::sha1(b"return(8)")), ":8"), ("SCRIPT FLUSH", "OK")]);
+    second.expect(&[
+        (
+            &format!("EVALSHA {} 0", shoal::lua::sha1(b"return(8)")),
+            ":8",
+        ),
+        ("SCRIPT FLUSH", "OK"),
+    ]);
     first.expect(&[(&run, "-NOSCRIPT…")]);
 }
 
 #[test]
 fn script_has_only_the_rights_and_the_cache_of_its_api_key() {
     let keys = ApiKeys::new();
-    let issued = [&["all"][..], &["narrow", "--prefix", "own/"], &["reader", "--rights", "read"]]
-        .map(|flags| keys.issue(flags));
+    let issued = [
+        &["all"][..],
+        &["narrow", "--prefix", "own/"],
+        &["reader", "--rights", "read"],
+    ]
+    .map(|flags| keys.issue(flags));
     let node = Node::start("n1", &keys.flags());
     assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
     let [mut all, mut narrow, mut reader] = issued.map(|key| Client::login(node.address, &key));
@@ -147,8 +188,16 @@ fn script_has_only_the_rights_and_the_cache_of_its_api_key() {
         ));
     }
     assert!(is_error(&reader.eval("redis.call('flushall')"), "NOPERM"));
-    assert_eq!(narrow.eval("redis.call('flushall') return redis.call('keys', '*')").array(), []);
-    let run = format!("EVALSHA {} 0", load(&mut reader, "return redis.call('get', '{t}secret')"));
+    assert_eq!(
+        narrow
+            .eval("redis.call('flushall') return redis.call('keys', '*')")
+            .array(),
+        []
+    );
+    let run = format!(
+        "EVALSHA {} 0",
+        load(&mut reader, "return redis.call('get', '{t}secret')")
+    );
     assert!(is_error(&all.query(&run), "NOSCRIPT") && all.query("SCRIPT FLUSH").text() == "OK");
     assert_eq!(reader.query(&run).text(), "kept");
 }
@@ -166,7 +215,9 @@ fn hostile_script_ends_quickly_and_writes_nothing() {
         "string.find(('a'):rep(99), ('a*'):rep(30) .. 'b')",
     ] {
         let started = Instant::now();
-        let reply = client.eval(&format!("local key = '{key}' redis.call('set', key, 1) {body}"));
+        let reply = client.eval(&format!(
+            "local key = '{key}' redis.call('set', key, 1) {body}"
+        ));
         let elapsed = started.elapsed();
         assert!(
             is_error(&reply, "TOOLARGE") && elapsed < Duration::from_millis(200),
@@ -182,9 +233,15 @@ fn cached_script_behaves_like_a_new_one_if_it_ignores_its_declared_key() {
     let mut redis = Redis::connect(cluster[1].address);
     redis.expect(&[("EVAL return(redis.call('publish',KEYS[1],1)) 1 a", ":0"); 2]);
     redis.expect(&[("EVAL return(redis.call('set','b',1)) 1 a", "OK"); 2]);
-    assert_eq!(cluster[1].metric(CROSS_SLOT_METRIC), 2, "only publishing needs a transaction");
+    assert_eq!(
+        cluster[1].metric(CROSS_SLOT_METRIC),
+        2,
+        "only publishing needs a transaction"
+    );
     cluster.terminate(2);
-    cluster.wait_until("n1 is alone", WAIT_TIMEOUT, || cluster[1].metric("shoal_below_quorum") == 1);
+    cluster.wait_until("n1 is alone", WAIT_TIMEOUT, || {
+        cluster[1].metric("shoal_below_quorum") == 1
+    });
     redis.expect(&[("EVAL return(7) 1 a", ":7"); 2]);
 }
 
@@ -193,7 +250,8 @@ fn ring_change_while_a_script_runs_fails_no_script() {
     let (_exclusive, mut cluster) = (crate::run_exclusively(), Cluster::start(3));
     let (mut client, key) = (Client::connect(cluster[1].address), cluster.key_owned_by(3));
     // The primary spends most of its time in the script, so elections interrupt it.
-    let script = format!("local count = redis.call('incr', '{key}') for i = 1, 5000 do end return count");
+    let script =
+        format!("local count = redis.call('incr', '{key}') for i = 1, 5000 do end return count");
     let (running, stopped) = mpsc::channel::<()>();
     let load = thread::spawn(move || {
         for count in (1..).take_while(|_| stopped.try_recv() == Err(TryRecvError::Empty)) {
@@ -216,9 +274,15 @@ fn script_works_through_a_backlog_of_20_000_members() {
         redis.call('lpush', '{q}ready', job) redis.call('zrem', '{q}due', job) end return redis.call('llen', '{q}ready')";
     let cluster = Cluster::start(2);
     let mut client = Client::connect(cluster[1].address);
-    client.add_all("ZADD {q}due", (0..20_000).map(|number| format!("{number} job:{number:020}")));
+    client.add_all(
+        "ZADD {q}due",
+        (0..20_000).map(|number| format!("{number} job:{number:020}")),
+    );
     assert_eq!(client.eval(script), Reply::Integer(20_000));
-    client.add_all("RPUSH jobs", (0..20_000).map(|number| format!("[1,[{number},true],{:0<80}]", "0.")));
+    client.add_all(
+        "RPUSH jobs",
+        (0..20_000).map(|number| format!("[1,[{number},true],{:0<80}]", "0.")),
+    );
     let decode = "local sum = 0 for _, job in ipairs(redis.call('lrange', 'jobs', 0, -1)) do \
     sum = sum + cjson.decode(job)[1] end return sum";
     assert_eq!(client.eval(decode), Reply::Integer(20_000));
@@ -244,7 +308,11 @@ fn script_that_outgrows_a_worker_runs_exactly_once() {
             ),
         );
         for count in 1..=20 {
-            assert_eq!(client.query(&format!("EVALSHA {sha} 1 {key}")), Reply::Integer(count), "{rare}");
+            assert_eq!(
+                client.query(&format!("EVALSHA {sha} 1 {key}")),
+                Reply::Integer(count),
+                "{rare}"
+            );
         }
     }
 }

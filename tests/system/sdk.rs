@@ -25,22 +25,46 @@ async fn batch_results_keep_key_order_across_owners() {
     let client = client_for(&cluster);
     let keys: Vec<String> = (0..2500).map(|number| format!("key-{number}")).collect();
     let entries = keys.iter().map(|key| (key, format!("value of {key}")));
-    for stored in client.batch_set(entries, Some(Duration::from_secs(600))).await {
+    for stored in client
+        .batch_set(entries, Some(Duration::from_secs(600)))
+        .await
+    {
         stored.unwrap();
     }
     let binary = [0xff_u8, 0].as_slice();
-    client.batch_set([("binary", binary)], None).await.remove(0).unwrap();
+    client
+        .batch_set([("binary", binary)], None)
+        .await
+        .remove(0)
+        .unwrap();
     let wanted = keys.iter().map(String::as_str).chain(["binary", "missing"]);
-    let found: Vec<_> = client.batch_get(wanted).await.into_iter().map(Result::unwrap).collect();
+    let found: Vec<_> = client
+        .batch_get(wanted)
+        .await
+        .into_iter()
+        .map(Result::unwrap)
+        .collect();
     for (key, hit) in keys.iter().zip(&found) {
         let hit = hit.as_ref().unwrap();
         assert_eq!(hit.value, format!("value of {key}"));
-        assert!(hit.ttl.is_some_and(|remaining| remaining > Duration::from_secs(500)));
+        assert!(
+            hit.ttl
+                .is_some_and(|remaining| remaining > Duration::from_secs(500))
+        );
     }
     assert_eq!(found[2500].as_ref().unwrap().value, binary);
     assert_eq!(found[2501], None);
-    let removed = client.batch_delete(["key-0", "missing", &"k".repeat(2000)]).await;
-    assert!(matches!(removed[..], [Ok(true), Ok(false), Err(ClientError::Refused { status: 400, .. })]));
+    let removed = client
+        .batch_delete(["key-0", "missing", &"k".repeat(2000)])
+        .await;
+    assert!(matches!(
+        removed[..],
+        [
+            Ok(true),
+            Ok(false),
+            Err(ClientError::Refused { status: 400, .. })
+        ]
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -48,15 +72,23 @@ async fn every_key_is_listed_once_while_the_ring_changes() {
     let mut cluster = Cluster::start(3);
     let client = client_for(&cluster);
     let number = |number: usize| format!("{}-{number:04}", if number < 3000 { "a" } else { "b" });
-    for stored in client.batch_set((0..4000).map(|index| (number(index), "value")), None).await {
+    for stored in client
+        .batch_set((0..4000).map(|index| (number(index), "value")), None)
+        .await
+    {
         stored.unwrap();
     }
     let (mut found, mut cursor, mut pages) = (Vec::new(), json!(0), 0);
     while !cursor.is_null() {
-        let page = cluster[1].get(&format!("/api/v1/keys?prefix=a-&limit=250&cursor={cursor}")).expect(200);
+        let page = cluster[1]
+            .get(&format!("/api/v1/keys?prefix=a-&limit=250&cursor={cursor}"))
+            .expect(200);
         let keys = page["keys"].as_array().expect("field should be an array");
         assert!(keys.len() <= 250);
-        found.extend(keys.iter().map(|key| key.as_str().expect("key should be a string").to_string()));
+        found.extend(
+            keys.iter()
+                .map(|key| key.as_str().expect("key should be a string").to_string()),
+        );
         (cursor, pages) = (page["cursor"].clone(), pages + 1);
         match pages {
             2 => drop(cluster.add(&[])),
@@ -94,10 +126,18 @@ async fn callers_share_a_single_connection_to_each_node() {
     });
     for round in 0..20 {
         let keys = (0..100).map(|number| format!("key-{round}-{number}"));
-        let missing = futures_util::future::join_all(keys.map(async |key| client.get(&key).await)).await;
-        assert!(missing.into_iter().all(|missing| missing.unwrap().is_none()));
+        let missing =
+            futures_util::future::join_all(keys.map(async |key| client.get(&key).await)).await;
+        assert!(
+            missing
+                .into_iter()
+                .all(|missing| missing.unwrap().is_none())
+        );
     }
-    assert_eq!(*failed.lock().expect("mutex should not be poisoned"), [""; 0]);
+    assert_eq!(
+        *failed.lock().expect("mutex should not be poisoned"),
+        [""; 0]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -109,7 +149,10 @@ async fn requests_go_to_the_owner_of_their_key_once_the_ring_is_known() {
         let counts = |node: &Node| {
             let text = node.get("/metrics").text();
             let count = "shoal_operations_total{route=\"forwarded\"";
-            text.lines().find(|line| line.starts_with(count)).expect("counter should be present").to_string()
+            text.lines()
+                .find(|line| line.starts_with(count))
+                .expect("counter should be present")
+                .to_string()
         };
         cluster.running().map(counts).collect()
     };
@@ -133,7 +176,10 @@ fn client_hides_crashes_pauses_restarts_and_joins() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let client = client_for(&cluster);
     let _exclusive = run_exclusively();
-    let (stop, calls) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let (stop, calls) = (
+        Arc::new(AtomicBool::new(false)),
+        Arc::new(AtomicUsize::new(0)),
+    );
     let callers: Vec<_> = (0..8)
         .map(|caller| {
             let (client, stop, calls) = (client.clone(), stop.clone(), calls.clone());
@@ -146,7 +192,11 @@ fn client_hides_crashes_pauses_restarts_and_joins() {
                     let (key, value) = (format!("{caller}-{}", number % KEYS), number.to_string());
                     let started = Instant::now();
                     client.put(&key, value.clone()).await.unwrap();
-                    let hit = client.get(&key).await.unwrap().expect("stored key should be found");
+                    let hit = client
+                        .get(&key)
+                        .await
+                        .unwrap()
+                        .expect("stored key should be found");
                     assert_eq!(hit.value, value);
                     slowest = slowest.max(started.elapsed());
                     calls.fetch_add(2, Ordering::Relaxed);
@@ -160,16 +210,21 @@ fn client_hides_crashes_pauses_restarts_and_joins() {
         cluster.wait_until(what, WAIT_TIMEOUT, || is_settled(cluster));
         let wanted = calls.load(Ordering::Relaxed) + 200;
         cluster.wait_until("the callers make progress", WAIT_TIMEOUT, || {
-            calls.load(Ordering::Relaxed) > wanted || callers.iter().any(tokio::task::JoinHandle::is_finished)
+            calls.load(Ordering::Relaxed) > wanted
+                || callers.iter().any(tokio::task::JoinHandle::is_finished)
         });
     };
     let without_second = [("n1", "healthy"), ("n2", "unhealthy"), ("n3", "healthy")];
     cluster.kill(2);
-    settle(&cluster, "the other nodes declare n2 dead", &|cluster| cluster.agrees_on(&without_second));
+    settle(&cluster, "the other nodes declare n2 dead", &|cluster| {
+        cluster.agrees_on(&without_second)
+    });
     cluster.restart(2);
     settle(&cluster, "the node rejoins", &Cluster::is_converged);
     cluster.stop(2);
-    settle(&cluster, "the other nodes declare n2 dead", &|cluster| cluster.agrees_on(&without_second));
+    settle(&cluster, "the other nodes declare n2 dead", &|cluster| {
+        cluster.agrees_on(&without_second)
+    });
     cluster.resume(2);
     settle(&cluster, "the resumed node rejoins", &Cluster::is_converged);
     cluster.add(&[]);
@@ -198,7 +253,9 @@ async fn concurrent_misses_compute_the_value_once() {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     Ok::<_, ClientError>("value")
                 };
-                client.get_or_insert_with("key", Duration::from_secs(60), compute).await
+                client
+                    .get_or_insert_with("key", Duration::from_secs(60), compute)
+                    .await
             })
         })
         .collect();
@@ -217,6 +274,8 @@ async fn value_is_computed_when_no_node_responds() {
         ..ClientConfig::default()
     };
     let compute = async || Ok::<_, ClientError>("value");
-    let value = Client::with_config(config).get_or_insert_with("key", None, compute).await;
+    let value = Client::with_config(config)
+        .get_or_insert_with("key", None, compute)
+        .await;
     assert_eq!(value.unwrap(), "value");
 }

@@ -25,10 +25,18 @@ fn signature_header(arguments: &[&str]) -> (String, String) {
 
 fn signature_header_for(node: &str, arguments: &[&str]) -> (String, String) {
     let own = cluster_name();
-    let cluster = if arguments.contains(&"--cluster") { &[][..] } else { &["--cluster", &own] };
+    let cluster = if arguments.contains(&"--cluster") {
+        &[][..]
+    } else {
+        &["--cluster", &own]
+    };
     let result = run(&[&["proof", "--to", node], arguments, cluster].concat());
     assert_eq!(result.code, 0, "{}", result.stderr);
-    let (name, value) = result.stdout.trim().split_once(": ").expect("output should be an HTTP header");
+    let (name, value) = result
+        .stdout
+        .trim()
+        .split_once(": ")
+        .expect("output should be an HTTP header");
     (name.into(), value.into())
 }
 
@@ -36,10 +44,21 @@ fn signature_header_for(node: &str, arguments: &[&str]) -> (String, String) {
 fn non_loopback_listener_requires_a_secret_or_insecure_flag() {
     let dir = TempDir::new();
     let file = dir.write("secret", &secret());
-    let flags = ["node", "--listen", "0.0.0.0:0", "--advertise", "127.0.0.1:9"];
+    let flags = [
+        "node",
+        "--listen",
+        "0.0.0.0:0",
+        "--advertise",
+        "127.0.0.1:9",
+    ];
     let refused = run(&flags);
     assert_eq!(refused.code, 2);
-    for word in ["--listen", "--cluster-secret-file", "--insecure", "shoal secret"] {
+    for word in [
+        "--listen",
+        "--cluster-secret-file",
+        "--insecure",
+        "shoal secret",
+    ] {
         assert!(refused.stderr.contains(word), "{}", refused.stderr);
     }
     for extra_flags in [&["--cluster-secret-file", &file][..], &["--insecure"]] {
@@ -56,24 +75,64 @@ fn exposed_or_invalid_secret_is_rejected_and_not_echoed() {
     let file = dir.write("secret", &text);
     for mode in [0o644, 0o604, 0o602, 0o666] {
         dir.set_mode("secret", mode);
-        let result = run(&["node", "--listen", "127.0.0.1:0", "--cluster-secret-file", &file]);
+        let result = run(&[
+            "node",
+            "--listen",
+            "127.0.0.1:0",
+            "--cluster-secret-file",
+            &file,
+        ]);
         assert_eq!(result.code, 2, "{mode:o}");
-        assert!(result.stderr.contains("chmod 600") && result.stderr.contains(&file), "{}", result.stderr);
+        assert!(
+            result.stderr.contains("chmod 600") && result.stderr.contains(&file),
+            "{}",
+            result.stderr
+        );
     }
-    for (wrong, expected) in
-        [("hunter2hunter2hunter2", "line 1 is not a valid cluster secret"), ("", "no cluster secret found")]
-    {
+    for (wrong, expected) in [
+        (
+            "hunter2hunter2hunter2",
+            "line 1 is not a valid cluster secret",
+        ),
+        ("", "no cluster secret found"),
+    ] {
         let file = dir.write("wrong", wrong);
-        let result = run(&["node", "--listen", "127.0.0.1:0", "--cluster-secret-file", &file]);
+        let result = run(&[
+            "node",
+            "--listen",
+            "127.0.0.1:0",
+            "--cluster-secret-file",
+            &file,
+        ]);
         assert_eq!(result.code, 2);
-        assert!(result.stderr.contains(expected) && !result.stderr.contains("hunter2"), "{}", result.stderr);
+        assert!(
+            result.stderr.contains(expected) && !result.stderr.contains("hunter2"),
+            "{}",
+            result.stderr
+        );
     }
     let result = run(&["node", "--cluster-secret-file", "/nowhere/secret"]);
-    assert!(result.code == 2 && result.stderr.contains("cannot read /nowhere/secret"), "{}", result.stderr);
-    assert_eq!(run(&["node", "--cluster-secret", &text]).code, 2, "no flag should accept the secret itself");
+    assert!(
+        result.code == 2 && result.stderr.contains("cannot read /nowhere/secret"),
+        "{}",
+        result.stderr
+    );
+    assert_eq!(
+        run(&["node", "--cluster-secret", &text]).code,
+        2,
+        "no flag should accept the secret itself"
+    );
     let result = run(&["node", "--cluster-secret-file", &text]);
-    assert!(result.code == 2 && result.stderr.contains("path of a file"), "{}", result.stderr);
-    assert!(!result.stderr.contains(&text[20..]), "error should not echo the secret: {}", result.stderr);
+    assert!(
+        result.code == 2 && result.stderr.contains("path of a file"),
+        "{}",
+        result.stderr
+    );
+    assert!(
+        !result.stderr.contains(&text[20..]),
+        "error should not echo the secret: {}",
+        result.stderr
+    );
 }
 
 #[test]
@@ -88,13 +147,31 @@ fn secret_can_come_from_environment_or_systemd_credential() {
     // Create an invalid systemd credential: a directory in place of the secret file.
     std::fs::create_dir_all(dir.path("wrong/shoal-cluster-secret")).expect("mkdir should succeed");
     let invalid_credentials = dir.path("wrong").display().to_string();
-    let arguments = ["node", "--listen", "127.0.0.1:0", "--log-format", "json", "--id", "n1"];
-    for variable in [("SHOAL_CLUSTER_SECRET", &text), ("CREDENTIALS_DIRECTORY", &credentials)] {
+    let arguments = [
+        "node",
+        "--listen",
+        "127.0.0.1:0",
+        "--log-format",
+        "json",
+        "--id",
+        "n1",
+    ];
+    for variable in [
+        ("SHOAL_CLUSTER_SECRET", &text),
+        ("CREDENTIALS_DIRECTORY", &credentials),
+    ] {
         let process = Process::spawn_with(&[(variable.0, variable.1)], arguments);
-        assert!(poll(WAIT_TIMEOUT, || process.log().address().is_some()), "{}", process.log().tail(3));
-        let address = process.log().address().expect("node should log its address");
-        let response =
-            http::request(address, "GET", "/internal/cluster/health", &[], b"").expect("node should respond");
+        assert!(
+            poll(WAIT_TIMEOUT, || process.log().address().is_some()),
+            "{}",
+            process.log().tail(3)
+        );
+        let address = process
+            .log()
+            .address()
+            .expect("node should log its address");
+        let response = http::request(address, "GET", "/internal/cluster/health", &[], b"")
+            .expect("node should respond");
         response.expect_error(401, "unauthorized");
     }
     for (variables, expected) in [
@@ -103,12 +180,21 @@ fn secret_can_come_from_environment_or_systemd_credential() {
             "SHOAL_CLUSTER_SECRET: line 1 is not a valid cluster secret",
         ),
         // An accidentally empty variable must not disable authentication.
-        (vec![("SHOAL_CLUSTER_SECRET", "")], "SHOAL_CLUSTER_SECRET: no cluster secret found"),
         (
-            vec![("SHOAL_CLUSTER_SECRET", &*text), ("SHOAL_CLUSTER_SECRET_FILE", &*file)],
+            vec![("SHOAL_CLUSTER_SECRET", "")],
+            "SHOAL_CLUSTER_SECRET: no cluster secret found",
+        ),
+        (
+            vec![
+                ("SHOAL_CLUSTER_SECRET", &*text),
+                ("SHOAL_CLUSTER_SECRET_FILE", &*file),
+            ],
             "set only one of them",
         ),
-        (vec![("CREDENTIALS_DIRECTORY", &*invalid_credentials)], "cannot read"),
+        (
+            vec![("CREDENTIALS_DIRECTORY", &*invalid_credentials)],
+            "cannot read",
+        ),
     ] {
         let mut process = Process::spawn_with(&variables, arguments);
         assert_eq!(process.wait(WAIT_TIMEOUT).code(), Some(2));
@@ -138,9 +224,17 @@ fn secured_cluster_works_and_never_leaks_its_secret() {
     cluster.wait_until("the node reloads its secret", WAIT_TIMEOUT, || {
         cluster[1].log().text().contains("configuration reloaded")
     });
-    let secret = text.strip_prefix("shoal-secret-").expect("secret should have the shoal-secret- prefix");
+    let secret = text
+        .strip_prefix("shoal-secret-")
+        .expect("secret should have the shoal-secret- prefix");
     for number in 1..=3 {
-        for path in ["/admin/cluster", "/admin/nodes", "/admin/metrics", "/metrics", "/api/v1/stats"] {
+        for path in [
+            "/admin/cluster",
+            "/admin/nodes",
+            "/admin/metrics",
+            "/metrics",
+            "/api/v1/stats",
+        ] {
             assert!(!cluster[number].get(path).text().contains(secret), "{path}");
         }
         assert!(!cluster[number].log().text().contains(secret));
@@ -154,8 +248,14 @@ fn node_with_wrong_secret_or_cluster_name_cannot_join() {
     let cluster = start_with_secret(2, &ours);
     let seed = cluster[1].address.to_string();
     let outsiders = [
-        (vec!["--cluster-secret-file", &*theirs], "unknown cluster secret"),
-        (vec!["--cluster-secret-file", &*ours, "--cluster", "other"], "cluster mismatch"),
+        (
+            vec!["--cluster-secret-file", &*theirs],
+            "unknown cluster secret",
+        ),
+        (
+            vec!["--cluster-secret-file", &*ours, "--cluster", "other"],
+            "cluster mismatch",
+        ),
         (vec![], "cluster secret required, but the connecting node"),
     ];
     let outsiders: Vec<_> = outsiders
@@ -167,7 +267,10 @@ fn node_with_wrong_secret_or_cluster_name_cannot_join() {
         })
         .collect();
     // Ask a member to add an outsider through the join endpoint. This must fail too.
-    let body = dir.write("join", &json!({"node_id": "x0", "address": outsiders[0].0.address}).to_string());
+    let body = dir.write(
+        "join",
+        &json!({"node_id": "x0", "address": outsiders[0].0.address}).to_string(),
+    );
     let (name, value) = signature_header(&[
         "POST",
         "/internal/cluster/join",
@@ -177,30 +280,56 @@ fn node_with_wrong_secret_or_cluster_name_cannot_join() {
         &ours,
     ]);
     let text = std::fs::read(&body).expect("body file should be readable");
-    let join_response = cluster[1].request("POST", "/internal/cluster/join", &[(&name, &value)], &text);
+    let join_response =
+        cluster[1].request("POST", "/internal/cluster/join", &[(&name, &value)], &text);
     join_response.expect_error(500, "add_node_error");
     // The outsiders keep retrying, and none of them joins.
-    cluster.wait_until("the outsiders are rejected repeatedly", WAIT_TIMEOUT, || {
-        sleep(Duration::from_millis(200));
-        assert!(cluster.is_converged());
-        for (outsider, _) in &outsiders {
-            let view = outsider.view().expect("node should report its cluster view");
-            assert_eq!(view.statuses(), [(&*outsider.id, "healthy")], "{}", outsider.log().tail(5));
-        }
-        cluster[1].metric("shoal_link_rejected_total") >= 30
-    });
+    cluster.wait_until(
+        "the outsiders are rejected repeatedly",
+        WAIT_TIMEOUT,
+        || {
+            sleep(Duration::from_millis(200));
+            assert!(cluster.is_converged());
+            for (outsider, _) in &outsiders {
+                let view = outsider
+                    .view()
+                    .expect("node should report its cluster view");
+                assert_eq!(
+                    view.statuses(),
+                    [(&*outsider.id, "healthy")],
+                    "{}",
+                    outsider.log().tail(5)
+                );
+            }
+            cluster[1].metric("shoal_link_rejected_total") >= 30
+        },
+    );
     for (outsider, reason) in &outsiders {
-        assert!(outsider.log().wait_for(reason), "{reason}: {}", outsider.log().tail(9));
+        assert!(
+            outsider.log().wait_for(reason),
+            "{reason}: {}",
+            outsider.log().tail(9)
+        );
     }
     // The member also logs the rejections, once per reason.
     for (_, reason) in &outsiders {
-        assert!(cluster[1].log().wait_for(reason), "{reason}: {}", cluster[1].log().tail(9));
+        assert!(
+            cluster[1].log().wait_for(reason),
+            "{reason}: {}",
+            cluster[1].log().tail(9)
+        );
     }
     let refused = cluster[1].log().with_message("link rejected");
-    let reasons: Vec<_> = refused.iter().filter_map(|line| line["reason"].as_str()).collect();
+    let reasons: Vec<_> = refused
+        .iter()
+        .filter_map(|line| line["reason"].as_str())
+        .collect();
     for (_, reason) in &outsiders {
         assert_eq!(
-            reasons.iter().filter(|logged| logged.contains(reason)).count(),
+            reasons
+                .iter()
+                .filter(|logged| logged.contains(reason))
+                .count(),
             1,
             "{reason}: {reasons:?}"
         );
@@ -213,13 +342,22 @@ fn internal_api_requires_a_single_use_request_signature() {
     let [ours, theirs] = ["ours", "theirs"].map(|name| dir.write(name, &secret()));
     let cluster = start_with_secret(1, &ours);
     let path = "/internal/cache/key";
-    let put = |headers: &[(&str, &str)], body: &[u8]| cluster[1].request("PUT", path, headers, body);
+    let put =
+        |headers: &[(&str, &str)], body: &[u8]| cluster[1].request("PUT", path, headers, body);
     let message = put(&[], b"value").expect_error(401, "unauthorized");
     assert!(message.contains("shoal proof"), "{message}");
     put(&[("shoal-proof", "v1 x")], b"value").expect_error(401, "unauthorized");
     let body = dir.write("body", "value");
     let sign = |method: &str, target: &str, file: &str| {
-        signature_header(&[method, target, "--body", &body, "--cluster-secret-file", file]).1
+        signature_header(&[
+            method,
+            target,
+            "--body",
+            &body,
+            "--cluster-secret-file",
+            file,
+        ])
+        .1
     };
     let wrong = [
         sign("PUT", path, &theirs),
@@ -238,7 +376,11 @@ fn internal_api_requires_a_single_use_request_signature() {
         ])
         .1,
         signature_header(&["PUT", path, "--cluster-secret-file", &ours]).1,
-        signature_header_for("n2", &["PUT", path, "--body", &body, "--cluster-secret-file", &ours]).1,
+        signature_header_for(
+            "n2",
+            &["PUT", path, "--body", &body, "--cluster-secret-file", &ours],
+        )
+        .1,
     ];
     for value in wrong {
         put(&[("shoal-proof", &value)], b"value").expect_error(401, "unauthorized");
@@ -250,7 +392,11 @@ fn internal_api_requires_a_single_use_request_signature() {
     put(&[("shoal-proof", &good)], b"value").expect_error(401, "unauthorized");
     let good = sign("PUT", path, &ours);
     assert_eq!(put(&[("shoal-proof", &good)], b"value").status, 204);
-    assert!(put(&[("shoal-proof", &good)], b"value").expect_error(401, "unauthorized").contains("replay"));
+    assert!(
+        put(&[("shoal-proof", &good)], b"value")
+            .expect_error(401, "unauthorized")
+            .contains("replay")
+    );
     for (method, path) in [
         ("GET", "/internal/cache/key"),
         ("HEAD", "/internal/cache/key"),
@@ -280,23 +426,37 @@ fn unauthenticated_link_is_closed_before_any_frame_is_read() {
         )
     };
     // Ask the node to close the connection after the response, because `exchange` reads to EOF.
-    let refused = http::exchange(cluster[1].address, upgrade("connection: close\r\n").as_bytes())
-        .expect("node should respond");
+    let refused = http::exchange(
+        cluster[1].address,
+        upgrade("connection: close\r\n").as_bytes(),
+    )
+    .expect("node should respond");
     refused.expect_error(401, "unauthorized");
     let unknown = upgrade(
         "connection: close\r\nshoal-key: 00000000\r\nshoal-nonce: AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA\r\n",
     );
-    let refused = http::exchange(cluster[1].address, unknown.as_bytes()).expect("node should respond");
+    let refused =
+        http::exchange(cluster[1].address, unknown.as_bytes()).expect("node should respond");
     refused.expect_error(401, "unauthorized");
     let names = "shoal-from: 127.0.0.1:9 x1 0000000000000007\r\nshoal-to: 127.0.0.1:8\r\n";
     // Assume that the attacker knows the key ID. The node omits the ID from its error responses, but the ID
     // is not secret.
     let (_, header) = signature_header(&["GET", "/", "--cluster-secret-file", &file]);
-    let key = header.split(' ').nth(1).expect("header should contain a key ID");
+    let key = header
+        .split(' ')
+        .nth(1)
+        .expect("header should contain a key ID");
     let guess = "A".repeat(64);
-    let known = upgrade(&format!("connection: close\r\nshoal-key: {key}\r\nshoal-noise: {guess}\r\n{names}"));
-    let refused = http::exchange(cluster[1].address, known.as_bytes()).expect("node should respond");
-    assert!(refused.expect_error(401, "unauthorized").contains("handshake failed"));
+    let known = upgrade(&format!(
+        "connection: close\r\nshoal-key: {key}\r\nshoal-noise: {guess}\r\n{names}"
+    ));
+    let refused =
+        http::exchange(cluster[1].address, known.as_bytes()).expect("node should respond");
+    assert!(
+        refused
+            .expect_error(401, "unauthorized")
+            .contains("handshake failed")
+    );
     cluster[1].put("key", "value");
     assert_eq!(cluster[2].value("key").as_deref(), Some("value"));
 }
@@ -305,8 +465,16 @@ fn unauthenticated_link_is_closed_before_any_frame_is_read() {
 /// with other ring settings, and then exits. Returns the node, and the head of its request.
 fn start_with_impostor_as_seed(file: &str) -> (Node, String) {
     let (impostor, _udp, seed) = bind_unused();
-    let flags =
-        ["--cluster-secret-file", file, "--copies", "3", "--join-timeout", "1s", "--join", &seed.to_string()];
+    let flags = [
+        "--cluster-secret-file",
+        file,
+        "--copies",
+        "3",
+        "--join-timeout",
+        "1s",
+        "--join",
+        &seed.to_string(),
+    ];
     let node = Node::start("x1", &flags);
     let (mut stream, _) = impostor.accept().expect("node should connect");
     let lines = BufReader::new(&stream).lines().map_while(Result::ok);
@@ -320,7 +488,11 @@ fn start_with_impostor_as_seed(file: &str) -> (Node, String) {
 fn impostor_cannot_keep_a_node_from_ever_starting_a_cluster() {
     let dir = TempDir::new();
     let (node, _) = start_with_impostor_as_seed(&dir.write("secret", &secret()));
-    assert!(poll(WAIT_TIMEOUT, || node.is_healthy()), "{}", node.log().tail(5));
+    assert!(
+        poll(WAIT_TIMEOUT, || node.is_healthy()),
+        "{}",
+        node.log().tail(5)
+    );
 }
 
 #[test]
@@ -334,9 +506,13 @@ fn rejection_of_a_replayed_request_reveals_no_setting_or_id() {
         .replace("shoal-to:", "shoal-to: 127.0.0.1:1 x2\r\nignored:");
     for (request, status) in [(for_another_node, 401), (recorded, 403)] {
         let request = format!("{request}\r\nconnection: close\r\n\r\n");
-        let response = http::exchange(cluster[1].address, request.as_bytes()).expect("node should respond");
+        let response =
+            http::exchange(cluster[1].address, request.as_bytes()).expect("node should respond");
         let text = response.text();
         assert!(!text.contains("--copies") && !text.contains("n1"), "{text}");
-        assert_eq!((response.status, response.header("shoal-ring")), (status, None));
+        assert_eq!(
+            (response.status, response.header("shoal-ring")),
+            (status, None)
+        );
     }
 }

@@ -15,7 +15,9 @@ fn config(variables: &[(&str, &str)], flags: &[&str]) -> String {
 
 /// Returns a setting's value and source from the output of `shoal config`.
 fn setting<'a>(text: &'a str, key: &str) -> (&'a str, &'a str) {
-    let line = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(" = "));
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix(key)?.strip_prefix(" = "));
     let (value, source) = line.and_then(|line| line.split_once(" # ")).expect(key);
     (value.trim(), source)
 }
@@ -23,7 +25,8 @@ fn setting<'a>(text: &'a str, key: &str) -> (&'a str, &'a str) {
 #[test]
 fn flags_override_variables_which_override_the_file() {
     let dir = TempDir::new();
-    let text = "copies = 3\ndetection = \"relaxed\"\nmax-memory = \"64MiB\"\njoin = [\"a:1\", \"b:2\"]\n";
+    let text =
+        "copies = 3\ndetection = \"relaxed\"\nmax-memory = \"64MiB\"\njoin = [\"a:1\", \"b:2\"]\n";
     let file = dir.write("shoal.toml", text);
     let variables = [("SHOAL_DETECTION", "fast"), ("SHOAL_COPIES", "2")];
     let printed = config(&variables, &["--config", &file, "--copies", "1"]);
@@ -35,10 +38,18 @@ fn flags_override_variables_which_override_the_file() {
         ("cluster", "\"shoal\"", "default"),
         ("advertise", "\"127.0.0.1:8001\"", "default"),
     ] {
-        assert_eq!(setting(&printed, key), (value, source), "{key} in {printed}");
+        assert_eq!(
+            setting(&printed, key),
+            (value, source),
+            "{key} in {printed}"
+        );
     }
     for key in ["max-value-size", "max-connections"] {
-        assert_eq!(setting(&printed, key).1, "default", "{key} depends on the machine");
+        assert_eq!(
+            setting(&printed, key).1,
+            "default",
+            "{key} depends on the machine"
+        );
     }
     let again = dir.write("again.toml", &printed);
     assert!(
@@ -52,7 +63,10 @@ fn a_secret_is_never_printed() {
     let secret = secret();
     let flags = ["--listen", "0.0.0.0:8001", "--advertise", "192.0.2.1:8001"];
     let printed = config(&[("SHOAL_CLUSTER_SECRET", &secret)], &flags);
-    assert!(printed.contains("SHOAL_CLUSTER_SECRET") && !printed.contains(&secret), "{printed}");
+    assert!(
+        printed.contains("SHOAL_CLUSTER_SECRET") && !printed.contains(&secret),
+        "{printed}"
+    );
 }
 
 #[test]
@@ -82,7 +96,11 @@ fn reload_applies_dynamic_settings_and_logs_the_rest() {
     let dir = TempDir::new();
     let file = dir.write("shoal.toml", "copies = 2\n");
     let node = Node::start("n1", &["--config", &file]);
-    assert!(poll(WAIT_TIMEOUT, || node.is_healthy()), "{}", node.log().tail(8));
+    assert!(
+        poll(WAIT_TIMEOUT, || node.is_healthy()),
+        "{}",
+        node.log().tail(8)
+    );
     let reload = || run(&["reload", "--node", &node.address.to_string()]);
     let logs_requests = || {
         node.put("key", "value");
@@ -99,13 +117,19 @@ fn reload_applies_dynamic_settings_and_logs_the_rest() {
         reloaded.stderr
     );
     assert!(poll(WAIT_TIMEOUT, logs_requests), "{}", node.log().tail(8));
-    let restart_notice = node.log().only("changed settings require a restart to take effect");
+    let restart_notice = node
+        .log()
+        .only("changed settings require a restart to take effect");
     assert_eq!(restart_notice["settings"], "copies");
 
     dir.write("shoal.toml", "copies = 9\n");
     let refused = reload();
     assert_eq!(refused.code, 1);
-    assert!(refused.stderr.contains("must be an integer from 1 to 8"), "{}", refused.stderr);
+    assert!(
+        refused.stderr.contains("must be an integer from 1 to 8"),
+        "{}",
+        refused.stderr
+    );
 
     // The node detects a changed file without an explicit reload.
     dir.write("shoal.toml", "copies = 3\nlog = \"off\"\n");

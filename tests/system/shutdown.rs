@@ -31,7 +31,11 @@ fn stop(cluster: &mut Cluster, numbers: &[usize], pause: Duration) -> Duration {
     }
     for number in numbers {
         let status = cluster.wait_for_exit(*number);
-        assert!(status.success(), "n{number}: {status}\n{}", cluster[*number].log().tail(20));
+        assert!(
+            status.success(),
+            "n{number}: {status}\n{}",
+            cluster[*number].log().tail(20)
+        );
     }
     sent_at.elapsed()
 }
@@ -48,14 +52,26 @@ fn whole_cluster_shuts_down_within_three_seconds() {
         fill(&cluster, 2000);
         let pause = Duration::from_millis(pause_ms);
         let elapsed = stop(&mut cluster, &(1..=nodes).collect::<Vec<_>>(), pause);
-        assert!(elapsed <= Duration::from_secs(3), "{nodes} nodes, {pause:?} apart, took {elapsed:?}");
+        assert!(
+            elapsed <= Duration::from_secs(3),
+            "{nodes} nodes, {pause:?} apart, took {elapsed:?}"
+        );
         let log = |number: usize, message: &str| cluster[number].log().with_message(message).len();
-        let outcomes: Vec<_> =
-            (1..=nodes).map(|node| (log(node, NO_MEMBER_LEFT), log(node, "handoff complete"))).collect();
+        let outcomes: Vec<_> = (1..=nodes)
+            .map(|node| (log(node, NO_MEMBER_LEFT), log(node, "handoff complete")))
+            .collect();
         // Each node logs exactly one of the two messages, depending on timing. A node waits one second after
         // its handoff, and logs `NO_MEMBER_LEFT` if all other members have left by then.
-        assert!(outcomes.iter().all(|(lost, kept)| lost + kept == 1), "{outcomes:?}");
-        assert_eq!(outcomes[nodes - 1], (1, 0), "{}", cluster[nodes].log().tail(20));
+        assert!(
+            outcomes.iter().all(|(lost, kept)| lost + kept == 1),
+            "{outcomes:?}"
+        );
+        assert_eq!(
+            outcomes[nodes - 1],
+            (1, 0),
+            "{}",
+            cluster[nodes].log().tail(20)
+        );
     }
 }
 
@@ -79,7 +95,10 @@ fn stopping_node_hands_off_to_a_peer_it_cannot_dial() {
     }
     let mut cluster = Cluster::start_with(3, &["--copies", "1"]);
     let keys = fill(&cluster, 600);
-    let owned_by_n1: Vec<_> = keys.into_iter().filter(|key| cluster.owners_of(key)[0] == "n1").collect();
+    let owned_by_n1: Vec<_> = keys
+        .into_iter()
+        .filter(|key| cluster.owners_of(key)[0] == "n1")
+        .collect();
     namespace::block_tcp_to(cluster[2].address);
     let elapsed = stop(&mut cluster, &[1], Duration::ZERO);
     assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");

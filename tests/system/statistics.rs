@@ -39,11 +39,14 @@ type Counts = BTreeMap<String, u64>;
 /// Adds up counts. Leaves out the commands with which the test and the exporter read them.
 fn total<'a>(counts: impl Iterator<Item = (&'a str, &'a str)>) -> Counts {
     let is_probe = |name: &str| {
-        ["info", "config", "client", "latency", "slowlog"].iter().any(|one| name.starts_with(one))
+        ["info", "config", "client", "latency", "slowlog"]
+            .iter()
+            .any(|one| name.starts_with(one))
     };
     let mut total = Counts::new();
     for (name, count) in counts.filter(|(name, count)| !is_probe(name) && *count != "0") {
-        *total.entry(name.into()).or_default() += count.parse::<u64>().expect("count should be a number");
+        *total.entry(name.into()).or_default() +=
+            count.parse::<u64>().expect("count should be a number");
     }
     total
 }
@@ -54,11 +57,23 @@ fn between<'a>(text: &'a str, start: &str, end: char) -> Option<&'a str> {
 
 /// `field` is one of those in `INFO commandstats`.
 fn from_info(servers: &[SocketAddr], field: &str) -> Counts {
-    let read = |address: &SocketAddr| Client::connect(*address).query("INFO all").text().to_string();
-    total(servers.iter().map(read).collect::<String>().lines().filter_map(|line| {
-        let calls = between(line, "cmdstat_", ':').zip(between(line, field, ','));
-        calls.or_else(|| line.strip_prefix("keyspace_")?.split_once(':'))
-    }))
+    let read = |address: &SocketAddr| {
+        Client::connect(*address)
+            .query("INFO all")
+            .text()
+            .to_string()
+    };
+    total(
+        servers
+            .iter()
+            .map(read)
+            .collect::<String>()
+            .lines()
+            .filter_map(|line| {
+                let calls = between(line, "cmdstat_", ':').zip(between(line, field, ','));
+                calls.or_else(|| line.strip_prefix("keyspace_")?.split_once(':'))
+            }),
+    )
 }
 
 fn from_prometheus(text: &str, calls: &str, label: &str, [hits, misses]: [&str; 2]) -> Counts {
@@ -75,16 +90,24 @@ fn from_prometheus(text: &str, calls: &str, label: &str, [hits, misses]: [&str; 
 
 fn from_exporter(servers: &[SocketAddr]) -> Counts {
     let address = unused_address();
-    let _exporter = Process::of(Command::new(EXPORTER).arg(format!("-web.listen-address={address}")));
+    let _exporter =
+        Process::of(Command::new(EXPORTER).arg(format!("-web.listen-address={address}")));
     assert!(poll(WAIT_TIMEOUT, || TcpStream::connect(address).is_ok()));
-    let urls = servers.iter().map(|server| format!("http://{address}/scrape?target={server}"));
+    let urls = servers
+        .iter()
+        .map(|server| format!("http://{address}/scrape?target={server}"));
     let output = Command::new("curl")
         .args(["--silent", "--noproxy", "*"])
         .args(urls)
         .output()
         .expect("curl should run");
     let lookups = ["redis_keyspace_hits_total", "redis_keyspace_misses_total"];
-    from_prometheus(&String::from_utf8_lossy(&output.stdout), "redis_commands_total", "cmd=\"", lookups)
+    from_prometheus(
+        &String::from_utf8_lossy(&output.stdout),
+        "redis_commands_total",
+        "cmd=\"",
+        lookups,
+    )
 }
 
 /// Runs `shoal` against `node`, and returns its output with single spaces.
@@ -103,28 +126,54 @@ fn calls_hits_and_misses_agree_with_redis() {
     let nodes = cluster.addresses();
     redis.client().query("CONFIG RESETSTAT");
     for round in 0..24 {
-        let prefix = if round % 2 == 0 { format!("{round}:") } else { format!("{{{round}}}") };
-        let commands = Vec::from_iter(WORKLOAD.split(';').map(|command| command.replace('#', &prefix)));
+        let prefix = if round % 2 == 0 {
+            format!("{round}:")
+        } else {
+            format!("{{{round}}}")
+        };
+        let commands = Vec::from_iter(
+            WORKLOAD
+                .split(';')
+                .map(|command| command.replace('#', &prefix)),
+        );
         for mut client in [redis.address, nodes[round % 3]].map(Client::connect) {
             let depth = if round < 12 { 1 } else { commands.len() };
-            commands.chunks(depth).for_each(|pipeline| drop(client.pipeline(pipeline)));
+            commands
+                .chunks(depth)
+                .for_each(|pipeline| drop(client.pipeline(pipeline)));
         }
     }
     for field in [":calls=", "rejected_calls=", "failed_calls="] {
-        assert_eq!(from_info(&nodes, field), from_info(&[redis.address], field), "{field}");
+        assert_eq!(
+            from_info(&nodes, field),
+            from_info(&[redis.address], field),
+            "{field}"
+        );
     }
     let expected = from_info(&[redis.address], ":calls=");
     assert!(expected.len() > 40, "{expected:?}");
     let metrics = cluster[1].get("/metrics?cluster=true").text();
-    let by_command =
-        ["shoal_command_lookups_total{result=\"hit", "shoal_command_lookups_total{result=\"miss"];
+    let by_command = [
+        "shoal_command_lookups_total{result=\"hit",
+        "shoal_command_lookups_total{result=\"miss",
+    ];
     for lookups in [by_command, ["cache_hits_total", "cache_misses_total"]] {
-        assert_eq!(from_prometheus(&metrics, "shoal_commands_total", "command=\"", lookups), expected);
+        assert_eq!(
+            from_prometheus(&metrics, "shoal_commands_total", "command=\"", lookups),
+            expected
+        );
     }
     assert_eq!(from_exporter(&[redis.address]), expected);
     assert_eq!(from_exporter(&nodes), expected);
-    assert_eq!(cluster[1].metric("shoal_refused_commands_total"), 0, "the exporter should raise no alert");
-    assert_eq!(Client::connect(nodes[0]).info("errorstat_WRONGTYPE"), "count=16");
+    assert_eq!(
+        cluster[1].metric("shoal_refused_commands_total"),
+        0,
+        "the exporter should raise no alert"
+    );
+    assert_eq!(
+        Client::connect(nodes[0]).info("errorstat_WRONGTYPE"),
+        "count=16"
+    );
 }
 
 #[test]
@@ -132,14 +181,28 @@ fn cli_shows_every_lookup_and_write() {
     let cluster = Cluster::start(1);
     let node = &cluster[1];
     let mut client = Client::connect(node.address);
-    client.pipeline(&["INCRBY n 12345", "HGETALL a", "GETEX a EX 1", "EVAL redis.call('hmget','a','f') 0"]);
+    client.pipeline(&[
+        "INCRBY n 12345",
+        "HGETALL a",
+        "GETEX a EX 1",
+        "EVAL redis.call('hmget','a','f') 0",
+    ]);
     node.put("b", "v");
     batch(node.address, &[json!({"op": "get", "key": "b"})]).unwrap();
     let stats = cli(node, &["stats"]);
-    for row in ["n1 7 25.0 %", "HGETALL 1 0 0.0 %", "HMGET (script) 1 0 0.0 %", "GET (http) 1 0 100.0 %"] {
+    for row in [
+        "n1 7 25.0 %",
+        "HGETALL 1 0 0.0 %",
+        "HMGET (script) 1 0 0.0 %",
+        "GET (http) 1 0 100.0 %",
+    ] {
         assert!(stats.contains(row), "{row} is missing from\n{stats}");
     }
-    assert!(node.get("/metrics").text().contains(r#"{access="write",command="incrby""#));
+    assert!(
+        node.get("/metrics")
+            .text()
+            .contains(r#"{access="write",command="incrby""#)
+    );
     let hot = cli(node, &["hot"]);
     assert!(hot.lines().any(|line| line.ends_with(" 5 n")), "{hot}");
 }
@@ -147,11 +210,22 @@ fn cli_shows_every_lookup_and_write() {
 #[test]
 fn clients_cannot_make_up_labels() {
     let cluster = Cluster::start(1);
-    let commands =
-        ["PING", "MADEUP", "CLIENT MADEUP", "EVAL redis.call('madeup') 0", "EVAL return{err='MADEUP'} 0"];
+    let commands = [
+        "PING",
+        "MADEUP",
+        "CLIENT MADEUP",
+        "EVAL redis.call('madeup') 0",
+        "EVAL return{err='MADEUP'} 0",
+    ];
     Client::connect(cluster[1].address).pipeline(&commands);
     cluster[1].request("MADEUP", "/api/v1/cache/a", &[], b"");
-    assert!(!cluster[1].get("/metrics").text().to_lowercase().contains("madeup"));
+    assert!(
+        !cluster[1]
+            .get("/metrics")
+            .text()
+            .to_lowercase()
+            .contains("madeup")
+    );
     assert_eq!(cluster[1].metric("shoal_command_errors_total"), 6);
 }
 
@@ -164,17 +238,29 @@ fn slow_command_is_found_from_any_node() {
     let fast = keys("GET none", 0..200);
     client.pipeline(&[&["ZUNIONSTORE {z}out 1 z".into()], &fast[..]].concat());
     let log = cli(&cluster[1], &["slowlog"]);
-    let line = log.lines().find(|line| line.contains("ZUNIONSTORE 127.0.0.1:")).expect(&log);
-    assert!(line.contains(" report - n2 ") && line.ends_with(" {z}out"), "{line}");
+    let line = log
+        .lines()
+        .find(|line| line.contains("ZUNIONSTORE 127.0.0.1:"))
+        .expect(&log);
+    assert!(
+        line.contains(" report - n2 ") && line.ends_with(" {z}out"),
+        "{line}"
+    );
 }
 
 /// Starts a node, and logs in as `app`, `other` and the operator `admin`.
 fn start_with_api_keys(api_keys: &ApiKeys, flags: &[&str]) -> (Node, [Client; 3], String) {
-    let grants = [&["app"][..], &["other", "--prefix=o/"], &["admin", "--rights=operate,metrics"]];
+    let grants = [
+        &["app"][..],
+        &["other", "--prefix=o/"],
+        &["admin", "--rights=operate,metrics"],
+    ];
     let passwords = grants.map(|grant| api_keys.issue(grant));
     let node = Node::start("n1", &[&api_keys.flags()[..], flags].concat());
     assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
-    let clients = passwords.each_ref().map(|password| Client::login(node.address, password));
+    let clients = passwords
+        .each_ref()
+        .map(|password| Client::login(node.address, password));
     let [.., admin] = passwords;
     (node, clients, admin)
 }
@@ -184,7 +270,12 @@ fn logs_name_the_client_and_hide_values_and_other_api_keys() {
     let api_keys = ApiKeys::new();
     let (node, [mut app, mut other, mut admin], password) =
         start_with_api_keys(&api_keys, &["--slow-log-threshold=0s", "--access-log"]);
-    app.pipeline(&["SETBIT k hunter2", "HGETALL none", "KEYS *", "HSET private f hunter2"]);
+    app.pipeline(&[
+        "SETBIT k hunter2",
+        "HGETALL none",
+        "KEYS *",
+        "HSET private f hunter2",
+    ]);
     (0..200).for_each(|_| drop(other.query("GET o/1")));
     let newest = app.query("SLOWLOG GET 1");
     assert_eq!(
@@ -194,19 +285,38 @@ fn logs_name_the_client_and_hide_values_and_other_api_keys() {
     assert_eq!(other.query("SLOWLOG LEN").integer(), 128);
     let has_key = |client: &mut Client| {
         let log = client.query("SLOWLOG GET -1");
-        log.array().iter().flat_map(|entry| entry.array()[3].array()).any(|word| word.text() == "private")
+        log.array()
+            .iter()
+            .flat_map(|entry| entry.array()[3].array())
+            .any(|word| word.text() == "private")
     };
     assert!(matches!(app.query("SLOWLOG RESET"), Reply::Error(_)));
     assert!(has_key(&mut admin) && !has_key(&mut other));
     assert_eq!(other.query("INFO commandstats").text(), "");
 
-    let read = |path| node.request("GET", path, &[("x-api-key", &password)], b"").text();
-    assert!(read("/metrics").contains(r#"shoal_api_key_requests_total{api_key="app",node="n1"} 7"#));
+    let read = |path| {
+        node.request("GET", path, &[("x-api-key", &password)], b"")
+            .text()
+    };
+    assert!(
+        read("/metrics").contains(r#"shoal_api_key_requests_total{api_key="app",node="n1"} 7"#)
+    );
     assert!(node.log().wait_for("SLOWLOG|RESET"));
     let lines = node.log().with_message("request");
-    for (operation, status) in [("HGETALL", "miss"), ("KEYS", "miss"), ("HSET", "ok"), ("SETBIT", "error")] {
-        let line = lines.iter().find(|line| line["operation"] == operation).expect(operation);
-        assert!(line["status"] == status && line["api_key"] == "app" && line["peer"].is_string(), "{line}");
+    for (operation, status) in [
+        ("HGETALL", "miss"),
+        ("KEYS", "miss"),
+        ("HSET", "ok"),
+        ("SETBIT", "error"),
+    ] {
+        let line = lines
+            .iter()
+            .find(|line| line["operation"] == operation)
+            .expect(operation);
+        assert!(
+            line["status"] == status && line["api_key"] == "app" && line["peer"].is_string(),
+            "{line}"
+        );
     }
     let all = node.log().text() + &read("/admin/diagnosis");
     assert!(!all.contains("hunter2") && !all.contains(&password));
@@ -221,23 +331,48 @@ fn operator_finds_and_kills_clients() {
     );
     assert_eq!(app.query("CLIENT LIST").text().lines().count(), 1);
     other.query("SUBSCRIBE o/news");
-    app.pipeline(&vec![format!("PUBLISH o/news {}", "m".repeat(100_000)); 150]);
+    app.pipeline(&vec![
+        format!("PUBLISH o/news {}", "m".repeat(100_000));
+        150
+    ]);
     app.pipeline(&["SELECT 3", "MULTI", "SET a b"]);
     let mut idle = connect(node.address);
     std::io::Write::write_all(&mut idle, b"PING\r\n").unwrap();
     for fields in [
         "user=app flags=x db=3 multi=1 cmd=set sub=0 omem=0 tot-cmds=156",
         "user=other flags=P sub=1 multi=-1 cmd=subscribe events=rw",
-        &format!("user=admin flags=N idle=0 cmd=client|list laddr={}", node.address),
-        &format!("user=default idle=1 cmd=ping addr={}", idle.local_addr().unwrap()),
+        &format!(
+            "user=admin flags=N idle=0 cmd=client|list laddr={}",
+            node.address
+        ),
+        &format!(
+            "user=default idle=1 cmd=ping addr={}",
+            idle.local_addr().unwrap()
+        ),
     ] {
-        let has_fields = |line: &str| fields.split(' ').all(|field| line.split(' ').any(|own| own == field));
-        let is_listed = poll(WAIT_TIMEOUT, || admin.query("CLIENT LIST").text().lines().any(has_fields));
-        assert!(is_listed, "{fields} is missing from\n{}", admin.query("CLIENT LIST").text());
+        let has_fields = |line: &str| {
+            fields
+                .split(' ')
+                .all(|field| line.split(' ').any(|own| own == field))
+        };
+        let is_listed = poll(WAIT_TIMEOUT, || {
+            admin.query("CLIENT LIST").text().lines().any(has_fields)
+        });
+        assert!(
+            is_listed,
+            "{fields} is missing from\n{}",
+            admin.query("CLIENT LIST").text()
+        );
     }
     assert_eq!(admin.query("CLIENT KILL TYPE pubsub USER app").integer(), 0);
-    assert_eq!(admin.query(&format!("CLIENT KILL {}", idle.local_addr().unwrap())).text(), "OK");
-    idle.read_to_end(&mut Vec::new()).expect("connection should be closed");
+    assert_eq!(
+        admin
+            .query(&format!("CLIENT KILL {}", idle.local_addr().unwrap()))
+            .text(),
+        "OK"
+    );
+    idle.read_to_end(&mut Vec::new())
+        .expect("connection should be closed");
     assert_eq!(admin.query("CLIENT KILL MAXAGE 1").integer(), 2);
     assert_eq!(admin.query("CLIENT LIST").text().lines().count(), 1);
     assert!(poll(WAIT_TIMEOUT, || admin.info("pubsub_channels") == "0"));
@@ -251,9 +386,16 @@ fn client_info_has_the_fields_of_redis() {
     let (redis, cluster) = (Server::start(), Cluster::start(1));
     let [expected, actual] = [redis.address, cluster[1].address].map(|address| {
         let info = Client::connect(address).query("CLIENT INFO");
-        Vec::from_iter(info.text().split(' ').filter_map(|field| Some(field.split_once('=')?.0.to_string())))
+        Vec::from_iter(
+            info.text()
+                .split(' ')
+                .filter_map(|field| Some(field.split_once('=')?.0.to_string())),
+        )
     });
-    assert!(actual.starts_with(&expected), "{actual:?} should start with {expected:?}");
+    assert!(
+        actual.starts_with(&expected),
+        "{actual:?} should start with {expected:?}"
+    );
 }
 
 #[test]
@@ -262,14 +404,30 @@ fn full_cache_shows_its_greedy_prefix_and_the_age_of_evicted_entries() {
     let mut client = Client::connect(cluster[1].address);
     client.set_all(&keys("app:report", 0..400), &"v".repeat(50_000));
     client.set_all(&keys("app:session", 0..10_000), "v");
-    assert!(cli(&cluster[2], &["memory"]).lines().nth(1).is_some_and(|line| line.ends_with(" app:")));
-    let ranking = cluster[2].get("/admin/largest-prefixes?cluster=true&prefix=app:").expect(200);
+    assert!(
+        cli(&cluster[2], &["memory"])
+            .lines()
+            .nth(1)
+            .is_some_and(|line| line.ends_with(" app:"))
+    );
+    let ranking = cluster[2]
+        .get("/admin/largest-prefixes?cluster=true&prefix=app:")
+        .expect(200);
     let [first, second] = [0, 1].map(|rank| &ranking["prefixes"][rank]);
-    assert_eq!([&first["prefix"], &second["prefix"]], ["app:report:", "app:session:"]);
-    assert!((19_000..21_000).contains(&second["entries"].as_u64().unwrap()), "{second}");
+    assert_eq!(
+        [&first["prefix"], &second["prefix"]],
+        ["app:report:", "app:session:"]
+    );
+    assert!(
+        (19_000..21_000).contains(&second["entries"].as_u64().unwrap()),
+        "{second}"
+    );
     let stats = cli(&cluster[1], &["stats"]);
     let row = stats.lines().nth(1).unwrap();
-    assert!(row.contains(" MiB of ") && row.ends_with('s') && !row.ends_with(" 0.00 ms"), "{stats}");
+    assert!(
+        row.contains(" MiB of ") && row.ends_with('s') && !row.ends_with(" 0.00 ms"),
+        "{stats}"
+    );
 }
 
 #[test]

@@ -19,7 +19,8 @@ fn one_time_token_is_redeemed_once() {
     let redeemed = at_each_node(&cluster, |client| {
         let redeem = |token: &&String| {
             barrier.wait();
-            exec(client, &[&format!("GET {token}"), &format!("DEL {token}")]).array()[0] != Reply::Nil
+            exec(client, &[&format!("GET {token}"), &format!("DEL {token}")]).array()[0]
+                != Reply::Nil
         };
         tokens.iter().filter(redeem).count()
     });
@@ -35,8 +36,13 @@ fn watched_transfers_in_one_slot_keep_their_sum() {
             let read = client.pipeline(&["WATCH {a}1 {a}2", "MGET {a}1 {a}2"]);
             let [first, second] = [0, 1].map(|index| number(&read[1].array()[index]));
             assert_eq!(first + second, 4000);
-            exec(client, &[&format!("SET {{a}}1 {}", first - 1), &format!("SET {{a}}2 {}", second + 1)])
-                != Reply::Nil
+            exec(
+                client,
+                &[
+                    &format!("SET {{a}}1 {}", first - 1),
+                    &format!("SET {{a}}2 {}", second + 1),
+                ],
+            ) != Reply::Nil
         };
         (0..150).filter(|_| transfer()).count()
     });
@@ -56,7 +62,8 @@ fn watched_key_loses_no_update_whatever_else_the_transaction_does() {
     ] {
         let confirmed = at_each_node(&cluster, |client| {
             let mut step = || {
-                let count = number(&client.pipeline(&[format!("WATCH {key}"), format!("HGET {key} n")])[1]);
+                let count =
+                    number(&client.pipeline(&[format!("WATCH {key}"), format!("HGET {key} n")])[1]);
                 let commands = format!("{first},HSET {key} n {}", count + 1);
                 let reply = exec(client, &commands.split(',').collect::<Vec<_>>());
                 reply != Reply::Nil && matches!(reply.array().last(), Some(Reply::Integer(_)))
@@ -64,32 +71,83 @@ fn watched_key_loses_no_update_whatever_else_the_transaction_does() {
             (0..100).filter(|_| step()).count()
         });
         let mut client = Client::connect(cluster[1].address);
-        assert_eq!(number(&client.query(&format!("HGET {key} n"))), confirmed as i64, "{first}");
-        assert_eq!(number(&client.query("GET log")), if key == "d" { confirmed as i64 } else { 0 });
+        assert_eq!(
+            number(&client.query(&format!("HGET {key} n"))),
+            confirmed as i64,
+            "{first}"
+        );
+        assert_eq!(
+            number(&client.query("GET log")),
+            if key == "d" { confirmed as i64 } else { 0 }
+        );
     }
 }
 
 #[test]
 fn watch_across_slots_aborts_before_any_write() {
     let cluster = Cluster::start(3);
-    let (mut redis, mut other) = (Redis::connect(cluster[1].address), Redis::connect(cluster[2].address));
+    let (mut redis, mut other) = (
+        Redis::connect(cluster[1].address),
+        Redis::connect(cluster[2].address),
+    );
     let mut run = |watched: &str, meanwhile: &str, commands: &[&str], expected: &str| {
-        redis.expect(&[("FLUSHALL", "OK"), (&format!("WATCH {watched}"), "OK"), ("MULTI", "OK")]);
+        redis.expect(&[
+            ("FLUSHALL", "OK"),
+            (&format!("WATCH {watched}"), "OK"),
+            ("MULTI", "OK"),
+        ]);
         other.query(meanwhile);
-        commands.iter().for_each(|command| redis.expect(&[(command, "QUEUED")]));
+        commands
+            .iter()
+            .for_each(|command| redis.expect(&[(command, "QUEUED")]));
         redis.expect(&[("EXEC", expected)]);
         redis.query("MGET a b c")
     };
-    assert_eq!(run("a b", "PING", &["SET c 1", "SET a 1", "SET b 1"], "[OK OK OK]"), "[1 1 1]");
-    assert_eq!(run("a b", "SET b 2", &["SET c 1", "SET a 1"], "nil"), "[nil 2 nil]");
     assert_eq!(
-        run("a", "SET a 2", &["SELECT 1", "SET c 1", "SELECT 0", "SET a 1", "SELECT 2"], "nil"),
+        run(
+            "a b",
+            "PING",
+            &["SET c 1", "SET a 1", "SET b 1"],
+            "[OK OK OK]"
+        ),
+        "[1 1 1]"
+    );
+    assert_eq!(
+        run("a b", "SET b 2", &["SET c 1", "SET a 1"], "nil"),
+        "[nil 2 nil]"
+    );
+    assert_eq!(
+        run(
+            "a",
+            "SET a 2",
+            &["SELECT 1", "SET c 1", "SELECT 0", "SET a 1", "SELECT 2"],
+            "nil"
+        ),
         "[2 nil nil]"
     );
-    assert_eq!(run("a b", "PING", &["SET c 1", "GET b", "SET a 1"], "[OK nil OK]"), "[1 nil 1]");
+    assert_eq!(
+        run(
+            "a b",
+            "PING",
+            &["SET c 1", "GET b", "SET a 1"],
+            "[OK nil OK]"
+        ),
+        "[1 nil 1]"
+    );
     // The transaction's own writes are not a conflict.
-    assert_eq!(run("a", "PING", &["MSETNX a 1 b 1", "SET a 2"], "[:1 OK]"), "[2 1 nil]");
-    assert_eq!(run("a", "PING", &["SET a 1", "FLUSHDB", "SET a 2"], "[OK OK OK]"), "[2 nil nil]");
+    assert_eq!(
+        run("a", "PING", &["MSETNX a 1 b 1", "SET a 2"], "[:1 OK]"),
+        "[2 1 nil]"
+    );
+    assert_eq!(
+        run(
+            "a",
+            "PING",
+            &["SET a 1", "FLUSHDB", "SET a 2"],
+            "[OK OK OK]"
+        ),
+        "[2 nil nil]"
+    );
 }
 
 #[test]
@@ -100,7 +158,13 @@ fn concurrent_scripts_across_slots_run_as_on_one_server() {
     // Returns the sum of the replies. Each client counts its runs in `run`.
     let run_everywhere = |script: &str| {
         at_each_node(&cluster, |client| {
-            (0..RUNS).map(|run| client.eval(&format!("local run = {run} {script}")).integer() as usize).sum()
+            (0..RUNS)
+                .map(|run| {
+                    client
+                        .eval(&format!("local run = {run} {script}"))
+                        .integer() as usize
+                })
+                .sum()
         })
     };
 
@@ -136,7 +200,10 @@ fn concurrent_writers_of_two_slots_leave_no_mixture() {
             let own = client.query("INCR writers").integer();
             match round % 2 {
                 0 => client.query(&format!("MSET body {own} etag {own}")),
-                _ => exec(client, &[&format!("SET body {own}"), &format!("SET etag {own}")]),
+                _ => exec(
+                    client,
+                    &[&format!("SET body {own}"), &format!("SET etag {own}")],
+                ),
             };
             let read = exec(client, &["GET body", "GET etag"]);
             read.array()[0].text() != read.array()[1].text()
@@ -159,7 +226,9 @@ fn slow_log_names_the_key_that_a_transaction_has_waited_for() {
         };
         poll(WAIT_TIMEOUT, has_waited).into()
     });
-    assert!(is_logged.into_inner() && shoal_kit::full::total(&cluster, "shoal_lock_waits_total") > 0);
+    assert!(
+        is_logged.into_inner() && shoal_kit::full::total(&cluster, "shoal_lock_waits_total") > 0
+    );
 }
 
 #[test]
@@ -181,22 +250,35 @@ fn transaction_completes_after_its_client_has_gone() {
 #[test]
 fn last_write_and_pipelined_delete_become_visible_after_earlier_writes() {
     let (cluster, value) = (Cluster::start(3), "v".repeat(500_000));
-    let (mut writer, mut reader) = (Client::connect(cluster[1].address), Client::connect(cluster[2].address));
+    let (mut writer, mut reader) = (
+        Client::connect(cluster[1].address),
+        Client::connect(cluster[2].address),
+    );
     for round in 0..90 {
-        let (set, lock, is_reading) =
-            (format!("SET value{round} {value}"), format!("lock{round}"), AtomicBool::new(false));
+        let (set, lock, is_reading) = (
+            format!("SET value{round} {value}"),
+            format!("lock{round}"),
+            AtomicBool::new(false),
+        );
         writer.query(&format!("SET {lock} held"));
         thread::scope(|scope| {
             scope.spawn(|| {
                 while reader.query(&format!("GET {lock}")) == Reply::Text("held".into()) {
                     is_reading.store(true, Ordering::Relaxed);
                 }
-                assert_eq!(reader.query(&format!("EXISTS value{round}")), Reply::Integer(1), "round {round}");
+                assert_eq!(
+                    reader.query(&format!("EXISTS value{round}")),
+                    Reply::Integer(1),
+                    "round {round}"
+                );
             });
             assert!(poll(WAIT_TIMEOUT, || is_reading.load(Ordering::Relaxed)));
             match round % 3 {
                 0 => drop(exec(&mut writer, &[&set, &format!("SET {lock} done")])),
-                1 => drop(exec(&mut writer, &[&set, &format!("DEL {lock}"), "INCR rounds"])),
+                1 => drop(exec(
+                    &mut writer,
+                    &[&set, &format!("DEL {lock}"), "INCR rounds"],
+                )),
                 _ => drop(writer.pipeline(&[set, format!("DEL {lock}")])),
             }
         });
@@ -212,7 +294,10 @@ fn commands_before_a_flush_see_the_old_keys() {
     client.set_all(&["a".into()], "1");
     let replies = exec(&mut client, &["INCR a", "FLUSHALL", "SETRANGE b 5000000 x"]);
     assert_eq!(replies.array()[0], Reply::Integer(2));
-    let replies = exec(&mut client, &["SELECT 1", "GET a", "SELECT 0", "DBSIZE", "FLUSHDB"]);
+    let replies = exec(
+        &mut client,
+        &["SELECT 1", "GET a", "SELECT 0", "DBSIZE", "FLUSHDB"],
+    );
     assert_eq!(replies.array()[3], Reply::Integer(1));
 }
 
@@ -222,7 +307,13 @@ fn pop_from_a_large_collection_without_its_end_is_a_syntax_error() {
     for node in 1..=2 {
         let mut client = Client::connect(cluster[node].address);
         let member = "m".repeat(5000);
-        exec(&mut client, &[&format!("RPUSH list {member}"), &format!("ZADD sorted 1 {member}")]);
+        exec(
+            &mut client,
+            &[
+                &format!("RPUSH list {member}"),
+                &format!("ZADD sorted 1 {member}"),
+            ],
+        );
         for reply in exec(&mut client, &["LMPOP 2 list a", "ZMPOP 2 sorted b"]).array() {
             assert_eq!(*reply, Reply::Error("ERR syntax error".into()));
         }
@@ -232,14 +323,30 @@ fn pop_from_a_large_collection_without_its_end_is_a_syntax_error() {
 #[test]
 fn transaction_that_reads_more_than_its_limit_changes_nothing() {
     let cluster = Cluster::start_with(2, &["--max-memory", "32MiB", "--max-value-size", "1MiB"]);
-    let (mut client, keys) = (Client::connect(cluster[1].address), shoal_kit::full::keys("key", 0..30));
+    let (mut client, keys) = (
+        Client::connect(cluster[1].address),
+        shoal_kit::full::keys("key", 0..30),
+    );
     client.set_all(&keys, &"v".repeat(300_000));
-    let gets: Vec<String> =
-        keys.iter().map(|key| format!("GET {key}")).chain(["INCR reads".into()]).collect();
-    let replies = exec(&mut client, &gets.iter().map(String::as_str).collect::<Vec<_>>());
+    let gets: Vec<String> = keys
+        .iter()
+        .map(|key| format!("GET {key}"))
+        .chain(["INCR reads".into()])
+        .collect();
+    let replies = exec(
+        &mut client,
+        &gets.iter().map(String::as_str).collect::<Vec<_>>(),
+    );
     assert!(matches!(&replies, Reply::Error(error) if error.starts_with("TOOLARGE")));
-    let replies = exec(&mut client, &gets[20..].iter().map(String::as_str).collect::<Vec<_>>());
-    assert!(replies.array()[..10].iter().all(|reply| reply.text().len() == 300_000));
+    let replies = exec(
+        &mut client,
+        &gets[20..].iter().map(String::as_str).collect::<Vec<_>>(),
+    );
+    assert!(
+        replies.array()[..10]
+            .iter()
+            .all(|reply| reply.text().len() == 300_000)
+    );
     assert_eq!(replies.array()[10], Reply::Integer(1));
 }
 
@@ -251,13 +358,27 @@ fn large_transaction_on_one_slot_commits_in_a_full_cluster_or_changes_nothing() 
     shoal_kit::full::wait_until_replicated(&cluster);
     let mut client = Client::connect(cluster[1].address);
     let mut for_each_key = |count: usize, command: &str| {
-        let commands: Vec<_> = (0..count).map(|key| command.replace('#', &key.to_string())).collect();
-        exec(&mut client, &commands.iter().map(String::as_str).collect::<Vec<_>>())
+        let commands: Vec<_> = (0..count)
+            .map(|key| command.replace('#', &key.to_string()))
+            .collect();
+        exec(
+            &mut client,
+            &commands.iter().map(String::as_str).collect::<Vec<_>>(),
+        )
     };
-    assert_eq!(for_each_key(1000, "INCR {tag}#").array(), vec![Reply::Integer(1); 1000]);
+    assert_eq!(
+        for_each_key(1000, "INCR {tag}#").array(),
+        vec![Reply::Integer(1); 1000]
+    );
     let refused = for_each_key(5, "SETRANGE {tag}# 1000000 x");
-    assert!(matches!(&refused, Reply::Error(error) if error.starts_with("TOOLARGE")), "{refused:?}");
-    assert_eq!(for_each_key(5, "STRLEN {tag}#").array(), vec![Reply::Integer(1); 5]);
+    assert!(
+        matches!(&refused, Reply::Error(error) if error.starts_with("TOOLARGE")),
+        "{refused:?}"
+    );
+    assert_eq!(
+        for_each_key(5, "STRLEN {tag}#").array(),
+        vec![Reply::Integer(1); 5]
+    );
 }
 
 /// Runs `client` concurrently at every node, and adds up the results.
@@ -270,17 +391,27 @@ fn at_each_node(cluster: &Cluster, client: impl Fn(&mut Client) -> usize + Sync)
             })
         };
         let clients: Vec<_> = cluster.addresses().into_iter().map(start).collect();
-        clients.into_iter().map(|client| client.join().expect("client should not panic")).sum()
+        clients
+            .into_iter()
+            .map(|client| client.join().expect("client should not panic"))
+            .sum()
     })
 }
 
 /// Runs a transaction and returns the reply to `EXEC`.
 fn exec(client: &mut Client, commands: &[&str]) -> Reply {
-    client.pipeline(&[&["MULTI"], commands, &["EXEC"]].concat()).pop().expect("EXEC should have a reply")
+    client
+        .pipeline(&[&["MULTI"], commands, &["EXEC"]].concat())
+        .pop()
+        .expect("EXEC should have a reply")
 }
 
 fn number(reply: &Reply) -> i64 {
-    if *reply == Reply::Nil { 0 } else { reply.text().parse().expect("value should be a number") }
+    if *reply == Reply::Nil {
+        0
+    } else {
+        reply.text().parse().expect("value should be a number")
+    }
 }
 
 #[test]
@@ -288,7 +419,10 @@ fn intersection_with_a_small_set_does_not_move_the_large_one() {
     let cluster = Cluster::start_with(2, &["--copies=1"]);
     let mut client = Client::connect(cluster[1].address);
     let remote = format!("{{{}}}", cluster.key_owned_by(2));
-    client.add_all(&format!("SADD {remote}set"), (0..20_000).map(|number| format!("{number:040}")));
+    client.add_all(
+        &format!("SADD {remote}set"),
+        (0..20_000).map(|number| format!("{number:040}")),
+    );
     client.add_all(
         &format!("ZADD {remote}sorted"),
         (0..20_000).map(|number| format!("{number}.1 {number:040}")),

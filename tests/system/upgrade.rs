@@ -13,20 +13,37 @@ use crate::files::{TempDir, secret};
 use crate::node::{Node, cluster_name};
 use crate::process::binary;
 
-const NEW: [&str; 3] = ["env", "INJECTED_BUG=next-protocol", env!("CARGO_BIN_EXE_shoal")];
+const NEW: [&str; 3] = [
+    "env",
+    "INJECTED_BUG=next-protocol",
+    env!("CARGO_BIN_EXE_shoal"),
+];
 
 /// Reads a node's protocol versions from its rejection of a link.
 fn protocols(node: &Node) -> Protocols {
-    let headers = [("upgrade", "shoal-link"), ("shoal-cluster", &cluster_name()), ("shoal-protocols", "0")];
-    let message = node.request("GET", "/internal/link", &headers, b"").expect_error(400, "invalid_request");
-    message.split([' ', ',']).find_map(|word| word.parse().ok()).expect("error should list the versions")
+    let headers = [
+        ("upgrade", "shoal-link"),
+        ("shoal-cluster", &cluster_name()),
+        ("shoal-protocols", "0"),
+    ];
+    let message = node
+        .request("GET", "/internal/link", &headers, b"")
+        .expect_error(400, "invalid_request");
+    message
+        .split([' ', ','])
+        .find_map(|word| word.parse().ok())
+        .expect("error should list the versions")
 }
 
 #[test]
 fn rolling_upgrade_under_load_fails_no_request() {
     let _exclusive = crate::run_with_all_slots();
     let dir = TempDir::new();
-    let flags = ["--max-memory=4MiB", "--cluster-secret-file", &dir.write("secret", &secret())];
+    let flags = [
+        "--max-memory=4MiB",
+        "--cluster-secret-file",
+        &dir.write("secret", &secret()),
+    ];
     let old = std::env::var("OLD_BINARY").unwrap_or_else(|_| binary());
     let mut cluster = Cluster::start_with_binary(&old, 3, &flags);
     fill(&cluster);
@@ -37,15 +54,28 @@ fn rolling_upgrade_under_load_fails_no_request() {
         let load = Load::start(&keys, &others, 150.0, ALL_KINDS);
         assert!(cluster.terminate(number).success());
         let join = format!("--join={}", others[0]);
-        let node =
-            Node::start_with_command(&NEW, &cluster[number].id, address, &[&flags[..], &[&join]].concat());
+        let node = Node::start_with_command(
+            &NEW,
+            &cluster[number].id,
+            address,
+            &[&flags[..], &[&join]].concat(),
+        );
         cluster.replace(number, node);
         wait_until_replicated(&cluster);
-        assert_eq!(Vec::from_iter(load.stop().iter().filter_map(Sample::fault)), [""; 0]);
+        assert_eq!(
+            Vec::from_iter(load.stop().iter().filter_map(Sample::fault)),
+            [""; 0]
+        );
         assert_eq!(keys.stale_at(address), [0; 0]);
         assert_ne!(protocols(&cluster[number]), old_protocols);
-        let counters =
-            ["HINCRBY hash field 1", "RPUSH list item", "EVAL return(redis.call('incr',KEYS[1])) 1 n"];
-        assert_eq!(Client::connect(address).pipeline(&counters), vec![Reply::Integer(number as i64); 3]);
+        let counters = [
+            "HINCRBY hash field 1",
+            "RPUSH list item",
+            "EVAL return(redis.call('incr',KEYS[1])) 1 n",
+        ];
+        assert_eq!(
+            Client::connect(address).pipeline(&counters),
+            vec![Reply::Integer(number as i64); 3]
+        );
     }
 }

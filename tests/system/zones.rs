@@ -16,7 +16,10 @@ const REPAIR_AT_ONCE: &str = "--repair-delay=0s";
 /// Fills six nodes, and kills the last two under load.
 fn assert_survives_loss_of_last_zone(mut cluster: Cluster) {
     wait_until_replicated(&cluster);
-    assert_eq!(["shoal_zones", "shoal_single_zone_slots"].map(|name| cluster[1].metric(name)), [3, 0]);
+    assert_eq!(
+        ["shoal_zones", "shoal_single_zone_slots"].map(|name| cluster[1].metric(name)),
+        [3, 0]
+    );
     fill(&cluster);
     // These keys are the most recently used, and take a fifth of the survivors' memory, so none may be evicted.
     let keys = Keys::store(6000, cluster[1].address);
@@ -26,9 +29,18 @@ fn assert_survives_loss_of_last_zone(mut cluster: Cluster) {
     (5..=6).for_each(|number| cluster.kill(number));
     wait_until_replicated(&cluster);
     let samples = load.stop();
-    assert_eq!(Vec::from_iter(samples.iter().filter_map(Sample::fault)), [""; 0]);
+    assert_eq!(
+        Vec::from_iter(samples.iter().filter_map(Sample::fault)),
+        [""; 0]
+    );
     assert!(samples.len() > 20, "{} requests", samples.len());
-    assert_eq!(survivors.iter().flat_map(|node| keys.stale_at(*node)).count(), 0);
+    assert_eq!(
+        survivors
+            .iter()
+            .flat_map(|node| keys.stale_at(*node))
+            .count(),
+        0
+    );
 }
 
 #[test]
@@ -63,15 +75,27 @@ fn uneven_zones_are_reported_until_a_node_restarts_in_the_smaller_one() {
     let mut cluster = Cluster::start_with(3, &["--zone=east"]);
     cluster.add(&["--zone=west"]);
     wait_until_replicated(&cluster);
-    let (keys, first) = (Keys::store(1000, cluster[1].address), cluster[1].address.to_string());
-    assert_eq!(cluster[1].get("/admin/nodes").expect(200)["nodes"]["n4"]["zone"], "west");
+    let (keys, first) = (
+        Keys::store(1000, cluster[1].address),
+        cluster[1].address.to_string(),
+    );
+    assert_eq!(
+        cluster[1].get("/admin/nodes").expect(200)["nodes"]["n4"]["zone"],
+        "west"
+    );
     let doctor = run(&["doctor", "--node", &first]).stdout;
-    assert!(doctor.contains("4096 slots have all replicas in one zone"), "{doctor}");
+    assert!(
+        doctor.contains("4096 slots have all replicas in one zone"),
+        "{doctor}"
+    );
 
     // The restart is faster than failure detection, so the ring changes although its members do not.
     wait_until_replicated(&cluster);
     cluster.kill(3);
-    cluster.replace(3, Node::start_at("n3", cluster[3].address, &["--zone=west", "--join", &first]));
+    cluster.replace(
+        3,
+        Node::start_at("n3", cluster[3].address, &["--zone=west", "--join", &first]),
+    );
     wait_until_replicated(&cluster);
     assert_eq!(cluster[1].metric("shoal_single_zone_slots"), 0);
     assert_eq!(keys.stale_at(cluster[3].address), [0; 0]);

@@ -15,17 +15,30 @@ fn sizes_have_units_and_bounds() {
     ] {
         assert_eq!(text.parse::<Any>().ok().map(Any::bytes), bytes, "{text}");
     }
-    for (size, text) in [(0, "0B"), (1500, "1500B"), (1 << 30, "1GiB"), (1025 << 10, "1025KiB")] {
+    for (size, text) in [
+        (0, "0B"),
+        (1500, "1500B"),
+        (1 << 30, "1GiB"),
+        (1025 << 10, "1025KiB"),
+    ] {
         assert_eq!(Size::<0, { usize::MAX }>(size).to_string(), text);
     }
     let error = |result: Result<Size<1, { 1 << 30 }>, ValueError>| result.unwrap_err().to_string();
     assert_eq!(error("2GiB".parse()), "must be from 1B to 1GiB");
-    assert_eq!("9".parse::<Size<10, { usize::MAX }>>().unwrap_err().to_string(), "must be at least 10B");
+    assert_eq!(
+        "9".parse::<Size<10, { usize::MAX }>>()
+            .unwrap_err()
+            .to_string(),
+        "must be at least 10B"
+    );
 }
 
 #[test]
 fn duration_error_shows_bounds_in_flag_syntax() {
-    let error = "1ms".parse::<Span<1500, 7_200_000>>().unwrap_err().to_string();
+    let error = "1ms"
+        .parse::<Span<1500, 7_200_000>>()
+        .unwrap_err()
+        .to_string();
     assert!(error.ends_with("from 1500ms to 2h"), "{error}");
     let error = "2h".parse::<Span<0, 60_000>>().unwrap_err().to_string();
     assert!(error.ends_with("from 0s to 60s"), "{error}");
@@ -34,9 +47,22 @@ fn duration_error_shows_bounds_in_flag_syntax() {
 #[test]
 fn list_error_names_the_invalid_item() {
     let list = |text: &str| text.parse::<List<HostPort>>().map(|list| list.0.len());
-    assert_eq!((list("a:1, b:2"), list("a:1,"), list("")), (Ok(2), Ok(1), Ok(0)));
-    assert!(list("a:1,b").unwrap_err().to_string().starts_with("\"b\" must be host:port"));
-    assert!(list("b").unwrap_err().to_string().starts_with("must be host:port"));
+    assert_eq!(
+        (list("a:1, b:2"), list("a:1,"), list("")),
+        (Ok(2), Ok(1), Ok(0))
+    );
+    assert!(
+        list("a:1,b")
+            .unwrap_err()
+            .to_string()
+            .starts_with("\"b\" must be host:port")
+    );
+    assert!(
+        list("b")
+            .unwrap_err()
+            .to_string()
+            .starts_with("must be host:port")
+    );
 }
 
 #[test]
@@ -44,5 +70,9 @@ fn file_values_use_flag_syntax() {
     let size: Size<1, 100> = serde_json::from_str("\"64B\"").unwrap();
     assert_eq!(size.bytes(), 64);
     let span = serde_json::from_str::<Span<0, 1000>>("\"2s\"").unwrap_err();
-    assert!(span.to_string().starts_with("must be an integer with a unit (ms, s, m or h)"), "{span}");
+    assert!(
+        span.to_string()
+            .starts_with("must be an integer with a unit (ms, s, m or h)"),
+        "{span}"
+    );
 }

@@ -33,7 +33,9 @@ fn decode(envelope: &mut Envelope, datagram: &[u8]) -> Result<Vec<u8>, Rejected>
 
 fn decode_at(envelope: &mut Envelope, datagram: &[u8], now: UnixMs) -> Result<Vec<u8>, Rejected> {
     let mut payload = Vec::new();
-    envelope.decode(datagram, now, &mut payload).map(|()| payload)
+    envelope
+        .decode(datagram, now, &mut payload)
+        .map(|()| payload)
 }
 
 #[test]
@@ -45,20 +47,31 @@ fn datagram_requires_matching_cluster_and_version() {
     for byte in HEADER_BYTES..datagram.len() {
         let mut corrupted = datagram.clone();
         corrupted[byte] ^= 1;
-        assert_eq!(decode(&mut ours, &corrupted), Err(Rejected::Corrupted), "byte {byte}");
+        assert_eq!(
+            decode(&mut ours, &corrupted),
+            Err(Rejected::Corrupted),
+            "byte {byte}"
+        );
     }
-    assert_eq!(decode(&mut ours, &datagram[..datagram.len() - 1]), Err(Rejected::Corrupted));
+    assert_eq!(
+        decode(&mut ours, &datagram[..datagram.len() - 1]),
+        Err(Rejected::Corrupted)
+    );
     datagram[2] = 200;
     assert!(decode(&mut ours, &datagram).is_ok(), "the ranges overlap");
     datagram[1] = 200;
-    assert!(matches!(decode(&mut ours, &datagram), Err(Rejected::Version(_))));
+    assert!(matches!(
+        decode(&mut ours, &datagram),
+        Err(Rejected::Version(_))
+    ));
     assert_eq!(decode(&mut ours, b"GET / HTTP/1.1"), Err(Rejected::Foreign));
     assert_eq!(decode(&mut ours, b""), Err(Rejected::Foreign));
 }
 
 #[test]
 fn encrypted_datagram_rejects_tampering_and_replay() {
-    let ((mut sender, _a), (mut receiver, _b)) = (encrypted("shoal", &[1], 1), encrypted("shoal", &[1], 2));
+    let ((mut sender, _a), (mut receiver, _b)) =
+        (encrypted("shoal", &[1], 1), encrypted("shoal", &[1], 2));
     let datagram = encode(&mut sender, b"hello");
     assert_eq!(datagram.len(), b"hello".len() + OVERHEAD_BYTES);
     assert!(!datagram.windows(5).any(|five| five == b"hello"));
@@ -66,10 +79,16 @@ fn encrypted_datagram_rejects_tampering_and_replay() {
         let mut changed = datagram.clone();
         changed[byte] ^= 1;
         assert!(decode(&mut receiver, &changed).is_err(), "byte {byte}");
-        assert!(decode(&mut receiver, &datagram[..byte]).is_err(), "{byte} bytes");
+        assert!(
+            decode(&mut receiver, &datagram[..byte]).is_err(),
+            "{byte} bytes"
+        );
     }
     assert_eq!(decode(&mut receiver, &datagram), Ok(b"hello".to_vec()));
-    assert_eq!(decode(&mut receiver, &datagram), Err(ReplayError::Replayed.into()));
+    assert_eq!(
+        decode(&mut receiver, &datagram),
+        Err(ReplayError::Replayed.into())
+    );
     let late = encode(&mut sender, b"hello");
     assert_eq!(
         decode_at(&mut receiver, &late, UnixMs(NOW + 30_001)),
@@ -84,9 +103,18 @@ fn decryption_requires_matching_cluster_and_secret() {
     let (mut other_secret, _c) = encrypted("shoal", &[2], 3);
     let datagram = encode(&mut sender, b"hello");
     assert_eq!(decode(&mut other_cluster, &datagram), Err(Rejected::Forged));
-    assert!(matches!(decode(&mut other_secret, &datagram), Err(Rejected::UnknownKey(_))));
-    assert_eq!(decode(&mut plain("shoal"), &datagram), Err(Rejected::Encrypted));
-    assert_eq!(decode(&mut sender, &encode(&mut plain("shoal"), b"hello")), Err(Rejected::Unencrypted));
+    assert!(matches!(
+        decode(&mut other_secret, &datagram),
+        Err(Rejected::UnknownKey(_))
+    ));
+    assert_eq!(
+        decode(&mut plain("shoal"), &datagram),
+        Err(Rejected::Encrypted)
+    );
+    assert_eq!(
+        decode(&mut sender, &encode(&mut plain("shoal"), b"hello")),
+        Err(Rejected::Unencrypted)
+    );
 }
 
 #[test]

@@ -34,15 +34,21 @@ impl Machine {
         if self.has_left || self.is_active {
             return;
         }
-        let former =
-            self.foca.iter_membership_state().map(|member| member.id().address).take(WATCHDOG_TARGETS_MAX);
+        let former = self
+            .foca
+            .iter_membership_state()
+            .map(|member| member.id().address)
+            .take(WATCHDOG_TARGETS_MAX);
         let mut addresses: Vec<_> = former.chain(self.seeds.iter().copied()).collect();
         addresses.sort_unstable();
         addresses.dedup();
         for address in addresses {
             self.announce_to(address, now);
         }
-        let is_alone = !self.foca.iter_members().any(|member| self.health.is_alive(member.id().address));
+        let is_alone = !self
+            .foca
+            .iter_members()
+            .any(|member| self.health.is_alive(member.id().address));
         if has_announced && is_alone && !shoal_types::is_injected("idle-after-renewal") {
             self.resume_probing(now);
         }
@@ -50,7 +56,9 @@ impl Machine {
 
     /// Reactivates foca, which goes idle after an identity change. Does nothing if there is no other member.
     pub(super) fn resume_probing(&mut self, now: ClockReading) {
-        let result = self.foca.apply_many(std::iter::empty(), true, &mut self.runtime);
+        let result = self
+            .foca
+            .apply_many(std::iter::empty(), true, &mut self.runtime);
         self.collect_output("resume probing", result, now);
     }
 
@@ -59,12 +67,18 @@ impl Machine {
     ///
     /// The peer's reply is addressed to this node's current identity, which makes foca resume probing.
     /// Datagrams for an old identity cannot do that, because foca drops them.
-    pub(super) fn announce_if_misaddressed(&mut self, header: &foca::Header<Identity>, now: ClockReading) {
+    pub(super) fn announce_if_misaddressed(
+        &mut self,
+        header: &foca::Header<Identity>,
+        now: ClockReading,
+    ) {
         if self.is_active {
             return;
         }
         let me = self.foca.identity();
-        if header.dst.address == me.address && header.dst != *me && header.message != foca::Message::Announce
+        if header.dst.address == me.address
+            && header.dst != *me
+            && header.message != foca::Message::Announce
         {
             self.announce_to(header.src.address, now);
         }
@@ -73,7 +87,12 @@ impl Machine {
     pub(super) fn announce_to(&mut self, address: SocketAddr, now: ClockReading) {
         // An announcement only needs the destination's address, so use a placeholder identity. The response
         // carries the destination's real identity.
-        let destination = Identity { address, epoch: 0, boot_id: 0, ..self.foca.identity().clone() };
+        let destination = Identity {
+            address,
+            epoch: 0,
+            boot_id: 0,
+            ..self.foca.identity().clone()
+        };
         let result = self.foca.announce(destination, &mut self.runtime);
         self.collect_output("announce", result, now);
     }

@@ -29,7 +29,9 @@ impl Machine {
             return self.pass_to_foca(payload, now);
         };
         if header.src.ring != self.foca.identity().ring {
-            return self.events.push(GossipEvent::Incompatible(header.src.address));
+            return self
+                .events
+                .push(GossipEvent::Incompatible(header.src.address));
         }
         if is_response(&header) {
             self.record_response(now);
@@ -69,7 +71,9 @@ impl Machine {
     }
 
     fn handle_path_message(&mut self, message: &Message, bytes: usize, now: ClockReading) {
-        let outcome = self.paths.handle(message, bytes, self.foca.identity().address, now.instant);
+        let outcome = self
+            .paths
+            .handle(message, bytes, self.foca.identity().address, now.instant);
         if let Some((to, response)) = outcome.response {
             self.enqueue(to, &response, now);
         }
@@ -98,7 +102,11 @@ impl Machine {
 
     /// Returns the size in bytes of the largest challenge (echo request) recently received from `address`, or
     /// zero if there was none.
-    pub(in super::super) fn largest_challenge_from(&self, address: SocketAddr, now: ClockReading) -> usize {
+    pub(in super::super) fn largest_challenge_from(
+        &self,
+        address: SocketAddr,
+        now: ClockReading,
+    ) -> usize {
         self.paths.largest_challenge_from(address, now.instant)
     }
 }

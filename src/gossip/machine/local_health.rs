@@ -48,14 +48,23 @@ pub struct LivenessCheck {
 impl LivenessCheck {
     /// Creates a check that calls `is_alive`.
     pub fn new(is_alive: impl Fn(SocketAddr) -> bool + Send + Sync + 'static) -> LivenessCheck {
-        LivenessCheck { is_alive: Arc::new(is_alive), is_sufficient: Arc::new(|| false) }
+        LivenessCheck {
+            is_alive: Arc::new(is_alive),
+            is_sufficient: Arc::new(|| false),
+        }
     }
 
     /// Keeps a member that passes the check from becoming a suspect while `condition` holds. Each suspicion costs CPU
     /// time at every member, so those of a starved cluster cause further ones.
     #[must_use]
-    pub fn sufficient_while(self, condition: impl Fn() -> bool + Send + Sync + 'static) -> LivenessCheck {
-        LivenessCheck { is_sufficient: Arc::new(condition), ..self }
+    pub fn sufficient_while(
+        self,
+        condition: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> LivenessCheck {
+        LivenessCheck {
+            is_sufficient: Arc::new(condition),
+            ..self
+        }
     }
 
     fn is_alive(&self, address: SocketAddr) -> bool {
@@ -89,7 +98,12 @@ struct Ping {
 
 impl LocalHealth {
     pub(super) fn new(liveness: LivenessCheck) -> LocalHealth {
-        LocalHealth { liveness, last_response_at: None, ping: None, silent_probes: 0 }
+        LocalHealth {
+            liveness,
+            last_response_at: None,
+            ping: None,
+            silent_probes: 0,
+        }
     }
 
     /// Records a response. Returns `true` if the response ends a UDP outage that lasted at least
@@ -140,7 +154,11 @@ impl UnconfirmedDeaths {
     /// - This node's membership view still shows the member as `Healthy`.
     /// - The member responds over TCP.
     /// - The first report of the death is less than `DEATH_GRACE_PERIOD` old.
-    pub(super) fn start_pass(&mut self, health: &LocalHealth, now: Instant) -> impl FnMut(&Member) -> bool {
+    pub(super) fn start_pass(
+        &mut self,
+        health: &LocalHealth,
+        now: Instant,
+    ) -> impl FnMut(&Member) -> bool {
         let reported_at = std::mem::take(&mut self.0);
         move |member| {
             let at = reported_at.get(&member.node_id).copied().unwrap_or(now);
@@ -162,17 +180,29 @@ impl Machine {
     /// probably at fault. Foca cannot cancel a probe, so this function fakes an ack to keep the member from
     /// becoming a suspect. See also [`LivenessCheck::sufficient_while`].
     pub(super) fn finish_probe(&mut self, now: ClockReading) {
-        let Some(Ping { target, number, .. }) = self.health.finish_probe() else { return };
+        let Some(Ping { target, number, .. }) = self.health.finish_probe() else {
+            return;
+        };
         if !self.health.is_alive(target.address) {
             return;
         }
         if self.health.silent_probes == OUTAGE_AFTER_PROBES {
             self.events.push(GossipEvent::UdpLost);
         }
-        let known = self.foca.iter_members().find(|member| *member.id() == target);
-        let Some(src_incarnation) = known.map(foca::Member::incarnation) else { return };
+        let known = self
+            .foca
+            .iter_members()
+            .find(|member| *member.id() == target);
+        let Some(src_incarnation) = known.map(foca::Member::incarnation) else {
+            return;
+        };
         let (dst, message) = (self.foca.identity().clone(), Message::Ack(number));
-        let ack = foca::Header { src: target, src_incarnation, dst, message };
+        let ack = foca::Header {
+            src: target,
+            src_incarnation,
+            dst,
+            message,
+        };
         if let Ok(ack) = codec::encode_item(&ack) {
             self.pass_to_foca(&ack, now);
         }
@@ -184,14 +214,28 @@ impl Machine {
     /// the Lifeguard paper). Gossip spreads a suspicion only briefly, so an unreachable target could miss it.
     /// A reminder with every ping lets the target refute the suspicion once the network recovers.
     pub(super) fn record_ping(&mut self, payload: &[u8], now: ClockReading) {
-        let Ok(header) = codec::decode_item::<foca::Header<Identity>>(payload) else { return };
-        let Message::Ping(number) = header.message else { return };
-        self.health.ping = Some(Ping { target: header.dst.clone(), number, at: now.instant });
-        let is_suspect =
-            |member: &&foca::Member<Identity>| *member.id() == header.dst && member.state() == State::Suspect;
-        let gossip_header = foca::Header { message: Message::Gossip, ..header.clone() };
+        let Ok(header) = codec::decode_item::<foca::Header<Identity>>(payload) else {
+            return;
+        };
+        let Message::Ping(number) = header.message else {
+            return;
+        };
+        self.health.ping = Some(Ping {
+            target: header.dst.clone(),
+            number,
+            at: now.instant,
+        });
+        let is_suspect = |member: &&foca::Member<Identity>| {
+            *member.id() == header.dst && member.state() == State::Suspect
+        };
+        let gossip_header = foca::Header {
+            message: Message::Gossip,
+            ..header.clone()
+        };
         let suspicion = self.foca.iter_members().find(is_suspect);
-        if let Some(Ok(payload)) = suspicion.map(|suspect| codec::encode_update(&gossip_header, suspect)) {
+        if let Some(Ok(payload)) =
+            suspicion.map(|suspect| codec::encode_update(&gossip_header, suspect))
+        {
             self.enqueue(header.dst.address, &payload, now);
         }
     }
@@ -199,8 +243,19 @@ impl Machine {
     /// Tests this node's own connectivity after a missed ack, by asking a few other members to echo a nonce
     /// over UDP. Skips the test if any node has responded during the current probe.
     pub(super) fn challenge_other_members(&mut self, now: ClockReading) {
-        let Some(ping) = self.health.ping.as_ref().filter(|ping| self.health.is_silent(ping)) else { return };
-        let others = self.foca.iter_members().map(foca::Member::id).filter(|id| **id != ping.target);
+        let Some(ping) = self
+            .health
+            .ping
+            .as_ref()
+            .filter(|ping| self.health.is_silent(ping))
+        else {
+            return;
+        };
+        let others = self
+            .foca
+            .iter_members()
+            .map(foca::Member::id)
+            .filter(|id| **id != ping.target);
         let targets: Vec<_> = others.map(|id| id.address).take(CHALLENGE_FANOUT).collect();
         for address in targets {
             self.challenge(address, None, now);

@@ -16,7 +16,11 @@ impl Machine {
         // A dead member must be removed from the view when its entry expires or its leave notice arrives. So
         // while there are dead members, `extra` changes the hash every second and with each new notice.
         let has_dead = self.members.counts().unhealthy > 0;
-        let extra = if has_dead { now.uptime.0 / 1000 + self.leave_notices.count() as u64 } else { 0 };
+        let extra = if has_dead {
+            now.uptime.0 / 1000 + self.leave_notices.count() as u64
+        } else {
+            0
+        };
         let view_hash = self.hash_members().wrapping_add(extra);
         let is_unchanged = self.view_hash.replace(view_hash) == Some(view_hash);
         if self.has_left || is_unchanged && self.unconfirmed_deaths.is_empty() {
@@ -32,7 +36,9 @@ impl Machine {
         });
         let before = (self.members.counts(), self.members.leaving().clone());
         let leave_notices = &self.leave_notices;
-        let mut is_unconfirmed = self.unconfirmed_deaths.start_pass(&self.health, now.instant);
+        let mut is_unconfirmed = self
+            .unconfirmed_deaths
+            .start_pass(&self.health, now.instant);
         let absence = move |member: &Member| {
             if leave_notices.has_left(&member.node_id, member.boot_id) {
                 Absence::Left
@@ -54,11 +60,18 @@ impl Machine {
         let changed = !changes.is_empty() || (before.0, &before.1) != after;
         // Gossip the changes now, without waiting for the next round. A membership change alters the hash
         // ring, and writes are delayed until all members agree on the new ring.
-        if changes.iter().any(|(change, _)| !matches!(change, Change::Suspected | Change::Recovered)) {
+        if changes
+            .iter()
+            .any(|(change, _)| !matches!(change, Change::Suspected | Change::Recovered))
+        {
             let result = self.foca.gossip(&mut self.runtime);
             self.collect_output("membership change", result, now);
         }
-        self.events.extend(changes.into_iter().map(|(change, member)| GossipEvent::Member(change, member)));
+        self.events.extend(
+            changes
+                .into_iter()
+                .map(|(change, member)| GossipEvent::Member(change, member)),
+        );
         self.detect_id_conflict();
         changed
     }
@@ -68,17 +81,33 @@ impl Machine {
     fn hash_members(&self) -> u64 {
         let hash_member = |member: &foca::Member<Identity>| {
             let mut hasher = DefaultHasher::new();
-            let Identity { address, boot_id, is_leaving, .. } = member.id();
-            (boot_id, address, is_leaving, member.state() == State::Suspect).hash(&mut hasher);
+            let Identity {
+                address,
+                boot_id,
+                is_leaving,
+                ..
+            } = member.id();
+            (
+                boot_id,
+                address,
+                is_leaving,
+                member.state() == State::Suspect,
+            )
+                .hash(&mut hasher);
             hasher.finish()
         };
-        self.foca.iter_members().map(hash_member).fold(0, u64::wrapping_add)
+        self.foca
+            .iter_members()
+            .map(hash_member)
+            .fold(0, u64::wrapping_add)
     }
 
     fn detect_id_conflict(&mut self) {
         let me = &self.foca.identity().node_id;
-        let other =
-            self.foca.iter_members().find(|member| member.id().node_id == *me && !member.id().is_leaving);
+        let other = self
+            .foca
+            .iter_members()
+            .find(|member| member.id().node_id == *me && !member.id().is_leaving);
         let conflict = other.map(|member| member.id().address);
         if let Some(address) = conflict.filter(|_| conflict != self.id_conflict) {
             self.events.push(GossipEvent::IdConflict(address));

@@ -19,26 +19,50 @@ fn seen(name: &str, port: u16, boot_id: u64, suspect: bool) -> ActiveMember {
 
 fn view() -> Members {
     Members::new(
-        &Identity::new(id("me"), SocketAddr::from(([127, 0, 0, 1], 1)), shoal_types::UnixMs(0), 1),
+        &Identity::new(
+            id("me"),
+            SocketAddr::from(([127, 0, 0, 1], 1)),
+            shoal_types::UnixMs(0),
+            1,
+        ),
         Ms(0),
     )
 }
 
 fn kinds(changes: Vec<(Change, Member)>) -> Vec<(Change, String)> {
-    changes.into_iter().map(|(change, member)| (change, member.node_id.to_string())).collect()
+    changes
+        .into_iter()
+        .map(|(change, member)| (change, member.node_id.to_string()))
+        .collect()
 }
 
 #[test]
 fn view_reports_each_member_lifecycle_change() {
     let mut view = view();
-    let mut step = |active: Vec<ActiveMember>, now| kinds(view.observe(active, |_| Absence::Dead, now));
-    assert_eq!(step(vec![seen("a", 2, 5, false)], Ms(1)), [(Change::Up, "a".into())]);
+    let mut step =
+        |active: Vec<ActiveMember>, now| kinds(view.observe(active, |_| Absence::Dead, now));
+    assert_eq!(
+        step(vec![seen("a", 2, 5, false)], Ms(1)),
+        [(Change::Up, "a".into())]
+    );
     assert_eq!(step(vec![seen("a", 2, 5, false)], Ms(2)), []);
-    assert_eq!(step(vec![seen("a", 2, 5, true)], Ms(3)), [(Change::Suspected, "a".into())]);
-    assert_eq!(step(vec![seen("a", 2, 5, false)], Ms(4)), [(Change::Recovered, "a".into())]);
+    assert_eq!(
+        step(vec![seen("a", 2, 5, true)], Ms(3)),
+        [(Change::Suspected, "a".into())]
+    );
+    assert_eq!(
+        step(vec![seen("a", 2, 5, false)], Ms(4)),
+        [(Change::Recovered, "a".into())]
+    );
     assert_eq!(step(vec![], Ms(5)), [(Change::Down, "a".into())]);
-    assert_eq!(step(vec![seen("a", 2, 5, false)], Ms(6)), [(Change::Up, "a".into())]);
-    assert_eq!(step(vec![seen("a", 2, 9, false)], Ms(7)), [(Change::Restarted, "a".into())]);
+    assert_eq!(
+        step(vec![seen("a", 2, 5, false)], Ms(6)),
+        [(Change::Up, "a".into())]
+    );
+    assert_eq!(
+        step(vec![seen("a", 2, 9, false)], Ms(7)),
+        [(Change::Restarted, "a".into())]
+    );
 }
 
 #[test]
@@ -47,7 +71,11 @@ fn dead_member_stays_visible_for_ten_minutes() {
     view.observe([seen("a", 2, 5, false)], |_| Absence::Dead, Ms(0));
     view.observe([], |_| Absence::Dead, Ms(1000));
     assert_eq!(view.counts().unhealthy, 1);
-    view.observe([], |_| Absence::Dead, Ms(1000 + Members::DEAD_VISIBLE_MS - 1));
+    view.observe(
+        [],
+        |_| Absence::Dead,
+        Ms(1000 + Members::DEAD_VISIBLE_MS - 1),
+    );
     assert_eq!(view.counts().unhealthy, 1);
     view.observe([], |_| Absence::Dead, Ms(1000 + Members::DEAD_VISIBLE_MS));
     assert_eq!(view.counts().total(), 1);
@@ -57,10 +85,22 @@ fn dead_member_stays_visible_for_ten_minutes() {
 fn leave_notice_applies_only_to_its_process() {
     let mut view = view();
     view.observe([seen("a", 2, 5, false)], |_| Absence::Dead, Ms(0));
-    let left = |member: &Member| if member.boot_id == 5 { Absence::Left } else { Absence::Dead };
-    assert_eq!(kinds(view.observe([], left, Ms(1))), [(Change::Left, "a".into())]);
+    let left = |member: &Member| {
+        if member.boot_id == 5 {
+            Absence::Left
+        } else {
+            Absence::Dead
+        }
+    };
+    assert_eq!(
+        kinds(view.observe([], left, Ms(1))),
+        [(Change::Left, "a".into())]
+    );
     view.observe([seen("a", 2, 6, false)], left, Ms(2));
-    assert_eq!(kinds(view.observe([], left, Ms(3))), [(Change::Down, "a".into())]);
+    assert_eq!(
+        kinds(view.observe([], left, Ms(3))),
+        [(Change::Down, "a".into())]
+    );
 }
 
 #[test]
@@ -68,8 +108,14 @@ fn unconfirmed_death_keeps_previous_status() {
     let mut view = view();
     view.observe([seen("a", 2, 5, false)], |_| Absence::Dead, Ms(0));
     assert_eq!(kinds(view.observe([], |_| Absence::Unconfirmed, Ms(1))), []);
-    assert_eq!(view.get(&id("a")).map(|member| member.status), Some(Status::Healthy));
-    assert_eq!(kinds(view.observe([], |_| Absence::Dead, Ms(2))), [(Change::Down, "a".into())]);
+    assert_eq!(
+        view.get(&id("a")).map(|member| member.status),
+        Some(Status::Healthy)
+    );
+    assert_eq!(
+        kinds(view.observe([], |_| Absence::Dead, Ms(2))),
+        [(Change::Down, "a".into())]
+    );
 }
 
 #[test]

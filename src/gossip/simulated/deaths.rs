@@ -15,9 +15,16 @@ fn timely_refutation_prevents_down_notification() {
         let changes = world.changes_at(1, 2);
         suspected += usize::from(changes.contains(&Change::Suspected));
         assert!(!changes.contains(&Change::Down), "seed {seed}: {changes:?}");
-        assert_eq!(world.count(2, renewed), 0, "seed {seed}: unnecessary identity renewal");
+        assert_eq!(
+            world.count(2, renewed),
+            0,
+            "seed {seed}: unnecessary identity renewal"
+        );
     }
-    assert!(suspected >= 10, "too few runs led to a suspicion: {suspected} of 20");
+    assert!(
+        suspected >= 10,
+        "too few runs led to a suspicion: {suspected} of 20"
+    );
 }
 
 #[test]
@@ -40,7 +47,10 @@ fn paused_node_declares_no_member_dead() {
                 "seed {seed}: the paused node did not rejoin"
             );
         }
-        assert_eq!(world.count(2, |event| matches!(event, GossipEvent::Stalled(_))), 1);
+        assert_eq!(
+            world.count(2, |event| matches!(event, GossipEvent::Stalled(_))),
+            1
+        );
         assert!(world.count(2, renewed) >= 1);
     }
 }
@@ -56,7 +66,11 @@ fn resumed_node_detects_deaths_during_its_pause() {
         assert_eq!(world.status_at(3, 2), Some(Status::Unhealthy));
         world.resume(1);
         world.run(Duration::from_secs(3));
-        assert_eq!(world.status_at(1, 2), Some(Status::Unhealthy), "seed {seed}");
+        assert_eq!(
+            world.status_at(1, 2),
+            Some(Status::Unhealthy),
+            "seed {seed}"
+        );
     }
 }
 
@@ -103,7 +117,11 @@ fn graceful_leave_is_not_reported_as_death() {
         world.kill(2);
         world.run(Duration::from_secs(3));
         for other in [1, 3, 4, 5] {
-            assert_eq!(world.changes_at(other, 2).last(), Some(&Change::Left), "seed {seed}, at {other}");
+            assert_eq!(
+                world.changes_at(other, 2).last(),
+                Some(&Change::Left),
+                "seed {seed}, at {other}"
+            );
             assert_eq!(world.status_at(other, 2), None);
         }
     }
@@ -137,7 +155,11 @@ fn death_is_detected_everywhere_within_two_seconds() {
         let mut world = World::formed(10, seed * 100);
         let killed_at = world.now;
         world.kill(7);
-        while world.hosts.keys().any(|port| world.status_at(*port, 7) != Some(Status::Unhealthy)) {
+        while world
+            .hosts
+            .keys()
+            .any(|port| world.status_at(*port, 7) != Some(Status::Unhealthy))
+        {
             world.run(Duration::from_millis(10));
             assert!(
                 world.now - killed_at < Duration::from_secs(10),
@@ -147,7 +169,11 @@ fn death_is_detected_everywhere_within_two_seconds() {
         times.push(world.now - killed_at);
     }
     times.sort();
-    assert!(times[20] <= Duration::from_millis(1300), "median {:?}", times[20]);
+    assert!(
+        times[20] <= Duration::from_millis(1300),
+        "median {:?}",
+        times[20]
+    );
     assert!(times[38] <= Duration::from_secs(2), "p97 {:?}", times[38]);
 }
 
@@ -162,16 +188,26 @@ fn membership_change_reaches_all_nodes_immediately() {
         world.run(Duration::from_secs(1));
         for (expected, of) in [(Change::Down, 6), (Change::Up, 7)] {
             let is_expected = |event: &GossipEvent| match event {
-                GossipEvent::Member(change, member) => (*change, &member.node_id) == (expected, &name(of)),
+                GossipEvent::Member(change, member) => {
+                    (*change, &member.node_id) == (expected, &name(of))
+                }
                 _ => false,
             };
             let known: Vec<_> = (1..=5)
-                .flat_map(|port| world.hosts[&port].events.iter().find(|(_, event)| is_expected(event)))
+                .flat_map(|port| {
+                    world.hosts[&port]
+                        .events
+                        .iter()
+                        .find(|(_, event)| is_expected(event))
+                })
                 .map(|(at, _)| *at)
                 .collect();
             let spread = *known.iter().max().unwrap() - *known.iter().min().unwrap();
             assert_eq!(known.len(), 5, "seed {seed}, {expected:?}");
-            assert!(spread <= 10 * LATENCY, "seed {seed}, {expected:?}: {spread:?}");
+            assert!(
+                spread <= 10 * LATENCY,
+                "seed {seed}, {expected:?}: {spread:?}"
+            );
         }
     }
 }
@@ -195,15 +231,25 @@ fn slower_profile_detects_later_and_tolerates_longer_pauses() {
     };
     let [fast, lan, relaxed] =
         [Detection::Fast, Detection::Lan, Detection::Relaxed].map(median_detection_time);
-    assert!(fast < Duration::from_millis(700) && fast < lan && lan < relaxed, "{fast:?} {lan:?} {relaxed:?}");
+    assert!(
+        fast < Duration::from_millis(700) && fast < lan && lan < relaxed,
+        "{fast:?} {lan:?} {relaxed:?}"
+    );
     // A pause as long as the profile's suspicion timeout must not get a node declared dead, because the
     // timeout starts only after the node misses a probe.
-    for (detection, pause) in [(Detection::Fast, 300), (Detection::Lan, 600), (Detection::Relaxed, 1000)] {
+    for (detection, pause) in [
+        (Detection::Fast, 300),
+        (Detection::Lan, 600),
+        (Detection::Relaxed, 1000),
+    ] {
         let mut world = World::formed_with(detection, 5, 1);
         world.pause(3);
         world.run(Duration::from_millis(pause));
         world.resume(3);
         world.run(Duration::from_secs(5));
-        assert!(!world.changes_at(1, 3).contains(&Change::Down), "{detection:?}");
+        assert!(
+            !world.changes_at(1, 3).contains(&Change::Down),
+            "{detection:?}"
+        );
     }
 }

@@ -52,8 +52,15 @@ fn stale_death_reports_from_rejoining_node_are_ignored() {
         let before = count_suspicions(&world, right);
         world.heal();
         world.run(Duration::from_secs(5));
-        assert_eq!(count_suspicions(&world, right), before, "seed {seed}, {isolated} isolated");
-        assert!((1..=6).all(|port| world.healthy_at(port) == 6), "seed {seed}, {isolated} isolated");
+        assert_eq!(
+            count_suspicions(&world, right),
+            before,
+            "seed {seed}, {isolated} isolated"
+        );
+        assert!(
+            (1..=6).all(|port| world.healthy_at(port) == 6),
+            "seed {seed}, {isolated} isolated"
+        );
     }
 }
 
@@ -68,16 +75,24 @@ fn real_death_is_detected_while_partition_heals() {
         world.kill(3);
         world.run(Duration::from_secs(3));
         for port in [1, 2, 4, 5, 6] {
-            assert_eq!(world.status_at(port, 3), Some(Status::Unhealthy), "seed {seed}, node {port}");
+            assert_eq!(
+                world.status_at(port, 3),
+                Some(Status::Unhealthy),
+                "seed {seed}, node {port}"
+            );
         }
     }
 }
 
 /// Counts the suspicions and death declarations among the nodes in `ports`.
 fn count_suspicions(world: &World, ports: &[u16]) -> usize {
-    let pairs = ports.iter().flat_map(|port| ports.iter().map(move |other| (*port, *other)));
+    let pairs = ports
+        .iter()
+        .flat_map(|port| ports.iter().map(move |other| (*port, *other)));
     let changes = pairs.flat_map(|(port, other)| world.changes_at(port, other));
-    changes.filter(|change| matches!(change, Change::Suspected | Change::Down)).count()
+    changes
+        .filter(|change| matches!(change, Change::Suspected | Change::Down))
+        .count()
 }
 
 #[test]
@@ -92,20 +107,40 @@ fn node_without_inbound_udp_stays_member_and_suspects_no_peer() {
             world.with(4, |machine, now| machine.apply(&list, now));
         }
         for port in 1..=3 {
-            assert_eq!(world.status_at(port, 4), Some(Status::Suspect), "seed {seed}, at {port}");
-            assert!(!world.changes_at(port, 4).contains(&Change::Down), "seed {seed}, at {port}");
-            assert_eq!(world.changes_at(4, port), [Change::Up], "seed {seed}: node 4 suspected node {port}");
+            assert_eq!(
+                world.status_at(port, 4),
+                Some(Status::Suspect),
+                "seed {seed}, at {port}"
+            );
+            assert!(
+                !world.changes_at(port, 4).contains(&Change::Down),
+                "seed {seed}, at {port}"
+            );
+            assert_eq!(
+                world.changes_at(4, port),
+                [Change::Up],
+                "seed {seed}: node 4 suspected node {port}"
+            );
         }
         assert_eq!(
             count_suspicions(&world, &[1, 2, 3]),
             0,
             "seed {seed}: healthy nodes suspected each other"
         );
-        assert_eq!(world.count(4, |event| matches!(event, GossipEvent::UdpLost)), 1);
+        assert_eq!(
+            world.count(4, |event| matches!(event, GossipEvent::UdpLost)),
+            1
+        );
         world.heal();
         world.run(Duration::from_secs(5));
-        assert!((1..=4).all(|port| world.healthy_at(port) == 4), "seed {seed}: the cluster did not recover");
-        assert!((1..=4).all(|port| world.count(port, renewed) == 0), "seed {seed}: a node was declared dead");
+        assert!(
+            (1..=4).all(|port| world.healthy_at(port) == 4),
+            "seed {seed}: the cluster did not recover"
+        );
+        assert!(
+            (1..=4).all(|port| world.count(port, renewed) == 0),
+            "seed {seed}: a node was declared dead"
+        );
     }
 }
 
@@ -119,7 +154,11 @@ fn node_without_inbound_udp_rejoins_through_member_lists() {
         world.links.lock().blocked.insert((1, 4));
         world.run(Duration::from_secs(5));
         world.links.lock().blocked.clear();
-        assert_eq!(world.status_at(2, 4), Some(Status::Unhealthy), "seed {seed}");
+        assert_eq!(
+            world.status_at(2, 4),
+            Some(Status::Unhealthy),
+            "seed {seed}"
+        );
         for (from, to) in [(1, 4), (4, 1)] {
             let list = world.hosts[&from].machine.list();
             world.with(to, |machine, now| machine.apply(&list, now));
@@ -127,7 +166,10 @@ fn node_without_inbound_udp_rejoins_through_member_lists() {
         world.run(Duration::from_secs(10));
         for port in 1..=3 {
             let status = world.status_at(port, 4);
-            assert!(matches!(status, Some(Status::Healthy | Status::Suspect)), "seed {seed}: {status:?}");
+            assert!(
+                matches!(status, Some(Status::Healthy | Status::Suspect)),
+                "seed {seed}: {status:?}"
+            );
         }
         assert_eq!(world.count(4, renewed), 1, "seed {seed}");
     }
@@ -163,13 +205,28 @@ fn udp_only_partition_declares_no_member_dead() {
             world.with(to, |machine, now| machine.apply(&list, now));
         }
         world.run(Duration::from_secs(10));
-        let is_live = |at, of| matches!(world.status_at(at, of), Some(Status::Healthy | Status::Suspect));
+        let is_live = |at, of| {
+            matches!(
+                world.status_at(at, of),
+                Some(Status::Healthy | Status::Suspect)
+            )
+        };
         let all = || (1..=6).flat_map(|at| (1..=6).map(move |of| (at, of)));
-        assert_eq!(all().find(|(at, of)| !is_live(*at, *of)), None, "seed {seed}");
+        assert_eq!(
+            all().find(|(at, of)| !is_live(*at, *of)),
+            None,
+            "seed {seed}"
+        );
         world.heal();
         world.run(Duration::from_secs(5));
-        assert!((1..=6).all(|port| world.healthy_at(port) == 6), "seed {seed}: the cluster did not recover");
-        assert!((1..=6).all(|port| world.count(port, renewed) == 0), "seed {seed}: a node was declared dead");
+        assert!(
+            (1..=6).all(|port| world.healthy_at(port) == 6),
+            "seed {seed}: the cluster did not recover"
+        );
+        assert!(
+            (1..=6).all(|port| world.count(port, renewed) == 0),
+            "seed {seed}: a node was declared dead"
+        );
     }
 }
 
@@ -181,7 +238,11 @@ fn node_without_inbound_udp_still_detects_deaths() {
         world.run(Duration::from_secs(5));
         world.kill(3);
         world.run(Duration::from_secs(3));
-        assert_eq!(world.status_at(4, 3), Some(Status::Unhealthy), "seed {seed}");
+        assert_eq!(
+            world.status_at(4, 3),
+            Some(Status::Unhealthy),
+            "seed {seed}"
+        );
         assert_eq!(world.status_at(4, 2), Some(Status::Healthy), "seed {seed}");
     }
 }
@@ -201,7 +262,8 @@ fn node_without_inbound_udp_learns_joins_and_leaves_from_lists() {
         world.with(4, |machine, now| machine.apply(&list, now));
         // Node 1's member list shows node 3 as down. Node 4 first gives node 3 time to refute this, so wait.
         world.run(Duration::from_secs(1));
-        let healthy_at_node_4 = [2, 3, 5].map(|port| world.status_at(4, port) == Some(Status::Healthy));
+        let healthy_at_node_4 =
+            [2, 3, 5].map(|port| world.status_at(4, port) == Some(Status::Healthy));
         assert_eq!(healthy_at_node_4, [true, false, true], "seed {seed}");
         assert_eq!(world.count(4, renewed), 0, "seed {seed}");
     }
@@ -217,18 +279,29 @@ fn node_with_one_way_udp_cannot_join() {
         (1..=3).for_each(|port| world.drop_inbound(port, [5]));
         for _ in 0..10 {
             for port in [4, 5] {
-                world.with(port, |machine, now| machine.announce(&[address(1), address(2)], now));
+                world.with(port, |machine, now| {
+                    machine.announce(&[address(1), address(2)], now)
+                });
             }
             for port in 1..=3 {
-                world.with(port, |machine, now| machine.announce(&[address(4), address(5)], now));
+                world.with(port, |machine, now| {
+                    machine.announce(&[address(4), address(5)], now)
+                });
             }
             world.run(Duration::from_secs(1));
         }
         for (port, other) in (1..=3).flat_map(|port| [(port, 4), (port, 5), (4, port), (5, port)]) {
-            assert_eq!(world.changes_at(port, other), [], "seed {seed}: node {port} admitted node {other}");
+            assert_eq!(
+                world.changes_at(port, other),
+                [],
+                "seed {seed}: node {port} admitted node {other}"
+            );
         }
         world.heal();
         world.run(Duration::from_secs(2));
-        assert!((1..=5).all(|port| world.healthy_at(port) == 5), "seed {seed}: the cluster did not converge");
+        assert!(
+            (1..=5).all(|port| world.healthy_at(port) == 5),
+            "seed {seed}: the cluster did not converge"
+        );
     }
 }

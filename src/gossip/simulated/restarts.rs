@@ -9,11 +9,18 @@ fn cluster_survives_simultaneous_renewal_of_all_nodes() {
     for port in 1..=4 {
         let [me, other] = [port - 1, port % 4].map(|index| members[usize::from(index)].clone());
         let (mut declared_down, mut datagram) = (Vec::new(), Vec::new());
-        let header =
-            foca::Header { src: other, src_incarnation: 0, dst: me, message: foca::Message::TurnUndead };
-        foca::Codec::encode_header(&mut BincodeCodec::default(), &header, &mut declared_down).unwrap();
+        let header = foca::Header {
+            src: other,
+            src_incarnation: 0,
+            dst: me,
+            message: foca::Message::TurnUndead,
+        };
+        foca::Codec::encode_header(&mut BincodeCodec::default(), &header, &mut declared_down)
+            .unwrap();
         envelope().encode(&declared_down, UnixMs(0), &mut datagram);
-        world.with(port, |machine, now| machine.receive(&datagram, now).unwrap());
+        world.with(port, |machine, now| {
+            machine.receive(&datagram, now).unwrap()
+        });
         assert_eq!(world.count(port, renewed), 1);
     }
     // Every node now has a new identity, but knows only the old identities of its peers.
@@ -22,7 +29,10 @@ fn cluster_survives_simultaneous_renewal_of_all_nodes() {
     for port in 1..=4 {
         let known = decode_list(&world.hosts[&port].machine.list()).unwrap();
         for identity in &identities {
-            assert!(known.iter().any(|member| member.id() == identity), "node {port}: {identity:?}");
+            assert!(
+                known.iter().any(|member| member.id() == identity),
+                "node {port}: {identity:?}"
+            );
         }
     }
     world.kill(1);
@@ -72,7 +82,11 @@ fn restart_with_earlier_clock_rejoins_after_applying_list() {
 fn duplicate_node_id_is_reported_on_both_nodes() {
     let mut world = World::formed(2, 1);
     let now = world.clock();
-    let config = GossipConfig { cluster: "sim".into(), detection: Detection::Lan, seed: 9 };
+    let config = GossipConfig {
+        cluster: "sim".into(),
+        detection: Detection::Lan,
+        seed: 9,
+    };
     let duplicate = Machine::new(
         &config,
         envelope(),
@@ -80,11 +94,26 @@ fn duplicate_node_id_is_reported_on_both_nodes() {
         world.liveness_check(77),
         now,
     );
-    world.hosts.insert(77, Host { machine: duplicate, paused: false, events: Vec::new() });
+    world.hosts.insert(
+        77,
+        Host {
+            machine: duplicate,
+            paused: false,
+            events: Vec::new(),
+        },
+    );
     world.with(77, |machine, now| machine.announce(&[address(2)], now));
     world.run(Duration::from_secs(2));
     let is_conflict = |event: &GossipEvent| matches!(event, GossipEvent::IdConflict(_));
-    assert_eq!((world.count(1, is_conflict), world.count(77, is_conflict)), (1, 1));
-    let visible_address = world.hosts[&2].machine.members().get(&name(1)).unwrap().address;
+    assert_eq!(
+        (world.count(1, is_conflict), world.count(77, is_conflict)),
+        (1, 1)
+    );
+    let visible_address = world.hosts[&2]
+        .machine
+        .members()
+        .get(&name(1))
+        .unwrap()
+        .address;
     assert_eq!(visible_address, address(1), "the older process should win");
 }

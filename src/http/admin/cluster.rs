@@ -83,13 +83,19 @@ pub(crate) async fn leave(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json
         .await
         .map_err(|error| ApiError::internal("remove_node_error", error.to_string()))?;
     edge.node.replicas.repair_now();
-    Ok(Json(json!({"message": "leaving", "node_id": target, "timestamp": now(&edge.node)})))
+    Ok(Json(
+        json!({"message": "leaving", "node_id": target, "timestamp": now(&edge.node)}),
+    ))
 }
 
 /// `POST /admin/reload`: reloads the configuration file, secrets, certificates and API keys.
 pub(crate) async fn reload(State(edge): State<HttpEdge>) -> Result<Json<Value>, ApiError> {
-    edge.reload().await.map_err(|reason| ApiError::internal("reload_failed", reason))?;
-    Ok(Json(json!({"message": "reloaded", "node_id": edge.node.id(), "timestamp": now(&edge.node)})))
+    edge.reload()
+        .await
+        .map_err(|reason| ApiError::internal("reload_failed", reason))?;
+    Ok(Json(
+        json!({"message": "reloaded", "node_id": edge.node.id(), "timestamp": now(&edge.node)}),
+    ))
 }
 
 /// `POST /admin/cluster/rebalance`
@@ -105,13 +111,23 @@ pub(crate) async fn rebalance(State(edge): State<HttpEdge>) -> Result<Json<Value
 }
 
 /// `GET /admin/locate/{key}`
-pub(crate) async fn locate(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
-    let key =
-        request::target_key(uri.path().strip_prefix("/admin/locate/").unwrap_or_default(), uri.query())?;
+pub(crate) async fn locate(
+    State(edge): State<HttpEdge>,
+    uri: Uri,
+) -> Result<Json<Value>, ApiError> {
+    let key = request::target_key(
+        uri.path()
+            .strip_prefix("/admin/locate/")
+            .unwrap_or_default(),
+        uri.query(),
+    )?;
     let _in_flight = edge.tenants.operators.begin(1).await?;
     let location = edge.node.locate(&key).await;
-    let owners: Vec<_> =
-        location.owners.iter().map(|(node_id, holds)| json!({"node_id": node_id, "holds": holds})).collect();
+    let owners: Vec<_> = location
+        .owners
+        .iter()
+        .map(|(node_id, holds)| json!({"node_id": node_id, "holds": holds}))
+        .collect();
     let (key, encoding) = request::key_text(key.as_bytes());
     let mut located = json!({
         "key": key,

@@ -26,10 +26,14 @@ pub(crate) async fn serve(
     State(edge): State<HttpEdge>,
     Extension(principal): Extension<Principal>,
 ) -> Result<impl IntoResponse, ApiError> {
-    let permit = edge.event_streams.clone().try_acquire_owned().map_err(|_| {
-        edge.node.metrics.refuse(Limit::EventStreams);
-        ApiError::overloaded("too many open event streams (--max-event-streams)")
-    })?;
+    let permit = edge
+        .event_streams
+        .clone()
+        .try_acquire_owned()
+        .map_err(|_| {
+            edge.node.metrics.refuse(Limit::EventStreams);
+            ApiError::overloaded("too many open event streams (--max-event-streams)")
+        })?;
     let (snapshot, updates) = edge.node.membership.events();
     // Send keep-alives often enough that the server does not close the connection as idle.
     let keep_alive = KEEP_ALIVE.min(edge.limits.idle_timeout / 3);
@@ -43,10 +47,15 @@ pub(crate) async fn serve(
             Ok::<_, Infallible>(render(&event))
         })
         .take_until(async move { stopping.cancelled().await });
-    Ok((UNBUFFERED, Sse::new(events).keep_alive(KeepAlive::new().interval(keep_alive).text("alive"))))
+    Ok((
+        UNBUFFERED,
+        Sse::new(events).keep_alive(KeepAlive::new().interval(keep_alive).text("alive")),
+    ))
 }
 
-async fn next(mut receiver: broadcast::Receiver<Event>) -> Option<(Event, broadcast::Receiver<Event>)> {
+async fn next(
+    mut receiver: broadcast::Receiver<Event>,
+) -> Option<(Event, broadcast::Receiver<Event>)> {
     loop {
         match receiver.recv().await {
             Ok(event) => return Some((event, receiver)),
@@ -59,5 +68,8 @@ async fn next(mut receiver: broadcast::Receiver<Event>) -> Option<(Event, broadc
 }
 
 fn render(event: &Event) -> sse::Event {
-    sse::Event::default().id(event.id.to_string()).event(event.kind).data(json!(event).to_string())
+    sse::Event::default()
+        .id(event.id.to_string())
+        .event(event.kind)
+        .data(json!(event).to_string())
 }

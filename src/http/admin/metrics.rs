@@ -28,22 +28,31 @@ pub(crate) async fn serve(
     uri: Uri,
 ) -> Result<([(HeaderName, &'static str); 1], String), ApiError> {
     let params = Query::<Params>::try_from_uri(&uri);
-    let Query(Params { cluster }) =
-        params.map_err(|error| ApiError::invalid(format!("{error}; use cluster=true or cluster=false")))?;
+    let Query(Params { cluster }) = params.map_err(|error| {
+        ApiError::invalid(format!("{error}; use cluster=true or cluster=false"))
+    })?;
     let local = edge.node.metrics.render(&edge.readings());
     let mut texts = vec![String::from_utf8_lossy(&local).into_owned()];
     if cluster {
         // Fetch the metrics of all other members. A member that does not respond is left out of the output.
         let members = edge.node.members();
         let requests = members.peers().map(async |member| {
-            let response = edge.node.admin_request(&member.node_id, paths::METRICS).await.ok();
+            let response = edge
+                .node
+                .admin_request(&member.node_id, paths::METRICS)
+                .await
+                .ok();
             response
                 .filter(|(status, _)| *status == 200)
                 .map(|(_, body)| String::from_utf8_lossy(&body).into_owned())
         });
         texts.extend(join_all(requests).await.into_iter().flatten());
     }
-    let text = if texts.len() == 1 { texts.swap_remove(0) } else { merge(&texts) };
+    let text = if texts.len() == 1 {
+        texts.swap_remove(0)
+    } else {
+        merge(&texts)
+    };
     Ok(([(CONTENT_TYPE, TEXT)], text))
 }
 
@@ -59,7 +68,11 @@ fn merge(texts: &[String]) -> String {
                 name = words.next().unwrap_or_default();
             }
             let (header, samples) = metrics.entry(name).or_default();
-            let part = if line.starts_with('#') { header } else { samples };
+            let part = if line.starts_with('#') {
+                header
+            } else {
+                samples
+            };
             // All nodes emit the same header lines, so deduplicate them.
             if !line.starts_with('#') || !part.contains(line) {
                 part.push_str(line);
@@ -67,7 +80,10 @@ fn merge(texts: &[String]) -> String {
             }
         }
     }
-    metrics.into_values().map(|(header, samples)| header + &samples).collect()
+    metrics
+        .into_values()
+        .map(|(header, samples)| header + &samples)
+        .collect()
 }
 
 #[cfg(test)]

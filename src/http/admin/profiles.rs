@@ -54,23 +54,40 @@ impl Profile {
 impl Profiles {
     /// Returns the profiles of all members, fetching those that are not cached. Members that have never
     /// responded are omitted.
-    pub(crate) async fn fetch_all(&self, node: &Node, members: &Members) -> BTreeMap<NodeId, Profile> {
+    pub(crate) async fn fetch_all(
+        &self,
+        node: &Node,
+        members: &Members,
+    ) -> BTreeMap<NodeId, Profile> {
         let is_cached = |member: &&Member| {
-            self.0.lock().get(&member.node_id).is_some_and(|(boot_id, _)| *boot_id == member.boot_id)
+            self.0
+                .lock()
+                .get(&member.node_id)
+                .is_some_and(|(boot_id, _)| *boot_id == member.boot_id)
         };
-        let requests = members.peers().filter(|member| !is_cached(member)).map(async |member| {
-            let response = timeout(FETCH_TIMEOUT, node.admin_request(&member.node_id, paths::ADMIN_METRICS))
+        let requests = members
+            .peers()
+            .filter(|member| !is_cached(member))
+            .map(async |member| {
+                let response = timeout(
+                    FETCH_TIMEOUT,
+                    node.admin_request(&member.node_id, paths::ADMIN_METRICS),
+                )
                 .await
                 .ok()?
                 .ok()?;
-            let profile = serde_json::from_slice(&response.1).ok()?;
-            Some((member.node_id.clone(), (member.boot_id, profile)))
-        });
+                let profile = serde_json::from_slice(&response.1).ok()?;
+                Some((member.node_id.clone(), (member.boot_id, profile)))
+            });
         let responses = join_all(requests).await;
         let mut cached = self.0.lock();
         cached.extend(responses.into_iter().flatten());
         cached.retain(|node_id, _| members.get(node_id).is_some());
-        let cached = cached.iter().map(|(node_id, (_, profile))| (node_id.clone(), profile.clone()));
-        cached.chain([(node.id().clone(), Profile::of(node))]).collect()
+        let cached = cached
+            .iter()
+            .map(|(node_id, (_, profile))| (node_id.clone(), profile.clone()));
+        cached
+            .chain([(node.id().clone(), Profile::of(node))])
+            .collect()
     }
 }

@@ -33,12 +33,17 @@ const BYTES_MAX: usize = 4 << 20;
 ///
 /// # Errors
 /// 400 if the node ID is invalid or the path cannot be proxied.
-pub(crate) fn target_member<B>(edge: &HttpEdge, request: &Request<B>) -> Result<Option<NodeId>, ApiError> {
+pub(crate) fn target_member<B>(
+    edge: &HttpEdge,
+    request: &Request<B>,
+) -> Result<Option<NodeId>, ApiError> {
     let uri = request.uri();
     if !is_admin_path(uri.path()) || uri.path() == paths::LEAVE {
         return Ok(None);
     }
-    let Some(node_id) = node_param(uri)?.filter(|node_id| node_id != edge.node.id()) else { return Ok(None) };
+    let Some(node_id) = node_param(uri)?.filter(|node_id| node_id != edge.node.id()) else {
+        return Ok(None);
+    };
     if [paths::EVENTS, paths::REBALANCE, paths::RELOAD, paths::TOKEN].contains(&uri.path()) {
         return Err(ApiError::invalid(format!(
             "{} does not support the node= parameter; send the request directly to the target node",
@@ -59,7 +64,8 @@ pub(crate) fn node_param(uri: &Uri) -> Result<Option<NodeId>, ApiError> {
         .into_iter()
         .flat_map(|query| query.split('&'))
         .find_map(|parameter| parameter.strip_prefix(NODE_PARAM));
-    name.map(|name| NodeId::parse(name).map_err(|error| ApiError::invalid(error.to_string()))).transpose()
+    name.map(|name| NodeId::parse(name).map_err(|error| ApiError::invalid(error.to_string())))
+        .transpose()
 }
 
 fn is_admin_path(path: &str) -> bool {
@@ -67,9 +73,15 @@ fn is_admin_path(path: &str) -> bool {
 }
 
 /// Forwards an admin request to `member` and returns its response.
-pub(crate) async fn fetch(edge: &HttpEdge, member: &NodeId, uri: &Uri) -> Result<Response, ApiError> {
+pub(crate) async fn fetch(
+    edge: &HttpEdge,
+    member: &NodeId,
+    uri: &Uri,
+) -> Result<Response, ApiError> {
     let parameters = uri.query().into_iter().flat_map(|query| query.split('&'));
-    let query: Vec<&str> = parameters.filter(|parameter| !parameter.starts_with(NODE_PARAM)).collect();
+    let query: Vec<&str> = parameters
+        .filter(|parameter| !parameter.starts_with(NODE_PARAM))
+        .collect();
     let target = format!("{}?{}", uri.path(), query.join("&"));
     if edge.node.members().get(member).is_none() {
         return Err(ApiError::not_a_member(member));
@@ -79,13 +91,18 @@ pub(crate) async fn fetch(edge: &HttpEdge, member: &NodeId, uri: &Uri) -> Result
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
     let mut response = response::json(status, body);
     if uri.path() == paths::METRICS && status.is_success() {
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(metrics::TEXT));
+        response
+            .headers_mut()
+            .insert(CONTENT_TYPE, HeaderValue::from_static(metrics::TEXT));
     }
     Ok(response.map(Body::from))
 }
 
 /// Serves the admin requests that other members forward to this node.
-pub(crate) async fn serve_forwarded(router: Router, mut requests: mpsc::Receiver<PeerAdminRequest>) {
+pub(crate) async fn serve_forwarded(
+    router: Router,
+    mut requests: mpsc::Receiver<PeerAdminRequest>,
+) {
     while let Some((target, mut reply_tx)) = requests.recv().await {
         let router = router.clone();
         spawn(async move {
@@ -95,7 +112,10 @@ pub(crate) async fn serve_forwarded(router: Router, mut requests: mpsc::Receiver
                 () = reply_tx.closed() => return,
             };
             // This fails only if the requester has stopped waiting.
-            let _ = reply_tx.send(Reply::Admin { body, status: status.as_u16() });
+            let _ = reply_tx.send(Reply::Admin {
+                body,
+                status: status.as_u16(),
+            });
         });
     }
 }
@@ -105,7 +125,9 @@ async fn handle(mut router: Router, target: &str) -> (StatusCode, Bytes) {
     let error_response = |error: ApiError| (error.status, error.body().to_string().into());
     let mut request = Request::new(Body::empty());
     match target.parse::<Uri>() {
-        Ok(uri) if is_admin_path(uri.path()) && uri.path() != paths::EVENTS => *request.uri_mut() = uri,
+        Ok(uri) if is_admin_path(uri.path()) && uri.path() != paths::EVENTS => {
+            *request.uri_mut() = uri
+        }
         _ => return error_response(ApiError::not_found(target)),
     }
     request.extensions_mut().insert(Principal::Trusted);
@@ -114,6 +136,8 @@ async fn handle(mut router: Router, target: &str) -> (StatusCode, Bytes) {
     let (head, body) = response.into_parts();
     match Limited::new(body, BYTES_MAX).collect().await {
         Ok(body) => (head.status, body.to_bytes()),
-        Err(_) => error_response(ApiError::too_large(format!("admin response exceeds {BYTES_MAX} bytes"))),
+        Err(_) => error_response(ApiError::too_large(format!(
+            "admin response exceeds {BYTES_MAX} bytes"
+        ))),
     }
 }

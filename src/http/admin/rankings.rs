@@ -58,7 +58,13 @@ impl Ranked {
     fn new(key: &[u8], bytes: usize, node: &Node) -> Ranked {
         let (key, encoding) = key_text(key);
         let (key, key_encoding) = (key.into(), encoding.map(String::from));
-        Ranked { key, key_encoding, rate: None, bytes, node_id: node.id().to_string() }
+        Ranked {
+            key,
+            key_encoding,
+            rate: None,
+            bytes,
+            node_id: node.id().to_string(),
+        }
     }
 }
 
@@ -69,14 +75,21 @@ pub(crate) async fn hot(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<V
         rate: Some((hot_key.rate * 100.0).round() / 100.0),
         ..Ranked::new(&hot_key.key, hot_key.value_bytes as usize, &edge.node)
     });
-    let keys =
-        rank(&edge.node, uri.path(), &params, local.collect(), |key| key.rate.unwrap_or_default()).await;
+    let keys = rank(&edge.node, uri.path(), &params, local.collect(), |key| {
+        key.rate.unwrap_or_default()
+    })
+    .await;
     let window = HotKeys::WINDOW_MS as f64 / 1000.0;
-    Ok(Json(json!({"keys": keys, "window_s": window, "timestamp": rfc3339(edge.node.clock.wall())})))
+    Ok(Json(
+        json!({"keys": keys, "window_s": window, "timestamp": rfc3339(edge.node.clock.wall())}),
+    ))
 }
 
 /// `GET /admin/largest-keys`: scans the entire store.
-pub(crate) async fn largest(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn largest(
+    State(edge): State<HttpEdge>,
+    uri: Uri,
+) -> Result<Json<Value>, ApiError> {
     let params = parse_params(&uri, false)?;
     let scanning = edge.tenants.operators.begin_scan().await?;
     let local = edge
@@ -86,12 +99,20 @@ pub(crate) async fn largest(State(edge): State<HttpEdge>, uri: Uri) -> Result<Js
         .map(|(key, bytes)| Ranked::new(key.as_bytes(), bytes, &edge.node));
     // Do not hold the lock while asking the other members, which may be waiting for this node in turn.
     drop(scanning);
-    let keys = rank(&edge.node, uri.path(), &params, local.collect(), |key| key.bytes as f64).await;
-    Ok(Json(json!({"keys": keys, "timestamp": rfc3339(edge.node.clock.wall())})))
+    let keys = rank(&edge.node, uri.path(), &params, local.collect(), |key| {
+        key.bytes as f64
+    })
+    .await;
+    Ok(Json(
+        json!({"keys": keys, "timestamp": rfc3339(edge.node.clock.wall())}),
+    ))
 }
 
 /// `GET /admin/largest-prefixes`: samples the store.
-pub(crate) async fn prefixes(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn prefixes(
+    State(edge): State<HttpEdge>,
+    uri: Uri,
+) -> Result<Json<Value>, ApiError> {
     let params = parse_params(&uri, true)?;
     let node = &edge.node;
     let parent = params.prefix.as_deref().unwrap_or_default().as_bytes();
@@ -103,17 +124,24 @@ pub(crate) async fn prefixes(State(edge): State<HttpEdge>, uri: Uri) -> Result<J
         bytes: usage.bytes as u64,
         entries: usage.entries.round() as u64,
     });
-    let mut prefixes = Vec::from_iter(local.chain(from_peers(node, uri.path(), &params, "prefixes").await));
+    let mut prefixes =
+        Vec::from_iter(local.chain(from_peers(node, uri.path(), &params, "prefixes").await));
     prefixes.sort_by(|left, right| left.prefix.cmp(&right.prefix));
     let total = |same: &[PrefixUsage]| PrefixUsage {
         prefix: same[0].prefix.clone(),
         bytes: same.iter().map(|usage| usage.bytes).sum(),
         entries: same.iter().map(|usage| usage.entries).sum(),
     };
-    let mut totals = Vec::from_iter(prefixes.chunk_by(|left, right| left.prefix == right.prefix).map(total));
+    let mut totals = Vec::from_iter(
+        prefixes
+            .chunk_by(|left, right| left.prefix == right.prefix)
+            .map(total),
+    );
     totals.sort_by_key(|usage| Reverse(usage.bytes));
     totals.truncate(params.limit.unwrap_or(DEFAULT_LIMIT));
-    Ok(Json(json!({"prefixes": totals, "timestamp": rfc3339(node.clock.wall())})))
+    Ok(Json(
+        json!({"prefixes": totals, "timestamp": rfc3339(node.clock.wall())}),
+    ))
 }
 
 /// `GET /admin/slow-commands`
@@ -135,35 +163,54 @@ pub(crate) async fn slow(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<
         Vec::from_iter(local.chain(from_peers(&edge.node, uri.path(), &params, "commands").await));
     commands.sort_by_key(|command| Reverse(command.duration_us));
     commands.truncate(params.limit.unwrap_or(DEFAULT_LIMIT));
-    Ok(Json(json!({"commands": commands, "timestamp": rfc3339(edge.node.clock.wall())})))
+    Ok(Json(
+        json!({"commands": commands, "timestamp": rfc3339(edge.node.clock.wall())}),
+    ))
 }
 
 /// With `cluster=true`, returns the items in `field` of the other members' rankings. Skips members that do not respond.
-async fn from_peers<T: DeserializeOwned>(node: &Node, path: &str, params: &Params, field: &str) -> Vec<T> {
-    let prefix =
-        params.prefix.as_ref().map(|text| format!("&prefix={}", utf8_percent_encode(text, NON_ALPHANUMERIC)));
+async fn from_peers<T: DeserializeOwned>(
+    node: &Node,
+    path: &str,
+    params: &Params,
+    field: &str,
+) -> Vec<T> {
+    let prefix = params
+        .prefix
+        .as_ref()
+        .map(|text| format!("&prefix={}", utf8_percent_encode(text, NON_ALPHANUMERIC)));
     let target = format!("{path}?limit={KEYS_MAX}{}", prefix.unwrap_or_default());
     let members = node.members();
-    let requests = members.peers().filter(|_| params.cluster).map(async |member| {
-        let (_, body) = node.admin_request(&member.node_id, &target).await.ok()?;
-        Vec::<T>::deserialize(serde_json::from_slice::<Value>(&body).ok()?.get(field)?).ok()
-    });
-    join_all(requests).await.into_iter().flatten().flatten().collect()
+    let requests = members
+        .peers()
+        .filter(|_| params.cluster)
+        .map(async |member| {
+            let (_, body) = node.admin_request(&member.node_id, &target).await.ok()?;
+            Vec::<T>::deserialize(serde_json::from_slice::<Value>(&body).ok()?.get(field)?).ok()
+        });
+    join_all(requests)
+        .await
+        .into_iter()
+        .flatten()
+        .flatten()
+        .collect()
 }
 
 fn parse_params(uri: &Uri, takes_prefix: bool) -> Result<Params, ApiError> {
     let invalid = |reason: &dyn std::fmt::Display| {
         let prefix = if takes_prefix { ", prefix=TEXT" } else { "" };
-        ApiError::invalid(format!("{reason}; supported parameters: limit=NUMBER, cluster=true{prefix}"))
+        ApiError::invalid(format!(
+            "{reason}; supported parameters: limit=NUMBER, cluster=true{prefix}"
+        ))
     };
     let Query(params) = Query::<Params>::try_from_uri(uri).map_err(|error| invalid(&error))?;
     if params.prefix.is_some() && !takes_prefix {
         return Err(invalid(&"unknown field `prefix`"));
     }
     match params.limit {
-        Some(limit) if !(1..=KEYS_MAX).contains(&limit) => {
-            Err(ApiError::invalid(format!("invalid limit {limit}: must be between 1 and {KEYS_MAX}")))
-        }
+        Some(limit) if !(1..=KEYS_MAX).contains(&limit) => Err(ApiError::invalid(format!(
+            "invalid limit {limit}: must be between 1 and {KEYS_MAX}"
+        ))),
         _ => Ok(params),
     }
 }
@@ -180,7 +227,10 @@ async fn rank(
     let others = from_peers(node, path, params, "keys").await;
     let mut keys: BTreeMap<(String, bool), (Ranked, f64)> = BTreeMap::new();
     for entry in local.into_iter().chain(others) {
-        let (score, name) = (by(&entry), (entry.key.clone(), entry.key_encoding.is_some()));
+        let (score, name) = (
+            by(&entry),
+            (entry.key.clone(), entry.key_encoding.is_some()),
+        );
         match keys.get_mut(&name) {
             None => drop(keys.insert(name, (entry, score))),
             Some((existing, best_score)) => {

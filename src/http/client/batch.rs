@@ -61,7 +61,12 @@ impl<'de> Deserialize<'de> for Items {
                 while first.len() < BATCH_OPERATIONS_MAX {
                     match items.next_element()? {
                         Some(item) => first.push(item),
-                        None => return Ok(Items { count: first.len(), first }),
+                        None => {
+                            return Ok(Items {
+                                count: first.len(),
+                                first,
+                            });
+                        }
                     }
                 }
                 let mut count = first.len();
@@ -128,7 +133,8 @@ impl<'de> Deserialize<'de> for Item {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Item, A::Error> {
-                let (mut op, mut key, mut value, mut ttl, mut encoding) = (None, None, None, None, None);
+                let (mut op, mut key, mut value, mut ttl, mut encoding) =
+                    (None, None, None, None, None);
                 let (mut if_match, mut if_none_match, mut unknown) = (None, None, None);
                 let (mut key_encoding, mut by) = (None, None);
                 while let Some(field) = fields.next_key()? {
@@ -194,11 +200,15 @@ pub(crate) async fn serve(
 ) -> Result<Response, ApiError> {
     let (head, body) = request.into_parts();
     request::check_is_json(&head.headers)?;
-    let (tenant, bytes_max) =
-        (edge.tenants.of(&principal), BODY_BYTES_MAX.min(edge.limits.body_memory_bytes / 2));
+    let (tenant, bytes_max) = (
+        edge.tenants.of(&principal),
+        BODY_BYTES_MAX.min(edge.limits.body_memory_bytes / 2),
+    );
     let (body, _held) = bodies::read(&tenant.bodies, &head.headers, body, bytes_max).await?;
     // Wait before parsing, because the parsed operations take more memory than the body.
-    let _in_flight = tenant.begin((body.len() / OPERATION_BYTES_MIN).clamp(1, BATCH_OPERATIONS_MAX)).await?;
+    let _in_flight = tenant
+        .begin((body.len() / OPERATION_BYTES_MIN).clamp(1, BATCH_OPERATIONS_MAX))
+        .await?;
     let (parsed, count) = parse_body(&body, edge.value_bytes_max, &principal)?;
     // Free the raw body, but keep its memory reservation (`_held`) to cover the parsed operations.
     drop(body);
@@ -211,8 +221,10 @@ pub(crate) async fn serve(
     }
     // Execute only the valid operations. `positions` has one element per requested operation: `Ok` or a parse
     // error. It is used later to put results and errors back in request order.
-    let (mut operations, mut positions) =
-        (Vec::with_capacity(parsed.len()), Vec::with_capacity(parsed.len()));
+    let (mut operations, mut positions) = (
+        Vec::with_capacity(parsed.len()),
+        Vec::with_capacity(parsed.len()),
+    );
     for parsed_item in parsed {
         positions.push(parsed_item.map(|operation| operations.push(operation)));
     }
@@ -220,19 +232,30 @@ pub(crate) async fn serve(
     let started = edge.node.clock.now();
     let done = edge.perform_all(&operations, &budget).await?;
     let elapsed = edge.node.clock.now().since(started);
-    let requester = Requester { caller: &caller, tenant: &tenant };
+    let requester = Requester {
+        caller: &caller,
+        tenant: &tenant,
+    };
     let mut done = operations.iter().zip(done);
-    let missing_result =
-        || ApiError::internal("decode_failed", "internal error: missing result for a batch operation");
+    let missing_result = || {
+        ApiError::internal(
+            "decode_failed",
+            "internal error: missing result for a batch operation",
+        )
+    };
     let results = positions.into_iter().map(|position| {
-        position.inspect_err(|error| requester.record(&edge, &record::OTHER, b"", elapsed, Err(error)))?;
+        position.inspect_err(|error| {
+            requester.record(&edge, &record::OTHER, b"", elapsed, Err(error))
+        })?;
         let (operation, done) = done.next().ok_or_else(missing_result)?;
         let is_degraded = done.as_ref().is_ok_and(|done| is_degraded(&done.outcome));
         let done = done
             .inspect_err(|error| edge.count_failure(error))
             .map_err(ApiError::from)
             .and_then(|mut done| rmw::convert_to_read(&mut done).map(|()| done));
-        let effect = done.as_ref().map(|done| record::effect(operation, &done.outcome));
+        let effect = done
+            .as_ref()
+            .map(|done| record::effect(operation, &done.outcome));
         requester.record(
             &edge,
             record::name_of_operation(operation),
@@ -240,7 +263,11 @@ pub(crate) async fn serve(
             elapsed,
             effect,
         );
-        Ok(Served { operation, done: done?, is_degraded })
+        Ok(Served {
+            operation,
+            done: done?,
+            is_degraded,
+        })
     });
     let results: Vec<Result<Served<'_>, ApiError>> = results.collect();
     let body = response_body(&edge, results, &budget).await?;
@@ -263,14 +290,24 @@ async fn response_body(
     // If there is no memory for the response, fail with `overloaded`, which clients retry. However, the
     // operations have already run, so a retry would apply a read-modify-write twice. If the batch contains
     // one, fail with `forward_failed` ("may have been applied") instead.
-    let has_rmw = results.iter().flatten().any(|served| matches!(served.operation, Operation::Run(_)));
+    let has_rmw = results
+        .iter()
+        .flatten()
+        .any(|served| matches!(served.operation, Operation::Run(_)));
     let out_of_memory = |error: NodeError| {
-        let reason = format!("the operations were executed, but the response could not be built: {error}");
-        ApiError::from(if has_rmw { NodeError::ForwardFailed(reason) } else { NodeError::Overloaded(reason) })
+        let reason =
+            format!("the operations were executed, but the response could not be built: {error}");
+        ApiError::from(if has_rmw {
+            NodeError::ForwardFailed(reason)
+        } else {
+            NodeError::Overloaded(reason)
+        })
     };
     let (bytes_max, now) = (budget.bytes_max(), edge.node.clock.uptime_ms());
     let body_bytes = |result: &Result<Served<'_>, ApiError>| match result {
-        Ok(Served { operation, done, .. }) => json::body_bytes(operation, done),
+        Ok(Served {
+            operation, done, ..
+        }) => json::body_bytes(operation, done),
         Err(_) => ERROR_BYTES,
     };
     let bytes = results.iter().map(body_bytes).sum();
@@ -284,15 +321,35 @@ async fn response_body(
         match result {
             Ok(Served {
                 operation: Operation::Get(_),
-                done: Done { outcome: Outcome::Hit(entry), .. },
+                done:
+                    Done {
+                        outcome: Outcome::Hit(entry),
+                        ..
+                    },
                 ..
-            }) if !json::fits(&entry.value.clone().into_bytes(), bytes_max.saturating_sub(out.len())) => {
+            }) if !json::fits(
+                &entry.value.clone().into_bytes(),
+                bytes_max.saturating_sub(out.len()),
+            ) =>
+            {
                 let reason = format!("batch response exceeds {bytes_max} bytes");
                 write_error(&mut out, &ApiError::too_large(reason));
             }
-            Ok(Served { operation, done, is_degraded }) => {
+            Ok(Served {
+                operation,
+                done,
+                is_degraded,
+            }) => {
                 let status = reply::status(&done.outcome).as_u16();
-                json::write_body(&mut out, operation, &done, is_degraded, now, Some(status), None);
+                json::write_body(
+                    &mut out,
+                    operation,
+                    &done,
+                    is_degraded,
+                    now,
+                    Some(status),
+                    None,
+                );
             }
             Err(error) => write_error(&mut out, &error),
         }
@@ -300,7 +357,10 @@ async fn response_body(
     out.extend_from_slice(b"],\"node_id\":\"");
     out.extend_from_slice(edge.node.id().as_str().as_bytes());
     out.extend_from_slice(b"\"}");
-    budget.hold(out.len().saturating_sub(bytes)).await.map_err(out_of_memory)?;
+    budget
+        .hold(out.len().saturating_sub(bytes))
+        .await
+        .map_err(out_of_memory)?;
     Ok(budget.keep(out.len()).attach_to(out.into()))
 }
 
@@ -313,14 +373,38 @@ pub(crate) fn parse_body(
 ) -> Result<(Vec<Result<Operation, ApiError>>, usize), ApiError> {
     let batch: Batch = request::parse_json(body, "{\"operations\": [{\"op\", \"key\", …}, …]}")?;
     let Items { first, count } = batch.operations;
-    Ok((first.into_iter().map(|item| parse(item, bytes_max, principal)).collect(), count))
+    Ok((
+        first
+            .into_iter()
+            .map(|item| parse(item, bytes_max, principal))
+            .collect(),
+        count,
+    ))
 }
 
 fn parse(item: Item, bytes_max: usize, principal: &Principal) -> Result<Operation, ApiError> {
-    let Item { op, key, key_encoding, by, if_match, if_none_match, value, ttl, encoding, unknown } = item;
+    let Item {
+        op,
+        key,
+        key_encoding,
+        by,
+        if_match,
+        if_none_match,
+        value,
+        ttl,
+        encoding,
+        unknown,
+    } = item;
     let key = request::json_key(&key, key_encoding.as_deref())?;
     let condition = condition::for_batch_item(if_match.as_deref(), if_none_match.as_deref())?;
-    principal.check(if matches!(op, Op::Get) { Right::Read } else { Right::Write }, &key)?;
+    principal.check(
+        if matches!(op, Op::Get) {
+            Right::Read
+        } else {
+            Right::Write
+        },
+        &key,
+    )?;
     if let Some(name) = unknown {
         return Err(ApiError::invalid(format!(
             "unknown field {name} in operation; expected \"op\", \"key\", \"key_encoding\", \"value\", \"ttl\", \"encoding\", \"by\", \"if_match\" or \"if_none_match\""
@@ -331,23 +415,33 @@ fn parse(item: Item, bytes_max: usize, principal: &Principal) -> Result<Operatio
         Op::Get | Op::Put | Op::Delete if by.is_some() => {
             Err(ApiError::invalid("\"by\" is only valid with \"increment\""))
         }
-        Op::Get | Op::Delete if has_value => {
-            Err(ApiError::invalid("\"value\", \"ttl\" and \"encoding\" are only valid with \"put\""))
-        }
-        Op::Get if condition != Condition::Always => {
-            Err(ApiError::invalid("\"if_match\" and \"if_none_match\" are not valid with \"get\""))
-        }
+        Op::Get | Op::Delete if has_value => Err(ApiError::invalid(
+            "\"value\", \"ttl\" and \"encoding\" are only valid with \"put\"",
+        )),
+        Op::Get if condition != Condition::Always => Err(ApiError::invalid(
+            "\"if_match\" and \"if_none_match\" are not valid with \"get\"",
+        )),
         Op::Get => Ok(Operation::Get(key)),
         Op::Delete => Ok(Operation::Delete(key, condition)),
         Op::Put => {
-            let value = JsonValue { value, ttl, encoding }.into_value(bytes_max)?;
+            let value = JsonValue {
+                value,
+                ttl,
+                encoding,
+            }
+            .into_value(bytes_max)?;
             Ok(Operation::Put(key, value.into(), condition))
         }
         Op::Other(op) => {
-            let rmw =
-                JsonRmw { op, by, ttl }.into_operation(key, condition, r#""get", "put", "delete", "#)?;
+            let rmw = JsonRmw { op, by, ttl }.into_operation(
+                key,
+                condition,
+                r#""get", "put", "delete", "#,
+            )?;
             if value.is_some() || encoding.is_some() {
-                return Err(ApiError::invalid("\"value\" and \"encoding\" are only valid with \"put\""));
+                return Err(ApiError::invalid(
+                    "\"value\" and \"encoding\" are only valid with \"put\"",
+                ));
             }
             // A read-modify-write can return the key's value, so it also requires read permission.
             principal.check(Right::Read, rmw.key())?;

@@ -45,20 +45,33 @@ pub(crate) enum Verdict {
 
 impl ReadConditions {
     /// Parses the preconditions of a GET. Returns `None` if there are none.
-    pub(crate) fn from_headers(headers: &HeaderMap) -> Result<Option<Box<ReadConditions>>, ApiError> {
+    pub(crate) fn from_headers(
+        headers: &HeaderMap,
+    ) -> Result<Option<Box<ReadConditions>>, ApiError> {
         if !has_any(headers) {
             return Ok(None);
         }
         let (if_match, if_none_match) = (tags(headers, &IF_MATCH)?, tags(headers, &IF_NONE_MATCH)?);
-        Ok(Some(Box::new(ReadConditions { if_match, if_none_match })))
+        Ok(Some(Box::new(ReadConditions {
+            if_match,
+            if_none_match,
+        })))
     }
 
     /// Evaluates the preconditions against an entry's version.
     pub(crate) fn evaluate(&self, version: Version) -> Verdict {
         let version = version.to_string();
-        if self.if_match.as_ref().is_some_and(|if_match| !if_match.matches(&version)) {
+        if self
+            .if_match
+            .as_ref()
+            .is_some_and(|if_match| !if_match.matches(&version))
+        {
             Verdict::Failed
-        } else if self.if_none_match.as_ref().is_some_and(|if_none_match| if_none_match.matches(&version)) {
+        } else if self
+            .if_none_match
+            .as_ref()
+            .is_some_and(|if_none_match| if_none_match.matches(&version))
+        {
             Verdict::NotModified
         } else {
             Verdict::Send
@@ -69,7 +82,9 @@ impl ReadConditions {
 /// Returns `true` if the request has `If-Match` or `If-None-Match`. Scanning the header names is cheaper than
 /// two hash lookups.
 fn has_any(headers: &HeaderMap) -> bool {
-    headers.keys().any(|name| matches!(*name, IF_MATCH | IF_NONE_MATCH))
+    headers
+        .keys()
+        .any(|name| matches!(*name, IF_MATCH | IF_NONE_MATCH))
 }
 
 /// Returns `true` if `If-None-Match` matches `version`, which means that the client already has that version.
@@ -102,7 +117,9 @@ pub(crate) fn for_put(headers: &HeaderMap) -> Result<Condition, ApiError> {
 /// Parses the precondition of a DELETE.
 pub(crate) fn for_delete(headers: &HeaderMap) -> Result<Condition, ApiError> {
     if headers.contains_key(IF_NONE_MATCH) {
-        return Err(ApiError::invalid("If-None-Match is not supported for DELETE; use If-Match"));
+        return Err(ApiError::invalid(
+            "If-None-Match is not supported for DELETE; use If-Match",
+        ));
     }
     Ok(tags(headers, &IF_MATCH)?.map_or(Condition::Always, Tags::into_condition))
 }
@@ -117,7 +134,9 @@ pub(crate) fn for_batch_item(
         (None, None) => Ok(Condition::Always),
         (Some("*"), None) => Ok(Condition::Present),
         (Some(text), None) => {
-            let version = parse_tag(text).filter(|(_, rest)| rest.is_empty()).map_or(text, |(tag, _)| tag);
+            let version = parse_tag(text)
+                .filter(|(_, rest)| rest.is_empty())
+                .map_or(text, |(tag, _)| tag);
             Ok(Condition::Versions(version.parse().into_iter().collect()))
         }
         (None, Some("*")) => Ok(Condition::Absent),
@@ -190,7 +209,10 @@ fn parse_list(text: &str) -> Option<Vec<Box<str>>> {
 
 /// Returns the text between the quotes of the tag at the start of `text`, and what follows the tag.
 fn parse_tag(text: &str) -> Option<(&str, &str)> {
-    text.strip_prefix("W/").unwrap_or(text).strip_prefix('"')?.split_once('"')
+    text.strip_prefix("W/")
+        .unwrap_or(text)
+        .strip_prefix('"')?
+        .split_once('"')
 }
 
 #[cfg(test)]
@@ -203,7 +225,10 @@ mod tests {
     const VERSION: Version = Version::new(1, 2);
 
     fn headers(pairs: &[(HeaderName, &str)]) -> HeaderMap {
-        pairs.iter().map(|(name, value)| (name.clone(), HeaderValue::from_str(value).unwrap())).collect()
+        pairs
+            .iter()
+            .map(|(name, value)| (name.clone(), HeaderValue::from_str(value).unwrap()))
+            .collect()
     }
 
     #[test]
@@ -216,13 +241,24 @@ mod tests {
             (IF_MATCH, &*ours, Condition::Versions(vec![VERSION])),
             (IF_MATCH, &*list, Condition::Versions(vec![VERSION])),
             (IF_MATCH, &*weak, Condition::Versions(vec![VERSION])),
-            (IF_MATCH, "\"other, with a comma\"", Condition::Versions(vec![])),
+            (
+                IF_MATCH,
+                "\"other, with a comma\"",
+                Condition::Versions(vec![]),
+            ),
             (IF_NONE_MATCH, "*", Condition::Absent),
         ] {
-            assert_eq!(for_put(&headers(&[(name.clone(), value)])).unwrap(), condition, "{name}: {value}");
+            assert_eq!(
+                for_put(&headers(&[(name.clone(), value)])).unwrap(),
+                condition,
+                "{name}: {value}"
+            );
         }
         assert_eq!(for_put(&HeaderMap::new()).unwrap(), Condition::Always);
-        assert_eq!(for_delete(&headers(&[(IF_MATCH, "*")])).unwrap(), Condition::Present);
+        assert_eq!(
+            for_delete(&headers(&[(IF_MATCH, "*")])).unwrap(),
+            Condition::Present
+        );
     }
 
     #[test]
@@ -230,15 +266,36 @@ mod tests {
         for value in [TEXT, "", "\"open", "\"a\" \"b\"", "\"a\",", "w/\"a\""] {
             let error = for_put(&headers(&[(IF_MATCH, value)])).unwrap_err();
             assert_eq!(error.code, "invalid_request");
-            assert!(error.message.starts_with("invalid If-Match header "), "{}", error.message);
-            assert!(error.message.contains("quoted ETag values"), "{}", error.message);
+            assert!(
+                error.message.starts_with("invalid If-Match header "),
+                "{}",
+                error.message
+            );
+            assert!(
+                error.message.contains("quoted ETag values"),
+                "{}",
+                error.message
+            );
         }
         let both = headers(&[(IF_MATCH, "*"), (IF_NONE_MATCH, "*")]);
-        assert!(for_put(&both).unwrap_err().message.contains("mutually exclusive"));
         assert!(
-            for_put(&headers(&[(IF_NONE_MATCH, "\"a\"")])).unwrap_err().message.contains("must be \"*\"")
+            for_put(&both)
+                .unwrap_err()
+                .message
+                .contains("mutually exclusive")
         );
-        assert!(for_delete(&headers(&[(IF_NONE_MATCH, "*")])).unwrap_err().message.contains("DELETE"));
+        assert!(
+            for_put(&headers(&[(IF_NONE_MATCH, "\"a\"")]))
+                .unwrap_err()
+                .message
+                .contains("must be \"*\"")
+        );
+        assert!(
+            for_delete(&headers(&[(IF_NONE_MATCH, "*")]))
+                .unwrap_err()
+                .message
+                .contains("DELETE")
+        );
     }
 
     #[test]
@@ -255,22 +312,41 @@ mod tests {
             (IF_MATCH, &*weak, Verdict::Send),
             (IF_MATCH, "\"other\"", Verdict::Failed),
         ] {
-            let conditions =
-                ReadConditions::from_headers(&headers(&[(name.clone(), value)])).unwrap().unwrap();
+            let conditions = ReadConditions::from_headers(&headers(&[(name.clone(), value)]))
+                .unwrap()
+                .unwrap();
             assert_eq!(conditions.evaluate(VERSION), verdict, "{name}: {value}");
         }
-        assert_eq!(ReadConditions::from_headers(&HeaderMap::new()).unwrap(), None);
+        assert_eq!(
+            ReadConditions::from_headers(&HeaderMap::new()).unwrap(),
+            None
+        );
     }
 
     #[test]
     fn quotes_are_optional_in_batch_conditions() {
-        for text in [TEXT.to_string(), format!("\"{TEXT}\""), format!("W/\"{TEXT}\"")] {
-            assert_eq!(for_batch_item(Some(&text), None).unwrap(), Condition::Versions(vec![VERSION]));
+        for text in [
+            TEXT.to_string(),
+            format!("\"{TEXT}\""),
+            format!("W/\"{TEXT}\""),
+        ] {
+            assert_eq!(
+                for_batch_item(Some(&text), None).unwrap(),
+                Condition::Versions(vec![VERSION])
+            );
         }
-        assert_eq!(for_batch_item(Some("other"), None).unwrap(), Condition::Versions(vec![]));
+        assert_eq!(
+            for_batch_item(Some("other"), None).unwrap(),
+            Condition::Versions(vec![])
+        );
         assert_eq!(for_batch_item(Some("*"), None).unwrap(), Condition::Present);
         assert_eq!(for_batch_item(None, Some("*")).unwrap(), Condition::Absent);
-        assert!(for_batch_item(None, Some("x")).unwrap_err().message.contains("if_none_match"));
+        assert!(
+            for_batch_item(None, Some("x"))
+                .unwrap_err()
+                .message
+                .contains("if_none_match")
+        );
         assert!(for_batch_item(Some("*"), Some("*")).is_err());
     }
 }

@@ -20,14 +20,20 @@ pub(crate) async fn serve(
 ) -> Result<Json<Value>, ApiError> {
     let prefix = prefix(uri.query().unwrap_or_default())?;
     principal.check_prefix(Right::Write, &prefix)?;
-    edge.flush(vec![Scope::new(&prefix)], &principal, &caller).await?;
-    Ok(Json(json!({"message": "flushed", "node_id": edge.node.id()})))
+    edge.flush(vec![Scope::new(&prefix)], &principal, &caller)
+        .await?;
+    Ok(Json(
+        json!({"message": "flushed", "node_id": edge.node.id()}),
+    ))
 }
 
 /// Parses the `prefix` query parameter, which may contain arbitrary bytes. The parameter is required, so that
 /// a client cannot flush every key by accidentally omitting it.
 fn prefix(query: &str) -> Result<Vec<u8>, ApiError> {
-    match query.strip_prefix("prefix=").filter(|prefix| !prefix.contains('&')) {
+    match query
+        .strip_prefix("prefix=")
+        .filter(|prefix| !prefix.contains('&'))
+    {
         Some(prefix) => Ok(percent_decode_str(&prefix.replace('+', " ")).collect()),
         None => Err(ApiError::invalid(format!(
             "invalid query {}: expected prefix=TEXT (an empty prefix removes all keys)",

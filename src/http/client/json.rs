@@ -132,9 +132,17 @@ pub(crate) fn write_page(out: &mut Vec<u8>, kind: Kind, page: Page<'_>) -> bool 
     let strings = || packed::iter(page.strings);
     let is_text = strings().all(|string| str::from_utf8(string).is_ok())
         && strings().map(json_bytes).sum::<usize>() <= 2 * page.strings.len();
-    let text = |string| if is_text { String::from_utf8_lossy(string) } else { BASE64.encode(string).into() };
-    let (pairs, json) =
-        (strings().map(text).zip(strings().skip(1)).step_by(2), &mut serde_json::Serializer::new(out));
+    let text = |string| {
+        if is_text {
+            String::from_utf8_lossy(string)
+        } else {
+            BASE64.encode(string).into()
+        }
+    };
+    let (pairs, json) = (
+        strings().map(text).zip(strings().skip(1)).step_by(2),
+        &mut serde_json::Serializer::new(out),
+    );
     // Serializing strings into a `Vec` cannot fail.
     let _ = match kind {
         Kind::Hash => json.collect_map(pairs.map(|(field, value)| (field, text(value)))),
@@ -174,7 +182,10 @@ struct Object<'a> {
 
 impl<'a> Object<'a> {
     fn open(out: &'a mut Vec<u8>) -> Object<'a> {
-        Object { out, separator: b'{' }
+        Object {
+            out,
+            separator: b'{',
+        }
     }
 
     fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) {
@@ -222,7 +233,9 @@ impl<'a> Object<'a> {
         }
         self.field("type", entry.kind.name());
         self.field("length", &page.length);
-        page.next_cursor.iter().for_each(|cursor| self.field("next_cursor", cursor));
+        page.next_cursor
+            .iter()
+            .for_each(|cursor| self.field("next_cursor", cursor));
     }
 
     fn value(&mut self, value: &[u8], gap: Option<&mut usize>) {
@@ -249,7 +262,8 @@ impl<'a> Object<'a> {
 
     fn found(&mut self, found: bool) {
         self.name("found");
-        self.out.extend_from_slice(if found { b"true" } else { b"false" });
+        self.out
+            .extend_from_slice(if found { b"true" } else { b"false" });
     }
 
     fn node_id(&mut self, node_id: &NodeId) {
@@ -289,7 +303,9 @@ fn is_escaped(byte: u8) -> bool {
 /// Whether any byte satisfies `predicate`. The inner loop has no early exit, so that the compiler can
 /// vectorize it.
 fn has_any(bytes: &[u8], predicate: impl Fn(u8) -> bool) -> bool {
-    bytes.chunks(256).any(|chunk| chunk.iter().fold(false, |any, byte| any | predicate(*byte)))
+    bytes
+        .chunks(256)
+        .any(|chunk| chunk.iter().fold(false, |any, byte| any | predicate(*byte)))
 }
 
 /// The chunk size for streaming a value. A multiple of three, so that base64 chunks concatenate without
@@ -313,14 +329,25 @@ impl StreamingJson {
     pub(crate) fn new(body: &Bytes, gap: usize, value: Bytes) -> StreamingJson {
         let is_text = std::str::from_utf8(&value).is_ok();
         let remaining = body.len() + json_bytes(&value);
-        StreamingJson { before: body.slice(..gap), value, after: body.slice(gap..), is_text, remaining }
+        StreamingJson {
+            before: body.slice(..gap),
+            value,
+            after: body.slice(gap..),
+            is_text,
+            remaining,
+        }
     }
 
     /// Consumes and encodes the next chunk of the value.
     fn next_chunk(&mut self) -> Bytes {
         let mut bytes = self.value.len().min(CHUNK_BYTES);
         // Back up over UTF-8 continuation bytes (RFC 3629), so that the chunk ends on a character boundary.
-        while self.is_text && self.value.get(bytes).is_some_and(|byte| byte & 0xc0 == 0x80) {
+        while self.is_text
+            && self
+                .value
+                .get(bytes)
+                .is_some_and(|byte| byte & 0xc0 == 0x80)
+        {
             bytes -= 1;
         }
         let chunk = self.value.split_to(bytes);
@@ -370,12 +397,20 @@ mod tests {
     #[test]
     fn computed_json_length_matches_the_output() {
         let all: Vec<u8> = (0..=127).collect();
-        for value in [&b""[..], "plain and \u{1f41f}".as_bytes(), &all, &[0xff], &[0xff, 0, 1], &[0xff; 7]] {
+        for value in [
+            &b""[..],
+            "plain and \u{1f41f}".as_bytes(),
+            &all,
+            &[0xff],
+            &[0xff, 0, 1],
+            &[0xff; 7],
+        ] {
             let mut body = Vec::new();
             let mut object = Object::open(&mut body);
             object.value(value, None);
             let written: serde_json::Value =
-                serde_json::from_str(&format!("{}}}", std::str::from_utf8(&body).unwrap())).unwrap();
+                serde_json::from_str(&format!("{}}}", std::str::from_utf8(&body).unwrap()))
+                    .unwrap();
             let text = written["value"].to_string();
             assert_eq!(json_bytes(value), text.len() - 2, "{text}");
         }
@@ -384,9 +419,13 @@ mod tests {
     #[tokio::test]
     async fn streamed_json_matches_buffered_json() {
         let fish = "\"\u{1f41f}\n".repeat(10_000);
-        for value in
-            [fish.as_bytes(), &fish.as_bytes()[1..], &[0; 40_000], &[0xff; 40_001], &[0xfe; 12 << 10]]
-        {
+        for value in [
+            fish.as_bytes(),
+            &fish.as_bytes()[1..],
+            &[0; 40_000],
+            &[0xff; 40_001],
+            &[0xfe; 12 << 10],
+        ] {
             let value = &Bytes::copy_from_slice(value);
             let write = |gap: Option<&mut usize>| {
                 let mut body = Vec::new();

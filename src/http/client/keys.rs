@@ -44,13 +44,27 @@ where
     B: Body<Data = Bytes, Error: std::fmt::Display> + Unpin,
 {
     let started = edge.node.clock.now();
-    let prefix = if reach == Routing::Cluster { PREFIX } else { INTERNAL_PREFIX };
+    let prefix = if reach == Routing::Cluster {
+        PREFIX
+    } else {
+        INTERNAL_PREFIX
+    };
     let command = record::name_of_method(&head.method);
     let key = request::target_key(&head.uri.path()[prefix.len()..], head.uri.query());
     let mut effect = record::OK;
     let result = match &key {
         Ok(key) => match check_rights(principal, &head.method, key) {
-            Ok(()) => handle(edge, requester.tenant, reach, key.clone(), (head, body), &mut effect).await,
+            Ok(()) => {
+                handle(
+                    edge,
+                    requester.tenant,
+                    reach,
+                    key.clone(),
+                    (head, body),
+                    &mut effect,
+                )
+                .await
+            }
             Err(denial) => Err(denial.into()),
         },
         Err(error) => Err(error.clone()),
@@ -70,7 +84,9 @@ fn check_rights(principal: &Principal, method: &Method, key: &Key) -> Result<(),
     match *method {
         Method::GET | Method::HEAD => principal.check(Right::Read, key),
         // A PATCH can return the key's value, so it also requires read permission.
-        Method::PATCH => principal.check(Right::Write, key).and_then(|()| principal.check(Right::Read, key)),
+        Method::PATCH => principal
+            .check(Right::Write, key)
+            .and_then(|()| principal.check(Right::Read, key)),
         _ => principal.check(Right::Write, key),
     }
 }
@@ -86,10 +102,12 @@ async fn handle<B>(
 where
     B: Body<Data = Bytes, Error: std::fmt::Display> + Unpin,
 {
-    let (operation, response_format, conditions) = parse_request(edge, tenant, reach, key, request).await?;
+    let (operation, response_format, conditions) =
+        parse_request(edge, tenant, reach, key, request).await?;
     let conditions = conditions.as_deref();
-    let is_wanted =
-        |entry: &Entry| conditions.is_none_or(|expected| expected.evaluate(entry.version) == Verdict::Send);
+    let is_wanted = |entry: &Entry| {
+        conditions.is_none_or(|expected| expected.evaluate(entry.version) == Verdict::Send)
+    };
     let mut performed = edge.perform(tenant, &operation, reach, is_wanted).await?;
     let is_degraded = is_degraded(&performed.done.outcome);
     rmw::convert_to_read(&mut performed.done)?;
@@ -100,7 +118,15 @@ where
     }
     Ok(match (&done.outcome, response_format) {
         (Outcome::Hit(entry), response_format) if entry.kind != Kind::String => {
-            Box::pin(page_response(tenant, &operation, done, entry, &response_format, now)).await?
+            Box::pin(page_response(
+                tenant,
+                &operation,
+                done,
+                entry,
+                &response_format,
+                now,
+            ))
+            .await?
         }
         (Outcome::Hit(entry), ResponseFormat::Negotiated(accepted)) => {
             match negotiation::choose(
@@ -108,9 +134,8 @@ where
                 entry.content_type.as_ref().map(ContentType::as_str),
             ) {
                 Choice::Json => reply::to_response(&operation, done, is_degraded, now),
-                Choice::Raw => {
-                    reply::mark_degraded(reply::raw(entry, now), is_degraded).map(response::buffered)
-                }
+                Choice::Raw => reply::mark_degraded(reply::raw(entry, now), is_degraded)
+                    .map(response::buffered),
                 // The client accepts neither JSON nor the value's content type. Send JSON anyway: this PATCH
                 // has already been applied, and a 406 would suggest that it failed.
                 Choice::Neither if operation.is_write() => {
@@ -143,7 +168,11 @@ async fn page_response(
     } else {
         Choice::Json
     };
-    let held = tenant.responses.reserve(json::page_bytes_max(entry)).await.map_err(NodeError::from)?;
+    let held = tenant
+        .responses
+        .reserve(json::page_bytes_max(entry))
+        .await
+        .map_err(NodeError::from)?;
     let (encoded, mut body) = (entry.value.clone().into_bytes(), Vec::new());
     let (page, mut is_base64) = (Page::decode(&encoded), false);
     match choice {
@@ -156,9 +185,15 @@ async fn page_response(
         }
     }
     let mut response = reply::with_headers(held.attach_to(body.into()), entry, now);
-    response.headers_mut().insert(TYPE, HeaderValue::from_static(entry.kind.name()));
-    response.headers_mut().extend(is_base64.then_some((ENCODING, HeaderValue::from_static("base64"))));
-    response.headers_mut().extend(page.next_cursor.map(|cursor| (NEXT_CURSOR, cursor.into())));
+    response
+        .headers_mut()
+        .insert(TYPE, HeaderValue::from_static(entry.kind.name()));
+    response
+        .headers_mut()
+        .extend(is_base64.then_some((ENCODING, HeaderValue::from_static("base64"))));
+    response
+        .headers_mut()
+        .extend(page.next_cursor.map(|cursor| (NEXT_CURSOR, cursor.into())));
     Ok(response.map(response::buffered))
 }
 
@@ -169,12 +204,19 @@ fn check_preconditions(
     conditions: Option<&ReadConditions>,
     now: UptimeMs,
 ) -> Result<Option<HttpResponse>, ApiError> {
-    let (Outcome::Hit(entry), Some(conditions)) = (&done.outcome, conditions) else { return Ok(None) };
+    let (Outcome::Hit(entry), Some(conditions)) = (&done.outcome, conditions) else {
+        return Ok(None);
+    };
     match conditions.evaluate(entry.version) {
         Verdict::Send => Ok(None),
-        Verdict::NotModified => Ok(Some(reply::not_modified(entry, now).map(response::buffered))),
+        Verdict::NotModified => Ok(Some(
+            reply::not_modified(entry, now).map(response::buffered),
+        )),
         Verdict::Failed => {
-            let reason = format!("precondition failed: the key's current version is \"{}\"", entry.version);
+            let reason = format!(
+                "precondition failed: the key's current version is \"{}\"",
+                entry.version
+            );
             Err(NodeError::PreconditionFailed(reason).into())
         }
     }
@@ -183,7 +225,10 @@ fn check_preconditions(
 fn not_acceptable(entry: &Entry) -> ApiError {
     ApiError::not_acceptable(format!(
         "no acceptable representation; available: application/json, {} or {}",
-        entry.content_type.as_ref().map_or(response::TEXT, ContentType::as_str),
+        entry
+            .content_type
+            .as_ref()
+            .map_or(response::TEXT, ContentType::as_str),
         ContentType::OCTETS
     ))
 }
@@ -214,7 +259,8 @@ where
     match head.method {
         Method::GET | Method::HEAD => {
             check_query(head.uri.query())?;
-            let response_format = ResponseFormat::Negotiated(negotiation::accept_header(&head.headers)?);
+            let response_format =
+                ResponseFormat::Negotiated(negotiation::accept_header(&head.headers)?);
             Ok((
                 read(key, head.uri.query().filter(|_| reach == Routing::Cluster))?,
                 response_format,
@@ -223,7 +269,11 @@ where
         }
         Method::DELETE => {
             check_query(head.uri.query())?;
-            Ok((Operation::Delete(key, condition::for_delete(&head.headers)?), ResponseFormat::Json, None))
+            Ok((
+                Operation::Delete(key, condition::for_delete(&head.headers)?),
+                ResponseFormat::Json,
+                None,
+            ))
         }
         Method::PUT => {
             let format = request::format(&head.headers)?;
@@ -231,12 +281,24 @@ where
             // Box the `new_value` future. Otherwise it would make this function's future larger for every
             // request, including GETs.
             let query = head.uri.query();
-            let new = Box::pin(value::new_value(&key, format, &head.headers, query, body, bytes_max, bodies))
-                .await?;
+            let new = Box::pin(value::new_value(
+                &key,
+                format,
+                &head.headers,
+                query,
+                body,
+                bytes_max,
+                bodies,
+            ))
+            .await?;
             let condition = condition::for_put(&head.headers)?;
             Ok((
                 Operation::Put(key, new.into(), condition),
-                if format == Format::Json { ResponseFormat::Json } else { ResponseFormat::Raw },
+                if format == Format::Json {
+                    ResponseFormat::Json
+                } else {
+                    ResponseFormat::Raw
+                },
                 None,
             ))
         }
@@ -244,10 +306,20 @@ where
         Method::PATCH if reach == Routing::Cluster => {
             check_query(head.uri.query())?;
             request::check_is_json(&head.headers)?;
-            let response_format = ResponseFormat::Negotiated(negotiation::accept_header(&head.headers)?);
-            let (body, _) =
-                Box::pin(bodies::read(&tenant.bodies, &head.headers, body, rmw::BODY_BYTES_MAX)).await?;
-            Ok((JsonRmw::parse(&body, key, condition::for_put(&head.headers)?)?, response_format, None))
+            let response_format =
+                ResponseFormat::Negotiated(negotiation::accept_header(&head.headers)?);
+            let (body, _) = Box::pin(bodies::read(
+                &tenant.bodies,
+                &head.headers,
+                body,
+                rmw::BODY_BYTES_MAX,
+            ))
+            .await?;
+            Ok((
+                JsonRmw::parse(&body, key, condition::for_put(&head.headers)?)?,
+                response_format,
+                None,
+            ))
         }
         other => {
             let allowed = if reach == Routing::Cluster {
@@ -256,7 +328,10 @@ where
                 "GET, HEAD, PUT, DELETE"
             };
             Err(ApiError::method_not_allowed(
-                format!("method {} is not allowed for a key; use {allowed}", excerpt(other.as_str())),
+                format!(
+                    "method {} is not allowed for a key; use {allowed}",
+                    excerpt(other.as_str())
+                ),
                 Some(allowed),
             ))
         }
@@ -271,21 +346,33 @@ fn read(key: Key, query: Option<&str>) -> Result<Operation, ApiError> {
             "there is no offset parameter; pass the next_cursor of the previous page as cursor",
         ));
     }
-    let Some(text) = query.and_then(|query| query.split('&').find_map(|part| part.strip_prefix("cursor=")))
-    else {
+    let Some(text) = query.and_then(|query| {
+        query
+            .split('&')
+            .find_map(|part| part.strip_prefix("cursor="))
+    }) else {
         return Ok(Operation::Get(key));
     };
-    let cursor: u64 = text.parse().ok().filter(|cursor| *cursor <= Page::CURSOR_MAX).ok_or_else(|| {
-        ApiError::invalid(format!(
-            "invalid cursor {}: use the next_cursor of the previous page",
-            excerpt(text)
-        ))
-    })?;
+    let cursor: u64 = text
+        .parse()
+        .ok()
+        .filter(|cursor| *cursor <= Page::CURSOR_MAX)
+        .ok_or_else(|| {
+            ApiError::invalid(format!(
+                "invalid cursor {}: use the next_cursor of the previous page",
+                excerpt(text)
+            ))
+        })?;
     if cursor == 0 {
         return Ok(Operation::Get(key));
     }
-    let calls = [Call::new("metadata", key.clone(), []), Call::new("page", key, [cursor.to_string().into()])];
-    Ok(Program::of(calls, UnixMs::default()).expect("calls should have one key").into())
+    let calls = [
+        Call::new("metadata", key.clone(), []),
+        Call::new("page", key, [cursor.to_string().into()]),
+    ];
+    Ok(Program::of(calls, UnixMs::default())
+        .expect("calls should have one key")
+        .into())
 }
 
 /// Rejects the `ttl` query parameter. Called for methods other than PUT. Other parameters are ignored,

@@ -41,16 +41,35 @@ pub(crate) async fn publish(
 ) -> Result<Json<Value>, ApiError> {
     let (head, body) = request.into_parts();
     let Ok([(Namespace::Channel, channel)]) = <[_; 1]>::try_from(topics(&head.uri)?) else {
-        return Err(ApiError::invalid("invalid query: expected one channel=NAME"));
+        return Err(ApiError::invalid(
+            "invalid query: expected one channel=NAME",
+        ));
     };
     principal.check_name(Right::Write, &channel)?;
-    let (payload, _memory) =
-        bodies::read(&edge.tenants.of(&principal).bodies, &head.headers, body, edge.payload_bytes_max())
-            .await?;
-    let message =
-        edge.check_message::<ApiError>(&principal, Message { is_sharded: false, channel, payload })?;
-    let receivers = edge.tenants.of(&principal).publish(&edge.node, &[message]).await.remove(0)?;
-    Ok(Json(json!({"receivers": receivers, "node_id": edge.node.id()})))
+    let (payload, _memory) = bodies::read(
+        &edge.tenants.of(&principal).bodies,
+        &head.headers,
+        body,
+        edge.payload_bytes_max(),
+    )
+    .await?;
+    let message = edge.check_message::<ApiError>(
+        &principal,
+        Message {
+            is_sharded: false,
+            channel,
+            payload,
+        },
+    )?;
+    let receivers = edge
+        .tenants
+        .of(&principal)
+        .publish(&edge.node, &[message])
+        .await
+        .remove(0)?;
+    Ok(Json(
+        json!({"receivers": receivers, "node_id": edge.node.id()}),
+    ))
 }
 
 pub(crate) async fn subscribe(
@@ -62,17 +81,34 @@ pub(crate) async fn subscribe(
     let mut subscriber = edge.subscriber(edge.node.pubsub.broker(), &principal);
     for (namespace, name) in topics(&uri)? {
         edge.check_subscriptions::<ApiError>(&principal, namespace, std::slice::from_ref(&name))?;
-        subscriber.subscribe(namespace, &[name]).map_err(NodeError::from)?;
+        subscriber
+            .subscribe(namespace, &[name])
+            .map_err(NodeError::from)?;
     }
     let first = event("subscribed", &json!({"node_id": edge.node.id()}));
-    let rest = stream::unfold(Some(Listener { edge, principal, caller, subscriber }), async |listener| {
-        Some(match listener.as_ref()?.next().await {
-            Ok(chunk) => (chunk, listener),
-            Err(reason) => (event("closed", &json!({"message": reason})), None),
-        })
-    });
+    let rest = stream::unfold(
+        Some(Listener {
+            edge,
+            principal,
+            caller,
+            subscriber,
+        }),
+        async |listener| {
+            Some(match listener.as_ref()?.next().await {
+                Ok(chunk) => (chunk, listener),
+                Err(reason) => (event("closed", &json!({"message": reason})), None),
+            })
+        },
+    );
     let body = Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>));
-    Ok(([(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-cache")], UNBUFFERED, body))
+    Ok((
+        [
+            (CONTENT_TYPE, "text/event-stream"),
+            (CACHE_CONTROL, "no-cache"),
+        ],
+        UNBUFFERED,
+        body,
+    ))
 }
 
 /// Parses a query of at least one `channel=NAME` or `pattern=GLOB`.
@@ -86,7 +122,11 @@ fn topics(uri: &Uri) -> Result<Vec<(Namespace, Bytes)>, ApiError> {
             excerpt(parameter)
         ))),
     };
-    uri.query().unwrap_or_default().split('&').map(topic).collect()
+    uri.query()
+        .unwrap_or_default()
+        .split('&')
+        .map(topic)
+        .collect()
 }
 
 struct Listener {
@@ -99,33 +139,63 @@ struct Listener {
 impl Listener {
     /// Waits for the next chunk of the stream, or for the reason why it ends.
     async fn next(&self) -> Result<Bytes, String> {
-        let Listener { edge, principal, caller, subscriber } = self;
+        let Listener {
+            edge,
+            principal,
+            caller,
+            subscriber,
+        } = self;
         let next = poll_fn(|context| match subscriber.poll_closed(context) {
             Poll::Ready(closed) => Poll::Ready(Err(closed.to_string())),
             Poll::Pending => subscriber.pop().map(Ok).map_or(Poll::Pending, Poll::Ready),
         });
-        let next =
-            edge.stopping.run_until_cancelled(timeout(KEEP_ALIVE.min(edge.limits.idle_timeout / 3), next));
+        let next = edge
+            .stopping
+            .run_until_cancelled(timeout(KEEP_ALIVE.min(edge.limits.idle_timeout / 3), next));
         let delivery = match next.await.ok_or("the node is shutting down")? {
-            _ if !edge.authorizer.is_still_valid(principal) => return Err("the API key has changed".into()),
+            _ if !edge.authorizer.is_still_valid(principal) => {
+                return Err("the API key has changed".into());
+            }
             Ok(delivery) => delivery.inspect_err(|reason| {
-                edge.report_closed(&edge.tenants.of(principal), caller.address, "subscribe", reason);
+                edge.report_closed(
+                    &edge.tenants.of(principal),
+                    caller.address,
+                    "subscribe",
+                    reason,
+                );
             })?,
             Err(_) => return Ok(": alive\n\n".into()),
         };
         let tenant = edge.tenants.of(principal);
         tenant.turn(&caller.cpu).await;
-        let memory = tenant.responses.reserve(2 * delivery.message.payload.len()).await;
-        Ok(memory.map_err(|_| Closed::Slow.to_string())?.attach_to(event("message", &render(&delivery))))
+        let memory = tenant
+            .responses
+            .reserve(2 * delivery.message.payload.len())
+            .await;
+        Ok(memory
+            .map_err(|_| Closed::Slow.to_string())?
+            .attach_to(event("message", &render(&delivery))))
     }
 }
 
 /// A string is base64 if it is not UTF-8, or if escaping would more than double its size.
 fn render(delivery: &Delivery) -> Value {
-    let (Message { channel, payload, .. }, mut object) = (&delivery.message, json!({}));
-    let pattern = delivery.pattern.as_ref().map(|pattern| ("pattern", "pattern_encoding", pattern));
-    for (field, encoding, bytes) in
-        [("channel", "channel_encoding", channel), ("data", "encoding", payload)].into_iter().chain(pattern)
+    let (
+        Message {
+            channel, payload, ..
+        },
+        mut object,
+    ) = (&delivery.message, json!({}));
+    let pattern = delivery
+        .pattern
+        .as_ref()
+        .map(|pattern| ("pattern", "pattern_encoding", pattern));
+    for (field, encoding, bytes) in [
+        ("channel", "channel_encoding", channel),
+        ("data", "encoding", payload),
+    ]
+    .into_iter()
+    .chain(pattern)
     {
         match str::from_utf8(bytes) {
             Ok(text) if json_bytes(bytes) <= 2 * bytes.len() => object[field] = text.into(),
@@ -136,5 +206,8 @@ fn render(delivery: &Delivery) -> Value {
 }
 
 fn event(kind: &str, data: &Value) -> Bytes {
-    format!("event: {kind}\ndata: {data}\n\n").into_bytes().into_boxed_slice().into()
+    format!("event: {kind}\ndata: {data}\n\n")
+        .into_bytes()
+        .into_boxed_slice()
+        .into()
 }

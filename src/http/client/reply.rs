@@ -7,7 +7,9 @@ use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderMap, HeaderName, He
 use hyper::{Response, StatusCode};
 
 use super::json::{StreamingJson, body_bytes, ceil_seconds, is_large, value, write_body};
-use crate::http::shared::response::{HttpResponse, JSON, TEXT, add_security_headers, buffered, json};
+use crate::http::shared::response::{
+    HttpResponse, JSON, TEXT, add_security_headers, buffered, json,
+};
 use crate::node::{Done, Operation, Outcome};
 use crate::runtime::SMALL_VALUE_BYTES;
 use crate::types::{ContentType, Entry, UptimeMs, Version};
@@ -42,9 +44,21 @@ pub(crate) fn to_response(
 ) -> HttpResponse {
     let value = value(operation, done).filter(|value| is_large(value));
     let mut gap = 0;
-    let bytes = if value.is_some() { SMALL_VALUE_BYTES } else { body_bytes(operation, done) };
+    let bytes = if value.is_some() {
+        SMALL_VALUE_BYTES
+    } else {
+        body_bytes(operation, done)
+    };
     let mut body = Vec::with_capacity(bytes);
-    write_body(&mut body, operation, done, is_degraded, now, None, value.map(|_| &mut gap));
+    write_body(
+        &mut body,
+        operation,
+        done,
+        is_degraded,
+        now,
+        None,
+        value.map(|_| &mut gap),
+    );
     let response = match &done.outcome {
         Outcome::Hit(entry) => with_headers(body.into(), entry, now),
         outcome => {
@@ -56,7 +70,11 @@ pub(crate) fn to_response(
         }
     };
     response.map(|body| match value {
-        Some(value) => Either::Right(axum::body::Body::new(StreamingJson::new(&body, gap, value.clone()))),
+        Some(value) => Either::Right(axum::body::Body::new(StreamingJson::new(
+            &body,
+            gap,
+            value.clone(),
+        ))),
         None => buffered(body),
     })
 }
@@ -66,12 +84,21 @@ pub(crate) fn raw(entry: &Entry, now: UptimeMs) -> Response<Bytes> {
     let mut response = with_headers(entry.value.clone().into_bytes(), entry, now);
     // A value written over the Redis protocol has no content type. Serve it as text if it is valid UTF-8, and
     // as binary otherwise.
-    let untyped = || if str::from_utf8(response.body()).is_ok() { TEXT } else { ContentType::OCTETS };
-    let content_type = entry.content_type.as_ref().map_or_else(untyped, ContentType::as_str);
+    let untyped = || {
+        if str::from_utf8(response.body()).is_ok() {
+            TEXT
+        } else {
+            ContentType::OCTETS
+        }
+    };
+    let content_type = entry
+        .content_type
+        .as_ref()
+        .map_or_else(untyped, ContentType::as_str);
     // This node does not validate the content type of entries replicated from other nodes. If the content
     // type is not a valid header value, fall back to `application/octet-stream`.
-    let content_type =
-        HeaderValue::from_str(content_type).unwrap_or(HeaderValue::from_static(ContentType::OCTETS));
+    let content_type = HeaderValue::from_str(content_type)
+        .unwrap_or(HeaderValue::from_static(ContentType::OCTETS));
     response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
 }
@@ -87,7 +114,9 @@ pub(crate) fn stored_raw(version: Version) -> Response<Bytes> {
 /// Adds the [`DEGRADED`] header to the raw response to a degraded write.
 pub(crate) fn mark_degraded(mut response: Response<Bytes>, is_degraded: bool) -> Response<Bytes> {
     if is_degraded {
-        response.headers_mut().insert(DEGRADED, HeaderValue::from_static("true"));
+        response
+            .headers_mut()
+            .insert(DEGRADED, HeaderValue::from_static("true"));
     }
     response
 }
@@ -120,8 +149,14 @@ pub(crate) fn with_headers(body: Bytes, entry: &Entry, now: UptimeMs) -> Respons
     if let Some(left) = entry.ttl_left(now) {
         // Report the remaining TTL as `max-age`. Because of `no-cache`, HTTP caches must still revalidate on
         // every use.
-        let control = HeaderValue::from_str(&format!("private, no-cache, max-age={}", ceil_seconds(left)));
-        headers.insert(CACHE_CONTROL, control.unwrap_or(HeaderValue::from_static("no-store")));
+        let control = HeaderValue::from_str(&format!(
+            "private, no-cache, max-age={}",
+            ceil_seconds(left)
+        ));
+        headers.insert(
+            CACHE_CONTROL,
+            control.unwrap_or(HeaderValue::from_static("no-store")),
+        );
     }
     response
 }

@@ -37,7 +37,9 @@ pub(crate) async fn serve(
     Extension(principal): Extension<Principal>,
     headers: HeaderMap,
 ) -> Result<axum::response::Response, ApiError> {
-    principal.check_any(Right::Read).or_else(|_| principal.check_any(Right::Write))?;
+    principal
+        .check_any(Right::Read)
+        .or_else(|_| principal.check_any(Right::Write))?;
     let node = &edge.node;
     if let Some(reason) = node.lifecycle().why_not_admitted() {
         return Err(ApiError::joining(reason));
@@ -67,18 +69,32 @@ pub(crate) async fn serve(
 
 /// Parses the long-poll duration from `Prefer: wait=SECONDS`.
 fn wait_duration(headers: &HeaderMap) -> Duration {
-    let preferences = headers.get_all(PREFER).iter().filter_map(|value| value.to_str().ok());
-    let seconds = preferences.flat_map(|value| value.split(',')).find_map(|preference| {
-        let (name, seconds) = preference.split_once('=')?;
-        name.trim().eq_ignore_ascii_case("wait").then(|| seconds.trim().parse().ok())?
-    });
+    let preferences = headers
+        .get_all(PREFER)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    let seconds = preferences
+        .flat_map(|value| value.split(','))
+        .find_map(|preference| {
+            let (name, seconds) = preference.split_once('=')?;
+            name.trim()
+                .eq_ignore_ascii_case("wait")
+                .then(|| seconds.trim().parse().ok())?
+        });
     Duration::from_secs(seconds.unwrap_or(0).min(WAIT_SECONDS_MAX))
 }
 
 fn ring_response(node: &Node, routes: &Routes, version: &str) -> Response<Bytes> {
-    let primary_index =
-        |slot: Slot| routes.ring.owner_indices(slot).first().and_then(|index| u8::try_from(*index).ok());
-    let primaries: Vec<u8> = Slot::all().map(|slot| primary_index(slot).unwrap_or(UNKNOWN_PRIMARY)).collect();
+    let primary_index = |slot: Slot| {
+        routes
+            .ring
+            .owner_indices(slot)
+            .first()
+            .and_then(|index| u8::try_from(*index).ok())
+    };
+    let primaries: Vec<u8> = Slot::all()
+        .map(|slot| primary_index(slot).unwrap_or(UNKNOWN_PRIMARY))
+        .collect();
     let members = routes.members.iter();
     let members = members.map(|(node_id, address)| json!({"node_id": node_id, "address": address}));
     let body = json!({
@@ -87,12 +103,16 @@ fn ring_response(node: &Node, routes: &Routes, version: &str) -> Response<Bytes>
         "primaries": BASE64.encode(primaries),
         "node_id": node.id(),
     });
-    with_version(response::json(StatusCode::OK, body.to_string().into_bytes()), version)
+    with_version(
+        response::json(StatusCode::OK, body.to_string().into_bytes()),
+        version,
+    )
 }
 
 fn with_version(mut response: Response<Bytes>, version: &str) -> Response<Bytes> {
     // Hex digits are always a valid header value.
-    let version = HeaderValue::try_from(format!("\"{version}\"")).unwrap_or(HeaderValue::from_static("\"\""));
+    let version =
+        HeaderValue::try_from(format!("\"{version}\"")).unwrap_or(HeaderValue::from_static("\"\""));
     response.headers_mut().insert(ETAG, version);
     response
 }
@@ -103,11 +123,19 @@ mod tests {
 
     #[test]
     fn preferred_wait_is_parsed_and_capped() {
-        for (preferences, seconds) in
-            [("wait=5", 5), ("return=minimal, Wait = 7", 7), ("wait=1000", 30), ("wait=soon", 0), ("", 0)]
-        {
+        for (preferences, seconds) in [
+            ("wait=5", 5),
+            ("return=minimal, Wait = 7", 7),
+            ("wait=1000", 30),
+            ("wait=soon", 0),
+            ("", 0),
+        ] {
             let headers = HeaderMap::from_iter([(PREFER, HeaderValue::from_static(preferences))]);
-            assert_eq!(wait_duration(&headers), Duration::from_secs(seconds), "{preferences}");
+            assert_eq!(
+                wait_duration(&headers),
+                Duration::from_secs(seconds),
+                "{preferences}"
+            );
         }
         assert_eq!(wait_duration(&HeaderMap::new()), Duration::ZERO);
     }

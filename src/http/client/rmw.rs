@@ -42,8 +42,9 @@ impl TryFrom<Number> for Delta {
 
     fn try_from(number: Number) -> Result<Delta, String> {
         let is_integer = |float: &f64| float.fract() == 0.0 && float.abs() < 1e14;
-        let integer =
-            number.as_i64().or_else(|| number.as_f64().filter(is_integer).map(|float| float as i64));
+        let integer = number
+            .as_i64()
+            .or_else(|| number.as_f64().filter(is_integer).map(|float| float as i64));
         integer.map(Delta).ok_or_else(|| {
             format!("invalid value {number} for \"by\": must be a 64-bit integer. Write values of 10^14 or more without a decimal point or exponent")
         })
@@ -52,7 +53,11 @@ impl TryFrom<Number> for Delta {
 
 impl JsonRmw {
     /// Parses a `PATCH` body.
-    pub(crate) fn parse(body: &[u8], key: Key, condition: Condition) -> Result<Operation, ApiError> {
+    pub(crate) fn parse(
+        body: &[u8],
+        key: Key,
+        condition: Condition,
+    ) -> Result<Operation, ApiError> {
         let rmw: JsonRmw = request::parse_json(body, &format!("{{\"op\": {NAMES}, …}}"))?;
         rmw.into_operation(key, condition, "")
     }
@@ -66,20 +71,28 @@ impl JsonRmw {
         others: &str,
     ) -> Result<Operation, ApiError> {
         let ttl = self.ttl.map(JsonTtl::into_duration).transpose()?;
-        let invalid = |requirement: &str| Err(ApiError::invalid(format!("\"{}\" {requirement}", self.op)));
-        let call = |name, arguments: &[Bytes]| Call::new(name, key.clone(), arguments.iter().cloned());
+        let invalid =
+            |requirement: &str| Err(ApiError::invalid(format!("\"{}\" {requirement}", self.op)));
+        let call =
+            |name, arguments: &[Bytes]| Call::new(name, key.clone(), arguments.iter().cloned());
         let ms = |ttl: Duration| Bytes::from(ttl.as_millis().max(1).to_string());
         let metadata = call("metadata", &[]);
         let calls = match (&*self.op, self.by, ttl) {
             ("increment", by, ttl) => {
                 let increment = call("incrby", &[by.map_or(1, |by| by.0).to_string().into()]);
                 let expire = ttl.map(|ttl| call("pexpire", &[ms(ttl), "nx".into()]).if_ok());
-                [increment].into_iter().chain(expire).chain([metadata, call("get", &[])]).collect()
+                [increment]
+                    .into_iter()
+                    .chain(expire)
+                    .chain([metadata, call("get", &[])])
+                    .collect()
             }
             ("expire", None, Some(ttl)) => vec![call("pexpire", &[ms(ttl)]), metadata],
             ("persist", None, None) => vec![call("persist", &[]), metadata],
             ("take", None, None) => vec![metadata, call("getdel", &[])],
-            ("expire", ..) => return invalid("requires \"ttl\" in seconds and does not accept \"by\""),
+            ("expire", ..) => {
+                return invalid("requires \"ttl\" in seconds and does not accept \"by\"");
+            }
             ("persist" | "take", ..) => return invalid("does not accept \"ttl\" or \"by\""),
             (other, ..) => {
                 return Err(ApiError::invalid(format!(
@@ -104,14 +117,17 @@ impl JsonRmw {
 /// # Errors
 /// `wrong_value` if the operation cannot be applied to the stored value.
 pub(crate) fn convert_to_read(done: &mut Done) -> Result<(), ApiError> {
-    let Outcome::Ran { replies, .. } = &done.outcome else { return Ok(()) };
+    let Outcome::Ran { replies, .. } = &done.outcome else {
+        return Ok(());
+    };
     done.outcome = match &replies[..] {
         [Reply::Error(error), ..] | [.., Reply::Error(error)] => {
             return Err(ApiError::wrong_value(error.message.to_string()));
         }
-        [.., Reply::Metadata(entry), Reply::Bulk(value)] => {
-            Outcome::Hit(Entry { value: value.clone().into(), ..Entry::clone(entry) })
-        }
+        [.., Reply::Metadata(entry), Reply::Bulk(value)] => Outcome::Hit(Entry {
+            value: value.clone().into(),
+            ..Entry::clone(entry)
+        }),
         [.., Reply::Metadata(_)] => return Ok(()),
         _ => Outcome::Miss,
     };

@@ -37,26 +37,46 @@ pub(crate) async fn serve(
     Extension(principal): Extension<Principal>,
     uri: Uri,
 ) -> Result<Response<Body>, ApiError> {
-    let Query(Scan { prefix, cursor, limit }) = Query::try_from_uri(&uri).map_err(|error| {
-        ApiError::invalid(format!("{error}; supported parameters: prefix=TEXT, cursor=CURSOR, limit=NUMBER"))
+    let Query(Scan {
+        prefix,
+        cursor,
+        limit,
+    }) = Query::try_from_uri(&uri).map_err(|error| {
+        ApiError::invalid(format!(
+            "{error}; supported parameters: prefix=TEXT, cursor=CURSOR, limit=NUMBER"
+        ))
     })?;
     principal.check_prefix(Right::Read, prefix.as_bytes())?;
     let first = Position::new(cursor).ok_or_else(|| {
-        ApiError::invalid(format!("invalid cursor {cursor}: use the cursor returned with the previous page"))
+        ApiError::invalid(format!(
+            "invalid cursor {cursor}: use the cursor returned with the previous page"
+        ))
     })?;
     let limit = limit.unwrap_or(DEFAULT_LIMIT);
     if !(1..=KEYS_MAX).contains(&limit) {
-        return Err(ApiError::invalid(format!("invalid limit {limit}: must be between 1 and {KEYS_MAX}")));
+        return Err(ApiError::invalid(format!(
+            "invalid limit {limit}: must be between 1 and {KEYS_MAX}"
+        )));
     }
     let tenant = edge.tenants.of(&principal);
     let _scanning = tenant.begin_scan().await?;
     // Reserve memory for two full pages of keys: one for the members' responses, one for the merged result.
-    let held = tenant.responses.reserve(2 * Listing::BYTES_MAX).await.map_err(NodeError::from)?;
-    let page = edge.node.keyspace.scan(&Scope::new(prefix.as_bytes()).into(), first, limit).await?;
+    let held = tenant
+        .responses
+        .reserve(2 * Listing::BYTES_MAX)
+        .await
+        .map_err(NodeError::from)?;
+    let page = edge
+        .node
+        .keyspace
+        .scan(&Scope::new(prefix.as_bytes()).into(), first, limit)
+        .await?;
     let body = block_in_place(|| {
         // Clients expect `keys` to be a list of strings, so non-UTF-8 keys go in a separate list.
-        let (texts, binary_keys): (Vec<_>, Vec<_>) =
-            page.keys().map(key_text).partition(|(_, encoding)| encoding.is_none());
+        let (texts, binary_keys): (Vec<_>, Vec<_>) = page
+            .keys()
+            .map(key_text)
+            .partition(|(_, encoding)| encoding.is_none());
         let mut body = json!({
             "keys": texts.iter().map(|(key, _)| key).collect::<Vec<_>>(),
             "cursor": page.end(),

@@ -10,7 +10,9 @@ use crate::edge::{Caller, Principal};
 use crate::http::shared::error::ApiError;
 use crate::http::shared::request::is_local;
 use crate::http::shared::state::HttpEdge;
-use crate::http::shared::status::{cache_stats, cluster_stats, health_response, now, probe_response};
+use crate::http::shared::status::{
+    cache_stats, cluster_stats, health_response, now, probe_response,
+};
 use crate::security::Right;
 
 /// `GET /api/v1/health`
@@ -19,10 +21,17 @@ pub(crate) async fn health(
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
 ) -> Response<Body> {
-    let unhealthy_reason =
-        edge.node.membership.why_joining().map(|reason| redact_unless_local(&caller, &headers, reason));
-    health_response(&edge.node, unhealthy_reason, json!({"uptime": edge.node.clock.uptime().as_secs()}))
-        .map(Body::new)
+    let unhealthy_reason = edge
+        .node
+        .membership
+        .why_joining()
+        .map(|reason| redact_unless_local(&caller, &headers, reason));
+    health_response(
+        &edge.node,
+        unhealthy_reason,
+        json!({"uptime": edge.node.clock.uptime().as_secs()}),
+    )
+    .map(Body::new)
 }
 
 /// Redacts `reason` unless the client is local. Health probes are unauthenticated, and `reason` may contain
@@ -31,7 +40,8 @@ fn redact_unless_local(caller: &Caller, headers: &HeaderMap, reason: String) -> 
     if is_local(caller, headers) {
         reason
     } else {
-        "hidden from remote clients; see the node's log or run `shoal health` on the node's host".into()
+        "hidden from remote clients; see the node's log or run `shoal health` on the node's host"
+            .into()
     }
 }
 
@@ -47,14 +57,22 @@ pub(crate) async fn ready(
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
 ) -> Response<Body> {
-    let reasons =
-        edge.node.why_not_ready().into_iter().map(|reason| redact_unless_local(&caller, &headers, reason));
+    let reasons = edge
+        .node
+        .why_not_ready()
+        .into_iter()
+        .map(|reason| redact_unless_local(&caller, &headers, reason));
     let reasons: Vec<_> = reasons.collect();
     let (code, status) = match &reasons[..] {
         [] => (StatusCode::OK, "ready"),
         _ => (StatusCode::SERVICE_UNAVAILABLE, "not ready"),
     };
-    probe_response(&edge.node, code, json!({"status": status, "reasons": reasons})).map(Body::new)
+    probe_response(
+        &edge.node,
+        code,
+        json!({"status": status, "reasons": reasons}),
+    )
+    .map(Body::new)
 }
 
 /// `GET /api/v1/stats`

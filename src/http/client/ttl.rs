@@ -81,12 +81,22 @@ impl JsonTtl {
 
 /// Parses the TTL from a query string, which may also hold the key.
 pub(crate) fn in_query(query: Option<&str>) -> Result<Option<Duration>, ApiError> {
-    let Some(query) = query.filter(|query| !query.is_empty()) else { return Ok(None) };
-    let mut parameters = query.split('&').filter(|parameter| !parameter.starts_with(KEY_PARAMETER));
-    let Some(first) = parameters.next() else { return Ok(None) };
+    let Some(query) = query.filter(|query| !query.is_empty()) else {
+        return Ok(None);
+    };
+    let mut parameters = query
+        .split('&')
+        .filter(|parameter| !parameter.starts_with(KEY_PARAMETER));
+    let Some(first) = parameters.next() else {
+        return Ok(None);
+    };
     match (first.strip_prefix("ttl="), parameters.next()) {
-        (Some(text), None) => duration(text.parse().map_err(|_| invalid_ttl(text))?, text).map(Some),
-        _ => Err(ApiError::invalid(format!("invalid query {query:?}; only ttl=SECONDS is supported"))),
+        (Some(text), None) => {
+            duration(text.parse().map_err(|_| invalid_ttl(text))?, text).map(Some)
+        }
+        _ => Err(ApiError::invalid(format!(
+            "invalid query {query:?}; only ttl=SECONDS is supported"
+        ))),
     }
 }
 

@@ -39,7 +39,8 @@ where
     match format {
         Format::Json => {
             let in_query = ttl::in_query(query)?;
-            let (body, held) = bodies::read(bodies, headers, body, json_bytes_max(bytes_max)).await?;
+            let (body, held) =
+                bodies::read(bodies, headers, body, json_bytes_max(bytes_max)).await?;
             let new = from_json(&body, key, bytes_max)?;
             let ttl = match (new.ttl, in_query) {
                 (Some(_), Some(_)) => {
@@ -51,20 +52,31 @@ where
             };
             // The parsed value outlives the body. Attach the body's memory reservation to the value, so that
             // the value still counts against the memory limit.
-            Ok(NewValue { value: held.attach_to(new.value), ttl, ..new })
+            Ok(NewValue {
+                value: held.attach_to(new.value),
+                ttl,
+                ..new
+            })
         }
         Format::Form => Err(ApiError::invalid(
             "Content-Type application/x-www-form-urlencoded (the default for curl -d) is not supported; add -H 'Content-Type: application/json' to send JSON, or set another content type to store raw bytes",
         )),
         Format::Other | Format::Unspecified => {
             let ttl = ttl::in_query(query)?;
-            let stored = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+            let stored = headers
+                .get(CONTENT_TYPE)
+                .and_then(|value| value.to_str().ok());
             let content_type = Some(
                 ContentType::parse(stored.unwrap_or(ContentType::OCTETS))
                     .map_err(|error| invalid_content_type(&error))?,
             );
             let (value, held) = bodies::read(bodies, headers, body, bytes_max).await?;
-            Ok(NewValue { value: held.attach_to(value), kind: Kind::String, content_type, ttl })
+            Ok(NewValue {
+                value: held.attach_to(value),
+                kind: Kind::String,
+                content_type,
+                ttl,
+            })
         }
     }
 }
@@ -98,7 +110,9 @@ pub(crate) struct JsonValue {
 
 impl JsonValue {
     pub(crate) fn into_value(self, bytes_max: usize) -> Result<NewValue, ApiError> {
-        let text = self.value.ok_or_else(|| ApiError::invalid("missing \"value\": expected a string"))?;
+        let text = self
+            .value
+            .ok_or_else(|| ApiError::invalid("missing \"value\": expected a string"))?;
         let value = match self.encoding.as_deref() {
             None => Bytes::from(text),
             Some(encoding) => decode(("value", &text), ("encoding", encoding))?.into(),
@@ -113,14 +127,25 @@ impl JsonValue {
 
 fn from_json(body: &[u8], key: &Key, bytes_max: usize) -> Result<NewValue, ApiError> {
     let expected = "{\"value\": \"…\"} with an optional \"ttl\" in seconds";
-    let PutBody { value, ttl, encoding, key: body_key, .. } = parse_json(body, expected)?;
+    let PutBody {
+        value,
+        ttl,
+        encoding,
+        key: body_key,
+        ..
+    } = parse_json(body, expected)?;
     if let Some(other) = body_key.filter(|body_key| *body_key != key_text(key.as_bytes()).0) {
         return Err(ApiError::invalid(format!(
             "the key in the body ({}) does not match the key in the path",
             excerpt(&other)
         )));
     }
-    JsonValue { value, ttl, encoding }.into_value(bytes_max)
+    JsonValue {
+        value,
+        ttl,
+        encoding,
+    }
+    .into_value(bytes_max)
 }
 
 #[cfg(test)]

@@ -56,13 +56,21 @@ pub(crate) fn serve<B>(node: &Node, request: &Request<B>, is_tls: bool) -> Optio
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
         // Like the page's own URLs, this one is relative, because a proxy may serve the node under a prefix.
-        response.headers_mut().insert(LOCATION, HeaderValue::from_static(&PAGE[1..]));
+        response
+            .headers_mut()
+            .insert(LOCATION, HeaderValue::from_static(&PAGE[1..]));
         return Some(response);
     }
     let name = path.strip_prefix(PAGE)?;
     let (kind, bytes) = match name {
-        "" => ("text/html; charset=utf-8", &include_bytes!("index.html")[..]),
-        _ => FILES.iter().find(|file| file.0 == name).map(|file| (file.1, file.2))?,
+        "" => (
+            "text/html; charset=utf-8",
+            &include_bytes!("index.html")[..],
+        ),
+        _ => FILES
+            .iter()
+            .find(|file| file.0 == name)
+            .map(|file| (file.1, file.2))?,
     };
     let mut response = Response::new(Body::from(bytes));
     let headers = response.headers_mut();
@@ -70,7 +78,10 @@ pub(crate) fn serve<B>(node: &Node, request: &Request<B>, is_tls: bool) -> Optio
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     // The contents change between releases but the file names do not, so browsers must revalidate.
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    headers.insert(CONTENT_SECURITY_POLICY, content_security_policy(node, is_tls));
+    headers.insert(
+        CONTENT_SECURITY_POLICY,
+        content_security_policy(node, is_tls),
+    );
     Some(response)
 }
 
@@ -81,8 +92,14 @@ pub(crate) fn serve<B>(node: &Node, request: &Request<B>, is_tls: bool) -> Optio
 fn content_security_policy(node: &Node, is_tls: bool) -> HeaderValue {
     let scheme = if is_tls { "https" } else { "http" };
     let members = node.members();
-    let ports: BTreeSet<u16> = members.peers().map(|member| member.address.port()).collect();
-    let members = ports.iter().take(PORTS_MAX).map(|port| format!(" {scheme}://*:{port}"));
+    let ports: BTreeSet<u16> = members
+        .peers()
+        .map(|member| member.address.port())
+        .collect();
+    let members = ports
+        .iter()
+        .take(PORTS_MAX)
+        .map(|port| format!(" {scheme}://*:{port}"));
     let policy_text = format!(
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'{}; base-uri 'none'; \
          form-action 'none'; frame-ancestors 'none'",
@@ -96,19 +113,28 @@ pub(crate) fn member_origin(node: &Node, origin: Option<&HeaderValue>) -> Option
     let origin = origin?;
     let (_, address) = origin.to_str().ok()?.split_once("://")?;
     let address = address.parse().ok()?;
-    node.members().iter().any(|member| member.address == address).then(|| origin.clone())
+    node.members()
+        .iter()
+        .any(|member| member.address == address)
+        .then(|| origin.clone())
 }
 
 /// Whether this is a CORS preflight request.
 pub(crate) fn is_preflight<B>(request: &Request<B>) -> bool {
-    *request.method() == Method::OPTIONS && request.headers().contains_key("access-control-request-method")
+    *request.method() == Method::OPTIONS
+        && request
+            .headers()
+            .contains_key("access-control-request-method")
 }
 
 pub(crate) fn preflight() -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
     let headers = response.headers_mut();
-    headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("GET, PUT, POST, DELETE"));
+    headers.insert(
+        ACCESS_CONTROL_ALLOW_METHODS,
+        HeaderValue::from_static("GET, PUT, POST, DELETE"),
+    );
     headers.insert(
         ACCESS_CONTROL_ALLOW_HEADERS,
         HeaderValue::from_static("authorization, accept, content-type"),

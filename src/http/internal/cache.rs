@@ -26,6 +26,9 @@ where
     B: Body<Data = Bytes, Error: Display> + Unpin,
 {
     let (head, body) = request.into_parts();
-    let requester = Requester { caller, tenant: &edge.tenants.operators };
+    let requester = Requester {
+        caller,
+        tenant: &edge.tenants.operators,
+    };
     keys::serve(edge, requester, Routing::Local, principal, head, body).await
 }

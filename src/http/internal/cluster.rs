@@ -47,7 +47,9 @@ pub(crate) async fn join(
     State(edge): State<HttpEdge>,
     request: axum::extract::Request,
 ) -> Result<Json<Value>, ApiError> {
-    let Join { node_id, address, .. } = read_json_body(&edge, request, "{\"node_id\", \"address\"}").await?;
+    let Join {
+        node_id, address, ..
+    } = read_json_body(&edge, request, "{\"node_id\", \"address\"}").await?;
     let _in_flight = edge.tenants.operators.begin(1).await?;
     let node_id = parse_node_id(&node_id)?;
     let resolved = resolve(&host_port(&address).unwrap_or_default())
@@ -64,7 +66,9 @@ pub(crate) async fn join(
         .meet(&node_id, resolved)
         .await
         .map_err(|error| ApiError::internal("add_node_error", error.to_string()))?;
-    Ok(Json(json!({"message": "joined", "node_id": node_id, "address": resolved, "timestamp": timestamp()})))
+    Ok(Json(
+        json!({"message": "joined", "node_id": node_id, "address": resolved, "timestamp": timestamp()}),
+    ))
 }
 
 /// `POST /internal/cluster/leave`
@@ -81,7 +85,9 @@ pub(crate) async fn leave(
         .await
         .map_err(|error| ApiError::internal("remove_node_error", error.to_string()))?;
     edge.node.replicas.repair_now();
-    Ok(Json(json!({"message": "leaving", "node_id": node_id, "timestamp": timestamp()})))
+    Ok(Json(
+        json!({"message": "leaving", "node_id": node_id, "timestamp": timestamp()}),
+    ))
 }
 
 /// `GET /internal/cluster/health`
@@ -107,6 +113,12 @@ async fn read_json_body<T: serde::de::DeserializeOwned>(
 ) -> Result<T, ApiError> {
     let (head, body) = request.into_parts();
     request::check_is_json(&head.headers)?;
-    let (body, _) = bodies::read(&edge.tenants.operators.bodies, &head.headers, body, 16 << 10).await?;
+    let (body, _) = bodies::read(
+        &edge.tenants.operators.bodies,
+        &head.headers,
+        body,
+        16 << 10,
+    )
+    .await?;
     request::parse_json(&body, expected)
 }

@@ -29,7 +29,8 @@ pub(crate) async fn upgrade(
     request: axum::extract::Request,
 ) -> Response {
     let name = request.headers().get(link::CLUSTER_HEADER).cloned();
-    let name = name.filter(|name| *name == *edge.link.cluster && request.headers().contains_key(UPGRADE));
+    let name =
+        name.filter(|name| *name == *edge.link.cluster && request.headers().contains_key(UPGRADE));
     let mut response = try_upgrade(edge, caller, request).into_response();
     if let Some(name) = name.filter(|_| response.status() != StatusCode::SWITCHING_PROTOCOLS) {
         response.headers_mut().insert(link::CLUSTER_HEADER, name);
@@ -45,41 +46,72 @@ fn try_upgrade(
     let headers = request.headers();
     let protocol = header(headers, UPGRADE.as_str());
     if protocol != Some(link::PROTOCOL) || request.version() != Version::HTTP_11 {
-        let reason = format!("this path requires a protocol upgrade (Upgrade: {})", link::PROTOCOL);
+        let reason = format!(
+            "this path requires a protocol upgrade (Upgrade: {})",
+            link::PROTOCOL
+        );
         return Err(ApiError::invalid(reason));
     }
     let lane = Lane::parse(header(headers, Lane::HEADER));
-    let frame_bytes = edge.link.peer_frame_bytes_max(header(headers, link::FRAME_HEADER));
-    let channel = caller.session.as_ref().map(|session| session.channel_binding());
-    let handshake =
-        link::respond(&edge.link, channel, edge.node.lifecycle().is_admitted(), |name| header(headers, name));
+    let frame_bytes = edge
+        .link
+        .peer_frame_bytes_max(header(headers, link::FRAME_HEADER));
+    let channel = caller
+        .session
+        .as_ref()
+        .map(|session| session.channel_binding());
+    let handshake = link::respond(
+        &edge.link,
+        channel,
+        edge.node.lifecycle().is_admitted(),
+        |name| header(headers, name),
+    );
     let handshake = match handshake {
         Ok(handshake) => handshake,
         Err(rejected) => return rejection_response(&edge, &caller, &rejected),
     };
     let mut response = StatusCode::SWITCHING_PROTOCOLS.into_response();
-    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("upgrade"));
-    response.headers_mut().insert(UPGRADE, HeaderValue::from_static(link::PROTOCOL));
+    response
+        .headers_mut()
+        .insert(CONNECTION, HeaderValue::from_static("upgrade"));
+    response
+        .headers_mut()
+        .insert(UPGRADE, HeaderValue::from_static(link::PROTOCOL));
     add_headers(&mut response, &handshake.headers)?;
     caller.exempt_from_eviction();
     spawn_critical(
         "link",
-        run_link(edge, caller, hyper::upgrade::on(request), (lane, frame_bytes), handshake),
+        run_link(
+            edge,
+            caller,
+            hyper::upgrade::on(request),
+            (lane, frame_bytes),
+            handshake,
+        ),
     );
     Ok(response)
 }
 
 /// Builds the response for a failed link handshake.
-fn rejection_response(edge: &HttpEdge, caller: &Caller, rejected: &Rejected) -> Result<Response, ApiError> {
+fn rejection_response(
+    edge: &HttpEdge,
+    caller: &Caller,
+    rejected: &Rejected,
+) -> Result<Response, ApiError> {
     let refused = &rejected.reason;
     // A node connects to itself if its own address is in the seed list. That is normal, so don't log it.
     if *refused != LinkRejection::SelfConnection {
-        log_rejected_link(edge, caller, LogKind::Refused(discriminant(refused)), refused);
+        log_rejected_link(
+            edge,
+            caller,
+            LogKind::Refused(discriminant(refused)),
+            refused,
+        );
     }
     let error = match refused {
-        LinkRejection::NoSecret | LinkRejection::UnknownSecret(_) | LinkRejection::Unauthenticated => {
-            ApiError::unauthorized
-        }
+        LinkRejection::NoSecret
+        | LinkRejection::UnknownSecret(_)
+        | LinkRejection::Unauthenticated => ApiError::unauthorized,
         LinkRejection::MissingIdentity | LinkRejection::Protocols(_) => ApiError::invalid,
         LinkRejection::ClusterMismatch(_)
         | LinkRejection::RingMismatch { .. }
@@ -91,9 +123,13 @@ fn rejection_response(edge: &HttpEdge, caller: &Caller, rejected: &Rejected) -> 
     add_headers(&mut response, &rejected.headers).map(|()| response)
 }
 
-fn add_headers(response: &mut Response, headers: &[(&'static str, String)]) -> Result<(), ApiError> {
+fn add_headers(
+    response: &mut Response,
+    headers: &[(&'static str, String)],
+) -> Result<(), ApiError> {
     for (name, value) in headers {
-        let value = HeaderValue::from_str(value).map_err(|error| ApiError::invalid(error.to_string()))?;
+        let value =
+            HeaderValue::from_str(value).map_err(|error| ApiError::invalid(error.to_string()))?;
         response.headers_mut().insert(*name, value);
     }
     Ok(())
@@ -101,7 +137,12 @@ fn add_headers(response: &mut Response, headers: &[(&'static str, String)]) -> R
 
 /// Counts and logs a rejected link. Logging is rate-limited, because unauthenticated peers can retry
 /// indefinitely.
-fn log_rejected_link(edge: &HttpEdge, caller: &Caller, kind: LogKind, reason: &impl std::fmt::Display) {
+fn log_rejected_link(
+    edge: &HttpEdge,
+    caller: &Caller,
+    kind: LogKind,
+    reason: &impl std::fmt::Display,
+) {
     edge.node.metrics.link_rejected.inc();
     if edge.log_limiter.should_log(kind) {
         warn!(peer = %caller.address, %reason, log_rate_limited = true, "link rejected");
@@ -116,19 +157,31 @@ async fn run_link(
     handshake: Responder,
 ) {
     // Recover the underlying stream from the HTTP wrappers.
-    let parts = match upgrade.await.map(hyper::upgrade::Upgraded::downcast::<TokioIo<HttpStream>>) {
+    let parts = match upgrade
+        .await
+        .map(hyper::upgrade::Upgraded::downcast::<TokioIo<HttpStream>>)
+    {
         Ok(Ok(parts)) => parts,
-        Ok(Err(_)) => return warn!("internal error: upgraded connection has an unexpected stream type"),
+        Ok(Err(_)) => {
+            return warn!("internal error: upgraded connection has an unexpected stream type");
+        }
         Err(error) => return log_rejected_link(&edge, &caller, LogKind::Upgrade, &error),
     };
-    let Some(mut stream) = parts.io.into_inner().into_inner() else { return };
+    let Some(mut stream) = parts.io.into_inner().into_inner() else {
+        return;
+    };
     // Ignore the error: it means that the connection is already closed, so the first read will fail too.
     let _ = link::configure_socket(stream.tcp(), lane, &edge.link);
     let mut buffered = BytesMut::from(&parts.read_buf[..]);
     let accepted = match handshake.authenticate(&mut stream, &mut buffered).await {
         Ok(accepted) => accepted,
         Err(reason) => {
-            return log_rejected_link(&edge, &caller, LogKind::AuthFailed(discriminant(&reason)), &reason);
+            return log_rejected_link(
+                &edge,
+                &caller,
+                LogKind::AuthFailed(discriminant(&reason)),
+                &reason,
+            );
         }
     };
     if lane == Lane::Control
@@ -136,7 +189,13 @@ async fn run_link(
     {
         return log_rejected_link(&edge, &caller, LogKind::Upgrade, &error);
     }
-    let serving = serve_link(edge.clone(), caller, (stream, buffered), (lane, frame_bytes), accepted);
+    let serving = serve_link(
+        edge.clone(),
+        caller,
+        (stream, buffered),
+        (lane, frame_bytes),
+        accepted,
+    );
     edge.link.on_lane(lane, || spawn_critical("link", serving));
 }
 
@@ -153,8 +212,15 @@ async fn serve_link(
     };
     let Accepted { key, ciphers } = accepted;
     let service = Arc::new(edge.node.clone());
-    let serving =
-        link::serve(stream, &buffered, (lane, frame_bytes), service, ciphers, &edge.link, &edge.node.metrics);
+    let serving = link::serve(
+        stream,
+        &buffered,
+        (lane, frame_bytes),
+        service,
+        ciphers,
+        &edge.link,
+        &edge.node.metrics,
+    );
     tokio::select! {
         biased;
         () = edge.stopping.cancelled() => {}

@@ -43,14 +43,18 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: fmt::Display,
 {
-    let content_length =
-        headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse::<usize>().ok());
+    let content_length = headers
+        .get(CONTENT_LENGTH)
+        .and_then(|value| value.to_str().ok()?.parse::<usize>().ok());
     if let Some(bytes) = content_length.filter(|bytes| *bytes > drain_bytes_max(bytes_max)) {
         bodies.count_too_large();
         return Err(too_large(bytes, bytes_max));
     }
     let reading = pin!(collect(bodies, content_length, body, bytes_max));
-    bodies.with_timeout(reading).await.unwrap_or_else(|| Err(ApiError::timeout("the request body")))
+    bodies
+        .with_timeout(reading)
+        .await
+        .unwrap_or_else(|| Err(ApiError::timeout("the request body")))
 }
 
 async fn collect<B>(
@@ -68,8 +72,11 @@ where
     let mut bytes = 0;
     let mut permit = BodyPermit::default();
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| ApiError::invalid(format!("incomplete request body: {error}")))?;
-        let Ok(data) = frame.into_data() else { continue };
+        let frame = frame
+            .map_err(|error| ApiError::invalid(format!("incomplete request body: {error}")))?;
+        let Ok(data) = frame.into_data() else {
+            continue;
+        };
         bytes += data.len();
         if bytes > drain_bytes_max(bytes_max) {
             break;
@@ -78,7 +85,9 @@ where
             (first, rest, permit) = (None, BytesMut::new(), BodyPermit::default());
             continue;
         }
-        bodies.count(&mut permit, bytes, body.is_end_stream()).await?;
+        bodies
+            .count(&mut permit, bytes, body.is_end_stream())
+            .await?;
         if rest.is_empty() && first.is_none() {
             first = Some(data);
             continue;
@@ -87,7 +96,9 @@ where
             // For a small body, allocate the full `Content-Length` now. For a large body, allocate only what
             // has arrived, because the client may never send the rest.
             rest.reserve(
-                content_length.filter(|all| *all <= SMALL_VALUE_BYTES).unwrap_or(start.len() + data.len()),
+                content_length
+                    .filter(|all| *all <= SMALL_VALUE_BYTES)
+                    .unwrap_or(start.len() + data.len()),
             );
             rest.extend_from_slice(&start);
         }
@@ -104,12 +115,18 @@ where
         bodies.count_too_large();
         return Err(too_large(content_length.unwrap_or(bytes), bytes_max));
     }
-    let whole = if rest.is_empty() { first.unwrap_or_default() } else { rest.freeze() };
+    let whole = if rest.is_empty() {
+        first.unwrap_or_default()
+    } else {
+        rest.freeze()
+    };
     Ok((whole, permit.complete(bytes)))
 }
 
 pub(crate) fn too_large(bytes: usize, bytes_max: usize) -> ApiError {
-    ApiError::too_large(format!("payload too large: {bytes} bytes, limit is {bytes_max}"))
+    ApiError::too_large(format!(
+        "payload too large: {bytes} bytes, limit is {bytes_max}"
+    ))
 }
 
 #[cfg(test)]
@@ -134,7 +151,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn small_body_is_counted_only_while_incomplete() {
         let bodies = BodyLimiter::for_test(2 * LARGE, 12 << 10);
-        let chunk = |bytes: usize| Ok::<_, std::io::Error>(Frame::data(Bytes::from(vec![1; bytes])));
+        let chunk =
+            |bytes: usize| Ok::<_, std::io::Error>(Frame::data(Bytes::from(vec![1; bytes])));
         let slow = || {
             let pending = futures_util::stream::iter([chunk(12 << 10)]);
             StreamBody::new(pending.chain(futures_util::stream::pending()))
@@ -147,23 +165,38 @@ mod tests {
             "incomplete bodies should be pending"
         );
         let held = || {
-            [bodies.buffers.reserved_bytes(), bodies.reserved_bytes() - bodies.buffers.reserved_bytes()]
-                .map(|bytes| bytes >> 10)
+            [
+                bodies.buffers.reserved_bytes(),
+                bodies.reserved_bytes() - bodies.buffers.reserved_bytes(),
+            ]
+            .map(|bytes| bytes >> 10)
         };
         assert_eq!(held(), [12, 36]);
         let whole = read_whole(&bodies, Full::new(Bytes::from(vec![1; 12 << 10]))).await;
-        assert!(whole.is_ok(), "a fully received body should need no reservation");
+        assert!(
+            whole.is_ok(),
+            "a fully received body should need no reservation"
+        );
         // One body at a time may exceed the budget, so the fifth incomplete body is accepted. The sixth waits
         // briefly and is then rejected.
         let mut over_limit = Box::pin(read_whole(&bodies, slow()));
         assert!((&mut over_limit).now_or_never().is_none());
-        assert_eq!(read_whole(&bodies, slow()).await.unwrap_err().code, "overloaded");
+        assert_eq!(
+            read_whole(&bodies, slow()).await.unwrap_err().code,
+            "overloaded"
+        );
         // Free some of the budget, then read a small chunked body. Its reservation should be released once
         // the stream ends.
         pending.pop();
         let chunked = StreamBody::new(futures_util::stream::iter([chunk(12 << 10)]));
-        let whole = read(&bodies, &HeaderMap::new(), chunked, LARGE).await.unwrap();
-        assert_eq!(held(), [12, 24], "a complete small body should not be counted");
+        let whole = read(&bodies, &HeaderMap::new(), chunked, LARGE)
+            .await
+            .unwrap();
+        assert_eq!(
+            held(),
+            [12, 24],
+            "a complete small body should not be counted"
+        );
         drop((pending, over_limit, whole));
         assert_eq!(held(), [0, 0]);
     }

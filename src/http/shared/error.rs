@@ -36,7 +36,12 @@ impl ApiError {
         if message.len() > MESSAGE_CHARS_MAX {
             message = message.chars().take(MESSAGE_CHARS_MAX).collect();
         }
-        ApiError { status, code, message, hint: None }
+        ApiError {
+            status,
+            code,
+            message,
+            hint: None,
+        }
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> ApiError {
@@ -44,7 +49,11 @@ impl ApiError {
     }
 
     pub(crate) fn precondition_failed(message: impl Into<String>) -> ApiError {
-        ApiError::new(StatusCode::PRECONDITION_FAILED, "precondition_failed", message)
+        ApiError::new(
+            StatusCode::PRECONDITION_FAILED,
+            "precondition_failed",
+            message,
+        )
     }
 
     pub(crate) fn wrong_value(message: impl Into<String>) -> ApiError {
@@ -56,18 +65,36 @@ impl ApiError {
     }
 
     pub(crate) fn not_found(path: &str) -> ApiError {
-        ApiError::new(StatusCode::NOT_FOUND, "not_found", format!("path not found: {}", excerpt(path)))
+        ApiError::new(
+            StatusCode::NOT_FOUND,
+            "not_found",
+            format!("path not found: {}", excerpt(path)),
+        )
     }
 
     pub(crate) fn not_a_member(name: &NodeId) -> ApiError {
-        ApiError::new(StatusCode::NOT_FOUND, "not_found", format!("{name} is not a member"))
+        ApiError::new(
+            StatusCode::NOT_FOUND,
+            "not_found",
+            format!("{name} is not a member"),
+        )
     }
 
     /// Creates a 405 error. `allowed` is the value of the `Allow` header. Pass `None` if axum's router will
     /// add the header.
-    pub(crate) fn method_not_allowed(message: impl Into<String>, allowed: Option<&'static str>) -> ApiError {
-        let error = ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", message);
-        ApiError { hint: allowed.map(|methods| (ALLOW, methods)), ..error }
+    pub(crate) fn method_not_allowed(
+        message: impl Into<String>,
+        allowed: Option<&'static str>,
+    ) -> ApiError {
+        let error = ApiError::new(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "method_not_allowed",
+            message,
+        );
+        ApiError {
+            hint: allowed.map(|methods| (ALLOW, methods)),
+            ..error
+        }
     }
 
     pub(crate) fn not_acceptable(message: impl Into<String>) -> ApiError {
@@ -80,12 +107,20 @@ impl ApiError {
         message: impl Into<String>,
         hint: Option<(HeaderName, &'static str)>,
     ) -> ApiError {
-        let error = ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_media_type", message);
+        let error = ApiError::new(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "unsupported_media_type",
+            message,
+        );
         ApiError { hint, ..error }
     }
 
     pub(crate) fn expectation_failed(message: impl Into<String>) -> ApiError {
-        ApiError::new(StatusCode::EXPECTATION_FAILED, "expectation_failed", message)
+        ApiError::new(
+            StatusCode::EXPECTATION_FAILED,
+            "expectation_failed",
+            message,
+        )
     }
 
     pub(crate) fn not_implemented(message: impl Into<String>) -> ApiError {
@@ -93,12 +128,21 @@ impl ApiError {
     }
 
     pub(crate) fn head_too_large() -> ApiError {
-        let message = "request headers exceed the size or count limit (--max-header-size, --max-headers)";
-        ApiError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "too_large", message)
+        let message =
+            "request headers exceed the size or count limit (--max-header-size, --max-headers)";
+        ApiError::new(
+            StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+            "too_large",
+            message,
+        )
     }
 
     pub(crate) fn target_too_long() -> ApiError {
-        ApiError::new(StatusCode::URI_TOO_LONG, "too_large", "request URI is too long")
+        ApiError::new(
+            StatusCode::URI_TOO_LONG,
+            "too_large",
+            "request URI is too long",
+        )
     }
 
     /// Creates a 408 error. `what` names the part of the request that timed out.
@@ -137,13 +181,20 @@ impl ApiError {
     }
 
     pub(crate) fn to_response(&self) -> Response<Full<Bytes>> {
-        let mut response = response::json(self.status, self.body().to_string().into_bytes()).map(Full::new);
+        let mut response =
+            response::json(self.status, self.body().to_string().into_bytes()).map(Full::new);
         let headers = response.headers_mut();
         match self.status {
-            StatusCode::SERVICE_UNAVAILABLE => headers.insert(RETRY_AFTER, HeaderValue::from_static("1")),
-            StatusCode::UNAUTHORIZED => headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")),
+            StatusCode::SERVICE_UNAVAILABLE => {
+                headers.insert(RETRY_AFTER, HeaderValue::from_static("1"))
+            }
+            StatusCode::UNAUTHORIZED => {
+                headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
+            }
             // Close the connection instead of waiting for the rest of the request.
-            StatusCode::REQUEST_TIMEOUT => headers.insert(CONNECTION, HeaderValue::from_static("close")),
+            StatusCode::REQUEST_TIMEOUT => {
+                headers.insert(CONNECTION, HeaderValue::from_static("close"))
+            }
             _ => None,
         };
         if let Some((name, value)) = &self.hint {
@@ -161,7 +212,11 @@ impl ApiError {
         let fields = SECURITY_HEADERS
             .map(|(name, value)| format!("{name}: {}\r\n", value.to_str().unwrap_or_default()));
         let security_headers = fields.concat();
-        let retry = if self.status == StatusCode::SERVICE_UNAVAILABLE { "retry-after: 1\r\n" } else { "" };
+        let retry = if self.status == StatusCode::SERVICE_UNAVAILABLE {
+            "retry-after: 1\r\n"
+        } else {
+            ""
+        };
         let head = format!(
             "HTTP/1.1 {}\r\ncontent-type: application/json\r\ncontent-length: {}\r\n{retry}{security_headers}connection: close\r\n\r\n",
             self.status,
@@ -176,7 +231,9 @@ impl From<NodeError> for ApiError {
         let message = error.to_string();
         match error {
             NodeError::TooLarge(_) => ApiError::too_large(message),
-            NodeError::PreconditionFailed(_) | NodeError::CrossSlot => ApiError::precondition_failed(message),
+            NodeError::PreconditionFailed(_) | NodeError::CrossSlot => {
+                ApiError::precondition_failed(message)
+            }
             NodeError::OutOfMemory => {
                 ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "out_of_memory", message)
             }
@@ -204,9 +261,9 @@ impl From<Rejection> for ApiError {
             Rejection::NoCertificate => ApiError::forbidden(rejection.to_string()),
             Rejection::NotTls => ApiError::invalid(format!("{rejection}: use https://")),
             Rejection::HeadTimeout => ApiError::timeout("the request headers"),
-            Rejection::HeadMemory => {
-                ApiError::overloaded("node overloaded: too many large headers in flight (--max-body-memory)")
-            }
+            Rejection::HeadMemory => ApiError::overloaded(
+                "node overloaded: too many large headers in flight (--max-body-memory)",
+            ),
         }
     }
 }
@@ -241,7 +298,10 @@ pub(crate) fn excerpt(input: impl AsRef<[u8]>) -> String {
     // Avoid decoding all of a large input. A UTF-8 character is at most 4 bytes, so this prefix is long
     // enough for the excerpt.
     let start = String::from_utf8_lossy(&input[..input.len().min(4 * EXCERPT_CHARS)]);
-    format!("{:?}", start.chars().take(EXCERPT_CHARS).collect::<String>())
+    format!(
+        "{:?}",
+        start.chars().take(EXCERPT_CHARS).collect::<String>()
+    )
 }
 
 #[cfg(test)]
@@ -253,7 +313,11 @@ mod tests {
         let reason = || "why".to_string();
         for (failure, code, status) in [
             (NodeError::TooLarge(reason()), "too_large", 413),
-            (NodeError::PreconditionFailed(reason()), "precondition_failed", 412),
+            (
+                NodeError::PreconditionFailed(reason()),
+                "precondition_failed",
+                412,
+            ),
             (NodeError::Overloaded(reason()), "overloaded", 503),
             (NodeError::Joining(reason()), "joining", 503),
             (NodeError::Undecided(reason()), "undecided", 503),
@@ -263,10 +327,21 @@ mod tests {
         ] {
             let error = ApiError::from(failure);
             let (body, response) = (error.body(), error.to_response());
-            assert_eq!((&body["error"], &body["message"]), (&code.into(), &"why".into()));
-            assert!(body["timestamp"].as_str().is_some_and(|time| time.ends_with('Z')));
+            assert_eq!(
+                (&body["error"], &body["message"]),
+                (&code.into(), &"why".into())
+            );
+            assert!(
+                body["timestamp"]
+                    .as_str()
+                    .is_some_and(|time| time.ends_with('Z'))
+            );
             assert_eq!(response.status(), status);
-            assert_eq!(response.headers().contains_key(RETRY_AFTER), status == 503, "{code}");
+            assert_eq!(
+                response.headers().contains_key(RETRY_AFTER),
+                status == 503,
+                "{code}"
+            );
         }
     }
 }

@@ -42,11 +42,13 @@ pub(crate) fn accept_header(headers: &HeaderMap) -> Result<Option<Box<str>>, Api
 /// Joins the values of a repeated header into one list (RFC 9110, section 5.3). Returns `None` if the header
 /// is absent.
 pub(crate) fn joined(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Box<str>>, ApiError> {
-    let mut lines = headers
-        .get_all(name)
-        .iter()
-        .map(|line| line.to_str().map_err(|_| ApiError::invalid(format!("the {name} header is not ASCII"))));
-    let Some(first) = lines.next().transpose()? else { return Ok(None) };
+    let mut lines = headers.get_all(name).iter().map(|line| {
+        line.to_str()
+            .map_err(|_| ApiError::invalid(format!("the {name} header is not ASCII")))
+    });
+    let Some(first) = lines.next().transpose()? else {
+        return Ok(None);
+    };
     let mut all = String::from(first);
     for line in lines {
         all.push(',');
@@ -57,13 +59,26 @@ pub(crate) fn joined(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Bo
 
 /// Selects the representation of a value. `stored` is the value's content type.
 pub(crate) fn choose(accept: Option<&str>, stored: Option<&str>) -> Choice {
-    let as_stored = if stored.is_some() { Choice::Raw } else { Choice::Json };
-    let Some(accept) = accept.filter(|accept| *accept != "*/*") else { return as_stored };
+    let as_stored = if stored.is_some() {
+        Choice::Raw
+    } else {
+        Choice::Json
+    };
+    let Some(accept) = accept.filter(|accept| *accept != "*/*") else {
+        return as_stored;
+    };
     let stored = essence(stored.unwrap_or(TEXT));
     let mut raw = Weight::default();
     let mut json = Weight::default();
     for (range, weight) in elements(accept) {
-        raw.update(if range == ContentType::OCTETS { EXACT } else { specificity(&range, &stored) }, weight);
+        raw.update(
+            if range == ContentType::OCTETS {
+                EXACT
+            } else {
+                specificity(&range, &stored)
+            },
+            weight,
+        );
         json.update(specificity(&range, JSON), weight);
     }
     match raw.cmp(&json) {
@@ -91,7 +106,11 @@ pub(crate) fn excludes_identity(codings: &str) -> bool {
 
 /// The media type without parameters, in lowercase.
 fn essence(text: &str) -> String {
-    text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
+    text.split(';')
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase()
 }
 
 /// How closely a media range matches a media type, from 0 for not at all to [`EXACT`].
@@ -116,7 +135,10 @@ struct Weight {
 impl Weight {
     fn update(&mut self, specificity: u8, weight: u32) {
         if specificity > 0 && (specificity, Some(weight)) > (self.specificity, self.value) {
-            *self = Weight { value: Some(weight), specificity };
+            *self = Weight {
+                value: Some(weight),
+                specificity,
+            };
         }
     }
 }
@@ -124,13 +146,18 @@ impl Weight {
 /// Splits a comma-separated header value into (element, weight) pairs. Parameters are stripped from each
 /// element.
 fn elements(list: &str) -> impl Iterator<Item = (String, u32)> {
-    list.split(',').map(|element| (essence(element), weight(element))).filter(|(name, _)| !name.is_empty())
+    list.split(',')
+        .map(|element| (essence(element), weight(element)))
+        .filter(|(name, _)| !name.is_empty())
 }
 
 /// Parses an element's `q` parameter and returns it in thousandths. An invalid value is treated as `q=1`,
 /// because some clients send malformed headers.
 fn weight(element: &str) -> u32 {
-    let parameters = element.split(';').skip(1).filter_map(|parameter| parameter.split_once('='));
+    let parameters = element
+        .split(';')
+        .skip(1)
+        .filter_map(|parameter| parameter.split_once('='));
     let mut weights = parameters.filter(|(name, _)| name.trim().eq_ignore_ascii_case("q"));
     let weight = weights.find_map(|(_, text)| text.trim().parse::<f64>().ok());
     // Round up, so that a tiny positive weight does not become 0, which means "not acceptable".
@@ -180,7 +207,11 @@ mod tests {
             ("*/*, application/json;q=0", Choice::Raw),
             ("*/*, application/json;q=0, image/*;q=0", Choice::Neither),
         ] {
-            assert_eq!(choose(Some(accept), Some("image/png; note=1")), choice, "{accept}");
+            assert_eq!(
+                choose(Some(accept), Some("image/png; note=1")),
+                choice,
+                "{accept}"
+            );
         }
         for (accept, choice) in [
             ("text/plain", Choice::Raw),

@@ -13,12 +13,32 @@ use crate::edge::{Answered, Caller, Cause, Edge, Failure, Sender, Tenant};
 use crate::node::{Operation, Outcome};
 use crate::telemetry::{Access, CommandName, Protocol};
 
-const GET: CommandName = CommandName { index: 0, name: "get", access: Access::Read };
-const PUT: CommandName = CommandName { index: 1, name: "put", access: Access::Write };
-const DELETE: CommandName = CommandName { index: 2, name: "delete", access: Access::Write };
-const PATCH: CommandName = CommandName { index: 3, name: "patch", access: Access::Write };
+const GET: CommandName = CommandName {
+    index: 0,
+    name: "get",
+    access: Access::Read,
+};
+const PUT: CommandName = CommandName {
+    index: 1,
+    name: "put",
+    access: Access::Write,
+};
+const DELETE: CommandName = CommandName {
+    index: 2,
+    name: "delete",
+    access: Access::Write,
+};
+const PATCH: CommandName = CommandName {
+    index: 3,
+    name: "patch",
+    access: Access::Write,
+};
 /// An unknown method, or an invalid operation of a batch.
-pub(crate) const OTHER: CommandName = CommandName { index: 4, name: "other", access: Access::Other };
+pub(crate) const OTHER: CommandName = CommandName {
+    index: 4,
+    name: "other",
+    access: Access::Other,
+};
 
 /// The lookups of a request, and its status in the access log.
 pub(crate) type Effect = (Lookups, &'static str);
@@ -44,10 +64,24 @@ impl Requester<'_> {
     ) {
         let Requester { caller, tenant } = self;
         tenant.requests.inc();
-        let sender = Sender { protocol: Protocol::Http, address: caller.address, tenant, name: &String::new };
+        let sender = Sender {
+            protocol: Protocol::Http,
+            address: caller.address,
+            tenant,
+            name: &String::new,
+        };
         let (lookups, _) = result.unwrap_or(OK);
         let result = result.map(|(_, status)| status).map_err(failure);
-        edge.record(sender, &Answered { command, key, elapsed, lookups, result });
+        edge.record(
+            sender,
+            &Answered {
+                command,
+                key,
+                elapsed,
+                lookups,
+                result,
+            },
+        );
     }
 }
 
@@ -55,11 +89,31 @@ impl Requester<'_> {
 pub(crate) fn name_of_request(method: &Method, path: &str) -> Option<&'static CommandName> {
     Some(match path {
         _ if path.starts_with(PREFIX) => name_of_method(method),
-        BATCH => &CommandName { index: 5, name: "batch", access: Access::Other },
-        "/api/v1/keys" => &CommandName { index: 6, name: "keys", access: Access::Read },
-        "/api/v1/flush" => &CommandName { index: 7, name: "flush", access: Access::Write },
-        "/api/v1/publish" => &CommandName { index: 8, name: "publish", access: Access::Other },
-        "/api/v1/subscribe" => &CommandName { index: 9, name: "subscribe", access: Access::Other },
+        BATCH => &CommandName {
+            index: 5,
+            name: "batch",
+            access: Access::Other,
+        },
+        "/api/v1/keys" => &CommandName {
+            index: 6,
+            name: "keys",
+            access: Access::Read,
+        },
+        "/api/v1/flush" => &CommandName {
+            index: 7,
+            name: "flush",
+            access: Access::Write,
+        },
+        "/api/v1/publish" => &CommandName {
+            index: 8,
+            name: "publish",
+            access: Access::Other,
+        },
+        "/api/v1/subscribe" => &CommandName {
+            index: 9,
+            name: "subscribe",
+            access: Access::Other,
+        },
         _ => return None,
     })
 }
@@ -87,13 +141,19 @@ pub(crate) fn name_of_operation(operation: &Operation) -> &'static CommandName {
 
 /// Returns the effect of an operation whose `outcome` has been converted to that of a read.
 pub(crate) fn effect(operation: &Operation, outcome: &Outcome) -> Effect {
-    let is_take = || operation.program().is_some_and(|program| program.has(Flags::DELETE));
+    let is_take = || {
+        operation
+            .program()
+            .is_some_and(|program| program.has(Flags::DELETE))
+    };
     let is_lookup = !operation.is_write() || is_take();
     match outcome {
         Outcome::Hit(_) if is_lookup => (Lookups::of(1, 1), "hit"),
         Outcome::Miss => (Lookups::of(is_lookup.into(), 0), "miss"),
         Outcome::Deleted { .. } => (Lookups::default(), "deleted"),
-        Outcome::Ran { is_written: false, .. } => (Lookups::default(), "unchanged"),
+        Outcome::Ran {
+            is_written: false, ..
+        } => (Lookups::default(), "unchanged"),
         Outcome::Hit(_) | Outcome::Stored { .. } | Outcome::Ran { .. } | Outcome::Verdict(_) => {
             (Lookups::default(), "stored")
         }
@@ -103,10 +163,15 @@ pub(crate) fn effect(operation: &Operation, outcome: &Outcome) -> Effect {
 fn failure(error: &ApiError) -> Failure<'_> {
     let cause = match error.status {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Some(Cause::Denied),
-        StatusCode::PAYLOAD_TOO_LARGE | StatusCode::TOO_MANY_REQUESTS | StatusCode::NOT_IMPLEMENTED => {
-            Some(Cause::Refused)
-        }
+        StatusCode::PAYLOAD_TOO_LARGE
+        | StatusCode::TOO_MANY_REQUESTS
+        | StatusCode::NOT_IMPLEMENTED => Some(Cause::Refused),
         status => status.is_server_error().then_some(Cause::Failed),
     };
-    Failure { code: error.code, message: &error.message, is_rejected: cause == Some(Cause::Denied), cause }
+    Failure {
+        code: error.code,
+        message: &error.message,
+        is_rejected: cause == Some(Cause::Denied),
+        cause,
+    }
 }

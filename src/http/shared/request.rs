@@ -21,8 +21,12 @@ pub(crate) const KEY_PARAMETER: &str = "key=";
 /// The `charset` values accepted for JSON.
 const UTF8: [&str; 3] = ["utf-8", "utf8", "us-ascii"];
 /// The headers by which a proxy identifies itself or its client.
-static PROXY_HEADERS: [HeaderName; 4] =
-    [FORWARDED, VIA, HeaderName::from_static("x-forwarded-for"), HeaderName::from_static("x-real-ip")];
+static PROXY_HEADERS: [HeaderName; 4] = [
+    FORWARDED,
+    VIA,
+    HeaderName::from_static("x-forwarded-for"),
+    HeaderName::from_static("x-real-ip"),
+];
 
 /// Whether the client is on this node's machine. A proxy on this machine can have remote clients.
 pub(crate) fn is_local(caller: &Caller, headers: &HeaderMap) -> bool {
@@ -35,12 +39,18 @@ pub(crate) fn is_local(caller: &Caller, headers: &HeaderMap) -> bool {
 /// Proxies and browsers normalize a path, even a percent-encoded one: `a//b` and `a/./b` become `a/b`. They
 /// leave a query as it is.
 pub(crate) fn target_key(path_end: &str, query: Option<&str>) -> Result<Key, ApiError> {
-    let Some(query) = query else { return key(path_end) };
-    let mut in_query = query.split('&').filter_map(|parameter| parameter.strip_prefix(KEY_PARAMETER));
+    let Some(query) = query else {
+        return key(path_end);
+    };
+    let mut in_query = query
+        .split('&')
+        .filter_map(|parameter| parameter.strip_prefix(KEY_PARAMETER));
     match (path_end, in_query.next(), in_query.next()) {
         (_, None, _) => key(path_end),
         ("", Some(encoded), None) => key(&encoded.replace('+', " ")),
-        _ => Err(ApiError::invalid("more than one key: send it either in the path or as key=")),
+        _ => Err(ApiError::invalid(
+            "more than one key: send it either in the path or as key=",
+        )),
     }
 }
 
@@ -65,8 +75,10 @@ pub(crate) fn json_key(text: &str, encoding: Option<&str>) -> Result<Key, ApiErr
 /// Encodes a key for a JSON response. Returns the text and the value of the `"key_encoding"` field, which is
 /// set only if the key is not UTF-8.
 pub(crate) fn key_text(key: &[u8]) -> (Cow<'_, str>, Option<&'static str>) {
-    str::from_utf8(key)
-        .map_or_else(|_| (BASE64.encode(key).into(), Some("base64")), |text| (text.into(), None))
+    str::from_utf8(key).map_or_else(
+        |_| (BASE64.encode(key).into(), Some("base64")),
+        |text| (text.into(), None),
+    )
 }
 
 /// Decodes a base64 field of a JSON body. Each argument is a field's name and value: first the data, such as
@@ -81,7 +93,9 @@ pub(crate) fn decode(
             excerpt(encoding)
         )));
     }
-    BASE64.decode(text).map_err(|error| ApiError::invalid(format!("\"{name}\" is not valid base64: {error}")))
+    BASE64
+        .decode(text)
+        .map_err(|error| ApiError::invalid(format!("\"{name}\" is not valid base64: {error}")))
 }
 
 /// Returns the maximum size of a JSON body that holds a value of up to `value_bytes_max` bytes. Assumes that
@@ -106,8 +120,12 @@ pub(crate) enum Format {
 /// # Errors
 /// 400 if `Content-Type` is not ASCII or is too long, 415 for JSON in a charset other than UTF-8.
 pub(crate) fn format(headers: &HeaderMap) -> Result<Format, ApiError> {
-    let Some(value) = headers.get(CONTENT_TYPE) else { return Ok(Format::Unspecified) };
-    let text = value.to_str().map_err(|_| ApiError::invalid("the Content-Type header is not ASCII"))?;
+    let Some(value) = headers.get(CONTENT_TYPE) else {
+        return Ok(Format::Unspecified);
+    };
+    let text = value
+        .to_str()
+        .map_err(|_| ApiError::invalid("the Content-Type header is not ASCII"))?;
     ContentType::check(text).map_err(|error| invalid_content_type(&error))?;
     let mut parts = text.split(';').map(str::trim);
     let essence = parts.next().unwrap_or_default();
@@ -117,9 +135,13 @@ pub(crate) fn format(headers: &HeaderMap) -> Result<Format, ApiError> {
     if !essence.eq_ignore_ascii_case(JSON) {
         return Ok(Format::Other);
     }
-    let charset = parts.filter_map(|parameter| parameter.split_once('=')).find_map(|(name, value)| {
-        name.trim().eq_ignore_ascii_case("charset").then(|| value.trim().trim_matches('"'))
-    });
+    let charset = parts
+        .filter_map(|parameter| parameter.split_once('='))
+        .find_map(|(name, value)| {
+            name.trim()
+                .eq_ignore_ascii_case("charset")
+                .then(|| value.trim().trim_matches('"'))
+        });
     match charset {
         Some(other) if !UTF8.iter().any(|name| other.eq_ignore_ascii_case(name)) => {
             let message = format!("unsupported charset {}: JSON must be UTF-8", excerpt(other));
@@ -136,11 +158,17 @@ pub(crate) fn invalid_content_type(error: &ContentTypeError) -> ApiError {
 /// Validates the `Content-Type` of a body that must be JSON. For backward compatibility, also accepts a
 /// missing header, form data (curl's default) and `text/plain` (the browser default).
 pub(crate) fn check_is_json(headers: &HeaderMap) -> Result<(), ApiError> {
-    let text = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let text = headers
+        .get(CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
     let essence = text.split(';').next().unwrap_or_default().trim();
     match format(headers)? {
         Format::Other if !essence.eq_ignore_ascii_case("text/plain") => {
-            let message = format!("unsupported Content-Type {}: expected {JSON}", excerpt(essence));
+            let message = format!(
+                "unsupported Content-Type {}: expected {JSON}",
+                excerpt(essence)
+            );
             Err(ApiError::unsupported(message, Some((ACCEPT, JSON))))
         }
         _ => Ok(()),
@@ -148,14 +176,25 @@ pub(crate) fn check_is_json(headers: &HeaderMap) -> Result<(), ApiError> {
 }
 
 /// Parses a JSON body. `expected` describes the expected shape, for the error message.
-pub(crate) fn parse_json<T: serde::de::DeserializeOwned>(body: &[u8], expected: &str) -> Result<T, ApiError> {
-    let invalid = |reason| ApiError::invalid(format!("invalid JSON body (expected {expected}): {reason}"));
+pub(crate) fn parse_json<T: serde::de::DeserializeOwned>(
+    body: &[u8],
+    expected: &str,
+) -> Result<T, ApiError> {
+    let invalid =
+        |reason| ApiError::invalid(format!("invalid JSON body (expected {expected}): {reason}"));
     // Reject a JSON array explicitly. Otherwise, serde would accept it and assign its elements to the
     // struct's fields in order.
     if body.trim_ascii_start().starts_with(b"[") {
         return Err(invalid("got an array".into()));
     }
     // Truncate the error message, because it may quote an arbitrarily long field name from the body.
-    serde_json::from_slice(body)
-        .map_err(|error| invalid(error.to_string().chars().take(REASON_CHARS_MAX).collect::<String>()))
+    serde_json::from_slice(body).map_err(|error| {
+        invalid(
+            error
+                .to_string()
+                .chars()
+                .take(REASON_CHARS_MAX)
+                .collect::<String>(),
+        )
+    })
 }

@@ -20,8 +20,14 @@ pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
 /// sniffing, scripts and subresource loading, and forbid embedding by other origins.
 pub(crate) const SECURITY_HEADERS: [(HeaderName, HeaderValue); 3] = [
     (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
-    (CONTENT_SECURITY_POLICY, HeaderValue::from_static("default-src 'none'; sandbox")),
-    (HeaderName::from_static("cross-origin-resource-policy"), HeaderValue::from_static("same-origin")),
+    (
+        CONTENT_SECURITY_POLICY,
+        HeaderValue::from_static("default-src 'none'; sandbox"),
+    ),
+    (
+        HeaderName::from_static("cross-origin-resource-policy"),
+        HeaderValue::from_static("same-origin"),
+    ),
 ];
 
 /// The header that every response without an end needs. By default, nginx holds a response back until it
@@ -37,13 +43,17 @@ pub(crate) fn add_security_headers(headers: &mut HeaderMap) {
     for (name, value) in SECURITY_HEADERS {
         headers.insert(name, value);
     }
-    headers.entry(CACHE_CONTROL).or_insert(const { HeaderValue::from_static("no-store") });
+    headers
+        .entry(CACHE_CONTROL)
+        .or_insert(const { HeaderValue::from_static("no-store") });
 }
 
 pub(crate) fn json(status: StatusCode, body: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, const { HeaderValue::from_static(JSON) });
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, const { HeaderValue::from_static(JSON) });
     response
 }
 

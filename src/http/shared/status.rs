@@ -34,12 +34,18 @@ pub(crate) fn health_response(
 }
 
 /// Builds a probe response. A 503 includes `Retry-After`.
-pub(crate) fn probe_response(node: &Node, code: StatusCode, mut body: Value) -> Response<Full<Bytes>> {
+pub(crate) fn probe_response(
+    node: &Node,
+    code: StatusCode,
+    mut body: Value,
+) -> Response<Full<Bytes>> {
     body["node_id"] = json!(node.id());
     body["timestamp"] = now(node).into();
     let mut response = response::json(code, body.to_string().into_bytes()).map(Full::new);
     if code == StatusCode::SERVICE_UNAVAILABLE {
-        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+        response
+            .headers_mut()
+            .insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }
     response
 }
@@ -60,7 +66,11 @@ pub(crate) fn cache_stats(node: &Node) -> Value {
 pub(crate) fn cluster_stats(node: &Node) -> Value {
     let members = node.members();
     let counts = members.counts();
-    let last_update = members.iter().map(|member| member.since).max().unwrap_or_default();
+    let last_update = members
+        .iter()
+        .map(|member| member.since)
+        .max()
+        .unwrap_or_default();
     json!({
         "total_nodes": counts.total(),
         "healthy_nodes": counts.healthy,

@@ -49,7 +49,12 @@ struct Inner {
 
 impl HttpStream {
     pub(crate) fn new(stream: TimeoutStream, metrics: Arc<Metrics>) -> (HttpStream, WriteBuffer) {
-        let inner = Inner { stream: Some(stream), buffer: Vec::new(), is_mid_response: false, metrics };
+        let inner = Inner {
+            stream: Some(stream),
+            buffer: Vec::new(),
+            is_mid_response: false,
+            metrics,
+        };
         let inner = Arc::new(Mutex::new(inner));
         (HttpStream(inner.clone()), WriteBuffer(inner))
     }
@@ -64,13 +69,20 @@ impl WriteBuffer {
     /// Flushes buffered responses. Must be called after every poll of hyper's connection future.
     pub(crate) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut inner = self.0.lock();
-        if inner.buffer.is_empty() { Poll::Ready(Ok(())) } else { inner.poll_send(cx) }
+        if inner.buffer.is_empty() {
+            Poll::Ready(Ok(()))
+        } else {
+            inner.poll_send(cx)
+        }
     }
 }
 
 impl Inner {
     fn stream(&mut self) -> io::Result<Pin<&mut TimeoutStream>> {
-        self.stream.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
+        self.stream
+            .as_mut()
+            .map(Pin::new)
+            .ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -94,9 +106,14 @@ impl Inner {
         }
         let status = std::str::from_utf8(bytes.get(9..12)?).ok()?.parse().ok()?;
         let (limit, error) = match StatusCode::from_u16(status).ok()? {
-            StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => (Limit::HeadSize, ApiError::head_too_large()),
+            StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => {
+                (Limit::HeadSize, ApiError::head_too_large())
+            }
             StatusCode::URI_TOO_LONG => (Limit::HeadSize, ApiError::target_too_long()),
-            StatusCode::BAD_REQUEST => (Limit::Malformed, ApiError::invalid("malformed HTTP/1.1 request")),
+            StatusCode::BAD_REQUEST => (
+                Limit::Malformed,
+                ApiError::invalid("malformed HTTP/1.1 request"),
+            ),
             _ => return None,
         };
         self.metrics.refuse(limit);
@@ -111,10 +128,14 @@ impl Inner {
         slices: &[io::IoSlice<'_>],
         bytes: usize,
     ) -> Poll<io::Result<usize>> {
-        let is_upgrade = slices.first().is_some_and(|slice| slice.starts_with(UPGRADE));
+        let is_upgrade = slices
+            .first()
+            .is_some_and(|slice| slice.starts_with(UPGRADE));
         if !is_upgrade && self.buffer.len() + bytes <= BUFFER_BYTES_MAX {
             self.buffer.reserve(bytes);
-            slices.iter().for_each(|slice| self.buffer.extend_from_slice(slice));
+            slices
+                .iter()
+                .for_each(|slice| self.buffer.extend_from_slice(slice));
             self.is_mid_response = false;
             return Poll::Ready(Ok(bytes));
         }
@@ -136,19 +157,30 @@ fn is_empty_response(bytes: &[u8]) -> bool {
             return false;
         }
         let head = &bytes[..end + 2];
-        let has = |field: &[u8]| head.windows(field.len()).any(|part| part.eq_ignore_ascii_case(field));
+        let has = |field: &[u8]| {
+            head.windows(field.len())
+                .any(|part| part.eq_ignore_ascii_case(field))
+        };
         has(b"\r\ncontent-length: 0\r\n") && !has(b"\r\ncontent-type:")
     })
 }
 
 impl AsyncRead for HttpStream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         self.0.lock().stream()?.poll_read(cx, buf)
     }
 }
 
 impl AsyncWrite for HttpStream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let mut inner = self.0.lock();
         match inner.replacement(bytes) {
             // Send the JSON error in place of hyper's empty error response. It is safe to exceed the buffer's
@@ -181,7 +213,11 @@ impl AsyncWrite for HttpStream {
     /// [`WriteBuffer::poll_send`] sends them later.
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut inner = self.0.lock();
-        if inner.buffer.is_empty() { inner.stream()?.poll_flush(cx) } else { Poll::Ready(Ok(())) }
+        if inner.buffer.is_empty() {
+            inner.stream()?.poll_flush(cx)
+        } else {
+            Poll::Ready(Ok(()))
+        }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

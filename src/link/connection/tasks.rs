@@ -41,7 +41,12 @@ impl<M: Message> Connection<M> {
         encryptor: Option<Encryptor>,
         metrics: Arc<Metrics>,
     ) {
-        let writer = Writer { stream: Box::new(stream), encryptor, batch: FrameQueue::default(), metrics };
+        let writer = Writer {
+            stream: Box::new(stream),
+            encryptor,
+            batch: FrameQueue::default(),
+            metrics,
+        };
         let writer = Arc::new(Mutex::new(writer));
         self.writer.get_or_init(|| Arc::downgrade(&writer));
         while !self.closed.is_cancelled() {
@@ -53,15 +58,28 @@ impl<M: Message> Connection<M> {
 
     /// Writes what is queued on the caller's task if it can, because waking a task often wakes another thread.
     pub(super) fn flush_now(self: Arc<Connection<M>>) {
-        match self.writer.get().and_then(|writer| writer.upgrade()?.try_lock_owned().ok()) {
+        match self
+            .writer
+            .get()
+            .and_then(|writer| writer.upgrade()?.try_lock_owned().ok())
+        {
             Some(mut writer) => {
-                _ = run_to_completion(async move { self.write_queued(&mut writer).await }).now_or_never();
+                _ = run_to_completion(async move { self.write_queued(&mut writer).await })
+                    .now_or_never();
             }
             None => self.writer_wakeup.notify_one(),
         }
     }
 
-    async fn write_queued(&self, Writer { stream, encryptor, batch, metrics }: &mut Writer) {
+    async fn write_queued(
+        &self,
+        Writer {
+            stream,
+            encryptor,
+            batch,
+            metrics,
+        }: &mut Writer,
+    ) {
         while !self.closed.is_cancelled() {
             batch.clear(&self.memory);
             std::mem::swap(batch, &mut self.queue.lock().out);
@@ -146,7 +164,12 @@ impl<M: Message> Connection<M> {
     }
 
     /// Dispatches every complete reply in `buffer` to its caller.
-    fn deliver(&self, buffer: &mut BytesMut, inbox: &mut Inbox, now: UptimeMs) -> Result<(), FrameError> {
+    fn deliver(
+        &self,
+        buffer: &mut BytesMut,
+        inbox: &mut Inbox,
+        now: UptimeMs,
+    ) -> Result<(), FrameError> {
         while let Some(Frame { tag, message, .. }) = inbox.next::<M::Reply>(buffer, now)? {
             let caller = self.queue.lock().outstanding.remove(&tag.id);
             // `caller` is `None` if the caller has already stopped waiting. In that case, drop the late

@@ -32,11 +32,23 @@ async fn one_way_requests_start_in_order_and_never_open_a_connection() {
         let (mut stream, _) = listener.accept().await.unwrap();
         accept(&mut stream).await;
         let service = Arc::new(Counter::default());
-        serve(stream, b"", lane(false), service, None, &config(), &metrics()).await
+        serve(
+            stream,
+            b"",
+            lane(false),
+            service,
+            None,
+            &config(),
+            &metrics(),
+        )
+        .await
     });
     let pool = Pool::new(config(), metrics());
     assert!(
-        matches!(pool.send_one_way(peer, &TestRequest::Notification), Err(LinkError::Broken(_))),
+        matches!(
+            pool.send_one_way(peer, &TestRequest::Notification),
+            Err(LinkError::Broken(_))
+        ),
         "no connection is open yet"
     );
     let count = async || pool.call(peer, &get("key"), test_deadline()).await.unwrap();
@@ -59,7 +71,11 @@ async fn concurrent_calls_share_one_connection() {
 async fn large_reply_uses_the_bulk_connection() {
     let (peer, connects) = echo_peer().await;
     let pool = Pool::new(config(), metrics());
-    let value = pool.call(peer, &get("long"), test_deadline()).await.unwrap().value();
+    let value = pool
+        .call(peer, &get("long"), test_deadline())
+        .await
+        .unwrap()
+        .value();
     assert_eq!(value.len(), BULK_BYTES + 1);
     assert_eq!(connects[1].load(Ordering::SeqCst), 1);
 }
@@ -68,10 +84,18 @@ async fn large_reply_uses_the_bulk_connection() {
 async fn large_head_uses_the_bulk_connection_in_both_directions() {
     let (peer, connects) = echo_peer().await;
     let pool = Pool::new(config(), metrics());
-    assert!(pool.call(peer, &get("long head"), test_deadline()).await.is_ok());
+    assert!(
+        pool.call(peer, &get("long head"), test_deadline())
+            .await
+            .is_ok()
+    );
     assert_eq!(connects[1].load(Ordering::SeqCst), 1);
     let (peer, connects) = echo_peer().await;
-    assert!(pool.call(peer, &get(&"x".repeat(BULK_BYTES)), test_deadline()).await.is_ok());
+    assert!(
+        pool.call(peer, &get(&"x".repeat(BULK_BYTES)), test_deadline())
+            .await
+            .is_ok()
+    );
     assert_eq!(connects[1].load(Ordering::SeqCst), 1);
 }
 
@@ -101,14 +125,27 @@ async fn write_with_a_large_reply_is_not_retried() {
             let bulk = accept(&mut stream).await;
             let service = served.clone();
             tokio::spawn(async move {
-                let _ = serve(stream, b"", lane(bulk), service, None, &config(), &metrics()).await;
+                let _ = serve(
+                    stream,
+                    b"",
+                    lane(bulk),
+                    service,
+                    None,
+                    &config(),
+                    &metrics(),
+                )
+                .await;
             });
         }
     });
     let pool = Pool::new(config(), metrics());
     for (request, times) in [(get("key"), 2), (TestRequest::Write, 1)] {
         service.0.store(0, Ordering::SeqCst);
-        let value = pool.call(peer, &request, test_deadline()).await.unwrap().value();
+        let value = pool
+            .call(peer, &request, test_deadline())
+            .await
+            .unwrap()
+            .value();
         assert_eq!(value.len(), BULK_BYTES + 1);
         assert_eq!(service.0.load(Ordering::SeqCst), times);
     }
@@ -126,17 +163,40 @@ async fn frame_over_the_peer_limit_is_not_sent() {
             );
             stream.write_all(response.as_bytes()).await.unwrap();
             tokio::spawn(async move {
-                let _ = serve(stream, b"", lane(true), Arc::new(Echo), None, &config(), &metrics()).await;
+                let _ = serve(
+                    stream,
+                    b"",
+                    lane(true),
+                    Arc::new(Echo),
+                    None,
+                    &config(),
+                    &metrics(),
+                )
+                .await;
             });
         }
     });
     let metrics = metrics();
     let pool = Pool::new(config(), metrics.clone());
     let large = Bytes::from(vec![7; FRAME_BYTES_MIN]);
-    let result = pool.call(peer, &TestRequest::Replicate(large.clone()), test_deadline()).await;
+    let result = pool
+        .call(
+            peer,
+            &TestRequest::Replicate(large.clone()),
+            test_deadline(),
+        )
+        .await;
     assert!(matches!(result, Err(LinkError::TooLarge)), "{result:?}");
     // The next request reuses the existing connection.
-    assert!(pool.call(peer, &TestRequest::Replicate(large.slice(1024..)), test_deadline()).await.is_ok());
+    assert!(
+        pool.call(
+            peer,
+            &TestRequest::Replicate(large.slice(1024..)),
+            test_deadline()
+        )
+        .await
+        .is_ok()
+    );
     assert_eq!(metrics.link_connects.get(), 1);
 }
 
@@ -145,11 +205,20 @@ async fn deadline_is_enforced_and_the_late_reply_is_dropped() {
     let (peer, _) = echo_peer().await;
     let pool = Pool::new(config(), metrics());
     let started = Instant::now();
-    let late = pool.call(peer, &get("300 late"), started + Duration::from_millis(50)).await;
-    assert!(matches!(late, Err(LinkError::DeadlineExceeded(_))), "{late:?}");
+    let late = pool
+        .call(peer, &get("300 late"), started + Duration::from_millis(50))
+        .await;
+    assert!(
+        matches!(late, Err(LinkError::DeadlineExceeded(_))),
+        "{late:?}"
+    );
     assert!(started.elapsed() < Duration::from_millis(250));
     sleep(Duration::from_millis(400)).await;
-    let value = pool.call(peer, &get("still here"), test_deadline()).await.unwrap().value();
+    let value = pool
+        .call(peer, &get("still here"), test_deadline())
+        .await
+        .unwrap()
+        .value();
     assert_eq!(value, "still here");
 }
 
@@ -162,7 +231,9 @@ async fn request_is_not_sent_after_its_deadline() {
         let late = pool.call(peer, &get("late"), deadline).await;
         // Send a second request to flush the first. Requests are sent in order, so after this call the metric
         // includes the first request, if it was sent at all.
-        pool.call(peer, &get("next"), test_deadline()).await.unwrap();
+        pool.call(peer, &get("next"), test_deadline())
+            .await
+            .unwrap();
         (late.is_ok(), metrics.link_sent_bytes.get() - before)
     };
     call(test_deadline()).await;
@@ -175,7 +246,11 @@ async fn request_is_not_sent_after_its_deadline() {
 async fn busy_peer_is_not_considered_silent() {
     let (peer, _) = echo_peer().await;
     let pool = Pool::new(config(), metrics());
-    let value = pool.call(peer, &get("350 ms of work"), test_deadline()).await.unwrap().value();
+    let value = pool
+        .call(peer, &get("350 ms of work"), test_deadline())
+        .await
+        .unwrap()
+        .value();
     assert_eq!(value, "350 ms of work");
 }
 
@@ -207,17 +282,37 @@ async fn large_frames_are_reported_until_they_are_served() {
         observed
     });
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (peer, service) = (listener.local_addr().unwrap(), Arc::new(Gauge(served.clone())));
+    let (peer, service) = (
+        listener.local_addr().unwrap(),
+        Arc::new(Gauge(served.clone())),
+    );
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         accept(&mut stream).await;
         serve(stream, b"", lane(true), service, None, &server, &metrics()).await
     });
-    let (pool, request) = (Pool::new(caller, metrics()), TestRequest::Replicate(vec![7; BYTES].into()));
-    let while_served = pool.call(peer, &request, test_deadline()).await.unwrap().value().len();
-    assert!((BYTES..BYTES + 100).contains(&while_served), "{while_served}");
-    assert!(peak.load(Ordering::SeqCst) > BYTES, "the reply should be reported too");
-    assert_eq!([served, received].map(|bytes| bytes.load(Ordering::SeqCst)), [0, 0]);
+    let (pool, request) = (
+        Pool::new(caller, metrics()),
+        TestRequest::Replicate(vec![7; BYTES].into()),
+    );
+    let while_served = pool
+        .call(peer, &request, test_deadline())
+        .await
+        .unwrap()
+        .value()
+        .len();
+    assert!(
+        (BYTES..BYTES + 100).contains(&while_served),
+        "{while_served}"
+    );
+    assert!(
+        peak.load(Ordering::SeqCst) > BYTES,
+        "the reply should be reported too"
+    );
+    assert_eq!(
+        [served, received].map(|bytes| bytes.load(Ordering::SeqCst)),
+        [0, 0]
+    );
 }
 
 #[tokio::test]
@@ -238,13 +333,16 @@ async fn writes_beyond_the_memory_limit_wait_without_blocking_replication() {
     }
 
     let (listener, server) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), config());
-    let (peer, (reports, mut started)) = (listener.local_addr().unwrap(), mpsc::unbounded_channel());
+    let (peer, (reports, mut started)) =
+        (listener.local_addr().unwrap(), mpsc::unbounded_channel());
     server.frame_memory.set_limit(3);
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let (service, server) = (Arc::new(Held(reports.clone())), server.clone());
             let lane = (accept_lane(&mut stream).await, server.frame_bytes_max());
-            tokio::spawn(async move { serve(stream, b"", lane, service, None, &server, &metrics()).await });
+            tokio::spawn(async move {
+                serve(stream, b"", lane, service, None, &server, &metrics()).await
+            });
         }
     });
     let pool = Pool::new(config(), metrics());
@@ -257,7 +355,11 @@ async fn writes_beyond_the_memory_limit_wait_without_blocking_replication() {
         drop(one_per_lane);
         started.recv().await;
     });
-    assert!(replies.into_iter().all(|reply| reply.unwrap().value().is_empty()));
+    assert!(
+        replies
+            .into_iter()
+            .all(|reply| reply.unwrap().value().is_empty())
+    );
     assert!(started.is_empty(), "each write should run once");
 }
 
@@ -283,11 +385,25 @@ async fn reply_sender_works_on_any_thread_and_frees_its_slot_on_drop() {
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         accept(&mut stream).await;
-        serve(stream, b"", lane(false), Arc::new(Threaded), None, &config(), &metrics()).await
+        serve(
+            stream,
+            b"",
+            lane(false),
+            Arc::new(Threaded),
+            None,
+            &config(),
+            &metrics(),
+        )
+        .await
     });
     let pool = Pool::new(config(), metrics());
     for _ in 0..4 {
-        assert_eq!(pool.call(peer, &TestRequest::Ping, test_deadline()).await.unwrap(), TestReply::Count(7));
+        assert_eq!(
+            pool.call(peer, &TestRequest::Ping, test_deadline())
+                .await
+                .unwrap(),
+            TestReply::Count(7)
+        );
         for _ in 0..config::OUTSTANDING_MAX / 2 {
             pool.send_one_way(peer, &TestRequest::Notification).unwrap();
         }

@@ -7,7 +7,11 @@ use crate::config::OUTSTANDING_MAX;
 async fn recording_contact_resets_the_silence_timer() {
     let (pool, address) = (Pool::new(config(), metrics()), ([127, 0, 0, 1], 1).into());
     let second = Duration::from_secs(1);
-    assert!(pool.call_directly(address, &get("key"), test_deadline()).await.is_err());
+    assert!(
+        pool.call_directly(address, &get("key"), test_deadline())
+            .await
+            .is_err()
+    );
     tokio::time::advance(5 * second).await;
     assert!(pool.silent_for(address) >= 5 * second && !pool.has_contact_within(address, second));
     pool.record_contact(address);
@@ -27,7 +31,16 @@ async fn broken_connection_fails_in_flight_calls_and_reconnects() {
         drop(first);
         let (mut second, _) = listener.accept().await.unwrap();
         let bulk = accept(&mut second).await;
-        let _ = serve(second, b"", lane(bulk), Arc::new(Echo), None, &config(), &metrics()).await;
+        let _ = serve(
+            second,
+            b"",
+            lane(bulk),
+            Arc::new(Echo),
+            None,
+            &config(),
+            &metrics(),
+        )
+        .await;
     });
     let pool = Pool::new(config(), metrics());
     let broken = pool.call(peer, &get("a"), test_deadline()).await;
@@ -46,7 +59,15 @@ async fn connection_to_a_dropped_peer_serves_its_caller_then_closes() {
     pool.retain(|_, is_in_use| !is_in_use);
     accept(&mut stream).await;
     let (ours, metrics) = (config(), metrics());
-    let serving = serve(stream, b"", lane(false), Arc::new(Echo), None, &ours, &metrics);
+    let serving = serve(
+        stream,
+        b"",
+        lane(false),
+        Arc::new(Echo),
+        None,
+        &ours,
+        &metrics,
+    );
     assert!(
         matches!(timeout_at(test_deadline(), serving).await, Ok(Ok(()))),
         "connection should close cleanly between frames"
@@ -73,7 +94,16 @@ async fn refused_connection_is_retried_only_after_backoff() {
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         let bulk = accept(&mut stream).await;
-        let _ = serve(stream, b"", lane(bulk), Arc::new(Echo), None, &config(), &metrics()).await;
+        let _ = serve(
+            stream,
+            b"",
+            lane(bulk),
+            Arc::new(Echo),
+            None,
+            &config(),
+            &metrics(),
+        )
+        .await;
     });
     assert!(pool.call(peer, &get("a"), test_deadline()).await.is_ok());
 }
@@ -87,19 +117,43 @@ async fn calls_to_a_silent_peer_fail_fast_until_it_responds() {
         let (mut stream, _) = listener.accept().await.unwrap();
         let bulk = accept(&mut stream).await;
         resumed.await.unwrap();
-        let _ = serve(stream, b"", lane(bulk), Arc::new(Echo), None, &config(), &metrics()).await;
+        let _ = serve(
+            stream,
+            b"",
+            lane(bulk),
+            Arc::new(Echo),
+            None,
+            &config(),
+            &metrics(),
+        )
+        .await;
     });
     let pool = Pool::new(config(), metrics());
     let started = Instant::now();
     let silent = pool.call(peer, &get("a"), test_deadline()).await;
     assert!(matches!(silent, Err(LinkError::Silent(_))), "{silent:?}");
-    assert!((SILENCE_TIMEOUT..5 * SILENCE_TIMEOUT).contains(&started.elapsed()), "{:?}", started.elapsed());
+    assert!(
+        (SILENCE_TIMEOUT..5 * SILENCE_TIMEOUT).contains(&started.elapsed()),
+        "{:?}",
+        started.elapsed()
+    );
     let started = Instant::now();
     let silent = pool.call(peer, &get("a"), test_deadline()).await;
-    assert!(matches!(silent, Err(LinkError::Unreachable { .. })), "{silent:?}");
-    assert!(started.elapsed() < SILENCE_TIMEOUT, "{:?}", started.elapsed());
+    assert!(
+        matches!(silent, Err(LinkError::Unreachable { .. })),
+        "{silent:?}"
+    );
+    assert!(
+        started.elapsed() < SILENCE_TIMEOUT,
+        "{:?}",
+        started.elapsed()
+    );
     resume.send(()).unwrap();
-    assert!(pool.call(peer, &TestRequest::Ping, test_deadline()).await.is_ok());
+    assert!(
+        pool.call(peer, &TestRequest::Ping, test_deadline())
+            .await
+            .is_ok()
+    );
     assert!(pool.call(peer, &get("a"), test_deadline()).await.is_ok());
 }
 
@@ -124,7 +178,10 @@ async fn full_queue_rejects_calls_immediately() {
     let started = Instant::now();
     for _ in 0..100 {
         let refused = calls.join_next().await.unwrap().unwrap();
-        assert!(matches!(refused, Err(LinkError::Overloaded(_))), "{refused:?}");
+        assert!(
+            matches!(refused, Err(LinkError::Overloaded(_))),
+            "{refused:?}"
+        );
     }
     assert!(
         started.elapsed() < Duration::from_secs(3),
@@ -138,11 +195,22 @@ async fn rejected_upgrade_error_includes_the_status_line() {
     let peer = listener.local_addr().unwrap();
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
-        stream.write_all(b"HTTP/1.1 403 Forbidden\r\n\r\n").await.unwrap();
+        stream
+            .write_all(b"HTTP/1.1 403 Forbidden\r\n\r\n")
+            .await
+            .unwrap();
         sleep(Duration::from_secs(1)).await;
     });
-    let error = Pool::new(config(), metrics()).call(peer, &get("a"), test_deadline()).await.unwrap_err();
-    assert!(error.to_string().ends_with("link rejected: HTTP/1.1 403 Forbidden"), "{error}");
+    let error = Pool::new(config(), metrics())
+        .call(peer, &get("a"), test_deadline())
+        .await
+        .unwrap_err();
+    assert!(
+        error
+            .to_string()
+            .ends_with("link rejected: HTTP/1.1 403 Forbidden"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -153,12 +221,31 @@ async fn garbage_closes_the_connection_with_a_reason() {
             &[8, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0],
             "invalid frame header: message length 9 exceeds the frame length of 8",
         ),
-        (&[1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 250], "malformed message in frame"),
+        (
+            &[
+                1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 250,
+            ],
+            "malformed message in frame",
+        ),
     ] {
         let (mut caller, server) = tokio::io::duplex(1 << 10);
         caller.write_all(garbage).await.unwrap();
-        let closed = serve(server, b"", lane(false), Arc::new(Echo), None, &config(), &metrics()).await;
-        assert!(closed.as_ref().is_err_and(|error| error.to_string().starts_with(reason)), "{closed:?}");
+        let closed = serve(
+            server,
+            b"",
+            lane(false),
+            Arc::new(Echo),
+            None,
+            &config(),
+            &metrics(),
+        )
+        .await;
+        assert!(
+            closed
+                .as_ref()
+                .is_err_and(|error| error.to_string().starts_with(reason)),
+            "{closed:?}"
+        );
     }
 }
 
@@ -166,16 +253,24 @@ async fn garbage_closes_the_connection_with_a_reason() {
 async fn upgrade_does_not_follow_redirects() {
     let redirect_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (peer, target) = (listener.local_addr().unwrap(), redirect_listener.local_addr().unwrap());
+    let (peer, target) = (
+        listener.local_addr().unwrap(),
+        redirect_listener.local_addr().unwrap(),
+    );
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         read_upgrade_request(&mut stream).await;
-        let response =
-            format!("HTTP/1.1 307 Temporary Redirect\r\nlocation: http://{target}/internal/link\r\n\r\n");
+        let response = format!(
+            "HTTP/1.1 307 Temporary Redirect\r\nlocation: http://{target}/internal/link\r\n\r\n"
+        );
         stream.write_all(response.as_bytes()).await.unwrap();
     });
-    let error = Pool::new(config(), metrics()).call(peer, &get("a"), test_deadline()).await.unwrap_err();
+    let error = Pool::new(config(), metrics())
+        .call(peer, &get("a"), test_deadline())
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("307"), "{error}");
-    let followed = tokio::time::timeout(Duration::from_millis(200), redirect_listener.accept()).await;
+    let followed =
+        tokio::time::timeout(Duration::from_millis(200), redirect_listener.accept()).await;
     assert!(followed.is_err(), "redirect should not be followed");
 }

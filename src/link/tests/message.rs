@@ -39,7 +39,11 @@ pub(super) enum TestReply {
 
 impl TestReply {
     pub(super) fn value(self) -> Bytes {
-        if let TestReply::Done(value) = self { value } else { panic!("{self:?}") }
+        if let TestReply::Done(value) = self {
+            value
+        } else {
+            panic!("{self:?}")
+        }
     }
 }
 
@@ -51,7 +55,11 @@ impl Message for TestRequest {
     type Reply = TestReply;
 
     fn lane(&self) -> Lane {
-        if matches!(self, TestRequest::Replicate(_)) { Lane::Bulk } else { Lane::Requests }
+        if matches!(self, TestRequest::Replicate(_)) {
+            Lane::Bulk
+        } else {
+            Lane::Requests
+        }
     }
 
     fn waits_for_deadline(&self) -> bool {
@@ -79,15 +87,19 @@ impl Message for TestRequest {
     }
 
     fn relay(&self, to: &NodeId, head: Vec<u8>, values: Bytes) -> TestRequest {
-        TestRequest::Relay { to: to.clone(), head, values }
+        TestRequest::Relay {
+            to: to.clone(),
+            head,
+            values,
+        }
     }
 
     fn link_reply(reply: &TestReply) -> Option<LinkReply> {
         match reply {
             TestReply::RetryOnBulk => Some(LinkReply::RetryOnBulk),
-            TestReply::NotRelayed { is_ambiguous } => {
-                Some(LinkReply::NotRelayed { is_ambiguous: *is_ambiguous })
-            }
+            TestReply::NotRelayed { is_ambiguous } => Some(LinkReply::NotRelayed {
+                is_ambiguous: *is_ambiguous,
+            }),
             _ => None,
         }
     }

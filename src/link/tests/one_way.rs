@@ -33,7 +33,16 @@ async fn recording_peer(mut stall: Duration) -> (SocketAddr, UnboundedReceiver<u
             let stalled = sleep(std::mem::take(&mut stall));
             tokio::spawn(async move {
                 stalled.await;
-                serve(stream, b"", lane(false), service, None, &config(), &metrics()).await
+                serve(
+                    stream,
+                    b"",
+                    lane(false),
+                    service,
+                    None,
+                    &config(),
+                    &metrics(),
+                )
+                .await
             });
         }
     });
@@ -46,13 +55,22 @@ fn send(
     peer: SocketAddr,
     number: usize,
 ) -> impl Future<Output = Result<(), LinkError>> + Send {
-    let part = TestRequest::Part(number, vec![7; if number % 10 == 9 { 8 * BULK_BYTES } else { 1 }].into());
-    async move { pool.send((&NodeId::parse("n1").unwrap(), peer), &part).await }
+    let part = TestRequest::Part(
+        number,
+        vec![7; if number % 10 == 9 { 8 * BULK_BYTES } else { 1 }].into(),
+    );
+    async move {
+        pool.send((&NodeId::parse("n1").unwrap(), peer), &part)
+            .await
+    }
 }
 
 async fn assert_in_order(mut received: UnboundedReceiver<usize>, count: usize) {
     for number in 0..count {
-        assert_eq!(timeout_at(test_deadline(), received.recv()).await, Ok(Some(number)));
+        assert_eq!(
+            timeout_at(test_deadline(), received.recv()).await,
+            Ok(Some(number))
+        );
     }
 }
 

@@ -29,13 +29,22 @@ impl StartingNode {
     }
 
     fn attempts(mut self, attempts: &[(u8, Option<JoinResult>)]) -> StartingNode {
-        let attempts = attempts.iter().map(|(last, result)| (address(*last), result.clone())).collect();
-        self.round = Some(JoinRound { attempts, unresolved: Vec::new() });
+        let attempts = attempts
+            .iter()
+            .map(|(last, result)| (address(*last), result.clone()))
+            .collect();
+        self.round = Some(JoinRound {
+            attempts,
+            unresolved: Vec::new(),
+        });
         self
     }
 
     fn peers(&mut self, peers: &[(u8, Option<Admission>)]) {
-        self.peers = peers.iter().map(|(last, admission)| (address(*last), *admission)).collect();
+        self.peers = peers
+            .iter()
+            .map(|(last, admission)| (address(*last), *admission))
+            .collect();
     }
 
     fn at(&mut self, ms: u64) -> Verdict {
@@ -45,13 +54,18 @@ impl StartingNode {
             peers: &self.peers,
             quorum: self.quorum,
         };
-        self.bootstrapper.evaluate(&seen, self.started + Duration::from_millis(ms))
+        self.bootstrapper
+            .evaluate(&seen, self.started + Duration::from_millis(ms))
     }
 
     #[track_caller]
     fn joins_until(&mut self, ms: u64) {
         for at in [0, ms / 2, ms - 1] {
-            assert!(matches!(self.at(at), Verdict::Join(_)), "at {at} ms: {:?}", self.at(at));
+            assert!(
+                matches!(self.at(at), Verdict::Join(_)),
+                "at {at} ms: {:?}",
+                self.at(at)
+            );
         }
     }
 }
@@ -73,7 +87,8 @@ fn node_without_seeds_waits_one_second_to_be_discovered() {
     let mut first = StartingNode::new(false);
     first.joins_until(1000);
     assert_eq!(first.at(1000), Verdict::Bootstrap);
-    let mut self_seeded = StartingNode::new(true).attempts(&[(ME, None), (1, Some(JoinResult::Itself))]);
+    let mut self_seeded =
+        StartingNode::new(true).attempts(&[(ME, None), (1, Some(JoinResult::Itself))]);
     self_seeded.joins_until(1000);
     assert_eq!(self_seeded.at(1000), Verdict::Bootstrap);
 }
@@ -92,7 +107,10 @@ fn node_bootstraps_after_five_seconds_without_a_response() {
     early.joins_until(5000);
     assert_eq!(early.at(5000), Verdict::Bootstrap);
     let mut unresolvable = StartingNode::new(true);
-    unresolvable.round = Some(JoinRound { attempts: Vec::new(), unresolved: vec!["no such name".into()] });
+    unresolvable.round = Some(JoinRound {
+        attempts: Vec::new(),
+        unresolved: vec!["no such name".into()],
+    });
     unresolvable.joins_until(5000);
     assert_eq!(unresolvable.at(5000), Verdict::Bootstrap);
 }
@@ -119,7 +137,8 @@ fn node_with_blocked_udp_stays_out_and_reports_why() {
 #[test]
 fn isolated_result_blocks_only_nodes_without_peers() {
     let isolated = Some(JoinResult::Isolated("UDP does not arrive".into()));
-    let mut at_fault = StartingNode::new(true).attempts(&[(1, isolated.clone()), (2, isolated.clone())]);
+    let mut at_fault =
+        StartingNode::new(true).attempts(&[(1, isolated.clone()), (2, isolated.clone())]);
     at_fault.joins_until(3_600_000);
     let mut other = StartingNode::new(true).attempts(&[(1, isolated), (2, accepted(2))]);
     other.peers(&[(2, Some(Admission::Bootstrapping))]);
@@ -139,7 +158,9 @@ fn node_with_admitted_or_unknown_peer_never_bootstraps() {
 #[test]
 fn accepted_node_waits_for_gossip_from_its_seed() {
     let mut silent = StartingNode::new(true).attempts(&[(1, accepted(1))]);
-    let Verdict::Join(reason) = silent.at(60_000) else { panic!("{:?}", silent.at(60_000)) };
+    let Verdict::Join(reason) = silent.at(60_000) else {
+        panic!("{:?}", silent.at(60_000))
+    };
     assert!(reason.contains("UDP"), "{reason}");
 }
 
@@ -147,10 +168,16 @@ fn accepted_node_waits_for_gossip_from_its_seed() {
 fn mutually_seeded_nodes_bootstrap_once_all_agree() {
     let mut node = StartingNode::new(true).attempts(&[(1, accepted(1)), (2, absent()), (ME, None)]);
     node.peers(&[(1, Some(Admission::Joining))]);
-    assert!(matches!(node.at(1100), Verdict::Join(_)), "the second seed is not a peer yet");
+    assert!(
+        matches!(node.at(1100), Verdict::Join(_)),
+        "the second seed is not a peer yet"
+    );
     node.peers(&[(1, Some(Admission::Joining)), (2, Some(Admission::Joining))]);
     assert_eq!(node.at(1200), Verdict::AwaitPeers);
-    node.peers(&[(1, Some(Admission::Bootstrapping)), (2, Some(Admission::Bootstrapping))]);
+    node.peers(&[
+        (1, Some(Admission::Bootstrapping)),
+        (2, Some(Admission::Bootstrapping)),
+    ]);
     assert_eq!(node.at(1300), Verdict::Bootstrap);
 }
 
@@ -180,7 +207,10 @@ fn node_does_not_bootstrap_before_first_join_round() {
 
 #[test]
 fn node_does_not_bootstrap_below_quorum() {
-    let mut node = StartingNode { quorum: 2, ..StartingNode::new(true).attempts(&[(1, absent())]) };
+    let mut node = StartingNode {
+        quorum: 2,
+        ..StartingNode::new(true).attempts(&[(1, absent())])
+    };
     node.joins_until(3_600_000);
     node.peers(&[(1, Some(Admission::Bootstrapping))]);
     assert_eq!(node.at(3_600_000), Verdict::Bootstrap);
@@ -195,7 +225,10 @@ fn the_join_timeout_can_outlast_a_dns_cache() {
 }
 
 fn incompatible(is_member: bool) -> Option<JoinResult> {
-    Some(JoinResult::Incompatible { reason: "it has another --copies".into(), is_member })
+    Some(JoinResult::Incompatible {
+        reason: "it has another --copies".into(),
+        is_member,
+    })
 }
 
 #[test]
@@ -213,7 +246,10 @@ fn node_rejected_for_ring_settings_never_bootstraps() {
 #[test]
 fn only_larger_group_bootstraps_when_ring_settings_differ() {
     for (others, bootstraps) in [(&[1][..], true), (&[1, 3], false)] {
-        let attempts: Vec<_> = others.iter().map(|other| (*other, incompatible(false))).collect();
+        let attempts: Vec<_> = others
+            .iter()
+            .map(|other| (*other, incompatible(false)))
+            .collect();
         let mut node = StartingNode::new(true).attempts(&attempts);
         node.peers(&[(2, Some(Admission::Bootstrapping))]);
         assert_eq!(node.at(60_000) == Verdict::Bootstrap, bootstraps);

@@ -26,14 +26,19 @@ async fn unresponsive_addresses_are_tried_concurrently() {
     // The first eight attempts start 100 ms apart. The remaining attempts start as earlier ones time out.
     let (took, results) = join_after_dead(10).await;
     assert!(took <= Duration::from_millis(1250), "{took:?}");
-    assert_eq!(results.get(&address(10)), Some(&JoinResult::Accepted(address(10))));
+    assert_eq!(
+        results.get(&address(10)),
+        Some(&JoinResult::Accepted(address(10)))
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn attempts_stop_at_first_accepting_address() {
-    let results = first_accepted((0..5).map(address), async |target| match target == address(1) {
-        true => JoinResult::Accepted(target),
-        false => JoinResult::Rejected("duplicate node ID".into()),
+    let results = first_accepted((0..5).map(address), async |target| {
+        match target == address(1) {
+            true => JoinResult::Accepted(target),
+            false => JoinResult::Rejected("duplicate node ID".into()),
+        }
     });
     let tried: Vec<_> = results.await.into_keys().collect();
     assert_eq!(tried, [address(0), address(1)]);

@@ -69,7 +69,10 @@ impl Proposal {
 
     async fn run(mut self, coordinator: &Coordinator, report: Report) {
         let replicas = &coordinator.replicas;
-        let numbers = self.accesses.is_some().then(|| replicas.numbers().reserve(CommitId::NUMBERS));
+        let numbers = self
+            .accesses
+            .is_some()
+            .then(|| replicas.numbers().reserve(CommitId::NUMBERS));
         let home = self.choose_home(replicas.me());
         // This node's row can be older than a merge, and the home would then abort every attempt.
         let locked_in = self.locks.locking.token(home).map(Token::epoch);
@@ -77,20 +80,39 @@ impl Proposal {
             id: self.locks.open.id,
             number: numbers.as_ref().map_or(0, |numbers| numbers.number(0)),
             home,
-            since: self.locks.router.row(home).map(|row| row.epoch).max(locked_in).unwrap_or_default(),
+            since: self
+                .locks
+                .router
+                .row(home)
+                .map(|row| row.epoch)
+                .max(locked_in)
+                .unwrap_or_default(),
         };
-        let first = if numbers.is_some() { Step::Prepare } else { Step::Confirm };
+        let first = if numbers.is_some() {
+            Step::Prepare
+        } else {
+            Step::Confirm
+        };
         let commit = Commit::new(replicas.config(), first, home, self.slots);
         let accesses = self.accesses.unwrap_or_default();
-        let mut committer =
-            Committer { coordinator, id, commit, locks: self.locks, accesses, deadline: self.deadline };
+        let mut committer = Committer {
+            coordinator,
+            id,
+            commit,
+            locks: self.locks,
+            accesses,
+            deadline: self.deadline,
+        };
         let mut report = Some(report);
         // Sending fails only if the client has gone.
         let mut tell = |result| _ = report.take().map(|report| report.send(result));
         let mut failures = 0;
         while failures < TIMEOUTS_MAX {
             let step = committer.commit.step();
-            if let Some(publish) = self.publish.take_if(|_| step == Step::End(Verdict::Committed)) {
+            if let Some(publish) = self
+                .publish
+                .take_if(|_| step == Step::End(Verdict::Committed))
+            {
                 publish.await;
                 committer.deadline = coordinator.membership.deadline();
             }
@@ -99,7 +121,10 @@ impl Proposal {
                 return tell(Ok(outcome));
             }
             if let Err(failure) = committer.run_step().await {
-                let is_aborted = matches!(step, Step::Confirm | Step::Prepare | Step::End(Verdict::Aborted));
+                let is_aborted = matches!(
+                    step,
+                    Step::Confirm | Step::Prepare | Step::End(Verdict::Aborted)
+                );
                 tell(Err(failure.of_write(!is_aborted)));
                 committer.commit.abort();
                 failures += 1;
@@ -113,11 +138,22 @@ impl Proposal {
     /// that publishes takes one without its keys.
     fn choose_home(&self, me: Instance) -> Slot {
         let start = splitmix::mix(self.locks.open.id.number) as usize % Slot::used();
-        let spare = (start..Slot::used()).chain(0..start).filter_map(|index| Slot::new(index as u16));
+        let spare = (start..Slot::used())
+            .chain(0..start)
+            .filter_map(|index| Slot::new(index as u16));
         let spare = spare.filter(|slot| self.slots.binary_search(slot).is_err());
-        let is_own = |slot: &Slot| self.locks.router.row(*slot).is_some_and(|row| row.primary() == me);
+        let is_own = |slot: &Slot| {
+            self.locks
+                .router
+                .row(*slot)
+                .is_some_and(|row| row.primary() == me)
+        };
         let home = if self.publish.is_some() && !is_injected("unlock-before-publish") {
-            spare.clone().take(SLOTS_AT_ONCE).find(is_own).or_else(|| { spare }.next())
+            spare
+                .clone()
+                .take(SLOTS_AT_ONCE)
+                .find(is_own)
+                .or_else(|| { spare }.next())
         } else {
             self.slots.iter().copied().find(is_own)
         };
@@ -143,7 +179,12 @@ pub(in crate::node) async fn recover_orphans(coordinator: Arc<Coordinator>) {
 
 /// After a failure, the next tick reports the intents again.
 async fn recover(coordinator: &Coordinator, id: CommitId, slots: Vec<Slot>) -> CommitId {
-    let commit = Commit::new(coordinator.replicas.config(), Step::Decide(Verdict::Aborted), id.home, slots);
+    let commit = Commit::new(
+        coordinator.replicas.config(),
+        Step::Decide(Verdict::Aborted),
+        id.home,
+        slots,
+    );
     let locks = Locks::new(coordinator, 0, false);
     let mut committer = Committer {
         coordinator,
@@ -167,9 +208,13 @@ impl Committer<'_> {
             let mut result = Ok(());
             for chunk in slots.chunks(SLOTS_AT_ONCE) {
                 match self.send_all(chunk, self.deadline).await {
-                    Ok(()) if self.locks.is_large => self.deadline = self.coordinator.membership.deadline(),
+                    Ok(()) if self.locks.is_large => {
+                        self.deadline = self.coordinator.membership.deadline()
+                    }
                     Ok(()) => {}
-                    Err(failure) if step == Step::Prepare && !failure.is_transient() => return Err(failure),
+                    Err(failure) if step == Step::Prepare && !failure.is_transient() => {
+                        return Err(failure);
+                    }
                     Err(failure) => {
                         if failure.may_be_applied() {
                             self.commit.record_silence();
@@ -205,10 +250,20 @@ impl Committer<'_> {
             let token = matches!(step, Step::Confirm | Step::Prepare)
                 .then(|| self.locks.locking.token(slot))
                 .flatten();
-            let rest = &self.accesses[self.accesses.partition_point(|access| access.key.slot() < slot)..];
-            let accesses =
-                rest[..rest.iter().take_while(|access| access.key.slot() == slot).count()].to_vec();
-            groups.entry(row.primary()).or_default().push(Part { slot, epoch: row.epoch, token, accesses });
+            let rest = &self.accesses[self
+                .accesses
+                .partition_point(|access| access.key.slot() < slot)..];
+            let accesses = rest[..rest
+                .iter()
+                .take_while(|access| access.key.slot() == slot)
+                .count()]
+                .to_vec();
+            groups.entry(row.primary()).or_default().push(Part {
+                slot,
+                epoch: row.epoch,
+                token,
+                accesses,
+            });
         }
         let mut frames = Vec::new();
         let mut sent = Vec::new();
@@ -220,7 +275,9 @@ impl Committer<'_> {
         }
         let replies = join_all(sent).await;
         for (slots, reply) in frames.into_iter().zip(replies) {
-            let attempts = reply.map_err(|failure| result = Err(failure)).unwrap_or_default();
+            let attempts = reply
+                .map_err(|failure| result = Err(failure))
+                .unwrap_or_default();
             for (slot, attempt) in slots.into_iter().zip(attempts) {
                 match attempt {
                     Ok(Ok(Outcome::Verdict(verdict))) if verdict != Verdict::Unknown => {
@@ -239,8 +296,15 @@ impl Committer<'_> {
         result
     }
 
-    async fn send(&self, to: Instance, parts: Vec<Part>, deadline: Instant) -> Result<Attempts, Failure> {
-        let Coordinator { replicas, executor, .. } = self.coordinator;
+    async fn send(
+        &self,
+        to: Instance,
+        parts: Vec<Part>,
+        deadline: Instant,
+    ) -> Result<Attempts, Failure> {
+        let Coordinator {
+            replicas, executor, ..
+        } = self.coordinator;
         let count = parts.len();
         let request = CommitRequest {
             commit: self.id,
@@ -263,7 +327,11 @@ impl Committer<'_> {
                 .and_then(Result::ok)
                 .ok_or(Retry::Interrupted.into());
         }
-        match self.coordinator.call(to, &Request::Commit(request), deadline).await? {
+        match self
+            .coordinator
+            .call(to, &Request::Commit(request), deadline)
+            .await?
+        {
             (_, Reply::Executed(attempts)) if attempts.len() == count => Ok(attempts),
             (node_id, other) => Err(Failure::Permanent(unexpected(&node_id, &other))),
         }

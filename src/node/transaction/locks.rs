@@ -49,7 +49,10 @@ impl Locks {
         Locks {
             open: coordinator.replicas.open_transaction(began_us, is_renewed),
             locking: Locking::default(),
-            router: Router { replicas: coordinator.replicas.clone(), reported: BTreeMap::new() },
+            router: Router {
+                replicas: coordinator.replicas.clone(),
+                reported: BTreeMap::new(),
+            },
             asked: Vec::new(),
             waited_for: None,
             is_large: false,
@@ -58,7 +61,11 @@ impl Locks {
 
     /// Begins without any locks, at the present time.
     pub(in crate::node) fn begin(coordinator: &Coordinator) -> Locks {
-        Locks::new(coordinator, coordinator.executor.scripts.clock().now_us(), true)
+        Locks::new(
+            coordinator,
+            coordinator.executor.scripts.clock().now_us(),
+            true,
+        )
     }
 
     /// Locks the keys of operations, each with the key that it has found locked, so that they can run again.
@@ -70,7 +77,11 @@ impl Locks {
     ) -> Result<(), NodeError> {
         let mut claims = Vec::new();
         for (operation, key) in blocked {
-            let mode = if operation.is_write() { Mode::Plain } else { Mode::Shared };
+            let mode = if operation.is_write() {
+                Mode::Plain
+            } else {
+                Mode::Shared
+            };
             claims.extend(operation.keys().chain([*key]).map(|key| Claim {
                 key: key.clone(),
                 mode,
@@ -110,10 +121,16 @@ impl Locks {
                 *deadline = coordinator.membership.deadline();
                 backoff.extend(*deadline);
             }
-            match self.ask_all(coordinator, &mut missing, &mut found, *deadline).await {
+            match self
+                .ask_all(coordinator, &mut missing, &mut found, *deadline)
+                .await
+            {
                 Ok(()) if missing.is_empty() => return Ok(found),
                 Ok(()) => {
-                    coordinator.metrics.lock_waits.inc_by((!std::mem::replace(&mut has_waited, true)).into());
+                    coordinator
+                        .metrics
+                        .lock_waits
+                        .inc_by((!std::mem::replace(&mut has_waited, true)).into());
                     self.wait(*deadline).await?;
                 }
                 Err(failure) if failure.is_transient() && backoff.wait().await => {}
@@ -138,7 +155,11 @@ impl Locks {
             Ok(Some((slot, signal))) => self.locking.signal(slot, signal),
             _ => self.locking.tick(),
         }
-        match self.waited_for.as_ref().filter(|_| Instant::now() >= deadline) {
+        match self
+            .waited_for
+            .as_ref()
+            .filter(|_| Instant::now() >= deadline)
+        {
             Some(key) => Err(NodeError::Locked(key.clone()).into()),
             None => Ok(()),
         }
@@ -166,10 +187,16 @@ impl Locks {
                 result = Err(Retry::NotServing(None).into());
             }
         }
-        let asked = groups.iter().map(|(to, slots)| self.ask(coordinator, *to, slots.concat(), deadline));
+        let asked = groups
+            .iter()
+            .map(|(to, slots)| self.ask(coordinator, *to, slots.concat(), deadline));
         let replies = join_all(Vec::from_iter(asked)).await;
         for (slots, reply) in groups.into_values().zip(replies) {
-            let LockReply { grants, snapshots, time_us } = match reply {
+            let LockReply {
+                grants,
+                snapshots,
+                time_us,
+            } = match reply {
                 Ok(reply) => reply,
                 Err(failure) => {
                     missing.extend(slots);
@@ -181,11 +208,18 @@ impl Locks {
             let mut snapshots = snapshots.into_iter();
             for (claims, grant) in slots.into_iter().zip(grants) {
                 let slot = claims[0].key.slot();
-                grant.iter().for_each(|grant| self.locking.record(slot, grant));
+                grant
+                    .iter()
+                    .for_each(|grant| self.locking.record(slot, grant));
                 missing.extend((!matches!(grant, Ok(Grant::Held(_)))).then_some(claims));
                 match grant {
                     Ok(Grant::Held(_)) => {
-                        found.extend(claims.iter().map(|claim| claim.key.clone()).zip(&mut snapshots));
+                        found.extend(
+                            claims
+                                .iter()
+                                .map(|claim| claim.key.clone())
+                                .zip(&mut snapshots),
+                        );
                     }
                     Ok(Grant::Queued(key)) => self.waited_for = Some(key),
                     Err(retry) => result = Err(self.router.note(slot, retry)),
@@ -203,13 +237,20 @@ impl Locks {
         deadline: Instant,
     ) -> Result<LockReply, Failure> {
         let slots = by_slot(&claims).count();
-        let request = LockRequest { id: self.open.id, claims, is_large: self.is_large };
+        let request = LockRequest {
+            id: self.open.id,
+            claims,
+            is_large: self.is_large,
+        };
         if to == coordinator.replicas.me() {
             return request
                 .serve(&coordinator.executor)
                 .map_err(|refusal| Failure::Permanent(refusal.into()));
         }
-        match coordinator.call(to, &Request::Lock(request), deadline).await? {
+        match coordinator
+            .call(to, &Request::Lock(request), deadline)
+            .await?
+        {
             (_, Reply::Locked(reply)) if reply.grants.len() == slots => Ok(reply),
             (node_id, other) => Err(Failure::Permanent(unexpected(&node_id, &other))),
         }

@@ -72,16 +72,26 @@ impl LockRequest {
         let mut grants = Vec::with_capacity(self.claims.len());
         let mut snapshots = Vec::with_capacity(self.claims.len());
         let shard_of = |claim: &Claim| executor.replicas.store().shard_of(claim.key.slot());
-        for claims in self.claims.chunk_by(|one, next| shard_of(one) == shard_of(next)) {
+        for claims in self
+            .claims
+            .chunk_by(|one, next| shard_of(one) == shard_of(next))
+        {
             let mut shard = executor.replicas.lock(claims[0].key.slot(), 0);
             if self.is_large {
                 shard.check_lock_memory()?;
             }
-            shard
-                .prefetch(claims.iter().map(|claim| claim.key.slot()), claims.iter().map(|claim| &claim.key));
-            grants.extend(by_slot(claims).map(|claims| shard.lock(self.id, claims, &mut snapshots)));
+            shard.prefetch(
+                claims.iter().map(|claim| claim.key.slot()),
+                claims.iter().map(|claim| &claim.key),
+            );
+            grants
+                .extend(by_slot(claims).map(|claims| shard.lock(self.id, claims, &mut snapshots)));
         }
-        Ok(LockReply { grants, snapshots, time_us: executor.scripts.clock().now_us() })
+        Ok(LockReply {
+            grants,
+            snapshots,
+            time_us: executor.scripts.clock().now_us(),
+        })
     }
 }
 
@@ -92,15 +102,33 @@ impl CommitRequest {
         executor: &Arc<Executor>,
         reply: impl FnOnce(Attempts) + Send + 'static,
     ) {
-        let CommitRequest { commit, step, watermark, time_us, is_large, parts } = self;
+        let CommitRequest {
+            commit,
+            step,
+            watermark,
+            time_us,
+            is_large,
+            parts,
+        } = self;
         let replicas = &executor.replicas;
         executor.scripts.clock().observe(time_us);
         let sink = collector(parts.len(), reply);
-        for (index, Part { slot, epoch, token, accesses }) in parts.into_iter().enumerate() {
+        for (
+            index,
+            Part {
+                slot,
+                epoch,
+                token,
+                accesses,
+            },
+        ) in parts.into_iter().enumerate()
+        {
             let answer = Answer::new(sink.clone(), index);
             let request = commit.request(step, slot, epoch, watermark);
             match step {
-                Step::Confirm => replicas.lock(slot, 0).confirm(slot, commit.id, token, answer),
+                Step::Confirm => replicas
+                    .lock(slot, 0)
+                    .confirm(slot, commit.id, token, answer),
                 Step::Prepare => {
                     let mut shard = replicas.lock(slot, sizes(&accesses)[1]);
                     match shard.check_lock_memory() {
@@ -110,7 +138,8 @@ impl CommitRequest {
                 }
                 // A program that holds the slot must still find the locks on the keys that it has read.
                 Step::Decide(_) | Step::End(_) => {
-                    replicas.when_free(slot, move |shard| shard.end(request, &commit, step, answer));
+                    replicas
+                        .when_free(slot, move |shard| shard.end(request, &commit, step, answer));
                 }
             }
         }
@@ -131,10 +160,17 @@ pub(super) fn by_slot(claims: &[Claim]) -> impl Iterator<Item = &[Claim]> {
 
 /// Returns an upper bound on the encoded size of `accesses` without their values, and the size of those.
 pub(super) fn sizes(accesses: &[Access]) -> [usize; 2] {
-    accesses.iter().fold([0; 2], |[head_bytes, value_bytes], Access { key, edit, .. }| match edit {
-        Some(edit) => {
-            [head_bytes + key.as_bytes().len() + edit.overhead_bytes(), value_bytes + edit.value_bytes()]
-        }
-        None => [head_bytes + key.as_bytes().len() + FIELDS_BYTES, value_bytes],
-    })
+    accesses.iter().fold(
+        [0; 2],
+        |[head_bytes, value_bytes], Access { key, edit, .. }| match edit {
+            Some(edit) => [
+                head_bytes + key.as_bytes().len() + edit.overhead_bytes(),
+                value_bytes + edit.value_bytes(),
+            ],
+            None => [
+                head_bytes + key.as_bytes().len() + FIELDS_BYTES,
+                value_bytes,
+            ],
+        },
+    )
 }

@@ -138,12 +138,19 @@ impl Transaction {
             ));
         }
         self.memory = MemoryPermit::default();
-        self.limits.memory.grow(&mut self.memory, self.wanted_bytes).await?;
+        self.limits
+            .memory
+            .grow(&mut self.memory, self.wanted_bytes)
+            .await?;
         if self.wanted_bytes > 0 {
             self.extend_deadline();
         }
         tokio::task::yield_now().await;
-        self.locks = Some(Locks::new(&self.coordinator, self.began_us, self.limits.may_write));
+        self.locks = Some(Locks::new(
+            &self.coordinator,
+            self.began_us,
+            self.limits.may_write,
+        ));
         Ok(())
     }
 
@@ -154,12 +161,17 @@ impl Transaction {
         let executor = &self.coordinator.executor;
         let mut context = executor.context(executor.clock.uptime_ms());
         context.seed = self.began_us;
-        self.workspace.set_time(context, executor.scripts.clock().wall());
+        self.workspace
+            .set_time(context, executor.scripts.clock().wall());
         Ok(())
     }
 
     /// Runs commands whose keys are locked, and appends their replies.
-    pub(crate) async fn run(&mut self, calls: &[Call], replies: &mut Vec<Reply>) -> Result<(), Stop> {
+    pub(crate) async fn run(
+        &mut self,
+        calls: &[Call],
+        replies: &mut Vec<Reply>,
+    ) -> Result<(), Stop> {
         let alike = calls.chunk_by(|one, next| one.keys().len() == 1 && next.keys().len() == 1);
         for calls in Vec::from_iter(alike.flat_map(|calls| calls.chunks(CALLS_PER_TURN))) {
             let before = replies.len();
@@ -191,7 +203,10 @@ impl Transaction {
     }
 
     /// Commits the run, and returns whether the write is degraded. `publish` runs before any key is unlocked.
-    pub(crate) async fn commit(&mut self, publish: Option<BoxFuture<'static, ()>>) -> Result<bool, Stop> {
+    pub(crate) async fn commit(
+        &mut self,
+        publish: Option<BoxFuture<'static, ()>>,
+    ) -> Result<bool, Stop> {
         let mut slots = Vec::from_iter(self.workspace.keys().map(|(key, ..)| key.slot()));
         slots.sort_unstable();
         slots.dedup();
@@ -199,7 +214,11 @@ impl Transaction {
             futures_util::future::OptionFuture::from(publish).await;
             return Ok(false);
         }
-        let has_quorum = self.coordinator.membership.check_quorum().map_err(NodeError::from);
+        let has_quorum = self
+            .coordinator
+            .membership
+            .check_quorum()
+            .map_err(NodeError::from);
         let prepares = if self.workspace.has_writes() || publish.is_some() {
             has_quorum.map(|()| true)?
         } else {
@@ -207,7 +226,9 @@ impl Transaction {
             self.has_lost_locks && has_quorum.is_ok()
         };
         let accesses = prepares.then(|| self.workspace.accesses());
-        accesses.iter().try_for_each(|accesses| check_intents(accesses))?;
+        accesses
+            .iter()
+            .try_for_each(|accesses| check_intents(accesses))?;
         let locks = self.locks.take().expect("an attempt should commit once");
         let deadline = self.limits.deadline.max(Instant::now() + COMMIT_TIME_MIN);
         match (Proposal { locks, slots, accesses, publish, deadline })
@@ -238,8 +259,13 @@ impl Transaction {
     async fn lock(&mut self, mut claims: Vec<Claim>) -> Result<(), Stop> {
         locks::merge(&mut claims);
         for claims in claims.chunks(locks::CLAIMS_AT_ONCE) {
-            let locks = self.locks.as_mut().expect("an attempt should lock before it commits");
-            let acquired = locks.acquire(&self.coordinator, claims, &mut self.limits.deadline).await;
+            let locks = self
+                .locks
+                .as_mut()
+                .expect("an attempt should lock before it commits");
+            let acquired = locks
+                .acquire(&self.coordinator, claims, &mut self.limits.deadline)
+                .await;
             self.waited_for = locks.waited_for.take().or(self.waited_for.take());
             self.workspace.load(acquired?);
             self.reserve()?;
@@ -252,17 +278,31 @@ impl Transaction {
     }
 
     async fn run_one(&mut self, call: &Call) -> Result<Reply, Stop> {
-        let omitted = call.read_keys().iter().filter(|key| self.workspace.is_omitted(key));
+        let omitted = call
+            .read_keys()
+            .iter()
+            .filter(|key| self.workspace.is_omitted(key));
         let omitted = Vec::from_iter(omitted.cloned());
         if call.keys().len() == 1 || omitted.is_empty() {
             self.is_expensive |= call.keys().len() > CHEAP_KEYS_MAX;
             return self.run_alone(call).await;
         }
-        if let Some(lookups) = self.compute(1, |workspace| Ok(workspace.lookups(call))).await? {
+        if let Some(lookups) = self
+            .compute(1, |workspace| Ok(workspace.lookups(call)))
+            .await?
+        {
             let replies = self.run_by_key(&lookups).await?;
-            return self.compute(1, |workspace| workspace.run_with_lookups(call, &lookups, &replies)).await;
+            return self
+                .compute(1, |workspace| {
+                    workspace.run_with_lookups(call, &lookups, &replies)
+                })
+                .await;
         }
-        let Some(steps) = self.workspace.as_move(call).filter(|_| call.keys()[0] != call.keys()[1]) else {
+        let Some(steps) = self
+            .workspace
+            .as_move(call)
+            .filter(|_| call.keys()[0] != call.keys()[1])
+        else {
             self.fetch(omitted).await?;
             return self.run_alone(call).await;
         };
@@ -287,7 +327,11 @@ impl Transaction {
         let run_local = |workspace: &mut Workspace| {
             for (index, call) in calls.iter().enumerate() {
                 let key = &call.keys()[0];
-                let reply = if remote.contains_key(key) { None } else { workspace.run(call)? };
+                let reply = if remote.contains_key(key) {
+                    None
+                } else {
+                    workspace.run(call)?
+                };
                 if reply.is_none() {
                     remote.entry(key).or_default().push(index);
                 }
@@ -311,16 +355,28 @@ impl Transaction {
         replies: &mut [Reply],
     ) -> Result<(), Stop> {
         let due = Vec::from_iter(
-            remote.keys().copied().filter(|key| self.workspace.is_worth_fetching(key)).cloned(),
+            remote
+                .keys()
+                .copied()
+                .filter(|key| self.workspace.is_worth_fetching(key))
+                .cloned(),
         );
-        let own_calls = |indexes: &Vec<usize>| indexes.iter().map(|index| calls[*index].clone()).collect();
-        let programs = remote.values().map(|indexes| self.workspace.dry_run(own_calls(indexes)).into());
+        let own_calls =
+            |indexes: &Vec<usize>| indexes.iter().map(|index| calls[*index].clone()).collect();
+        let programs = remote
+            .values()
+            .map(|indexes| self.workspace.dry_run(own_calls(indexes)).into());
         let programs: Vec<Arc<Program>> = programs.collect();
-        for ((program, indexes), mut own) in
-            programs.iter().zip(remote.values()).zip(self.read(&programs).await?)
+        for ((program, indexes), mut own) in programs
+            .iter()
+            .zip(remote.values())
+            .zip(self.read(&programs).await?)
         {
             self.workspace.finish_dry_run(program, &mut own);
-            indexes.iter().zip(own).for_each(|(index, reply)| replies[*index] = reply);
+            indexes
+                .iter()
+                .zip(own)
+                .for_each(|(index, reply)| replies[*index] = reply);
         }
         self.fetch(due).await
     }
@@ -331,7 +387,8 @@ impl Transaction {
         keys.sort_unstable();
         keys.dedup();
         for keys in keys.chunks(CALLS_PER_TURN) {
-            let programs = Vec::from_iter(keys.iter().map(|key| Arc::new(self.workspace.fetch(key))));
+            let programs =
+                Vec::from_iter(keys.iter().map(|key| Arc::new(self.workspace.fetch(key))));
             let mut values = keys.iter().zip(Box::pin(self.read(&programs)).await?);
             self.compute(keys.len(), |workspace| {
                 values.try_for_each(|(key, value)| workspace.finish_fetch(key, value))
@@ -344,26 +401,46 @@ impl Transaction {
 
     /// Sends dry runs to their primaries.
     async fn read(&mut self, programs: &[Arc<Program>]) -> Result<Vec<Replies>, Stop> {
-        let TransactionLimits { memory, turn, bytes_max, .. } = &self.limits;
+        let TransactionLimits {
+            memory,
+            turn,
+            bytes_max,
+            ..
+        } = &self.limits;
         let budget = &ReadBudget::new(memory.clone(), turn.clone(), *bytes_max)
             .starting_with(mem::take(&mut self.memory));
         let operations = &Vec::from_iter(programs.iter().cloned().map(Operation::Run));
         let deadline = self.limits.deadline;
-        let results = Batch { coordinator: &self.coordinator, operations, budget, deadline }.run().await;
+        let results = Batch {
+            coordinator: &self.coordinator,
+            operations,
+            budget,
+            deadline,
+        }
+        .run()
+        .await;
         self.memory = budget.keep(*bytes_max.max(&self.wanted_bytes));
         // The reads may have waited for memory or for their turn.
-        if results.iter().flatten().any(|done| done.outcome.memory_bytes() > SMALL_VALUE_BYTES) {
+        if results
+            .iter()
+            .flatten()
+            .any(|done| done.outcome.memory_bytes() > SMALL_VALUE_BYTES)
+        {
             self.extend_deadline();
         }
-        let replies = results.into_iter().map(|result| match result.map(|done| done.outcome) {
-            Ok(Outcome::Ran { replies, tally, .. }) => {
-                self.workspace.tally().append(tally);
-                Ok(replies)
-            }
-            Ok(_) | Err(NodeError::PreconditionFailed(_)) => Err(Stop::Restart),
-            Err(error) if error.may_be_applied() => Err(NodeError::Undecided(error.to_string()).into()),
-            Err(error) => Err(error.into()),
-        });
+        let replies = results
+            .into_iter()
+            .map(|result| match result.map(|done| done.outcome) {
+                Ok(Outcome::Ran { replies, tally, .. }) => {
+                    self.workspace.tally().append(tally);
+                    Ok(replies)
+                }
+                Ok(_) | Err(NodeError::PreconditionFailed(_)) => Err(Stop::Restart),
+                Err(error) if error.may_be_applied() => {
+                    Err(NodeError::Undecided(error.to_string()).into())
+                }
+                Err(error) => Err(error.into()),
+            });
         replies.collect()
     }
 
@@ -379,7 +456,11 @@ impl Transaction {
             (work(&mut self.workspace), self.workspace.work_bytes())
         };
         let result = if self.is_expensive {
-            let _turn = self.limits.turn.take(self.coordinator.membership.deadline()).await?;
+            let _turn = self
+                .limits
+                .turn
+                .take(self.coordinator.membership.deadline())
+                .await?;
             block_in_place(|| throttle.expensive(|allowance| run(allowance).0))
         } else {
             throttle.cheap(calls, run)
@@ -397,7 +478,9 @@ impl Transaction {
     /// Adjusts the reservation to the present size.
     fn reserve(&mut self) -> Result<(), Stop> {
         self.workspace.check_size(self.output_bytes)?;
-        self.locks.iter_mut().for_each(|locks| locks.is_large = self.workspace.bytes() > SMALL_BYTES);
+        self.locks
+            .iter_mut()
+            .for_each(|locks| locks.is_large = self.workspace.bytes() > SMALL_BYTES);
         let bytes = self.workspace.bytes() + self.output_bytes + self.heap_bytes;
         if bytes > SMALL_VALUE_BYTES && !self.limits.memory.try_charge(&mut self.memory, bytes) {
             self.wanted_bytes = 2 * bytes;
@@ -408,10 +491,18 @@ impl Transaction {
     }
 
     fn count_if_degraded(&self) -> bool {
-        let Coordinator { replicas, metrics, .. } = &*self.coordinator;
-        let is_degraded = |slot: Slot| replicas.row(slot).is_some_and(|row| replicas.is_degraded(slot, &row));
-        let is_degraded =
-            self.workspace.keys().any(|(key, _, is_written)| is_written && is_degraded(key.slot()));
+        let Coordinator {
+            replicas, metrics, ..
+        } = &*self.coordinator;
+        let is_degraded = |slot: Slot| {
+            replicas
+                .row(slot)
+                .is_some_and(|row| replicas.is_degraded(slot, &row))
+        };
+        let is_degraded = self
+            .workspace
+            .keys()
+            .any(|(key, _, is_written)| is_written && is_degraded(key.slot()));
         metrics.degraded_writes.inc_by(is_degraded.into());
         is_degraded
     }
@@ -429,14 +520,22 @@ impl From<Abort> for Stop {
     }
 }
 
-fn empty_workspace(Coordinator { executor, .. }: &Coordinator, limits: &TransactionLimits) -> Workspace {
-    Workspace::new(executor.context(executor.clock.uptime_ms()), executor.clock.wall(), limits.bytes_max)
+fn empty_workspace(
+    Coordinator { executor, .. }: &Coordinator,
+    limits: &TransactionLimits,
+) -> Workspace {
+    Workspace::new(
+        executor.context(executor.clock.uptime_ms()),
+        executor.clock.wall(),
+        limits.bytes_max,
+    )
 }
 
 /// Checks that each slot's part of `accesses` fits in a frame. One value can be of any size that its replicas accept.
 fn check_intents(accesses: &[Access]) -> Result<(), NodeError> {
-    for intent in
-        accesses.chunk_by(|one, next| one.key.slot() == next.key.slot()).filter(|intent| intent.len() > 1)
+    for intent in accesses
+        .chunk_by(|one, next| one.key.slot() == next.key.slot())
+        .filter(|intent| intent.len() > 1)
     {
         let [head_bytes, value_bytes] = message::sizes(intent);
         if head_bytes > INTENT_HEAD_BYTES_MAX || value_bytes > BATCH_BYTES_MAX {

@@ -46,7 +46,11 @@ enum Pause {
 
 impl Transaction {
     /// Prepares to run a script. Its messages wait for the commit if it `defers_messages`.
-    pub(crate) fn begin_script(&self, invocation: Arc<Invocation>, defers_messages: bool) -> ScriptRun {
+    pub(crate) fn begin_script(
+        &self,
+        invocation: Arc<Invocation>,
+        defers_messages: bool,
+    ) -> ScriptRun {
         let time_us = self.coordinator.executor.scripts.reserve_times(1).take_us();
         ScriptRun {
             invocation,
@@ -70,11 +74,18 @@ impl Transaction {
             let pause = self.run_on_thread(script, reply).await?;
             let is_bulk = self.workspace.queued_deletes().is_some();
             if self.limits.is_group
-                && (is_bulk || matches!(pause, Pause::Step(Step::Request(Request { call: None, .. }))))
+                && (is_bulk
+                    || matches!(
+                        pause,
+                        Pause::Step(Step::Request(Request { call: None, .. }))
+                    ))
             {
                 return Err(NodeError::CrossSlot.into());
             }
-            self.locks.iter().filter(|_| is_bulk).for_each(|locks| locks.open.set_bulk());
+            self.locks
+                .iter()
+                .filter(|_| is_bulk)
+                .for_each(|locks| locks.open.set_bulk());
             script.pauses += 1;
             if script.pauses > SHORT_PAUSES_MAX {
                 self.extend_deadline();
@@ -86,10 +97,12 @@ impl Transaction {
             }
             reply = match pause {
                 Pause::Preempted(reply) => reply,
-                Pause::Step(Step::Request(Request { call: Some(call), .. })) => {
-                    Box::pin(self.serve(&call, mode)).await?
+                Pause::Step(Step::Request(Request {
+                    call: Some(call), ..
+                })) => Box::pin(self.serve(&call, mode)).await?,
+                Pause::Step(step @ Step::Request(_)) => {
+                    return self.delete_queued().await.map(|()| step);
                 }
-                Pause::Step(step @ Step::Request(_)) => return self.delete_queued().await.map(|()| step),
                 Pause::Step(done) => return self.lock_queued().await.map(|()| done),
             };
         }
@@ -101,28 +114,40 @@ impl Transaction {
         if now >= self.deadline
             || (now + self.script_time >= deadline && self.workspace.queued_deletes().is_none())
         {
-            let flag = if now >= self.deadline { "--body-timeout" } else { "--request-timeout" };
-            return Err(
-                NodeError::TooLarge(format!("script exceeded its time limit across slots ({flag})")).into()
-            );
+            let flag = if now >= self.deadline {
+                "--body-timeout"
+            } else {
+                "--request-timeout"
+            };
+            return Err(NodeError::TooLarge(format!(
+                "script exceeded its time limit across slots ({flag})"
+            ))
+            .into());
         }
         let invocation = script.invocation.clone();
         let executor = self.coordinator.executor.clone();
-        let mut workspace =
-            mem::replace(&mut self.workspace, empty_workspace(&self.coordinator, &self.limits));
+        let mut workspace = mem::replace(
+            &mut self.workspace,
+            empty_workspace(&self.coordinator, &self.limits),
+        );
         let mut own = mem::take(script);
         let job = move || {
             let started = executor.clock.uptime();
             let pause = own.advance(&executor, &mut workspace, reply);
             Box::new((own, workspace, pause, executor.clock.uptime() - started))
         };
-        let ran =
-            self.coordinator.executor.scripts.engine().run(&invocation.rights.tenant, deadline, job).await;
+        let ran = self
+            .coordinator
+            .executor
+            .scripts
+            .engine()
+            .run(&invocation.rights.tenant, deadline, job)
+            .await;
         let (own, workspace, pause, time) = *ran.map_err(|error| match error {
             JobError::Expired => NodeError::behind("scripts"),
-            JobError::Panicked => {
-                NodeError::Undecided("internal error while running the script; see the node's log".into())
-            }
+            JobError::Panicked => NodeError::Undecided(
+                "internal error while running the script; see the node's log".into(),
+            ),
         })?;
         *script = own;
         self.workspace = workspace;
@@ -132,7 +157,11 @@ impl Transaction {
 
     /// Runs a command for which the workspace lacks something.
     async fn serve(&mut self, call: &Call, mode: Mode) -> Result<Reply, Stop> {
-        if self.workspace.queued_deletes().is_some_and(|queued| queued.len() >= BULK_DELETES) {
+        if self
+            .workspace
+            .queued_deletes()
+            .is_some_and(|queued| queued.len() >= BULK_DELETES)
+        {
             self.delete_queued().await?;
             if call.is_delete()
                 && let Some(reply) = self.workspace.run_for_script(call)?
@@ -140,26 +169,51 @@ impl Transaction {
                 return Ok(reply);
             }
         }
-        let unlocked = call.keys().iter().filter(|key| !self.workspace.contains(key));
-        self.lock(unlocked.map(|key| Claim { key: key.clone(), mode, is_read: !call.is_delete() }).collect())
-            .await?;
+        let unlocked = call
+            .keys()
+            .iter()
+            .filter(|key| !self.workspace.contains(key));
+        self.lock(
+            unlocked
+                .map(|key| Claim {
+                    key: key.clone(),
+                    mode,
+                    is_read: !call.is_delete(),
+                })
+                .collect(),
+        )
+        .await?;
         self.run_one(call).await
     }
 
     /// Applies the deletes of a bulk script at once. A key that another transaction has locked joins this one instead,
     /// so that the script waits and wounds with its own age.
     async fn delete_queued(&mut self) -> Result<(), Stop> {
-        let keys = self.workspace.queued_deletes().map(mem::take).unwrap_or_default();
-        let deletes = Vec::from_iter(keys.into_iter().map(|key| Operation::Delete(key, Condition::Always)));
+        let keys = self
+            .workspace
+            .queued_deletes()
+            .map(mem::take)
+            .unwrap_or_default();
+        let deletes = Vec::from_iter(
+            keys.into_iter()
+                .map(|key| Operation::Delete(key, Condition::Always)),
+        );
         for batch in Vec::from_iter(&deletes).chunks(BULK_DELETES) {
-            for result in
-                Box::pin(self.coordinator.try_run(batch, None, self.coordinator.membership.deadline())).await
+            for result in Box::pin(self.coordinator.try_run(
+                batch,
+                None,
+                self.coordinator.membership.deadline(),
+            ))
+            .await
             {
                 match result {
                     Ok(_) => {}
                     Err(NodeError::Locked(_)) if is_injected("bulk-skips-locked") => {}
                     Err(NodeError::Locked(key)) => {
-                        _ = self.workspace.queued_deletes().map(|queued| queued.insert(key));
+                        _ = self
+                            .workspace
+                            .queued_deletes()
+                            .map(|queued| queued.insert(key));
                     }
                     Err(error) => return Err(error.into()),
                 }
@@ -173,9 +227,18 @@ impl Transaction {
 
     /// Makes the queued deletes a part of the transaction.
     async fn lock_queued(&mut self) -> Result<(), Stop> {
-        let claim = |key: &Key| Claim { key: key.clone(), mode: Mode::Exclusive, is_read: false };
-        let claims =
-            self.workspace.queued_deletes().iter().flat_map(|queued| queued.iter()).map(claim).collect();
+        let claim = |key: &Key| Claim {
+            key: key.clone(),
+            mode: Mode::Exclusive,
+            is_read: false,
+        };
+        let claims = self
+            .workspace
+            .queued_deletes()
+            .iter()
+            .flat_map(|queued| queued.iter())
+            .map(claim)
+            .collect();
         self.lock(claims).await
     }
 }
@@ -191,11 +254,15 @@ impl ScriptRun {
         let engine = executor.scripts.engine();
         let invocation = self.invocation.clone();
         let tenant = &invocation.rights.tenant;
-        let mut execution =
-            self.execution.take().unwrap_or_else(|| Execution::new(engine.vm(tenant), invocation.clone()));
+        let mut execution = self
+            .execution
+            .take()
+            .unwrap_or_else(|| Execution::new(engine.vm(tenant), invocation.clone()));
         let pause = match self.run(executor, &mut execution, workspace, reply) {
             // The error may be due to an assumption.
-            Ok(Pause::Step(_)) | Err(_) if workspace.is_trial() => Ok(Pause::Step(Step::Done(Reply::Null))),
+            Ok(Pause::Step(_)) | Err(_) if workspace.is_trial() => {
+                Ok(Pause::Step(Step::Done(Reply::Null)))
+            }
             Err(Abort::OverAllowance) => Err(Abort::TooLarge(Limit::Time.to_string())),
             pause => pause,
         };
@@ -234,8 +301,11 @@ impl ScriptRun {
                     None => return Ok(Pause::Step(Step::Request(request))),
                 },
                 (None, Some(messages)) if request.is_publish() => {
-                    self.message_bytes +=
-                        request.arguments.iter().map(|text| text.len() + size_of::<Request>()).sum::<usize>();
+                    self.message_bytes += request
+                        .arguments
+                        .iter()
+                        .map(|text| text.len() + size_of::<Request>())
+                        .sum::<usize>();
                     messages.push(request);
                     PRESUMED_RECEIVERS
                 }
@@ -248,7 +318,9 @@ impl ScriptRun {
                     return Ok(Pause::Step(Step::Request(request)));
                 }
             };
-            if executor.clock.uptime() >= preempt_at || reply.size().memory_bytes() >= LARGE_REPLY_BYTES {
+            if executor.clock.uptime() >= preempt_at
+                || reply.size().memory_bytes() >= LARGE_REPLY_BYTES
+            {
                 return Ok(Pause::Preempted(reply));
             }
         }

@@ -32,7 +32,11 @@ pub(super) struct Member {
 
 impl Acceptor {
     pub(super) fn new(slots: usize) -> Acceptor {
-        Acceptor { table: Table::new(slots), members: SlotMap::new(slots), is_resigning: false }
+        Acceptor {
+            table: Table::new(slots),
+            members: SlotMap::new(slots),
+            is_resigning: false,
+        }
     }
 
     pub(super) fn table(&self) -> &Table {
@@ -52,7 +56,8 @@ impl Acceptor {
     }
 
     pub(super) fn serving(&self, slot: Slot) -> Option<&Member> {
-        self.member(slot).filter(|member| member.access != Access::None)
+        self.member(slot)
+            .filter(|member| member.access != Access::None)
     }
 
     pub(super) fn resign(&mut self) {
@@ -72,7 +77,10 @@ impl Acceptor {
             member.access = Access::None;
             cluster.publish(Update::Access(slot, Access::None));
             if cluster.config.has(Condition::LeaseRevokes) {
-                member.row.others(cluster.me()).for_each(|node| cluster.peer(node).revoke(now, slot, epoch));
+                member
+                    .row
+                    .others(cluster.me())
+                    .for_each(|node| cluster.peer(node).revoke(now, slot, epoch));
             }
         }
         self.table.promise(slot, epoch);
@@ -91,15 +99,31 @@ impl Acceptor {
         }
         let row = self.table.row(slot).map(|row| {
             let remaining = cluster.remaining(&row.isr);
-            let has_ended = replica.as_ref().is_some_and(|replica| replica.is_member_in(row.epoch))
-                && !remaining.iter().any(|node| cluster.is_revoking(*node, slot));
-            (row.epoch, if has_ended { Arc::default() } else { remaining })
+            let has_ended = replica
+                .as_ref()
+                .is_some_and(|replica| replica.is_member_in(row.epoch))
+                && !remaining
+                    .iter()
+                    .any(|node| cluster.is_revoking(*node, slot));
+            (
+                row.epoch,
+                if has_ended { Arc::default() } else { remaining },
+            )
         });
-        let members = replica.iter().flat_map(|replica| replica.row.others(cluster.me()));
-        let failed =
-            members.filter(|node| cluster.has_failed(*node) && cluster.config.has(Condition::ElectConnected));
-        let avoided = failed.chain(self.is_resigning.then_some(cluster.me())).collect();
-        Step::Promise(Promise { row, replica, avoided })
+        let members = replica
+            .iter()
+            .flat_map(|replica| replica.row.others(cluster.me()));
+        let failed = members.filter(|node| {
+            cluster.has_failed(*node) && cluster.config.has(Condition::ElectConnected)
+        });
+        let avoided = failed
+            .chain(self.is_resigning.then_some(cluster.me()))
+            .collect();
+        Step::Promise(Promise {
+            row,
+            replica,
+            avoided,
+        })
     }
 
     /// Notes that the replica has started an epoch, and returns the answer to `Start`.
@@ -107,7 +131,10 @@ impl Acceptor {
         let epoch = plan.row.epoch;
         if epoch < self.table.committed(slot) {
             cluster.command(slot, Command::Retire(self.table.committed(slot)));
-        } else if self.member(slot).is_none_or(|member| member.row.epoch != epoch) {
+        } else if self
+            .member(slot)
+            .is_none_or(|member| member.row.epoch != epoch)
+        {
             for node in plan.row.others(cluster.me()) {
                 if cluster.peer(node).share() && !cluster.is_silent(node) {
                     cluster.send_lease(node, true);
@@ -122,14 +149,22 @@ impl Acceptor {
                 ready: Vec::new(),
             });
         }
-        if epoch == self.table.promised(slot) { Step::Started } else { self.refusal(slot) }
+        if epoch == self.table.promised(slot) {
+            Step::Started
+        } else {
+            self.refusal(slot)
+        }
     }
 
     /// Returns whether `history` has the epochs of this node's row and replica. If not, replacing them would
     /// destroy the evidence of a branch that still has to be merged.
     pub(super) fn is_ancestor_of(&self, slot: Slot, history: &History) -> bool {
         let replica = self.member(slot).map(|member| &member.row);
-        self.table.row(slot).into_iter().chain(replica).all(|row| history.contains(row.epoch))
+        self.table
+            .row(slot)
+            .into_iter()
+            .chain(replica)
+            .all(|row| history.contains(row.epoch))
     }
 
     pub(super) fn commit(&mut self, cluster: &mut Cluster, slot: Slot, row: Row) {
@@ -141,9 +176,19 @@ impl Acceptor {
         cluster.publish(Update::Row(slot, row));
     }
 
-    pub(super) fn activate(&mut self, cluster: &mut Cluster, slot: Slot, epoch: Epoch, access: Access) {
+    pub(super) fn activate(
+        &mut self,
+        cluster: &mut Cluster,
+        slot: Slot,
+        epoch: Epoch,
+        access: Access,
+    ) {
         if let Some(member) = self.members.get_mut(slot)
-            && [member.row.epoch, self.table.promised(slot), self.table.committed(slot)] == [epoch; 3]
+            && [
+                member.row.epoch,
+                self.table.promised(slot),
+                self.table.committed(slot),
+            ] == [epoch; 3]
             && member.access == Access::None
         {
             member.access = access;
@@ -167,8 +212,13 @@ impl Acceptor {
 
     /// Stops being a member, and returns whether this node was one.
     fn leave(&mut self, cluster: &mut Cluster, slot: Slot) -> bool {
-        let Some(member) = self.members.remove(slot) else { return false };
-        member.row.others(cluster.me()).for_each(|node| cluster.peer(node).unshare());
+        let Some(member) = self.members.remove(slot) else {
+            return false;
+        };
+        member
+            .row
+            .others(cluster.me())
+            .for_each(|node| cluster.peer(node).unshare());
         true
     }
 }

@@ -79,11 +79,17 @@ impl Cluster {
         let old = std::mem::replace(&mut self.view, view.clone());
         let now = self.now;
         // Check a death at once, so that a later election need not wait for the silence.
-        for node in old.nodes().chain(view.nodes()).filter(|node| !view.is_running(*node)) {
+        for node in old
+            .nodes()
+            .chain(view.nodes())
+            .filter(|node| !view.is_running(*node))
+        {
             self.expect(node);
         }
         for node in view.running().filter(|node| !old.is_running(*node)) {
-            self.peers.entry(node).and_modify(|peer| peer.restart_silence(now));
+            self.peers
+                .entry(node)
+                .and_modify(|peer| peer.restart_silence(now));
             self.next_comparison = UptimeMs::default();
         }
         if view.fingerprint() != old.fingerprint() {
@@ -107,7 +113,11 @@ impl Cluster {
     /// Scales the timeouts, which must outlast every lease that this node has granted.
     pub(super) fn timeout_multiplier(&self) -> Multiplier {
         let (granted, until) = self.granted;
-        if self.now < until { granted.max(self.multiplier) } else { self.multiplier }
+        if self.now < until {
+            granted.max(self.multiplier)
+        } else {
+            self.multiplier
+        }
     }
 
     pub(super) fn timeout_ms(&self, ms: u64) -> u64 {
@@ -131,13 +141,20 @@ impl Cluster {
         if to == self.me() {
             self.loopback.push_back((slot, epoch, step));
         } else if !(self.is_silent(to) && self.config.has(Condition::SilenceIsMutual)) {
-            self.outputs.push(Output::Send(to, Message::Slot(slot, epoch, step)));
+            self.outputs
+                .push(Output::Send(to, Message::Slot(slot, epoch, step)));
         }
     }
 
     /// Asks a node for the rows in which it differs from `table`, starting at a block.
     pub(super) fn compare(&mut self, node: Instance, table: &Table, from: usize) {
-        self.outputs.push(Output::Send(node, Message::Compare { from, hashes: table.block_hashes().into() }));
+        self.outputs.push(Output::Send(
+            node,
+            Message::Compare {
+                from,
+                hashes: table.block_hashes().into(),
+            },
+        ));
     }
 
     pub(super) fn command(&mut self, slot: Slot, command: Command) {
@@ -162,7 +179,10 @@ impl Cluster {
     pub(super) fn exclude(&mut self, node: Instance) {
         if node != self.me() {
             let multiplier = self.timeout_multiplier();
-            self.peers.entry(node).or_default().exclude(self.now, multiplier);
+            self.peers
+                .entry(node)
+                .or_default()
+                .exclude(self.now, multiplier);
         }
     }
 
@@ -179,7 +199,9 @@ impl Cluster {
     pub(super) fn yields_to(&self, node: Instance) -> bool {
         let may_not_know = |peer: &Peer| {
             !peer.is_probing(self.now)
-                && peer.due_since().is_some_and(|due| self.now < due + self.timeout_ms(2 * SILENCE_MS))
+                && peer
+                    .due_since()
+                    .is_some_and(|due| self.now < due + self.timeout_ms(2 * SILENCE_MS))
         };
         self.view.is_leaving(self.me())
             && self.view.status(node) == Some(Status::Alive)
@@ -189,7 +211,9 @@ impl Cluster {
     /// Returns whether a node has echoed a lease that was sent at `time` or later. An earlier request without an answer
     /// is then probably lost. Until then, it may only be queued, and repeating it would lengthen the queue.
     pub(super) fn has_echoed(&self, node: Instance, time: UptimeMs) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.has_echoed(time))
+        self.peers
+            .get(&node)
+            .is_some_and(|peer| peer.has_echoed(time))
     }
 
     /// Returns whether a node is *gone*: it is silent, and gossip does not say that it runs.
@@ -204,51 +228,84 @@ impl Cluster {
             return nodes.clone();
         }
         nodes.iter().for_each(|node| self.expect(*node));
-        let is_probing = |node: &Instance| self.peers.get(node).is_some_and(|peer| peer.is_probing(self.now));
-        nodes.iter().copied().filter(|node| !self.is_gone(*node) || is_probing(node)).collect()
+        let is_probing = |node: &Instance| {
+            self.peers
+                .get(node)
+                .is_some_and(|peer| peer.is_probing(self.now))
+        };
+        nodes
+            .iter()
+            .copied()
+            .filter(|node| !self.is_gone(*node) || is_probing(node))
+            .collect()
     }
 
     pub(super) fn is_revoking(&self, node: Instance, slot: Slot) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.is_revoking(slot))
+        self.peers
+            .get(&node)
+            .is_some_and(|peer| peer.is_revoking(slot))
     }
 
     pub(super) fn is_excluded(&self, node: Instance) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.is_excluded(self.now))
+        self.peers
+            .get(&node)
+            .is_some_and(|peer| peer.is_excluded(self.now))
     }
 
     /// Returns whether a node is silent, or has recently lagged.
     pub(super) fn has_failed(&self, node: Instance) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.is_silent() || peer.is_excluded(self.now))
+        self.peers
+            .get(&node)
+            .is_some_and(|peer| peer.is_silent() || peer.is_excluded(self.now))
     }
 
     /// Returns whether a node that runs according to gossip is silent or still starting. It is polled,
     /// so the answer stays current.
     pub(super) fn is_cut_off(&mut self, node: Instance) -> bool {
         self.expect(node);
-        let is_absent =
-            self.peers.get(&node).is_some_and(|peer| peer.is_silent() || peer.state().is_starting);
+        let is_absent = self
+            .peers
+            .get(&node)
+            .is_some_and(|peer| peer.is_silent() || peer.state().is_starting);
         is_absent && self.view.is_running(node) && self.config.has(Condition::ElectConnected)
     }
 
     pub(super) fn reaches_quorum(&mut self) -> bool {
         let quorum = self.config.quorum;
-        self.view.clone().running().filter(|node| !self.is_cut_off(*node)).take(quorum).count() == quorum
+        self.view
+            .clone()
+            .running()
+            .filter(|node| !self.is_cut_off(*node))
+            .take(quorum)
+            .count()
+            == quorum
     }
 
     pub(super) fn has_same_ring(&self, node: Instance) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.state().ring == self.state.ring)
+        self.peers
+            .get(&node)
+            .is_some_and(|peer| peer.state().ring == self.state.ring)
     }
 
     /// Returns whether a node has started and knows a row, or `None` before its first lease.
     pub(super) fn has_rows(&self, node: Instance) -> Option<bool> {
-        let state = self.peers.get(&node).filter(|peer| peer.has_sent_lease())?.state();
+        let state = self
+            .peers
+            .get(&node)
+            .filter(|peer| peer.has_sent_lease())?
+            .state();
         Some(!state.is_starting && state.table_hash != 0)
     }
 
     pub(super) fn all_have_same_table(&self) -> bool {
-        let mut others = self.view.nodes().filter(|node| *node != self.me() && !self.is_gone(*node));
+        let mut others = self
+            .view
+            .nodes()
+            .filter(|node| *node != self.me() && !self.is_gone(*node));
         others.all(|node| {
-            self.peers.get(&node).is_some_and(|peer| peer.state().table_hash == self.state.table_hash)
+            self.peers
+                .get(&node)
+                .is_some_and(|peer| peer.state().table_hash == self.state.table_hash)
         })
     }
 
@@ -258,13 +315,15 @@ impl Cluster {
 
     /// Returns whether this is the first lease from the node that the last heartbeat polled, and tables may be compared.
     pub(super) fn answers_poll(&mut self, node: Instance) -> bool {
-        node == self.polled && std::mem::take(&mut self.is_polling) && self.now >= self.next_comparison
+        node == self.polled
+            && std::mem::take(&mut self.is_polling)
+            && self.now >= self.next_comparison
     }
 
     /// Delays the next comparison of tables, after this many rows have arrived.
     pub(super) fn count_compared(&mut self, rows: usize) {
-        self.next_comparison =
-            self.next_comparison.max(self.now) + self.timeout_ms(rows as u64) / COMPARED_ROWS_PER_MS;
+        self.next_comparison = self.next_comparison.max(self.now)
+            + self.timeout_ms(rows as u64) / COMPARED_ROWS_PER_MS;
     }
 
     pub(super) fn next_tick(&self) -> UptimeMs {
@@ -286,13 +345,19 @@ impl Cluster {
     /// Starts a tick, and returns whether a peer has become silent, or its leases lag.
     pub(super) fn check_silence(&mut self) -> bool {
         let multiplier = self.timeout_multiplier();
-        let last = self.renewed_at.filter(|_| self.config.has(Condition::StallIsNoSilence));
+        let last = self
+            .renewed_at
+            .filter(|_| self.config.has(Condition::StallIsNoSilence));
         let stalled_ms = last.map_or(0, |last| self.now.since(last + HEARTBEAT_MS));
         let mut has_changed = false;
         self.next_tick = self.now + HEARTBEAT_MS;
         for peer in self.peers.values_mut() {
             has_changed |= peer.check_silence(self.now, stalled_ms, multiplier);
-            if peer.check_lag(self.now, stalled_ms, multiplier.timeout_ms(self.config.lag_ms)) {
+            if peer.check_lag(
+                self.now,
+                stalled_ms,
+                multiplier.timeout_ms(self.config.lag_ms),
+            ) {
                 peer.exclude(self.now, multiplier);
                 has_changed = true;
             }
@@ -302,7 +367,9 @@ impl Cluster {
     }
 
     pub(super) fn restart_silence(&mut self) {
-        self.peers.values_mut().for_each(|peer| peer.restart_silence(self.now));
+        self.peers
+            .values_mut()
+            .for_each(|peer| peer.restart_silence(self.now));
     }
 
     /// Returns whether this node's lease to itself has ended, so that others may have given up on it.
@@ -317,7 +384,10 @@ impl Cluster {
 
     /// Renews the lease to this node between two heartbeats that are further apart than usual.
     pub(super) fn keep_own_lease(&mut self) {
-        if self.renewed_at.is_some_and(|last| self.has_reached(last + HEARTBEAT_MS)) {
+        if self
+            .renewed_at
+            .is_some_and(|last| self.has_reached(last + HEARTBEAT_MS))
+        {
             self.renew_own_lease();
         }
     }
@@ -327,13 +397,20 @@ impl Cluster {
         self.last_heartbeat = Some(self.now);
         self.renew_own_lease();
         let others = self.view.running().filter(|node| *node != self.me());
-        let next = others.clone().filter(|node| *node > self.polled).chain(others).next();
+        let next = others
+            .clone()
+            .filter(|node| *node > self.polled)
+            .chain(others)
+            .next();
         self.polled = next.unwrap_or(self.me());
         self.is_polling = true;
         self.expect(self.polled);
         // A leaving node waits for all tables to equal its own. An overloaded one needs the leases of a majority.
         if self.view.is_leaving(self.me()) || self.multiplier.periods() > 1 {
-            self.view.clone().running().for_each(|node| self.expect(node));
+            self.view
+                .clone()
+                .running()
+                .for_each(|node| self.expect(node));
         }
         self.send_leases();
         if self.now >= self.next_sweep {
@@ -350,7 +427,8 @@ impl Cluster {
                     // A peer with another table may have removed this node, and would leave the poll unanswered.
                     let needs_table =
                         *node == self.polled && peer.state().table_hash != self.state.table_hash;
-                    let wants_reply = needs_table || !peer.renews_unasked(self.now, self.multiplier);
+                    let wants_reply =
+                        needs_table || !peer.renews_unasked(self.now, self.multiplier);
                     Message::Lease(peer.grant(self.now, self.state, self.multiplier, wants_reply))
                 };
                 self.outputs.push(Output::Send(*node, message));
@@ -359,8 +437,12 @@ impl Cluster {
     }
 
     pub(super) fn send_lease(&mut self, to: Instance, wants_reply: bool) {
-        let lease =
-            self.peers.entry(to).or_default().grant(self.now, self.state, self.multiplier, wants_reply);
+        let lease = self.peers.entry(to).or_default().grant(
+            self.now,
+            self.state,
+            self.multiplier,
+            wants_reply,
+        );
         self.outputs.push(Output::Send(to, Message::Lease(lease)));
     }
 
@@ -370,7 +452,8 @@ impl Cluster {
         let old = peer.state();
         peer.accept(self.now, lease);
         let new = peer.state();
-        self.outputs.push(Output::Publish(Update::Lease(from, peer.held_until())));
+        self.outputs
+            .push(Output::Publish(Update::Lease(from, peer.held_until())));
         self.announce(from, old, new);
         if lease.wants_reply {
             self.send_lease(from, false);
@@ -401,8 +484,9 @@ impl Cluster {
     /// Returns until when this node has leases from more than half of the other known nodes.
     fn majority_lease_until(&self) -> UptimeMs {
         let others = self.view.nodes().filter(|node| *node != self.me());
-        let mut ends =
-            Vec::from_iter(others.map(|node| self.peers.get(&node).map_or(0, |peer| peer.held_until().0)));
+        let mut ends = Vec::from_iter(
+            others.map(|node| self.peers.get(&node).map_or(0, |peer| peer.held_until().0)),
+        );
         ends.sort_unstable();
         UptimeMs(ends.len().checked_sub(1).map_or(0, |last| ends[last / 2]))
     }
@@ -413,7 +497,8 @@ impl Cluster {
             self.publish(Update::Full(node, new.is_full));
         }
         if new.watermark > old.watermark {
-            self.outputs.push(Output::Notify(Notice::Watermark(node, new.watermark)));
+            self.outputs
+                .push(Output::Notify(Notice::Watermark(node, new.watermark)));
         }
     }
 
@@ -426,13 +511,16 @@ impl Cluster {
                 return true;
             }
             peer.expect(self.now);
-            let is_forgotten = peer.due_since().is_some_and(|since| self.now >= since + FORGET_MS);
+            let is_forgotten = peer
+                .due_since()
+                .is_some_and(|since| self.now >= since + FORGET_MS);
             if is_forgotten {
                 self.outputs.push(Output::Publish(Update::Forget(*node)));
             }
             !is_forgotten
         });
-        self.outputs.push(Output::Notify(Notice::Known(self.view.nodes().collect())));
+        self.outputs
+            .push(Output::Notify(Notice::Known(self.view.nodes().collect())));
     }
 }
 
@@ -447,13 +535,26 @@ mod tests {
     fn poll_of_a_member_asks_for_a_reply_only_if_its_table_differs() {
         let [me, other] = [1, 2].map(Instance);
         for table_hash in [0, 1] {
-            let view = View::new(vec![(me, Status::Alive), (other, Status::Alive)], Vec::new(), 0);
+            let view = View::new(
+                vec![(me, Status::Alive), (other, Status::Alive)],
+                Vec::new(),
+                0,
+            );
             let now = UptimeMs::default();
             let mut cluster = Cluster::new(Config::new(me, NonZeroU8::MIN), now, view.into());
-            let state = NodeState { table_hash, ..NodeState::default() };
+            let state = NodeState {
+                table_hash,
+                ..NodeState::default()
+            };
             let lease = Peer::default().grant(now, state, Multiplier::default(), false);
             cluster.peer(other).share();
-            cluster.accept_lease(other, &Lease { echo: Some(now), ..lease });
+            cluster.accept_lease(
+                other,
+                &Lease {
+                    echo: Some(now),
+                    ..lease
+                },
+            );
             cluster.heartbeat();
             let Some(Output::Send(_, Message::Lease(poll))) = cluster.outputs.pop() else {
                 panic!("no poll")

@@ -79,7 +79,9 @@ impl Election {
             phase: Phase::Fence,
             round: Round::default(),
         };
-        learners.iter().for_each(|node| _ = insert(&mut election.involved, *node));
+        learners
+            .iter()
+            .for_each(|node| _ = insert(&mut election.involved, *node));
         election.ask(cluster, cluster.me());
         election
     }
@@ -88,13 +90,21 @@ impl Election {
         self.epoch
     }
 
-    pub(super) fn receive(&mut self, cluster: &mut Cluster, from: Instance, step: Step) -> Option<Outcome> {
+    pub(super) fn receive(
+        &mut self,
+        cluster: &mut Cluster,
+        from: Instance,
+        step: Step,
+    ) -> Option<Outcome> {
         let place = self.round.waiting.binary_search(&from).ok()?;
         let mut members = None;
         match (&self.phase, step) {
             (_, Step::Refuse(promised)) => return Some(Outcome::Failed(promised)),
             (Phase::Fence | Phase::Prepare, Step::Promise(promise)) => {
-                members = promise.replica.as_ref().map(|replica| replica.row.isr.clone());
+                members = promise
+                    .replica
+                    .as_ref()
+                    .map(|replica| replica.row.isr.clone());
                 self.promises.add(from, promise);
             }
             (_, Step::Abstain) => {
@@ -120,9 +130,18 @@ impl Election {
     pub(super) fn follow_view(&mut self, cluster: &mut Cluster) {
         if let Phase::Prepare | Phase::Commit(..) = self.phase {
             let view = cluster.view.clone();
-            self.round.waiting.retain(|node| view.status(*node).is_some() || self.involved.contains(node));
-            self.round.votes = self.round.replied.iter().map(|node| view.votes(*node)).sum();
-            view.nodes().chain(self.involved.clone()).for_each(|node| self.ask(cluster, node));
+            self.round
+                .waiting
+                .retain(|node| view.status(*node).is_some() || self.involved.contains(node));
+            self.round.votes = self
+                .round
+                .replied
+                .iter()
+                .map(|node| view.votes(*node))
+                .sum();
+            view.nodes()
+                .chain(self.involved.clone())
+                .for_each(|node| self.ask(cluster, node));
         }
     }
 
@@ -142,7 +161,9 @@ impl Election {
             Phase::Prepare if self.is_outdated(cluster) => Some(Outcome::Failed(self.epoch)),
             Phase::Prepare if self.has_enough_replies(cluster) => self.decide(cluster),
             Phase::Start(plan) => {
-                if !self.round.waiting.is_empty() && cluster.config.has(Condition::StartBeforeCommit) {
+                if !self.round.waiting.is_empty()
+                    && cluster.config.has(Condition::StartBeforeCommit)
+                {
                     return self.check_start(cluster);
                 }
                 self.enter(
@@ -156,10 +177,14 @@ impl Election {
                 if self.has_enough_replies(cluster)
                     || !cluster.config.has(Condition::CommitBeforeActivate) =>
             {
-                let access = if self.has_quorum(cluster) { Access::Write } else { Access::Read };
-                row.isr
-                    .iter()
-                    .for_each(|node| cluster.send(*node, self.slot, self.epoch, Step::Activate(access)));
+                let access = if self.has_quorum(cluster) {
+                    Access::Write
+                } else {
+                    Access::Read
+                };
+                row.isr.iter().for_each(|node| {
+                    cluster.send(*node, self.slot, self.epoch, Step::Activate(access))
+                });
                 Some(Outcome::Activated)
             }
             _ => None,
@@ -169,21 +194,28 @@ impl Election {
     /// Promises from before a node's silence do not show whether that node is cut off, or this one.
     fn is_outdated(&self, cluster: &Cluster) -> bool {
         cluster.config.has(Condition::SilenceRestarts)
-            && self.involved.iter().any(|node| cluster.became_silent_after(*node, self.round.began))
+            && self
+                .involved
+                .iter()
+                .any(|node| cluster.became_silent_after(*node, self.round.began))
     }
 
     /// Rule 5.
     fn has_enough_replies(&self, cluster: &Cluster) -> bool {
-        let is_voter = |node: &Instance| !self.round.abstained.contains(node) || self.involved.contains(node);
+        let is_voter =
+            |node: &Instance| !self.round.abstained.contains(node) || self.involved.contains(node);
         let mut waiting = self.round.waiting.iter().copied().filter(is_voter);
         if !cluster.view.is_majority(self.round.votes) && cluster.config.has(Condition::Majority) {
             return waiting.all(|node| cluster.is_gone(node));
         }
         let may_skip = self.may_skip && self.has_quorum(cluster);
-        let is_witness =
-            |node| !(self.involved.contains(&node) && cluster.config.has(Condition::SkipOnlyWitnesses));
-        let gives_up = |node| cluster.is_silent(node) && (is_witness(node) || !cluster.yields_to(node));
-        self.is_overdue(cluster) || waiting.all(|node| (may_skip && is_witness(node)) || gives_up(node))
+        let is_witness = |node| {
+            !(self.involved.contains(&node) && cluster.config.has(Condition::SkipOnlyWitnesses))
+        };
+        let gives_up =
+            |node| cluster.is_silent(node) && (is_witness(node) || !cluster.yields_to(node));
+        self.is_overdue(cluster)
+            || waiting.all(|node| (may_skip && is_witness(node)) || gives_up(node))
     }
 
     fn has_quorum(&self, cluster: &Cluster) -> bool {
@@ -205,7 +237,10 @@ impl Election {
         {
             return Some(Outcome::Blocked(rival));
         }
-        let plan = Arc::new(self.promises.plan(cluster, self.slot, self.epoch, &self.involved));
+        let plan = Arc::new(
+            self.promises
+                .plan(cluster, self.slot, self.epoch, &self.involved),
+        );
         self.enter(cluster, Phase::Start(plan.clone()));
         self.involve(cluster, &plan.row.isr);
         self.advance(cluster)
@@ -214,14 +249,24 @@ impl Election {
     /// `Start` needs every reply, so the failure of a new member ends the election.
     fn check_start(&self, cluster: &mut Cluster) -> Option<Outcome> {
         if self.is_overdue(cluster) {
-            self.round.waiting.iter().for_each(|node| cluster.exclude(*node));
+            self.round
+                .waiting
+                .iter()
+                .for_each(|node| cluster.exclude(*node));
         }
-        self.round.waiting.iter().any(|node| cluster.has_failed(*node)).then_some(Outcome::Failed(self.epoch))
+        self.round
+            .waiting
+            .iter()
+            .any(|node| cluster.has_failed(*node))
+            .then_some(Outcome::Failed(self.epoch))
     }
 
     fn enter(&mut self, cluster: &Cluster, phase: Phase) {
         self.phase = phase;
-        self.round = Round { began: cluster.now, ..Round::default() };
+        self.round = Round {
+            began: cluster.now,
+            ..Round::default()
+        };
     }
 
     fn involve(&mut self, cluster: &mut Cluster, nodes: &[Instance]) {
@@ -232,7 +277,8 @@ impl Election {
     }
 
     fn ask(&mut self, cluster: &mut Cluster, node: Instance) {
-        if self.round.replied.binary_search(&node).is_err() && insert(&mut self.round.waiting, node) {
+        if self.round.replied.binary_search(&node).is_err() && insert(&mut self.round.waiting, node)
+        {
             self.send(cluster, node);
         }
     }
@@ -242,11 +288,23 @@ impl Election {
         match &self.phase {
             Phase::Fence | Phase::Prepare => cluster.send(to, self.slot, self.epoch, Step::Prepare),
             Phase::Start(plan) => {
-                cluster.command(self.slot, Command::Start(plan.clone(), to, self.promises.position(to)));
+                cluster.command(
+                    self.slot,
+                    Command::Start(plan.clone(), to, self.promises.position(to)),
+                );
             }
             Phase::Commit(row, ancestors) => {
-                let ancestors = if self.promises.has(to) { None } else { Some(ancestors.clone()) };
-                cluster.send(to, self.slot, self.epoch, Step::Commit(row.isr.clone(), ancestors));
+                let ancestors = if self.promises.has(to) {
+                    None
+                } else {
+                    Some(ancestors.clone())
+                };
+                cluster.send(
+                    to,
+                    self.slot,
+                    self.epoch,
+                    Step::Commit(row.isr.clone(), ancestors),
+                );
             }
         }
     }

@@ -28,12 +28,22 @@ impl Join {
         missing.retain(|(node, _)| !cluster.is_silent(*node));
         if !self.is_parallel {
             missing.sort_by_key(|(node, block)| {
-                (!cluster.view.is_running(*node), *block == 0, cluster.has_rows(*node) != Some(true))
+                (
+                    !cluster.view.is_running(*node),
+                    *block == 0,
+                    cluster.has_rows(*node) != Some(true),
+                )
             });
             missing.truncate(1);
         }
-        missing.retain(|(node, _)| self.asked.get(node).is_none_or(|time| cluster.has_echoed(*node, *time)));
-        missing.into_iter().for_each(|(node, block)| self.ask(cluster, table, node, block));
+        missing.retain(|(node, _)| {
+            self.asked
+                .get(node)
+                .is_none_or(|time| cluster.has_echoed(*node, *time))
+        });
+        missing
+            .into_iter()
+            .for_each(|(node, block)| self.ask(cluster, table, node, block));
     }
 
     /// Notes that a piece is in the table.
@@ -54,7 +64,9 @@ impl Join {
             None if self.is_parallel => {}
             None => {
                 self.is_parallel = cluster.has_rows(node) == Some(true)
-                    || self.missing(cluster).all(|(node, _)| cluster.has_rows(node) == Some(false));
+                    || self
+                        .missing(cluster)
+                        .all(|(node, _)| cluster.has_rows(node) == Some(false));
                 self.fetch(cluster, table);
             }
         }
@@ -70,7 +82,10 @@ impl Join {
     }
 
     fn missing(&self, cluster: &Cluster) -> impl Iterator<Item = (Instance, usize)> {
-        let others = cluster.view.nodes().filter(|node| *node != cluster.me() && !cluster.is_gone(*node));
+        let others = cluster
+            .view
+            .nodes()
+            .filter(|node| *node != cluster.me() && !cluster.is_gone(*node));
         others.filter_map(|node| Some((node, self.cursor(node)?)))
     }
 

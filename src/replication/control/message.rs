@@ -108,7 +108,10 @@ pub enum Step {
     Started,
     /// The ISR of the new row. If the receiver's promise was not counted, it also gets the epochs that the row
     /// is known to descend from.
-    Commit(#[serde(deserialize_with = "crate::epoch::non_empty")] Arc<[Instance]>, Option<History>),
+    Commit(
+        #[serde(deserialize_with = "crate::epoch::non_empty")] Arc<[Instance]>,
+        Option<History>,
+    ),
     /// The answer to `Commit`.
     Committed,
     /// Permits a member to serve.

@@ -56,7 +56,12 @@ pub struct Control {
 
 impl Control {
     /// Starts a node that holds nothing. `view` has the nodes of the cluster that it joins, and the node itself.
-    pub fn new(config: Config, now: UptimeMs, view: Arc<View>, outputs: &mut Vec<Output>) -> Control {
+    pub fn new(
+        config: Config,
+        now: UptimeMs,
+        view: Arc<View>,
+        outputs: &mut Vec<Output>,
+    ) -> Control {
         let mut control = Control {
             cluster: Cluster::new(config, now, view.clone()),
             acceptor: Acceptor::new(config.slots),
@@ -146,11 +151,17 @@ impl Control {
             Input::View(view) => self.set_view(&view),
             Input::Memory(memory) => {
                 self.transfers.memory = memory;
-                self.cluster.set_state(NodeState { is_full: memory == Memory::Full, ..self.cluster.state });
+                self.cluster.set_state(NodeState {
+                    is_full: memory == Memory::Full,
+                    ..self.cluster.state
+                });
                 self.cluster.tick_soon();
             }
             Input::Watermark(watermark) => {
-                self.cluster.set_state(NodeState { watermark, ..self.cluster.state });
+                self.cluster.set_state(NodeState {
+                    watermark,
+                    ..self.cluster.state
+                });
             }
             Input::Quorum(quorum) => {
                 self.cluster.config.quorum = quorum;
@@ -206,10 +217,13 @@ impl Control {
             Ordering::Greater => self.transfers.repair_at = now,
             Ordering::Equal => {}
         }
-        view.slots_of(self.cluster.me()).for_each(|slot| _ = self.schedule(slot));
+        view.slots_of(self.cluster.me())
+            .for_each(|slot| _ = self.schedule(slot));
         self.schedule_held_slots();
         self.cluster.set_view(view);
-        self.elections.values_mut().for_each(|election| election.follow_view(&mut self.cluster));
+        self.elections
+            .values_mut()
+            .for_each(|election| election.follow_view(&mut self.cluster));
         self.cluster.tick_soon();
     }
 
@@ -229,8 +243,12 @@ impl Control {
             self.transfers.start_queued(&mut self.cluster);
         }
         if is_heartbeat {
-            self.join.iter_mut().for_each(|join| join.fetch(&mut self.cluster, self.acceptor.table()));
-            self.elections.values().for_each(|election| election.retransmit(&mut self.cluster));
+            self.join
+                .iter_mut()
+                .for_each(|join| join.fetch(&mut self.cluster, self.acceptor.table()));
+            self.elections
+                .values()
+                .for_each(|election| election.retransmit(&mut self.cluster));
             self.cluster.heartbeat();
         } else {
             self.cluster.keep_own_lease();
@@ -277,14 +295,22 @@ impl Control {
     /// timeouts allow larger batches, which need fewer frames.
     fn batch_slots(&self) -> usize {
         let nodes = self.cluster.view.ring_size().max(1);
-        let share = self.acceptor.slot_count().max(2 * usize::from(Slot::COUNT) / nodes);
-        let slots = (share / nodes).max(BATCH_SLOTS_MIN) * self.cluster.multiplier.periods() as usize;
+        let share = self
+            .acceptor
+            .slot_count()
+            .max(2 * usize::from(Slot::COUNT) / nodes);
+        let slots =
+            (share / nodes).max(BATCH_SLOTS_MIN) * self.cluster.multiplier.periods() as usize;
         slots.min(self.cluster.config.batch_slots)
     }
 
     fn next_epoch(&self, slot: Slot) -> Epoch {
         let config = self.cluster.config;
-        let proposer = if config.has(Condition::UniqueEpoch) { config.me } else { Instance(0) };
+        let proposer = if config.has(Condition::UniqueEpoch) {
+            config.me
+        } else {
+            Instance(0)
+        };
         let outbid = self.agenda.get(slot).map(Item::outbid).unwrap_or_default();
         self.promised(slot).max(outbid).next(proposer)
     }
@@ -301,8 +327,14 @@ impl Control {
             epoch = promised;
             item.defer(&self.cluster, config.me);
         }
-        let learners = self.acceptor.member(slot).map_or(&[][..], |member| &member.ready);
-        self.elections.insert(slot, Election::call(&mut self.cluster, slot, epoch, may_skip, learners));
+        let learners = self
+            .acceptor
+            .member(slot)
+            .map_or(&[][..], |member| &member.ready);
+        self.elections.insert(
+            slot,
+            Election::call(&mut self.cluster, slot, epoch, may_skip, learners),
+        );
     }
 
     fn conclude(&mut self, slot: Slot, outcome: Option<Outcome>) {
@@ -356,7 +388,9 @@ impl Control {
             // A starting node must not vote before every node counts it, or two majorities could be disjoint.
             Message::Compare { from, hashes } if self.cluster.knows(sender) => {
                 let (rows, next) = self.acceptor.table().piece(from, &hashes);
-                self.cluster.outputs.push(Output::Send(sender, Message::Rows { from, next, rows }));
+                self.cluster
+                    .outputs
+                    .push(Output::Send(sender, Message::Rows { from, next, rows }));
             }
             Message::Rows { from, next, rows } => self.on_rows(sender, from, next, rows),
             Message::Slot(slot, epoch, Step::Prepare) => {
@@ -373,8 +407,10 @@ impl Control {
     fn on_lease(&mut self, from: Instance, lease: &Lease) {
         for (slot, epoch) in &lease.revoked {
             // After a partition, the sender's promise is old news, and no election would end the fence.
-            let is_unaffected =
-                self.acceptor.serving(*slot).is_some_and(|member| !member.row.isr.contains(&from));
+            let is_unaffected = self
+                .acceptor
+                .serving(*slot)
+                .is_some_and(|member| !member.row.isr.contains(&from));
             if !is_unaffected {
                 self.fence(*slot, *epoch, from);
             }
@@ -389,7 +425,13 @@ impl Control {
     }
 
     /// A starting node adopts the later rows. Any other node asks their primaries, which know the histories.
-    fn on_rows(&mut self, sender: Instance, from: usize, next: Option<usize>, rows: Vec<(Slot, Row)>) {
+    fn on_rows(
+        &mut self,
+        sender: Instance,
+        from: usize,
+        next: Option<usize>,
+        rows: Vec<(Slot, Row)>,
+    ) {
         if self.join.is_none() {
             self.cluster.count_compared(rows.len());
         }
@@ -428,7 +470,8 @@ impl Control {
                 self.cluster.send(from, slot, epoch, answer);
             }
             Step::Activate(access) if epoch == self.promised(slot) => {
-                self.acceptor.activate(&mut self.cluster, slot, epoch, access);
+                self.acceptor
+                    .activate(&mut self.cluster, slot, epoch, access);
                 self.schedule(slot).end_deferral();
             }
             Step::Yield if epoch == self.promised(slot) => {
@@ -438,14 +481,23 @@ impl Control {
             }
             Step::Activate(_) | Step::Yield => {}
             Step::Report => self.on_report(from, slot, epoch),
-            Step::Promise(..) | Step::Started | Step::Committed | Step::Abstain | Step::Refuse(_) => {
-                if let Some(election) =
-                    self.elections.get_mut(&slot).filter(|election| election.epoch() == epoch)
+            Step::Promise(..)
+            | Step::Started
+            | Step::Committed
+            | Step::Abstain
+            | Step::Refuse(_) => {
+                if let Some(election) = self
+                    .elections
+                    .get_mut(&slot)
+                    .filter(|election| election.epoch() == epoch)
                 {
                     let outcome = election.receive(&mut self.cluster, from, step);
                     self.conclude(slot, outcome);
                 } else if let Step::Refuse(promised) = step
-                    && self.acceptor.serving(slot).is_some_and(|member| member.row.epoch == epoch)
+                    && self
+                        .acceptor
+                        .serving(slot)
+                        .is_some_and(|member| member.row.epoch == epoch)
                     && self.cluster.config.has(Condition::ElectOnConflict)
                 {
                     self.schedule(slot).owe(promised);
@@ -457,15 +509,25 @@ impl Control {
     fn on_prepare(&mut self, from: Instance, slot: Slot, epoch: Epoch) {
         self.promise(slot, epoch, from);
         if epoch == self.promised(slot) && self.has_replica(slot) {
-            self.cluster.command(slot, Command::Fence(epoch, Some(from)));
+            self.cluster
+                .command(slot, Command::Fence(epoch, Some(from)));
         } else {
             self.on_event(slot, Event::Fenced(epoch, from, None));
         }
     }
 
-    fn on_commit(&mut self, from: Instance, slot: Slot, row: Row, ancestors: Option<&History>) -> Step {
-        let is_branch = ancestors.is_some_and(|history| !self.acceptor.is_ancestor_of(slot, history));
-        if row.epoch < self.promised(slot) || (is_branch && self.cluster.config.has(Condition::LateCommit)) {
+    fn on_commit(
+        &mut self,
+        from: Instance,
+        slot: Slot,
+        row: Row,
+        ancestors: Option<&History>,
+    ) -> Step {
+        let is_branch =
+            ancestors.is_some_and(|history| !self.acceptor.is_ancestor_of(slot, history));
+        if row.epoch < self.promised(slot)
+            || (is_branch && self.cluster.config.has(Condition::LateCommit))
+        {
             return self.acceptor.refusal(slot);
         }
         if row.epoch > self.acceptor.table().committed(slot) {
@@ -482,7 +544,11 @@ impl Control {
 
     /// Repeats `Commit` to a node with another row. If the node refuses it, an election follows.
     fn on_report(&mut self, from: Instance, slot: Slot, epoch: Epoch) {
-        if let Some(member) = self.acceptor.serving(slot).filter(|member| member.row.epoch != epoch) {
+        if let Some(member) = self
+            .acceptor
+            .serving(slot)
+            .filter(|member| member.row.epoch != epoch)
+        {
             let commit = Step::Commit(member.row.isr.clone(), Some(member.history.clone()));
             self.cluster.send(from, slot, member.row.epoch, commit);
         }
@@ -491,17 +557,25 @@ impl Control {
     fn on_event(&mut self, slot: Slot, event: Event) {
         match event {
             Event::Fenced(epoch, proposer, replica) => {
-                let answer = self.acceptor.report(&mut self.cluster, slot, epoch, replica);
+                let answer = self
+                    .acceptor
+                    .report(&mut self.cluster, slot, epoch, replica);
                 self.cluster.send(proposer, slot, epoch, answer);
             }
             Event::Started(plan) => {
                 self.schedule(slot);
                 let answer = self.acceptor.start(&mut self.cluster, slot, &plan);
                 self.transfers.stop(&mut self.cluster, slot);
-                self.cluster.send(plan.proposer, slot, plan.row.epoch, answer);
+                self.cluster
+                    .send(plan.proposer, slot, plan.row.epoch, answer);
             }
             Event::NotStarted(plan) => {
-                self.cluster.send(plan.proposer, slot, plan.row.epoch, self.acceptor.refusal(slot));
+                self.cluster.send(
+                    plan.proposer,
+                    slot,
+                    plan.row.epoch,
+                    self.acceptor.refusal(slot),
+                );
             }
             Event::Learned(epoch) => {
                 if epoch == self.acceptor.table().committed(slot) {
@@ -526,7 +600,9 @@ impl Control {
         }
         self.acceptor.promise(&mut self.cluster, slot, epoch);
         if self.agenda.get(slot).is_some() || self.acceptor.member(slot).is_some() {
-            self.agenda.get_or_insert_with(slot, Item::default).defer(&self.cluster, proposer);
+            self.agenda
+                .get_or_insert_with(slot, Item::default)
+                .defer(&self.cluster, proposer);
             if proposer != self.cluster.me() {
                 self.elections.remove(&slot);
             }
@@ -546,7 +622,9 @@ impl Control {
     }
 
     fn schedule_held_slots(&mut self) {
-        self.acceptor.slots().for_each(|slot| _ = self.agenda.get_or_insert_with(slot, Item::default));
+        self.acceptor
+            .slots()
+            .for_each(|slot| _ = self.agenda.get_or_insert_with(slot, Item::default));
     }
 
     fn is_owner(&self, slot: Slot) -> bool {

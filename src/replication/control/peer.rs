@@ -76,11 +76,18 @@ impl Peer {
     pub(super) fn deadline(&self, multiplier: Multiplier) -> UptimeMs {
         self.due_since
             .filter(|_| !self.is_silent())
-            .map_or(UptimeMs::NEVER, |since| since + multiplier.timeout_ms(SILENCE_MS))
+            .map_or(UptimeMs::NEVER, |since| {
+                since + multiplier.timeout_ms(SILENCE_MS)
+            })
     }
 
     /// Returns whether the peer has just become silent. The time for which this node has not run does not count.
-    pub(super) fn check_silence(&mut self, now: UptimeMs, stalled_ms: u64, multiplier: Multiplier) -> bool {
+    pub(super) fn check_silence(
+        &mut self,
+        now: UptimeMs,
+        stalled_ms: u64,
+        multiplier: Multiplier,
+    ) -> bool {
         self.due_since = self.due_since.map(|since| now.min(since + stalled_ms));
         let is_late = now >= self.deadline(multiplier);
         self.silent_since = self.silent_since.or(is_late.then_some(now));
@@ -90,9 +97,13 @@ impl Peer {
     /// Returns whether the peer's leases have now arrived too late for `lag_ms`, not counting this node's stalls.
     pub(super) fn check_lag(&mut self, now: UptimeMs, stalled_ms: u64, lag_ms: u64) -> bool {
         let has_lapsed = self.shares_slots() && !self.is_silent() && now >= self.held_until;
-        let since = self.lapsed_since.map_or(now, |since| now.min(since + stalled_ms));
+        let since = self
+            .lapsed_since
+            .map_or(now, |since| now.min(since + stalled_ms));
         self.lapsed_since = has_lapsed.then_some(since);
-        self.lapsed_since.take_if(|since| now >= *since + lag_ms).is_some()
+        self.lapsed_since
+            .take_if(|since| now >= *since + lag_ms)
+            .is_some()
     }
 
     pub(super) fn is_silent(&self) -> bool {
@@ -125,7 +136,9 @@ impl Peer {
     pub(super) fn renews_unasked(&self, now: UptimeMs, multiplier: Multiplier) -> bool {
         let period_ms = multiplier.period_ms(HEARTBEAT_MS);
         // A peer that has removed this node sends no heartbeats, and must be asked before it counts as silent.
-        let is_sending = self.due_since.is_some_and(|heard_at| now.since(heard_at) < period_ms * 3 / 2);
+        let is_sending = self
+            .due_since
+            .is_some_and(|heard_at| now.since(heard_at) < period_ms * 3 / 2);
         self.shares_slots() && is_sending && self.held_until > now + period_ms * 9 / 10
     }
 
@@ -139,10 +152,25 @@ impl Peer {
         if wants_reply {
             self.expect(now);
         }
-        let revoked = self.revoked.iter().map(|(slot, epoch, _)| (*slot, *epoch)).collect();
+        let revoked = self
+            .revoked
+            .iter()
+            .map(|(slot, epoch, _)| (*slot, *epoch))
+            .collect();
         // The lease of a silent peer has ended, and a longer one would revive it.
-        let multiplier = if self.is_silent() { Multiplier::default() } else { multiplier };
-        Lease { sent: now, echo: self.stamp, multiplier, revoked, wants_reply, state }
+        let multiplier = if self.is_silent() {
+            Multiplier::default()
+        } else {
+            multiplier
+        };
+        Lease {
+            sent: now,
+            echo: self.stamp,
+            multiplier,
+            revoked,
+            wants_reply,
+            state,
+        }
     }
 
     pub(super) fn accept(&mut self, now: UptimeMs, lease: &Lease) {
@@ -151,11 +179,14 @@ impl Peer {
             self.state = lease.state;
         }
         if let Some(echo) = lease.echo {
-            self.held_until = self.held_until.max(echo + lease.multiplier.timeout_ms(LEASE_MS));
+            self.held_until = self
+                .held_until
+                .max(echo + lease.multiplier.timeout_ms(LEASE_MS));
             self.lapsed_since.take_if(|_| now < self.held_until);
             self.echoed = self.echoed.max(lease.echo);
             // A lease from the same millisecond may have left before the promise.
-            self.revoked.retain(|(_, _, promised_at)| *promised_at >= echo);
+            self.revoked
+                .retain(|(_, _, promised_at)| *promised_at >= echo);
             self.revoked.shrink_to(2 * self.revoked.len());
         }
     }

@@ -36,14 +36,22 @@ impl Promises {
         if let Some((epoch, members)) = promise.row {
             insert(&mut self.epochs, epoch);
             if members.is_empty()
-                && promise.replica.as_ref().is_some_and(|replica| replica.is_member_in(epoch))
+                && promise
+                    .replica
+                    .as_ref()
+                    .is_some_and(|replica| replica.is_member_in(epoch))
             {
                 insert(&mut self.ended, epoch);
             }
-            members.iter().for_each(|member| _ = insert(&mut self.remaining, (epoch, *member)));
+            members
+                .iter()
+                .for_each(|member| _ = insert(&mut self.remaining, (epoch, *member)));
         }
         if let Some(replica) = promise.replica {
-            self.holders.insert(self.holders.partition_point(|(node, _)| *node < from), (from, replica));
+            self.holders.insert(
+                self.holders.partition_point(|(node, _)| *node < from),
+                (from, replica),
+            );
         }
         for node in promise.avoided {
             insert(&mut self.conflicts, [from, node]);
@@ -57,16 +65,22 @@ impl Promises {
 
     pub(super) fn position(&self, node: Instance) -> Position {
         let holder = self.holders.iter().find(|(holder, ..)| *holder == node);
-        holder.map(|(_, replica)| replica.position).unwrap_or_default()
+        holder
+            .map(|(_, replica)| replica.position)
+            .unwrap_or_default()
     }
 
     /// Returns a node that may still serve a reported row that is not in the proposer's history.
     pub(super) fn rival(&self, me: Instance) -> Option<Instance> {
         let own = self.members().find(|(node, ..)| *node == me);
         let is_known = |epoch| own.is_some_and(|(.., lineage)| lineage.history().contains(epoch));
-        let foreign =
-            self.remaining.iter().filter(|(epoch, _)| !is_known(*epoch) && !self.ended.contains(epoch));
-        foreign.map(|(_, member)| *member).find(|member| !self.has(*member))
+        let foreign = self
+            .remaining
+            .iter()
+            .filter(|(epoch, _)| !is_known(*epoch) && !self.ended.contains(epoch));
+        foreign
+            .map(|(_, member)| *member)
+            .find(|member| !self.has(*member))
     }
 
     /// Returns the member that loses the fewest keys, then the latest epoch, then the longest log. The proposer wins
@@ -75,18 +89,38 @@ impl Promises {
         let lineages = self.lineages();
         let best = self.members().max_by_key(|(node, replica, lineage)| {
             let loss = lineage.loss(&lineages, config);
-            (Reverse(loss), replica.row.epoch, replica.position.sequence, *node == config.me)
+            (
+                Reverse(loss),
+                replica.row.epoch,
+                replica.position.sequence,
+                *node == config.me,
+            )
         });
         best.map_or(config.me, |(node, ..)| node)
     }
 
     /// Returns how `epoch` continues from the proposer's replica.
-    pub(super) fn plan(&self, cluster: &Cluster, slot: Slot, epoch: Epoch, involved: &[Instance]) -> Plan {
+    pub(super) fn plan(
+        &self,
+        cluster: &Cluster,
+        slot: Slot,
+        epoch: Epoch,
+        involved: &[Instance],
+    ) -> Plan {
         let config = &cluster.config;
-        let own = self.members().find(|(node, ..)| *node == config.me).map(|(_, replica, _)| replica);
-        let mut lineage = own.and_then(|replica| replica.lineage.clone()).unwrap_or_default();
+        let own = self
+            .members()
+            .find(|(node, ..)| *node == config.me)
+            .map(|(_, replica, _)| replica);
+        let mut lineage = own
+            .and_then(|replica| replica.lineage.clone())
+            .unwrap_or_default();
         let lineages = self.lineages();
-        let is_gap = |epoch: &Epoch| !lineages.iter().any(|lineage| lineage.history().contains(*epoch));
+        let is_gap = |epoch: &Epoch| {
+            !lineages
+                .iter()
+                .any(|lineage| lineage.history().contains(*epoch))
+        };
         let gaps: Vec<Epoch> = self.epochs.iter().copied().filter(is_gap).collect();
         let purge = if own.is_none() || (!gaps.is_empty() && config.has(Condition::GapEmpties)) {
             WriteSet::ALL
@@ -101,7 +135,10 @@ impl Promises {
         }
         Plan {
             proposer: config.me,
-            row: Row { epoch, isr: self.choose_isr(cluster, slot, own) },
+            row: Row {
+                epoch,
+                isr: self.choose_isr(cluster, slot, own),
+            },
             lineage: lineage.succeed(epoch, &lineages, &gaps, config),
             position: own.map(|replica| replica.position),
             purge,
@@ -111,7 +148,9 @@ impl Promises {
     /// Returns up to `copies` nodes that can follow the proposer's log, the ring's owners first.
     fn choose_isr(&self, cluster: &Cluster, slot: Slot, own: Option<&Summary>) -> Arc<[Instance]> {
         let follows = |position| {
-            own.is_some_and(|own| own.extends(position) || !cluster.config.has(Condition::PrefixJoins))
+            own.is_some_and(|own| {
+                own.extends(position) || !cluster.config.has(Condition::PrefixJoins)
+            })
         };
         let eligible = self
             .holders
@@ -119,12 +158,23 @@ impl Promises {
             .filter(|(node, replica)| follows(replica.position) && !cluster.has_failed(*node));
         let owners = cluster.view.owners(slot);
         let mut candidates: SmallVec<[Instance; 4]> = eligible.map(|(node, _)| *node).collect();
-        candidates.sort_by_key(|node| owners.iter().position(|owner| owner == node).unwrap_or(usize::MAX));
+        candidates.sort_by_key(|node| {
+            owners
+                .iter()
+                .position(|owner| owner == node)
+                .unwrap_or(usize::MAX)
+        });
         // The first candidate can be the very node that all others avoid.
-        let choices =
-            (0..candidates.len()).map(|first| self.compatible(cluster, owners, &candidates[first..]));
-        let isr = choices.min_by_key(|isr| owners.len().saturating_sub(isr.len())).unwrap_or_default();
-        if isr.is_empty() { [cluster.me()].into() } else { isr[..].into() }
+        let choices = (0..candidates.len())
+            .map(|first| self.compatible(cluster, owners, &candidates[first..]));
+        let isr = choices
+            .min_by_key(|isr| owners.len().saturating_sub(isr.len()))
+            .unwrap_or_default();
+        if isr.is_empty() {
+            [cluster.me()].into()
+        } else {
+            isr[..].into()
+        }
     }
 
     /// Takes each candidate that is still needed, and that has no conflict with those before it.
@@ -136,9 +186,12 @@ impl Promises {
     ) -> SmallVec<[Instance; 4]> {
         let mut isr = SmallVec::new();
         for &node in candidates {
-            let is_replaced = cluster.view.is_leaving(node) && !owners.is_empty() && isr.starts_with(owners);
-            let has_conflict =
-                isr.iter().chain([&node]).any(|member| self.conflicts.contains(&[node, *member]));
+            let is_replaced =
+                cluster.view.is_leaving(node) && !owners.is_empty() && isr.starts_with(owners);
+            let has_conflict = isr
+                .iter()
+                .chain([&node])
+                .any(|member| self.conflicts.contains(&[node, *member]));
             if isr.len() < cluster.config.copies.get().into() && !is_replaced && !has_conflict {
                 isr.push(node);
             }
@@ -147,7 +200,10 @@ impl Promises {
     }
 
     fn members(&self) -> impl Iterator<Item = (Instance, &Summary, &Lineage)> {
-        let replicas = self.holders.iter().map(|(node, replica)| (*node, &**replica));
+        let replicas = self
+            .holders
+            .iter()
+            .map(|(node, replica)| (*node, &**replica));
         replicas.filter_map(|(node, replica)| Some((node, replica, replica.lineage.as_ref()?)))
     }
 
@@ -158,7 +214,9 @@ impl Promises {
 
 /// Adds an element to a sorted list, and returns whether it is new.
 pub(super) fn insert<T: Ord>(list: &mut Vec<T>, element: T) -> bool {
-    let Err(place) = list.binary_search(&element) else { return false };
+    let Err(place) = list.binary_search(&element) else {
+        return false;
+    };
     list.insert(place, element);
     true
 }

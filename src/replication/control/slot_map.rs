@@ -17,7 +17,10 @@ pub(super) struct SlotMap<V> {
 
 impl<V> SlotMap<V> {
     pub(super) fn new(slots: usize) -> SlotMap<V> {
-        SlotMap { places: vec![ABSENT; slots].into(), entries: Vec::new() }
+        SlotMap {
+            places: vec![ABSENT; slots].into(),
+            entries: Vec::new(),
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -30,16 +33,26 @@ impl<V> SlotMap<V> {
 
     /// Returns the slots in ascending order.
     pub(super) fn slots(&self) -> Vec<Slot> {
-        let present = self.places.iter().filter_map(|place| self.entries.get(usize::from(*place)));
-        present.map(|(slot, _)| *slot).take(self.entries.len()).collect()
+        let present = self
+            .places
+            .iter()
+            .filter_map(|place| self.entries.get(usize::from(*place)));
+        present
+            .map(|(slot, _)| *slot)
+            .take(self.entries.len())
+            .collect()
     }
 
     pub(super) fn get(&self, slot: Slot) -> Option<&V> {
-        self.entries.get(usize::from(self.places[slot.index()])).map(|(_, value)| value)
+        self.entries
+            .get(usize::from(self.places[slot.index()]))
+            .map(|(_, value)| value)
     }
 
     pub(super) fn get_mut(&mut self, slot: Slot) -> Option<&mut V> {
-        self.entries.get_mut(usize::from(self.places[slot.index()])).map(|(_, value)| value)
+        self.entries
+            .get_mut(usize::from(self.places[slot.index()]))
+            .map(|(_, value)| value)
     }
 
     pub(super) fn get_or_insert_with(&mut self, slot: Slot, new: impl FnOnce() -> V) -> &mut V {
@@ -70,6 +83,8 @@ impl<V> SlotMap<V> {
 /// The hash does not depend on the order of insertion.
 impl<V: Hash> Hash for SlotMap<V> {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.places.iter().for_each(|place| self.entries.get(usize::from(*place)).hash(state));
+        self.places
+            .iter()
+            .for_each(|place| self.entries.get(usize::from(*place)).hash(state));
     }
 }

@@ -20,7 +20,11 @@ pub(super) struct Table {
 
 impl Table {
     pub(super) fn new(slots: usize) -> Table {
-        Table { slots: vec![Default::default(); slots], blocks: vec![0; slots.min(BLOCKS_MAX)], hash: 0 }
+        Table {
+            slots: vec![Default::default(); slots],
+            blocks: vec![0; slots.min(BLOCKS_MAX)],
+            hash: 0,
+        }
     }
 
     pub(super) fn promised(&self, slot: Slot) -> Epoch {
@@ -41,7 +45,8 @@ impl Table {
     }
 
     pub(super) fn commit(&mut self, slot: Slot, row: Row) {
-        let hash = |epoch: Epoch| splitmix::mix(splitmix::mix(epoch.to_bits()) ^ slot.index() as u64);
+        let hash =
+            |epoch: Epoch| splitmix::mix(splitmix::mix(epoch.to_bits()) ^ slot.index() as u64);
         let change = hash(self.committed(slot)) ^ hash(row.epoch);
         let block = slot.index() / self.block_slots();
         self.blocks[block] ^= change;
@@ -65,8 +70,8 @@ impl Table {
             (from..self.blocks.len()).filter(|block| hashes.get(*block) != self.blocks.get(*block));
         let piece = blocks.by_ref().take(self.blocks.len().div_ceil(PIECES));
         let numbers = piece.flat_map(|block| block * size..(block + 1) * size);
-        let rows =
-            numbers.filter_map(|number| Slot::new(number as u16).zip(self.slots.get(number)?.1.clone()));
+        let rows = numbers
+            .filter_map(|number| Slot::new(number as u16).zip(self.slots.get(number)?.1.clone()));
         (rows.collect(), blocks.next())
     }
 

@@ -42,8 +42,8 @@ impl Transfers {
 
     /// Starts or continues the transfer of a slot that this node should hold, or gives it up for now.
     pub(super) fn pursue(&mut self, cluster: &mut Cluster, slot: Slot, row: &Row) {
-        let is_unreachable =
-            cluster.is_silent(row.primary()) || row.isr.iter().any(|node| cluster.is_cut_off(*node));
+        let is_unreachable = cluster.is_silent(row.primary())
+            || row.isr.iter().any(|node| cluster.is_cut_off(*node));
         if is_unreachable || !(self.complete.contains(&slot) || self.has_room(cluster, row)) {
             return self.stop(cluster, slot);
         }
@@ -76,7 +76,11 @@ impl Transfers {
     }
 
     pub(super) fn has_room(&self, cluster: &Cluster, row: &Row) -> bool {
-        let is_last_chance = || row.isr.iter().all(|node| cluster.view.status(*node) != Some(Status::Alive));
+        let is_last_chance = || {
+            row.isr
+                .iter()
+                .all(|node| cluster.view.status(*node) != Some(Status::Alive))
+        };
         match self.memory {
             Memory::Free => true,
             Memory::Evicting => cluster.now >= self.repair_at || is_last_chance(),

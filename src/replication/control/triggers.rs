@@ -93,7 +93,8 @@ impl Item {
             cluster.expect(node);
             return false;
         }
-        !self.rival.is_some_and(|rival| cluster.is_cut_off(rival)) && cluster.has_reached(self.not_before)
+        !self.rival.is_some_and(|rival| cluster.is_cut_off(rival))
+            && cluster.has_reached(self.not_before)
     }
 
     /// The table of triggers in the crate's documentation.
@@ -104,13 +105,27 @@ impl Item {
                 Some(_) => config.has(Condition::ElectWhenFenced),
                 None => must_adopt(cluster, slot, acceptor.table().row(slot)),
             };
-            return if is_stuck || self.is_owed { Need::Urgent } else { Need::None };
+            return if is_stuck || self.is_owed {
+                Need::Urgent
+            } else {
+                Need::None
+            };
         };
         if config.has(Condition::ElectOnFailure)
-            && member.row.others(config.me).any(|node| cluster.has_failed(node))
+            && member
+                .row
+                .others(config.me)
+                .any(|node| cluster.has_failed(node))
         {
-            let has_silent_member = member.row.others(config.me).any(|node| cluster.is_silent(node));
-            if has_silent_member { Need::Urgent } else { Need::Immediate }
+            let has_silent_member = member
+                .row
+                .others(config.me)
+                .any(|node| cluster.is_silent(node));
+            if has_silent_member {
+                Need::Urgent
+            } else {
+                Need::Immediate
+            }
         } else if self.is_owed || (acceptor.is_resigning() && member.row.isr.len() > 1) {
             Need::Planned
         } else if member.row.primary() != config.me {
@@ -119,7 +134,11 @@ impl Item {
             && member.access == Access::Read
             && cluster.has_quorum()
         {
-            if cluster.reaches_quorum() { Need::Planned } else { Need::Later }
+            if cluster.reaches_quorum() {
+                Need::Planned
+            } else {
+                Need::Later
+            }
         } else if config.has(Condition::ElectToMove) {
             need_to_move(cluster, member, slot)
         } else {
@@ -142,15 +161,28 @@ fn need_to_move(cluster: &Cluster, member: &Member, slot: Slot) -> Need {
         return Need::Later;
     }
     if isr.len() < owners.len() && owners.iter().any(|owner| member.ready.contains(owner)) {
-        return if cluster.is_growing() { Need::Later } else { Need::Planned };
+        return if cluster.is_growing() {
+            Need::Later
+        } else {
+            Need::Planned
+        };
     }
     let is_complete = |owner| isr.contains(owner) || member.ready.contains(owner);
     let is_draining = isr.iter().any(|node| cluster.view.is_leaving(*node));
-    if owners.is_empty() || (isr.starts_with(owners) && !is_draining) || !owners.iter().all(is_complete) {
+    if owners.is_empty()
+        || (isr.starts_with(owners) && !is_draining)
+        || !owners.iter().all(is_complete)
+    {
         return Need::None;
     }
     // A member with another ring would move the slot back.
-    let is_agreed =
-        member.row.others(cluster.me()).all(|node| !owners.contains(&node) || cluster.has_same_ring(node));
-    if is_agreed && (is_draining || cluster.has_stable_ring()) { Need::Planned } else { Need::Later }
+    let is_agreed = member
+        .row
+        .others(cluster.me())
+        .all(|node| !owners.contains(&node) || cluster.has_same_ring(node));
+    if is_agreed && (is_draining || cluster.has_stable_ring()) {
+        Need::Planned
+    } else {
+        Need::Later
+    }
 }

@@ -12,7 +12,9 @@ fn config() -> Config {
 
 fn elect(lineage: &Lineage, proposer: u64) -> Lineage {
     let last = lineage.history.0.first().copied().unwrap_or_default();
-    lineage.clone().succeed(last.next(Instance(proposer)), &[], &[], &config())
+    lineage
+        .clone()
+        .succeed(last.next(Instance(proposer)), &[], &[], &config())
 }
 
 #[test]
@@ -21,20 +23,28 @@ fn replica_is_replaced_for_free_until_its_epoch_leaves_the_history() {
     paused.record(&Keys::All);
     let current = (1..History::EPOCHS_MAX).fold(paused.clone(), |lineage, _| elect(&lineage, 1));
     assert!(current.cost(&[&paused], &config()).is_empty());
-    assert_eq!(elect(&current, 1).cost(&[&paused], &config()), WriteSet::ALL);
+    assert_eq!(
+        elect(&current, 1).cost(&[&paused], &config()),
+        WriteSet::ALL
+    );
 }
 
 #[test]
 fn merge_of_full_histories_keeps_the_newest_epochs_of_both() {
-    let branch =
-        |proposer, length| (0..length).fold(Lineage::default(), |lineage, _| elect(&lineage, proposer));
+    let branch = |proposer, length| {
+        (0..length).fold(Lineage::default(), |lineage, _| elect(&lineage, proposer))
+    };
     let winner = branch(1, 100);
     let loser = branch(2, 40);
     let epoch = winner.history.0[0].next(Instance(1));
     let merged = winner.history.merge(epoch, &[&loser], History::EPOCHS_MAX);
     assert_eq!(merged.0.len(), History::EPOCHS_MAX);
     for branch in [winner, loser] {
-        assert!(branch.history.0[..15].iter().all(|epoch| merged.contains(*epoch)));
+        assert!(
+            branch.history.0[..15]
+                .iter()
+                .all(|epoch| merged.contains(*epoch))
+        );
     }
 }
 
@@ -62,14 +72,21 @@ struct Branch {
 fn no_order_of_merges_keeps_an_overwritten_value() {
     for seed in 0..20_000 {
         let mut random = SmallRng::seed_from_u64(seed);
-        let config = Config { history_epochs: [2, 3, 5, 32][random.random_range(0..4)], ..config() };
-        let mut branches = vec![Branch { lineage: elect(&Lineage::default(), 1), ..Branch::default() }];
+        let config = Config {
+            history_epochs: [2, 3, 5, 32][random.random_range(0..4)],
+            ..config()
+        };
+        let mut branches = vec![Branch {
+            lineage: elect(&Lineage::default(), 1),
+            ..Branch::default()
+        }];
         for time in 0..40 {
             let recent = random.random_range(branches.len().saturating_sub(4)..branches.len());
             if random.random() {
                 let winner = merge(&mut random, &mut branches, &config);
-                let is_current =
-                    |key: usize| winner.values[key].is_none() || winner.values[key] == winner.latest[key];
+                let is_current = |key: usize| {
+                    winner.values[key].is_none() || winner.values[key] == winner.latest[key]
+                };
                 assert!((0..3).all(is_current), "seed {seed}");
                 branches.push(winner);
             } else if !branches[recent].is_fenced {
@@ -86,26 +103,49 @@ fn no_order_of_merges_keeps_an_overwritten_value() {
 fn merge(random: &mut SmallRng, branches: &mut [Branch], config: &Config) -> Branch {
     let mut pick = |counts: &[usize]| -> Vec<usize> {
         let count = counts[random.random_range(0..counts.len())];
-        (0..count).map(|_| random.random_range(0..branches.len())).collect()
+        (0..count)
+            .map(|_| random.random_range(0..branches.len()))
+            .collect()
     };
     let members = pick(&[0, 1, 1, 1, 2, 2, 2, 3]);
     let rows = pick(&[0, 0, 0, 0, 1, 2]);
-    members.iter().for_each(|member| branches[*member].is_fenced = true);
+    members
+        .iter()
+        .for_each(|member| branches[*member].is_fenced = true);
     let epoch_of = |index: &usize| branches[*index].lineage.history.0[0];
-    let others: Vec<&Lineage> = members.iter().map(|member| &branches[*member].lineage).collect();
+    let others: Vec<&Lineage> = members
+        .iter()
+        .map(|member| &branches[*member].lineage)
+        .collect();
     let mut gaps: Vec<Epoch> = rows.iter().map(epoch_of).collect();
     gaps.retain(|epoch| !others.iter().any(|other| other.history.contains(*epoch)));
 
-    let mut winner = members.first().map(|member| branches[*member].clone()).unwrap_or_default();
-    let purge = if gaps.is_empty() { winner.lineage.cost(&others, config) } else { WriteSet::ALL };
+    let mut winner = members
+        .first()
+        .map(|member| branches[*member].clone())
+        .unwrap_or_default();
+    let purge = if gaps.is_empty() {
+        winner.lineage.cost(&others, config)
+    } else {
+        WriteSet::ALL
+    };
     for key in 0..3 {
         winner.values[key].take_if(|_| purge.contains(key as u16));
-        winner.latest[key] =
-            members.iter().chain(&rows).filter_map(|index| branches[*index].latest[key]).max();
+        winner.latest[key] = members
+            .iter()
+            .chain(&rows)
+            .filter_map(|index| branches[*index].latest[key])
+            .max();
     }
     if random.random_ratio(1, 3) {
-        winner.lineage.rebase(&[epoch_of(&random.random_range(0..branches.len()))]);
+        winner
+            .lineage
+            .rebase(&[epoch_of(&random.random_range(0..branches.len()))]);
     }
     let epoch = epoch_of(&(branches.len() - 1)).next(Instance(1));
-    Branch { lineage: winner.lineage.succeed(epoch, &others, &gaps, config), is_fenced: false, ..winner }
+    Branch {
+        lineage: winner.lineage.succeed(epoch, &others, &gaps, config),
+        is_fenced: false,
+        ..winner
+    }
 }

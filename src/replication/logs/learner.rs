@@ -59,7 +59,9 @@ impl Learner {
 
     /// Installs a chunk that was read at the learner's position, if it is the next one.
     pub(super) fn install<P: Payload>(&mut self, turn: &mut Turn<P>, chunk: Chunk<P>) {
-        if chunk.cursor.transfer == self.transfer && self.stage == Stage::Fetching(chunk.cursor.from) {
+        if chunk.cursor.transfer == self.transfer
+            && self.stage == Stage::Fetching(chunk.cursor.from)
+        {
             self.stage = chunk.next.map_or(Stage::Complete, Stage::Fetching);
             turn.outputs.push(Output::Install(turn.slot, chunk));
             if self.is_complete() {
@@ -79,7 +81,11 @@ impl Learner {
 
     fn request<P: Payload>(&mut self, turn: &mut Turn<P>) {
         // A primary ignores a subscription that arrives before `Activate`, so that one is repeated sooner.
-        self.timeout_ticks = if self.is_subscribed() { REFETCH_TICKS } else { 1 };
+        self.timeout_ticks = if self.is_subscribed() {
+            REFETCH_TICKS
+        } else {
+            1
+        };
         self.send(turn);
     }
 
@@ -88,7 +94,13 @@ impl Learner {
         match self.stage {
             Stage::Subscribing => turn.send(self.primary, Body::Subscribe(self.transfer)),
             Stage::Fetching(from) => {
-                turn.outputs.push(Output::Digest(turn.slot, Cursor { transfer: self.transfer, from }));
+                turn.outputs.push(Output::Digest(
+                    turn.slot,
+                    Cursor {
+                        transfer: self.transfer,
+                        from,
+                    },
+                ));
             }
             Stage::Complete => turn.send(self.primary, Body::Learned),
         }

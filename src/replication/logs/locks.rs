@@ -59,7 +59,13 @@ struct Holder<P: Payload> {
 
 impl<P: Payload> Locks<P> {
     pub(super) fn new(config: Config) -> Self {
-        Locks { config, queues: BTreeMap::new(), holders: BTreeMap::new(), last_serial: 0, added_bytes: 0 }
+        Locks {
+            config,
+            queues: BTreeMap::new(),
+            holders: BTreeMap::new(),
+            last_serial: 0,
+            added_bytes: 0,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -79,18 +85,31 @@ impl<P: Payload> Locks<P> {
     }
 
     /// Returns whether a transaction other than `except` holds a lock that conflicts with `mode`.
-    pub(super) fn is_locked(&self, key: &P::Name, mode: Mode, except: Option<TransactionId>) -> bool {
-        let mut others = self.claims(key).iter().filter(|claim| Some(claim.id) != except);
+    pub(super) fn is_locked(
+        &self,
+        key: &P::Name,
+        mode: Mode,
+        except: Option<TransactionId>,
+    ) -> bool {
+        let mut others = self
+            .claims(key)
+            .iter()
+            .filter(|claim| Some(claim.id) != except);
         others.any(|claim| claim.state != State::Queued && claim.mode.conflicts_with(mode))
     }
 
     /// Returns whether an intent may change `key`.
     pub(super) fn is_in_doubt(&self, key: &P::Name) -> bool {
-        self.claims(key).iter().any(|claim| claim.state == State::Prepared && claim.mode == Mode::Exclusive)
+        self.claims(key)
+            .iter()
+            .any(|claim| claim.state == State::Prepared && claim.mode == Mode::Exclusive)
     }
 
     pub(super) fn token(&self, slot: Slot, epoch: Epoch, id: TransactionId) -> Option<Token> {
-        self.holders.get(&(slot, id)).map(|holder| Token { epoch, serial: holder.serial })
+        self.holders.get(&(slot, id)).map(|holder| Token {
+            epoch,
+            serial: holder.serial,
+        })
     }
 
     pub(super) fn intent(&self, slot: Slot, id: TransactionId) -> Option<&Arc<Intent<P>>> {
@@ -98,7 +117,9 @@ impl<P: Payload> Locks<P> {
     }
 
     pub(super) fn intents(&self, slot: Slot) -> impl Iterator<Item = &Arc<Intent<P>>> {
-        self.holders.range(all_in(slot)).filter_map(|(_, holder)| holder.intent.as_ref())
+        self.holders
+            .range(all_in(slot))
+            .filter_map(|(_, holder)| holder.intent.as_ref())
     }
 
     /// Claims those of `keys` that the transaction has not claimed before.
@@ -113,24 +134,50 @@ impl<P: Payload> Locks<P> {
     where
         P::Name: 'k,
     {
-        let is_free = keys.clone().all(|(key, mode)| self.blockers(key, id, mode).next().is_none());
-        let holder = self.holders.entry((slot, id)).or_insert_with(|| Holder::new(&mut self.last_serial));
+        let is_free = keys
+            .clone()
+            .all(|(key, mode)| self.blockers(key, id, mode).next().is_none());
+        let holder = self
+            .holders
+            .entry((slot, id))
+            .or_insert_with(|| Holder::new(&mut self.last_serial));
         for (key, mode) in keys {
             let queue = self.queues.entry(key.clone()).or_default();
-            let Err(place) = place_in(queue, id) else { continue };
+            let Err(place) = place_in(queue, id) else {
+                continue;
+            };
             if is_free {
-                queue.insert(place, Claim { id, mode, state: State::Granted });
+                queue.insert(
+                    place,
+                    Claim {
+                        id,
+                        mode,
+                        state: State::Granted,
+                    },
+                );
                 holder.granted.push(key.clone());
             } else {
-                queue.insert(place, Claim { id, mode, state: State::Queued });
+                queue.insert(
+                    place,
+                    Claim {
+                        id,
+                        mode,
+                        state: State::Queued,
+                    },
+                );
                 holder.queued.push((key.clone(), mode));
             }
         }
-        let held = Grant::Held(Token { epoch, serial: holder.serial });
+        let held = Grant::Held(Token {
+            epoch,
+            serial: holder.serial,
+        });
         if holder.queued.is_empty() {
             return held;
         }
-        let Err(key) = self.try_grant(slot, id) else { return held };
+        let Err(key) = self.try_grant(slot, id) else {
+            return held;
+        };
         if self.config.has(Condition::OlderWounds) {
             self.wound(slot, id, outputs);
         }
@@ -140,10 +187,19 @@ impl<P: Payload> Locks<P> {
     /// Makes the locks of an intent outlast elections. No other transaction may hold a conflicting one.
     pub(super) fn prepare(&mut self, slot: Slot, intent: Arc<Intent<P>>) {
         let id = intent.commit.id;
-        let holder = self.holders.entry((slot, id)).or_insert_with(|| Holder::new(&mut self.last_serial));
-        holder.granted.extend(holder.queued.drain(..).map(|(key, _)| key));
+        let holder = self
+            .holders
+            .entry((slot, id))
+            .or_insert_with(|| Holder::new(&mut self.last_serial));
+        holder
+            .granted
+            .extend(holder.queued.drain(..).map(|(key, _)| key));
         for (key, mode) in &intent.locks {
-            let claim = Claim { id, mode: *mode, state: State::Prepared };
+            let claim = Claim {
+                id,
+                mode: *mode,
+                state: State::Prepared,
+            };
             let queue = self.queues.entry(key.clone()).or_default();
             match place_in(queue, id) {
                 Ok(place) => queue[place] = claim,
@@ -155,7 +211,10 @@ impl<P: Payload> Locks<P> {
         }
         holder.silent_ticks = 0;
         self.added_bytes += intent.added_bytes;
-        self.added_bytes -= holder.intent.replace(intent).map_or(0, |old| old.added_bytes);
+        self.added_bytes -= holder
+            .intent
+            .replace(intent)
+            .map_or(0, |old| old.added_bytes);
     }
 
     /// Removes a transaction from a slot, and returns its intent.
@@ -165,10 +224,20 @@ impl<P: Payload> Locks<P> {
         id: TransactionId,
         outputs: &mut Vec<Output<P>>,
     ) -> Option<Arc<Intent<P>>> {
-        let Holder { granted, queued, intent, .. } = *self.holders.remove(&(slot, id))?;
+        let Holder {
+            granted,
+            queued,
+            intent,
+            ..
+        } = *self.holders.remove(&(slot, id))?;
         let mut next = Vec::new();
-        for key in granted.into_iter().chain(queued.into_iter().map(|(key, _)| key)) {
-            let Entry::Occupied(mut queue) = self.queues.entry(key) else { continue };
+        for key in granted
+            .into_iter()
+            .chain(queued.into_iter().map(|(key, _)| key))
+        {
+            let Entry::Occupied(mut queue) = self.queues.entry(key) else {
+                continue;
+            };
             if queue.get().len() == 1 {
                 queue.remove();
             } else {
@@ -178,7 +247,10 @@ impl<P: Payload> Locks<P> {
         }
         next.sort_unstable();
         next.dedup();
-        for id in next.into_iter().filter(|id| self.try_grant(slot, *id).is_ok()) {
+        for id in next
+            .into_iter()
+            .filter(|id| self.try_grant(slot, *id).is_ok())
+        {
             outputs.push(Output::Signal(slot, id, Signal::Dequeued));
         }
         intent.inspect(|intent| self.added_bytes -= intent.added_bytes)
@@ -193,11 +265,15 @@ impl<P: Payload> Locks<P> {
 
     /// Drops the locks of a slot, and its intents unless it `keeps_intents`.
     pub(super) fn clear(&mut self, slot: Slot, keeps_intents: bool, outputs: &mut Vec<Output<P>>) {
-        let dropped =
-            self.holders.range(all_in(slot)).filter(|(_, holder)| !keeps_intents || holder.intent.is_none());
-        for (id, is_queued) in
-            Vec::from_iter(dropped.rev().map(|((_, id), holder)| (*id, !holder.queued.is_empty())))
-        {
+        let dropped = self
+            .holders
+            .range(all_in(slot))
+            .filter(|(_, holder)| !keeps_intents || holder.intent.is_none());
+        for (id, is_queued) in Vec::from_iter(
+            dropped
+                .rev()
+                .map(|((_, id), holder)| (*id, !holder.queued.is_empty())),
+        ) {
             outputs.extend(is_queued.then_some(Output::Signal(slot, id, Signal::Dequeued)));
             self.end(slot, id, outputs);
         }
@@ -210,17 +286,25 @@ impl<P: Payload> Locks<P> {
                 self.last_serial += 1;
                 holder.serial = self.last_serial;
             }
-            if let Some(intent) =
-                holder.intent.as_mut().filter(|_| self.config.has(Condition::FlushTrimsIntents))
+            if let Some(intent) = holder
+                .intent
+                .as_mut()
+                .filter(|_| self.config.has(Condition::FlushTrimsIntents))
             {
-                Arc::make_mut(intent).effects.iter_mut().for_each(|effects| P::trim(effects, change));
+                Arc::make_mut(intent)
+                    .effects
+                    .iter_mut()
+                    .for_each(|effects| P::trim(effects, change));
             }
         }
     }
 
     /// Notes that the coordinators of these transactions, which are sorted, are still at work.
     pub(super) fn renew(&mut self, open: &[TransactionId]) {
-        let renewed = self.holders.iter_mut().filter(|((_, id), _)| open.binary_search(id).is_ok());
+        let renewed = self
+            .holders
+            .iter_mut()
+            .filter(|((_, id), _)| open.binary_search(id).is_ok());
         renewed.for_each(|(_, holder)| holder.silent_ticks = 0);
     }
 
@@ -234,35 +318,55 @@ impl<P: Payload> Locks<P> {
             if holder.silent_ticks < LOCK_TICKS {
                 holder.silent_ticks += 1;
             } else if is_primary(slot) && self.config.has(Condition::SilenceAborts) {
-                outputs.extend(holder.intent.iter().map(|intent| Output::Recover(slot, intent.commit)));
+                outputs.extend(
+                    holder
+                        .intent
+                        .iter()
+                        .map(|intent| Output::Recover(slot, intent.commit)),
+                );
                 silent.push((slot, id));
             }
         }
-        silent.into_iter().rev().for_each(|(slot, id)| self.unlock(slot, id, outputs));
+        silent
+            .into_iter()
+            .rev()
+            .for_each(|(slot, id)| self.unlock(slot, id, outputs));
         outputs.extend(coordinators.into_iter().map(Output::Poll));
     }
 
     /// Grants the queued claims of a transaction, or returns a key for which it must wait.
     fn try_grant(&mut self, slot: Slot, id: TransactionId) -> Result<(), P::Name> {
         let mut queued = self.holders[&(slot, id)].queued.iter();
-        if let Some((key, _)) = queued.find(|(key, mode)| self.blockers(key, id, *mode).next().is_some()) {
+        if let Some((key, _)) =
+            queued.find(|(key, mode)| self.blockers(key, id, *mode).next().is_some())
+        {
             return Err(key.clone());
         }
-        let holder = self.holders.get_mut(&(slot, id)).expect("a claim should have a holder");
+        let holder = self
+            .holders
+            .get_mut(&(slot, id))
+            .expect("a claim should have a holder");
         for (key, _) in std::mem::take(&mut holder.queued) {
             let claims = self.queues.get_mut(&key).into_iter().flatten();
-            claims.filter(|claim| claim.id == id).for_each(|claim| claim.state = State::Granted);
+            claims
+                .filter(|claim| claim.id == id)
+                .for_each(|claim| claim.state = State::Granted);
             holder.granted.push(key);
         }
         Ok(())
     }
 
     fn wound(&mut self, slot: Slot, id: TransactionId, outputs: &mut Vec<Output<P>>) {
-        let blockers =
-            self.holders[&(slot, id)].queued.iter().flat_map(|(key, mode)| self.blockers(key, id, *mode));
+        let blockers = self.holders[&(slot, id)]
+            .queued
+            .iter()
+            .flat_map(|(key, mode)| self.blockers(key, id, *mode));
         let younger = blockers.filter(|claim| claim.id > id && claim.state == State::Granted);
         for victim in Vec::from_iter(younger.map(|claim| claim.id)) {
-            let holder = self.holders.get_mut(&(slot, victim)).expect("a claim should have a holder");
+            let holder = self
+                .holders
+                .get_mut(&(slot, victim))
+                .expect("a claim should have a holder");
             if !std::mem::replace(&mut holder.is_wounded, true) {
                 outputs.push(Output::Signal(slot, victim, Signal::Wounded));
             }
@@ -270,9 +374,16 @@ impl<P: Payload> Locks<P> {
     }
 
     /// Returns the conflicting claims that are held, or are queued and older.
-    fn blockers(&self, key: &P::Name, id: TransactionId, mode: Mode) -> impl Iterator<Item = &Claim> {
-        let conflicting =
-            self.claims(key).iter().filter(move |claim| claim.id != id && claim.mode.conflicts_with(mode));
+    fn blockers(
+        &self,
+        key: &P::Name,
+        id: TransactionId,
+        mode: Mode,
+    ) -> impl Iterator<Item = &Claim> {
+        let conflicting = self
+            .claims(key)
+            .iter()
+            .filter(move |claim| claim.id != id && claim.mode.conflicts_with(mode));
         conflicting.filter(move |claim| claim.state != State::Queued || claim.id < id)
     }
 
@@ -303,12 +414,21 @@ fn place_in(queue: &Queue, id: TransactionId) -> Result<usize, usize> {
 fn first_in_line(queue: &Queue) -> impl Iterator<Item = TransactionId> {
     let mut queued = queue.iter().filter(|claim| claim.state == State::Queued);
     let first = queued.next();
-    let others =
-        queued.take_while(move |claim| first.is_some_and(|first| !first.mode.conflicts_with(claim.mode)));
+    let others = queued
+        .take_while(move |claim| first.is_some_and(|first| !first.mode.conflicts_with(claim.mode)));
     first.into_iter().chain(others).map(|claim| claim.id)
 }
 
 fn all_in(slot: Slot) -> RangeInclusive<(Slot, TransactionId)> {
-    let bound = |number| (slot, TransactionId { began_us: number, coordinator: Instance(number), number });
+    let bound = |number| {
+        (
+            slot,
+            TransactionId {
+                began_us: number,
+                coordinator: Instance(number),
+                number,
+            },
+        )
+    };
     bound(0)..=bound(u64::MAX)
 }

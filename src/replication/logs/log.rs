@@ -30,7 +30,12 @@ pub(super) struct Log<P: Payload> {
 
 impl<P: Payload> Log<P> {
     pub(super) fn at(position: Position) -> Self {
-        Log { trimmed: position, position, backlog: SmallVec::new(), last_large: 0 }
+        Log {
+            trimmed: position,
+            position,
+            backlog: SmallVec::new(),
+            last_large: 0,
+        }
     }
 
     pub(super) fn position(&self) -> Position {
@@ -50,7 +55,9 @@ impl<P: Payload> Log<P> {
     }
 
     pub(super) fn prefetch(&self) {
-        self.backlog.first().inspect(|(record, _)| prefetch(&**record));
+        self.backlog
+            .first()
+            .inspect(|(record, _)| prefetch(&**record));
     }
 
     /// Appends a record, and returns the memory that it takes.
@@ -67,8 +74,11 @@ impl<P: Payload> Log<P> {
     /// Drops the records up to a sequence number, and returns the memory that they took.
     pub(super) fn trim(&mut self, sequence: u64) -> usize {
         let mut freed = 0;
-        let count =
-            self.backlog.iter().take_while(|(record, _)| record.position.sequence <= sequence).count();
+        let count = self
+            .backlog
+            .iter()
+            .take_while(|(record, _)| record.position.sequence <= sequence)
+            .count();
         for (record, bytes) in self.backlog.drain(..count) {
             freed += bytes;
             self.trimmed = record.position;
@@ -81,13 +91,22 @@ impl<P: Payload> Log<P> {
 
     /// Returns the backlog's records after the sequence number `after`, up to and including `last`.
     pub(super) fn between(&self, after: u64, last: u64) -> impl Iterator<Item = &Arc<Record<P>>> {
-        let later = self.backlog.iter().skip(after.saturating_sub(self.trimmed()) as usize);
-        later.map(|(record, _)| record).take_while(move |record| record.position.sequence <= last)
+        let later = self
+            .backlog
+            .iter()
+            .skip(after.saturating_sub(self.trimmed()) as usize);
+        later
+            .map(|(record, _)| record)
+            .take_while(move |record| record.position.sequence <= last)
     }
 
     /// Returns the lane for a member that has the log up to `sequence`.
     pub(super) fn lane(&self, sequence: u64) -> Lane {
-        if sequence < self.last_large { Lane::Bulk } else { Lane::Small }
+        if sequence < self.last_large {
+            Lane::Bulk
+        } else {
+            Lane::Small
+        }
     }
 
     pub(super) fn epoch_ends(&self) -> SmallVec<[Position; 2]> {
@@ -112,5 +131,10 @@ fn bytes<P: Payload>(record: &Record<P>) -> usize {
         Change::Remove(key) => P::key_bytes(key),
         Change::Purge(_) => size_of::<WriteSet>(),
     };
-    size_of::<Record<P>>() + change + record.completion.as_ref().map_or(0, |done| P::reply_bytes(&done.reply))
+    size_of::<Record<P>>()
+        + change
+        + record
+            .completion
+            .as_ref()
+            .map_or(0, |done| P::reply_bytes(&done.reply))
 }

@@ -259,7 +259,10 @@ pub struct Message<P: Payload> {
 #[serde(bound = "P: Wire")]
 pub enum Body<P: Payload> {
     /// The next record, and the sequence number up to which every other follower has the log.
-    Append(#[serde(deserialize_with = "wire::shared")] Arc<Record<P>>, u64),
+    Append(
+        #[serde(deserialize_with = "wire::shared")] Arc<Record<P>>,
+        u64,
+    ),
     /// The follower has the log up to this sequence number.
     Ack(u64),
     /// Like `Ack`, but the follower has missed the next record.

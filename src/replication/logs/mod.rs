@@ -20,8 +20,8 @@ use shoal_types::{Slot, UptimeMs, prefetch};
 
 use self::locks::Locks;
 pub use self::message::{
-    Body, Change, Chunk, Completion, Cursor, Input, Lane, Message, Output, Payload, Record, Refusal, Request,
-    RequestId, Wire, Write,
+    Body, Change, Chunk, Completion, Cursor, Input, Lane, Message, Output, Payload, Record,
+    Refusal, Request, RequestId, Wire, Write,
 };
 use self::replica::Replica;
 use self::results::Results;
@@ -87,7 +87,11 @@ impl<P: Payload> Logs<P> {
             (replica.is_dirty() && config.has(Condition::NoDirtyRead))
                 || (replica.is_pending(key) && config.has(Condition::PendingIsNoMiss))
         };
-        let Activity { is_busy, has_replica, .. } = self.activity[slot.index() - self.first_slot];
+        let Activity {
+            is_busy,
+            has_replica,
+            ..
+        } = self.activity[slot.index() - self.first_slot];
         routes.is_current(now, slot)
             && has_replica
             && !(is_busy && self.replica(slot).is_some_and(is_in_doubt))
@@ -101,16 +105,27 @@ impl<P: Payload> Logs<P> {
     /// # Errors
     ///
     /// Any [`Refusal`] but `Full`.
-    pub fn admit(&mut self, now: UptimeMs, routes: &Routes, request: Request) -> Result<Permit, Refusal> {
+    pub fn admit(
+        &mut self,
+        now: UptimeMs,
+        routes: &Routes,
+        request: Request,
+    ) -> Result<Permit, Refusal> {
         let has_backlog = self.check_request(now, routes, &request)?.has_backlog();
         // A coordinator's oldest request must not wait for memory: finishing it is what frees the results.
         let is_oldest = request.id.number == request.watermark;
         let is_in_oldest_batch =
             request.id.number.saturating_sub(request.watermark) < self.shared.config.batch_requests;
-        let bytes_max =
-            self.shared.config.backlog_bytes_max.saturating_mul(if is_in_oldest_batch { 2 } else { 1 });
+        let bytes_max = self
+            .shared
+            .config
+            .backlog_bytes_max
+            .saturating_mul(if is_in_oldest_batch { 2 } else { 1 });
         let has_room = self.shared.backlog_bytes < bytes_max
-            && self.shared.results.has_room(request.id.coordinator, bytes_max);
+            && self
+                .shared
+                .results
+                .has_room(request.id.coordinator, bytes_max);
         if (self.shared.is_crowded() && has_backlog) || !(has_room || is_oldest) {
             return Err(Refusal::Backlog);
         }
@@ -132,15 +147,28 @@ impl<P: Payload> Logs<P> {
         outputs: &mut Vec<Output<P>>,
     ) -> Result<(), Refusal> {
         self.check_request(now, routes, &request)?;
-        let Request { slot, id, watermark, .. } = request;
-        if write.adds_data && routes.has_full_member(slot) && self.shared.results.get(slot, id).is_none() {
+        let Request {
+            slot,
+            id,
+            watermark,
+            ..
+        } = request;
+        if write.adds_data
+            && routes.has_full_member(slot)
+            && self.shared.results.get(slot, id).is_none()
+        {
             return Err(Refusal::Full);
         }
         let change = write.effects.map_or(Change::None, Change::Effects);
         self.append(
             slot,
             change,
-            Completion { id, watermark, keys: write.keys, reply: write.reply },
+            Completion {
+                id,
+                watermark,
+                keys: write.keys,
+                reply: write.reply,
+            },
             outputs,
         );
         Ok(())
@@ -188,11 +216,19 @@ impl<P: Payload> Logs<P> {
             }
             Input::Remove(slot, key) => self.maintain(slot, Change::Remove(key), outputs),
             Input::Restore(slot, effects) => self.maintain(slot, Change::Effects(effects), outputs),
-            Input::Digest(slot, cursor, digest) => self.with_replica(slot, outputs, |replica, turn| {
-                turn.send_on(Lane::Bulk, replica.row().primary(), Body::Fetch(cursor, digest));
-            }),
+            Input::Digest(slot, cursor, digest) => {
+                self.with_replica(slot, outputs, |replica, turn| {
+                    turn.send_on(
+                        Lane::Bulk,
+                        replica.row().primary(),
+                        Body::Fetch(cursor, digest),
+                    );
+                })
+            }
             Input::Chunk(slot, to, chunk) => {
-                self.with_replica(slot, outputs, |replica, turn| replica.send_chunk(turn, to, chunk));
+                self.with_replica(slot, outputs, |replica, turn| {
+                    replica.send_chunk(turn, to, chunk)
+                });
             }
             Input::Unlock(slot, id) => self.shared.locks.unlock(slot, id, outputs),
             Input::Open(ids) => self.shared.locks.renew(&ids),
@@ -207,7 +243,9 @@ impl<P: Payload> Logs<P> {
 
     /// Like [`Logs::prefetch`], which should come first, for the record that the next acknowledgment frees.
     pub fn prefetch_backlog(&self, slot: Slot) {
-        self.replica(slot).into_iter().for_each(Replica::prefetch_backlog);
+        self.replica(slot)
+            .into_iter()
+            .for_each(Replica::prefetch_backlog);
     }
 
     /// Returns whether this node orders the slot's writes.
@@ -241,7 +279,10 @@ impl<P: Payload> Logs<P> {
         routes: &Routes,
         request: &Request,
     ) -> Result<&Replica<P>, Refusal> {
-        let watermark = self.shared.results.raise_watermark(request.id.coordinator, request.watermark);
+        let watermark = self
+            .shared
+            .results
+            .raise_watermark(request.id.coordinator, request.watermark);
         let config = &self.shared.config;
         if request.id.number < watermark && config.has(Condition::Watermark) {
             return Err(Refusal::Finished);
@@ -255,7 +296,9 @@ impl<P: Payload> Logs<P> {
     }
 
     fn primary(&self, slot: Slot) -> Result<&Replica<P>, Refusal> {
-        self.replica(slot).filter(|replica| replica.is_primary()).ok_or(Refusal::NotPrimary)
+        self.replica(slot)
+            .filter(|replica| replica.is_primary())
+            .ok_or(Refusal::NotPrimary)
     }
 
     /// Orders the record of a request. If the request is in the log already, the record only repeats its result.
@@ -268,14 +311,20 @@ impl<P: Payload> Logs<P> {
         outputs: &mut Vec<Output<P>>,
     ) {
         let (change, completion) = match self.shared.results.get(slot, completion.id) {
-            Some(recorded) if self.shared.config.has(Condition::Results) => (Change::None, recorded.clone()),
+            Some(recorded) if self.shared.config.has(Condition::Results) => {
+                (Change::None, recorded.clone())
+            }
             _ => (change, completion),
         };
-        self.with_replica(slot, outputs, |replica, turn| replica.order(turn, change, Some(completion)));
+        self.with_replica(slot, outputs, |replica, turn| {
+            replica.order(turn, change, Some(completion))
+        });
     }
 
     fn maintain(&mut self, slot: Slot, change: Change<P>, outputs: &mut Vec<Output<P>>) {
-        self.with_replica(slot, outputs, |replica, turn| replica.order(turn, change, None));
+        self.with_replica(slot, outputs, |replica, turn| {
+            replica.order(turn, change, None)
+        });
     }
 
     fn tick(&mut self, outputs: &mut Vec<Output<P>>) {
@@ -291,7 +340,9 @@ impl<P: Payload> Logs<P> {
         }
         self.watched.drain(..due);
         let is_primary = |slot: Slot| {
-            self.replicas[slot.index() - self.first_slot].as_deref().is_some_and(Replica::is_primary)
+            self.replicas[slot.index() - self.first_slot]
+                .as_deref()
+                .is_some_and(Replica::is_primary)
         };
         self.shared.locks.tick(is_primary, outputs);
     }
@@ -308,13 +359,23 @@ impl<P: Payload> Logs<P> {
                 outputs.push(Output::Event(slot, Event::NotStarted(plan)));
             }
             Body::Start(plan, after, records) => {
-                self.with_replica(slot, outputs, |replica, turn| replica.start(turn, plan, after, &records));
+                self.with_replica(slot, outputs, |replica, turn| {
+                    replica.start(turn, plan, after, &records)
+                });
             }
             Body::Append(..) | Body::Probe(_) if own.is_none() => {
-                Turn { slot, epoch, shared: &mut self.shared, outputs }.send(from, Body::Unsubscribe);
+                Turn {
+                    slot,
+                    epoch,
+                    shared: &mut self.shared,
+                    outputs,
+                }
+                .send(from, Body::Unsubscribe);
             }
             body if own == Some(epoch) => {
-                self.with_replica(slot, outputs, |replica, turn| replica.receive(turn, from, body));
+                self.with_replica(slot, outputs, |replica, turn| {
+                    replica.receive(turn, from, body)
+                });
             }
             _ => {}
         }
@@ -331,20 +392,28 @@ impl<P: Payload> Logs<P> {
                 self.with_replica(slot, outputs, |replica, turn| replica.fence(turn, epoch));
             }
             Command::Start(plan, ..) if plan.position.is_none() => {
-                self.create(slot, plan.row.epoch, outputs, |turn| Replica::founder(turn, plan));
+                self.create(slot, plan.row.epoch, outputs, |turn| {
+                    Replica::founder(turn, plan)
+                });
             }
             Command::Start(plan, to, after) => {
-                self.with_replica(slot, outputs, |replica, turn| replica.send_start(turn, plan, to, after));
+                self.with_replica(slot, outputs, |replica, turn| {
+                    replica.send_start(turn, plan, to, after)
+                });
             }
             Command::Activate => self.with_replica(slot, outputs, Replica::activate),
-            Command::Retire(epoch) if replica.is_some_and(|replica| replica.row().epoch < epoch) => {
+            Command::Retire(epoch)
+                if replica.is_some_and(|replica| replica.row().epoch < epoch) =>
+            {
                 self.with_replica(slot, outputs, |replica, turn| replica.fence(turn, epoch));
                 self.remove(slot, outputs);
             }
             Command::Learn(row) if replica.is_none() => {
                 self.create(slot, row.epoch, outputs, |turn| Replica::learner(turn, row));
             }
-            Command::StopLearning if replica.is_some_and(Replica::is_learner) => self.remove(slot, outputs),
+            Command::StopLearning if replica.is_some_and(Replica::is_learner) => {
+                self.remove(slot, outputs)
+            }
             // `Start` has changed the replica, and `Control` did not know that yet.
             Command::Retire(_) | Command::Learn(_) | Command::StopLearning => {}
         }
@@ -358,7 +427,12 @@ impl<P: Payload> Logs<P> {
         new: impl FnOnce(&mut Turn<P>) -> Replica<P>,
     ) {
         self.with_replica(slot, outputs, Replica::clear);
-        let replica = new(&mut Turn { slot, epoch, shared: &mut self.shared, outputs });
+        let replica = new(&mut Turn {
+            slot,
+            epoch,
+            shared: &mut self.shared,
+            outputs,
+        });
         self.replicas[slot.index() - self.first_slot] = Some(Box::new(replica));
         self.activity[slot.index() - self.first_slot].has_replica = true;
         self.set_busy(slot, true);
@@ -381,9 +455,19 @@ impl<P: Payload> Logs<P> {
         outputs: &mut Vec<Output<P>>,
         step: impl FnOnce(&mut Replica<P>, &mut Turn<P>),
     ) {
-        let Some(replica) = &mut self.replicas[slot.index() - self.first_slot] else { return };
+        let Some(replica) = &mut self.replicas[slot.index() - self.first_slot] else {
+            return;
+        };
         let epoch = replica.row().epoch;
-        step(replica, &mut Turn { slot, epoch, shared: &mut self.shared, outputs });
+        step(
+            replica,
+            &mut Turn {
+                slot,
+                epoch,
+                shared: &mut self.shared,
+                outputs,
+            },
+        );
         let is_busy = replica.needs_ticks();
         self.set_busy(slot, is_busy);
     }

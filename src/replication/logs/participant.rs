@@ -9,7 +9,9 @@ use shoal_types::{Slot, UptimeMs};
 
 use super::replica::Replica;
 use super::{Change, Completion, Logs, Output, Payload, Permit, Refusal, Request};
-use crate::transaction::{CommitId, Evidence, Grant, Intent, Mode, Step, Token, TransactionId, Verdict};
+use crate::transaction::{
+    CommitId, Evidence, Grant, Intent, Mode, Step, Token, TransactionId, Verdict,
+};
 use crate::{Condition, Keys, Routes};
 
 /// The serial of a token that stands for no lock, so that no slot prepares on its word.
@@ -20,7 +22,8 @@ const DECISION_HASH: u16 = u16::MAX;
 impl<P: Payload> Logs<P> {
     /// Returns whether a write within one slot must not use `key` now (rule 1). It can wait with [`Mode::Plain`].
     pub fn blocks_write(&self, key: &P::Name) -> bool {
-        self.shared.locks.is_locked(key, Mode::Plain, None) && self.shared.config.has(Condition::WriteWaits)
+        self.shared.locks.is_locked(key, Mode::Plain, None)
+            && self.shared.config.has(Condition::WriteWaits)
     }
 
     /// Returns whether any transaction has a lock in this shard. If not, nothing is blocked.
@@ -64,7 +67,10 @@ impl<P: Payload> Logs<P> {
     {
         let epoch = self.primary(slot)?.row().epoch;
         if self.ignores_locks(routes) {
-            return Ok(Grant::Held(Token { epoch, serial: NO_LOCKS }));
+            return Ok(Grant::Held(Token {
+                epoch,
+                serial: NO_LOCKS,
+            }));
         }
         Ok(self.shared.locks.lock(slot, epoch, id, keys, outputs))
     }
@@ -81,7 +87,11 @@ impl<P: Payload> Logs<P> {
     ) -> bool {
         let is_frozen = |replica: &Replica<P>| {
             self.ignores_locks(routes)
-                && token == Some(Token { epoch: replica.row().epoch, serial: NO_LOCKS })
+                && token
+                    == Some(Token {
+                        epoch: replica.row().epoch,
+                        serial: NO_LOCKS,
+                    })
         };
         let has_lasted = self.has_token(slot, id, token)
             || self.primary(slot).is_ok_and(is_frozen)
@@ -111,9 +121,16 @@ impl<P: Payload> Logs<P> {
         }
         let id = intent.commit.id;
         let shared = &self.shared;
-        let is_current = evidence.has_same_versions || self.has_token(request.slot, id, evidence.token);
-        let is_free = !intent.locks.iter().any(|(key, mode)| shared.locks.is_locked(key, *mode, Some(id)));
-        let has_ended = shared.results.get(request.slot, intent.commit.end()).is_some();
+        let is_current =
+            evidence.has_same_versions || self.has_token(request.slot, id, evidence.token);
+        let is_free = !intent
+            .locks
+            .iter()
+            .any(|(key, mode)| shared.locks.is_locked(key, *mode, Some(id)));
+        let has_ended = shared
+            .results
+            .get(request.slot, intent.commit.end())
+            .is_some();
         let may_have_ended = (has_ended && shared.config.has(Condition::EndIsFinal))
             || self.may_have_lost_decision(request.slot, &intent.commit);
         if (is_current || !shared.config.has(Condition::PrepareValidates))
@@ -121,7 +138,12 @@ impl<P: Payload> Logs<P> {
             && !may_have_ended
         {
             let completion = completion(&request, intent.written.clone(), Verdict::Prepared);
-            self.append(request.slot, Change::Prepare(Arc::new(intent)), completion, outputs);
+            self.append(
+                request.slot,
+                Change::Prepare(Arc::new(intent)),
+                completion,
+                outputs,
+            );
         } else {
             self.append(
                 request.slot,
@@ -148,7 +170,10 @@ impl<P: Payload> Logs<P> {
         step: Step,
         outputs: &mut Vec<Output<P>>,
     ) -> Result<(), Refusal> {
-        let watermark = self.shared.results.raise_watermark(request.id.coordinator, request.watermark);
+        let watermark = self
+            .shared
+            .results
+            .raise_watermark(request.id.coordinator, request.watermark);
         self.primary(request.slot)?;
         routes.check_write(now, request.slot)?;
         let intent = self.shared.locks.intent(request.slot, commit.id);
@@ -180,7 +205,9 @@ impl<P: Payload> Logs<P> {
 
     fn may_have_lost_decision(&self, slot: Slot, commit: &CommitId) -> bool {
         slot == commit.home
-            && self.replica(slot).is_some_and(|replica| !replica.is_whole_since(commit.since))
+            && self
+                .replica(slot)
+                .is_some_and(|replica| !replica.is_whole_since(commit.since))
             && self.shared.config.has(Condition::LostDecisionDeletes)
     }
 
@@ -195,5 +222,10 @@ impl<P: Payload> Logs<P> {
 }
 
 fn completion<P: Payload>(request: &Request, keys: Keys, verdict: Verdict) -> Completion<P> {
-    Completion { id: request.id, watermark: request.watermark, keys, reply: P::reply_of(verdict) }
+    Completion {
+        id: request.id,
+        watermark: request.watermark,
+        keys,
+        reply: P::reply_of(verdict),
+    }
 }

@@ -39,8 +39,15 @@ struct Follower {
 impl Primary {
     /// All members have started the epoch at `sequence`.
     pub(super) fn new(row: &Row, sequence: u64) -> Primary {
-        let followers = row.others(row.primary()).map(|node| Follower::new(node, true, sequence)).collect();
-        Primary { followers, committed: sequence, barriers: Vec::new() }
+        let followers = row
+            .others(row.primary())
+            .map(|node| Follower::new(node, true, sequence))
+            .collect();
+        Primary {
+            followers,
+            committed: sequence,
+            barriers: Vec::new(),
+        }
     }
 
     /// Sends the record that was just appended to the log.
@@ -50,14 +57,25 @@ impl Primary {
         log: &mut Log<P>,
         record: &Arc<Record<P>>,
     ) {
-        self.followers.iter().for_each(|follower| self.send(turn, log, follower, record));
+        self.followers
+            .iter()
+            .for_each(|follower| self.send(turn, log, follower, record));
         // Otherwise, nothing changes before the next acknowledgment.
-        if !self.followers.iter().any(|follower| follower.delays_replies(turn)) {
+        if !self
+            .followers
+            .iter()
+            .any(|follower| follower.delays_replies(turn))
+        {
             self.advance(turn, log);
         }
     }
 
-    pub(super) fn barrier<P: Payload>(&mut self, turn: &mut Turn<P>, log: &mut Log<P>, id: RequestId) {
+    pub(super) fn barrier<P: Payload>(
+        &mut self,
+        turn: &mut Turn<P>,
+        log: &mut Log<P>,
+        id: RequestId,
+    ) {
         self.barriers.push((log.end(), id));
         self.advance(turn, log);
     }
@@ -69,11 +87,20 @@ impl Primary {
     }
 
     /// Returns the waiting requests to their coordinators.
-    pub(super) fn step_down<P: Payload>(&self, slot: Slot, log: &Log<P>, outputs: &mut Vec<Output<P>>) {
-        let writes =
-            log.between(self.committed, log.end()).filter_map(|record| Some(record.completion.as_ref()?.id));
-        outputs
-            .extend(writes.chain(self.barriers.iter().map(|(_, id)| *id)).map(|id| Output::Retry(slot, id)));
+    pub(super) fn step_down<P: Payload>(
+        &self,
+        slot: Slot,
+        log: &Log<P>,
+        outputs: &mut Vec<Output<P>>,
+    ) {
+        let writes = log
+            .between(self.committed, log.end())
+            .filter_map(|record| Some(record.completion.as_ref()?.id));
+        outputs.extend(
+            writes
+                .chain(self.barriers.iter().map(|(_, id)| *id))
+                .map(|id| Output::Retry(slot, id)),
+        );
     }
 
     pub(super) fn receive<P: Payload>(
@@ -83,7 +110,10 @@ impl Primary {
         from: Instance,
         body: Body<P>,
     ) {
-        let index = self.followers.iter().position(|follower| follower.node == from);
+        let index = self
+            .followers
+            .iter()
+            .position(|follower| follower.node == from);
         match (body, index) {
             (Body::Subscribe(transfer), _) => {
                 if index.is_none() {
@@ -91,10 +121,15 @@ impl Primary {
                 }
                 let results = turn.shared.results.of_slot(turn.slot).cloned().collect();
                 let intents = turn.shared.locks.intents(turn.slot).cloned().collect();
-                turn.send_on(Lane::Bulk, from, Body::Subscribed(transfer, log.position(), results, intents));
+                turn.send_on(
+                    Lane::Bulk,
+                    from,
+                    Body::Subscribed(transfer, log.position(), results, intents),
+                );
             }
             (Body::Unsubscribe, _) => {
-                self.followers.retain(|follower| follower.is_member || follower.node != from);
+                self.followers
+                    .retain(|follower| follower.is_member || follower.node != from);
                 self.advance(turn, log);
             }
             (_, None) => turn.send_on(Lane::Bulk, from, Body::Unsubscribed),
@@ -105,7 +140,8 @@ impl Primary {
             (Body::Evict(key), _) => turn.outputs.push(Output::EvictionRequested(turn.slot, key)),
             (Body::Fetch(cursor, digest), Some(index)) if !self.followers[index].awaits_chunk => {
                 self.followers[index].awaits_chunk = true;
-                turn.outputs.push(Output::ReadChunk(turn.slot, from, cursor, digest));
+                turn.outputs
+                    .push(Output::ReadChunk(turn.slot, from, cursor, digest));
             }
             (Body::Learned, _) => turn.tell(Event::LearnerReady(turn.epoch, from)),
             _ => {}
@@ -119,7 +155,11 @@ impl Primary {
         to: Instance,
         chunk: Chunk<P>,
     ) {
-        if let Some(learner) = self.followers.iter_mut().find(|follower| follower.node == to) {
+        if let Some(learner) = self
+            .followers
+            .iter_mut()
+            .find(|follower| follower.node == to)
+        {
             learner.awaits_chunk = false;
             turn.send_on(Lane::Bulk, to, Body::Chunk(chunk, log.end()));
         }
@@ -127,13 +167,21 @@ impl Primary {
 
     /// Probes the followers that are late. Only an election removes a member, but a learner is simply dropped.
     pub(super) fn tick<P: Payload>(&mut self, turn: &mut Turn<P>, log: &mut Log<P>) {
-        for follower in self.followers.iter_mut().filter(|follower| follower.acknowledged < log.end()) {
+        for follower in self
+            .followers
+            .iter_mut()
+            .filter(|follower| follower.acknowledged < log.end())
+        {
             let lane = follower.lane(log);
-            let lag_ms = turn.shared.config.lag_ms.saturating_mul(if lane == Lane::Bulk {
-                BULK_LAG_FACTOR
-            } else {
-                1
-            });
+            let lag_ms = turn
+                .shared
+                .config
+                .lag_ms
+                .saturating_mul(if lane == Lane::Bulk {
+                    BULK_LAG_FACTOR
+                } else {
+                    1
+                });
             // A lane keeps its order, so progress in another slot means that this one is only queued.
             if follower.is_member
                 && u64::from(follower.waited_ticks) * HEARTBEAT_MS >= lag_ms
@@ -147,16 +195,29 @@ impl Primary {
                 turn.send_on(lane, follower.node, Body::Probe(log.end()));
             }
         }
-        let ticks_max = if turn.shared.is_crowded() { RESEND_TICKS } else { LEARNER_TICKS };
-        self.followers.retain(|follower| follower.is_member || follower.waited_ticks <= ticks_max);
+        let ticks_max = if turn.shared.is_crowded() {
+            RESEND_TICKS
+        } else {
+            LEARNER_TICKS
+        };
+        self.followers
+            .retain(|follower| follower.is_member || follower.waited_ticks <= ticks_max);
         self.advance(turn, log);
     }
 
-    fn acknowledge<P: Payload>(&mut self, turn: &mut Turn<P>, log: &mut Log<P>, index: usize, sequence: u64) {
+    fn acknowledge<P: Payload>(
+        &mut self,
+        turn: &mut Turn<P>,
+        log: &mut Log<P>,
+        index: usize,
+        sequence: u64,
+    ) {
         let follower = &mut self.followers[index];
         let is_progress = sequence > follower.acknowledged;
         if is_progress {
-            turn.shared.progress.record(follower.node, follower.lane(log));
+            turn.shared
+                .progress
+                .record(follower.node, follower.lane(log));
             follower.acknowledged = sequence;
             follower.waited_ticks = 0;
             follower.has_resent = false;
@@ -164,48 +225,93 @@ impl Primary {
         }
         // A sole follower keeps no backlog. If it has one left from before, it repeats its acknowledgment.
         if log.is_empty() && (self.followers.len() > 1 || !is_progress) {
-            self.followers.iter().for_each(|follower| turn.send(follower.node, Body::Trim(log.end())));
+            self.followers
+                .iter()
+                .for_each(|follower| turn.send(follower.node, Body::Trim(log.end())));
         }
     }
 
-    fn resend<P: Payload>(&mut self, turn: &mut Turn<P>, log: &mut Log<P>, index: usize, sequence: u64) {
+    fn resend<P: Payload>(
+        &mut self,
+        turn: &mut Turn<P>,
+        log: &mut Log<P>,
+        index: usize,
+        sequence: u64,
+    ) {
         self.acknowledge(turn, log, index, sequence);
         let follower = &self.followers[index];
         if sequence < log.trimmed() && !follower.is_member {
             turn.send_on(Lane::Bulk, follower.node, Body::Unsubscribed);
         } else if !follower.has_resent {
-            log.between(sequence, log.end()).for_each(|record| self.send(turn, log, follower, record));
+            log.between(sequence, log.end())
+                .for_each(|record| self.send(turn, log, follower, record));
             self.followers[index].has_resent = true;
         }
     }
 
-    fn send<P: Payload>(&self, turn: &mut Turn<P>, log: &Log<P>, to: &Follower, record: &Arc<Record<P>>) {
+    fn send<P: Payload>(
+        &self,
+        turn: &mut Turn<P>,
+        log: &Log<P>,
+        to: &Follower,
+        record: &Arc<Record<P>>,
+    ) {
         let others_have = self.acknowledged_by(log, |follower| follower.node != to.node);
-        turn.send_on(to.lane(log), to.node, Body::Append(record.clone(), others_have));
+        turn.send_on(
+            to.lane(log),
+            to.node,
+            Body::Append(record.clone(), others_have),
+        );
     }
 
     /// Answers what all members have, and trims what all followers have.
     fn advance<P: Payload>(&mut self, turn: &mut Turn<P>, log: &mut Log<P>) {
         let committed = self.acknowledged_by(log, |follower| follower.delays_replies(turn));
-        for completion in
-            log.between(self.committed, committed).filter_map(|record| record.completion.as_ref())
+        for completion in log
+            .between(self.committed, committed)
+            .filter_map(|record| record.completion.as_ref())
         {
-            turn.outputs.push(Output::Reply(turn.slot, completion.id, completion.reply.clone()));
+            turn.outputs.push(Output::Reply(
+                turn.slot,
+                completion.id,
+                completion.reply.clone(),
+            ));
         }
-        let passed = self.barriers.partition_point(|(sequence, _)| *sequence <= committed);
-        turn.outputs.extend(self.barriers.drain(..passed).map(|(_, id)| Output::Passed(turn.slot, id)));
+        let passed = self
+            .barriers
+            .partition_point(|(sequence, _)| *sequence <= committed);
+        turn.outputs.extend(
+            self.barriers
+                .drain(..passed)
+                .map(|(_, id)| Output::Passed(turn.slot, id)),
+        );
         self.committed = committed;
         turn.shared.backlog_bytes -= log.trim(self.acknowledged_by(log, |_| true));
     }
 
-    fn acknowledged_by<P: Payload>(&self, log: &Log<P>, counts: impl Fn(&&Follower) -> bool) -> u64 {
-        self.followers.iter().filter(counts).map(|follower| follower.acknowledged).fold(log.end(), u64::min)
+    fn acknowledged_by<P: Payload>(
+        &self,
+        log: &Log<P>,
+        counts: impl Fn(&&Follower) -> bool,
+    ) -> u64 {
+        self.followers
+            .iter()
+            .filter(counts)
+            .map(|follower| follower.acknowledged)
+            .fold(log.end(), u64::min)
     }
 }
 
 impl Follower {
     fn new(node: Instance, is_member: bool, acknowledged: u64) -> Follower {
-        Follower { node, is_member, acknowledged, waited_ticks: 0, has_resent: false, awaits_chunk: false }
+        Follower {
+            node,
+            is_member,
+            acknowledged,
+            waited_ticks: 0,
+            has_resent: false,
+            awaits_chunk: false,
+        }
     }
 
     fn delays_replies<P: Payload>(&self, turn: &Turn<P>) -> bool {
@@ -223,6 +329,10 @@ impl Follower {
     }
 
     fn lane<P: Payload>(&self, log: &Log<P>) -> Lane {
-        if self.is_member { log.lane(self.acknowledged) } else { Lane::Bulk }
+        if self.is_member {
+            log.lane(self.acknowledged)
+        } else {
+            Lane::Bulk
+        }
     }
 }

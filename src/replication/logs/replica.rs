@@ -105,7 +105,12 @@ impl<P: Payload> Replica<P> {
     }
 
     /// Appends a record and replicates it, if this is the primary.
-    pub(super) fn order(&mut self, turn: &mut Turn<P>, change: Change<P>, completion: Option<Completion<P>>) {
+    pub(super) fn order(
+        &mut self,
+        turn: &mut Turn<P>,
+        change: Change<P>,
+        completion: Option<Completion<P>>,
+    ) {
         if !self.is_primary() {
             return;
         }
@@ -145,8 +150,9 @@ impl<P: Payload> Replica<P> {
     pub(super) fn receive(&mut self, turn: &mut Turn<P>, from: Instance, body: Body<P>) {
         let is_following = self.is_following(turn);
         let end = self.log.end();
-        let is_at =
-            |sequence| sequence == end || (sequence > end && !turn.shared.config.has(Condition::InOrder));
+        let is_at = |sequence| {
+            sequence == end || (sequence > end && !turn.shared.config.has(Condition::InOrder))
+        };
         match (&mut self.role, body) {
             (Role::Primary(primary), body) => primary.receive(turn, &mut self.log, from, body),
             (Role::Learner(learner), Body::Subscribed(transfer, position, results, intents))
@@ -155,9 +161,13 @@ impl<P: Payload> Replica<P> {
                 learner.fetch_first(turn);
                 self.clear(turn);
                 self.log = Log::at(position);
-                results.iter().for_each(|completion| turn.shared.results.insert(turn.slot, completion));
+                results
+                    .iter()
+                    .for_each(|completion| turn.shared.results.insert(turn.slot, completion));
                 if turn.shared.config.has(Condition::IntentsMove) {
-                    intents.into_iter().for_each(|intent| turn.shared.locks.prepare(turn.slot, intent));
+                    intents
+                        .into_iter()
+                        .for_each(|intent| turn.shared.locks.prepare(turn.slot, intent));
                 }
             }
             _ if !is_following => {}
@@ -173,7 +183,9 @@ impl<P: Payload> Replica<P> {
                 }
                 self.acknowledge(turn, sequence);
             }
-            (_, Body::Probe(sequence) | Body::Chunk(_, sequence)) => self.acknowledge(turn, sequence),
+            (_, Body::Probe(sequence) | Body::Chunk(_, sequence)) => {
+                self.acknowledge(turn, sequence)
+            }
             (_, Body::Trim(sequence)) => self.trim(turn, sequence),
             _ => {}
         }
@@ -186,7 +198,9 @@ impl<P: Payload> Replica<P> {
             Role::Member => {}
         }
         if self.is_following(turn) {
-            self.pending.iter().for_each(|key| turn.send(self.primary, Body::Evict(key.clone())));
+            self.pending
+                .iter()
+                .for_each(|key| turn.send(self.primary, Body::Evict(key.clone())));
             if self.has_backlog() {
                 self.acknowledge(turn, self.log.end());
             }
@@ -211,7 +225,11 @@ impl<P: Payload> Replica<P> {
     pub(super) fn summary(&self) -> Option<Summary> {
         self.is_complete().then(|| Summary {
             row: self.row.clone(),
-            lineage: if self.is_learner() { None } else { Some(self.lineage.clone()) },
+            lineage: if self.is_learner() {
+                None
+            } else {
+                Some(self.lineage.clone())
+            },
             position: self.log.position(),
             trimmed: self.log.trimmed(),
             epoch_ends: self.log.epoch_ends(),
@@ -219,13 +237,23 @@ impl<P: Payload> Replica<P> {
     }
 
     /// Sends a plan that continues this replica to a node that has the log up to `after`.
-    pub(super) fn send_start(&mut self, turn: &mut Turn<P>, plan: Arc<Plan>, to: Instance, after: Position) {
+    pub(super) fn send_start(
+        &mut self,
+        turn: &mut Turn<P>,
+        plan: Arc<Plan>,
+        to: Instance,
+        after: Position,
+    ) {
         if to == turn.shared.config.me {
             return self.start(turn, plan, after, &[]);
         }
         let last = plan.position.unwrap_or_default().sequence;
         let records: Vec<_> = self.log.between(after.sequence, last).cloned().collect();
-        let lane = if records.is_empty() { Lane::Small } else { self.log.lane(after.sequence) };
+        let lane = if records.is_empty() {
+            Lane::Small
+        } else {
+            self.log.lane(after.sequence)
+        };
         turn.epoch = plan.row.epoch;
         turn.send_on(lane, to, Body::Start(plan, after, records));
     }
@@ -242,10 +270,14 @@ impl<P: Payload> Replica<P> {
             return turn.tell(Event::Started(plan));
         }
         // A learner may have moved on since its promise.
-        let mut positions = [after].into_iter().chain(records.iter().map(|record| record.position));
+        let mut positions = [after]
+            .into_iter()
+            .chain(records.iter().map(|record| record.position));
         match positions.position(|position| position == self.log.position()) {
             Some(applied) if self.promised == plan.row.epoch && self.is_complete() => {
-                records[applied..].iter().for_each(|record| self.apply(turn, record.clone()));
+                records[applied..]
+                    .iter()
+                    .for_each(|record| self.apply(turn, record.clone()));
                 self.adopt(turn, plan);
             }
             _ => turn.tell(Event::NotStarted(plan)),
@@ -256,7 +288,10 @@ impl<P: Payload> Replica<P> {
         self.trim(turn, self.started_at);
         if self.primary == turn.shared.config.me {
             self.role = Role::Primary(Primary::new(&self.row, self.started_at));
-            self.pending.clone().into_iter().for_each(|key| self.evicted(turn, key));
+            self.pending
+                .clone()
+                .into_iter()
+                .for_each(|key| self.evicted(turn, key));
         }
     }
 
@@ -275,21 +310,33 @@ impl<P: Payload> Replica<P> {
         self.role = Role::Member;
         self.lineage = plan.lineage.clone();
         if !plan.purge.is_empty() {
-            self.apply(turn, self.next_record(Change::Purge(Box::new(plan.purge.clone())), None));
+            self.apply(
+                turn,
+                self.next_record(Change::Purge(Box::new(plan.purge.clone())), None),
+            );
         }
         self.started_at = self.log.end();
         turn.tell(Event::Started(plan));
     }
 
     fn next_record(&self, change: Change<P>, completion: Option<Completion<P>>) -> Arc<Record<P>> {
-        let position = Position { epoch: self.row.epoch, sequence: self.log.end() + 1 };
-        Arc::new(Record { position, change, completion })
+        let position = Position {
+            epoch: self.row.epoch,
+            sequence: self.log.end() + 1,
+        };
+        Arc::new(Record {
+            position,
+            change,
+            completion,
+        })
     }
 
     fn apply(&mut self, turn: &mut Turn<P>, record: Arc<Record<P>>) {
         if let Some(completion) = &record.completion {
             turn.shared.results.insert(turn.slot, completion);
-            if !matches!(record.change, Change::None) || turn.shared.config.has(Condition::NoOpCounts) {
+            if !matches!(record.change, Change::None)
+                || turn.shared.config.has(Condition::NoOpCounts)
+            {
                 self.lineage.record(&completion.keys);
             }
         }
@@ -300,7 +347,11 @@ impl<P: Payload> Replica<P> {
                 let change = end_intent(turn, *id, *verdict);
                 self.change_store(
                     turn,
-                    Arc::new(Record { position: record.position, change, completion: None }),
+                    Arc::new(Record {
+                        position: record.position,
+                        change,
+                        completion: None,
+                    }),
                 );
             }
             _ => self.change_store(turn, record),
@@ -308,8 +359,13 @@ impl<P: Payload> Replica<P> {
     }
 
     fn change_store(&mut self, turn: &mut Turn<P>, record: Arc<Record<P>>) {
-        if let (Change::Purge(_), _) | (Change::Effects(_), Some(Completion { keys: Keys::All, .. })) =
-            (&record.change, &record.completion)
+        if let (Change::Purge(_), _)
+        | (
+            Change::Effects(_),
+            Some(Completion {
+                keys: Keys::All, ..
+            }),
+        ) = (&record.change, &record.completion)
         {
             turn.shared.locks.override_by(turn.slot, &record.change);
         }
@@ -337,7 +393,14 @@ impl<P: Payload> Replica<P> {
     /// Reports the position to a primary that has sent the log up to `sent`.
     fn acknowledge(&self, turn: &mut Turn<P>, sent: u64) {
         let end = self.log.end();
-        turn.send(self.primary, if end < sent { Body::Resend(end) } else { Body::Ack(end) });
+        turn.send(
+            self.primary,
+            if end < sent {
+                Body::Resend(end)
+            } else {
+                Body::Ack(end)
+            },
+        );
     }
 
     fn trim(&mut self, turn: &mut Turn<P>, sequence: u64) {
@@ -362,9 +425,9 @@ impl<P: Payload> Replica<P> {
 /// Releases the locks of a transaction, and returns what its verdict does to the store.
 fn end_intent<P: Payload>(turn: &mut Turn<P>, id: TransactionId, verdict: Verdict) -> Change<P> {
     match (turn.shared.locks.end(turn.slot, id, turn.outputs), verdict) {
-        (Some(intent), Verdict::Committed) => {
-            Arc::unwrap_or_clone(intent).effects.map_or(Change::None, Change::Effects)
-        }
+        (Some(intent), Verdict::Committed) => Arc::unwrap_or_clone(intent)
+            .effects
+            .map_or(Change::None, Change::Effects),
         (Some(intent), Verdict::Unknown) => {
             let mut keys = Box::<WriteSet>::default();
             keys.add_keys(&intent.written);

@@ -39,7 +39,10 @@ struct Window<P: Payload> {
 
 impl<P: Payload> Results<P> {
     pub(super) fn new() -> Self {
-        Results { coordinators: BTreeMap::new(), bytes: 0 }
+        Results {
+            coordinators: BTreeMap::new(),
+            bytes: 0,
+        }
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -49,8 +52,13 @@ impl<P: Payload> Results<P> {
     /// Returns whether a coordinator may add a result. It always gets its share of the bound, even if one that
     /// has crashed holds the rest.
     pub(super) fn has_room(&self, coordinator: Instance, bytes_max: usize) -> bool {
-        let is_within_share = |window: &Window<P>| window.bytes < bytes_max / self.coordinators.len();
-        self.bytes < bytes_max || self.coordinators.get(&coordinator).is_none_or(is_within_share)
+        let is_within_share =
+            |window: &Window<P>| window.bytes < bytes_max / self.coordinators.len();
+        self.bytes < bytes_max
+            || self
+                .coordinators
+                .get(&coordinator)
+                .is_none_or(is_within_share)
     }
 
     pub(super) fn get(&self, slot: Slot, id: RequestId) -> Option<&Completion<P>> {
@@ -68,7 +76,8 @@ impl<P: Payload> Results<P> {
 
     /// Frees the results below a coordinator's watermark, and returns the highest one so far.
     pub(super) fn raise_watermark(&mut self, coordinator: Instance, watermark: u64) -> u64 {
-        self.update(coordinator, |window| window.raise_watermark(watermark)).watermark
+        self.update(coordinator, |window| window.raise_watermark(watermark))
+            .watermark
     }
 
     /// Frees the capacity that a coordinator's burst has left. Doing so after each batch would cost page faults.
@@ -76,32 +85,40 @@ impl<P: Payload> Results<P> {
         self.update(coordinator, |window| {
             if window.places.capacity() > SPARE_RESULTS_MAX + 4 * window.index.len() {
                 let old = std::mem::replace(window, Window::at(window.watermark));
-                old.iter().for_each(|(slot, completion)| window.insert(slot, completion));
+                old.iter()
+                    .for_each(|(slot, completion)| window.insert(slot, completion));
             }
         });
     }
 
     pub(super) fn of_slot(&self, slot: Slot) -> impl Iterator<Item = &Completion<P>> {
         let all = self.coordinators.values().flat_map(Window::iter);
-        all.filter(move |(other, _)| *other == slot).map(|(_, completion)| completion)
+        all.filter(move |(other, _)| *other == slot)
+            .map(|(_, completion)| completion)
     }
 
     pub(super) fn remove_slot(&mut self, slot: Slot) {
-        self.coordinators.values_mut().for_each(|window| window.remove_slot(slot));
+        self.coordinators
+            .values_mut()
+            .for_each(|window| window.remove_slot(slot));
         self.recount();
     }
 
     /// Frees the coordinators that two sweeps in a row have not known.
     pub(super) fn sweep(&mut self, known: &[Instance]) {
         self.coordinators.retain(|coordinator, window| {
-            let was_orphaned = std::mem::replace(&mut window.is_orphaned, !known.contains(coordinator));
+            let was_orphaned =
+                std::mem::replace(&mut window.is_orphaned, !known.contains(coordinator));
             !(was_orphaned && window.is_orphaned)
         });
         self.recount();
     }
 
     fn update(&mut self, coordinator: Instance, change: impl FnOnce(&mut Window<P>)) -> &Window<P> {
-        let window = self.coordinators.entry(coordinator).or_insert_with(|| Window::at(0));
+        let window = self
+            .coordinators
+            .entry(coordinator)
+            .or_insert_with(|| Window::at(0));
         self.bytes -= window.bytes;
         change(window);
         self.bytes += window.bytes;
@@ -126,14 +143,21 @@ impl<P: Payload> Window<P> {
     }
 
     fn iter(&self) -> impl Iterator<Item = (Slot, &Completion<P>)> {
-        self.index.iter().filter_map(|(_, slot, place)| Some((*slot, self.places[*place as usize].as_ref()?)))
+        self.index
+            .iter()
+            .filter_map(|(_, slot, place)| Some((*slot, self.places[*place as usize].as_ref()?)))
     }
 
     fn search(&self, number: u64, slot: Slot) -> Result<usize, usize> {
-        if self.index.back().is_none_or(|(last, last_slot, _)| (*last, *last_slot) < (number, slot)) {
+        if self
+            .index
+            .back()
+            .is_none_or(|(last, last_slot, _)| (*last, *last_slot) < (number, slot))
+        {
             return Err(self.index.len());
         }
-        self.index.binary_search_by_key(&(number, slot), |(number, slot, _)| (*number, *slot))
+        self.index
+            .binary_search_by_key(&(number, slot), |(number, slot, _)| (*number, *slot))
     }
 
     fn insert(&mut self, slot: Slot, completion: &Completion<P>) {
@@ -148,23 +172,34 @@ impl<P: Payload> Window<P> {
             self.places[place as usize] = Some(completion.clone());
             self.index.insert(rank, (number, slot, place));
             self.bytes += bytes(completion);
-            self.vacant.last().inspect(|next| prefetch(&self.places[**next as usize]));
+            self.vacant
+                .last()
+                .inspect(|next| prefetch(&self.places[**next as usize]));
         }
     }
 
     fn raise_watermark(&mut self, watermark: u64) {
         self.is_orphaned = false;
         self.watermark = self.watermark.max(watermark);
-        while let Some(&(.., place)) = self.index.front().filter(|(number, ..)| *number < watermark) {
+        while let Some(&(.., place)) = self
+            .index
+            .front()
+            .filter(|(number, ..)| *number < watermark)
+        {
             self.index.pop_front();
-            self.index.get(PREFETCH_DISTANCE).inspect(|(.., later)| prefetch(&self.places[*later as usize]));
+            self.index
+                .get(PREFETCH_DISTANCE)
+                .inspect(|(.., later)| prefetch(&self.places[*later as usize]));
             self.free(place);
         }
     }
 
     fn remove_slot(&mut self, slot: Slot) {
         let mut index = std::mem::take(&mut self.index);
-        index.iter().filter(|(_, other, _)| *other == slot).for_each(|(.., place)| self.free(*place));
+        index
+            .iter()
+            .filter(|(_, other, _)| *other == slot)
+            .for_each(|(.., place)| self.free(*place));
         index.retain(|(_, other, _)| *other != slot);
         self.index = index;
     }

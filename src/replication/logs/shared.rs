@@ -28,18 +28,25 @@ pub(super) struct Progress(SmallVec<[(Instance, Lane, u32); 4]>);
 
 impl Progress {
     pub(super) fn record(&mut self, node: Instance, lane: Lane) {
-        match self.0.iter_mut().find(|entry| (entry.0, entry.1) == (node, lane)) {
+        match self
+            .0
+            .iter_mut()
+            .find(|entry| (entry.0, entry.1) == (node, lane))
+        {
             Some((.., ticks)) => *ticks = 0,
             None => self.0.push((node, lane, 0)),
         }
     }
 
     pub(super) fn contains(&self, node: Instance, lane: Lane) -> bool {
-        self.0.iter().any(|entry| (entry.0, entry.1) == (node, lane))
+        self.0
+            .iter()
+            .any(|entry| (entry.0, entry.1) == (node, lane))
     }
 
     pub(super) fn tick(&mut self, lag_ms: u64) {
-        self.0.retain(|(.., ticks)| u64::from(*ticks) * HEARTBEAT_MS < lag_ms);
+        self.0
+            .retain(|(.., ticks)| u64::from(*ticks) * HEARTBEAT_MS < lag_ms);
         self.0.iter_mut().for_each(|(.., ticks)| *ticks += 1);
     }
 }
@@ -66,7 +73,15 @@ impl<P: Payload> Turn<'_, P> {
     }
 
     pub(super) fn send_on(&mut self, lane: Lane, to: Instance, body: Body<P>) {
-        self.outputs.push(Output::Send(to, lane, Message { slot: self.slot, epoch: self.epoch, body }));
+        self.outputs.push(Output::Send(
+            to,
+            lane,
+            Message {
+                slot: self.slot,
+                epoch: self.epoch,
+                body,
+            },
+        ));
     }
 
     pub(super) fn tell(&mut self, event: Event) {

@@ -52,7 +52,10 @@ impl Locking {
     pub fn record<K>(&mut self, slot: Slot, grant: &Grant<K>) {
         match grant {
             Grant::Held(token) => {
-                self.tokens.entry(slot).or_insert(Some(*token)).take_if(|first| first != token);
+                self.tokens
+                    .entry(slot)
+                    .or_insert(Some(*token))
+                    .take_if(|first| first != token);
                 self.queued.remove(&slot);
             }
             Grant::Queued(_) => _ = self.queued.insert(slot),
@@ -91,8 +94,17 @@ impl Locking {
 impl Commit {
     /// Begins with `first` in the given slots and in `home`. That is `Confirm` for a transaction that writes nothing,
     /// `Prepare` for any other, and `Decide(Aborted)` for one whose coordinator is silent.
-    pub fn new(config: Config, first: Step, home: Slot, slots: impl IntoIterator<Item = Slot>) -> Commit {
-        let mut slots: Vec<_> = slots.into_iter().chain([home]).map(|slot| (slot, false)).collect();
+    pub fn new(
+        config: Config,
+        first: Step,
+        home: Slot,
+        slots: impl IntoIterator<Item = Slot>,
+    ) -> Commit {
+        let mut slots: Vec<_> = slots
+            .into_iter()
+            .chain([home])
+            .map(|slot| (slot, false))
+            .collect();
         slots.sort();
         slots.dedup();
         let mut commit = Commit {
@@ -104,7 +116,9 @@ impl Commit {
             outcome: Verdict::Committed,
             is_in_doubt: false,
         };
-        commit.begin(first, |slot| slot == home || !matches!(first, Step::Decide(_)));
+        commit.begin(first, |slot| {
+            slot == home || !matches!(first, Step::Decide(_))
+        });
         commit
     }
 
@@ -115,7 +129,10 @@ impl Commit {
 
     /// The slots that have yet to answer it, in order.
     pub fn unanswered(&self) -> impl Iterator<Item = Slot> {
-        self.slots.iter().filter(|(_, is_due)| *is_due).map(|(slot, _)| *slot)
+        self.slots
+            .iter()
+            .filter(|(_, is_due)| *is_due)
+            .map(|(slot, _)| *slot)
     }
 
     /// Returns what the client may be told, once no step is left.
@@ -125,7 +142,9 @@ impl Commit {
 
     /// Notes the answer of a slot to `step`.
     pub fn record(&mut self, step: Step, slot: Slot, verdict: Verdict) {
-        let (true, Ok(index)) = (step == self.step, self.slots.binary_search(&(slot, true))) else { return };
+        let (true, Ok(index)) = (step == self.step, self.slots.binary_search(&(slot, true))) else {
+            return;
+        };
         self.slots[index].1 = false;
         self.unanswered -= 1;
         let home = self.home;
@@ -135,7 +154,9 @@ impl Commit {
             (Step::Prepare, Verdict::Prepared) if self.config.has(Condition::HomeDecides) => {
                 self.begin(Step::Decide(Verdict::Committed), |slot| slot == home);
             }
-            (Step::Prepare, Verdict::Prepared) => self.begin(Step::End(Verdict::Committed), |_| true),
+            (Step::Prepare, Verdict::Prepared) => {
+                self.begin(Step::End(Verdict::Committed), |_| true)
+            }
             (Step::Prepare, _) => self.abort(),
             (Step::Decide(_), decision) => {
                 self.outcome = if decision == Verdict::Aborted && self.is_in_doubt {
@@ -154,8 +175,8 @@ impl Commit {
 
     /// Notes that a request of the current step may have run, although it has no answer.
     pub fn record_silence(&mut self) {
-        self.is_in_doubt |=
-            self.step == Step::Decide(Verdict::Committed) && self.config.has(Condition::NoRestartInDoubt);
+        self.is_in_doubt |= self.step == Step::Decide(Verdict::Committed)
+            && self.config.has(Condition::NoRestartInDoubt);
     }
 
     /// Gives up on the slots that have not answered, unless the transaction may have committed.
@@ -168,7 +189,9 @@ impl Commit {
 
     fn begin(&mut self, step: Step, is_due: impl Fn(Slot) -> bool) {
         self.step = step;
-        self.slots.iter_mut().for_each(|entry| entry.1 = is_due(entry.0));
+        self.slots
+            .iter_mut()
+            .for_each(|entry| entry.1 = is_due(entry.0));
         self.unanswered = self.unanswered().count();
     }
 }

@@ -128,12 +128,26 @@ impl CommitId {
     /// Returns the request for a step in one slot. Whichever node sends it, it has the same ID. `watermark` is that of
     /// the transaction's coordinator, or 0.
     pub fn request(&self, step: Step, slot: Slot, epoch: Epoch, watermark: u64) -> Request {
-        let id =
-            if step == Step::Prepare { RequestId { number: self.number, ..self.end() } } else { self.end() };
-        Request { slot, epoch, id, watermark }
+        let id = if step == Step::Prepare {
+            RequestId {
+                number: self.number,
+                ..self.end()
+            }
+        } else {
+            self.end()
+        };
+        Request {
+            slot,
+            epoch,
+            id,
+            watermark,
+        }
     }
 
     pub(crate) fn end(&self) -> RequestId {
-        RequestId { coordinator: self.id.coordinator, number: self.number.wrapping_add(1) }
+        RequestId {
+            coordinator: self.id.coordinator,
+            number: self.number.wrapping_add(1),
+        }
     }
 }

@@ -26,7 +26,11 @@ pub(super) fn client(call: &mut Call<'_, '_>) -> Planned {
         ("id", _, 2) => return reply(Reply::Integer(call.session.client.id as i64)),
         ("getname", _, 2) => {
             let name = call.session.client.state.lock().name.clone();
-            return reply(if name.is_empty() { Reply::Null } else { Reply::bulk(name) });
+            return reply(if name.is_empty() {
+                Reply::Null
+            } else {
+                Reply::bulk(name)
+            });
         }
         ("info", _, 2) => return list(call, |client| client.id == call.session.client.id),
         ("list", _, 2) => return list(call, |_| true),
@@ -53,7 +57,9 @@ pub(super) fn client(call: &mut Call<'_, '_>) -> Planned {
             ));
         }
         ("tracking", ..) => {
-            return Err(Error::new("CLIENT TRACKING is not supported; disable client-side caching"));
+            return Err(Error::new(
+                "CLIENT TRACKING is not supported; disable client-side caching",
+            ));
         }
         _ => return Err(call.unknown_subcommand()),
     }
@@ -71,25 +77,39 @@ pub(super) fn name(bytes: &[u8]) -> Result<String, Error> {
 
 fn list(call: &Call<'_, '_>, is_wanted: impl Fn(&Client) -> bool) -> Planned {
     let session = &call.session;
-    let visible =
-        if session.is_operator() { session.shared.clients.all() } else { vec![session.client.clone()] };
+    let visible = if session.is_operator() {
+        session.shared.clients.all()
+    } else {
+        vec![session.client.clone()]
+    };
     let now = session.shared.edge.node.clock.uptime_ms();
     let wanted = visible.iter().filter(|client| is_wanted(client));
-    reply(Reply::Text(wanted.map(|client| client.describe(now)).collect()))
+    reply(Reply::Text(
+        wanted.map(|client| client.describe(now)).collect(),
+    ))
 }
 
 /// `CLIENT KILL address`, and `CLIENT KILL filter value …`.
 fn kill(call: &Call<'_, '_>) -> Planned {
     let session = &call.session;
     if !session.is_operator() {
-        return Err(Error::with_code("NOPERM", "CLIENT KILL requires an API key with the `operate` right"));
+        return Err(Error::with_code(
+            "NOPERM",
+            "CLIENT KILL requires an API key with the `operate` right",
+        ));
     }
     let has_only_address = call.len() == 3;
-    let filters = if has_only_address { vec![filter(call, "addr", 2)?] } else { filters(call)? };
+    let filters = if has_only_address {
+        vec![filter(call, "addr", 2)?]
+    } else {
+        filters(call)?
+    };
     let mut killed = session.shared.clients.all();
     killed.retain(|client| filters.iter().all(|matches| matches(client)));
     if !killed.is_empty() {
-        killed.iter().for_each(|client| session.shared.clients.kill(client));
+        killed
+            .iter()
+            .for_each(|client| session.shared.clients.kill(client));
         let key = session.tenant().name.as_deref();
         info!(peer = %session.caller.address, key, connections = killed.len(), "connections killed by client");
     }
@@ -134,13 +154,24 @@ fn filter<'a>(call: &Call<'a, '_>, name: &str, index: usize) -> Result<Filter<'a
             let now = call.session.shared.edge.node.clock.uptime_ms();
             Box::new(move |client| now.since(client.since) / 1000 >= seconds)
         }
-        ("addr", _) => Box::new(move |client| client.caller.address.to_string().as_bytes() == value),
+        ("addr", _) => {
+            Box::new(move |client| client.caller.address.to_string().as_bytes() == value)
+        }
         ("laddr", _) => Box::new(move |client| client.local_address().as_bytes() == value),
         ("user", _) => Box::new(move |client| client.state.lock().user().as_bytes() == value),
-        ("type", "normal") => Box::new(|client| client.state.lock().activity.subscriptions.is_none()),
-        ("type", "pubsub") => Box::new(|client| client.state.lock().activity.subscriptions.is_some()),
+        ("type", "normal") => {
+            Box::new(|client| client.state.lock().activity.subscriptions.is_none())
+        }
+        ("type", "pubsub") => {
+            Box::new(|client| client.state.lock().activity.subscriptions.is_some())
+        }
         ("type", "master" | "replica" | "slave") => Box::new(|_| false),
-        ("type", _) => return Err(Error::new(format!("Unknown client type '{}'", excerpt(value)))),
+        ("type", _) => {
+            return Err(Error::new(format!(
+                "Unknown client type '{}'",
+                excerpt(value)
+            )));
+        }
         _ => return Err(Error::SYNTAX),
     })
 }

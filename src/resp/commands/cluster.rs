@@ -92,7 +92,10 @@ pub(super) fn id(member: &NodeId) -> String {
 impl Shared {
     pub(in crate::resp) fn table(&self) -> Arc<Table> {
         let (now, mut last) = (self.edge.node.clock.uptime_ms(), self.tables.last.lock());
-        if let Some((_, table)) = last.as_ref().filter(|(checked_at, _)| now < *checked_at + TABLE_TTL_MS) {
+        if let Some((_, table)) = last
+            .as_ref()
+            .filter(|(checked_at, _)| now < *checked_at + TABLE_TTL_MS)
+        {
             return table.clone();
         }
         let (ring, serving) = (self.edge.node.ring(), self.serving());
@@ -102,8 +105,16 @@ impl Shared {
                 // Otherwise, the scans of a new cluster would repeat its keys because of the joins that formed it.
                 let old = old.filter(|_| !self.edge.node.store().is_empty());
                 let given_up = old.iter().flat_map(|old| old.own_slots.iter());
-                self.tables.former.lock().extend(given_up.map(|slot| (slot, now)));
-                Arc::new(Table::new(&ring, &serving, self.endpoints.cluster.as_ref(), now))
+                self.tables
+                    .former
+                    .lock()
+                    .extend(given_up.map(|slot| (slot, now)));
+                Arc::new(Table::new(
+                    &ring,
+                    &serving,
+                    self.endpoints.cluster.as_ref(),
+                    now,
+                ))
             }
         };
         last.insert((now, table)).1.clone()
@@ -126,7 +137,12 @@ impl Shared {
         }
         // This node can forward requests even if it owns no slots.
         if serving.is_empty() && node.lifecycle().readiness() == Readiness::Serving {
-            serving.extend(self.endpoints.cluster.clone().map(|address| (node.id().clone(), address)));
+            serving.extend(
+                self.endpoints
+                    .cluster
+                    .clone()
+                    .map(|address| (node.id().clone(), address)),
+            );
         }
         serving
     }
@@ -134,18 +150,26 @@ impl Shared {
     /// Returns the slots that a `SCAN` covers if it began `age_ms` ago: those that this node has had since then, or
     /// shortly before. A client that scans the nodes in turn may have scanned the others under another table.
     pub(super) fn scanned_slots(&self, age_ms: u64) -> SlotSet {
-        let (mut slots, now) = (self.table().own_slots.clone(), self.edge.node.clock.uptime_ms());
+        let (mut slots, now) = (
+            self.table().own_slots.clone(),
+            self.edge.node.clock.uptime_ms(),
+        );
         let former = self.tables.former.lock();
-        let recent = former.iter().filter(|(_, until)| now.since(**until) < age_ms + FORMER_SLOT_MS);
+        let recent = former
+            .iter()
+            .filter(|(_, until)| now.since(**until) < age_ms + FORMER_SLOT_MS);
         recent.for_each(|(slot, _)| slots.insert(*slot));
         slots
     }
 }
 
 fn version(ring: &Ring, serving: &BTreeMap<NodeId, Address>) -> u64 {
-    let hash = serving.iter().fold(ring.fingerprint().to_bits(), |state, (member, (host, port))| {
-        splitmix::hash(state ^ member.hash64() ^ u64::from(*port), host.as_bytes())
-    });
+    let hash = serving.iter().fold(
+        ring.fingerprint().to_bits(),
+        |state, (member, (host, port))| {
+            splitmix::hash(state ^ member.hash64() ^ u64::from(*port), host.as_bytes())
+        },
+    );
     // Keep only 30 bits: the version is reported as the cluster epoch, which some clients parse as a signed
     // 32-bit integer.
     hash >> 34
@@ -153,7 +177,12 @@ fn version(ring: &Ring, serving: &BTreeMap<NodeId, Address>) -> u64 {
 
 impl Table {
     /// Assigns each slot to its first owner that is in `serving`. `own` is this node's address.
-    fn new(ring: &Ring, serving: &BTreeMap<NodeId, Address>, own: Option<&Address>, now: UptimeMs) -> Table {
+    fn new(
+        ring: &Ring,
+        serving: &BTreeMap<NodeId, Address>,
+        own: Option<&Address>,
+        now: UptimeMs,
+    ) -> Table {
         let (mut masters, mut indices) = (Vec::new(), BTreeMap::new());
         for (member, address) in serving {
             // Nodes behind the same load balancer appear as one master.
@@ -169,11 +198,18 @@ impl Table {
             });
         }
         let index_of = |member| serving.get(member).map(|address| indices[address]);
-        let (by_member, mut own_slots) =
-            (Vec::from_iter(ring.members().iter().map(index_of)), SlotSet::empty());
+        let (by_member, mut own_slots) = (
+            Vec::from_iter(ring.members().iter().map(index_of)),
+            SlotSet::empty(),
+        );
         for slot in Slot::all() {
-            let owner = ring.owner_indices(slot).iter().find_map(|owner| by_member[usize::from(*owner)]);
-            let Some(index) = owner.or((slot.index() / ORPHAN_RUN_SLOTS).checked_rem(masters.len())) else {
+            let owner = ring
+                .owner_indices(slot)
+                .iter()
+                .find_map(|owner| by_member[usize::from(*owner)]);
+            let Some(index) =
+                owner.or((slot.index() / ORPHAN_RUN_SLOTS).checked_rem(masters.len()))
+            else {
                 break;
             };
             masters[index].push(slot.into());
@@ -195,12 +231,20 @@ impl Table {
         if self.own_slots.contains(slot) {
             return None;
         }
-        self.masters.iter().find(|master| master.has(slot.into())).map(|master| &master.address)
+        self.masters
+            .iter()
+            .find(|master| master.has(slot.into()))
+            .map(|master| &master.address)
     }
 
     fn reply(&self, format: Format, resp_version: RespVersion) -> Reply {
-        let cached = &self.replies[format as usize][usize::from(resp_version == RespVersion::Resp3)];
-        Reply::Encoded(cached.get_or_init(|| Output::encode(&self.describe(format), resp_version)).clone())
+        let cached =
+            &self.replies[format as usize][usize::from(resp_version == RespVersion::Resp3)];
+        Reply::Encoded(
+            cached
+                .get_or_init(|| Output::encode(&self.describe(format), resp_version))
+                .clone(),
+        )
     }
 
     fn describe(&self, format: Format) -> Reply {
@@ -208,12 +252,19 @@ impl Table {
         match format {
             Format::Slots => {
                 let sorted: BTreeMap<_, _> = masters
-                    .flat_map(|master| master.ranges.iter().map(|range| (range, master.as_range(range))))
+                    .flat_map(|master| {
+                        master
+                            .ranges
+                            .iter()
+                            .map(|range| (range, master.as_range(range)))
+                    })
                     .collect();
                 Reply::Array(sorted.into_values().collect())
             }
             Format::Shards => Reply::Array(masters.map(Master::as_shard).collect()),
-            Format::Nodes => Reply::Text(masters.map(|master| master.as_line(self.version)).collect()),
+            Format::Nodes => {
+                Reply::Text(masters.map(|master| master.as_line(self.version)).collect())
+            }
         }
     }
 }
@@ -237,10 +288,16 @@ pub(crate) fn moved(session: &mut Session<'_>, command: &Command, is_alone: bool
         return None;
     }
     // Subscribers read their replies asynchronously, and do not follow redirects.
-    let spec = Spec::find(command.get(0)).filter(|spec| !spec.is_pubsub() && !session.is_listening())?;
-    let keys = spec.declared_keys().indexes(command.len(), |index| command.get(index));
+    let spec =
+        Spec::find(command.get(0)).filter(|spec| !spec.is_pubsub() && !session.is_listening())?;
+    let keys = spec
+        .declared_keys()
+        .indexes(command.len(), |index| command.get(index));
     let mut slots = keys.map(|index| Slot::of(command.get(index)));
-    let slot = slots.clone().find(|slot| session.redirects.slots.contains(*slot)).or_else(|| slots.next())?;
+    let slot = slots
+        .clone()
+        .find(|slot| session.redirects.slots.contains(*slot))
+        .or_else(|| slots.next())?;
     let Some(address @ (host, port)) = table.other_master(slot) else {
         session.redirects.slots.remove(slot);
         return None;
@@ -249,12 +306,20 @@ pub(crate) fn moved(session: &mut Session<'_>, command: &Command, is_alone: bool
     if may_start && is_settled && needs_redirect(session, address) {
         session.redirects.slots.insert(slot);
     }
-    session.redirects.slots.contains(slot).then(|| Error::with_code("MOVED", format!("{slot} {host}:{port}")))
+    session
+        .redirects
+        .slots
+        .contains(slot)
+        .then(|| Error::with_code("MOVED", format!("{slot} {host}:{port}")))
 }
 
 /// Whether the client should be sent to `master`. Most clients fetch the table only after a redirect or an error.
 fn needs_redirect(session: &Session<'_>, master: &Address) -> bool {
-    let mut known = session.redirects.known.iter().flat_map(|table| &table.masters);
+    let mut known = session
+        .redirects
+        .known
+        .iter()
+        .flat_map(|table| &table.masters);
     if known.any(|known| known.address == *master) {
         // The client may have a reason to avoid that master. phpredis never reconnects to one that has failed.
         session.shared.edge.node.lifecycle().readiness() == Readiness::Stopping
@@ -280,7 +345,11 @@ pub(super) fn cluster(call: &mut Call<'_, '_>) -> Planned {
         ("shards", 2) => fetch(call.session, Format::Shards),
         ("nodes", 2) => fetch(call.session, Format::Nodes),
         ("info", 2) => {
-            let state = if call.readiness() == Readiness::Serving { "ok" } else { "fail" };
+            let state = if call.readiness() == Readiness::Serving {
+                "ok"
+            } else {
+                "fail"
+            };
             let nodes = table.masters.len();
             let slots = if nodes == 0 { 0 } else { Slot::COUNT };
             Reply::Text(format!(
@@ -292,11 +361,18 @@ pub(super) fn cluster(call: &mut Call<'_, '_>) -> Planned {
         ("myid", 2) => Reply::bulk(id(call.session.shared.edge.node.id())),
         ("keyslot", 3) => Reply::count(Slot::of(call.get(2)).index()),
         ("countkeysinslot", 3) => {
-            let slot =
-                u16::try_from(call.integer(2)?).ok().and_then(Slot::new).ok_or(Error::new("Invalid slot"))?;
+            let slot = u16::try_from(call.integer(2)?)
+                .ok()
+                .and_then(Slot::new)
+                .ok_or(Error::new("Invalid slot"))?;
             return keyspace::count(
                 call,
-                table.own_slots.contains(slot).then_some(slot).into_iter().collect(),
+                table
+                    .own_slots
+                    .contains(slot)
+                    .then_some(slot)
+                    .into_iter()
+                    .collect(),
             );
         }
         ("links", 2) => Reply::Array(Vec::new()),
@@ -316,7 +392,9 @@ impl Master {
 
     fn has(&self, slot: u16) -> bool {
         let index = self.ranges.partition_point(|[_, last]| *last < slot);
-        self.ranges.get(index).is_some_and(|[first, _]| *first <= slot)
+        self.ranges
+            .get(index)
+            .is_some_and(|[first, _]| *first <= slot)
     }
 
     fn as_range(&self, range: &[u16; 2]) -> Reply {
@@ -340,14 +418,26 @@ impl Master {
             ("health", Reply::bulk("online")),
         ]);
         let slots = integers(self.ranges.as_flattened()).collect();
-        Reply::map([("slots", Reply::Array(slots)), ("nodes", Reply::Array(vec![node]))])
+        Reply::map([
+            ("slots", Reply::Array(slots)),
+            ("nodes", Reply::Array(vec![node])),
+        ])
     }
 
     fn as_line(&self, epoch: u64) -> String {
-        let Master { id, address: (host, port), ranges, is_myself } = self;
+        let Master {
+            id,
+            address: (host, port),
+            ranges,
+            is_myself,
+        } = self;
         let myself = if *is_myself { "myself," } else { "" };
         let range = |[first, last]: &[u16; 2]| {
-            if first == last { format!(" {first}") } else { format!(" {first}-{last}") }
+            if first == last {
+                format!(" {first}")
+            } else {
+                format!(" {first}-{last}")
+            }
         };
         let ranges: String = ranges.iter().map(range).collect();
         format!("{id} {host}:{port}@0 {myself}master - 0 0 {epoch} connected{ranges}\n")
@@ -369,14 +459,27 @@ mod tests {
         // Two members share an address, and two are not serving.
         let addresses = [1, 2, 2].map(|port| (String::new(), port));
         let serving = members.into_iter().zip(addresses.clone()).collect();
-        let tables = [0, 1].map(|index| Table::new(&ring, &serving, Some(&addresses[index]), UptimeMs(0)));
+        let tables =
+            [0, 1].map(|index| Table::new(&ring, &serving, Some(&addresses[index]), UptimeMs(0)));
         assert_eq!(tables[0].masters.len(), 2);
         for slot in Slot::all() {
-            let [first, second] = tables.each_ref().map(|table| table.own_slots.contains(slot));
+            let [first, second] = tables
+                .each_ref()
+                .map(|table| table.own_slots.contains(slot));
             let owner = ring.owners(slot).find_map(|owner| serving.get(owner));
-            assert!(first != second && owner.is_none_or(|(_, port)| first == (*port == 1)), "{slot}");
-            assert_eq!(tables[0].other_master(slot), second.then_some(&addresses[1]));
+            assert!(
+                first != second && owner.is_none_or(|(_, port)| first == (*port == 1)),
+                "{slot}"
+            );
+            assert_eq!(
+                tables[0].other_master(slot),
+                second.then_some(&addresses[1])
+            );
         }
-        assert!(Table::new(&ring, &BTreeMap::new(), None, UptimeMs(0)).masters.is_empty());
+        assert!(
+            Table::new(&ring, &BTreeMap::new(), None, UptimeMs(0))
+                .masters
+                .is_empty()
+        );
     }
 }

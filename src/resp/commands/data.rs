@@ -19,15 +19,28 @@ use crate::types::{Condition, Key, NewValue, UnixMs};
 pub(super) fn planner(spec: &Spec) -> fn(&mut Call<'_, '_>) -> Planned {
     match spec.name {
         "get" => |call| Plan::single(Operation::Get(call.key(1)?)),
-        "getex" => {
-            |call| if call.len() == 2 { Plan::single(Operation::Get(call.key(1)?)) } else { run(call) }
-        }
+        "getex" => |call| {
+            if call.len() == 2 {
+                Plan::single(Operation::Get(call.key(1)?))
+            } else {
+                run(call)
+            }
+        },
         "set" | "setex" | "psetex" => set,
-        "setnx" => |call| Ok(Plan::Keys([put(call, 1, Condition::Absent)?].into(), Box::new(was_set))),
+        "setnx" => |call| {
+            Ok(Plan::Keys(
+                [put(call, 1, Condition::Absent)?].into(),
+                Box::new(was_set),
+            ))
+        },
         "mget" => mget,
-        "mset" => {
-            |call| if call.len() == 3 { Plan::single(put(call, 1, Condition::Always)?) } else { run(call) }
-        }
+        "mset" => |call| {
+            if call.len() == 3 {
+                Plan::single(put(call, 1, Condition::Always)?)
+            } else {
+                run(call)
+            }
+        },
         "del" | "unlink" => del,
         "exists" | "touch" => exists,
         _ => run,
@@ -37,12 +50,21 @@ pub(super) fn planner(spec: &Spec) -> fn(&mut Call<'_, '_>) -> Planned {
 /// Builds the operation that runs one command on `key`; see [`commands::Call::new`].
 pub(super) fn on_key(name: &str, key: Key, arguments: &[bytes::Bytes], wall: UnixMs) -> Operation {
     let call = commands::Call::new(name, key, arguments.iter().cloned());
-    Program::new(call, wall).expect("a call with one key should have one slot").into()
+    Program::new(call, wall)
+        .expect("a call with one key should have one slot")
+        .into()
 }
 
 pub(super) fn parse(call: &Call<'_, '_>) -> Result<commands::Call, Error> {
-    let spec = call.spec.data.expect("a data command should have a row in `commands`");
-    commands::Call::parse(spec, call.session.database, (1..call.len()).map(|index| call.value(index)))
+    let spec = call
+        .spec
+        .data
+        .expect("a data command should have a row in `commands`");
+    commands::Call::parse(
+        spec,
+        call.session.database,
+        (1..call.len()).map(|index| call.value(index)),
+    )
 }
 
 fn run(call: &mut Call<'_, '_>) -> Planned {
@@ -59,7 +81,8 @@ fn run(call: &mut Call<'_, '_>) -> Planned {
 
 fn set(call: &mut Call<'_, '_>) -> Planned {
     if call.command.is_truncated
-        || call.get(if call.spec.name == "set" { 2 } else { 3 }).len() > call.session.shared.value_bytes_max
+        || call.get(if call.spec.name == "set" { 2 } else { 3 }).len()
+            > call.session.shared.value_bytes_max
     {
         return refuse_set(call);
     }
@@ -77,10 +100,16 @@ fn set(call: &mut Call<'_, '_>) -> Planned {
 /// replace, because Rails and other frameworks ignore the errors of a cache and would serve that one.
 fn refuse_set(call: &Call<'_, '_>) -> Planned {
     let error = value_too_large(call.session);
-    if !matches!(parse(call)?.as_put(call.wall()), Some((_, Condition::Always))) {
+    if !matches!(
+        parse(call)?.as_put(call.wall()),
+        Some((_, Condition::Always))
+    ) {
         return Err(error);
     }
-    Ok(Plan::Keys([Operation::Delete(call.key(1)?, Condition::Always)].into(), Box::new(|_| Err(error))))
+    Ok(Plan::Keys(
+        [Operation::Delete(call.key(1)?, Condition::Always)].into(),
+        Box::new(|_| Err(error)),
+    ))
 }
 
 pub(super) fn value_too_large(session: &Session<'_>) -> Error {
@@ -90,7 +119,11 @@ pub(super) fn value_too_large(session: &Session<'_>) -> Error {
 
 /// Builds the write of the key at `index` and the value after it.
 fn put(call: &Call<'_, '_>, index: usize, condition: Condition) -> Result<Operation, Error> {
-    Ok(Operation::Put(call.key(index)?, NewValue::string(call.value(index + 1), None).into(), condition))
+    Ok(Operation::Put(
+        call.key(index)?,
+        NewValue::string(call.value(index + 1), None).into(),
+        condition,
+    ))
 }
 
 fn was_set(replies: &mut dyn Iterator<Item = Reply>) -> CommandResult {
@@ -100,7 +133,9 @@ fn was_set(replies: &mut dyn Iterator<Item = Reply>) -> CommandResult {
 /// Returns whether the operations have several keys that share a slot, and so can run atomically.
 fn share_a_slot(operations: &[Operation]) -> bool {
     let first = operations[0].key();
-    operations.iter().all(|operation| operation.slot() == first.slot())
+    operations
+        .iter()
+        .all(|operation| operation.slot() == first.slot())
         && operations.iter().any(|operation| operation.key() != first)
 }
 
@@ -110,7 +145,10 @@ fn mget(call: &mut Call<'_, '_>) -> Planned {
         return run(call);
     }
     let value = |reply: Reply| reply.into_result().unwrap_or(Reply::Null);
-    Ok(Plan::Keys(gets, Box::new(move |replies| Ok(Reply::Array(replies.map(value).collect())))))
+    Ok(Plan::Keys(
+        gets,
+        Box::new(move |replies| Ok(Reply::Array(replies.map(value).collect()))),
+    ))
 }
 
 fn exists(call: &mut Call<'_, '_>) -> Planned {

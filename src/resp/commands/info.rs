@@ -36,15 +36,24 @@ pub(super) type Section = (&'static str, String);
 /// The statistics sections require the `read` or `metrics` permission. The other sections are always returned,
 /// because clients need them during connection setup.
 pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
-    let is_requested =
-        |name: &str| call.command.from(1).any(|section| section.eq_ignore_ascii_case(name.as_bytes()));
-    let wants_all = call.len() == 1 || ["all", "default", "everything"].into_iter().any(is_requested);
+    let is_requested = |name: &str| {
+        call.command
+            .from(1)
+            .any(|section| section.eq_ignore_ascii_case(name.as_bytes()))
+    };
+    let wants_all = call.len() == 1
+        || ["all", "default", "everything"]
+            .into_iter()
+            .any(is_requested);
     let principal = &call.session.requester()?.principal;
     let mut sections = setup_sections(call);
-    sections.extend((call.session.port == Port::Sentinel).then(|| ("Sentinel", sentinel::info(call))));
+    sections
+        .extend((call.session.port == Port::Sentinel).then(|| ("Sentinel", sentinel::info(call))));
     if statistics::sees_statistics(principal) {
         // A key with prefixes counts only its own channels and scripts.
-        let tenant = principal.key_name().filter(|_| !principal.prefixes().is_empty());
+        let tenant = principal
+            .key_name()
+            .filter(|_| !principal.prefixes().is_empty());
         sections.extend(node_sections(call.session.shared, tenant));
     }
     let sees_all_clients = statistics::sees_all_clients(principal);
@@ -57,16 +66,31 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
         sections.extend(wants("latencystats").then(|| statistics::latencystats(commands)));
     }
     sections.retain(|(name, _)| wants_all || is_requested(name));
-    if !sees_all_clients || call.session.port == Port::Sentinel || !wants_all && !is_requested("keyspace") {
+    if !sees_all_clients
+        || call.session.port == Port::Sentinel
+        || !wants_all && !is_requested("keyspace")
+    {
         return reply(render(&sections));
     }
     let (node, slots) = (call.session.shared.edge.node.clone(), keyspace::slots(call));
     Plan::sequential(async move {
-        let databases = node.keyspace.totals(&slots).await.into_iter().flatten().enumerate();
+        let databases = node
+            .keyspace
+            .totals(&slots)
+            .await
+            .into_iter()
+            .flatten()
+            .enumerate();
         let line = |(number, [keys, expires]): (usize, [u64; 2])| {
             format!("db{number}:keys={keys},expires={expires},avg_ttl=0 ")
         };
-        sections.push(("Keyspace", databases.filter(|(_, [keys, _])| *keys > 0).map(line).collect()));
+        sections.push((
+            "Keyspace",
+            databases
+                .filter(|(_, [keys, _])| *keys > 0)
+                .map(line)
+                .collect(),
+        ));
         Ok(render(&sections))
     })
 }
@@ -94,8 +118,17 @@ fn setup_sections(call: &Call<'_, '_>) -> Vec<Section> {
     vec![
         ("Server", server),
         ("Persistence", persistence),
-        ("Replication", format!("role:{} connected_slaves:0 master_repl_offset:0", call.role())),
-        ("Cluster", format!("cluster_enabled:{}", u8::from(port == Port::Cluster))),
+        (
+            "Replication",
+            format!(
+                "role:{} connected_slaves:0 master_repl_offset:0",
+                call.role()
+            ),
+        ),
+        (
+            "Cluster",
+            format!("cluster_enabled:{}", u8::from(port == Port::Cluster)),
+        ),
     ]
 }
 
@@ -109,9 +142,17 @@ fn run_id(call: &Call<'_, '_>) -> String {
 }
 
 fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
-    let (node, metrics, usage) = (&shared.edge.node, &shared.edge.node.metrics, ProcessUsage::read());
+    let (node, metrics, usage) = (
+        &shared.edge.node,
+        &shared.edge.node.metrics,
+        ProcessUsage::read(),
+    );
     let (used, bytes_max) = (node.store().bytes(), node.store().bytes_max());
-    let peak = shared.stats.peak_bytes.fetch_max(used, Ordering::Relaxed).max(used);
+    let peak = shared
+        .stats
+        .peak_bytes
+        .fetch_max(used, Ordering::Relaxed)
+        .max(used);
     let clients = format!(
         "connected_clients:{} maxclients:{} blocked_clients:0 tracking_clients:0",
         shared.clients.open.lock().len(),
@@ -123,7 +164,9 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
         ("used_memory_peak", peak),
         ("maxmemory", bytes_max),
     ];
-    let sizes = sizes.map(|(name, bytes)| format!("{name}:{bytes} {name}_human:{} ", human(bytes))).concat();
+    let sizes = sizes
+        .map(|(name, bytes)| format!("{name}:{bytes} {name}_human:{} ", human(bytes)))
+        .concat();
     let fragmentation = usage.resident_bytes as f64 / used.max(1) as f64;
     let memory = format!(
         "{sizes} maxmemory_policy:{} mem_fragmentation_ratio:{fragmentation:.2} number_of_cached_scripts:{}",
@@ -131,7 +174,9 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
         node.scripts.cache().len(tenant)
     );
     node.replicas.record_statistics();
-    let commands = statistics::of_redis(&metrics.commands).map(CommandStats::calls).sum();
+    let commands = statistics::of_redis(&metrics.commands)
+        .map(CommandStats::calls)
+        .sum();
     let stats = format!(
         "total_connections_received:{} total_commands_processed:{commands} instantaneous_ops_per_sec:{} \
          rejected_connections:{} expired_keys:{} evicted_keys:{} keyspace_hits:{} keyspace_misses:{} \
@@ -153,7 +198,12 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
         usage.system.as_secs_f64(),
         usage.user.as_secs_f64()
     );
-    [("Clients", clients), ("Memory", memory), ("Stats", stats), ("CPU", cpu)]
+    [
+        ("Clients", clients),
+        ("Memory", memory),
+        ("Stats", stats),
+        ("CPU", cpu),
+    ]
 }
 
 impl Stats {
@@ -170,7 +220,9 @@ impl Stats {
 
 /// Formats a size as Redis does, such as `1.50M`.
 fn human(bytes: usize) -> String {
-    match [(40, 'T'), (30, 'G'), (20, 'M'), (10, 'K')].into_iter().find(|(bits, _)| bytes as u64 >> bits > 0)
+    match [(40, 'T'), (30, 'G'), (20, 'M'), (10, 'K')]
+        .into_iter()
+        .find(|(bits, _)| bytes as u64 >> bits > 0)
     {
         Some((bits, unit)) => format!("{:.2}{unit}", bytes as f64 / (1_u64 << bits) as f64),
         None => format!("{bytes}B"),
@@ -180,9 +232,16 @@ fn human(bytes: usize) -> String {
 fn render(sections: &[Section]) -> Reply {
     let mut text = String::new();
     for (name, fields) in sections {
-        let lines: String = fields.split_whitespace().map(|field| format!("{field}\r\n")).collect();
+        let lines: String = fields
+            .split_whitespace()
+            .map(|field| format!("{field}\r\n"))
+            .collect();
         // Writing to a `String` cannot fail.
-        let _ = write!(text, "{}# {name}\r\n{lines}", if text.is_empty() { "" } else { "\r\n" });
+        let _ = write!(
+            text,
+            "{}# {name}\r\n{lines}",
+            if text.is_empty() { "" } else { "\r\n" }
+        );
     }
     Reply::Text(text)
 }

@@ -25,8 +25,11 @@ use crate::types::{
 /// to this range.
 const PAGE_KEYS: [usize; 2] = [1000, 50_000];
 /// The number of slots that each attempt of `RANDOMKEY` searches, and the size of its pages.
-const RANDOM_ATTEMPTS: [(usize, usize); 3] =
-    [(2, SAMPLE_KEYS), (64, PAGE_KEYS[0]), (Slot::COUNT as usize, PAGE_KEYS[0])];
+const RANDOM_ATTEMPTS: [(usize, usize); 3] = [
+    (2, SAMPLE_KEYS),
+    (64, PAGE_KEYS[0]),
+    (Slot::COUNT as usize, PAGE_KEYS[0]),
+];
 
 /// A page of this size needs no reserved memory.
 const SAMPLE_KEYS: usize = 7;
@@ -41,11 +44,18 @@ pub(super) fn dbsize(call: &mut Call<'_, '_>) -> Planned {
 pub(super) fn count(call: &Call<'_, '_>, slots: SlotSet) -> Planned {
     let requester = call.requester()?;
     let scopes = scopes(&requester, Right::Read, call.session.database)?;
-    let is_counted =
-        |key: &Key| slots.contains(key.slot()) && scopes.iter().any(|scope| scope.covers(key.as_bytes()));
-    let own = call.session.uncommitted.iter().flat_map(|own| own.iter()).filter(|(key, _)| is_counted(key));
-    let added: i64 =
-        own.map(|(_, [before, after])| i64::from(after.is_some()) - i64::from(before.is_some())).sum();
+    let is_counted = |key: &Key| {
+        slots.contains(key.slot()) && scopes.iter().any(|scope| scope.covers(key.as_bytes()))
+    };
+    let own = call
+        .session
+        .uncommitted
+        .iter()
+        .flat_map(|own| own.iter())
+        .filter(|(key, _)| is_counted(key));
+    let added: i64 = own
+        .map(|(_, [before, after])| i64::from(after.is_some()) - i64::from(before.is_some()))
+        .sum();
     Plan::sequential(async move {
         let (_in_flight, mut keys) = (requester.tenant.begin(1).await?, 0);
         for scope in scopes {
@@ -54,8 +64,13 @@ pub(super) fn count(call: &Call<'_, '_>, slots: SlotSet) -> Planned {
                 Some(_) => None,
                 None => Some(requester.tenant.begin_scan().await?),
             };
-            keys +=
-                requester.edge.node.keyspace.count(scope, slots.clone()).await.map_err(Error::for_read)?;
+            keys += requester
+                .edge
+                .node
+                .keyspace
+                .count(scope, slots.clone())
+                .await
+                .map_err(Error::for_read)?;
         }
         Ok(Reply::Integer(keys.saturating_add_signed(added) as i64))
     })
@@ -74,7 +89,8 @@ pub(super) fn scan(call: &mut Call<'_, '_>) -> Planned {
             _ => return Err(Error::SYNTAX),
         }
     }
-    let page = |cursor: u64, keys| Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(keys)]);
+    let page =
+        |cursor: u64, keys| Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(keys)]);
     let mut search = Search::new(call, pattern)?;
     if let Some(name) = kind {
         let Some(kind) = Kind::ALL.into_iter().find(|kind| kind.name() == name) else {
@@ -89,12 +105,18 @@ pub(super) fn scan(call: &mut Call<'_, '_>) -> Planned {
         let (mut at, start) = (cursor.position, cursor.encode(cursor.position));
         let next = loop {
             // A cursor is rounded down, so keep going until it has moved.
-            match search.page(at, keys_max.clamp(PAGE_KEYS[0], PAGE_KEYS[1])).await? {
+            match search
+                .page(at, keys_max.clamp(PAGE_KEYS[0], PAGE_KEYS[1]))
+                .await?
+            {
                 Some(next) if cursor.encode(next) == start => at = next,
                 next => break next,
             }
         };
-        Ok(page(next.map_or(0, |next| cursor.encode(next)), search.into_replies()))
+        Ok(page(
+            next.map_or(0, |next| cursor.encode(next)),
+            search.into_replies(),
+        ))
     })
 }
 
@@ -120,17 +142,29 @@ impl Cursor {
     fn parse(call: &Call<'_, '_>) -> Option<Cursor> {
         let number = u64::try_from(integer(call.get(1))?).ok()?;
         if call.session.port != Port::Cluster {
-            return Some(Cursor { position: Position::new(number)?, began: None });
+            return Some(Cursor {
+                position: Position::new(number)?,
+                began: None,
+            });
         }
         let position = Position::new((number / Cursor::MINUTES) << Cursor::DROPPED_BITS)?;
-        let began = if number == 0 { Cursor::minute(call) } else { number };
-        Some(Cursor { position, began: Some(began % Cursor::MINUTES) })
+        let began = if number == 0 {
+            Cursor::minute(call)
+        } else {
+            number
+        };
+        Some(Cursor {
+            position,
+            began: Some(began % Cursor::MINUTES),
+        })
     }
 
     /// Returns the cursor that continues this scan at `position`.
     fn encode(self, position: Position) -> u64 {
         let position = u64::from(position);
-        self.began.map_or(position, |began| (position >> Cursor::DROPPED_BITS) * Cursor::MINUTES + began)
+        self.began.map_or(position, |began| {
+            (position >> Cursor::DROPPED_BITS) * Cursor::MINUTES + began
+        })
     }
 
     fn age_ms(self, call: &Call<'_, '_>) -> Option<u64> {
@@ -144,7 +178,12 @@ impl Cursor {
 
 pub(super) fn keys(call: &mut Call<'_, '_>) -> Planned {
     let mut search = Search::new(call, call.get(1))?;
-    Plan::sequential(async move { search.all().await.map(|()| Reply::Array(search.into_replies())) })
+    Plan::sequential(async move {
+        search
+            .all()
+            .await
+            .map(|()| Reply::Array(search.into_replies()))
+    })
 }
 
 pub(super) fn randomkey(call: &mut Call<'_, '_>) -> Planned {
@@ -158,8 +197,11 @@ pub(super) fn randomkey(call: &mut Call<'_, '_>) -> Planned {
             if !search.found.is_empty() {
                 break;
             }
-            search.filter.slots =
-                all.within(start.slot()..usize::MAX).chain(all.iter()).take(count).collect();
+            search.filter.slots = all
+                .within(start.slot()..usize::MAX)
+                .chain(all.iter())
+                .take(count)
+                .collect();
             for first in [Some(start), Some(Position::START)] {
                 let mut next = first;
                 while let Some(first) = next.filter(|_| search.found.is_empty()) {
@@ -173,20 +215,33 @@ pub(super) fn randomkey(call: &mut Call<'_, '_>) -> Planned {
 }
 
 pub(super) fn flushdb(call: &mut Call<'_, '_>) -> Planned {
-    flush(call, scopes(&call.requester()?, Right::Write, call.session.database)?)
+    flush(
+        call,
+        scopes(&call.requester()?, Right::Write, call.session.database)?,
+    )
 }
 
 pub(super) fn flushall(call: &mut Call<'_, '_>) -> Planned {
     let requester = call.requester()?;
     let each = Database::all().map(|database| scopes(&requester, Right::Write, database));
     let each = each.collect::<Result<Vec<_>, _>>()?.concat();
-    flush(call, if requester.principal.prefixes().is_empty() { vec![Scope::default()] } else { each })
+    flush(
+        call,
+        if requester.principal.prefixes().is_empty() {
+            vec![Scope::default()]
+        } else {
+            each
+        },
+    )
 }
 
 /// Implements `FLUSHDB` and `FLUSHALL`. The `ASYNC` and `SYNC` options have no effect, because memory is
 /// always freed in the background.
 fn flush(call: &Call<'_, '_>, scopes: Vec<Scope>) -> Planned {
-    if !matches!((call.len(), &*call.keyword(1)), (1, _) | (2, "async" | "sync")) {
+    if !matches!(
+        (call.len(), &*call.keyword(1)),
+        (1, _) | (2, "async" | "sync")
+    ) {
         return Err(Error::SYNTAX);
     }
     Ok(Plan::Flush(scopes))
@@ -195,12 +250,23 @@ fn flush(call: &Call<'_, '_>, scopes: Vec<Scope>) -> Planned {
 /// Returns the key prefixes in `database` for which the client has the permission `right`. The prefixes do
 /// not overlap.
 fn scopes(requester: &Requester, right: Right, database: Database) -> Result<Vec<Scope>, Error> {
-    requester.principal.check_any(right).map_err(|denial| requester.deny(&denial))?;
-    let mut scopes: Vec<Scope> =
-        requester.principal.prefixes().iter().map(|prefix| database.scope(prefix.as_bytes())).collect();
+    requester
+        .principal
+        .check_any(right)
+        .map_err(|denial| requester.deny(&denial))?;
+    let mut scopes: Vec<Scope> = requester
+        .principal
+        .prefixes()
+        .iter()
+        .map(|prefix| database.scope(prefix.as_bytes()))
+        .collect();
     scopes.sort();
     scopes.dedup_by(|later, earlier| earlier.contains(later));
-    Ok(if scopes.is_empty() { vec![database.scope(b"")] } else { scopes })
+    Ok(if scopes.is_empty() {
+        vec![database.scope(b"")]
+    } else {
+        scopes
+    })
 }
 
 pub(super) fn slots(call: &Call<'_, '_>) -> SlotSet {
@@ -227,16 +293,20 @@ impl Search {
         let (requester, database) = (call.requester()?, call.session.database);
         let granted = scopes(&requester, Right::Read, database)?;
         if pattern.len() > glob::BYTES_MAX {
-            return Err(Error::too_large(format!("pattern too long: limit is {} bytes", glob::BYTES_MAX)));
+            return Err(Error::too_large(format!(
+                "pattern too long: limit is {} bytes",
+                glob::BYTES_MAX
+            )));
         }
         // Narrow the scan to the pattern's literal prefix (`user:` for `user:*`). The owners must match only keys
         // that the client may read. Otherwise, the cursors would reveal something about the others.
         let wanted = database.scope(glob::prefix(pattern));
         let scopes = match granted.iter().any(|scope| scope.contains(&wanted)) {
             true => vec![wanted],
-            false => {
-                granted.into_iter().filter(|scope| scope.prefix().starts_with(wanted.prefix())).collect()
-            }
+            false => granted
+                .into_iter()
+                .filter(|scope| scope.prefix().starts_with(wanted.prefix()))
+                .collect(),
         };
         let filter = Filter {
             scopes,
@@ -259,21 +329,38 @@ impl Search {
     /// Fetches one page of keys and appends them to `found`. Returns the position of the next page, if any.
     async fn page(&mut self, first: Position, keys_max: usize) -> Result<Option<Position>, Error> {
         let Requester { edge, tenant, .. } = &self.requester;
-        let _scanning =
-            if keys_max <= SAMPLE_KEYS { tenant.begin_sample().await? } else { tenant.begin_scan().await? };
+        let _scanning = if keys_max <= SAMPLE_KEYS {
+            tenant.begin_sample().await?
+        } else {
+            tenant.begin_scan().await?
+        };
         // Reserve memory for two more pages of keys: one for the members' responses, and one for the merged
         // result.
         let capacity = self.bytes + 2 * Listing::BYTES_MAX.min(keys_max * Key::STORED_BYTES_MAX);
-        tenant.responses.grow(&mut self.held, capacity).await.map_err(NodeError::from)?;
-        let page = edge.node.keyspace.scan(&self.filter, first, keys_max).await.map_err(Error::for_read)?;
+        tenant
+            .responses
+            .grow(&mut self.held, capacity)
+            .await
+            .map_err(NodeError::from)?;
+        let page = edge
+            .node
+            .keyspace
+            .scan(&self.filter, first, keys_max)
+            .await
+            .map_err(Error::for_read)?;
         let own = &self.uncommitted;
-        let is_own =
-            |key: &&[u8]| !own.is_empty() && Key::from_bytes(key).is_ok_and(|key| own.contains_key(&key));
-        let is_on_page =
-            |key: &Key| key.position() >= first && page.end().is_none_or(|end| key.position() < end);
+        let is_own = |key: &&[u8]| {
+            !own.is_empty() && Key::from_bytes(key).is_ok_and(|key| own.contains_key(&key))
+        };
+        let is_on_page = |key: &Key| {
+            key.position() >= first && page.end().is_none_or(|end| key.position() < end)
+        };
         let mut created = Vec::new();
         for (key, [_, kind]) in own.iter().filter(|(key, _)| is_on_page(key)) {
-            created.extend(kind.filter(|kind| self.filter.matches(key, *kind)).map(|_| key.as_bytes()));
+            created.extend(
+                kind.filter(|kind| self.filter.matches(key, *kind))
+                    .map(|_| key.as_bytes()),
+            );
             // A pattern can take milliseconds for each key.
             tokio::task::yield_now().await;
         }
@@ -288,7 +375,10 @@ impl Search {
 
     /// Finds all matching keys. Fails if they exceed the reply size limit.
     async fn all(&mut self) -> Result<(), Error> {
-        let (mut next, bytes_max) = (Some(Position::START), self.requester.edge.node.batch_read_bytes_max());
+        let (mut next, bytes_max) = (
+            Some(Position::START),
+            self.requester.edge.node.batch_read_bytes_max(),
+        );
         while let Some(first) = next {
             next = self.page(first, PAGE_KEYS[1]).await?;
             if self.bytes > bytes_max {

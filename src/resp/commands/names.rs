@@ -28,19 +28,41 @@ const NAME_BYTES_MAX: usize = 32;
 
 /// Starts with the rows of the command table, in their order.
 static NAMES: LazyLock<Vec<CommandName>> = LazyLock::new(|| {
-    let lists = UNSUPPORTED.iter().map(|(_, names)| *names).chain([SUBCOMMANDS, OTHER]);
-    let others = lists.flat_map(|names| names.split(' ')).map(|name| (name, Access::Other));
-    let all = TABLE.iter().map(|spec| (spec.name, access(spec))).chain(others);
-    all.enumerate().map(|(index, (name, access))| CommandName { index, name, access }).collect()
+    let lists = UNSUPPORTED
+        .iter()
+        .map(|(_, names)| *names)
+        .chain([SUBCOMMANDS, OTHER]);
+    let others = lists
+        .flat_map(|names| names.split(' '))
+        .map(|name| (name, Access::Other));
+    let all = TABLE
+        .iter()
+        .map(|spec| (spec.name, access(spec)))
+        .chain(others);
+    all.enumerate()
+        .map(|(index, (name, access))| CommandName {
+            index,
+            name,
+            access,
+        })
+        .collect()
 });
 
-static BY_NAME: LazyLock<HashMap<&[u8], &CommandName>> =
-    LazyLock::new(|| NAMES.iter().map(|command| (command.name.as_bytes(), command)).collect());
+static BY_NAME: LazyLock<HashMap<&[u8], &CommandName>> = LazyLock::new(|| {
+    NAMES
+        .iter()
+        .map(|command| (command.name.as_bytes(), command))
+        .collect()
+});
 
 /// Returns the name of `command`, whose row in the table is `spec`.
 pub(crate) fn of(spec: Option<&Spec>, command: &Command) -> &'static CommandName {
-    let Some(spec) = spec else { return find(command.get(0)) };
-    let subcommand = spec.has_subcommands.then(|| lookup(&[spec.name.as_bytes(), b"|", command.get(1)]));
+    let Some(spec) = spec else {
+        return find(command.get(0));
+    };
+    let subcommand = spec
+        .has_subcommands
+        .then(|| lookup(&[spec.name.as_bytes(), b"|", command.get(1)]));
     subcommand.flatten().unwrap_or(&NAMES[spec.index])
 }
 
@@ -50,18 +72,25 @@ pub(crate) fn find(name: &[u8]) -> &'static CommandName {
 }
 
 pub(super) fn has_subcommands(command: &str) -> bool {
-    SUBCOMMANDS.split(' ').any(|name| name.split('|').next() == Some(command))
+    SUBCOMMANDS
+        .split(' ')
+        .any(|name| name.split('|').next() == Some(command))
 }
 
 fn lookup(parts: &[&[u8]]) -> Option<&'static CommandName> {
-    let name: SmallVec<[u8; NAME_BYTES_MAX]> =
-        parts.iter().copied().flatten().take(NAME_BYTES_MAX).map(u8::to_ascii_lowercase).collect();
+    let name: SmallVec<[u8; NAME_BYTES_MAX]> = parts
+        .iter()
+        .copied()
+        .flatten()
+        .take(NAME_BYTES_MAX)
+        .map(u8::to_ascii_lowercase)
+        .collect();
     BY_NAME.get(&name[..]).copied()
 }
 
 fn access(spec: &Spec) -> Access {
-    let uses_keys =
-        spec.data.is_some() || ["scan", "keys", "randomkey", "flushdb", "flushall"].contains(&spec.name);
+    let uses_keys = spec.data.is_some()
+        || ["scan", "keys", "randomkey", "flushdb", "flushall"].contains(&spec.name);
     match spec.class {
         Class::Read if uses_keys => Access::Read,
         Class::Write if uses_keys => Access::Write,

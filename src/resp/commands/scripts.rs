@@ -18,10 +18,12 @@ const HASHES_MAX: usize = 1024;
 
 /// `EVAL script number-of-keys keys… arguments…`, and the same with a hash in place of the script.
 pub(super) fn eval(call: &mut Call<'_, '_>) -> Planned {
-    let keys =
-        usize::try_from(call.integer(2)?).map_err(|_| Error::new("Number of keys can't be negative"))?;
+    let keys = usize::try_from(call.integer(2)?)
+        .map_err(|_| Error::new("Number of keys can't be negative"))?;
     if keys > call.len() - 3 {
-        return Err(Error::new("Number of keys can't be greater than number of args"));
+        return Err(Error::new(
+            "Number of keys can't be greater than number of args",
+        ));
     }
     let argument = |index| Argument(call.value(index));
     let invocation = Invocation {
@@ -31,13 +33,25 @@ pub(super) fn eval(call: &mut Call<'_, '_>) -> Planned {
         database: call.session.database,
         is_resp3: call.session.resp_version == RespVersion::Resp3,
         is_read_only: call.spec.name.ends_with("_ro"),
-        seed: splitmix::mix(call.session.shared.edge.node.scripts.reserve_times(1).take_us()) as u32,
+        seed: splitmix::mix(
+            call.session
+                .shared
+                .edge
+                .node
+                .scripts
+                .reserve_times(1)
+                .take_us(),
+        ) as u32,
         rights: rights(call)?,
     };
     Ok(Plan::Eval(Box::new(Eval {
         client: call.session.detach()?,
         has_source: !call.spec.name.starts_with("evalsha"),
-        sha: call.spec.name.starts_with("evalsha").then(|| call.keyword(1)),
+        sha: call
+            .spec
+            .name
+            .starts_with("evalsha")
+            .then(|| call.keyword(1)),
         invocation: Arc::new(invocation),
     })))
 }
@@ -49,8 +63,10 @@ pub(super) fn script(call: &mut Call<'_, '_>) -> Planned {
         ("load", 3, _) => {
             let script = Script::new(tenant, true, call.value(2));
             Plan::sequential(async move {
-                let (_admitted, source) =
-                    (requester.tenant.begin_script(&node).await?, script.source.clone());
+                let (_admitted, source) = (
+                    requester.tenant.begin_script(&node).await?,
+                    script.source.clone(),
+                );
                 let sha = on_script_thread(&requester, move |engine, tenant| {
                     let mut vm = engine.vm(tenant);
                     let checked = vm.check(&source);
@@ -62,13 +78,14 @@ pub(super) fn script(call: &mut Call<'_, '_>) -> Planned {
                 Ok(Reply::bulk(sha))
             })
         }
-        ("exists", length, _) if length > 2 + HASHES_MAX => {
-            Err(Error::too_large(format!("too many hashes: limit is {HASHES_MAX}")))
-        }
+        ("exists", length, _) if length > 2 + HASHES_MAX => Err(Error::too_large(format!(
+            "too many hashes: limit is {HASHES_MAX}"
+        ))),
         ("exists", 3.., _) => {
             let hashes: Vec<String> = (2..call.len()).map(|index| call.keyword(index)).collect();
             Plan::sequential(async move {
-                let (_admitted, mut found) = (requester.tenant.begin_script(&node).await?, Vec::new());
+                let (_admitted, mut found) =
+                    (requester.tenant.begin_script(&node).await?, Vec::new());
                 for sha in hashes {
                     found.push(node.scripts.find(&tenant, &sha).await.is_some().into());
                 }
@@ -82,7 +99,10 @@ pub(super) fn script(call: &mut Call<'_, '_>) -> Planned {
         }),
         ("flush", ..) => Err(Error::new("SCRIPT FLUSH only support SYNC|ASYNC option")),
         // A script never blocks the node.
-        ("kill", 2, _) => Err(Error::from_static("NOTBUSY", "No scripts in execution right now.")),
+        ("kill", 2, _) => Err(Error::from_static(
+            "NOTBUSY",
+            "No scripts in execution right now.",
+        )),
         _ => Err(call.unknown_subcommand()),
     }
 }
@@ -90,13 +110,18 @@ pub(super) fn script(call: &mut Call<'_, '_>) -> Planned {
 /// Implements `FUNCTION`. Accepts `FUNCTION FLUSH` as a no-op, because the test suites of client libraries
 /// call it during setup. Rejects all other subcommands.
 pub(super) fn function(call: &mut Call<'_, '_>) -> Planned {
-    if call.keyword(1) == "flush" { reply(Reply::OK) } else { Err(call.unknown_subcommand()) }
+    if call.keyword(1) == "flush" {
+        reply(Reply::OK)
+    } else {
+        Err(call.unknown_subcommand())
+    }
 }
 
 /// Returns the client's rights. A client that may neither read nor write may not use scripts.
 fn rights(call: &Call<'_, '_>) -> Result<Rights, Error> {
     let requester = call.session.requester()?;
-    let [read, write] = [Right::Read, Right::Write].map(|right| requester.principal.check_any(right));
+    let [read, write] =
+        [Right::Read, Right::Write].map(|right| requester.principal.check_any(right));
     if let (Err(denial), Err(_)) = (&read, &write) {
         return Err(requester.deny(denial));
     }

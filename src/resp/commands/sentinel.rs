@@ -27,10 +27,17 @@ pub(super) fn role(call: &mut Call<'_, '_>) -> Planned {
         Port::Sentinel => {
             let is_serving = call.readiness() == Readiness::Serving;
             let masters = is_serving.then(|| Reply::bulk(&call.session.shared.sentinel_name));
-            vec![Reply::bulk("sentinel"), Reply::Array(masters.into_iter().collect())]
+            vec![
+                Reply::bulk("sentinel"),
+                Reply::Array(masters.into_iter().collect()),
+            ]
         }
         Port::Plain | Port::Cluster => {
-            vec![Reply::bulk(call.role()), Reply::Integer(0), Reply::Array(Vec::new())]
+            vec![
+                Reply::bulk(call.role()),
+                Reply::Integer(0),
+                Reply::Array(Vec::new()),
+            ]
         }
     }))
 }
@@ -45,27 +52,51 @@ pub(super) fn sentinel(call: &mut Call<'_, '_>) -> Planned {
     }
     let mut others = node.endpoints();
     others.retain(|(member, endpoints)| member != node.id() && endpoints.sentinel.is_some());
-    let master = |name: &str| instance(name, node.id(), &shared.endpoints.plain, "master", others.len());
+    let master = |name: &str| {
+        instance(
+            name,
+            node.id(),
+            &shared.endpoints.plain,
+            "master",
+            others.len(),
+        )
+    };
     reply(match (&*call.keyword(1), call.len()) {
         ("get-master-addr-by-name", 3) if is_serving => {
             let (host, port) = &shared.endpoints.plain;
             Reply::Array(vec![Reply::bulk(host), Reply::bulk(port.to_string())])
         }
         ("get-master-addr-by-name", 3) => Reply::NullArray,
-        ("masters", 2) => {
-            Reply::Array(is_serving.then(|| master(&shared.sentinel_name)).into_iter().collect())
-        }
+        ("masters", 2) => Reply::Array(
+            is_serving
+                .then(|| master(&shared.sentinel_name))
+                .into_iter()
+                .collect(),
+        ),
         ("master", 3) if is_serving => master(&excerpt(call.get(2))),
         ("master", 3) => return Err(Error::new("No such master with that name")),
         ("sentinels", 3) => {
             let sentinels = others.iter().filter_map(|(member, endpoints)| {
-                Some(instance(&id(member), member, endpoints.sentinel.as_ref()?, "sentinel", others.len()))
+                Some(instance(
+                    &id(member),
+                    member,
+                    endpoints.sentinel.as_ref()?,
+                    "sentinel",
+                    others.len(),
+                ))
             });
             Reply::Array(sentinels.collect())
         }
         ("slaves" | "replicas", 3) => Reply::Array(Vec::new()),
-        ("ckquorum", 3) if is_serving => Reply::status("OK every node is a master, so no quorum is needed"),
-        ("ckquorum", 3) => return Err(Error::with_code("NOQUORUM", format!("this node is {}", call.role()))),
+        ("ckquorum", 3) if is_serving => {
+            Reply::status("OK every node is a master, so no quorum is needed")
+        }
+        ("ckquorum", 3) => {
+            return Err(Error::with_code(
+                "NOQUORUM",
+                format!("this node is {}", call.role()),
+            ));
+        }
         ("myid", 2) => Reply::bulk(id(node.id())),
         _ => return Err(call.unknown_subcommand()),
     })
@@ -73,23 +104,36 @@ pub(super) fn sentinel(call: &mut Call<'_, '_>) -> Planned {
 
 /// Publishes `+switch-master` whenever a node stops serving, because the client may have been given any of them.
 /// All sentinels name the same successor to one client host, by rendezvous hashing.
-pub(crate) fn announce_failovers(session: &Session<'_>, broker: Broker) -> impl Future<Output = ()> + use<> {
-    let (node, client) =
-        (session.shared.edge.node.clone(), session.caller.address.ip().to_canonical().to_string());
-    let name = session.master_name.clone().unwrap_or_else(|| session.shared.sentinel_name.clone());
+pub(crate) fn announce_failovers(
+    session: &Session<'_>,
+    broker: Broker,
+) -> impl Future<Output = ()> + use<> {
+    let (node, client) = (
+        session.shared.edge.node.clone(),
+        session.caller.address.ip().to_canonical().to_string(),
+    );
+    let name = session
+        .master_name
+        .clone()
+        .unwrap_or_else(|| session.shared.sentinel_name.clone());
     let mut before = node.endpoints();
     async move {
         loop {
             sleep(CHECK_INTERVAL).await;
             let serving = node.endpoints();
             let weight = |member: &NodeId| splitmix::hash(member.hash64(), client.as_bytes());
-            let Some((_, successor)) = serving.iter().max_by_key(|(member, _)| weight(member)) else {
+            let Some((_, successor)) = serving.iter().max_by_key(|(member, _)| weight(member))
+            else {
                 continue;
             };
             for (_, gone) in before.iter().filter(|known| !serving.contains(known)) {
                 let ((old_host, old_port), (host, port)) = (&gone.plain, &successor.plain);
                 let payload = format!("{name} {old_host} {old_port} {host} {port}").into();
-                broker.deliver(&Message { is_sharded: false, channel: "+switch-master".into(), payload });
+                broker.deliver(&Message {
+                    is_sharded: false,
+                    channel: "+switch-master".into(),
+                    payload,
+                });
             }
             before = serving;
         }
@@ -98,11 +142,23 @@ pub(crate) fn announce_failovers(session: &Session<'_>, broker: Broker) -> impl 
 
 /// The `Sentinel` section of `INFO`.
 pub(super) fn info(call: &Call<'_, '_>) -> String {
-    let (shared, status) =
-        (call.session.shared, if call.readiness() == Readiness::Serving { "ok" } else { "odown" });
-    let (name, (host, port), nodes) =
-        (&shared.sentinel_name, &shared.endpoints.plain, shared.edge.node.endpoints());
-    let sentinels = nodes.iter().filter(|(_, endpoints)| endpoints.sentinel.is_some()).count();
+    let (shared, status) = (
+        call.session.shared,
+        if call.readiness() == Readiness::Serving {
+            "ok"
+        } else {
+            "odown"
+        },
+    );
+    let (name, (host, port), nodes) = (
+        &shared.sentinel_name,
+        &shared.endpoints.plain,
+        shared.edge.node.endpoints(),
+    );
+    let sentinels = nodes
+        .iter()
+        .filter(|(_, endpoints)| endpoints.sentinel.is_some())
+        .count();
     format!(
         "sentinel_masters:1 sentinel_tilt:0 master0:name={name},status={status},address={host}:{port},slaves=0,sentinels={sentinels}"
     )
@@ -110,7 +166,13 @@ pub(super) fn info(call: &Call<'_, '_>) -> String {
 
 /// Builds the `SENTINEL` reply that describes one master or sentinel. Includes only the fields that clients
 /// use.
-fn instance(name: &str, member: &NodeId, (host, port): &(String, u16), role: &str, others: usize) -> Reply {
+fn instance(
+    name: &str,
+    member: &NodeId,
+    (host, port): &(String, u16),
+    role: &str,
+    others: usize,
+) -> Reply {
     let (port, id, others) = (port.to_string(), id(member), others.to_string());
     let fields = [
         ("name", name),

@@ -21,15 +21,25 @@ pub(super) fn hello(call: &mut Call<'_, '_>) -> Planned {
         (1, _) => call.session.resp_version,
         (_, Ok(2)) => RespVersion::Resp2,
         (_, Ok(3)) => RespVersion::Resp3,
-        (_, Ok(_)) => return Err(Error::from_static("NOPROTO", "unsupported protocol version")),
-        (_, Err(_)) => return Err(Error::new("Protocol version is not an integer or out of range")),
+        (_, Ok(_)) => {
+            return Err(Error::from_static(
+                "NOPROTO",
+                "unsupported protocol version",
+            ));
+        }
+        (_, Err(_)) => {
+            return Err(Error::new(
+                "Protocol version is not an integer or out of range",
+            ));
+        }
     };
     let (mut index, mut new_name) = (2, None);
     while index < call.len() {
         index += match (&*call.keyword(index), call.len() - index) {
-            ("auth", 3..) => {
-                call.session.authenticate(call.get(index + 1), call.get(index + 2)).map(|()| 3)?
-            }
+            ("auth", 3..) => call
+                .session
+                .authenticate(call.get(index + 1), call.get(index + 2))
+                .map(|()| 3)?,
             ("setname", 2..) => {
                 new_name = Some(name(call.get(index + 1))?);
                 2
@@ -60,7 +70,8 @@ pub(super) fn hello(call: &mut Call<'_, '_>) -> Planned {
 
 /// `AUTH [username] api-key`
 pub(super) fn auth(call: &mut Call<'_, '_>) -> Planned {
-    let is_auth_disabled = call.session.requester.is_ok() && !call.session.shared.edge.authorizer.has_keys();
+    let is_auth_disabled =
+        call.session.requester.is_ok() && !call.session.shared.edge.authorizer.has_keys();
     match call.len() {
         // Keep the exact Redis error message, because clients match on it.
         2 if is_auth_disabled => Err(Error::new(
@@ -86,10 +97,14 @@ pub(super) fn reset(call: &mut Call<'_, '_>) -> Planned {
 pub(super) fn ping(call: &mut Call<'_, '_>) -> Planned {
     match (call.len(), call.readiness()) {
         (3.., _) => Err(call.wrong_arity()),
-        _ if call.session.is_listening() => {
-            reply(Reply::Array(vec![Reply::bulk("pong"), Reply::bulk(call.get(1))]))
-        }
-        (_, Readiness::Joining) => Err(Error::from_static("LOADING", "shoal is joining the cluster")),
+        _ if call.session.is_listening() => reply(Reply::Array(vec![
+            Reply::bulk("pong"),
+            Reply::bulk(call.get(1)),
+        ])),
+        (_, Readiness::Joining) => Err(Error::from_static(
+            "LOADING",
+            "shoal is joining the cluster",
+        )),
         (_, Readiness::Stopping) => Err(Error::from_static("LOADING", "shoal is shutting down")),
         (2, Readiness::Serving) => reply(Reply::Bulk(call.value(1))),
         (_, Readiness::Serving) => reply(Reply::status("PONG")),
@@ -108,7 +123,11 @@ pub(super) fn select(call: &mut Call<'_, '_>) -> Planned {
 
 pub(super) fn time(call: &mut Call<'_, '_>) -> Planned {
     let us = call.session.shared.edge.node.clock.wall_us();
-    reply(Reply::Array([us / 1_000_000, us % 1_000_000].map(|part| Reply::bulk(part.to_string())).into()))
+    reply(Reply::Array(
+        [us / 1_000_000, us % 1_000_000]
+            .map(|part| Reply::bulk(part.to_string()))
+            .into(),
+    ))
 }
 
 /// `WAIT replicas timeout`. Replication is synchronous, and this reply follows those of the earlier writes, so there is
@@ -120,7 +139,11 @@ pub(super) fn wait(call: &mut Call<'_, '_>) -> Planned {
         return reply(Reply::Integer(0));
     }
     let node = &call.session.shared.edge.node;
-    let owners = node.ring().members().len().min(node.config.copies.get().into());
+    let owners = node
+        .ring()
+        .members()
+        .len()
+        .min(node.config.copies.get().into());
     reply(Reply::count(owners.saturating_sub(1)))
 }
 
@@ -130,7 +153,9 @@ pub(super) fn waitaof(call: &mut Call<'_, '_>) -> Planned {
     call.integer(2)?;
     check_timeout(call, 3)?;
     if local != 0 {
-        return Err(Error::new("WAITAOF cannot be used when numlocal is set but appendonly is disabled."));
+        return Err(Error::new(
+            "WAITAOF cannot be used when numlocal is set but appendonly is disabled.",
+        ));
     }
     reply(Reply::Array(vec![Reply::Integer(0); 2]))
 }
@@ -145,19 +170,29 @@ fn check_timeout(call: &Call<'_, '_>, index: usize) -> Result<(), Error> {
 
 /// `COMMAND`. Redis Cluster clients use it to find out which arguments are keys.
 pub(super) fn command(call: &mut Call<'_, '_>) -> Planned {
-    let all = || TABLE.iter().filter(|spec| spec.is_available_on(call.session.port));
+    let all = || {
+        TABLE
+            .iter()
+            .filter(|spec| spec.is_available_on(call.session.port))
+    };
     reply(match (&*call.keyword(1), call.len()) {
         (_, 1) | ("info", 2) => Reply::Array(all().map(describe).collect()),
         ("count", 2) => Reply::count(all().count()),
         ("list", 2) => Reply::Array(all().map(|spec| Reply::bulk(spec.name)).collect()),
         ("info", _) => {
             let specs = call.command.from(2).take(4 * TABLE.len()).map(Spec::find);
-            Reply::Array(specs.map(|spec| spec.map_or(Reply::Null, describe)).collect())
+            Reply::Array(
+                specs
+                    .map(|spec| spec.map_or(Reply::Null, describe))
+                    .collect(),
+            )
         }
         ("docs", _) => Reply::Map(Vec::new()),
-        ("getkeys", 3..) => {
-            Reply::Array(keys(call)?.map(|index| Reply::Bulk(call.value(2 + index))).collect())
-        }
+        ("getkeys", 3..) => Reply::Array(
+            keys(call)?
+                .map(|index| Reply::Bulk(call.value(2 + index)))
+                .collect(),
+        ),
         _ => return Err(call.unknown_subcommand()),
     })
 }
@@ -170,9 +205,13 @@ fn describe(spec: &Spec) -> Reply {
         Class::Write => ("write", "@write"),
         Class::Server | Class::NoAuth => ("fast", "@connection"),
     };
-    let flags = [flag].into_iter().chain(spec.keys.count.map(|_| "movablekeys"));
-    let (flags, categories) =
-        (Reply::Array(flags.map(Reply::status).collect()), Reply::Array(vec![Reply::status(category)]));
+    let flags = [flag]
+        .into_iter()
+        .chain(spec.keys.count.map(|_| "movablekeys"));
+    let (flags, categories) = (
+        Reply::Array(flags.map(Reply::status).collect()),
+        Reply::Array(vec![Reply::status(category)]),
+    );
     let [first, last, step] = spec.keys.fixed.map(Reply::Integer);
     Reply::Array(vec![
         Reply::bulk(spec.name),
@@ -187,11 +226,15 @@ fn describe(spec: &Spec) -> Reply {
 
 /// Returns the positions of the key arguments in the command passed to `COMMAND GETKEYS`.
 fn keys(call: &Call<'_, '_>) -> Result<impl Iterator<Item = usize> + use<>, Error> {
-    let (spec, length) =
-        (Spec::find(call.get(2)).ok_or(Error::new("Invalid command specified"))?, call.len() - 2);
+    let (spec, length) = (
+        Spec::find(call.get(2)).ok_or(Error::new("Invalid command specified"))?,
+        call.len() - 2,
+    );
     let keys = match spec.declared_keys() {
         _ if !accepts_arity(spec.arity, length) => {
-            return Err(Error::new("Invalid number of arguments specified for command"));
+            return Err(Error::new(
+                "Invalid number of arguments specified for command",
+            ));
         }
         KeyPositions::NONE => return Err(Error::new("The command has no key arguments")),
         keys => keys,
@@ -206,7 +249,9 @@ pub(super) fn config(call: &mut Call<'_, '_>) -> Planned {
         ));
     }
     if call.len() - 2 > PATTERNS_MAX {
-        return Err(Error::new(format!("CONFIG GET accepts at most {PATTERNS_MAX} patterns")));
+        return Err(Error::new(format!(
+            "CONFIG GET accepts at most {PATTERNS_MAX} patterns"
+        )));
     }
     let shared = call.session.shared;
     let settings = [
@@ -214,17 +259,33 @@ pub(super) fn config(call: &mut Call<'_, '_>) -> Planned {
         ("databases", Database::COUNT.to_string()),
         ("maxclients", shared.edge.limits.connections.to_string()),
         ("maxmemory", shared.edge.readings().bytes_max.to_string()),
-        ("maxmemory-policy", shared.edge.node.eviction_policy().to_string()),
+        (
+            "maxmemory-policy",
+            shared.edge.node.eviction_policy().to_string(),
+        ),
         ("notify-keyspace-events", String::new()),
         ("proto-max-bulk-len", shared.value_bytes_max.to_string()),
         ("save", String::new()),
-        ("slowlog-log-slower-than", shared.edge.limits.slow_log_threshold.as_micros().to_string()),
+        (
+            "slowlog-log-slower-than",
+            shared
+                .edge
+                .limits
+                .slow_log_threshold
+                .as_micros()
+                .to_string(),
+        ),
         ("slowlog-max-len", SlowLog::ENTRIES_MAX.to_string()),
         ("timeout", "0".into()),
     ];
     let patterns: Vec<String> = (2..call.len()).map(|index| call.keyword(index)).collect();
-    let is_wanted =
-        |name: &str| patterns.iter().any(|pattern| glob::matches(pattern.as_bytes(), name.as_bytes()));
+    let is_wanted = |name: &str| {
+        patterns
+            .iter()
+            .any(|pattern| glob::matches(pattern.as_bytes(), name.as_bytes()))
+    };
     let wanted = settings.into_iter().filter(|(name, _)| is_wanted(name));
-    reply(Reply::map(wanted.map(|(name, value): (_, String)| (name, Reply::bulk(value)))))
+    reply(Reply::map(
+        wanted.map(|(name, value): (_, String)| (name, Reply::bulk(value))),
+    ))
 }

@@ -18,7 +18,13 @@ pub(super) fn slowlog(call: &mut Call<'_, '_>) -> Planned {
     let edge = &call.session.shared.edge;
     let own = &call.session.tenant().slow_log;
     let is_operator = call.session.is_operator();
-    let visible = || if is_operator { edge.slow_commands() } else { own.lock().iter().cloned().collect() };
+    let visible = || {
+        if is_operator {
+            edge.slow_commands()
+        } else {
+            own.lock().iter().cloned().collect()
+        }
+    };
     let newest = |count| Reply::Array(visible().iter().take(count).map(describe).collect());
     reply(match (&*call.keyword(1), call.len()) {
         ("len", 2) => Reply::count(visible().len()),
@@ -35,7 +41,8 @@ pub(super) fn slowlog(call: &mut Call<'_, '_>) -> Planned {
             ));
         }
         ("reset", 2) => {
-            edge.tenants.for_each(|tenant| tenant.slow_log.lock().clear());
+            edge.tenants
+                .for_each(|tenant| tenant.slow_log.lock().clear());
             Reply::OK
         }
         _ => return Err(call.unknown_subcommand()),
@@ -43,7 +50,10 @@ pub(super) fn slowlog(call: &mut Call<'_, '_>) -> Planned {
 }
 
 fn describe(entry: &SlowCommand) -> Reply {
-    let words = entry.command.split('|').map(|word| Reply::bulk(word.to_ascii_uppercase()));
+    let words = entry
+        .command
+        .split('|')
+        .map(|word| Reply::bulk(word.to_ascii_uppercase()));
     let key = (!entry.key.is_empty()).then(|| Reply::bulk(&entry.key));
     Reply::Array(vec![
         Reply::Integer(entry.id as i64),
@@ -63,24 +73,36 @@ pub(super) fn latency(call: &mut Call<'_, '_>) -> Planned {
         _ => return Err(call.unknown_subcommand()),
     }
     if !sees_all_clients(&call.session.requester()?.principal) {
-        let reason =
-            "LATENCY HISTOGRAM requires an API key with the `read` or `metrics` right, and no prefixes";
+        let reason = "LATENCY HISTOGRAM requires an API key with the `read` or `metrics` right, and no prefixes";
         return Err(Error::with_code("NOPERM", reason));
     }
     let is_wanted = |stats: &&CommandStats| {
         let name = stats.command.name.as_bytes();
         call.len() == 2
-            || call.command.from(2).take(super::TABLE.len()).any(|one| one.eq_ignore_ascii_case(name))
+            || call
+                .command
+                .from(2)
+                .take(super::TABLE.len())
+                .any(|one| one.eq_ignore_ascii_case(name))
     };
     let wanted = timed(&call.session.shared.edge.node.metrics.commands).filter(is_wanted);
-    reply(Reply::map(wanted.map(|stats| (stats.command.name, histogram(stats)))))
+    reply(Reply::map(
+        wanted.map(|stats| (stats.command.name, histogram(stats))),
+    ))
 }
 
 fn histogram(stats: &CommandStats) -> Reply {
-    let buckets = stats.histogram().into_iter().filter(|(seconds, _)| seconds.is_finite());
-    let numbers = buckets.flat_map(|(seconds, calls)| [(seconds * 1e6).round() as i64, calls as i64]);
+    let buckets = stats
+        .histogram()
+        .into_iter()
+        .filter(|(seconds, _)| seconds.is_finite());
+    let numbers =
+        buckets.flat_map(|(seconds, calls)| [(seconds * 1e6).round() as i64, calls as i64]);
     let histogram = Reply::Map(numbers.map(Reply::Integer).collect());
-    Reply::map([("calls", Reply::Integer(stats.calls() as i64)), ("histogram_usec", histogram)])
+    Reply::map([
+        ("calls", Reply::Integer(stats.calls() as i64)),
+        ("histogram_usec", histogram),
+    ])
 }
 
 /// Whether a client may see statistics about the keys and commands of other API keys.
@@ -89,30 +111,45 @@ pub(super) fn sees_all_clients(principal: &Principal) -> bool {
 }
 
 pub(super) fn sees_statistics(principal: &Principal) -> bool {
-    [Right::Read, Right::Metrics].into_iter().any(|right| principal.check_any(right).is_ok())
+    [Right::Read, Right::Metrics]
+        .into_iter()
+        .any(|right| principal.check_any(right).is_ok())
 }
 
 /// The Redis commands, including those that scripts have called.
 pub(super) fn of_redis(commands: &Commands) -> impl Iterator<Item = &CommandStats> {
-    commands.iter().filter(|stats| stats.protocol != Protocol::Http)
+    commands
+        .iter()
+        .filter(|stats| stats.protocol != Protocol::Http)
 }
 
 fn timed(commands: &Commands) -> impl Iterator<Item = &CommandStats> {
-    commands.iter().filter(|stats| stats.protocol == Protocol::Redis && stats.calls() > 0)
+    commands
+        .iter()
+        .filter(|stats| stats.protocol == Protocol::Redis && stats.calls() > 0)
 }
 
 /// The number of error replies by code.
 pub(super) fn errors(commands: &Commands) -> BTreeMap<&'static str, u64> {
     let mut errors = BTreeMap::new();
-    for stats in commands.iter().filter(|stats| stats.protocol == Protocol::Redis) {
-        stats.errors().into_iter().for_each(|(code, count)| *errors.entry(code).or_default() += count);
+    for stats in commands
+        .iter()
+        .filter(|stats| stats.protocol == Protocol::Redis)
+    {
+        stats
+            .errors()
+            .into_iter()
+            .for_each(|(code, count)| *errors.entry(code).or_default() += count);
     }
     errors
 }
 
 pub(super) fn errorstats(commands: &Commands) -> Section {
     let line = |(code, count)| format!("errorstat_{code}:count={count} ");
-    ("Errorstats", errors(commands).into_iter().map(line).collect())
+    (
+        "Errorstats",
+        errors(commands).into_iter().map(line).collect(),
+    )
 }
 
 pub(super) fn commandstats(commands: &Commands) -> Section {
@@ -129,7 +166,10 @@ pub(super) fn commandstats(commands: &Commands) -> Section {
             "cmdstat_{name}:calls={calls},usec={usec},usec_per_call={mean:.2},rejected_calls={rejected},failed_calls={failed} "
         ))
     };
-    ("Commandstats", by_name.into_iter().filter_map(line).collect())
+    (
+        "Commandstats",
+        by_name.into_iter().filter_map(line).collect(),
+    )
 }
 
 pub(super) fn latencystats(commands: &Commands) -> Section {
@@ -137,7 +177,10 @@ pub(super) fn latencystats(commands: &Commands) -> Section {
         let histogram = stats.histogram();
         let [p50, p99, p999] =
             [0.5, 0.99, 0.999].map(|fraction| 1e6 * quantile(&histogram, fraction).unwrap_or(0.0));
-        format!("latency_percentiles_usec_{}:p50={p50:.3},p99={p99:.3},p99.9={p999:.3} ", stats.command.name)
+        format!(
+            "latency_percentiles_usec_{}:p50={p50:.3},p99={p99:.3},p99.9={p999:.3} ",
+            stats.command.name
+        )
     };
     ("Latencystats", timed(commands).map(line).collect())
 }

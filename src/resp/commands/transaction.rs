@@ -72,12 +72,19 @@ impl MultiState {
 
     /// Frees the queued commands and the watched keys, and makes the next `EXEC` abort.
     pub(crate) fn abandon(&mut self) {
-        *self = MultiState { queued: self.is_open().then(Vec::new), ..MultiState::failed() };
+        *self = MultiState {
+            queued: self.is_open().then(Vec::new),
+            ..MultiState::failed()
+        };
     }
 
     /// Returns an open transaction that `EXEC` will abort.
     pub(crate) fn failed() -> MultiState {
-        MultiState { queued: Some(Vec::new()), has_failed: true, ..MultiState::default() }
+        MultiState {
+            queued: Some(Vec::new()),
+            has_failed: true,
+            ..MultiState::default()
+        }
     }
 
     /// The number of queued commands, or `None` outside a transaction.
@@ -88,14 +95,19 @@ impl MultiState {
     /// Describes the queued commands.
     pub(crate) fn received(&self) -> Vec<Received> {
         let queued = self.queued.as_deref().unwrap_or_default();
-        queued.iter().map(|(spec, command)| Received::new(Some(spec), command.clone())).collect()
+        queued
+            .iter()
+            .map(|(spec, command)| Received::new(Some(spec), command.clone()))
+            .collect()
     }
 
     pub(crate) fn queue(&mut self, spec: &'static Spec, command: Command, execution_bytes: usize) {
         if !self.has_failed {
             self.queued_bytes += command.memory_bytes() + QUEUE_OVERHEAD_BYTES;
             self.execution_bytes += execution_bytes;
-            self.queued.get_or_insert_default().push((spec, command.detached()));
+            self.queued
+                .get_or_insert_default()
+                .push((spec, command.detached()));
         }
     }
 
@@ -114,9 +126,18 @@ impl Watched {
     /// Reads the current versions of `keys`.
     pub(crate) async fn read(requester: &Requester, keys: Vec<Key>) -> Result<Watched, Error> {
         let wall = requester.edge.node.clock.wall();
-        let reads = keys.iter().map(|key| on_key("metadata", key.clone(), &[], wall));
-        let versions = requester.execute(reads.collect()).await?.into_iter().map(|reply| version(&reply));
-        Ok(Watched { versions: keys.into_iter().zip(versions).collect(), bytes: 0 })
+        let reads = keys
+            .iter()
+            .map(|key| on_key("metadata", key.clone(), &[], wall));
+        let versions = requester
+            .execute(reads.collect())
+            .await?
+            .into_iter()
+            .map(|reply| version(&reply));
+        Ok(Watched {
+            versions: keys.into_iter().zip(versions).collect(),
+            bytes: 0,
+        })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -129,7 +150,9 @@ impl Watched {
 
     /// Returns whether the keys, which `workspace` has locked, still have the versions that `WATCH` read.
     pub(crate) fn is_unchanged(&self, workspace: &Workspace) -> bool {
-        self.versions.iter().all(|(key, version)| workspace.stored_version(key) == *version)
+        self.versions
+            .iter()
+            .all(|(key, version)| workspace.stored_version(key) == *version)
     }
 
     /// Makes `program` depend on the keys, which must be in its slot.
@@ -137,7 +160,9 @@ impl Watched {
         for (key, version) in &self.versions {
             program.watch(
                 key.clone(),
-                version.map_or(Condition::Absent, |version| Condition::Versions(vec![version])),
+                version.map_or(Condition::Absent, |version| {
+                    Condition::Versions(vec![version])
+                }),
             );
         }
     }
@@ -145,7 +170,11 @@ impl Watched {
 
 /// Returns the version in the reply to `metadata`.
 fn version(reply: &Reply) -> Option<Version> {
-    if let Reply::Metadata(entry) = reply { Some(entry.version) } else { None }
+    if let Reply::Metadata(entry) = reply {
+        Some(entry.version)
+    } else {
+        None
+    }
 }
 
 pub(super) fn multi(call: &mut Call<'_, '_>) -> Planned {
@@ -157,25 +186,45 @@ pub(super) fn multi(call: &mut Call<'_, '_>) -> Planned {
 }
 
 pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
-    let MultiState { queued, watched, has_failed, .. } = end(call)?;
+    let MultiState {
+        queued,
+        watched,
+        has_failed,
+        ..
+    } = end(call)?;
     if has_failed {
-        return Err(Error::from_static("EXECABORT", "Transaction discarded because of previous errors."));
+        return Err(Error::from_static(
+            "EXECABORT",
+            "Transaction discarded because of previous errors.",
+        ));
     }
     let database = call.session.database;
-    plan_all(call, queued.unwrap_or_default(), watched).inspect_err(|_| call.session.database = database)
+    plan_all(call, queued.unwrap_or_default(), watched)
+        .inspect_err(|_| call.session.database = database)
 }
 
-fn plan_all(exec: &mut Call<'_, '_>, queued: Vec<(&'static Spec, Command)>, watched: Watched) -> Planned {
+fn plan_all(
+    exec: &mut Call<'_, '_>,
+    queued: Vec<(&'static Spec, Command)>,
+    watched: Watched,
+) -> Planned {
     let mut transaction = Exec::new(exec.session.shared, exec.requester()?, watched);
     let session = &mut *exec.session;
     for (spec, command) in queued {
         if spec.data.is_some() {
-            let parsed = parse(&Call { spec, command: &command, session });
+            let parsed = parse(&Call {
+                spec,
+                command: &command,
+                session,
+            });
             match parsed.and_then(|call| session.requester()?.check_call(&call).map(|()| call)) {
                 Ok(call) => transaction.push_call(call),
                 Err(error) => transaction.push(Err(error))?,
             }
-        } else if matches!(spec.name, "scan" | "keys" | "dbsize" | "randomkey" | "flushdb" | "flushall") {
+        } else if matches!(
+            spec.name,
+            "scan" | "keys" | "dbsize" | "randomkey" | "flushdb" | "flushall"
+        ) {
             transaction.push_keyspace(session.detach()?, session.database, command)?;
         } else {
             transaction.push(plan(session, spec, &command))?;
@@ -190,7 +239,10 @@ pub(super) fn discard(call: &mut Call<'_, '_>) -> Planned {
 
 fn end(call: &mut Call<'_, '_>) -> Result<MultiState, Error> {
     if !call.session.transaction.is_open() {
-        return Err(Error::new(format!("{} without MULTI", call.spec.name.to_ascii_uppercase())));
+        return Err(Error::new(format!(
+            "{} without MULTI",
+            call.spec.name.to_ascii_uppercase()
+        )));
     }
     Ok(take(&mut call.session.transaction))
 }
@@ -199,7 +251,10 @@ pub(super) fn watch(call: &mut Call<'_, '_>) -> Planned {
     if call.session.transaction.is_open() {
         return Err(Error::new("WATCH inside MULTI is not allowed"));
     }
-    (1..call.len()).map(|index| call.key(index)).collect::<Result<_, _>>().map(Plan::Watch)
+    (1..call.len())
+        .map(|index| call.key(index))
+        .collect::<Result<_, _>>()
+        .map(Plan::Watch)
 }
 
 pub(super) fn unwatch(call: &mut Call<'_, '_>) -> Planned {

@@ -22,7 +22,9 @@ impl TcpListener {
     ///
     /// # Errors
     /// Fails if the port is in use.
-    pub async fn bind(address: impl net::ToSocketAddrs + turmoil::ToSocketAddrs) -> io::Result<TcpListener> {
+    pub async fn bind(
+        address: impl net::ToSocketAddrs + turmoil::ToSocketAddrs,
+    ) -> io::Result<TcpListener> {
         Ok(TcpListener(if turmoil::in_simulation() {
             Either::Right(turmoil::net::TcpListener::bind(address).await?)
         } else {
@@ -32,7 +34,11 @@ impl TcpListener {
 
     /// Returns the real socket, or `None` if the listener is simulated.
     pub(crate) fn as_real(&self) -> Option<&net::TcpListener> {
-        if let Either::Left(listener) = &self.0 { Some(listener) } else { None }
+        if let Either::Left(listener) = &self.0 {
+            Some(listener)
+        } else {
+            None
+        }
     }
 
     /// Accepts an incoming connection.
@@ -47,7 +53,13 @@ impl TcpListener {
             }
             Either::Right(listener) => {
                 let (half, from) = listener.accept().await?;
-                (TcpStream(Either::Right(Refusable { half, dialed: Dialed(None) })), from)
+                (
+                    TcpStream(Either::Right(Refusable {
+                        half,
+                        dialed: Dialed(None),
+                    })),
+                    from,
+                )
             }
         })
     }
@@ -94,21 +106,35 @@ impl TcpStream {
     /// Fails if nothing is listening or the host refuses the connection.
     pub async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
         if !turmoil::in_simulation() {
-            return Ok(TcpStream(Either::Left(net::TcpStream::connect(address).await?)));
+            return Ok(TcpStream(Either::Left(
+                net::TcpStream::connect(address).await?,
+            )));
         }
         let half = turmoil::net::TcpStream::connect(address).await?;
-        let dialed = Dialed(CURRENT.try_with(|process| (process.clone(), address.ip())).ok());
+        let dialed = Dialed(
+            CURRENT
+                .try_with(|process| (process.clone(), address.ip()))
+                .ok(),
+        );
         dialed.check(io::ErrorKind::ConnectionRefused)?;
         Ok(TcpStream(Either::Right(Refusable { half, dialed })))
     }
 
     /// Returns the real socket, or `None` if the connection is simulated.
     pub(crate) fn as_real(&self) -> Option<&net::TcpStream> {
-        if let Either::Left(stream) = &self.0 { Some(stream) } else { None }
+        if let Either::Left(stream) = &self.0 {
+            Some(stream)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn as_real_mut(&mut self) -> Option<&mut net::TcpStream> {
-        if let Either::Left(stream) = &mut self.0 { Some(stream) } else { None }
+        if let Either::Left(stream) = &mut self.0 {
+            Some(stream)
+        } else {
+            None
+        }
     }
 
     /// Reads available data into `buffer` without consuming it.
@@ -127,12 +153,18 @@ impl TcpStream {
     /// # Errors
     /// Fails if the connection is closed.
     pub fn set_nodelay(&self, nodelay: bool) -> io::Result<()> {
-        self.as_real().map_or(Ok(()), |stream| stream.set_nodelay(nodelay))
+        self.as_real()
+            .map_or(Ok(()), |stream| stream.set_nodelay(nodelay))
     }
 
     /// Splits the connection into read and write halves.
     #[must_use]
-    pub fn into_split(self) -> (impl AsyncRead + Unpin + Send, impl AsyncWrite + Unpin + Send) {
+    pub fn into_split(
+        self,
+    ) -> (
+        impl AsyncRead + Unpin + Send,
+        impl AsyncWrite + Unpin + Send,
+    ) {
         match self.0 {
             Either::Left(stream) => {
                 let (reader, writer) = stream.into_split();
@@ -140,8 +172,17 @@ impl TcpStream {
             }
             Either::Right(Refusable { half, dialed }) => {
                 let (reader, writer) = half.into_split();
-                let reader = Refusable { half: reader, dialed: dialed.clone() };
-                (Either::Right(reader), Either::Right(Refusable { half: writer, dialed }))
+                let reader = Refusable {
+                    half: reader,
+                    dialed: dialed.clone(),
+                };
+                (
+                    Either::Right(reader),
+                    Either::Right(Refusable {
+                        half: writer,
+                        dialed,
+                    }),
+                )
             }
         }
     }

@@ -27,7 +27,11 @@ fn store_follows_its_budget_down_and_up() {
     store.set_bytes_max(2 << 20);
     while store.resize(now) {}
     let evicted = store.take_statistics().evicted.entries;
-    assert!(store.bytes() <= 2 << 20 && evicted == before - store.len() && holds(&store, 27_000..30_000));
+    assert!(
+        store.bytes() <= 2 << 20
+            && evicted == before - store.len()
+            && holds(&store, 27_000..30_000)
+    );
     store.set_bytes_max(8 << 20);
     while store.resize(now) {}
     fill(30_000..60_000);
@@ -44,16 +48,28 @@ fn buffers_beyond_their_allowance_displace_the_oldest_entries() {
     fill(0..30_000);
     let before = store.len();
     store.take_statistics();
-    store.set_buffer_limits(BufferLimits { allowance_bytes: MIB, ..BufferLimits::default() });
+    store.set_buffer_limits(BufferLimits {
+        allowance_bytes: MIB,
+        ..BufferLimits::default()
+    });
     store.resize_buffer(0, MIB, now);
     assert_eq!(store.len(), before);
     store.resize_buffer(MIB, 3 * MIB, now);
     assert!(store.bytes() <= 2 * MIB && holds(&store, 25_000..30_000));
-    assert_eq!(store.take_statistics().evicted.entries, before - store.len());
+    assert_eq!(
+        store.take_statistics().evicted.entries,
+        before - store.len()
+    );
     fill(30_000..60_000);
-    assert!(store.bytes() <= 2 * MIB, "writes should not take the memory back");
+    assert!(
+        store.bytes() <= 2 * MIB,
+        "writes should not take the memory back"
+    );
     store.resize_buffer(3 * MIB, 100 * MIB, now + 30_000);
-    assert!(holds(&store, 59_000..60_000), "a burst should not empty the store");
+    assert!(
+        holds(&store, 59_000..60_000),
+        "a burst should not empty the store"
+    );
     store.resize_buffer(100 * MIB, 0, now + 30_000);
     fill(60_000..90_000);
     assert!(store.bytes() > 3 * MIB, "{}", store.bytes());
@@ -79,11 +95,18 @@ fn recently_used_entries_survive_eviction() {
             // Read the first 100 keys in rotation, often enough to keep them from being evicted.
             let (used, now) = (writes * 2000 / entries % 100, NOW + writes as u64);
             let is_hit = get(&store, &key(used), now).is_some();
-            assert!(writes < 100 || is_hit, "key {used} was evicted after {writes} writes of {bytes} bytes");
+            assert!(
+                writes < 100 || is_hit,
+                "key {used} was evicted after {writes} writes of {bytes} bytes"
+            );
             put_at(&store, writes, &entry(1, bytes), now);
             writes += 1;
         }
-        assert!(store.bytes() > 15 << 20 && store.bytes() <= 16 << 20, "{}", store.bytes());
+        assert!(
+            store.bytes() > 15 << 20 && store.bytes() <= 16 << 20,
+            "{}",
+            store.bytes()
+        );
     };
     fill(200_000, 100);
     // Switch to large entries. The store can hold only about 1000 of them.
@@ -112,11 +135,17 @@ fn one_slot_takes_the_memory_of_older_entries_and_gives_it_back() {
 
 #[test]
 fn memory_for_protected_entries_is_shared_by_all_shards() {
-    let store = Store::new(StoreConfig { policy: EvictionPolicy::VolatileLru, ..config(4 << 20, 16 << 10) });
+    let store = Store::new(StoreConfig {
+        policy: EvictionPolicy::VolatileLru,
+        ..config(4 << 20, 16 << 10)
+    });
     (0..3000).for_each(|number| put_key(&store, &tagged(number), &entry(1, 900), NOW));
     assert!(!store.is_overfull() && write(&store, 0, &entry(1, 900)).is_ok());
     shard(&store, &tagged(0)).set_reserved(1 << 20);
-    assert_eq!(write(&store, 1, &entry(1, 900)), Err(StoreError::OutOfMemory));
+    assert_eq!(
+        write(&store, 1, &entry(1, 900)),
+        Err(StoreError::OutOfMemory)
+    );
 }
 
 #[test]
@@ -124,9 +153,16 @@ fn hot_keys_of_one_hash_tag_outlive_the_cold_keys_in_their_list() {
     let store = Store::new(config(4 << 20, 4 << 20));
     for number in 0..100_000 {
         let now = NOW + number as u64;
-        let new = if number < 3000 || number % 2000 == 0 { tagged(number) } else { key(number) };
+        let new = if number < 3000 || number % 2000 == 0 {
+            tagged(number)
+        } else {
+            key(number)
+        };
         put_key(&store, &new, &entry(1, 100), now);
-        assert!(get(&store, &tagged(number % 3000), now).is_some(), "{number}");
+        assert!(
+            get(&store, &tagged(number % 3000), now).is_some(),
+            "{number}"
+        );
     }
 }
 
@@ -135,7 +171,9 @@ fn transferred_entries_are_evicted_by_the_time_of_their_last_use() {
     let (store, written) = full();
     let now = NOW + written as u64;
     let send = |number, used_at: UptimeMs| {
-        store.lock(0).put(&key(number), &entry(1, 100), false, used_at.into(), now);
+        store
+            .lock(0)
+            .put(&key(number), &entry(1, 100), false, used_at.into(), now);
     };
     send(100_000, NOW);
     assert!(dropped(&store).contains(&(key(100_000), written as u64)));
@@ -159,8 +197,14 @@ fn burst_of_evictions_is_deferred_but_reported_once() {
     store.lock(0).take_dropped(&mut first);
     assert!(first.len() < 1100);
     let rest = dropped(&store);
-    assert_eq!(earlier + first.len() + rest.len() + store.len(), written + 1);
-    assert!(rest.iter().all(|(key, _)| store.lock(0).base(key).is_none()));
+    assert_eq!(
+        earlier + first.len() + rest.len() + store.len(),
+        written + 1
+    );
+    assert!(
+        rest.iter()
+            .all(|(key, _)| store.lock(0).base(key).is_none())
+    );
 }
 
 #[test]
@@ -217,7 +261,10 @@ fn read_is_reported_once_a_minute_without_writes() {
     put(&store, 1, &entry(1, 10));
     for now in [NOW + 60_000, NOW + 120_000] {
         store.tick(now);
-        assert_eq!([(); 2].map(|()| store.lock(0).get(&key(1), now).unwrap().1), [true, false]);
+        assert_eq!(
+            [(); 2].map(|()| store.lock(0).get(&key(1), now).unwrap().1),
+            [true, false]
+        );
     }
 }
 
@@ -240,27 +287,38 @@ fn expired_entries_are_freed_before_live_ones_are_evicted() {
 }
 
 fn volatile() -> Store {
-    Store::new(StoreConfig { policy: EvictionPolicy::VolatileLru, ..config(1 << 20, 1 << 20) })
+    Store::new(StoreConfig {
+        policy: EvictionPolicy::VolatileLru,
+        ..config(1 << 20, 1 << 20)
+    })
 }
 
 /// Writes entries without a TTL until one is rejected, and returns their number.
 fn fill_as_client(store: &Store) -> usize {
-    (0..).take_while(|number| write(store, *number, &entry(1, 100)) == Ok(true)).count()
+    (0..)
+        .take_while(|number| write(store, *number, &entry(1, 100)) == Ok(true))
+        .count()
 }
 
 #[test]
 fn volatile_lru_evicts_only_entries_with_a_ttl() {
     let store = volatile();
     (0..1000).for_each(|number| put(&store, number, &entry(1, 100)));
-    (1000..20_000).for_each(|number| put_at(&store, number, &until(NOW + 99, entry(1, 100)), NOW + 1));
-    assert!(holds(&store, 0..1000) && !holds(&store, 1000..1001) && store.bytes() <= store.bytes_max());
+    (1000..20_000)
+        .for_each(|number| put_at(&store, number, &until(NOW + 99, entry(1, 100)), NOW + 1));
+    assert!(
+        holds(&store, 0..1000) && !holds(&store, 1000..1001) && store.bytes() <= store.bytes_max()
+    );
 }
 
 #[test]
 fn full_volatile_store_rejects_growth_and_never_evicts_protected_entries() {
     let store = volatile();
     let stored = fill_as_client(&store);
-    assert_eq!(write(&store, 0, &entry(2, 5000)), Err(StoreError::OutOfMemory));
+    assert_eq!(
+        write(&store, 0, &entry(2, 5000)),
+        Err(StoreError::OutOfMemory)
+    );
     assert_eq!(peek(&store, 0, NOW), Some(entry(1, 100)));
     assert_eq!(write(&store, 0, &entry(2, 100)), Ok(false));
     assert_eq!(write(&store, 1, &until(NOW + 9, entry(2, 100))), Ok(false));
@@ -276,7 +334,11 @@ fn full_volatile_store_rejects_growth_and_never_evicts_protected_entries() {
 #[test]
 fn writes_of_one_request_must_fit_together() {
     let large = entry(1, 600_000);
-    let check = |keys: &[Key]| volatile().lock(0).check(keys.iter().map(|key| (key, &large)));
+    let check = |keys: &[Key]| {
+        volatile()
+            .lock(0)
+            .check(keys.iter().map(|key| (key, &large)))
+    };
     assert_eq!(check(&[key(1)]), Ok(true));
     assert_eq!(check(&[key(1), key(2)]), Err(StoreError::OutOfMemory));
 }
@@ -286,7 +348,11 @@ fn put_exceeds_the_budget_if_nothing_else_can_be_evicted() {
     let store = volatile();
     (0..10_000).for_each(|number| put(&store, number, &entry(1, 100)));
     (10_000..10_002).for_each(|number| put(&store, number, &until(NOW + 9, entry(1, 100))));
-    assert!(holds(&store, 0..10_000) && holds(&store, 10_001..10_002) && store.bytes() > store.bytes_max());
+    assert!(
+        holds(&store, 0..10_000)
+            && holds(&store, 10_001..10_002)
+            && store.bytes() > store.bytes_max()
+    );
     assert_eq!(dropped(&store), [(key(10_000), 0)]);
 }
 
@@ -298,7 +364,10 @@ fn protected_entries_leave_room_for_buffers() {
         ..BufferLimits::default()
     });
     let stored = fill_as_client(&store);
-    assert!((40..50).contains(&(store.bytes() * 100 / store.bytes_max())), "{stored} entries");
+    assert!(
+        (40..50).contains(&(store.bytes() * 100 / store.bytes_max())),
+        "{stored} entries"
+    );
 }
 
 #[test]
@@ -310,6 +379,9 @@ fn protected_entries_over_a_reduced_budget_survive_overwrites() {
         ..BufferLimits::default()
     });
     assert_eq!(write(&store, 0, &entry(2, 10)), Ok(false));
-    assert_eq!(write(&store, 2, &entry(2, 5000)), Err(StoreError::OutOfMemory));
+    assert_eq!(
+        write(&store, 2, &entry(2, 5000)),
+        Err(StoreError::OutOfMemory)
+    );
     assert!(holds(&store, 0..stored));
 }

@@ -31,15 +31,34 @@ fn flush_hides_entries_immediately_and_frees_them_later() {
     }
     let check = || {
         assert_eq!(get(&store, &key(1), NOW), None);
-        assert!([&key(0), &other].iter().all(|key| get(&store, key, NOW).is_some()));
+        assert!(
+            [&key(0), &other]
+                .iter()
+                .all(|key| get(&store, key, NOW).is_some())
+        );
         assert_eq!(store.largest(10, NOW).len(), 2);
     };
     check();
-    assert_eq!(store.totals(&SlotSet::full()), None, "the counters still include flushed entries");
-    assert_eq!(free_flushed(&store).len(), store.shards(), "each list should be visited once");
+    assert_eq!(
+        store.totals(&SlotSet::full()),
+        None,
+        "the counters still include flushed entries"
+    );
+    assert_eq!(
+        free_flushed(&store).len(),
+        store.shards(),
+        "each list should be visited once"
+    );
     check();
-    assert_eq!(store.totals(&SlotSet::full()).unwrap()[..3], [[1, 0], [1, 0], [0, 0]]);
-    assert!(store.len() == 2 && store.bytes() < 4096, "{} bytes are still in use", store.bytes());
+    assert_eq!(
+        store.totals(&SlotSet::full()).unwrap()[..3],
+        [[1, 0], [1, 0], [0, 0]]
+    );
+    assert!(
+        store.len() == 2 && store.bytes() < 4096,
+        "{} bytes are still in use",
+        store.bytes()
+    );
     assert_eq!(dropped(&store), []);
 }
 
@@ -50,14 +69,20 @@ fn flush_of_one_slot_leaves_the_other_slots_and_lists_alone() {
     assert!(store.totals(&[large].into_iter().collect()).is_some());
     assert_eq!(free_flushed(&store).len(), 1);
     store.lock(0).clear(key(1).slot());
-    assert_eq!(store.free_flushed(), None, "an empty slot should keep no flush");
+    assert_eq!(
+        store.free_flushed(),
+        None,
+        "an empty slot should keep no flush"
+    );
 }
 
 #[test]
 fn flush_during_freeing_also_frees_the_lists_that_were_visited() {
     let (store, slot) = with_large_slot();
     let others = store.len() - listed(&store, slot, NOW).len();
-    store.lock(0).flush(slot, &[Scope::new(b"{tag}1")].into(), Version::new(2, 1));
+    store
+        .lock(0)
+        .flush(slot, &[Scope::new(b"{tag}1")].into(), Version::new(2, 1));
     assert!((0..3).all(|_| store.free_flushed().is_some()));
     store.lock(0).clear(slot);
     assert!(free_flushed(&store).iter().all(|freed| *freed < 2000));
@@ -68,10 +93,18 @@ fn flush_during_freeing_also_frees_the_lists_that_were_visited() {
 fn pending_flushes_of_a_slot_are_bounded() {
     let (store, slot) = with_large_slot();
     let flush = |number| {
-        store.lock(0).flush(slot, &[Scope::new(tagged(number).as_bytes())].into(), Version::new(2, 1));
+        store.lock(0).flush(
+            slot,
+            &[Scope::new(tagged(number).as_bytes())].into(),
+            Version::new(2, 1),
+        );
     };
     (1000..1016).cycle().take(100).for_each(flush);
-    assert_eq!(store.len(), 20_000, "a repeated flush should replace the earlier one");
+    assert_eq!(
+        store.len(),
+        20_000,
+        "a repeated flush should replace the earlier one"
+    );
     flush(1016);
     assert_eq!((store.len(), store.free_flushed()), (20_000 - 17, None));
 }
@@ -83,18 +116,40 @@ fn old_version_that_is_put_after_a_flush_is_the_only_one_visible() {
     put_key(&store, &tagged(7), &entry(1, 10), NOW);
     assert_eq!(
         listed(&store, slot, NOW + 5),
-        [Listed { key: tagged(7), version: Version::new(1, 1), idle_ms: 5 }]
+        [Listed {
+            key: tagged(7),
+            version: Version::new(1, 1),
+            idle_ms: 5
+        }]
     );
 }
 
 #[test]
 fn retain_removes_only_within_its_range() {
     let (store, slot) = with_large_slot();
-    let positions = || Vec::from_iter(listed(&store, slot, NOW).iter().map(|listed| listed.key.position()));
+    let positions = || {
+        Vec::from_iter(
+            listed(&store, slot, NOW)
+                .iter()
+                .map(|listed| listed.key.position()),
+        )
+    };
     let all = positions();
     assert!(all.is_sorted());
-    store.lock(0).retain(all[100], Some(all[7000]), |position, _| position == all[3000]);
-    store.lock(0).retain(all[7100], None, |_, version| version != Version::new(1, 1));
-    assert_eq!(positions(), [&all[..100], &[all[3000]], &all[7000..7100]].concat());
-    assert_eq!((store.len(), dropped(&store)), (20_000 - all.len() + 201, vec![]));
+    store
+        .lock(0)
+        .retain(all[100], Some(all[7000]), |position, _| {
+            position == all[3000]
+        });
+    store
+        .lock(0)
+        .retain(all[7100], None, |_, version| version != Version::new(1, 1));
+    assert_eq!(
+        positions(),
+        [&all[..100], &[all[3000]], &all[7000..7100]].concat()
+    );
+    assert_eq!(
+        (store.len(), dropped(&store)),
+        (20_000 - all.len() + 201, vec![])
+    );
 }

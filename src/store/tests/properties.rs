@@ -9,7 +9,12 @@ const KEYS: usize = 40;
 /// An operation on a key, or on its slot or store.
 #[derive(Clone, Debug)]
 enum Step {
-    Put { time: u64, bytes: usize, ttl: Option<u64>, idle_ms: u64 },
+    Put {
+        time: u64,
+        bytes: usize,
+        ttl: Option<u64>,
+        idle_ms: u64,
+    },
     Get,
     Peek,
     Remove,
@@ -17,10 +22,15 @@ enum Step {
     Sweep,
     Wait(u64),
     SetPrimary(bool),
-    Flush { time: u64, prefix_bytes: usize },
+    Flush {
+        time: u64,
+        prefix_bytes: usize,
+    },
     Clear,
     FreeFlushed,
-    Retain { time: u64 },
+    Retain {
+        time: u64,
+    },
     Resize(usize),
     Buffer(usize),
 }
@@ -51,8 +61,18 @@ fn any_step() -> impl Strategy<Value = Step> {
 }
 
 fn put_step(bytes_max: usize, idle_ms_max: u64) -> impl Strategy<Value = Step> {
-    (0..10_u64, 0..bytes_max, prop::option::of(0..200_u64), 0..=idle_ms_max)
-        .prop_map(|(time, bytes, ttl, idle_ms)| Step::Put { time, bytes, ttl, idle_ms })
+    (
+        0..10_u64,
+        0..bytes_max,
+        prop::option::of(0..200_u64),
+        0..=idle_ms_max,
+    )
+        .prop_map(|(time, bytes, ttl, idle_ms)| Step::Put {
+            time,
+            bytes,
+            ttl,
+            idle_ms,
+        })
 }
 
 /// Returns a key in one of three slots.
@@ -70,10 +90,17 @@ struct Pair {
 
 impl Pair {
     fn new(memory_bytes_max: usize, policy: EvictionPolicy) -> Pair {
-        let store = Store::new(StoreConfig { policy, ..config(memory_bytes_max, 16 << 10) });
+        let store = Store::new(StoreConfig {
+            policy,
+            ..config(memory_bytes_max, 16 << 10)
+        });
         assert_eq!(store.shards(), 1);
         store.set_buffer_limits(BufferLimits::default());
-        Pair { store, model: Vec::new(), now: NOW }
+        Pair {
+            store,
+            model: Vec::new(),
+            now: NOW,
+        }
     }
 
     fn run(&mut self, key: Key, step: &Step) {
@@ -81,12 +108,29 @@ impl Pair {
         self.now = self.now + 1;
         let now = self.now;
         let slot = key.slot();
-        let live = self.store.lock(0).base(&key).filter(|entry| !entry.is_expired(now));
+        let live = self
+            .store
+            .lock(0)
+            .base(&key)
+            .filter(|entry| !entry.is_expired(now));
         match *step {
-            Step::Put { time, bytes, ttl, idle_ms } => {
-                let expiry = ttl.map(|ttl| Expiry { at: now + ttl, unix_time: None });
-                let entry = Entry { expiry, ..entry(time, bytes) };
-                self.store.lock(0).put(&key, &entry, false, (now - idle_ms).into(), now);
+            Step::Put {
+                time,
+                bytes,
+                ttl,
+                idle_ms,
+            } => {
+                let expiry = ttl.map(|ttl| Expiry {
+                    at: now + ttl,
+                    unix_time: None,
+                });
+                let entry = Entry {
+                    expiry,
+                    ..entry(time, bytes)
+                };
+                self.store
+                    .lock(0)
+                    .put(&key, &entry, false, (now - idle_ms).into(), now);
                 self.take(&key);
                 self.model.push((key, entry));
             }
@@ -108,9 +152,12 @@ impl Pair {
             Step::SetPrimary(is_primary) => self.store.lock(0).set_primary(slot, is_primary),
             Step::Flush { time, prefix_bytes } => {
                 let scope = Scope::new(&key.as_bytes()[..prefix_bytes]);
-                self.model
-                    .retain(|(key, entry)| !scope.covers(key.as_bytes()) || entry.version.time() >= time);
-                self.store.lock(0).flush(slot, &[scope].into(), Version::new(time, 1));
+                self.model.retain(|(key, entry)| {
+                    !scope.covers(key.as_bytes()) || entry.version.time() >= time
+                });
+                self.store
+                    .lock(0)
+                    .flush(slot, &[scope].into(), Version::new(time, 1));
             }
             Step::Clear => {
                 self.store.lock(0).clear(slot);
@@ -119,7 +166,9 @@ impl Pair {
             Step::FreeFlushed => _ = self.store.free_flushed(),
             Step::Retain { time } => {
                 let from = key.position();
-                self.store.lock(0).retain(from, None, |_, version| version.time() < time);
+                self.store
+                    .lock(0)
+                    .retain(from, None, |_, version| version.time() < time);
                 self.model.retain(|(key, entry)| {
                     key.slot() != slot || key.position() < from || entry.version.time() < time
                 });
@@ -146,7 +195,11 @@ impl Pair {
 
     fn assert_equal(&self) {
         for key in (0..KEYS).map(key) {
-            let expected = self.model.iter().find(|(other, _)| *other == key).map(|(_, entry)| entry);
+            let expected = self
+                .model
+                .iter()
+                .find(|(other, _)| *other == key)
+                .map(|(_, entry)| entry);
             assert!(self.store.lock(0).base(&key).as_ref() == expected, "{key}");
         }
     }

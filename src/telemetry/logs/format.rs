@@ -22,7 +22,8 @@ impl LineFormatter {
     pub(super) fn line(&self, level: Level, message: &str, fields: &[(&str, Value)]) -> String {
         match self {
             LineFormatter::Text => {
-                let mut line = format!("{} {:>5} {message}", jiff::Timestamp::now(), level.as_str());
+                let mut line =
+                    format!("{} {:>5} {message}", jiff::Timestamp::now(), level.as_str());
                 for (name, value) in fields {
                     // Writing to a `String` cannot fail.
                     let _ = write!(line, " {name}={value}");
@@ -33,7 +34,11 @@ impl LineFormatter {
             LineFormatter::Json(lines) => {
                 let mut all = lines.base_fields(level);
                 all.insert("message".into(), message.into());
-                all.extend(fields.iter().map(|(name, value)| ((*name).to_string(), value.clone())));
+                all.extend(
+                    fields
+                        .iter()
+                        .map(|(name, value)| ((*name).to_string(), value.clone())),
+                );
                 format!("{}\n", Value::Object(all))
             }
         }
@@ -49,7 +54,10 @@ pub(super) struct JsonLines {
 impl JsonLines {
     fn base_fields(&self, level: Level) -> Map<String, Value> {
         let mut fields = Map::new();
-        fields.insert("timestamp".into(), jiff::Timestamp::now().to_string().into());
+        fields.insert(
+            "timestamp".into(),
+            jiff::Timestamp::now().to_string().into(),
+        );
         fields.insert("level".into(), level.as_str().into());
         fields.insert("node_id".into(), self.node_id.clone().into());
         fields
@@ -61,7 +69,12 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    fn format_event(&self, _: &FmtContext<'_, S, N>, mut out: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+    fn format_event(
+        &self,
+        _: &FmtContext<'_, S, N>,
+        mut out: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
         let mut fields = self.base_fields(*event.metadata().level());
         event.record(&mut Fields(&mut fields));
         writeln!(out, "{}", Value::Object(fields))

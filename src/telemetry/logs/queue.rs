@@ -98,8 +98,15 @@ impl Queue {
             written: Condvar::new(),
             dropped,
         });
-        let writer = Writer { queue: queue.clone(), out, format_drop_notice, is_mid_line: false };
-        thread::Builder::new().name("log".into()).spawn(move || writer.run())?;
+        let writer = Writer {
+            queue: queue.clone(),
+            out,
+            format_drop_notice,
+            is_mid_line: false,
+        };
+        thread::Builder::new()
+            .name("log".into())
+            .spawn(move || writer.run())?;
         Ok(queue)
     }
 
@@ -139,7 +146,11 @@ impl Queue {
         while state.batch.ends.is_empty() {
             if state.lost.lines == 0 {
                 self.arrived.wait(&mut state);
-            } else if self.arrived.wait_for(&mut state, RETRY_INTERVAL).timed_out() {
+            } else if self
+                .arrived
+                .wait_for(&mut state, RETRY_INTERVAL)
+                .timed_out()
+            {
                 break;
             }
         }
@@ -149,7 +160,10 @@ impl Queue {
 
     fn record_lost(&self, lines: usize, error: &io::Error) {
         self.dropped.inc_by(lines as u64);
-        self.state.lock().lost.add(lines as u64, error.to_string().into());
+        self.state
+            .lock()
+            .lost
+            .add(lines as u64, error.to_string().into());
     }
 }
 
@@ -214,8 +228,10 @@ impl<W: Write, T: Fn(u64, &str) -> String> Writer<W, T> {
             batch = self.queue.take(batch);
             let mut is_ok = true;
             for chunk in batch.chunks() {
-                is_ok =
-                    self.write(chunk).map_err(|(lost, error)| self.queue.record_lost(lost, &error)).is_ok();
+                is_ok = self
+                    .write(chunk)
+                    .map_err(|(lost, error)| self.queue.record_lost(lost, &error))
+                    .is_ok();
             }
             if is_ok {
                 self.report_lost();
@@ -229,7 +245,9 @@ impl<W: Write, T: Fn(u64, &str) -> String> Writer<W, T> {
     fn report_lost(&mut self) {
         let lost = std::mem::take(&mut self.queue.state.lock().lost);
         if lost.lines > 0
-            && self.write((self.format_drop_notice)(lost.lines, &lost.reason).as_bytes()).is_err()
+            && self
+                .write((self.format_drop_notice)(lost.lines, &lost.reason).as_bytes())
+                .is_err()
         {
             // The warning could not be written. Restore the count of dropped lines, so that they are reported
             // later.
@@ -240,7 +258,11 @@ impl<W: Write, T: Fn(u64, &str) -> String> Writer<W, T> {
 
     /// Writes complete lines. On failure, returns the number of lines lost and the error.
     fn write(&mut self, lines: &[u8]) -> Result<(), (usize, io::Error)> {
-        let written = if self.is_mid_line { self.write_bytes(b"\n").1 } else { Ok(()) };
+        let written = if self.is_mid_line {
+            self.write_bytes(b"\n").1
+        } else {
+            Ok(())
+        };
         let (count, written) = match written {
             Ok(()) => {
                 self.is_mid_line = false;
@@ -264,7 +286,9 @@ impl<W: Write, T: Fn(u64, &str) -> String> Writer<W, T> {
                 Ok(0) => return (count, Err(ErrorKind::WriteZero.into())),
                 Ok(more) => count += more,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == ErrorKind::WouldBlock => thread::sleep(WOULD_BLOCK_DELAY),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    thread::sleep(WOULD_BLOCK_DELAY)
+                }
                 Err(error) => return (count, Err(error)),
             }
         }

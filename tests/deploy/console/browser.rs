@@ -18,7 +18,10 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Chromium's minimum window width, in pixels. Smaller widths are simulated with mobile emulation.
 const MIN_WINDOW_WIDTH: u32 = 500;
 /// The path of the axe-core script, which checks a page for accessibility violations.
-const AXE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/axe/axe_playwright_python/axe.min.js");
+const AXE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/target/axe/axe_playwright_python/axe.min.js"
+);
 
 /// Headless Chromium with one page.
 pub(crate) struct Browser {
@@ -32,11 +35,22 @@ impl Browser {
     pub(crate) fn open(url: &str, (width, height): (u32, u32)) -> Browser {
         let free = unused_address();
         let mut driver = Command::new("chromedriver");
-        driver.arg(format!("--port={}", free.port())).stdout(Stdio::null()).stderr(Stdio::null());
-        let driver =
-            driver.spawn().expect("chromedriver should be installed (Debian package chromium-driver)");
-        let mut browser = Browser { driver, address: free, session: String::new() };
-        assert!(poll(TIMEOUT, || http::connect(free).is_ok()), "chromedriver did not start listening");
+        driver
+            .arg(format!("--port={}", free.port()))
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        let driver = driver
+            .spawn()
+            .expect("chromedriver should be installed (Debian package chromium-driver)");
+        let mut browser = Browser {
+            driver,
+            address: free,
+            session: String::new(),
+        };
+        assert!(
+            poll(TIMEOUT, || http::connect(free).is_ok()),
+            "chromedriver did not start listening"
+        );
         let arguments = [
             "--headless=new".into(),
             // Tests run as root in containers, where Chromium's sandbox is unavailable.
@@ -58,7 +72,9 @@ impl Browser {
         let session = browser.command("POST", "/session", &capabilities);
         browser.session = format!(
             "/session/{}",
-            session["sessionId"].as_str().expect("response should contain a session ID")
+            session["sessionId"]
+                .as_str()
+                .expect("response should contain a session ID")
         );
         browser.command("POST", "/url", &json!({"url": url}));
         browser
@@ -67,7 +83,9 @@ impl Browser {
     fn command(&self, method: &str, path: &str, body: &Value) -> Value {
         let (path, body) = (format!("{}{path}", self.session), body.to_string());
         let response = self.exchange(method, &path, &body);
-        let mut response = response.unwrap_or_else(|error| panic!("{method} {path}: {error}")).expect(200);
+        let mut response = response
+            .unwrap_or_else(|error| panic!("{method} {path}: {error}"))
+            .expect(200);
         response["value"].take()
     }
 
@@ -95,7 +113,11 @@ impl Browser {
 
     /// Runs a script in the page and returns its result.
     pub(crate) fn run(&self, script: &str) -> Value {
-        self.command("POST", "/execute/sync", &json!({"script": script, "args": []}))
+        self.command(
+            "POST",
+            "/execute/sync",
+            &json!({"script": script, "args": []}),
+        )
     }
 
     /// Runs axe-core and returns the accessibility violations, each with the offending elements.
@@ -105,18 +127,33 @@ impl Browser {
         self.run(&source);
         let script = "axe.run().then(({ violations, passes }) => arguments[0]({ passes: passes.length, violations: violations.map(\
                       (rule) => `${rule.impact} ${rule.id}: ${rule.nodes.map((node) => node.target).join(' ')}`) }))";
-        let found = self.command("POST", "/execute/async", &json!({"script": script, "args": []}));
-        assert!(found["passes"].as_u64() > Some(5), "too few accessibility rules were checked: {found}");
-        let violations = found["violations"].as_array().expect("violations should be an array");
+        let found = self.command(
+            "POST",
+            "/execute/async",
+            &json!({"script": script, "args": []}),
+        );
+        assert!(
+            found["passes"].as_u64() > Some(5),
+            "too few accessibility rules were checked: {found}"
+        );
+        let violations = found["violations"]
+            .as_array()
+            .expect("violations should be an array");
         violations
             .iter()
-            .map(|rule| rule.as_str().expect("violation should be a string").to_string())
+            .map(|rule| {
+                rule.as_str()
+                    .expect("violation should be a string")
+                    .to_string()
+            })
             .collect()
     }
 
     /// The text of the first element that matches `selector`.
     pub(crate) fn text(&self, selector: &str) -> String {
-        let text = self.run(&format!("return document.querySelector({selector:?})?.innerText ?? ''"));
+        let text = self.run(&format!(
+            "return document.querySelector({selector:?})?.innerText ?? ''"
+        ));
         text.as_str().unwrap_or_default().into()
     }
 
@@ -124,13 +161,21 @@ impl Browser {
     #[track_caller]
     pub(crate) fn wait_for(&self, selector: &str, text: &str) {
         let has_text = || self.text(selector).contains(text);
-        assert!(poll(TIMEOUT, has_text), "{selector} does not contain {text:?}: {:?}", self.text(selector));
+        assert!(
+            poll(TIMEOUT, has_text),
+            "{selector} does not contain {text:?}: {:?}",
+            self.text(selector)
+        );
     }
 
     /// Presses keys in sequence, like a keyboard-only user. `\u{e004}` is Tab and `\u{e007}` is Enter.
     pub(crate) fn press(&self, keys: &str) {
-        let press =
-            |key: char| [json!({"type": "keyDown", "value": key}), json!({"type": "keyUp", "value": key})];
+        let press = |key: char| {
+            [
+                json!({"type": "keyDown", "value": key}),
+                json!({"type": "keyUp", "value": key}),
+            ]
+        };
         let actions: Vec<Value> = keys.chars().flat_map(press).collect();
         self.command(
             "POST",
@@ -142,7 +187,8 @@ impl Browser {
     /// Presses Tab until the element that matches `selector` has focus.
     #[track_caller]
     pub(crate) fn tab_to(&self, selector: &str) {
-        let is_focused = format!("return document.activeElement === document.querySelector({selector:?})");
+        let is_focused =
+            format!("return document.activeElement === document.querySelector({selector:?})");
         for _ in 0..60 {
             if self.run(&is_focused) == true {
                 return;
@@ -156,7 +202,11 @@ impl Browser {
     pub(crate) fn screenshot(&self, name: &str) {
         let screenshot = self.command("GET", "/screenshot", &Value::Null);
         let bytes = BASE64
-            .decode(screenshot.as_str().expect("screenshot should be a base64 string"))
+            .decode(
+                screenshot
+                    .as_str()
+                    .expect("screenshot should be a base64 string"),
+            )
             .expect("screenshot should be a base64 string");
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("console");
         fs::create_dir_all(&dir).expect("screenshot directory should be created");
@@ -174,17 +224,28 @@ impl Browser {
             .expect("log should be an array")
             .iter()
             .map(|entry| entry["message"].as_str().unwrap_or("?"));
-        messages.filter(|message| !message.contains("net::ERR_")).map(str::to_string).collect()
+        messages
+            .filter(|message| !message.contains("net::ERR_"))
+            .map(str::to_string)
+            .collect()
     }
 
     /// The URLs that the page has requested since the last call.
     pub(crate) fn requested_urls(&self) -> Vec<String> {
         let log = self.command("POST", "/se/log", &json!({"type": "performance"}));
-        let entries = log.as_array().expect("log should be an array").iter().filter_map(|entry| {
-            let message: Value = serde_json::from_str(entry["message"].as_str()?).ok()?;
-            let sent = message["message"]["method"] == "Network.requestWillBeSent";
-            sent.then(|| message["message"]["params"]["request"]["url"].as_str().map(str::to_string))?
-        });
+        let entries = log
+            .as_array()
+            .expect("log should be an array")
+            .iter()
+            .filter_map(|entry| {
+                let message: Value = serde_json::from_str(entry["message"].as_str()?).ok()?;
+                let sent = message["message"]["method"] == "Network.requestWillBeSent";
+                sent.then(|| {
+                    message["message"]["params"]["request"]["url"]
+                        .as_str()
+                        .map(str::to_string)
+                })?
+            });
         entries.collect()
     }
 }

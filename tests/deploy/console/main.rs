@@ -55,9 +55,20 @@ fn console_shows_node_failure_and_fails_over() {
     page.wait_for("#health", "n1 is dead");
     page.screenshot("4-other-node");
     assert_eq!(page.console_errors(), [""; 0]);
-    let is_member = |url: &String| cluster_addresses(&cluster).iter().any(|member| url.starts_with(member));
-    let external: Vec<String> = page.requested_urls().into_iter().filter(|url| !is_member(url)).collect();
-    assert_eq!(external, [""; 0], "the page should only contact cluster members");
+    let is_member = |url: &String| {
+        cluster_addresses(&cluster)
+            .iter()
+            .any(|member| url.starts_with(member))
+    };
+    let external: Vec<String> = page
+        .requested_urls()
+        .into_iter()
+        .filter(|url| !is_member(url))
+        .collect();
+    assert_eq!(
+        external, [""; 0],
+        "the page should only contact cluster members"
+    );
 }
 
 #[test]
@@ -80,14 +91,23 @@ fn console_shows_hits_writes_slow_commands_and_prefixes() {
         let is_drawn = r"const text = document.querySelector('#charts').textContent;
             return /writes [1-9]/.test(text) && /Hit ratio2[4-6] %/.test(text) && /\d:\d\d:/.test(text)";
         assert!(poll(WAIT_TIMEOUT, || {
-            client.pipeline(&["INCR rate:1", "GET rate:1", "HGETALL a", "GETEX b EX 1", "HMGET c f"]);
+            client.pipeline(&[
+                "INCR rate:1",
+                "GET rate:1",
+                "HGETALL a",
+                "GETEX b EX 1",
+                "HMGET c f",
+            ]);
             page.run(is_drawn) == true
         }));
         page.wait_for("#slow", "n2");
         page.run("document.querySelector('#measure').click()");
         page.wait_for("#prefixes", "rate:");
         page.screenshot(&format!("10-statistics-{name}"));
-        assert_eq!(page.run("return document.documentElement.scrollWidth <= innerWidth"), true);
+        assert_eq!(
+            page.run("return document.documentElement.scrollWidth <= innerWidth"),
+            true
+        );
         assert_eq!(page.accessibility_violations(), [""; 0]);
         assert_eq!(page.console_errors(), [""; 0]);
     }
@@ -104,13 +124,17 @@ fn last_node_is_described_in_the_singular_and_not_as_repaired() {
     page.wait_for("#events", "New ring of 1 node");
     page.screenshot("11-last-node");
     assert_eq!(
-        page.run("return /1 nodes|Repaired.*1 node/.test(document.querySelector('#events').textContent)"),
+        page.run(
+            "return /1 nodes|Repaired.*1 node/.test(document.querySelector('#events').textContent)"
+        ),
         false
     );
 }
 
 fn cluster_addresses(cluster: &Cluster) -> Vec<String> {
-    (1..=3).map(|number| format!("http://{}/", cluster[number].address)).collect()
+    (1..=3)
+        .map(|number| format!("http://{}/", cluster[number].address))
+        .collect()
 }
 
 #[test]
@@ -125,7 +149,10 @@ fn key_can_be_written_read_and_deleted_by_keyboard() {
     page.tab_to("#found form button");
     page.press("\u{e007}");
     page.wait_for("#found", "Stored.");
-    assert_eq!(cluster[1].get("/api/v1/cache/user:7").expect(200)["value"], "Alice");
+    assert_eq!(
+        cluster[1].get("/api/v1/cache/user:7").expect(200)["value"],
+        "Alice"
+    );
     page.wait_for("#found", "5 B");
     page.screenshot("5-key");
     assert_eq!(page.accessibility_violations(), [""; 0]);
@@ -144,7 +171,12 @@ fn key_can_be_written_read_and_deleted_by_keyboard() {
 #[test]
 fn edited_value_keeps_its_content_type() {
     let cluster = Cluster::start(3);
-    cluster[1].request("PUT", "/api/v1/cache/a", &[("content-type", "text/csv")], b"1,2");
+    cluster[1].request(
+        "PUT",
+        "/api/v1/cache/a",
+        &[("content-type", "text/csv")],
+        b"1,2",
+    );
     let page = open(&cluster, 1);
     page.tab_to("#key");
     page.press("a\u{e007}");
@@ -152,7 +184,10 @@ fn edited_value_keeps_its_content_type() {
     page.tab_to("#found form button");
     page.press("\u{e007}");
     page.wait_for("#found", "Stored.");
-    assert_eq!(cluster[1].get("/api/v1/cache/a").header("content-type"), Some("text/csv"));
+    assert_eq!(
+        cluster[1].get("/api/v1/cache/a").header("content-type"),
+        Some("text/csv")
+    );
 }
 
 #[test]
@@ -161,7 +196,10 @@ fn binary_key_is_listed_as_base64_without_a_link() {
     (0..10).for_each(|_| drop(cluster[1].get("/api/v1/cache/%FF%FE")));
     let page = open(&cluster, 1);
     page.wait_for("#hot", "//4= (base64)");
-    assert_eq!(page.run("return document.querySelectorAll('#hot button').length"), 0);
+    assert_eq!(
+        page.run("return document.querySelectorAll('#hot button').length"),
+        0
+    );
     page.screenshot("9-binary-key");
 }
 
@@ -170,7 +208,12 @@ fn console_prompts_for_api_key_and_rejects_a_wrong_one() {
     let dir = TempDir::new();
     let access = |name: &str| dir.path(name).display().to_string();
     assert_eq!(run(&["init", &access("")]).code, 0);
-    let flags = ["--cluster-secret-file", &access("cluster-secret"), "--api-keys-file", &access("api-keys")];
+    let flags = [
+        "--cluster-secret-file",
+        &access("cluster-secret"),
+        "--api-keys-file",
+        &access("api-keys"),
+    ];
     let node = Node::start("n1", &flags);
     let [metrics, admin] = ["metrics-key", "admin-key"]
         .map(|name| fs::read_to_string(access(name)).expect("key file should be readable"));
@@ -179,7 +222,10 @@ fn console_prompts_for_api_key_and_rejects_a_wrong_one() {
     // Enter the metrics-only API key, which the console must reject.
     page.press(&format!("{}\u{e007}", metrics.trim()));
     page.wait_for("#dialog", "The API key is invalid");
-    assert!(page.text("#dialog").contains(&node.address.to_string()), "the prompt should name the recipient");
+    assert!(
+        page.text("#dialog").contains(&node.address.to_string()),
+        "the prompt should name the recipient"
+    );
     page.screenshot("7-key");
     page.press(&format!("{}\u{e007}", admin.trim()));
     page.wait_for("#health", "The node is healthy");
@@ -203,7 +249,12 @@ fn console_does_not_send_the_key_to_another_process_on_the_port() {
     let dir = TempDir::new();
     let access = |name: &str| dir.path(name).display().to_string();
     assert_eq!(run(&["init", &access("")]).code, 0);
-    let flags = ["--cluster-secret-file", &access("cluster-secret"), "--api-keys-file", &access("api-keys")];
+    let flags = [
+        "--cluster-secret-file",
+        &access("cluster-secret"),
+        "--api-keys-file",
+        &access("api-keys"),
+    ];
     let mut node = Node::start("n1", &flags);
     let key = fs::read_to_string(access("admin-key")).expect("key file should be readable");
     let page = Browser::open(&format!("http://{}/console", node.address), (800, 800));
@@ -215,21 +266,38 @@ fn console_does_not_send_the_key_to_another_process_on_the_port() {
     page.press(&format!("{}\u{e007}", key.trim()));
     page.wait_for("#health", "The node is healthy");
     // Any later request can be in flight when the node dies. The browser then repeats it on a new connection.
-    assert_eq!(page.run("return credentials").to_string().matches(key.trim()).count(), 1);
+    assert_eq!(
+        page.run("return credentials")
+            .to_string()
+            .matches(key.trim())
+            .count(),
+        1
+    );
     node.process().kill();
-    let (impostor, (sender, requests)) =
-        (TcpListener::bind(node.address).expect("port should be free"), mpsc::channel());
+    let (impostor, (sender, requests)) = (
+        TcpListener::bind(node.address).expect("port should be free"),
+        mpsc::channel(),
+    );
     std::thread::spawn(move || {
         for mut stream in impostor.incoming().flatten() {
             let mut request = [0; 4096];
             let bytes = stream.read(&mut request).unwrap_or_default();
-            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 2\r\n\r\n{}");
+            let _ = stream
+                .write_all(b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 2\r\n\r\n{}");
             let _ = sender.send(String::from_utf8_lossy(&request[..bytes]).into_owned());
         }
     });
     page.wait_for("#dialog", "Send your API key to");
-    assert_eq!(requests.try_iter().find(|request| request.contains(key.trim())), None);
+    assert_eq!(
+        requests
+            .try_iter()
+            .find(|request| request.contains(key.trim())),
+        None
+    );
     page.run("document.querySelector('#dialog button').click()");
     let mut later = std::iter::from_fn(|| requests.recv_timeout(WAIT_TIMEOUT).ok()).take(100);
-    assert!(later.any(|request| request.contains(key.trim())), "the operator has confirmed");
+    assert!(
+        later.any(|request| request.contains(key.trim())),
+        "the operator has confirmed"
+    );
 }

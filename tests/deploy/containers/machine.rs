@@ -32,7 +32,16 @@ struct Machine(String);
 impl Machine {
     fn start(number: usize) -> Machine {
         let name = &format!("machine-{number}");
-        let identity = ["run", "--detach", "--name", name, "--hostname", name, "--network", NETWORK];
+        let identity = [
+            "run",
+            "--detach",
+            "--name",
+            name,
+            "--hostname",
+            name,
+            "--network",
+            NETWORK,
+        ];
         let image = IMAGES[number % IMAGES.len()];
         docker(&[&identity, DOCKER_OPTIONS, &[image, "sh", "-c", INIT]].concat());
         let machine = Machine(name.clone());
@@ -85,7 +94,8 @@ fn package_installs_upgrades_without_data_loss_and_purges() {
         machine.shell("test -s /usr/share/man/man1/shoal-node.1.gz && ! systemctl is-active shoal");
     }
     // Distribute the first machine's cluster secret and API keys to all machines.
-    let access = machines[0].shell("tar --create --gzip --directory /etc/shoal access | base64 --wrap=0");
+    let access =
+        machines[0].shell("tar --create --gzip --directory /etc/shoal access | base64 --wrap=0");
     http::set_api_key(machines[0].shell("cat /etc/shoal/access/admin-key").trim());
     for machine in &machines {
         machine.shell(&format!(
@@ -96,22 +106,48 @@ fn package_installs_upgrades_without_data_loss_and_purges() {
     }
     // `systemctl start` blocks until the node has joined, so start all nodes concurrently.
     for machine in &machines {
-        docker(&["exec", "--detach", &machine.0, "systemctl", "start", "shoal"]);
+        docker(&[
+            "exec",
+            "--detach",
+            &machine.0,
+            "systemctl",
+            "start",
+            "shoal",
+        ]);
     }
     let nodes: Vec<_> = machines.iter().map(Machine::address).collect();
     let all_healthy = || nodes.iter().all(|node| is_healthy(*node, NODES));
-    assert!(poll(WAIT_TIMEOUT, all_healthy), "{}", machines[0].shell("journalctl --unit shoal"));
+    assert!(
+        poll(WAIT_TIMEOUT, all_healthy),
+        "{}",
+        machines[0].shell("journalctl --unit shoal")
+    );
 
     let mut report = Report::begin(nodes[0]);
     for machine in &machines {
-        let others: Vec<_> = nodes.iter().copied().filter(|node| *node != machine.address()).collect();
-        report.step(&format!("package upgrade on {}", machine.0), &others, || {
-            let pid = machine.shell("systemctl show --property MainPID shoal");
-            machine.install(package);
-            assert_ne!(machine.shell("systemctl show --property MainPID shoal"), pid);
-            assert!(poll(WAIT_TIMEOUT, all_healthy), "{}", machine.shell("journalctl --unit shoal"));
-            nodes.clone()
-        });
+        let others: Vec<_> = nodes
+            .iter()
+            .copied()
+            .filter(|node| *node != machine.address())
+            .collect();
+        report.step(
+            &format!("package upgrade on {}", machine.0),
+            &others,
+            || {
+                let pid = machine.shell("systemctl show --property MainPID shoal");
+                machine.install(package);
+                assert_ne!(
+                    machine.shell("systemctl show --property MainPID shoal"),
+                    pid
+                );
+                assert!(
+                    poll(WAIT_TIMEOUT, all_healthy),
+                    "{}",
+                    machine.shell("journalctl --unit shoal")
+                );
+                nodes.clone()
+            },
+        );
     }
     report.end();
 
@@ -119,11 +155,19 @@ fn package_installs_upgrades_without_data_loss_and_purges() {
         println!(
             "{}: {}",
             machine.0,
-            machine.shell("systemctl --version").lines().next().unwrap_or_default()
+            machine
+                .shell("systemctl --version")
+                .lines()
+                .next()
+                .unwrap_or_default()
         );
         reload_and_hang(machine, all_healthy);
-        println!("{}", machine.shell("systemd-analyze security --no-pager shoal.service | tail -1"));
-        machine.shell("systemd-analyze security --no-pager --threshold=12 shoal.service > /dev/null");
+        println!(
+            "{}",
+            machine.shell("systemd-analyze security --no-pager shoal.service | tail -1")
+        );
+        machine
+            .shell("systemd-analyze security --no-pager --threshold=12 shoal.service > /dev/null");
     }
     machines[0].shell(
         "cd /etc/shoal && echo 'listen = \"127.0.0.1:8002\"' > b.toml && systemctl start shoal@b && rm b.toml",
@@ -143,16 +187,41 @@ fn reload_and_hang(machine: &Machine, is_cluster_healthy: impl Fn() -> bool) {
     machine.shell(
         "sed --in-place 's/^listen/log = \"debug\"\\nlisten/' /etc/shoal/shoal.toml; systemctl reload shoal",
     );
-    let has_reloaded = || machine.shell("journalctl --unit shoal").contains("configuration reloaded");
-    assert!(poll(WAIT_TIMEOUT, has_reloaded), "{}", machine.shell("journalctl --unit shoal"));
+    let has_reloaded = || {
+        machine
+            .shell("journalctl --unit shoal")
+            .contains("configuration reloaded")
+    };
+    assert!(
+        poll(WAIT_TIMEOUT, has_reloaded),
+        "{}",
+        machine.shell("journalctl --unit shoal")
+    );
     machine.shell("systemctl is-active shoal");
     machine.shell(
         "mkdir -p /run/systemd/system/shoal.service.d; \
          printf '[Service]\\nWatchdogSec=2\\n' > /run/systemd/system/shoal.service.d/test.conf; \
          systemctl daemon-reload; systemctl restart shoal; kill -STOP $(systemctl show --property MainPID --value shoal)",
     );
-    let has_restarted = || machine.shell("systemctl show --property NRestarts --value shoal").trim() == "1";
-    assert!(poll(Duration::from_secs(30), has_restarted), "{}", machine.shell("journalctl --unit shoal"));
-    assert!(machine.shell("journalctl --unit shoal").contains("Watchdog timeout"));
-    assert!(poll(WAIT_TIMEOUT, is_cluster_healthy), "{}", machine.shell("journalctl --unit shoal"));
+    let has_restarted = || {
+        machine
+            .shell("systemctl show --property NRestarts --value shoal")
+            .trim()
+            == "1"
+    };
+    assert!(
+        poll(Duration::from_secs(30), has_restarted),
+        "{}",
+        machine.shell("journalctl --unit shoal")
+    );
+    assert!(
+        machine
+            .shell("journalctl --unit shoal")
+            .contains("Watchdog timeout")
+    );
+    assert!(
+        poll(WAIT_TIMEOUT, is_cluster_healthy),
+        "{}",
+        machine.shell("journalctl --unit shoal")
+    );
 }

@@ -32,13 +32,21 @@ const COMMAND_TIMEOUT: &str = "5m";
 /// Runs a command, asserts that it succeeds in time, and returns its stdout.
 #[track_caller]
 fn output(program: &str, arguments: &[&str]) -> String {
-    let Output { status, stdout, stderr } = Command::new("timeout")
+    let Output {
+        status,
+        stdout,
+        stderr,
+    } = Command::new("timeout")
         .args(["--verbose", "--kill-after=10s", COMMAND_TIMEOUT, program])
         .args(arguments)
         .output()
         .expect("`timeout` should be installed");
     let text = String::from_utf8_lossy(&stdout).into_owned();
-    assert!(status.success(), "{program} {arguments:?}: {text}{}", String::from_utf8_lossy(&stderr));
+    assert!(
+        status.success(),
+        "{program} {arguments:?}: {text}{}",
+        String::from_utf8_lossy(&stderr)
+    );
     text
 }
 
@@ -56,9 +64,17 @@ fn try_docker(arguments: &[&str]) {
 /// The first block of shell commands in a section of `docs/deploy.md`.
 fn commands(section: &str) -> String {
     let page = include_str!("../../../docs/deploy.md");
-    let (_, after) = page.split_once(&format!("\n## {section}\n")).expect("section should exist");
-    let (_, block) = after.split_once("\n```sh\n").expect("section should have a shell code block");
-    block.split("```").next().expect("code block should be closed").into()
+    let (_, after) = page
+        .split_once(&format!("\n## {section}\n"))
+        .expect("section should exist");
+    let (_, block) = after
+        .split_once("\n```sh\n")
+        .expect("section should have a shell code block");
+    block
+        .split("```")
+        .next()
+        .expect("code block should be closed")
+        .into()
 }
 
 fn preloaded_path(number: usize) -> String {
@@ -85,14 +101,21 @@ impl Report {
                 .expect("node should respond");
             assert_eq!(stored.status, 204, "{}", stored.text());
         }
-        println!("| step | duration | requests to other nodes | failed | stale | p99 | values lost |");
+        println!(
+            "| step | duration | requests to other nodes | failed | stale | p99 | values lost |"
+        );
         println!("| --- | --- | --- | --- | --- | --- | --- |");
         Report(Vec::new())
     }
 
     /// Runs `action` while sending client requests to the nodes in `loaded`, then prints the error counts and
     /// latency. `action` must return the addresses of the nodes that exist afterward.
-    fn step(&mut self, name: &str, loaded: &[SocketAddr], action: impl FnOnce() -> Vec<SocketAddr>) {
+    fn step(
+        &mut self,
+        name: &str,
+        loaded: &[SocketAddr],
+        action: impl FnOnce() -> Vec<SocketAddr>,
+    ) {
         let keys = Keys::store(KEYS, loaded[0]);
         let load = Load::start(&keys, loaded, PER_SECOND * loaded.len() as f64, ALL_KINDS);
         let started = Instant::now();
@@ -100,11 +123,29 @@ impl Report {
         let took = started.elapsed();
         let samples = load.stop();
         let reasons = |wanted: fn(&Outcome) -> Option<&String>| -> Vec<&String> {
-            samples.iter().filter_map(|sample| wanted(&sample.outcome)).collect()
+            samples
+                .iter()
+                .filter_map(|sample| wanted(&sample.outcome))
+                .collect()
         };
-        let failed = reasons(|outcome| if let Outcome::Failed(why) = outcome { Some(why) } else { None });
-        let stale = reasons(|outcome| if let Outcome::Stale(why) = outcome { Some(why) } else { None });
-        let lost: usize = nodes.iter().map(|node| lost_at(*node) + keys.stale_at(*node).len()).sum();
+        let failed = reasons(|outcome| {
+            if let Outcome::Failed(why) = outcome {
+                Some(why)
+            } else {
+                None
+            }
+        });
+        let stale = reasons(|outcome| {
+            if let Outcome::Stale(why) = outcome {
+                Some(why)
+            } else {
+                None
+            }
+        });
+        let lost: usize = nodes
+            .iter()
+            .map(|node| lost_at(*node) + keys.stale_at(*node).len())
+            .sum();
         println!(
             "| {name} | {:.1} s | {} | {} | {} | {:.0} ms | {lost} |",
             took.as_secs_f64(),
@@ -114,7 +155,8 @@ impl Report {
             latencies(&samples).quantile(0.99),
         );
         if failed.len() + stale.len() + lost > 0 {
-            self.0.push(format!("{name}: {lost} lost, {failed:?}, {stale:?}"));
+            self.0
+                .push(format!("{name}: {lost} lost, {failed:?}, {stale:?}"));
         }
     }
 
@@ -134,10 +176,24 @@ fn image_is_small_and_has_no_secret_shell_or_root_user() {
     let history = docker(&["history", "--no-trunc", "--format", "{{.CreatedBy}}", IMAGE]);
     println!("{history}");
     assert!(!history.to_lowercase().contains("secret"), "{history}");
-    assert_eq!(docker(&["inspect", "--format", "{{.Config.User}}", IMAGE]).trim(), "65532:65532");
+    assert_eq!(
+        docker(&["inspect", "--format", "{{.Config.User}}", IMAGE]).trim(),
+        "65532:65532"
+    );
     let files = docker(&["create", IMAGE]);
-    let listed = output("sh", &["-c", &format!("docker export {} | tar --list", files.trim())]);
+    let listed = output(
+        "sh",
+        &[
+            "-c",
+            &format!("docker export {} | tar --list", files.trim()),
+        ],
+    );
     docker(&["rm", files.trim()]);
     println!("{listed}");
-    assert!(!listed.lines().any(|file| file.ends_with("/sh") || file.starts_with("tmp")), "{listed}");
+    assert!(
+        !listed
+            .lines()
+            .any(|file| file.ends_with("/sh") || file.starts_with("tmp")),
+        "{listed}"
+    );
 }

@@ -30,17 +30,22 @@ impl Prometheus {
     /// Calls the Prometheus API and returns the `data` field. Uses HTTP/1.0 to avoid a chunked response.
     fn get(&self, path: &str) -> Value {
         let request = format!("GET /api/v1/{path} HTTP/1.0\r\n\r\n");
-        let response = http::exchange(self.0, request.as_bytes()).expect("Prometheus should respond");
+        let response =
+            http::exchange(self.0, request.as_bytes()).expect("Prometheus should respond");
         assert_eq!(response.status, 200, "{path}: {}", response.text());
         response.json()["data"].clone()
     }
 
     /// The names of the firing alerts.
     fn firing(&self) -> Vec<String> {
-        let alerts = self.get("alerts")["alerts"].as_array().cloned().unwrap_or_default();
+        let alerts = self.get("alerts")["alerts"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
         let firing = alerts.iter().filter(|alert| alert["state"] == "firing");
-        let mut names: Vec<_> =
-            firing.filter_map(|alert| Some(alert["labels"]["alertname"].as_str()?.to_string())).collect();
+        let mut names: Vec<_> = firing
+            .filter_map(|alert| Some(alert["labels"]["alertname"].as_str()?.to_string()))
+            .collect();
         names.sort_unstable();
         names.dedup();
         names
@@ -48,7 +53,10 @@ impl Prometheus {
 
     fn query(&self, expression: &str) -> Vec<Value> {
         let path = format!("query?query={}", http::encode(expression));
-        self.get(&path)["result"].as_array().cloned().unwrap_or_default()
+        self.get(&path)["result"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default()
     }
 }
 
@@ -58,16 +66,29 @@ fn queries(node: &str) -> Vec<String> {
     let dashboard: Value =
         serde_json::from_str(&fs::read_to_string(file).expect("dashboard should be readable"))
             .expect("dashboard should be valid JSON");
-    let panels = dashboard["panels"].as_array().expect("dashboard should have panels").iter();
-    let targets = panels.filter_map(|panel| panel["targets"].as_array()).flatten();
-    let fill =
-        |text: &str| text.replace("$job", "shoal").replace("$node", node).replace("$__rate_interval", "30s");
-    targets.map(|target| fill(target["expr"].as_str().expect("target should have a query"))).collect()
+    let panels = dashboard["panels"]
+        .as_array()
+        .expect("dashboard should have panels")
+        .iter();
+    let targets = panels
+        .filter_map(|panel| panel["targets"].as_array())
+        .flatten();
+    let fill = |text: &str| {
+        text.replace("$job", "shoal")
+            .replace("$node", node)
+            .replace("$__rate_interval", "30s")
+    };
+    targets
+        .map(|target| fill(target["expr"].as_str().expect("target should have a query")))
+        .collect()
 }
 
 #[test]
 fn alert_rules_pass_their_unit_tests() {
-    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/prometheus/alerts.test.yaml");
+    let file = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/deploy/prometheus/alerts.test.yaml"
+    );
     output("promtool", &["test", "rules", file]);
 }
 
@@ -77,20 +98,37 @@ fn node_failure_alerts_until_recovery_and_every_panel_has_data() {
     let compose = Compose::start(IMAGE, NODES);
     let containers = compose.containers();
     let loaded: Vec<_> = containers.values().take(2).map(|id| address(id)).collect();
-    let load = Load::start(&Keys::store(KEYS, loaded[0]), &loaded, PER_SECOND * 2.0, ALL_KINDS);
+    let load = Load::start(
+        &Keys::store(KEYS, loaded[0]),
+        &loaded,
+        PER_SECOND * 2.0,
+        ALL_KINDS,
+    );
     let prometheus = Prometheus(compose.start_prometheus(PROMETHEUS_IMAGE));
     let is_ready = || {
         http::exchange(prometheus.0, b"GET /-/ready HTTP/1.0\r\n\r\n")
             .is_ok_and(|response| response.status == 200)
     };
     assert!(poll(ALERT_TIMEOUT, is_ready), "Prometheus did not start");
-    assert!(poll(ALERT_TIMEOUT, || prometheus.query("up == 1").len() == 3), "{:?}", prometheus.query("up"));
+    assert!(
+        poll(ALERT_TIMEOUT, || prometheus.query("up == 1").len() == 3),
+        "{:?}",
+        prometheus.query("up")
+    );
 
     docker(&["pause", &containers[&3]]);
     let expected_alerts = ["ShoalMemberDead", "ShoalNodeDown"];
-    assert!(poll(ALERT_TIMEOUT, || prometheus.firing() == expected_alerts), "{:?}", prometheus.firing());
+    assert!(
+        poll(ALERT_TIMEOUT, || prometheus.firing() == expected_alerts),
+        "{:?}",
+        prometheus.firing()
+    );
     docker(&["unpause", &containers[&3]]);
-    assert!(poll(ALERT_TIMEOUT, || prometheus.firing().is_empty()), "{:?}", prometheus.firing());
+    assert!(
+        poll(ALERT_TIMEOUT, || prometheus.firing().is_empty()),
+        "{:?}",
+        prometheus.firing()
+    );
 
     let node = prometheus.query("shoal_joined")[0]["metric"]["node"]
         .as_str()
@@ -98,7 +136,10 @@ fn node_failure_alerts_until_recovery_and_every_panel_has_data() {
         .to_string();
     let queries = queries(&node);
     assert!(queries.len() > 20, "{queries:?}");
-    let empty: Vec<_> = queries.iter().filter(|query| prometheus.query(query).is_empty()).collect();
+    let empty: Vec<_> = queries
+        .iter()
+        .filter(|query| prometheus.query(query).is_empty())
+        .collect();
     assert!(empty.is_empty(), "no data for {empty:#?}");
     load.stop();
 }

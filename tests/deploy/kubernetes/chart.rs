@@ -18,7 +18,11 @@ impl Rendered {
             "helm template --dry-run=server {arguments} | kubectl create --dry-run=server --output json --filename -"
         ));
         let objects = serde_json::Deserializer::from_str(&printed).into_iter();
-        Rendered(objects.map(|object| object.expect("kubectl output should be JSON")).collect())
+        Rendered(
+            objects
+                .map(|object| object.expect("kubectl output should be JSON"))
+                .collect(),
+        )
     }
 
     fn with_values(namespace: &Namespace, values: &str) -> Rendered {
@@ -28,7 +32,10 @@ impl Rendered {
 
     /// Returns the first object of the given kind, or null.
     fn get(&self, kind: &str) -> &Value {
-        self.0.iter().find(|object| object["kind"] == kind).unwrap_or(&Value::Null)
+        self.0
+            .iter()
+            .find(|object| object["kind"] == kind)
+            .unwrap_or(&Value::Null)
     }
 
     fn pod(&self) -> &Value {
@@ -36,7 +43,11 @@ impl Rendered {
     }
 
     fn names(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().map(|object| object["metadata"]["name"].as_str().expect("object should have a name"))
+        self.0.iter().map(|object| {
+            object["metadata"]["name"]
+                .as_str()
+                .expect("object should have a name")
+        })
     }
 }
 
@@ -50,7 +61,10 @@ fn plain_manifests_match_the_chart() {
             rendered == namespace.run(&format!("cat deploy/kubernetes/{file}")),
             "{file} is out of date; run `make manifests`"
         );
-        assert!(!rendered.contains("kind: Secret"), "{file} must not contain a Secret");
+        assert!(
+            !rendered.contains("kind: Secret"),
+            "{file} must not contain a Secret"
+        );
     }
 }
 
@@ -58,15 +72,26 @@ fn plain_manifests_match_the_chart() {
 fn subchart_names_do_not_collide_with_the_parent() {
     let namespace = Namespace::new("subchart");
     namespace.run("mkdir -p parent/charts; cp -rL deploy/helm/shoal parent/charts");
-    let chart = format!("apiVersion: v2\nname: parent\nversion: 1.0.0{}", readme_yaml("As a subchart"));
+    let chart = format!(
+        "apiVersion: v2\nname: parent\nversion: 1.0.0{}",
+        readme_yaml("As a subchart")
+    );
     namespace.write("parent/Chart.yaml", &chart);
     for release in ["web", "shoal-web"] {
         let rendered = Rendered::new(
             &namespace,
             &format!("{release} parent --set shoal.enabled=true,global.domain=example"),
         );
-        assert!(rendered.names().all(|name| name.starts_with(&format!("{release}-shoal"))));
-        assert!(rendered.names().any(|name| name == format!("{release}-shoal-app")));
+        assert!(
+            rendered
+                .names()
+                .all(|name| name.starts_with(&format!("{release}-shoal")))
+        );
+        assert!(
+            rendered
+                .names()
+                .any(|name| name == format!("{release}-shoal-app"))
+        );
     }
 }
 
@@ -74,7 +99,10 @@ fn subchart_names_do_not_collide_with_the_parent() {
 fn the_longest_release_names_give_valid_and_distinct_names() {
     let namespace = Namespace::new("names");
     let [first, second] = ["a", "b"].map(|last| {
-        let rendered = Rendered::new(&namespace, &format!("{}{last} deploy/helm/shoal", "r".repeat(52)));
+        let rendered = Rendered::new(
+            &namespace,
+            &format!("{}{last} deploy/helm/shoal", "r".repeat(52)),
+        );
         rendered.get("StatefulSet")["metadata"]["name"]
             .as_str()
             .expect("StatefulSet should have a name")
@@ -82,7 +110,10 @@ fn the_longest_release_names_give_valid_and_distinct_names() {
     });
     // Kubernetes appends 11 characters to the StatefulSet name to form the `controller-revision-hash` label,
     // which is limited to 63 characters. A dry run does not check this limit, so check it here.
-    assert!(first.len() + 11 <= 63 && first != second, "{first}, {second}");
+    assert!(
+        first.len() + 11 <= 63 && first != second,
+        "{first}, {second}"
+    );
 }
 
 #[test]
@@ -97,7 +128,9 @@ fn unknown_and_mistyped_values_are_rejected() {
         "settings.join=a",
     ];
     for mistake in mistakes {
-        let error = namespace.error_of(&format!("helm template shoal deploy/helm/shoal --set {mistake}"));
+        let error = namespace.error_of(&format!(
+            "helm template shoal deploy/helm/shoal --set {mistake}"
+        ));
         assert!(error.contains("schema"), "{mistake}: {error}");
     }
 }
@@ -112,15 +145,25 @@ fn the_schema_has_every_setting_that_the_chart_does_not_own() {
     let listed = schema["properties"]["settings"]["propertyNames"]["enum"]
         .as_array()
         .expect("schema should list the settings");
-    let mut known: Vec<_> = listed.iter().filter_map(Value::as_str).chain(owned).collect();
+    let mut known: Vec<_> = listed
+        .iter()
+        .filter_map(Value::as_str)
+        .chain(owned)
+        .collect();
     let config = run(&["config"]).stdout;
     // Each setting is printed as `NAME = VALUE` or `# NAME is not set.`
-    let lines = config.lines().filter(|line| !line.starts_with('#') || line.ends_with(" is not set."));
-    let mut settings: Vec<_> =
-        lines.filter_map(|line| line.trim_start_matches("# ").split(' ').next()).collect();
+    let lines = config
+        .lines()
+        .filter(|line| !line.starts_with('#') || line.ends_with(" is not set."));
+    let mut settings: Vec<_> = lines
+        .filter_map(|line| line.trim_start_matches("# ").split(' ').next())
+        .collect();
     known.sort_unstable();
     settings.sort_unstable();
-    assert_eq!(known, settings, "values.schema.json and `shoal config` differ");
+    assert_eq!(
+        known, settings,
+        "values.schema.json and `shoal config` differ"
+    );
 }
 
 #[test]
@@ -140,7 +183,11 @@ fn conventional_values_reach_the_pods() {
     let rendered = Rendered::with_values(&namespace, &values.to_string());
     let (metadata, spec) = (&rendered.pod()["metadata"], &rendered.pod()["spec"]);
     assert_eq!(rendered.get("StatefulSet")["spec"]["replicas"], 4);
-    assert!(rendered.get("ConfigMap")["data"]["shoal.toml"].to_string().contains("quorum = 3"));
+    assert!(
+        rendered.get("ConfigMap")["data"]["shoal.toml"]
+            .to_string()
+            .contains("quorum = 3")
+    );
     assert_eq!(spec["containers"][0]["image"], "registry.example/cache:2");
     assert_eq!(spec["containers"][0]["imagePullPolicy"], "Never");
     assert_eq!(metadata["annotations"]["team"], "web");
@@ -166,16 +213,28 @@ fn labels_account_sidecars_and_source_ranges_reach_their_objects() {
     });
     namespace.write("values.yaml", &values.to_string());
     // A dry run creates no service account, so it would reject the test pod.
-    let rendered = Rendered::new(&namespace, "shoal deploy/helm/shoal --values values.yaml --skip-tests");
+    let rendered = Rendered::new(
+        &namespace,
+        "shoal deploy/helm/shoal --values values.yaml --skip-tests",
+    );
     for object in rendered.0.iter().chain([rendered.pod()]) {
         let labels = &object["metadata"]["labels"];
-        assert!(labels["team"] == "web" && labels["app.kubernetes.io/name"] == "shoal", "{object}");
+        assert!(
+            labels["team"] == "web" && labels["app.kubernetes.io/name"] == "shoal",
+            "{object}"
+        );
     }
     let account = &rendered.get("ServiceAccount")["metadata"];
     assert_eq!(account["annotations"]["role"], "cache");
-    assert_eq!(rendered.pod()["spec"]["serviceAccountName"], account["name"]);
+    assert_eq!(
+        rendered.pod()["spec"]["serviceAccountName"],
+        account["name"]
+    );
     assert_eq!(rendered.pod()["spec"]["containers"][1]["name"], "exporter");
-    assert_eq!(rendered.get("Service")["spec"]["loadBalancerSourceRanges"], json!(["10.0.0.0/8"]));
+    assert_eq!(
+        rendered.get("Service")["spec"]["loadBalancerSourceRanges"],
+        json!(["10.0.0.0/8"])
+    );
 }
 
 #[test]
@@ -185,7 +244,10 @@ fn image_has_the_global_registry_and_a_numeric_tag() {
         let image = json!({"repository": repository, "tag": 20_261_231});
         let values = json!({"global": {"imageRegistry": "mirror.example"}, "image": image});
         let rendered = Rendered::with_values(&namespace, &values.to_string());
-        assert_eq!(rendered.pod()["spec"]["containers"][0]["image"], "mirror.example/team/cache:20261231");
+        assert_eq!(
+            rendered.pod()["spec"]["containers"][0]["image"],
+            "mirror.example/team/cache:20261231"
+        );
     }
 }
 
@@ -208,7 +270,9 @@ fn the_network_policy_can_be_widened_or_turned_off() {
         json!({"from": [{"podSelector": {}}, peer], "ports": ports})
     );
     assert!(
-        Rendered::with_values(&namespace, "networkPolicy: {enabled: false}").get("NetworkPolicy").is_null()
+        Rendered::with_values(&namespace, "networkPolicy: {enabled: false}")
+            .get("NetworkPolicy")
+            .is_null()
     );
 }
 
@@ -236,9 +300,13 @@ fn rendering_is_deterministic_with_an_existing_secret() {
     };
     let rendered = render();
     assert_eq!(rendered, render());
-    assert!(!rendered.contains("kind: Secret") && !rendered.contains("secretName: shoal"), "{rendered}");
     assert!(
-        rendered.contains("{name: mine, key: metrics-key}") && rendered.contains("alert: ShoalNodeDown"),
+        !rendered.contains("kind: Secret") && !rendered.contains("secretName: shoal"),
+        "{rendered}"
+    );
+    assert!(
+        rendered.contains("{name: mine, key: metrics-key}")
+            && rendered.contains("alert: ShoalNodeDown"),
         "{rendered}"
     );
 }
@@ -250,8 +318,10 @@ fn the_service_has_the_sentinel_and_cluster_ports() {
         "helm install shoal deploy/helm/shoal {SMALL} --set replicaCount=1,sentinel.enabled=true,redisCluster.enabled=true --wait"
     ));
     namespace.wait_for_service();
-    let (pod, password) =
-        (namespace.run("kubectl get pod shoal-0 --output jsonpath={.status.podIP}"), namespace.password());
+    let (pod, password) = (
+        namespace.run("kubectl get pod shoal-0 --output jsonpath={.status.podIP}"),
+        namespace.password(),
+    );
     let call = |port, command| {
         Redis::connect(namespace.service(port), &password)
             .and_then(|mut redis| redis.call(command))
@@ -261,21 +331,35 @@ fn the_service_has_the_sentinel_and_cluster_ports() {
         call(26379, "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster"),
         [Some(pod.clone()), Some("8001".into())]
     );
-    assert_eq!(call(6380, "CLUSTER SLOTS")[2..4], [Some(pod), Some("6380".into())]);
+    assert_eq!(
+        call(6380, "CLUSTER SLOTS")[2..4],
+        [Some(pod), Some("6380".into())]
+    );
 }
 
 #[test]
 fn zone_is_the_label_of_the_pod_or_else_its_machine() {
     let namespace = Namespace::new("zones");
     // Kubernetes 1.34 does not set the label yet.
-    for (name, values) in [("shoal", ""), ("shoal-east", r",'podLabels.topology\.kubernetes\.io/zone=east'")]
-    {
+    for (name, values) in [
+        ("shoal", ""),
+        (
+            "shoal-east",
+            r",'podLabels.topology\.kubernetes\.io/zone=east'",
+        ),
+    ] {
         namespace.run(&format!(
             "helm install {name} deploy/helm/shoal {SMALL} --set replicaCount=1{values} --wait"
         ));
     }
-    let zone =
-        |pod| namespace.run(&format!("kubectl exec {pod} -- /shoal nodes | awk 'NR == 2 {{ printf $3 }}'"));
-    assert_eq!(zone("shoal-0"), namespace.run("kubectl get pod shoal-0 --output jsonpath={.spec.nodeName}"));
+    let zone = |pod| {
+        namespace.run(&format!(
+            "kubectl exec {pod} -- /shoal nodes | awk 'NR == 2 {{ printf $3 }}'"
+        ))
+    };
+    assert_eq!(
+        zone("shoal-0"),
+        namespace.run("kubectl get pod shoal-0 --output jsonpath={.spec.nodeName}")
+    );
     assert_eq!(zone("shoal-east-0"), "east");
 }

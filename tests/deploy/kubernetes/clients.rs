@@ -78,8 +78,13 @@ impl Redis {
     /// Sends a command such as `GET key`, and returns the reply as a list of strings. Nested arrays are
     /// flattened, and nil becomes `None`.
     pub(crate) fn call(&mut self, command: &str) -> Result<Vec<Option<String>>, Error> {
-        let words: Vec<_> = command.split(' ').map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
-        self.0.get_mut().write_all(format!("*{}\r\n{}", words.len(), words.concat()).as_bytes())?;
+        let words: Vec<_> = command
+            .split(' ')
+            .map(|word| format!("${}\r\n{word}\r\n", word.len()))
+            .collect();
+        self.0
+            .get_mut()
+            .write_all(format!("*{}\r\n{}", words.len(), words.concat()).as_bytes())?;
         self.reply()
     }
 
@@ -95,11 +100,14 @@ impl Redis {
                 self.0.read_exact(&mut bytes)?;
                 Ok(vec![Some(String::from_utf8_lossy(&bytes[..length]).into())])
             }
-            ("*", Ok(length)) => {
-                Ok((0..length).map(|_| self.reply()).collect::<Result<Vec<_>, _>>()?.concat())
-            }
+            ("*", Ok(length)) => Ok((0..length)
+                .map(|_| self.reply())
+                .collect::<Result<Vec<_>, _>>()?
+                .concat()),
             // The error replies are listed in docs/compatibility.md.
-            ("-", _) if rest.contains("may have been applied") => Err(Error::Ambiguous(rest.into())),
+            ("-", _) if rest.contains("may have been applied") => {
+                Err(Error::Ambiguous(rest.into()))
+            }
             ("-", _) => Err(Error::Refused(rest.into())),
             _ => Err(Error::Incorrect(line)),
         }
@@ -115,7 +123,10 @@ trait Connection {
 
 impl Connection for Redis {
     fn get(&mut self, key: &str) -> Result<Option<u64>, Error> {
-        self.call(&format!("GET {key}"))?[0].as_deref().map(number).transpose()
+        self.call(&format!("GET {key}"))?[0]
+            .as_deref()
+            .map(number)
+            .transpose()
     }
 
     fn set(&mut self, key: &str, value: u64) -> Result<(), Error> {
@@ -126,7 +137,11 @@ impl Connection for Redis {
     }
 
     fn increment(&mut self, key: &str) -> Result<u64, Error> {
-        number(self.call(&format!("INCR {key}"))?[0].as_deref().unwrap_or("nil"))
+        number(
+            self.call(&format!("INCR {key}"))?[0]
+                .as_deref()
+                .unwrap_or("nil"),
+        )
     }
 }
 
@@ -139,28 +154,46 @@ struct Http {
 
 impl Http {
     fn connect(address: SocketAddr, password: &str) -> Result<Http, Error> {
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime should start");
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .expect("runtime should start");
         let connection = within_timeout(&runtime, http::Connection::open(address))
             .map_err(|error| Error::Refused(format!("connect: {error}")))?;
-        Ok(Http { connection, runtime, authorization: format!("Bearer {password}") })
+        Ok(Http {
+            connection,
+            runtime,
+            authorization: format!("Bearer {password}"),
+        })
     }
 
     fn call(&mut self, method: &str, key: &str, body: &str) -> Result<http::Response, Error> {
-        let content_type = if method == "PATCH" { "application/json" } else { "text/plain" };
+        let content_type = if method == "PATCH" {
+            "application/json"
+        } else {
+            "text/plain"
+        };
         let headers = [
             ("authorization", self.authorization.as_str()),
             ("content-type", content_type),
             ("accept", "application/json"),
         ];
         let path = key_path(key);
-        let response =
-            within_timeout(&self.runtime, self.connection.request(method, &path, &headers, body.as_bytes()))?;
+        let response = within_timeout(
+            &self.runtime,
+            self.connection
+                .request(method, &path, &headers, body.as_bytes()),
+        )?;
         match (response.status, method) {
             (200 | 204, _) | (404, "GET") => Ok(response),
-            _ if response.json()["error"] == "forward_failed" => Err(Error::Ambiguous(response.text())),
+            _ if response.json()["error"] == "forward_failed" => {
+                Err(Error::Ambiguous(response.text()))
+            }
             (503, _) => Err(Error::Refused(response.text())),
-            (status, _) => Err(Error::Incorrect(format!("{method}: {status} {}", response.text()))),
+            (status, _) => Err(Error::Incorrect(format!(
+                "{method}: {status} {}",
+                response.text()
+            ))),
         }
     }
 }
@@ -168,7 +201,9 @@ impl Http {
 impl Connection for Http {
     fn get(&mut self, key: &str) -> Result<Option<u64>, Error> {
         let response = self.call("GET", key, "")?;
-        (response.status == 200).then(|| value_of(&response)).transpose()
+        (response.status == 200)
+            .then(|| value_of(&response))
+            .transpose()
     }
 
     fn set(&mut self, key: &str, value: u64) -> Result<(), Error> {
@@ -180,7 +215,10 @@ impl Connection for Http {
     }
 }
 
-fn within_timeout<T>(runtime: &Runtime, future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+fn within_timeout<T>(
+    runtime: &Runtime,
+    future: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
     runtime.block_on(async { tokio::time::timeout(TIMEOUT, future).await? })
 }
 
@@ -189,7 +227,8 @@ fn value_of(response: &http::Response) -> Result<u64, Error> {
 }
 
 fn number(text: &str) -> Result<u64, Error> {
-    text.parse().map_err(|_| Error::Incorrect(format!("not a number: {text}")))
+    text.parse()
+        .map_err(|_| Error::Incorrect(format!("not a number: {text}")))
 }
 
 /// A handle to four running clients, one for each combination of protocol (Redis or HTTP) and connection
@@ -219,12 +258,28 @@ pub(crate) struct Tally {
 impl Clients {
     pub(crate) fn start(http: SocketAddr, redis: SocketAddr, password: String) -> Clients {
         let (stop, tally, write_once_keys) = Default::default();
-        let shared = Arc::new(Shared { http, redis, password, stop, tally, write_once_keys });
-        let kinds = [(true, usize::MAX), (true, SHORT_LIVED), (false, usize::MAX), (false, SHORT_LIVED)];
+        let shared = Arc::new(Shared {
+            http,
+            redis,
+            password,
+            stop,
+            tally,
+            write_once_keys,
+        });
+        let kinds = [
+            (true, usize::MAX),
+            (true, SHORT_LIVED),
+            (false, usize::MAX),
+            (false, SHORT_LIVED),
+        ];
         let spawn = |(id, (is_redis, requests_per_connection))| {
             let shared = shared.clone();
             thread::spawn(move || {
-                Client { id, ..Client::default() }.run(&shared, is_redis, requests_per_connection);
+                Client {
+                    id,
+                    ..Client::default()
+                }
+                .run(&shared, is_redis, requests_per_connection);
             })
         };
         let threads = kinds.into_iter().enumerate().map(spawn).collect();
@@ -238,7 +293,10 @@ impl Clients {
 
     /// Returns the request count and the errors since the last call, and resets them.
     pub(crate) fn take(&self) -> Tally {
-        assert!(!self.threads.iter().any(JoinHandle::is_finished), "a client has panicked");
+        assert!(
+            !self.threads.iter().any(JoinHandle::is_finished),
+            "a client has panicked"
+        );
         std::mem::take(&mut self.shared.tally.lock())
     }
 
@@ -246,13 +304,18 @@ impl Clients {
     /// lost keys.
     pub(crate) fn audit(&self) -> (usize, Vec<String>) {
         let write_once_keys = self.shared.write_once_keys.lock().clone();
-        let mut redis =
-            Redis::connect(self.shared.redis, &self.shared.password).expect("audit client should connect");
+        let mut redis = Redis::connect(self.shared.redis, &self.shared.password)
+            .expect("audit client should connect");
         let mut lost = Vec::new();
         for keys in write_once_keys.chunks(100) {
-            let values = redis.call(&format!("MGET {}", keys.join(" "))).expect("MGET should succeed");
+            let values = redis
+                .call(&format!("MGET {}", keys.join(" ")))
+                .expect("MGET should succeed");
             assert_eq!(values.len(), keys.len());
-            let missing = keys.iter().zip(values).filter(|(_, value)| value.as_deref() != Some("1"));
+            let missing = keys
+                .iter()
+                .zip(values)
+                .filter(|(_, value)| value.as_deref() != Some("1"));
             lost.extend(missing.map(|(key, _)| key.clone()));
         }
         (write_once_keys.len(), lost)
@@ -291,11 +354,14 @@ impl Client {
         };
         let mut open = None;
         for turn in (1..).take_while(|_| !shared.stop.load(Ordering::Relaxed)) {
-            let result = open.take().map_or_else(connect, Ok).and_then(|mut connection| {
-                self.request(&mut *connection, turn, shared)?;
-                open = (turn % requests_per_connection != 0).then_some(connection);
-                Ok(())
-            });
+            let result = open
+                .take()
+                .map_or_else(connect, Ok)
+                .and_then(|mut connection| {
+                    self.request(&mut *connection, turn, shared)?;
+                    open = (turn % requests_per_connection != 0).then_some(connection);
+                    Ok(())
+                });
             let mut tally = shared.tally.lock();
             tally.requests += 1;
             tally.errors.extend(result.err());
@@ -319,12 +385,19 @@ impl Client {
             2 => self.increment(connection),
             _ => {
                 let key = format!("kept-{}-{round}", self.id);
-                connection.set(&key, 1).map(|()| shared.write_once_keys.lock().push(key))
+                connection
+                    .set(&key, 1)
+                    .map(|()| shared.write_once_keys.lock().push(key))
             }
         }
     }
 
-    fn write(&mut self, connection: &mut dyn Connection, key: usize, value: u64) -> Result<(), Error> {
+    fn write(
+        &mut self,
+        connection: &mut dyn Connection,
+        key: usize,
+        value: u64,
+    ) -> Result<(), Error> {
         let result = connection.set(&format!("key-{}-{key}", self.id), value);
         match result {
             Ok(()) => self.acknowledged[key] = Some(value),
@@ -337,16 +410,21 @@ impl Client {
     fn read(&self, connection: &mut dyn Connection, key: usize) -> Result<(), Error> {
         let name = format!("key-{}-{key}", self.id);
         let (found, expected) = (connection.get(&name)?, self.acknowledged[key]);
-        if found == expected || found.is_some_and(|value| self.ambiguous_writes.contains(&(key, value))) {
+        if found == expected
+            || found.is_some_and(|value| self.ambiguous_writes.contains(&(key, value)))
+        {
             return Ok(());
         }
-        Err(Error::Incorrect(format!("{name} is {found:?}, but {expected:?} was acknowledged")))
+        Err(Error::Incorrect(format!(
+            "{name} is {found:?}, but {expected:?} was acknowledged"
+        )))
     }
 
     fn increment(&mut self, connection: &mut dyn Connection) -> Result<(), Error> {
         let name = format!("counter-{}", self.id);
         let count = connection.increment(&name).inspect_err(|error| {
-            self.ambiguous_increments += u64::from(matches!(error, Error::Closed | Error::Ambiguous(_)));
+            self.ambiguous_increments +=
+                u64::from(matches!(error, Error::Closed | Error::Ambiguous(_)));
         })?;
         let before = std::mem::replace(&mut self.count, count);
         // The counter must have grown by 1, plus at most 1 for each increment whose outcome is unknown.

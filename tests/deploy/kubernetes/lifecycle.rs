@@ -22,24 +22,43 @@ fn release_lifecycle_loses_no_key_and_duplicates_no_increment() {
     let release = Release::new(&namespace, &password);
     release.planned("install", 3, "true");
     release.planned("delete a pod", 3, "kubectl delete pod shoal-1");
-    release.step("kill a container", 3, KILL, |error| !matches!(error, Error::Incorrect(_)));
+    release.step("kill a container", 3, KILL, |error| {
+        !matches!(error, Error::Incorrect(_))
+    });
 
     let installed = namespace.pods();
-    release.planned("upgrade a setting", 3, &format!("{UPGRADE} --set settings.max-value-size=1MiB"));
+    release.planned(
+        "upgrade a setting",
+        3,
+        &format!("{UPGRADE} --set settings.max-value-size=1MiB"),
+    );
     let upgraded = namespace.pods();
-    assert!(upgraded.iter().all(|pod| !installed.contains(pod)), "upgrade should replace all pods");
+    assert!(
+        upgraded.iter().all(|pod| !installed.contains(pod)),
+        "upgrade should replace all pods"
+    );
     release.planned("roll back", 3, "helm rollback shoal --wait");
     let rolled_back = namespace.pods();
-    assert!(rolled_back.iter().all(|pod| !upgraded.contains(pod)), "rollback should replace all pods");
+    assert!(
+        rolled_back.iter().all(|pod| !upgraded.contains(pod)),
+        "rollback should replace all pods"
+    );
 
     release.planned("scale to 5", 5, &format!("{UPGRADE} --set replicaCount=5"));
-    let scale_down =
-        format!("{UPGRADE} --set replicaCount=3; kubectl wait --for delete pod/shoal-{{3,4}} --timeout 1m");
+    let scale_down = format!(
+        "{UPGRADE} --set replicaCount=3; kubectl wait --for delete pod/shoal-{{3,4}} --timeout 1m"
+    );
     release.planned("scale to 3", 3, &scale_down);
-    assert_eq!(namespace.pods(), rolled_back, "scaling should not replace pods");
+    assert_eq!(
+        namespace.pods(),
+        rolled_back,
+        "scaling should not replace pods"
+    );
 
     drop(release);
-    namespace.run("helm uninstall shoal --wait; kubectl wait --for delete pod/shoal-{0,1,2} --timeout 1m");
+    namespace.run(
+        "helm uninstall shoal --wait; kubectl wait --for delete pod/shoal-{0,1,2} --timeout 1m",
+    );
     namespace.run(INSTALL);
     // Check that the old password still works after the reinstall. The new clients also verify that the cache
     // is empty: they report any leftover key or counter as an error.
@@ -61,7 +80,11 @@ struct Release<'a> {
 impl Release<'_> {
     fn new<'a>(namespace: &'a Namespace, password: &str) -> Release<'a> {
         namespace.wait_for_service();
-        let clients = Clients::start(namespace.service(8001), namespace.service(6379), password.into());
+        let clients = Clients::start(
+            namespace.service(8001),
+            namespace.service(6379),
+            password.into(),
+        );
         Release { namespace, clients }
     }
 
@@ -69,7 +92,9 @@ impl Release<'_> {
     /// step, but no other errors.
     #[track_caller]
     fn planned(&self, name: &str, replicas: usize, script: &str) {
-        self.step(name, replicas, script, |error| matches!(error, Error::Closed));
+        self.step(name, replicas, script, |error| {
+            matches!(error, Error::Closed)
+        });
     }
 
     #[track_caller]
@@ -79,12 +104,17 @@ impl Release<'_> {
         self.namespace.wait_for(replicas);
         let enough = self.clients.requests() + REQUESTS_AFTER;
         assert!(
-            poll(Duration::from_secs(60), || self.clients.requests() >= enough),
+            poll(Duration::from_secs(60), || self.clients.requests()
+                >= enough),
             "{name}: clients are not making progress"
         );
         let (keys, lost) = self.clients.audit();
         let tally = self.clients.take();
-        let closed = tally.errors.iter().filter(|error| matches!(error, Error::Closed)).count();
+        let closed = tally
+            .errors
+            .iter()
+            .filter(|error| matches!(error, Error::Closed))
+            .count();
         println!(
             "{name}: {:.0?}, {} requests, {closed} closed connections, {} other errors, {} of {keys} keys lost",
             started.elapsed(),
@@ -92,8 +122,15 @@ impl Release<'_> {
             tally.errors.len() - closed,
             lost.len(),
         );
-        let forbidden: Vec<_> =
-            tally.errors.iter().filter(|error| !is_allowed(error)).map(Error::to_string).collect();
-        assert!(forbidden.is_empty() && lost.is_empty(), "{name}: {forbidden:#?}, lost: {lost:?}");
+        let forbidden: Vec<_> = tally
+            .errors
+            .iter()
+            .filter(|error| !is_allowed(error))
+            .map(Error::to_string)
+            .collect();
+        assert!(
+            forbidden.is_empty() && lost.is_empty(),
+            "{name}: {forbidden:#?}, lost: {lost:?}"
+        );
     }
 }

@@ -26,8 +26,9 @@ const GRANTS_AFTER: usize = 5;
 
 #[test]
 fn three_pods_that_start_together_grant_no_lock_twice() {
-    let rounds: usize =
-        std::env::var("ROUNDS").map_or(1, |rounds| rounds.parse().expect("ROUNDS should be a number"));
+    let rounds: usize = std::env::var("ROUNDS").map_or(1, |rounds| {
+        rounds.parse().expect("ROUNDS should be a number")
+    });
     let next = AtomicUsize::new(0);
     thread::scope(|scope| {
         for _ in 0..CONCURRENT {
@@ -55,13 +56,18 @@ fn round(name: &str, replicas: usize) {
     ));
     let (service, password) = (namespace.service(6379), namespace.password());
     let mut granted_twice = 0;
-    for (event, script) in [("install", "true"), ("deletion", "kubectl delete pods --all")] {
+    for (event, script) in [
+        ("install", "true"),
+        ("deletion", "kubectl delete pods --all"),
+    ] {
         let started = Instant::now();
         let grants = contend_during(service, &password, event, || {
             namespace.run(script);
             namespace.wait_for(replicas);
         });
-        let count = |predicate: fn(usize) -> bool| grants.iter().filter(|grants| predicate(**grants)).count();
+        let count = |predicate: fn(usize) -> bool| {
+            grants.iter().filter(|grants| predicate(**grants)).count()
+        };
         let (once, twice) = (count(|grants| grants == 1), count(|grants| grants > 1));
         println!(
             "{name}, {event}: {:.0?}, {once} locks granted once, {twice} more than once",
@@ -69,7 +75,10 @@ fn round(name: &str, replicas: usize) {
         );
         granted_twice += twice;
     }
-    assert_eq!(granted_twice, 0, "{name}: locks were granted more than once");
+    assert_eq!(
+        granted_twice, 0,
+        "{name}: locks were granted more than once"
+    );
 }
 
 /// Runs `event` while several clients compete for one lock after another. The clients continue briefly after
@@ -93,8 +102,14 @@ fn contend_during(
             next_lock();
         }
     });
-    let granted = (0..20 * GRANTS_AFTER).filter(|_| next_lock() > 0).take(GRANTS_AFTER).count();
-    assert_eq!(granted, GRANTS_AFTER, "cluster should grant locks after it has formed");
+    let granted = (0..20 * GRANTS_AFTER)
+        .filter(|_| next_lock() > 0)
+        .take(GRANTS_AFTER)
+        .count();
+    assert_eq!(
+        granted, GRANTS_AFTER,
+        "cluster should grant locks after it has formed"
+    );
     grants
 }
 
@@ -103,8 +118,13 @@ fn contend_during(
 /// A restarted cluster has lost its locks and may legitimately grant `lock` again. To avoid counting that
 /// grant, all connections are opened before the first attempt, so that a restart breaks them.
 fn contend(service: SocketAddr, password: &str, lock: &str) -> usize {
-    let mut connections: Vec<_> =
-        (0..CONTENDERS).map_while(|_| Redis::connect(service, password).ok()).collect();
-    let replies = connections.iter_mut().map(|redis| redis.call(&format!("SET {lock} held NX")));
-    replies.filter(|reply| reply.as_ref().is_ok_and(|reply| reply[0].is_some())).count()
+    let mut connections: Vec<_> = (0..CONTENDERS)
+        .map_while(|_| Redis::connect(service, password).ok())
+        .collect();
+    let replies = connections
+        .iter_mut()
+        .map(|redis| redis.call(&format!("SET {lock} held NX")));
+    replies
+        .filter(|reply| reply.as_ref().is_ok_and(|reply| reply[0].is_some()))
+        .count()
 }

@@ -25,13 +25,18 @@ pub(crate) struct Namespace {
 
 impl Namespace {
     pub(crate) fn new(name: &str) -> Namespace {
-        let kubeconfig =
-            PathBuf::from(std::env::var("KUBECONFIG").expect("KUBECONFIG should be set by cluster.sh"));
+        let kubeconfig = PathBuf::from(
+            std::env::var("KUBECONFIG").expect("KUBECONFIG should be set by cluster.sh"),
+        );
         let directory = kubeconfig.with_file_name("tests").join(name);
         fs::create_dir_all(&directory).expect("test directory should be created");
         fs::copy(kubeconfig, directory.join("kubeconfig")).expect("kubeconfig should be copied");
-        symlink(format!("{ROOT}/deploy"), directory.join("deploy")).expect("symlink should be created");
-        let namespace = Namespace { name: name.into(), directory };
+        symlink(format!("{ROOT}/deploy"), directory.join("deploy"))
+            .expect("symlink should be created");
+        let namespace = Namespace {
+            name: name.into(),
+            directory,
+        };
         namespace.run(&format!(
             "kubectl create namespace {name}
              kubectl config set-context --current --namespace {name}
@@ -48,9 +53,17 @@ impl Namespace {
     /// Runs shell commands that must all succeed, and returns their stdout.
     #[track_caller]
     pub(crate) fn run(&self, script: &str) -> String {
-        let Output { status, stdout, stderr } = self.output(script);
+        let Output {
+            status,
+            stdout,
+            stderr,
+        } = self.output(script);
         let stdout = String::from_utf8_lossy(&stdout).into_owned();
-        assert!(status.success(), "{script}\n{status}\n{stdout}{}", String::from_utf8_lossy(&stderr));
+        assert!(
+            status.success(),
+            "{script}\n{status}\n{stdout}{}",
+            String::from_utf8_lossy(&stderr)
+        );
         stdout
     }
 
@@ -74,11 +87,18 @@ impl Namespace {
     /// Returns the socket address for `port` on the `shoal` Service's cluster IP.
     pub(crate) fn service(&self, port: u16) -> SocketAddr {
         let address = self.run("kubectl get service shoal --output jsonpath={.spec.clusterIP}");
-        SocketAddr::new(address.parse::<IpAddr>().expect("Service should have a cluster IP"), port)
+        SocketAddr::new(
+            address
+                .parse::<IpAddr>()
+                .expect("Service should have a cluster IP"),
+            port,
+        )
     }
 
     pub(crate) fn secret(&self, name: &str, key: &str) -> String {
-        self.run(&format!("kubectl get secret {name} --output jsonpath={{.data.{key}}} | base64 --decode"))
+        self.run(&format!(
+            "kubectl get secret {name} --output jsonpath={{.data.{key}}} | base64 --decode"
+        ))
     }
 
     /// Returns the API key that the chart generated for applications.
@@ -103,7 +123,9 @@ impl Namespace {
                  kubectl wait pod/shoal-{pod} --for condition=Ready --timeout 3m"
             ));
         }
-        self.run(&format!("kubectl exec shoal-0 -- /shoal wait --healthy {replicas}"));
+        self.run(&format!(
+            "kubectl exec shoal-0 -- /shoal wait --healthy {replicas}"
+        ));
     }
 
     /// Waits until a new Service is reachable. After a pod becomes ready, kube-proxy takes some time to start
@@ -111,7 +133,10 @@ impl Namespace {
     pub(crate) fn wait_for_service(&self) {
         let service = self.service(8001);
         let accepts = || TcpStream::connect_timeout(&service, Duration::from_secs(1)).is_ok();
-        assert!(poll(Duration::from_secs(30), accepts), "the Service has no endpoint");
+        assert!(
+            poll(Duration::from_secs(30), accepts),
+            "the Service has no endpoint"
+        );
     }
 }
 
@@ -123,8 +148,15 @@ impl Drop for Namespace {
                  kubectl get events --field-selector type=Warning
                  kubectl logs --selector app.kubernetes.io/name=shoal --all-containers --ignore-errors --prefix --tail 40",
             );
-            eprintln!("namespace {}:\n{}", self.name, String::from_utf8_lossy(&state.stdout));
+            eprintln!(
+                "namespace {}:\n{}",
+                self.name,
+                String::from_utf8_lossy(&state.stdout)
+            );
         }
-        self.output(&format!("kubectl delete namespace {} --wait=false", self.name));
+        self.output(&format!(
+            "kubectl delete namespace {} --wait=false",
+            self.name
+        ));
     }
 }

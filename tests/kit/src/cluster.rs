@@ -41,7 +41,11 @@ impl Cluster {
 
     /// Like `start_with`, but runs the given binary.
     pub fn start_with_binary(binary: &str, nodes: usize, flags: &[&str]) -> Cluster {
-        Cluster { binary: Some(binary.into()), ..Cluster::default() }.grow(nodes, flags)
+        Cluster {
+            binary: Some(binary.into()),
+            ..Cluster::default()
+        }
+        .grow(nodes, flags)
     }
 
     fn grow(mut self, nodes: usize, flags: &[&str]) -> Cluster {
@@ -62,7 +66,12 @@ impl Cluster {
         }
         let id = format!("n{}", self.nodes.len() + 1);
         let binary = self.binary.clone().unwrap_or_else(binary);
-        self.adopt(Node::start_with_command(&[&binary], &id, unused_address(), &flags))
+        self.adopt(Node::start_with_command(
+            &[&binary],
+            &id,
+            unused_address(),
+            &flags,
+        ))
     }
 
     /// Adds a node that the caller has already started. Returns the node's number.
@@ -91,10 +100,20 @@ impl Cluster {
 
     /// Returns the IDs of the key's owners, primary first, according to the first node's ring.
     pub fn owners_of(&self, key: &str) -> Vec<String> {
-        let located = self[1].get(&format!("/admin/locate/{}", http::encode(key))).expect(200);
-        let owners = located["owners"].as_array().expect("owners should be an array").iter();
+        let located = self[1]
+            .get(&format!("/admin/locate/{}", http::encode(key)))
+            .expect(200);
+        let owners = located["owners"]
+            .as_array()
+            .expect("owners should be an array")
+            .iter();
         owners
-            .map(|owner| owner["node_id"].as_str().expect("node_id should be a string").to_owned())
+            .map(|owner| {
+                owner["node_id"]
+                    .as_str()
+                    .expect("node_id should be a string")
+                    .to_owned()
+            })
             .collect()
     }
 
@@ -110,7 +129,10 @@ impl Cluster {
 
     /// Returns the addresses of the running nodes other than node `number`.
     pub fn addresses_except(&self, number: usize) -> Vec<SocketAddr> {
-        self.addresses().into_iter().filter(|address| *address != self[number].address).collect()
+        self.addresses()
+            .into_iter()
+            .filter(|address| *address != self[number].address)
+            .collect()
     }
 
     /// Kills a node with SIGKILL.
@@ -158,7 +180,8 @@ impl Cluster {
     /// Returns `true` if the cluster has converged. Every running node must be ready and use the same ring.
     /// Its member list must contain exactly the running nodes, all marked healthy.
     pub fn is_converged(&self) -> bool {
-        let expected: Vec<(&str, &str)> = self.running().map(|node| (&*node.id, "healthy")).collect();
+        let expected: Vec<(&str, &str)> =
+            self.running().map(|node| (&*node.id, "healthy")).collect();
         self.agrees_on(&expected)
     }
 
@@ -188,7 +211,9 @@ impl Cluster {
     fn agrees(&self, matches: impl Fn(&View) -> bool) -> bool {
         let mut rings = Vec::new();
         for node in self.running() {
-            let Some(view) = node.view() else { return false };
+            let Some(view) = node.view() else {
+                return false;
+            };
             if !matches(&view) || !view.is_settled() || !node.is_healthy() {
                 return false;
             }
@@ -208,7 +233,10 @@ impl Cluster {
     ) -> Duration {
         let started = Instant::now();
         if !poll(timeout, condition) {
-            panic!("timed out after {timeout:?} waiting until: {description}\n{}", self.describe());
+            panic!(
+                "timed out after {timeout:?} waiting until: {description}\n{}",
+                self.describe()
+            );
         }
         started.elapsed()
     }
@@ -216,14 +244,28 @@ impl Cluster {
     /// Waits for [`Cluster::is_replicated`].
     #[track_caller]
     pub fn wait_until_replicated(&self, timeout: Duration) {
-        let is_replicated = poll_every(Duration::from_millis(100), timeout, || self.is_replicated());
-        assert!(is_replicated, "not fully replicated after {timeout:?}\n{}", self.describe());
+        let is_replicated =
+            poll_every(Duration::from_millis(100), timeout, || self.is_replicated());
+        assert!(
+            is_replicated,
+            "not fully replicated after {timeout:?}\n{}",
+            self.describe()
+        );
     }
 
     fn describe(&self) -> String {
         let describe = |node: &Node| {
-            let view = if node.is_running() { format!("{:?}", node.view()) } else { "not running".into() };
-            format!("{} at {}: {view}\n{}\n", node.id, node.address, node.log().tail(8))
+            let view = if node.is_running() {
+                format!("{:?}", node.view())
+            } else {
+                "not running".into()
+            };
+            format!(
+                "{} at {}: {view}\n{}\n",
+                node.id,
+                node.address,
+                node.log().tail(8)
+            )
         };
         self.nodes.iter().map(describe).collect()
     }

@@ -12,12 +12,16 @@ use crate::process::run;
 pub struct TempDir(PathBuf);
 
 impl TempDir {
-    #[expect(clippy::new_without_default, reason = "`Default` should not create a directory")]
+    #[expect(
+        clippy::new_without_default,
+        reason = "`Default` should not create a directory"
+    )]
     pub fn new() -> TempDir {
         static CREATED: AtomicU32 = AtomicU32::new(0);
         loop {
             let number = CREATED.fetch_add(1, Ordering::Relaxed);
-            let path = std::env::temp_dir().join(format!("shoal-test-{}-{number}", std::process::id()));
+            let path =
+                std::env::temp_dir().join(format!("shoal-test-{}-{number}", std::process::id()));
             match fs::create_dir(&path) {
                 Ok(()) => return Self(path),
                 // Retry with the next number. A test in another PID namespace can have the same process ID,
@@ -31,10 +35,18 @@ impl TempDir {
     /// Atomically writes a file with mode 0600 and returns its path.
     pub fn write(&self, name: &str, text: &str) -> String {
         let (path, draft) = (self.0.join(name), self.0.join(format!("{name}.draft")));
-        let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&draft);
-        file.and_then(|mut file| file.write_all(text.as_bytes())).expect("temporary file should be writable");
+        let file = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&draft);
+        file.and_then(|mut file| file.write_all(text.as_bytes()))
+            .expect("temporary file should be writable");
         fs::rename(&draft, &path).expect("renaming the temporary file should succeed");
-        path.to_str().expect("path should be valid UTF-8").to_string()
+        path.to_str()
+            .expect("path should be valid UTF-8")
+            .to_string()
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -71,12 +83,18 @@ impl ApiKeys {
     #[expect(clippy::new_without_default, reason = "it creates files")]
     pub fn new() -> ApiKeys {
         let dir = TempDir::new();
-        ApiKeys { paths: [dir.write("keys", ""), dir.write("secret", &secret())], dir }
+        ApiKeys {
+            paths: [dir.write("keys", ""), dir.write("secret", &secret())],
+            dir,
+        }
     }
 
     /// Runs `shoal key` with `arguments`, and returns the new API key.
     pub fn issue(&self, arguments: &[&str]) -> String {
-        run(&[&["key", "--file", &self.paths[0]], arguments].concat()).stdout.trim().into()
+        run(&[&["key", "--file", &self.paths[0]], arguments].concat())
+            .stdout
+            .trim()
+            .into()
     }
 
     pub fn revoke_all(&self) {
@@ -85,6 +103,11 @@ impl ApiKeys {
 
     /// The flags that make a node use these files.
     pub fn flags(&self) -> [&str; 4] {
-        ["--api-keys-file", &self.paths[0], "--cluster-secret-file", &self.paths[1]]
+        [
+            "--api-keys-file",
+            &self.paths[0],
+            "--cluster-secret-file",
+            &self.paths[1],
+        ]
     }
 }

@@ -48,7 +48,11 @@ pub struct Outcome {
 
 /// Chooses between the size of a test in CI and its full size, which `FULL_SIZE=1` selects.
 pub fn size<T>(small: T, full: T) -> T {
-    if std::env::var_os("FULL_SIZE").is_some() { full } else { small }
+    if std::env::var_os("FULL_SIZE").is_some() {
+        full
+    } else {
+        small
+    }
 }
 
 pub fn keys(prefix: &str, numbers: Range<usize>) -> Vec<String> {
@@ -78,11 +82,17 @@ pub fn fill(cluster: &Cluster) {
 
 /// Like [`fill`], but with values of the given size.
 pub fn fill_with(cluster: &Cluster, value_bytes: usize) {
-    let keys = keys("filler", 0..capacity(cluster) * FILLER_BYTES / value_bytes * 5 / 4);
-    Client::connect(cluster[1].address).set_all(&keys, &format!("{} EX 3600", "v".repeat(value_bytes)));
+    let keys = keys(
+        "filler",
+        0..capacity(cluster) * FILLER_BYTES / value_bytes * 5 / 4,
+    );
+    Client::connect(cluster[1].address)
+        .set_all(&keys, &format!("{} EX 3600", "v".repeat(value_bytes)));
     // A node updates this counter once in a heartbeat.
     cluster.wait_until("the cluster is full", WAIT_TIMEOUT, || {
-        cluster.running().all(|node| node.metric("shoal_evictions_total") > 0)
+        cluster
+            .running()
+            .all(|node| node.metric("shoal_evictions_total") > 0)
     });
 }
 
@@ -94,7 +104,10 @@ pub fn wait_until_replicated(cluster: &Cluster) {
 /// Pauses node 3, deletes some keys, and overwrites others with short-lived values. Then sends at least
 /// `commands` commands from the background workload `churn`, and resumes node 3.
 pub fn delete_during_pause(cluster: &mut Cluster, churn: Churn, commands: usize) -> Outcome {
-    let (changed, live) = (keys("changed", 0..CHANGED_KEYS), keys("live", 0..CHANGED_KEYS));
+    let (changed, live) = (
+        keys("changed", 0..CHANGED_KEYS),
+        keys("live", 0..CHANGED_KEYS),
+    );
     let address = cluster[1].address;
     let mut client = Client::connect(address);
     client.set_all(&[&changed[..], &live].concat(), "old");
@@ -107,7 +120,10 @@ pub fn delete_during_pause(cluster: &mut Cluster, churn: Churn, commands: usize)
         sleep(Duration::from_secs(1));
         per_second
     });
-    Outcome { per_second, ..observe(cluster, &changed, &live) }
+    Outcome {
+        per_second,
+        ..observe(cluster, &changed, &live)
+    }
 }
 
 /// Lets `expiries` short-lived keys expire. Then pauses node 3 and overwrites some
@@ -115,9 +131,13 @@ pub fn delete_during_pause(cluster: &mut Cluster, churn: Churn, commands: usize)
 pub fn evict_during_pause(cluster: &mut Cluster, expiries: usize) -> Outcome {
     let mut client = Client::connect(cluster[1].address);
     client.retrying((0..expiries).map(EXPIRIES));
-    cluster
-        .wait_until("all keys have expired", REPAIR_TIMEOUT, || total(cluster, "shoal_store_entries") == 0);
-    let (changed, others) = (keys("changed", 0..CHANGED_KEYS), keys("filler", 0..capacity(cluster) * 3 / 2));
+    cluster.wait_until("all keys have expired", REPAIR_TIMEOUT, || {
+        total(cluster, "shoal_store_entries") == 0
+    });
+    let (changed, others) = (
+        keys("changed", 0..CHANGED_KEYS),
+        keys("filler", 0..capacity(cluster) * 3 / 2),
+    );
     client.set_all(&changed, "old");
     let per_second = while_paused(cluster, || {
         client.set_all(&changed, "new");
@@ -125,7 +145,10 @@ pub fn evict_during_pause(cluster: &mut Cluster, expiries: usize) -> Outcome {
         client.set_all(&others, &filler());
         others.len() as f64 / started.elapsed().as_secs_f64()
     });
-    Outcome { per_second, ..observe(cluster, &changed, &[]) }
+    Outcome {
+        per_second,
+        ..observe(cluster, &changed, &[])
+    }
 }
 
 /// Stores `count` keys, then calls `change` to add or remove a node. During the ring change, runs the
@@ -147,7 +170,11 @@ pub fn delete_during_ring_change(
     let delete_some = |client: &mut Client| {
         let claim = |next: usize| (next + STEP <= count / 2).then_some(next + STEP);
         if let Ok(first) = deleted.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim) {
-            client.retrying(all[first..first + STEP].iter().map(|key| format!("DEL {key}")));
+            client.retrying(
+                all[first..first + STEP]
+                    .iter()
+                    .map(|key| format!("DEL {key}")),
+            );
         }
     };
     let per_second = thread::scope(|scope| {
@@ -164,7 +191,10 @@ pub fn delete_during_ring_change(
         clients.join().expect("clients should not panic")
     });
     let (changed, live) = all.split_at(deleted.into_inner());
-    Outcome { per_second, ..observe(cluster, changed, live) }
+    Outcome {
+        per_second,
+        ..observe(cluster, changed, live)
+    }
 }
 
 /// Sets a stop flag on drop, so that scoped threads exit after a panic. The scope would otherwise wait for
@@ -193,7 +223,11 @@ fn while_paused<T>(cluster: &mut Cluster, work: impl FnOnce() -> T) -> T {
 ///
 /// Uses `CLIENTS` connections. Before each pipeline, calls `proceed` with the connection and the next command
 /// number. That connection stops sending if `proceed` returns `false`.
-fn send_churn(address: SocketAddr, churn: Churn, proceed: impl Fn(&mut Client, usize) -> bool + Sync) -> f64 {
+fn send_churn(
+    address: SocketAddr,
+    churn: Churn,
+    proceed: impl Fn(&mut Client, usize) -> bool + Sync,
+) -> f64 {
     let (next, started) = (AtomicUsize::new(0), Instant::now());
     let send = || {
         let mut client = Client::connect(address);
@@ -214,8 +248,12 @@ fn observe(cluster: &Cluster, changed: &[String], live: &[String]) -> Outcome {
     let read = |keys: &[String], wrong: Reply, found: &mut BTreeSet<String>| {
         // Start with the last node, which has just resumed or joined and is the most likely to be stale.
         for address in cluster.addresses().into_iter().rev() {
-            let replies = Client::connect(address).retrying(keys.iter().map(|key| format!("GET {key}")));
-            let keys = keys.iter().zip(replies).filter(|(_, reply)| *reply == wrong);
+            let replies =
+                Client::connect(address).retrying(keys.iter().map(|key| format!("GET {key}")));
+            let keys = keys
+                .iter()
+                .zip(replies)
+                .filter(|(_, reply)| *reply == wrong);
             found.extend(keys.map(|(key, _)| key.clone()));
         }
     };

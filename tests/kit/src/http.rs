@@ -72,7 +72,10 @@ impl Response {
 pub fn is_time(value: &Value) -> bool {
     let text = value.as_str().unwrap_or_default();
     let date = text.get(..19).unwrap_or_default();
-    let shape: String = date.chars().map(|c| if c.is_ascii_digit() { '0' } else { c }).collect();
+    let shape: String = date
+        .chars()
+        .map(|c| if c.is_ascii_digit() { '0' } else { c })
+        .collect();
     shape == "0000-00-00T00:00:00" && date.starts_with("20") && text.ends_with('Z')
 }
 
@@ -84,7 +87,16 @@ pub fn request(
     headers: &[(&str, &str)],
     body: &[u8],
 ) -> io::Result<Response> {
-    exchange(to, &encode_request(to, method, path, &[&[("connection", "close")], headers].concat(), body))
+    exchange(
+        to,
+        &encode_request(
+            to,
+            method,
+            path,
+            &[&[("connection", "close")], headers].concat(),
+            body,
+        ),
+    )
 }
 
 fn encode_request(
@@ -117,8 +129,12 @@ pub fn exchange(to: SocketAddr, bytes: &[u8]) -> io::Result<Response> {
     let mut response = Vec::new();
     let received = stream.read_to_end(&mut response);
     parse(&response).ok_or_else(|| {
-        let truncated =
-            || io::Error::other(format!("incomplete response: {}", String::from_utf8_lossy(&response)));
+        let truncated = || {
+            io::Error::other(format!(
+                "incomplete response: {}",
+                String::from_utf8_lossy(&response)
+            ))
+        };
         sent.err().or(received.err()).unwrap_or_else(truncated)
     })
 }
@@ -134,13 +150,16 @@ pub fn connect(to: SocketAddr) -> io::Result<TcpStream> {
 /// Parses a response from all the bytes received before the connection closed.
 pub fn parse(response: &[u8]) -> Option<Response> {
     // Skip an interim `100 Continue` response.
-    let response = response.strip_prefix(b"HTTP/1.1 100 Continue\r\n\r\n").unwrap_or(response);
+    let response = response
+        .strip_prefix(b"HTTP/1.1 100 Continue\r\n\r\n")
+        .unwrap_or(response);
     let (mut parsed, end) = parse_head(response)?;
     parsed.body = response[end..].to_vec();
     // Detect truncation by comparing the body length with `Content-Length`. Allow an empty body, because
     // responses to HEAD have none.
-    let is_complete =
-        parsed.length().is_none_or(|length| parsed.body.len() == length || parsed.body.is_empty());
+    let is_complete = parsed
+        .length()
+        .is_none_or(|length| parsed.body.len() == length || parsed.body.is_empty());
     is_complete.then_some(parsed)
 }
 
@@ -154,7 +173,14 @@ fn parse_head(response: &[u8]) -> Option<(Response, usize)> {
         .filter_map(|line| line.split_once(':'))
         .map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_string()))
         .collect();
-    Some((Response { status, headers, body: Vec::new() }, end + 4))
+    Some((
+        Response {
+            status,
+            headers,
+            body: Vec::new(),
+        },
+        end + 4,
+    ))
 }
 
 /// A keep-alive connection for sequential requests. It cannot be reused after an error.
@@ -168,7 +194,11 @@ impl Connection {
     pub async fn open(to: SocketAddr) -> io::Result<Connection> {
         let stream = tokio::net::TcpStream::connect(to).await?;
         stream.set_nodelay(true)?;
-        Ok(Connection { to, stream, buffer: Vec::new() })
+        Ok(Connection {
+            to,
+            stream,
+            buffer: Vec::new(),
+        })
     }
 
     pub async fn request(
@@ -178,7 +208,9 @@ impl Connection {
         headers: &[(&str, &str)],
         body: &[u8],
     ) -> io::Result<Response> {
-        self.stream.write_all(&encode_request(self.to, method, path, headers, body)).await?;
+        self.stream
+            .write_all(&encode_request(self.to, method, path, headers, body))
+            .await?;
         loop {
             if let Some((mut response, start)) = parse_head(&self.buffer) {
                 let end = start + response.length().unwrap_or(0);

@@ -78,7 +78,10 @@ impl Sample {
 
 /// Returns the latencies of the samples in milliseconds.
 pub fn latencies<'a>(samples: impl IntoIterator<Item = &'a Sample>) -> Measurements {
-    samples.into_iter().map(|sample| sample.took.as_secs_f64() * 1e3).collect()
+    samples
+        .into_iter()
+        .map(|sample| sample.took.as_secs_f64() * 1e3)
+        .collect()
 }
 
 /// The keys under load and their expected state.
@@ -121,14 +124,24 @@ impl Keys {
         while known.len() < count {
             let names = (known.len()..count).take(BATCH).map(name);
             let puts = names.map(|key| json!({"op": "put", "key": key, "value": value(1)}));
-            for stored in batch(node, &puts.collect::<Vec<_>>()).expect("initial writes should succeed") {
+            for stored in
+                batch(node, &puts.collect::<Vec<_>>()).expect("initial writes should succeed")
+            {
                 assert_eq!(stored["status"], 200, "{stored}");
                 // An ETag must be quoted, and `to_string` keeps the quotes of the JSON string.
                 let etag = stored["etag"].to_string();
-                known.push(Key { acknowledged: 1, sent: 1, etag, ..Key::default() });
+                known.push(Key {
+                    acknowledged: 1,
+                    sent: 1,
+                    etag,
+                    ..Key::default()
+                });
             }
         }
-        Arc::new(Keys { known: Mutex::new(known), newest: AtomicUsize::new(0) })
+        Arc::new(Keys {
+            known: Mutex::new(known),
+            newest: AtomicUsize::new(0),
+        })
     }
 
     /// Returns the keys for which `node` returns a stale value or no value.
@@ -139,7 +152,9 @@ impl Keys {
     /// Returns the keys that an isolated node was asked to write; see [`Load::isolate`].
     pub fn written_in_isolation(&self) -> Vec<usize> {
         let known = self.known.lock();
-        (0..known.len()).filter(|key| known[*key].is_written_in_isolation).collect()
+        (0..known.len())
+            .filter(|key| known[*key].is_written_in_isolation)
+            .collect()
     }
 
     /// Like `stale_at`, but accepts a miss for the keys that `may_miss` selects.
@@ -150,11 +165,16 @@ impl Keys {
             if result["status"] == 404 && may_miss(*key) {
                 return None;
             }
-            let found = result["value"].as_str().and_then(|value| value.parse().ok());
+            let found = result["value"]
+                .as_str()
+                .and_then(|value| value.parse().ok());
             (!known[*key].is_valid_read(found, known[*key].acknowledged)).then_some(*key)
         };
         let read = |keys: &[usize]| -> Vec<usize> {
-            let gets: Vec<_> = keys.iter().map(|key| json!({"op": "get", "key": name(*key)})).collect();
+            let gets: Vec<_> = keys
+                .iter()
+                .map(|key| json!({"op": "get", "key": name(*key)}))
+                .collect();
             let results = batch(node, &gets).unwrap_or_else(|_| vec![Value::Null; keys.len()]);
             keys.iter().zip(results).filter_map(is_stale).collect()
         };
@@ -190,7 +210,12 @@ struct Shared {
 impl Load {
     /// Starts sending `per_second` requests per second, distributed round-robin across `nodes`. The requests
     /// to each node cycle through `kinds`.
-    pub fn start(keys: &Arc<Keys>, nodes: &[SocketAddr], per_second: f64, kinds: &'static [Kind]) -> Load {
+    pub fn start(
+        keys: &Arc<Keys>,
+        nodes: &[SocketAddr],
+        per_second: f64,
+        kinds: &'static [Kind],
+    ) -> Load {
         let shared = Arc::new(Shared {
             keys: keys.clone(),
             nodes: Mutex::new(nodes.to_vec()),
@@ -206,7 +231,11 @@ impl Load {
             .expect("tokio runtime should start");
         let (started, running) = (Instant::now(), shared.clone());
         let run = move || runtime.block_on(running.run(started, per_second, kinds));
-        Load { shared, started, thread: std::thread::spawn(run) }
+        Load {
+            shared,
+            started,
+            thread: std::thread::spawn(run),
+        }
     }
 
     /// Sets the target nodes for subsequent requests.
@@ -255,7 +284,12 @@ impl Shared {
                 let _permit = shared.in_flight.acquire().await;
                 let outcome = shared.send_request(address, turn, kind).await;
                 let took = started.elapsed().saturating_sub(due);
-                shared.samples.lock().push(Sample { node: index + 1, due, took, outcome });
+                shared.samples.lock().push(Sample {
+                    node: index + 1,
+                    due,
+                    took,
+                    outcome,
+                });
             });
             while requests.try_join_next().is_some() {}
         }
@@ -269,14 +303,25 @@ impl Shared {
         if let Get = kind {
             // Half of the reads target the most recently written key.
             let newest = self.keys.newest.load(Ordering::Relaxed);
-            return self.read(node, if first & 1 == 0 { newest } else { first / 2 % count }).await;
+            return self
+                .read(
+                    node,
+                    if first & 1 == 0 {
+                        newest
+                    } else {
+                        first / 2 % count
+                    },
+                )
+                .await;
         }
         let free = {
             let mut keys = self.keys.known.lock();
             let mut candidates = (first..first + count).map(|key| key % count);
             candidates.find(|key| !std::mem::replace(&mut keys[*key].is_being_written, true))
         };
-        let Some(key) = free else { return Outcome::Failed("every key has a write in flight".into()) };
+        let Some(key) = free else {
+            return Outcome::Failed("every key has a write in flight".into());
+        };
         self.write(node, key, kind).await
     }
 
@@ -290,8 +335,12 @@ impl Shared {
         let found = response.text().parse().ok();
         match response.status {
             200 if self.keys.known.lock()[key].is_valid_read(found, before) => Outcome::Success,
-            200 => Outcome::Stale(format!("GET {name}: got {found:?} after {before} was acknowledged")),
-            404 => Outcome::Stale(format!("GET {name}: not found after {before} was acknowledged")),
+            200 => Outcome::Stale(format!(
+                "GET {name}: got {found:?} after {before} was acknowledged"
+            )),
+            404 => Outcome::Stale(format!(
+                "GET {name}: not found after {before} was acknowledged"
+            )),
             status => Outcome::Failed(format!("GET {name}: {status} {}", body_prefix(&response))),
         }
     }
@@ -308,7 +357,9 @@ impl Shared {
             Get | Put => ("PUT", &[][..]),
         };
         let name = name(number);
-        let response = self.exchange(node, "PUT", &name, condition, &value(new)).await;
+        let response = self
+            .exchange(node, "PUT", &name, condition, &value(new))
+            .await;
         let key = &mut self.keys.known.lock()[number];
         key.is_being_written = false;
         let is_isolated = self.isolated.lock().contains(&node);
@@ -323,13 +374,26 @@ impl Shared {
                     self.keys.newest.store(number, Ordering::Relaxed);
                 }
                 let degraded = response.header("shoal-degraded").is_some();
-                return if degraded { Outcome::Degraded } else { Outcome::Success };
+                return if degraded {
+                    Outcome::Degraded
+                } else {
+                    Outcome::Success
+                };
             }
-            Ok(response) if response.status == 412 && !key.in_doubt.is_empty() => return Outcome::Success,
+            Ok(response) if response.status == 412 && !key.in_doubt.is_empty() => {
+                return Outcome::Success;
+            }
             Ok(response) if response.status == 412 => {
-                return Outcome::Stale(format!("{what} {name}: 412 for {etag}: {}", body_prefix(&response)));
+                return Outcome::Stale(format!(
+                    "{what} {name}: 412 for {etag}: {}",
+                    body_prefix(&response)
+                ));
             }
-            Ok(response) => format!("{what} {name}: {} {}", response.status, body_prefix(&response)),
+            Ok(response) => format!(
+                "{what} {name}: {} {}",
+                response.status,
+                body_prefix(&response)
+            ),
             Err(error) => format!("{what} {name}: {error}"),
         };
         key.in_doubt.push(new);
@@ -350,11 +414,19 @@ impl Shared {
                 Some(connection) => connection,
                 None => Connection::open(node).await?,
             };
-            let response = connection.request(method, &key_path(key), headers, body.as_bytes()).await?;
-            self.idle.lock().entry(node).or_default().push_back(connection);
+            let response = connection
+                .request(method, &key_path(key), headers, body.as_bytes())
+                .await?;
+            self.idle
+                .lock()
+                .entry(node)
+                .or_default()
+                .push_back(connection);
             Ok(response)
         };
-        timeout(REQUEST_TIMEOUT, round_trip).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        timeout(REQUEST_TIMEOUT, round_trip)
+            .await
+            .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 

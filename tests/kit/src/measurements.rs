@@ -36,7 +36,11 @@ impl Measurements {
 
     /// Divides each measurement by the corresponding one in `other`.
     pub fn divided_by(&self, other: &Measurements) -> Measurements {
-        self.0.iter().zip(&other.0).map(|(own, other)| own / other).collect()
+        self.0
+            .iter()
+            .zip(&other.0)
+            .map(|(own, other)| own / other)
+            .collect()
     }
 }
 
@@ -48,10 +52,13 @@ impl FromIterator<f64> for Measurements {
 
 /// Parses the value that follows `name` on the command line, or returns `default` if the flag is absent.
 pub fn flag<T: std::str::FromStr>(name: &str, default: T) -> T {
-    let mut arguments = std::env::args().skip_while(|argument| argument != name).skip(1);
-    arguments
-        .next()
-        .map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("invalid value {text:?} for {name}")))
+    let mut arguments = std::env::args()
+        .skip_while(|argument| argument != name)
+        .skip(1);
+    arguments.next().map_or(default, |text| {
+        text.parse()
+            .unwrap_or_else(|_| panic!("invalid value {text:?} for {name}"))
+    })
 }
 
 /// Returns whether `name` is on the command line.

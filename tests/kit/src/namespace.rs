@@ -40,16 +40,24 @@ pub fn is_inside_of(name: &str, kinds: &[&str], set_up: &str) -> bool {
     }
     let unshare = || {
         let mut command = Command::new("unshare");
-        command.args(kinds).args(["sh", "-c", &format!("exec 2>&1; {set_up}"), "sh"]);
+        command
+            .args(kinds)
+            .args(["sh", "-c", &format!("exec 2>&1; {set_up}"), "sh"]);
         command
     };
     // Do a trial run to find out whether namespaces work here. Setup can be blocked by a sysctl, seccomp,
     // AppArmor or a missing kernel module.
-    let trial = unshare().args(["sh", "-c", ":"]).output().expect("unshare should start");
+    let trial = unshare()
+        .args(["sh", "-c", ":"])
+        .output()
+        .expect("unshare should start");
     if !trial.status.success() {
-        let output =
-            String::from_utf8_lossy(&[trial.stderr, trial.stdout].concat()).trim().replace('\n', " ");
-        skip(&format!("permission to create and configure namespaces ({output})"));
+        let output = String::from_utf8_lossy(&[trial.stderr, trial.stdout].concat())
+            .trim()
+            .replace('\n', " ");
+        skip(&format!(
+            "permission to create and configure namespaces ({output})"
+        ));
         return false;
     }
     let test = std::env::current_exe().expect("test executable should have a path");
@@ -67,8 +75,13 @@ pub fn is_inside_of(name: &str, kinds: &[&str], set_up: &str) -> bool {
         println!("{line}");
         is_known &= !line.starts_with("test result: ok. 0 passed");
     }
-    let status = inside.wait().expect("waiting for the child process should succeed");
-    assert!(status.success() && is_known, "{name} failed or was not found in its namespace: {status}");
+    let status = inside
+        .wait()
+        .expect("waiting for the child process should succeed");
+    assert!(
+        status.success() && is_known,
+        "{name} failed or was not found in its namespace: {status}"
+    );
     false
 }
 
@@ -102,10 +115,22 @@ pub fn unblock_udp_to(address: SocketAddr) {
 }
 
 fn udp_rule(change: &str, address: SocketAddr) {
-    add_rule(&[change, "INPUT", "-p", "udp", "--dport", &address.port().to_string(), "-j", "DROP"]);
+    add_rule(&[
+        change,
+        "INPUT",
+        "-p",
+        "udp",
+        "--dport",
+        &address.port().to_string(),
+        "-j",
+        "DROP",
+    ]);
 }
 
 fn add_rule(rule: &[&str]) {
-    let added = Command::new("iptables").args(rule).status().expect("iptables should start");
+    let added = Command::new("iptables")
+        .args(rule)
+        .status()
+        .expect("iptables should start");
     assert!(added.success(), "{rule:?}: {added}");
 }

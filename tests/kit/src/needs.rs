@@ -29,7 +29,14 @@ impl Need<'_> {
             Need::OpenFiles(files) => {
                 let maximum = getrlimit(Resource::Nofile).maximum;
                 maximum.is_none_or(|maximum| maximum >= files)
-                    && setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_ok()
+                    && setrlimit(
+                        Resource::Nofile,
+                        Rlimit {
+                            current: maximum,
+                            maximum,
+                        },
+                    )
+                    .is_ok()
             }
         }
     }
@@ -50,7 +57,11 @@ impl fmt::Display for Need<'_> {
 #[track_caller]
 #[must_use]
 pub fn skip_if_missing(needs: &[Need]) -> bool {
-    let missing: Vec<_> = needs.iter().filter(|need| !need.is_met()).map(Need::to_string).collect();
+    let missing: Vec<_> = needs
+        .iter()
+        .filter(|need| !need.is_met())
+        .map(Need::to_string)
+        .collect();
     if !missing.is_empty() {
         skip(&missing.join(", "));
     }
@@ -61,7 +72,10 @@ pub fn skip_if_missing(needs: &[Need]) -> bool {
 #[track_caller]
 pub(crate) fn skip(missing: &str) {
     // The test harness names each thread after its test.
-    let line = format!("{} needs {missing}\n", std::thread::current().name().unwrap_or("a test"));
+    let line = format!(
+        "{} needs {missing}\n",
+        std::thread::current().name().unwrap_or("a test")
+    );
     assert!(
         env::var_os("CI").is_none_or(|ci| ci != "true"),
         "tests must not be skipped when CI=true: {line}"

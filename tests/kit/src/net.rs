@@ -25,16 +25,28 @@ pub const PORT: &str = "8001";
 /// - `ip` stores namespace names in /run.
 /// - `faketime` creates a semaphore in /dev/shm and names it after the process ID, which is not unique across
 ///   PID namespaces.
-const SET_UP: &str =
-    "mount -t tmpfs tmpfs /run && mount -t tmpfs tmpfs /dev/shm && ip link set lo up && exec \"$@\"";
+const SET_UP: &str = "mount -t tmpfs tmpfs /run && mount -t tmpfs tmpfs /dev/shm && ip link set lo up && exec \"$@\"";
 
 /// Returns `true` if this process is already inside the private network. Otherwise, reruns the test `name` in
 /// a new private network and returns `false`. The test is skipped if a prerequisite is missing.
 #[track_caller]
 pub fn is_in_private_network(name: &str) -> bool {
-    let kinds = ["--map-root-user", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
-    !skip_if_missing(&[Root, Tool("unshare"), Tool("mount"), Tool("ip"), Tool("iptables")])
-        && is_inside_of(name, &kinds, SET_UP)
+    let kinds = [
+        "--map-root-user",
+        "--net",
+        "--mount",
+        "--pid",
+        "--fork",
+        "--kill-child",
+        "--mount-proc",
+    ];
+    !skip_if_missing(&[
+        Root,
+        Tool("unshare"),
+        Tool("mount"),
+        Tool("ip"),
+        Tool("iptables"),
+    ]) && is_inside_of(name, &kinds, SET_UP)
 }
 
 /// The iptables arguments that match TCP packets sent to a node's listening port.
@@ -75,15 +87,27 @@ impl Net {
     pub fn start(nodes: usize, options: NetOptions) -> Net {
         static NUMBER: AtomicU8 = AtomicU8::new(1);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let mut net = Net { number, nodes, dir: TempDir::new(), cluster: Cluster::default() };
+        let mut net = Net {
+            number,
+            nodes,
+            dir: TempDir::new(),
+            cluster: Cluster::default(),
+        };
         net.build();
         let secret = net.dir.write("secret", &secret());
-        let secret = if options.without_secret { &[][..] } else { &["--cluster-secret-file", &*secret] };
+        let secret = if options.without_secret {
+            &[][..]
+        } else {
+            &["--cluster-secret-file", &*secret]
+        };
         let flags = [&["--insecure"], secret, options.flags].concat();
         for node in net.numbers() {
             net.add(node, &flags, options);
         }
-        net.cluster.wait_until("the cluster is ready", WAIT_TIMEOUT, || net.cluster.is_replicated());
+        net.cluster
+            .wait_until("the cluster is ready", WAIT_TIMEOUT, || {
+                net.cluster.is_replicated()
+            });
         net
     }
 
@@ -91,14 +115,30 @@ impl Net {
     fn build(&self) {
         let bridge = format!("br{}", self.number);
         ip(&["link", "add", &bridge, "type", "bridge"]);
-        ip(&["addr", "add", &format!("{}/24", self.host(254)), "dev", &bridge]);
+        ip(&[
+            "addr",
+            "add",
+            &format!("{}/24", self.host(254)),
+            "dev",
+            &bridge,
+        ]);
         ip(&["link", "set", &bridge, "up"]);
         for node in self.numbers() {
             let (namespace, veth) = (self.namespace(node), format!("wire{}-{node}", self.number));
             ip(&["netns", "add", &namespace]);
-            ip(&["link", "add", &veth, "type", "veth", "peer", "name", "eth0", "netns", &namespace]);
+            ip(&[
+                "link", "add", &veth, "type", "veth", "peer", "name", "eth0", "netns", &namespace,
+            ]);
             ip(&["link", "set", &veth, "master", &bridge, "up"]);
-            ip(&["-n", &namespace, "addr", "add", &format!("{}/24", self.host(node)), "dev", "eth0"]);
+            ip(&[
+                "-n",
+                &namespace,
+                "addr",
+                "add",
+                &format!("{}/24", self.host(node)),
+                "dev",
+                "eth0",
+            ]);
             ip(&["-n", &namespace, "link", "set", "eth0", "up"]);
             ip(&["-n", &namespace, "link", "set", "lo", "up"]);
         }
@@ -115,27 +155,58 @@ impl Net {
         let shoal = binary();
         command.push(&shoal);
         if let Some((_, length)) = options.backlog.filter(|(node, _)| *node == number) {
-            self.exec_in(number, &["sysctl", "-q", "-w", &format!("net.core.somaxconn={length}")]);
+            self.exec_in(
+                number,
+                &[
+                    "sysctl",
+                    "-q",
+                    "-w",
+                    &format!("net.core.somaxconn={length}"),
+                ],
+            );
         }
-        let seeds: Vec<String> = (1..number).map(|other| self.address(other).to_string()).collect();
+        let seeds: Vec<String> = (1..number)
+            .map(|other| self.address(other).to_string())
+            .collect();
         let join = seeds.join(",");
-        let join: &[&str] = if seeds.is_empty() { &[] } else { &["--join", &join] };
+        let join: &[&str] = if seeds.is_empty() {
+            &[]
+        } else {
+            &["--join", &join]
+        };
         let id = format!("n{number}");
         let flags = [flags, join].concat();
-        self.cluster.adopt(Node::start_with_command(&command, &id, self.address(number), &flags));
+        self.cluster.adopt(Node::start_with_command(
+            &command,
+            &id,
+            self.address(number),
+            &flags,
+        ));
     }
 
     /// Returns the environment variables that run a process under `faketime`. The process rereads its wall
     /// clock offset from the `clock` file once per second.
     fn clock_variables(&self) -> Vec<String> {
-        let library = Command::new("faketime").args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"]).output();
-        let Output { status, stdout: library, stderr } =
-            library.expect("faketime should be installed (Debian package faketime)");
-        assert!(status.success(), "faketime: {}", String::from_utf8_lossy(&stderr));
+        let library = Command::new("faketime")
+            .args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"])
+            .output();
+        let Output {
+            status,
+            stdout: library,
+            stderr,
+        } = library.expect("faketime should be installed (Debian package faketime)");
+        assert!(
+            status.success(),
+            "faketime: {}",
+            String::from_utf8_lossy(&stderr)
+        );
         self.set_clock(0);
         vec![
             format!("LD_PRELOAD={}", String::from_utf8_lossy(&library).trim()),
-            format!("FAKETIME_TIMESTAMP_FILE={}", self.dir.path("clock").display()),
+            format!(
+                "FAKETIME_TIMESTAMP_FILE={}",
+                self.dir.path("clock").display()
+            ),
             "FAKETIME_CACHE_DURATION=1".into(),
             "FAKETIME_DONT_FAKE_MONOTONIC=1".into(),
         ]
@@ -160,7 +231,10 @@ impl Net {
 
     /// Drops all traffic between `node` and the other nodes for `duration`, and then clears the rules of `node`.
     pub fn cut_off_for(&self, node: usize, duration: Duration) {
-        let peers = self.numbers().filter(|peer| *peer != node).map(|peer| self.host(peer));
+        let peers = self
+            .numbers()
+            .filter(|peer| *peer != node)
+            .map(|peer| self.host(peer));
         let peers = Vec::from_iter(peers).join(",");
         // A process for each peer would take long enough to prolong a short cut.
         let script = format!(
@@ -188,7 +262,14 @@ impl Net {
 
     fn add_rule(&self, node: usize, chain: &str, peer: usize, rule: &[&str]) {
         let end = if chain == "INPUT" { "-s" } else { "-d" };
-        self.exec_in(node, &[&["iptables", "-w", "-A", chain, end, &self.host(peer)], rule].concat());
+        self.exec_in(
+            node,
+            &[
+                &["iptables", "-w", "-A", chain, end, &self.host(peer)],
+                rule,
+            ]
+            .concat(),
+        );
     }
 
     /// Clears the firewall rules on all nodes.
@@ -200,10 +281,16 @@ impl Net {
 
     /// Returns the number of packets that the firewall rules have dropped or rejected so far, on all nodes.
     pub fn blocked_packets(&self) -> u64 {
-        let listed = self.numbers().map(|node| self.exec_in(node, &["iptables", "-w", "-nvxL"]));
+        let listed = self
+            .numbers()
+            .map(|node| self.exec_in(node, &["iptables", "-w", "-nvxL"]));
         let text: String = listed.collect();
-        let rules = text.lines().filter(|line| line.contains("DROP") || line.contains("REJECT"));
-        rules.filter_map(|rule| rule.split_whitespace().next()?.parse::<u64>().ok()).sum()
+        let rules = text
+            .lines()
+            .filter(|line| line.contains("DROP") || line.contains("REJECT"));
+        rules
+            .filter_map(|rule| rule.split_whitespace().next()?.parse::<u64>().ok())
+            .sum()
     }
 
     fn exec_in(&self, node: usize, command: &[&str]) -> String {
@@ -215,7 +302,9 @@ impl Net {
     }
 
     pub fn address(&self, node: usize) -> SocketAddr {
-        format!("{}:{PORT}", self.host(node)).parse().expect("node address should be valid")
+        format!("{}:{PORT}", self.host(node))
+            .parse()
+            .expect("node address should be valid")
     }
 
     pub fn host(&self, node: usize) -> String {
@@ -233,6 +322,10 @@ fn ip(arguments: &[&str]) -> String {
         .args(arguments)
         .output()
         .expect("ip should be installed (Debian package iproute2)");
-    assert!(output.status.success(), "ip {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "ip {arguments:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     String::from_utf8_lossy(&output.stdout).into_owned()
 }

@@ -46,13 +46,23 @@ impl Node {
     }
 
     /// Like `start_at`, but runs `command`, which is either the binary or a wrapper that execs it.
-    pub fn start_with_command(command: &[&str], id: &str, listen: SocketAddr, flags: &[&str]) -> Node {
+    pub fn start_with_command(
+        command: &[&str],
+        id: &str,
+        listen: SocketAddr,
+        flags: &[&str],
+    ) -> Node {
         Node::spawn(command, Stdio::piped(), id, listen, flags).wait_for_port()
     }
 
     /// Starts a node that writes its log to `log`. `listen` must have a nonzero port, because the harness
     /// cannot read `log` to discover an ephemeral port.
-    pub fn start_logging_to(log: impl Into<Stdio>, id: &str, listen: SocketAddr, flags: &[&str]) -> Node {
+    pub fn start_logging_to(
+        log: impl Into<Stdio>,
+        id: &str,
+        listen: SocketAddr,
+        flags: &[&str],
+    ) -> Node {
         Node::spawn(&[&binary()], log.into(), id, listen, flags).wait_for_port()
     }
 
@@ -63,8 +73,14 @@ impl Node {
 
     fn spawn(command: &[&str], log: Stdio, id: &str, listen: SocketAddr, flags: &[&str]) -> Node {
         let mut process = Command::new(command[0]);
-        process.args(&command[1..]).args(["node", "--listen", &listen.to_string(), "--id", id]);
-        process.args(["--log-format", "json"]).args(flags).stdout(Stdio::piped()).stderr(log);
+        process
+            .args(&command[1..])
+            .args(["node", "--listen", &listen.to_string(), "--id", id]);
+        process
+            .args(["--log-format", "json"])
+            .args(flags)
+            .stdout(Stdio::piped())
+            .stderr(log);
         // Set a constant mmap threshold. By default, the system allocator retains freed buffers of up to 32
         // MiB, which distorts memory measurements. Release builds use a different allocator that does not
         // have this problem.
@@ -139,10 +155,21 @@ impl Node {
 
     /// Sends a request and returns the response, whatever its status. Panics if there is no response.
     #[track_caller]
-    pub fn request(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Response {
-        self.try_request(method, path, headers, body).unwrap_or_else(|error| {
-            panic!("{method} {path} at {}: {error}\n{}", self.id, self.log().tail(20))
-        })
+    pub fn request(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> Response {
+        self.try_request(method, path, headers, body)
+            .unwrap_or_else(|error| {
+                panic!(
+                    "{method} {path} at {}: {error}\n{}",
+                    self.id,
+                    self.log().tail(20)
+                )
+            })
     }
 
     /// Like `request`, but returns an error instead of panicking if there is no response.
@@ -182,7 +209,12 @@ impl Node {
     /// Reads a key as JSON, however it was stored.
     #[track_caller]
     pub fn read(&self, key: &str) -> Response {
-        self.request("GET", &key_path(key), &[("accept", "application/json")], b"")
+        self.request(
+            "GET",
+            &key_path(key),
+            &[("accept", "application/json")],
+            b"",
+        )
     }
 
     /// Returns the key's string value, or `None` on a miss. Panics on any other response.
@@ -190,7 +222,12 @@ impl Node {
     pub fn value(&self, key: &str) -> Option<String> {
         let response = self.read(key);
         match response.status {
-            200 => Some(response.json()["value"].as_str().expect("value should be a string").to_string()),
+            200 => Some(
+                response.json()["value"]
+                    .as_str()
+                    .expect("value should be a string")
+                    .to_string(),
+            ),
             404 if response.json()["found"] == false => None,
             _ => panic!(
                 "GET {key} at {}: {} {}\n{}",
@@ -204,12 +241,14 @@ impl Node {
 
     /// Returns whether the node's health check succeeds.
     pub fn is_healthy(&self) -> bool {
-        self.try_request("GET", "/api/v1/health", &[], b"").is_ok_and(|response| response.status == 200)
+        self.try_request("GET", "/api/v1/health", &[], b"")
+            .is_ok_and(|response| response.status == 200)
     }
 
     /// Returns whether all slots of the node are at their owners.
     pub fn is_ready(&self) -> bool {
-        self.try_request("GET", "/readyz", &[], b"").is_ok_and(|response| response.status == 200)
+        self.try_request("GET", "/readyz", &[], b"")
+            .is_ok_and(|response| response.status == 200)
     }
 
     /// Returns a metric from `/metrics`, summed over its labels.
@@ -222,7 +261,10 @@ impl Node {
     #[track_caller]
     pub fn metric_with(&self, headers: &[(&str, &str)], name: &str) -> u64 {
         let text = self.request("GET", "/metrics", headers, b"").text();
-        let is_match = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
+        let is_match = |line: &&str| {
+            line.strip_prefix(name)
+                .is_some_and(|rest| rest.starts_with(['{', ' ']))
+        };
         let values: Vec<u64> = text
             .lines()
             .filter(is_match)
@@ -239,23 +281,42 @@ impl Node {
 
     /// Returns the node's view of the cluster, or `None` if it does not respond.
     pub fn view(&self) -> Option<View> {
-        let body = self.try_request("GET", "/admin/cluster", &[], b"").ok()?.json();
+        let body = self
+            .try_request("GET", "/admin/cluster", &[], b"")
+            .ok()?
+            .json();
         let member = |node: &Value| {
             let text = |name: &str| node[name].as_str().unwrap_or_default().to_string();
-            (text("node_id"), (text("status"), node["slots"].as_u64().unwrap_or(u64::MAX)))
+            (
+                text("node_id"),
+                (text("status"), node["slots"].as_u64().unwrap_or(u64::MAX)),
+            )
         };
-        let members = body["cluster_status"]["nodes"].as_array()?.iter().map(member).collect();
-        Some(View { ring: body["ring"].as_str()?.to_string(), members })
+        let members = body["cluster_status"]["nodes"]
+            .as_array()?
+            .iter()
+            .map(member)
+            .collect();
+        Some(View {
+            ring: body["ring"].as_str()?.to_string(),
+            members,
+        })
     }
 }
 
 impl View {
     pub fn statuses(&self) -> Vec<(&str, &str)> {
-        self.members.iter().map(|(id, (status, _))| (&**id, &**status)).collect()
+        self.members
+            .iter()
+            .map(|(id, (status, _))| (&**id, &**status))
+            .collect()
     }
 
     pub fn healthy(&self) -> Vec<&str> {
-        let healthy = self.members.iter().filter(|(_, (status, _))| status == "healthy");
+        let healthy = self
+            .members
+            .iter()
+            .filter(|(_, (status, _))| status == "healthy");
         healthy.map(|(id, _)| &**id).collect()
     }
 
@@ -267,7 +328,8 @@ impl View {
     /// lag behind briefly.
     pub fn is_settled(&self) -> bool {
         let fits = |(status, slots): &(String, u64)| (status == "unhealthy") == (*slots == 0);
-        self.members.values().all(fits) && self.members.values().map(|(_, slots)| slots).sum::<u64>() == SLOTS
+        self.members.values().all(fits)
+            && self.members.values().map(|(_, slots)| slots).sum::<u64>() == SLOTS
     }
 }
 
@@ -302,7 +364,14 @@ pub fn batch(node: SocketAddr, operations: &[Value]) -> io::Result<Vec<Value>> {
 
 /// Parses a node's startup log and returns the memory limit of the process in MiB, as long as it runs no scripts.
 pub fn memory_limit_mib(log: &str) -> usize {
-    let mib = |name: &str| log.split_once(name)?.1.split_once("MiB")?.0.parse::<usize>().ok();
+    let mib = |name: &str| {
+        log.split_once(name)?
+            .1
+            .split_once("MiB")?
+            .0
+            .parse::<usize>()
+            .ok()
+    };
     let process = mib("whole process ").expect("log should contain the process memory limit");
     process - mib("including scripts ").unwrap_or(0)
 }

@@ -20,9 +20,16 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(10);
 pub fn unused_address() -> SocketAddr {
     static TAKEN: AtomicU32 = AtomicU32::new(0);
     // Test processes that run concurrently start at different ports.
-    let (first, count) = (std::process::id().wrapping_mul(7919), PORTS.end - PORTS.start);
-    let next = |_| (PORTS.start + first.wrapping_add(TAKEN.fetch_add(1, Ordering::Relaxed)) % count) as u16;
-    let mut addresses = PORTS.map(next).map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+    let (first, count) = (
+        std::process::id().wrapping_mul(7919),
+        PORTS.end - PORTS.start,
+    );
+    let next = |_| {
+        (PORTS.start + first.wrapping_add(TAKEN.fetch_add(1, Ordering::Relaxed)) % count) as u16
+    };
+    let mut addresses = PORTS
+        .map(next)
+        .map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     // Probe by connecting instead of binding. A bound socket could keep the port busy after the probe: if
     // another thread spawns a child process, the child holds a copy of the socket until it calls `exec`.
     addresses
@@ -34,5 +41,9 @@ pub fn unused_address() -> SocketAddr {
 pub fn bind_unused() -> (TcpListener, UdpSocket, SocketAddr) {
     let address = unused_address();
     let tcp = TcpListener::bind(address).expect("the TCP port should be free");
-    (tcp, UdpSocket::bind(address).expect("the UDP port should be free"), address)
+    (
+        tcp,
+        UdpSocket::bind(address).expect("the UDP port should be free"),
+        address,
+    )
 }

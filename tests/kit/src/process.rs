@@ -58,9 +58,15 @@ pub fn binary() -> String {
     let built = || test.with_file_name("../shoal");
     let path = std::env::var_os("TEST_BINARY").map_or_else(built, PathBuf::from);
     let found = path.canonicalize().unwrap_or_else(|error| {
-        panic!("{}: {error}; build the shoal package or set TEST_BINARY", path.display())
+        panic!(
+            "{}: {error}; build the shoal package or set TEST_BINARY",
+            path.display()
+        )
     });
-    found.into_os_string().into_string().expect("binary path should be valid UTF-8")
+    found
+        .into_os_string()
+        .into_string()
+        .expect("binary path should be valid UTF-8")
 }
 
 /// A child process, which may have exited.
@@ -125,14 +131,21 @@ impl Process {
     }
 
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().expect("polling the child process should succeed")
+        self.child
+            .try_wait()
+            .expect("polling the child process should succeed")
     }
 
     /// Waits for the process to exit and for all of its output to be read.
     pub fn wait(&mut self, timeout: Duration) -> ExitStatus {
-        let exited =
-            poll(timeout, || self.exit_status().is_some() && self.log.is_closed() && self.output.is_closed());
-        assert!(exited, "process still running after {timeout:?}; last log lines:\n{}", self.log.tail(20));
+        let exited = poll(timeout, || {
+            self.exit_status().is_some() && self.log.is_closed() && self.output.is_closed()
+        });
+        assert!(
+            exited,
+            "process still running after {timeout:?}; last log lines:\n{}",
+            self.log.tail(20)
+        );
         self.exit_status().expect("process should have exited")
     }
 }
@@ -183,14 +196,21 @@ impl Log {
 
     /// Returns the listen address from the node's startup log line.
     pub fn address(&self) -> Option<SocketAddr> {
-        self.with_message("starting node").first()?["address"].as_str()?.parse().ok()
+        self.with_message("starting node").first()?["address"]
+            .as_str()?
+            .parse()
+            .ok()
     }
 
     /// Waits for a log line with this message, asserts that there is exactly one, and returns it.
     #[track_caller]
     pub fn only(&self, message: &str) -> Value {
         let is_there = || !self.with_message(message).is_empty();
-        assert!(poll(WAIT_TIMEOUT, is_there), "{message:?} not found in log:\n{}", self.tail(20));
+        assert!(
+            poll(WAIT_TIMEOUT, is_there),
+            "{message:?} not found in log:\n{}",
+            self.tail(20)
+        );
         let mut lines = self.with_message(message);
         assert_eq!(lines.len(), 1, "{lines:?}");
         lines.remove(0)
@@ -199,7 +219,10 @@ impl Log {
     /// Returns the JSON log lines whose message is `message`, without waiting for more output.
     pub fn with_message(&self, message: &str) -> Vec<Value> {
         let log = self.0.lock();
-        let parsed = log.0.iter().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let parsed = log
+            .0
+            .iter()
+            .filter_map(|line| serde_json::from_str::<Value>(line).ok());
         parsed.filter(|line| line["message"] == message).collect()
     }
 }
@@ -211,7 +234,8 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// Returns the total user and system CPU time of these processes in seconds.
 pub fn cpu_seconds(pids: &[u32]) -> f64 {
     let ticks = |pid: &u32| -> u64 {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("process should exist");
+        let stat =
+            std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("process should exist");
         // The process name is in parentheses and can contain any character, so count fields from the closing
         // parenthesis.
         let fields = stat.rsplit(") ").next().unwrap_or_default();
@@ -235,22 +259,40 @@ pub struct CommandOutput {
 /// Runs `shoal` to completion.
 pub fn run(arguments: &[&str]) -> CommandOutput {
     let mut process = Process::spawn(arguments);
-    let code = process.wait(WAIT_TIMEOUT).code().expect("process should not be killed by a signal");
-    CommandOutput { code, stdout: process.output.text(), stderr: process.log.text() }
+    let code = process
+        .wait(WAIT_TIMEOUT)
+        .code()
+        .expect("process should not be killed by a signal");
+    CommandOutput {
+        code,
+        stdout: process.output.text(),
+        stderr: process.log.text(),
+    }
 }
 
 /// Reads the field `name` from `/proc/<pid>/status` and returns its value in bytes. Examples are `VmRSS:`
 /// (resident memory) and `VmHWM:` (peak resident memory).
 pub fn status_bytes(pid: u32, name: &str) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("process should exist");
-    let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("status field should exist");
-    line.trim().trim_end_matches(" kB").parse::<u64>().expect("status field should be an integer") << 10
+    let status =
+        std::fs::read_to_string(format!("/proc/{pid}/status")).expect("process should exist");
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix(name))
+        .expect("status field should exist");
+    line.trim()
+        .trim_end_matches(" kB")
+        .parse::<u64>()
+        .expect("status field should be an integer")
+        << 10
 }
 
 /// Starts a Redis server with persistence disabled, to compare shoal against. Returns `None` if Redis is not
 /// installed.
 pub fn start_redis() -> Option<(Process, SocketAddr)> {
-    Command::new("redis-server").arg("--version").output().ok()?;
+    Command::new("redis-server")
+        .arg("--version")
+        .output()
+        .ok()?;
     let address = SocketAddr::from(([127, 0, 0, 1], 16_379));
     let flags = [
         "--bind",

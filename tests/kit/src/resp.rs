@@ -27,19 +27,25 @@ pub enum Reply {
 impl Reply {
     #[track_caller]
     pub fn text(&self) -> &str {
-        let Reply::Text(text) = self else { panic!("expected a string, got {self:?}") };
+        let Reply::Text(text) = self else {
+            panic!("expected a string, got {self:?}")
+        };
         text
     }
 
     #[track_caller]
     pub fn integer(&self) -> i64 {
-        let Reply::Integer(number) = self else { panic!("expected an integer, got {self:?}") };
+        let Reply::Integer(number) = self else {
+            panic!("expected an integer, got {self:?}")
+        };
         *number
     }
 
     #[track_caller]
     pub fn array(&self) -> &[Reply] {
-        let Reply::Array(items) = self else { panic!("expected an array, got {self:?}") };
+        let Reply::Array(items) = self else {
+            panic!("expected an array, got {self:?}")
+        };
         items
     }
 
@@ -92,7 +98,11 @@ impl Client {
     #[track_caller]
     pub fn set_up(&mut self, commands: &[impl AsRef<str>]) {
         for (command, reply) in commands.iter().zip(self.pipeline(commands)) {
-            assert!(!matches!(reply, Reply::Error(_)), "{:.60}: {reply:?}", command.as_ref());
+            assert!(
+                !matches!(reply, Reply::Error(_)),
+                "{:.60}: {reply:?}",
+                command.as_ref()
+            );
         }
     }
 
@@ -112,8 +122,13 @@ impl Client {
     pub fn retrying(&mut self, commands: impl IntoIterator<Item = String>) -> Vec<Reply> {
         let commands: Vec<String> = commands.into_iter().collect();
         let mut replies = self.pipeline(&commands);
-        let has_failed = |reply: &Reply| matches!(reply, Reply::Error(_)) && !reply.is_out_of_memory();
-        for (command, reply) in commands.iter().zip(&mut replies).filter(|(_, reply)| has_failed(reply)) {
+        let has_failed =
+            |reply: &Reply| matches!(reply, Reply::Error(_)) && !reply.is_out_of_memory();
+        for (command, reply) in commands
+            .iter()
+            .zip(&mut replies)
+            .filter(|(_, reply)| has_failed(reply))
+        {
             let succeeded = poll(WAIT_TIMEOUT, || {
                 *reply = self.query(command);
                 !has_failed(reply)
@@ -149,8 +164,15 @@ impl Client {
     pub fn scan(&mut self, options: &str) -> Vec<String> {
         let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
         loop {
-            let page = self.retrying([format!("SCAN {cursor} {options}")]).remove(0);
-            keys.extend(page.array()[1].array().iter().map(|key| key.text().to_owned()));
+            let page = self
+                .retrying([format!("SCAN {cursor} {options}")])
+                .remove(0);
+            keys.extend(
+                page.array()[1]
+                    .array()
+                    .iter()
+                    .map(|key| key.text().to_owned()),
+            );
             cursor = page.array()[0].text().to_owned();
             if cursor == "0" {
                 return keys;
@@ -162,19 +184,30 @@ impl Client {
     #[track_caller]
     pub fn info(&mut self, field: &str) -> String {
         let info = self.query("INFO");
-        let value = info.text().lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
-        value.unwrap_or_else(|| panic!("{field} not found in {info:?}")).to_owned()
+        let value = info
+            .text()
+            .lines()
+            .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        value
+            .unwrap_or_else(|| panic!("{field} not found in {info:?}"))
+            .to_owned()
     }
 
     /// Sends encoded commands without waiting for their replies.
     pub fn send(&mut self, commands: &[u8]) {
-        self.0.get_mut().write_all(commands).expect("server should accept commands");
+        self.0
+            .get_mut()
+            .write_all(commands)
+            .expect("server should accept commands");
     }
 
     pub fn reply(&mut self) -> Reply {
         let mut line = String::new();
         self.0.read_line(&mut line).expect("server should reply");
-        let (kind, rest) = line.trim_end().split_at_checked(1).expect("connection should stay open");
+        let (kind, rest) = line
+            .trim_end()
+            .split_at_checked(1)
+            .expect("connection should stay open");
         let length = || rest.parse::<usize>().expect("length should be an integer");
         match kind {
             "+" => Reply::Text(rest.into()),
@@ -183,7 +216,9 @@ impl Client {
             "$" | "*" if rest == "-1" => Reply::Nil,
             "$" => {
                 let mut bytes = vec![0; length() + 2];
-                self.0.read_exact(&mut bytes).expect("server should send the whole string");
+                self.0
+                    .read_exact(&mut bytes)
+                    .expect("server should send the whole string");
                 bytes.truncate(length());
                 Reply::Text(String::from_utf8(bytes).expect("string should be valid UTF-8"))
             }
@@ -250,9 +285,16 @@ pub fn cpu_per_pipeline(
 pub fn redis_port(node: &Node, mode: &str) -> SocketAddr {
     let find = || {
         let lines = node.log().with_message("listening for Redis clients");
-        lines.iter().find(|line| line["mode"] == mode)?["address"].as_str()?.parse().ok()
+        lines.iter().find(|line| line["mode"] == mode)?["address"]
+            .as_str()?
+            .parse()
+            .ok()
     };
-    assert!(poll(WAIT_TIMEOUT, || find().is_some()), "{}", node.log().tail(20));
+    assert!(
+        poll(WAIT_TIMEOUT, || find().is_some()),
+        "{}",
+        node.log().tail(20)
+    );
     find().expect("node should log the listener address")
 }
 
@@ -262,8 +304,14 @@ pub fn slot_table(address: SocketAddr, masters: usize) -> Vec<SocketAddr> {
     let is_complete = poll(WAIT_TIMEOUT, || {
         table.clear();
         for range in Client::connect(address).query("CLUSTER SLOTS").array() {
-            let [first, last, master, ..] = range.array() else { panic!("invalid slot range {range:?}") };
-            assert_eq!(first.integer() as usize, table.len(), "ranges should be consecutive");
+            let [first, last, master, ..] = range.array() else {
+                panic!("invalid slot range {range:?}")
+            };
+            assert_eq!(
+                first.integer() as usize,
+                table.len(),
+                "ranges should be consecutive"
+            );
             let master = SocketAddr::new(address.ip(), master.array()[1].integer() as u16);
             table.resize(last.integer() as usize + 1, master);
         }

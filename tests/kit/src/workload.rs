@@ -31,7 +31,9 @@ impl Workload {
             latency_ms: Measurements::default(),
             failures: BTreeMap::new(),
         };
-        Workload { workers: jobs.iter().enumerate().map(worker).collect() }
+        Workload {
+            workers: jobs.iter().enumerate().map(worker).collect(),
+        }
     }
 
     /// Runs the jobs against `nodes` while `event` runs. Every key is also visited before and after it.
@@ -49,7 +51,10 @@ impl Workload {
                     worker.visit_all(&mut clients);
                 });
             }
-            assert!(poll(WAIT_TIMEOUT, || starting.load(Ordering::Relaxed) == 0), "the jobs did not start");
+            assert!(
+                poll(WAIT_TIMEOUT, || starting.load(Ordering::Relaxed) == 0),
+                "the jobs did not start"
+            );
             event()
         })
     }
@@ -59,7 +64,13 @@ impl Workload {
     pub fn report(&mut self, title: &str) -> Vec<String> {
         println!("  {title:28}   visits   p99 ms   max ms  failed keys");
         let mut examples = Vec::new();
-        for Worker { job, latency_ms, failures, .. } in &mut self.workers {
+        for Worker {
+            job,
+            latency_ms,
+            failures,
+            ..
+        } in &mut self.workers
+        {
             let latency_ms = std::mem::take(latency_ms);
             println!(
                 "    {:26}{:9}{:9.1}{:9.0}{:13}",
@@ -100,23 +111,48 @@ type Step = (String, Option<Reply>);
 
 impl Job {
     const fn new(name: &'static str, visit: Visit) -> Job {
-        Job { name, keys: 100, interval: Some(Duration::from_millis(10)), visit }
+        Job {
+            name,
+            keys: 100,
+            interval: Some(Duration::from_millis(10)),
+            visit,
+        }
     }
 
     /// A job with a single key.
     const fn every(interval_ms: u64, name: &'static str, visit: Visit) -> Job {
-        Job { name, keys: 1, interval: Some(Duration::from_millis(interval_ms)), visit }
+        Job {
+            name,
+            keys: 1,
+            interval: Some(Duration::from_millis(interval_ms)),
+            visit,
+        }
     }
 
     /// Makes the job have a request in flight at all times.
     pub const fn unpaced(self) -> Job {
-        Job { interval: None, ..self }
+        Job {
+            interval: None,
+            ..self
+        }
     }
 }
 
 /// A job for each path that a request can take through a node, and [`CHURN`].
-pub const ALL_JOBS: &[Job] =
-    &[GET, SET, INCR, LOCK, SCRIPT, TRANSACTION, COLLECTIONS, CROSS_SLOT, KEYSPACE, PUBLISH, FLUSH, CHURN];
+pub const ALL_JOBS: &[Job] = &[
+    GET,
+    SET,
+    INCR,
+    LOCK,
+    SCRIPT,
+    TRANSACTION,
+    COLLECTIONS,
+    CROSS_SLOT,
+    KEYSPACE,
+    PUBLISH,
+    FLUSH,
+    CHURN,
+];
 
 pub const GET: Job = Job::new("GET", |key, visits| match visits {
     0 => vec![step(format!("SET {key} kept EX 3600"), text("OK"))],
@@ -130,7 +166,9 @@ pub const SET: Job = Job::new("GET, SET", |key, visits| {
     ]
 });
 
-pub const INCR: Job = Job::new("INCR", |key, visits| vec![step(format!("INCR {key}"), Integer(visits + 1))]);
+pub const INCR: Job = Job::new("INCR", |key, visits| {
+    vec![step(format!("INCR {key}"), Integer(visits + 1))]
+});
 
 /// Takes a lock, fails to take it again, and releases it.
 pub const LOCK: Job = Job::new("SET NX, DEL", |key, visits| {
@@ -143,7 +181,10 @@ pub const LOCK: Job = Job::new("SET NX, DEL", |key, visits| {
 });
 
 pub const SCRIPT: Job = Job::new("EVAL", |key, visits| {
-    vec![step(format!("EVAL return(redis.call('incr',KEYS[1])) 1 {key}"), Integer(visits + 1))]
+    vec![step(
+        format!("EVAL return(redis.call('incr',KEYS[1])) 1 {key}"),
+        Integer(visits + 1),
+    )]
 });
 
 const TRANSACTION: Job = Job::new("MULTI INCR EXPIRE EXEC", |key, visits| {
@@ -158,7 +199,10 @@ const TRANSACTION: Job = Job::new("MULTI INCR EXPIRE EXEC", |key, visits| {
 const COLLECTIONS: Job = Job::new("HINCRBY, SADD, ZADD, RPUSH", |key, visits| {
     vec![
         step(format!("HINCRBY {key}:hash field 1"), Integer(visits + 1)),
-        step(format!("SADD {key}:set {visits} {}", (visits - 1).max(0)), Integer(1)),
+        step(
+            format!("SADD {key}:set {visits} {}", (visits - 1).max(0)),
+            Integer(1),
+        ),
         step(format!("ZADD {key}:zset INCR 1 member"), text(visits + 1)),
         step(format!("RPUSH {key}:list item"), Integer(visits + 1)),
     ]
@@ -166,17 +210,25 @@ const COLLECTIONS: Job = Job::new("HINCRBY, SADD, ZADD, RPUSH", |key, visits| {
 
 const CROSS_SLOT: Job = Job::new("MGET, MSET, RENAME", |key, visits| {
     vec![
-        step(format!("MGET {key}:a {key}:b {key}:c"), Array(vec![previous(visits), Nil, previous(visits)])),
-        step(format!("MSET {key}:a {visits} {key}:b {visits}"), text("OK")),
+        step(
+            format!("MGET {key}:a {key}:b {key}:c"),
+            Array(vec![previous(visits), Nil, previous(visits)]),
+        ),
+        step(
+            format!("MSET {key}:a {visits} {key}:b {visits}"),
+            text("OK"),
+        ),
         step(format!("RENAME {key}:b {key}:c"), text("OK")),
     ]
 });
 
-const KEYSPACE: Job =
-    Job::every(200, "DBSIZE, SCAN", |_, _| vec![("DBSIZE".into(), None), ("SCAN 0".into(), None)]);
+const KEYSPACE: Job = Job::every(200, "DBSIZE, SCAN", |_, _| {
+    vec![("DBSIZE".into(), None), ("SCAN 0".into(), None)]
+});
 
-const PUBLISH: Job =
-    Job::every(10, "PUBLISH", |key, _| vec![step(format!("PUBLISH {key} news"), Integer(0))]);
+const PUBLISH: Job = Job::every(10, "PUBLISH", |key, _| {
+    vec![step(format!("PUBLISH {key} news"), Integer(0))]
+});
 
 const FLUSH: Job = Job::every(5000, "FLUSHDB", |key, _| {
     vec![
@@ -190,13 +242,22 @@ const FLUSH: Job = Job::every(5000, "FLUSHDB", |key, _| {
 /// Writes 1000 new keys per second. Half of them expire after a second, and the others keep a full cache evicting.
 pub const CHURN: Job = Job::every(20, "SET of 20 new keys", |key, visits| {
     let value = "v".repeat(100);
-    let set = |number: usize| format!("SET {key}:{visits}:{number} {value} EX {}", [1, 3600][number % 2]);
-    (0..20).map(|number| step(set(number), text("OK"))).collect()
+    let set = |number: usize| {
+        format!(
+            "SET {key}:{visits}:{number} {value} EX {}",
+            [1, 3600][number % 2]
+        )
+    };
+    (0..20)
+        .map(|number| step(set(number), text("OK")))
+        .collect()
 });
 
 /// Deletes absent keys as fast as the cluster can.
 pub const DELETE_FLOOD: Job = Job::every(0, "DEL of 200 absent keys", |key, visits| {
-    (0..PIPELINE_DEPTH).map(|number| step(format!("DEL {key}:{visits}:{number}"), Integer(0))).collect()
+    (0..PIPELINE_DEPTH)
+        .map(|number| step(format!("DEL {key}:{visits}:{number}"), Integer(0)))
+        .collect()
 })
 .unpaced();
 
@@ -239,7 +300,10 @@ impl Worker {
             }
             self.visit(clients);
             self.latency_ms.add(due.elapsed().as_secs_f64() * 1e3);
-            due = self.job.interval.map_or_else(Instant::now, |interval| due + interval);
+            due = self
+                .job
+                .interval
+                .map_or_else(Instant::now, |interval| due + interval);
         }
     }
 
@@ -254,10 +318,14 @@ impl Worker {
         for ((command, expected), reply) in steps.into_iter().zip(replies) {
             let failure = match (reply, expected) {
                 (Reply::Error(error), _) => error,
-                (reply, Some(expected)) if reply != expected => format!("{reply:?} instead of {expected:?}"),
+                (reply, Some(expected)) if reply != expected => {
+                    format!("{reply:?} instead of {expected:?}")
+                }
                 _ => continue,
             };
-            self.failures.entry(key).or_insert_with(|| format!("{command:.70}: {failure}"));
+            self.failures
+                .entry(key)
+                .or_insert_with(|| format!("{command:.70}: {failure}"));
         }
     }
 }

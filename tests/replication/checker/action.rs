@@ -119,9 +119,13 @@ impl Action {
                 .flat_map(|node| (0..count).map(move |other| action(node, other)))
                 .collect::<Vec<_>>()
         };
-        let subsets = |count, action: fn(Set) -> Action| Set::subsets(count).map(action).collect::<Vec<_>>();
+        let subsets =
+            |count, action: fn(Set) -> Action| Set::subsets(count).map(action).collect::<Vec<_>>();
         let memory = |node, state: u8| {
-            Action::Memory(node, [Memory::Free, Memory::Evicting, Memory::Full][usize::from(state)])
+            Action::Memory(
+                node,
+                [Memory::Free, Memory::Evicting, Memory::Full][usize::from(state)],
+            )
         };
         let ops = scenario.ops.len() as u8;
         let is_random = !scenario.is_exhaustive;
@@ -129,25 +133,73 @@ impl Action {
             (is_random, 12, subsets(scenario.nodes, Action::Settle)),
             (is_random, 4, vec![Action::Wait(1)]),
             (true, 5, vec![Action::Wait(3)]),
-            (is_random, if has(Fault::Partition) { 8 } else { 2 }, vec![Action::Stabilize]),
+            (
+                is_random,
+                if has(Fault::Partition) { 8 } else { 2 },
+                vec![Action::Stabilize],
+            ),
             (is_random, 4, vec![Action::Run(1), Action::Run(3)]),
-            (true, 12, each_with(ops, |node, op| Action::Submit { op, node })),
-            (is_random, 20, each_with(ops, |node, op| Action::Call { op, node })),
-            (budget.delays > 0, 3, each_with(ops, |node, op| Action::Delay { op, node })),
-            (is_random, 2, each_with(ops, |node, op| Action::Admit { op, node })),
-            (scenario.has_transactions(), 1, (0..ops).map(Action::TimeOut).collect()),
-            (scenario.has_transactions(), 1, (0..ops).map(Action::Abandon).collect()),
+            (
+                true,
+                12,
+                each_with(ops, |node, op| Action::Submit { op, node }),
+            ),
+            (
+                is_random,
+                20,
+                each_with(ops, |node, op| Action::Call { op, node }),
+            ),
+            (
+                budget.delays > 0,
+                3,
+                each_with(ops, |node, op| Action::Delay { op, node }),
+            ),
+            (
+                is_random,
+                2,
+                each_with(ops, |node, op| Action::Admit { op, node }),
+            ),
+            (
+                scenario.has_transactions(),
+                1,
+                (0..ops).map(Action::TimeOut).collect(),
+            ),
+            (
+                scenario.has_transactions(),
+                1,
+                (0..ops).map(Action::Abandon).collect(),
+            ),
             (budget.elections > 0, 6, each(Action::Elect)),
             (budget.rings > 0, 4, each(Action::Prefer)),
             (true, 8, vec![Action::Gossip(scenario.all())]),
             (is_random, 4, subsets(scenario.nodes, Action::Gossip)),
-            (is_random, 2, each_with(scenario.nodes, |node, about| Action::News { node, about })),
-            (is_random && has(Fault::Partition), 1, each_with(scenario.nodes, Action::Reconnect)),
+            (
+                is_random,
+                2,
+                each_with(scenario.nodes, |node, about| Action::News { node, about }),
+            ),
+            (
+                is_random && has(Fault::Partition),
+                1,
+                each_with(scenario.nodes, Action::Reconnect),
+            ),
             (is_random, 1, each(Action::Slow)),
-            (budget.evictions > 0, 4, each_with(scenario.keys(), |node, key| Action::Evict { node, key })),
-            (budget.evictions > 0, 1, each_with(scenario.keys(), |node, key| Action::Expire { node, key })),
+            (
+                budget.evictions > 0,
+                4,
+                each_with(scenario.keys(), |node, key| Action::Evict { node, key }),
+            ),
+            (
+                budget.evictions > 0,
+                1,
+                each_with(scenario.keys(), |node, key| Action::Expire { node, key }),
+            ),
             (has(Fault::Memory), 4, each_with(3, memory)),
-            (has(Fault::Overload), 8, each_with(3, |node, doublings| Action::Multiply(node, 1 << doublings))),
+            (
+                has(Fault::Overload),
+                8,
+                each_with(3, |node, doublings| Action::Multiply(node, 1 << doublings)),
+            ),
             (budget.starts > 0, 3, each(Action::Start)),
             (budget.leaves > 0, 3, each(Action::Leave)),
             (budget.leaves > 0, 12, each(Action::Exit)),
@@ -155,16 +207,36 @@ impl Action {
             (has(Fault::Crash), 2, each(Action::Crash)),
             (has(Fault::Pause), 2, each(Action::Pause)),
             (has(Fault::Pause), 2, each(Action::Resume)),
-            (has(Fault::Rumor), 3, each_with(scenario.nodes, |node, about| Action::Rumor { node, about })),
-            (has(Fault::Link) || has(Fault::Suspicion), 2, each_with(scenario.nodes, Action::Break)),
+            (
+                has(Fault::Rumor),
+                3,
+                each_with(scenario.nodes, |node, about| Action::Rumor { node, about }),
+            ),
+            (
+                has(Fault::Link) || has(Fault::Suspicion),
+                2,
+                each_with(scenario.nodes, Action::Break),
+            ),
             (
                 is_random && (has(Fault::Link) || has(Fault::Suspicion)),
                 1,
                 each_with(scenario.nodes, Action::Block),
             ),
-            (has(Fault::Partition) || has(Fault::Suspicion), 4, subsets(scenario.nodes - 1, Action::CutOff)),
-            (is_random && has(Fault::Partition), 2, each(Action::Firewall)),
-            (true, if has(Fault::Suspicion) { 5 } else { 2 }, vec![Action::Heal]),
+            (
+                has(Fault::Partition) || has(Fault::Suspicion),
+                4,
+                subsets(scenario.nodes - 1, Action::CutOff),
+            ),
+            (
+                is_random && has(Fault::Partition),
+                2,
+                each(Action::Firewall),
+            ),
+            (
+                true,
+                if has(Fault::Suspicion) { 5 } else { 2 },
+                vec![Action::Heal],
+            ),
         ];
         groups
             .into_iter()
@@ -178,7 +250,11 @@ impl Action {
         let operation = |number: u8| {
             let op = scenario.ops[usize::from(number)];
             let command = format!("{op:?}").to_uppercase();
-            format!("#{number} {} {}", command.split('(').next().unwrap_or_default(), key_name(op.key()))
+            format!(
+                "#{number} {} {}",
+                command.split('(').next().unwrap_or_default(),
+                key_name(op.key())
+            )
         };
         match self {
             Action::Deliver(label) => label.text(),
@@ -190,7 +266,9 @@ impl Action {
             Action::Submit { op, node } => format!("{} gets {}", name(node), operation(op)),
             Action::Delay { op, node } => format!("{} to {} is delayed", operation(op), name(node)),
             Action::Call { op, node } => format!("{} handles {}", name(node), operation(op)),
-            Action::News { node, about } => format!("gossip tells {} about {}", name(node), name(about)),
+            Action::News { node, about } => {
+                format!("gossip tells {} about {}", name(node), name(about))
+            }
             Action::Reconnect(from, to) => format!("link {}-{} heals", name(from), name(to)),
             Action::Admit { op, node } => format!("{} admits {}", name(node), operation(op)),
             Action::TimeOut(op) => format!("#{op} times out"),
@@ -198,7 +276,9 @@ impl Action {
             Action::Elect(node) => format!("{} calls an election", name(node)),
             Action::Prefer(node) => format!("the ring prefers {}", name(node)),
             Action::Gossip(nodes) => format!("gossip reaches {nodes}"),
-            Action::Rumor { node, about } => format!("{} hears that {} is dead", name(node), name(about)),
+            Action::Rumor { node, about } => {
+                format!("{} hears that {} is dead", name(node), name(about))
+            }
             Action::Slow(node) => format!("the threads of {} slow down", name(node)),
             Action::Evict { node, key } => format!("{} evicts {}", name(node), key_name(key)),
             Action::Expire { node, key } => format!("{} expires at {}", key_name(key), name(node)),
@@ -225,8 +305,17 @@ impl Action {
 
 impl Label {
     fn text(self) -> String {
-        let place = if self.skip > 0 { format!(" no. {}", self.skip + 1) } else { String::new() };
-        format!("{}>{} {}{place}", Set::of(self.from), Set::of(self.to), self.name)
+        let place = if self.skip > 0 {
+            format!(" no. {}", self.skip + 1)
+        } else {
+            String::new()
+        };
+        format!(
+            "{}>{} {}{place}",
+            Set::of(self.from),
+            Set::of(self.to),
+            self.name
+        )
     }
 }
 

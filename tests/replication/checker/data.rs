@@ -22,7 +22,9 @@ pub(crate) fn slot_of(key: u8) -> Slot {
 }
 
 pub(crate) fn keys_of(slot: Slot) -> Set {
-    (0..KEYS_PER_SLOT).map(|key| slot.index() as u8 * KEYS_PER_SLOT + key).collect()
+    (0..KEYS_PER_SLOT)
+        .map(|key| slot.index() as u8 * KEYS_PER_SLOT + key)
+        .collect()
 }
 
 /// A client's operation on a key.
@@ -82,7 +84,11 @@ pub(crate) enum Value {
 
 impl Value {
     pub(crate) fn count(self) -> u8 {
-        if let Value::Present { count, .. } = self { count } else { 0 }
+        if let Value::Present { count, .. } = self {
+            count
+        } else {
+            0
+        }
     }
 }
 
@@ -149,15 +155,28 @@ impl Payload for Store {
     fn trim(effects: &mut Effects, deletion: &Change<Store>) {
         match deletion {
             Change::Purge(set) => {
-                effects.keys = effects.keys.iter().filter(|key| !set.contains((*key).into())).collect();
+                effects.keys = effects
+                    .keys
+                    .iter()
+                    .filter(|key| !set.contains((*key).into()))
+                    .collect();
             }
             // The transaction still counts among the key's writes.
-            _ => *effects = Effects { read: None, value: Value::Absent, ..*effects },
+            _ => {
+                *effects = Effects {
+                    read: None,
+                    value: Value::Absent,
+                    ..*effects
+                }
+            }
         }
     }
 
     fn reply_of(verdict: Verdict) -> Reply {
-        Reply { verdict: Some(verdict), ..Reply::default() }
+        Reply {
+            verdict: Some(verdict),
+            ..Reply::default()
+        }
     }
 
     fn key_bytes(_: &u8) -> usize {
@@ -182,16 +201,30 @@ impl Store {
         let old = self.entry(op.key()).value;
         let exists = old.count() > 0;
         let (base, new) = match op {
-            Op::Incr(_) if exists => (Some(old), Some(Value::Present { writer, count: old.count() + 1 })),
+            Op::Incr(_) if exists => (
+                Some(old),
+                Some(Value::Present {
+                    writer,
+                    count: old.count() + 1,
+                }),
+            ),
             Op::Lock(_) if exists => (None, None),
-            Op::Set(_) | Op::Incr(_) | Op::Lock(_) => (None, Some(Value::Present { writer, count: 1 })),
+            Op::Set(_) | Op::Incr(_) | Op::Lock(_) => {
+                (None, Some(Value::Present { writer, count: 1 }))
+            }
             Op::Del(_) if exists => (None, Some(Value::Absent)),
             Op::Flush(_) => (None, Some(Value::Absent)),
             Op::Del(_) | Op::Scan(_) => (None, None),
-            Op::Transfer(..) | Op::Audit(..) => unreachable!("a transaction runs at its coordinator"),
+            Op::Transfer(..) | Op::Audit(..) => {
+                unreachable!("a transaction runs at its coordinator")
+            }
         };
         Write {
-            keys: if let Op::Flush(_) = op { Keys::All } else { Keys::one(op.key().into()) },
+            keys: if let Op::Flush(_) = op {
+                Keys::All
+            } else {
+                Keys::one(op.key().into())
+            },
             effects: new.map(|value| Effects {
                 writer: Some(writer),
                 keys: op.keys(),
@@ -214,10 +247,15 @@ impl Store {
             match &record.change {
                 Change::Effects(effects) if effects.keys.has(key) => {
                     let is_absent = |read: Entry| read.value.count() + entry.expected.count() == 0;
-                    entry.has_lost_update |=
-                        effects.read.is_some_and(|read| read.writes != entry.writes && !is_absent(read));
+                    entry.has_lost_update |= effects
+                        .read
+                        .is_some_and(|read| read.writes != entry.writes && !is_absent(read));
                     let has_base = effects.base.is_none_or(|base| base == entry.value);
-                    entry.value = if has_base { effects.value } else { Value::Absent };
+                    entry.value = if has_base {
+                        effects.value
+                    } else {
+                        Value::Absent
+                    };
                     entry.expected = effects.value;
                     entry.version = record.position;
                     if let Some(writer) = effects.writer {
@@ -243,7 +281,13 @@ impl Store {
     pub(crate) fn restore(&self, key: u8) -> Option<Effects> {
         let value = self.entry(key).value;
         let is_used = matches!(value, Value::Present { writer, .. } if writer != INITIAL);
-        is_used.then_some(Effects { writer: None, keys: Set::of(key), base: None, read: None, value })
+        is_used.then_some(Effects {
+            writer: None,
+            keys: Set::of(key),
+            base: None,
+            read: None,
+            value,
+        })
     }
 
     pub(crate) fn digest(&self, slot: Slot, cursor: Cursor) -> Digest {
@@ -253,20 +297,37 @@ impl Store {
     pub(crate) fn chunk(&self, slot: Slot, cursor: Cursor, digest: Digest) -> Chunk<Store> {
         let entry = self.0[place(slot, cursor)];
         let next = Some(cursor.from + 1).filter(|next| *next < KEYS_PER_SLOT.into());
-        Chunk { cursor, next, entries: (entry, digest.is_some() && digest == self.digest(slot, cursor)) }
+        Chunk {
+            cursor,
+            next,
+            entries: (
+                entry,
+                digest.is_some() && digest == self.digest(slot, cursor),
+            ),
+        }
     }
 
     pub(crate) fn install(&mut self, slot: Slot, chunk: &Chunk<Store>) {
         let (entry, is_omitted) = chunk.entries;
         let own = &mut self.0[place(slot, chunk.cursor)];
-        *own = if is_omitted { Entry { value: own.value, ..entry } } else { entry };
+        *own = if is_omitted {
+            Entry {
+                value: own.value,
+                ..entry
+            }
+        } else {
+            entry
+        };
     }
 }
 
 /// Returns one slot's part of an [`Op::Transfer`].
 pub(crate) fn intent(commit: CommitId, key: u8, read: Entry) -> Intent<Store> {
     let writer = op_of(commit.id);
-    let value = Value::Present { writer, count: read.value.count() + 1 };
+    let value = Value::Present {
+        writer,
+        count: read.value.count() + 1,
+    };
     Intent {
         commit,
         locks: [(key, Mode::Exclusive)].into(),

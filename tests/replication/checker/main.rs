@@ -45,11 +45,13 @@ const QUICK_SEARCHES: usize = 3;
 fn random_schedules_keep_the_invariants() {
     let first = number("FIRST", 0);
     let count = number("SCHEDULES", 500);
-    check_each(scenario::random(), |scenario| match search::sample(scenario, first..first + count).next() {
-        None => Ok(format!("{count} schedules")),
-        Some((seed, counterexample)) => {
-            println!("{}: seed {seed} fails", scenario.name);
-            Err(counterexample)
+    check_each(scenario::random(), |scenario| {
+        match search::sample(scenario, first..first + count).next() {
+            None => Ok(format!("{count} schedules")),
+            Some((seed, counterexample)) => {
+                println!("{}: seed {seed} fails", scenario.name);
+                Err(counterexample)
+            }
         }
     });
 }
@@ -67,10 +69,15 @@ fn every_state_of_larger_scenarios_keeps_the_invariants() {
 
 #[test]
 fn each_condition_has_a_counterexample() {
-    for condition in Condition::ALL.iter().filter(|condition| is_selected(&format!("{condition:?}"))) {
+    for condition in Condition::ALL
+        .iter()
+        .filter(|condition| is_selected(&format!("{condition:?}")))
+    {
         let path = directory("counterexamples").join(format!("{condition:?}.txt"));
-        let weakened =
-            scenario::random().into_iter().map(|scenario| Scenario { without: Some(*condition), ..scenario });
+        let weakened = scenario::random().into_iter().map(|scenario| Scenario {
+            without: Some(*condition),
+            ..scenario
+        });
         // A trigger is there for progress. Any other condition must show harm to a client.
         let is_trigger = format!("{condition:?}").starts_with("Elect")
             || matches!(
@@ -91,21 +98,35 @@ fn each_condition_has_a_counterexample() {
         // With one slot and the real length of a history, a counterexample is easier to read and to believe.
         let is_transactional = *condition as usize >= Condition::WriteWaits as usize;
         let is_plain = |scenario: &Scenario| {
-            if is_transactional { scenario.has_transactions() } else { scenario.slots == 1 }
+            if is_transactional {
+                scenario.has_transactions()
+            } else {
+                scenario.slots == 1
+            }
         };
-        let weakened =
-            weakened.filter(|scenario| is_plain(scenario) && scenario.history_epochs == History::EPOCHS_MAX);
+        let weakened = weakened.filter(|scenario| {
+            is_plain(scenario) && scenario.history_epochs == History::EPOCHS_MAX
+        });
         find_if_stale(&path, is_trigger, &weakened.collect::<Vec<_>>());
         let (scenario, actions) = check_file(&path, false);
         assert_eq!(scenario.without, Some(*condition));
-        let whole = Scenario { without: None, ..scenario };
-        assert!(schedule::replay(World::new(&whole), &actions).is_ok(), "it also fails with {condition:?}");
+        let whole = Scenario {
+            without: None,
+            ..scenario
+        };
+        assert!(
+            schedule::replay(World::new(&whole), &actions).is_ok(),
+            "it also fails with {condition:?}"
+        );
     }
 }
 
 #[test]
 fn each_limit_of_the_guarantees_has_a_counterexample() {
-    for scenario in scenario::limits().into_iter().filter(|scenario| is_selected(scenario.name)) {
+    for scenario in scenario::limits()
+        .into_iter()
+        .filter(|scenario| is_selected(scenario.name))
+    {
         let path = directory("limits").join(format!("{}.txt", scenario.name));
         find_if_stale(&path, false, &[scenario]);
         check_file(&path, false);
@@ -114,7 +135,10 @@ fn each_limit_of_the_guarantees_has_a_counterexample() {
 
 #[test]
 fn written_schedules_run_as_written() {
-    for entry in fs::read_dir(directory("schedules")).unwrap().map(Result::unwrap) {
+    for entry in fs::read_dir(directory("schedules"))
+        .unwrap()
+        .map(Result::unwrap)
+    {
         if is_selected(&entry.file_name().to_string_lossy()) {
             check_file(&entry.path(), true);
         }
@@ -123,16 +147,29 @@ fn written_schedules_run_as_written() {
 
 #[test]
 fn results_of_a_crashed_coordinator_do_not_hold_up_others() {
-    let scenario = Scenario { backlog_bytes_max: 1 << 16, ..Scenario::named("one-copy") };
+    let scenario = Scenario {
+        backlog_bytes_max: 1 << 16,
+        ..Scenario::named("one-copy")
+    };
     let mut node = World::new(&scenario).node(0).clone();
     let slot = data::slot_of(0);
     let epoch = node.routes.row(slot).unwrap().epoch;
     // How many requests a coordinator can finish while its oldest one is stuck.
     let mut window = |coordinator| {
-        let ids = (1..10_000).map(|number| RequestId { coordinator: Instance(coordinator), number });
-        let requests = ids.map(|id| Request { slot, epoch, id, watermark: 0 });
+        let ids = (1..10_000).map(|number| RequestId {
+            coordinator: Instance(coordinator),
+            number,
+        });
+        let requests = ids.map(|id| Request {
+            slot,
+            epoch,
+            id,
+            watermark: 0,
+        });
         requests
-            .take_while(|request| node.execute(&mut Io::default(), *request, node.store.run(0, Op::Set(0))))
+            .take_while(|request| {
+                node.execute(&mut Io::default(), *request, node.store.run(0, Op::Set(0)))
+            })
             .count()
     };
     let crashed = window(100);
@@ -145,14 +182,25 @@ fn exhaust(scenario: &Scenario) -> Result<String, Counterexample> {
 }
 
 /// Checks the scenarios on all cores, and prints a short schedule for each that fails.
-fn check_each(scenarios: Vec<Scenario>, check: impl Fn(&Scenario) -> Result<String, Counterexample> + Sync) {
-    let queue = Mutex::new(scenarios.into_iter().filter(|scenario| is_selected(scenario.name)));
+fn check_each(
+    scenarios: Vec<Scenario>,
+    check: impl Fn(&Scenario) -> Result<String, Counterexample> + Sync,
+) {
+    let queue = Mutex::new(
+        scenarios
+            .into_iter()
+            .filter(|scenario| is_selected(scenario.name)),
+    );
     let next = || queue.lock().expect("no panic holds the lock").next();
     let holds = |scenario: &Scenario| {
         let started = Instant::now();
         let result = check(scenario).map_err(|failure| failure.shrink(scenario));
         match &result {
-            Ok(extent) => println!("{} holds in {extent} ({:.1?})", scenario.name, started.elapsed()),
+            Ok(extent) => println!(
+                "{} holds in {extent} ({:.1?})",
+                scenario.name,
+                started.elapsed()
+            ),
             Err(failure) => println!("{}", schedule::print(scenario, &failure.actions)),
         }
         result.is_ok()
@@ -160,7 +208,12 @@ fn check_each(scenarios: Vec<Scenario>, check: impl Fn(&Scenario) -> Result<Stri
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
-                assert_eq!(std::iter::from_fn(next).filter(|scenario| !holds(scenario)).count(), 0);
+                assert_eq!(
+                    std::iter::from_fn(next)
+                        .filter(|scenario| !holds(scenario))
+                        .count(),
+                    0
+                );
             });
         }
     });
@@ -172,11 +225,20 @@ fn check_file(path: &Path, holds: bool) -> (Scenario, Vec<Action>) {
     let text = fs::read_to_string(path).unwrap_or_else(|error| panic!("{name}: {error}"));
     let (scenario, actions, verdict) =
         schedule::parse(&text).unwrap_or_else(|error| panic!("{name}: {error}"));
-    let comments: String = text.split_inclusive('\n').filter(|line| line.starts_with("//")).collect();
+    let comments: String = text
+        .split_inclusive('\n')
+        .filter(|line| line.starts_with("//"))
+        .collect();
     let actual = comments + &schedule::print(&scenario, &actions);
-    assert!(verdict.is_ok() == holds, "{name} has the wrong outcome:\n{actual}");
+    assert!(
+        verdict.is_ok() == holds,
+        "{name} has the wrong outcome:\n{actual}"
+    );
     if actual != text {
-        assert!(is_rewriting(), "{name} runs differently; REWRITE=1 accepts this:\n{actual}");
+        assert!(
+            is_rewriting(),
+            "{name} runs differently; REWRITE=1 accepts this:\n{actual}"
+        );
         fs::write(path, actual).expect("the file is writable");
     }
     (scenario, actions)
@@ -196,7 +258,9 @@ fn find_if_stale(path: &Path, is_liveness: bool, scenarios: &[Scenario]) {
                 .take(2)
                 .map(move |(_, failure)| (scenario, failure.shrink(scenario)))
         });
-        if let Some((scenario, shortest)) = failures.take(6).min_by_key(|(_, failure)| failure.actions.len())
+        if let Some((scenario, shortest)) = failures
+            .take(6)
+            .min_by_key(|(_, failure)| failure.actions.len())
         {
             return fs::write(path, schedule::print(scenario, &shortest.actions))
                 .expect("the file is writable");
@@ -213,10 +277,15 @@ fn is_rewriting() -> bool {
 }
 
 fn is_selected(name: &str) -> bool {
-    env::var("ONLY").unwrap_or_default().split(',').any(|prefix| name.starts_with(prefix))
+    env::var("ONLY")
+        .unwrap_or_default()
+        .split(',')
+        .any(|prefix| name.starts_with(prefix))
 }
 
 fn number(variable: &str, default: u64) -> u64 {
-    env::var(variable)
-        .map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{variable} must be a number")))
+    env::var(variable).map_or(default, |text| {
+        text.parse()
+            .unwrap_or_else(|_| panic!("{variable} must be a number"))
+    })
 }

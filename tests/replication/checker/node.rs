@@ -48,7 +48,9 @@ impl Node {
             control: Control::new(config, io.now, view.clone(), &mut io.control),
             view,
             routes: Routes::new(config),
-            shards: (0..shards).map(|shard| Logs::new(config, shard * width..(shard + 1) * width)).collect(),
+            shards: (0..shards)
+                .map(|shard| Logs::new(config, shard * width..(shard + 1) * width))
+                .collect(),
             store: Store::default(),
             scans: Vec::new(),
             unanswered: 0,
@@ -68,12 +70,16 @@ impl Node {
     }
 
     pub(crate) fn is_primary(&self, slot: Slot) -> bool {
-        self.routes.row(slot).is_some_and(|row| row.primary() == self.me)
+        self.routes
+            .row(slot)
+            .is_some_and(|row| row.primary() == self.me)
     }
 
     /// Returns whether it has no work left, and holds no record or result.
     pub(crate) fn is_idle(&self) -> bool {
-        self.control.is_idle() && self.unanswered == 0 && self.shards.iter().all(|shard| shard.bytes() == 0)
+        self.control.is_idle()
+            && self.unanswered == 0
+            && self.shards.iter().all(|shard| shard.bytes() == 0)
     }
 
     pub(crate) fn tick(&mut self, io: &mut Io) {
@@ -87,8 +93,12 @@ impl Node {
 
     pub(crate) fn receive(&mut self, io: &mut Io, from: Instance, content: Content) {
         match content {
-            Content::Control(message) => self.step_control(io, control::Input::Message(from, message)),
-            Content::Event(slot, event) => self.step_control(io, control::Input::Event(slot, event)),
+            Content::Control(message) => {
+                self.step_control(io, control::Input::Message(from, message))
+            }
+            Content::Event(slot, event) => {
+                self.step_control(io, control::Input::Event(slot, event))
+            }
             Content::Log(message) => {
                 self.step_slot(io, message.slot, logs::Input::Message(from, message));
             }
@@ -96,8 +106,9 @@ impl Node {
                 self.step_slot(io, slot, logs::Input::Command(slot, command));
             }
             Content::Notice(notice) => {
-                (0..self.shards.len())
-                    .for_each(|shard| self.step_shard(io, shard, logs::Input::Notice(notice.clone())));
+                (0..self.shards.len()).for_each(|shard| {
+                    self.step_shard(io, shard, logs::Input::Notice(notice.clone()))
+                });
             }
             Content::ReadChunk(slot, to, cursor, digest) => {
                 self.step_slot(
@@ -123,7 +134,10 @@ impl Node {
 
     pub(crate) fn write(&mut self, io: &mut Io, slot: Slot, permit: Permit, write: Write<Store>) {
         let shard = self.shard_of(slot);
-        if self.shards[shard].write(io.now, &self.routes, permit, write, &mut io.logs).is_ok() {
+        if self.shards[shard]
+            .write(io.now, &self.routes, permit, write, &mut io.logs)
+            .is_ok()
+        {
             self.unanswered += 1;
             self.drain_shard(io, shard);
         }
@@ -131,12 +145,17 @@ impl Node {
 
     /// Runs a write in one step, and returns whether it was admitted.
     pub(crate) fn execute(&mut self, io: &mut Io, request: Request, write: Write<Store>) -> bool {
-        self.admit(io, request).map(|permit| self.write(io, request.slot, permit, write)).is_some()
+        self.admit(io, request)
+            .map(|permit| self.write(io, request.slot, permit, write))
+            .is_some()
     }
 
     pub(crate) fn scan(&mut self, io: &mut Io, request: Request, seen: Reply) {
         let shard = self.shard_of(request.slot);
-        if self.shards[shard].barrier(io.now, &self.routes, request.slot, request.id, &mut io.logs).is_ok() {
+        if self.shards[shard]
+            .barrier(io.now, &self.routes, request.slot, request.id, &mut io.logs)
+            .is_ok()
+        {
             self.unanswered += 1;
             self.scans.push((request.id.number, seen));
             self.drain_shard(io, shard);
@@ -156,13 +175,22 @@ impl Node {
     pub(crate) fn step_control(&mut self, io: &mut Io, input: control::Input) {
         self.control.step(io.now, input, &mut io.control);
         while self.control.next_tick() <= io.now {
-            self.control.step(io.now, control::Input::Tick, &mut io.control);
+            self.control
+                .step(io.now, control::Input::Tick, &mut io.control);
         }
         for output in io.control.drain(..) {
-            let mut send = |to, content| io.sent.push_back(Packet { from: self.me, to, content });
+            let mut send = |to, content| {
+                io.sent.push_back(Packet {
+                    from: self.me,
+                    to,
+                    content,
+                })
+            };
             match output {
                 control::Output::Send(to, message) => send(to, Content::Control(message)),
-                control::Output::Command(slot, command) => send(self.me, Content::Command(slot, command)),
+                control::Output::Command(slot, command) => {
+                    send(self.me, Content::Command(slot, command))
+                }
                 control::Output::Notify(notice) => send(self.me, Content::Notice(notice)),
                 control::Output::Publish(update) => self.routes.apply(update),
             }
@@ -170,7 +198,8 @@ impl Node {
     }
 
     pub(crate) fn renew(&mut self, io: &mut Io, open: &Arc<[TransactionId]>) {
-        (0..self.shards.len()).for_each(|shard| self.step_shard(io, shard, logs::Input::Open(open.clone())));
+        (0..self.shards.len())
+            .for_each(|shard| self.step_shard(io, shard, logs::Input::Open(open.clone())));
     }
 
     fn serve(&mut self, io: &mut Io, from: Instance, ask: Ask) {
@@ -186,14 +215,21 @@ impl Node {
                     &mut io.logs,
                 ) {
                     let content = Content::Tell(id, Tell::Grant(key, grant, self.store.entry(key)));
-                    io.sent.push_back(Packet { from: self.me, to: from, content });
+                    io.sent.push_back(Packet {
+                        from: self.me,
+                        to: from,
+                        content,
+                    });
                 }
                 self.drain_shard(io, shard);
             }
             Ask::Step(asked) => {
                 if let Some(id) = self.take_step(io, asked) {
                     self.unanswered += 1;
-                    self.steps.entry((id, asked.slot)).or_default().push_back((from, asked));
+                    self.steps
+                        .entry((id, asked.slot))
+                        .or_default()
+                        .push_back((from, asked));
                 }
                 self.drain_shard(io, self.shard_of(asked.slot));
             }
@@ -204,22 +240,47 @@ impl Node {
     fn take_step(
         &mut self,
         io: &mut Io,
-        StepRequest { commit, step, slot, epoch, sender }: StepRequest,
+        StepRequest {
+            commit,
+            step,
+            slot,
+            epoch,
+            sender,
+        }: StepRequest,
     ) -> Option<RequestId> {
-        let watermark = if let Sender::Primary(_) = sender { 0 } else { commit.number };
+        let watermark = if let Sender::Primary(_) = sender {
+            0
+        } else {
+            commit.number
+        };
         let request = commit.request(step, slot, epoch, watermark);
         let shard = self.shard_of(slot);
-        let Node { shards, routes, store, me, .. } = self;
+        let Node {
+            shards,
+            routes,
+            store,
+            me,
+            ..
+        } = self;
         let shard = &mut shards[shard];
         let accepted = match (step, sender) {
             (Step::Decide(_) | Step::End(_), _) => {
                 shard.end(io.now, routes, request, &commit, step, &mut io.logs)
             }
             (Step::Prepare, Sender::Coordinator(key, read, token)) => {
-                let evidence =
-                    Evidence { token, has_same_versions: store.entry(key).digest() == read.digest() };
+                let evidence = Evidence {
+                    token,
+                    has_same_versions: store.entry(key).digest() == read.digest(),
+                };
                 let permit = shard.admit(io.now, routes, request).ok()?;
-                shard.prepare(io.now, routes, permit, data::intent(commit, key, read), evidence, &mut io.logs)
+                shard.prepare(
+                    io.now,
+                    routes,
+                    permit,
+                    data::intent(commit, key, read),
+                    evidence,
+                    &mut io.logs,
+                )
             }
             (_, Sender::Coordinator(.., token))
                 if shard.confirm(routes, slot, commit.id, token, &mut io.logs) =>
@@ -228,7 +289,11 @@ impl Node {
             }
             _ => {
                 let content = Content::Tell(commit.id, Tell::Verdict(step, slot, Verdict::Aborted));
-                io.sent.push_back(Packet { from: *me, to: *me, content });
+                io.sent.push_back(Packet {
+                    from: *me,
+                    to: *me,
+                    content,
+                });
                 return None;
             }
         };
@@ -237,8 +302,15 @@ impl Node {
 
     /// Returns the next request for the intent of a silent coordinator in `orphan`.
     fn recover(&self, id: CommitId, orphan: Slot, decision: Option<Verdict>) -> Option<Packet> {
-        let mut commit = Commit::new(self.config, Step::Decide(Verdict::Aborted), id.home, [orphan]);
-        decision.into_iter().for_each(|verdict| commit.record(commit.step(), id.home, verdict));
+        let mut commit = Commit::new(
+            self.config,
+            Step::Decide(Verdict::Aborted),
+            id.home,
+            [orphan],
+        );
+        decision
+            .into_iter()
+            .for_each(|verdict| commit.record(commit.step(), id.home, verdict));
         let slot = commit.unanswered().next()?;
         let row = self.routes.row(slot)?;
         let request = StepRequest {
@@ -248,19 +320,44 @@ impl Node {
             epoch: row.epoch,
             sender: Sender::Primary(orphan),
         };
-        Some(Packet { from: self.me, to: row.primary(), content: Content::Ask(Ask::Step(request)) })
+        Some(Packet {
+            from: self.me,
+            to: row.primary(),
+            content: Content::Ask(Ask::Step(request)),
+        })
     }
 
     /// Returns the answer to the oldest waiting step with this ID, if its sender needs one.
-    fn answer_step(&mut self, slot: Slot, id: RequestId, verdict: Option<Verdict>) -> Option<Packet> {
-        let (to, StepRequest { commit, step, sender, .. }) = self.steps.get_mut(&(id, slot))?.pop_front()?;
+    fn answer_step(
+        &mut self,
+        slot: Slot,
+        id: RequestId,
+        verdict: Option<Verdict>,
+    ) -> Option<Packet> {
+        let (
+            to,
+            StepRequest {
+                commit,
+                step,
+                sender,
+                ..
+            },
+        ) = self.steps.get_mut(&(id, slot))?.pop_front()?;
         self.steps.retain(|_, waiting| !waiting.is_empty());
         let content = match (sender, step) {
-            (Sender::Coordinator(..), _) => Content::Tell(commit.id, Tell::Verdict(step, slot, verdict?)),
-            (Sender::Primary(orphan), Step::Decide(_)) => Content::Decision(commit, orphan, verdict?),
+            (Sender::Coordinator(..), _) => {
+                Content::Tell(commit.id, Tell::Verdict(step, slot, verdict?))
+            }
+            (Sender::Primary(orphan), Step::Decide(_)) => {
+                Content::Decision(commit, orphan, verdict?)
+            }
             (Sender::Primary(_), _) => return None,
         };
-        Some(Packet { from: self.me, to, content })
+        Some(Packet {
+            from: self.me,
+            to,
+            content,
+        })
     }
 
     fn step_slot(&mut self, io: &mut Io, slot: Slot, input: logs::Input<Store>) {
@@ -277,21 +374,32 @@ impl Node {
         let me = self.me;
         let mut answers = Vec::new();
         for output in io.logs.drain(..) {
-            self.unanswered -=
-                usize::from(matches!(output, Output::Reply(..) | Output::Passed(..) | Output::Retry(..)));
-            let mut send = |to, content| io.sent.push_back(Packet { from: me, to, content });
+            self.unanswered -= usize::from(matches!(
+                output,
+                Output::Reply(..) | Output::Passed(..) | Output::Retry(..)
+            ));
+            let mut send = |to, content| {
+                io.sent.push_back(Packet {
+                    from: me,
+                    to,
+                    content,
+                })
+            };
             match output {
                 Output::Send(to, _, message) => send(to, Content::Log(message)),
                 Output::Event(slot, event) => send(me, Content::Event(slot, event)),
                 Output::Apply(slot, record) => self.store.apply(slot, &record),
-                Output::Signal(slot, id, signal) => send(me, Content::Tell(id, Tell::Signal(slot, signal))),
+                Output::Signal(slot, id, signal) => {
+                    send(me, Content::Tell(id, Tell::Signal(slot, signal)))
+                }
                 Output::Poll(coordinator) => _ = io.polls.insert((me, coordinator)),
                 Output::Recover(slot, commit) => io.sent.extend(self.recover(commit, slot, None)),
                 Output::Reply(slot, id, reply) if reply.verdict.is_some() => {
                     io.sent.extend(self.answer_step(slot, id, reply.verdict));
                 }
                 Output::Passed(slot, id) if self.steps.contains_key(&(id, slot)) => {
-                    io.sent.extend(self.answer_step(slot, id, Some(Verdict::Committed)));
+                    io.sent
+                        .extend(self.answer_step(slot, id, Some(Verdict::Committed)));
                 }
                 Output::Retry(slot, id) if self.steps.contains_key(&(id, slot)) => {
                     _ = self.answer_step(slot, id, None);
@@ -299,15 +407,23 @@ impl Node {
                 Output::Reply(_, id, _) if id.number >= INITIAL.into() => {}
                 Output::Reply(_, id, reply) => send(me, Content::Reply(id.number as u8, reply)),
                 Output::Passed(_, id) => {
-                    let oldest =
-                        self.scans.iter().position(|(number, _)| *number == id.number).expect("a scan waits");
-                    send(me, Content::Reply(id.number as u8, self.scans.remove(oldest).1));
+                    let oldest = self
+                        .scans
+                        .iter()
+                        .position(|(number, _)| *number == id.number)
+                        .expect("a scan waits");
+                    send(
+                        me,
+                        Content::Reply(id.number as u8, self.scans.remove(oldest).1),
+                    );
                 }
                 Output::Retry(_, id) => self.scans.retain(|(number, _)| *number != id.number),
-                Output::EvictionRequested(slot, key) => answers.push(match self.store.restore(key) {
-                    Some(effects) => Input::Restore(slot, effects),
-                    None => Input::Remove(slot, key),
-                }),
+                Output::EvictionRequested(slot, key) => {
+                    answers.push(match self.store.restore(key) {
+                        Some(effects) => Input::Restore(slot, effects),
+                        None => Input::Remove(slot, key),
+                    })
+                }
                 Output::Digest(slot, cursor) => {
                     answers.push(Input::Digest(slot, cursor, self.store.digest(slot, cursor)));
                 }
@@ -319,7 +435,9 @@ impl Node {
                 Output::Release(_) => {}
             }
         }
-        answers.into_iter().for_each(|answer| self.step_shard(io, shard, answer));
+        answers
+            .into_iter()
+            .for_each(|answer| self.step_shard(io, shard, answer));
     }
 
     fn shard_of(&self, slot: Slot) -> usize {

@@ -28,7 +28,10 @@ pub(crate) enum Violation {
 
 impl Violation {
     pub(crate) fn is_liveness(self) -> bool {
-        matches!(self, Violation::Stuck | Violation::Restless | Violation::Unavailable)
+        matches!(
+            self,
+            Violation::Stuck | Violation::Restless | Violation::Unavailable
+        )
     }
 }
 
@@ -94,7 +97,11 @@ impl Oracle {
         }
         let op = scenario.ops[usize::from(number)];
         if reply.has_changed && scenario.only_counts_up(op) && !self.may_lose(scenario) {
-            let same = self.done.iter().map(usize::from).filter(|other| scenario.ops[*other] == op);
+            let same = self
+                .done
+                .iter()
+                .map(usize::from)
+                .filter(|other| scenario.ops[*other] == op);
             if same
                 .map(|other| self.replies[other])
                 .any(|other| other.has_changed && other.count == reply.count)
@@ -104,7 +111,8 @@ impl Oracle {
         }
         for key in op.keys().iter().map(usize::from) {
             if reply.has_changed || reply.count == 0 {
-                self.superseded[key] = self.superseded[key].union(self.predecessors[usize::from(number)]);
+                self.superseded[key] =
+                    self.superseded[key].union(self.predecessors[usize::from(number)]);
             }
             if reply.has_changed {
                 self.acknowledged[key].insert(number);
@@ -116,9 +124,17 @@ impl Oracle {
     }
 
     /// Checks what a read-only transaction has read. A lost key has no record of its writes.
-    pub(crate) fn check_snapshot(&self, scenario: &Scenario, number: u8, seen: [Entry; 2]) -> Verdict {
+    pub(crate) fn check_snapshot(
+        &self,
+        scenario: &Scenario,
+        number: u8,
+        seen: [Entry; 2],
+    ) -> Verdict {
         let keys = scenario.ops[usize::from(number)].keys();
-        for other in scenario.transfers().filter(|other| scenario.ops[usize::from(*other)].keys() == keys) {
+        for other in scenario
+            .transfers()
+            .filter(|other| scenario.ops[usize::from(*other)].keys() == keys)
+        {
             let is_missed = seen.iter().any(|entry| !entry.writes.has(other));
             if is_missed && !self.may_lose(scenario) && !self.was_split {
                 if seen.iter().any(|entry| entry.writes.has(other)) {
@@ -134,7 +150,11 @@ impl Oracle {
     /// Notes a transaction whose client gets `AMBIGUOUS`.
     pub(crate) fn lose(&mut self, scenario: &Scenario, number: u8, was_cut_off: bool) -> Verdict {
         self.abandoned.insert(number);
-        if was_cut_off || scenario.may_lose || self.was_split { Ok(()) } else { Err(Violation::Lost) }
+        if was_cut_off || scenario.may_lose || self.was_split {
+            Ok(())
+        } else {
+            Err(Violation::Lost)
+        }
     }
 
     /// Notes the writes that a node would show to a reader. A follower among three members does not count, because
@@ -173,15 +193,21 @@ impl Oracle {
         let may_lose_key = scenario.may_lose || (may_lose && self.used.has(key));
         match entry.value {
             _ if entry.has_repeat => Err(Violation::Repeated),
-            value if value != entry.expected && !node.is_primary(slot_of(key)) => Err(Violation::Diverged),
+            value if value != entry.expected && !node.is_primary(slot_of(key)) => {
+                Err(Violation::Diverged)
+            }
             _ if self.split.has(slot_of(key).index() as u8) => Ok(()),
             Value::Present { writer, .. } if self.superseded[usize::from(key)].has(writer) => {
                 Err(Violation::Stale)
             }
-            _ if !self.was_split && self.is_partial(scenario, key, entry) => Err(Violation::Partial),
+            _ if !self.was_split && self.is_partial(scenario, key, entry) => {
+                Err(Violation::Partial)
+            }
             _ if entry.has_lost_update && !may_lose => Err(Violation::Overwritten),
             Value::Lost if !may_lose_key => Err(Violation::Lost),
-            _ if !may_lose && entry.writes.union(self.acknowledged[usize::from(key)]) != entry.writes => {
+            _ if !may_lose
+                && entry.writes.union(self.acknowledged[usize::from(key)]) != entry.writes =>
+            {
                 Err(Violation::Invisible)
             }
             // A merge accounts only for acknowledged writes (rule 10).

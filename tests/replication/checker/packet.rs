@@ -47,7 +47,10 @@ pub(crate) enum Content {
 
 impl Content {
     pub(crate) fn is_lease(&self) -> bool {
-        matches!(self, Content::Control(control::Message::Lease(_) | control::Message::Probe))
+        matches!(
+            self,
+            Content::Control(control::Message::Lease(_) | control::Message::Probe)
+        )
     }
 
     /// Returns whether it stays within a node, where it cannot be lost.

@@ -109,9 +109,30 @@ const DELETES: &[Op] = &[Del(0), Set(1), Set(0), Del(1), Del(0), Set(1)];
 const SCANS: &[Op] = &[Scan(0), Incr(1), Set(0), Scan(1), Scan(0), Del(1)];
 const FLUSHES: &[Op] = &[Set(0), Flush(0), Incr(1), Set(0), Flush(0), Incr(1)];
 const TWO_SLOTS: &[Op] = &[Incr(0), Set(2), Incr(0), Del(2), Incr(3), Incr(3)];
-const TRANSFERS: &[Op] = &[Transfer(0, 2), Transfer(2, 0), Audit(0, 2), Incr(2), Transfer(0, 2), Audit(2, 0)];
-const AUDITS: &[Op] = &[Audit(0, 2), Transfer(2, 0), Del(0), Transfer(0, 2), Set(2), Transfer(2, 0)];
-const FLUSHED: &[Op] = &[Transfer(0, 2), Flush(2), Transfer(2, 0), Flush(0), Audit(0, 2), Incr(0)];
+const TRANSFERS: &[Op] = &[
+    Transfer(0, 2),
+    Transfer(2, 0),
+    Audit(0, 2),
+    Incr(2),
+    Transfer(0, 2),
+    Audit(2, 0),
+];
+const AUDITS: &[Op] = &[
+    Audit(0, 2),
+    Transfer(2, 0),
+    Del(0),
+    Transfer(0, 2),
+    Set(2),
+    Transfer(2, 0),
+];
+const FLUSHED: &[Op] = &[
+    Transfer(0, 2),
+    Flush(2),
+    Transfer(2, 0),
+    Flush(0),
+    Audit(0, 2),
+    Incr(0),
+];
 const ANY: &[Fault] = &[Crash, Pause, Link];
 const STOPS: &[Fault] = &[Crash, Pause];
 
@@ -244,7 +265,8 @@ pub(crate) fn exhaustive() -> Vec<Scenario> {
 impl Scenario {
     pub(crate) fn named(name: &str) -> Scenario {
         let mut all = random().into_iter().chain(limits()).chain(exhaustive());
-        all.find(|scenario| scenario.name == name).unwrap_or_else(|| panic!("no scenario is named `{name}`"))
+        all.find(|scenario| scenario.name == name)
+            .unwrap_or_else(|| panic!("no scenario is named `{name}`"))
     }
 
     pub(crate) fn config(&self, me: Instance) -> Config {
@@ -256,7 +278,9 @@ impl Scenario {
             backlog_bytes_max: self.backlog_bytes_max,
             batch_slots: self.slots / self.shards,
             // Removing a member for lag is a fault, and packets are late without limit in every scenario.
-            lag_ms: if self.faults.contains(&Suspicion) || (self.endures && self.faults.contains(&Link)) {
+            lag_ms: if self.faults.contains(&Suspicion)
+                || (self.endures && self.faults.contains(&Link))
+            {
                 config.lag_ms
             } else {
                 u64::MAX
@@ -280,7 +304,10 @@ impl Scenario {
 
     /// Returns the numbers of the transactions that write.
     pub(crate) fn transfers(&self) -> impl Iterator<Item = u8> {
-        (0..).zip(self.ops).filter(|(_, op)| matches!(op, Transfer(..))).map(|(number, _)| number)
+        (0..)
+            .zip(self.ops)
+            .filter(|(_, op)| matches!(op, Transfer(..)))
+            .map(|(number, _)| number)
     }
 
     pub(crate) fn has_transactions(&self) -> bool {
@@ -289,7 +316,10 @@ impl Scenario {
 
     /// Returns whether `op` is a lock or an increment on a key that nothing else changes.
     pub(crate) fn only_counts_up(&self, op: Op) -> bool {
-        let is_alone = self.ops.iter().all(|other| *other == op || !other.keys().has(op.key()));
+        let is_alone = self
+            .ops
+            .iter()
+            .all(|other| *other == op || !other.keys().has(op.key()));
         matches!(op, Lock(_) | Incr(_)) && is_alone && self.budget.evictions == 0
     }
 
@@ -335,48 +365,97 @@ impl Scenario {
     }
 
     fn changing(self, running: u8) -> Scenario {
-        Scenario { running, budget: Budget { leaves: 2, starts: 3, ..self.budget }, ..self }
+        Scenario {
+            running,
+            budget: Budget {
+                leaves: 2,
+                starts: 3,
+                ..self.budget
+            },
+            ..self
+        }
     }
 
     fn joining(self) -> Scenario {
-        Scenario { running: self.nodes - 1, ..self }
+        Scenario {
+            running: self.nodes - 1,
+            ..self
+        }
     }
 
     fn leaving(self) -> Scenario {
-        Scenario { budget: Budget { leaves: 1, ..self.budget }, ..self }
+        Scenario {
+            budget: Budget {
+                leaves: 1,
+                ..self.budget
+            },
+            ..self
+        }
     }
 
     fn enduring(self) -> Scenario {
-        Scenario { endures: true, ..self }
+        Scenario {
+            endures: true,
+            ..self
+        }
     }
 
     fn lossy(self) -> Scenario {
-        Scenario { may_lose: true, ..self }
+        Scenario {
+            may_lose: true,
+            ..self
+        }
     }
 
     fn history(self, history_epochs: usize) -> Scenario {
-        Scenario { history_epochs, ..self.lossy() }
+        Scenario {
+            history_epochs,
+            ..self.lossy()
+        }
     }
 
     fn two_slots(self, shards: usize) -> Scenario {
-        Scenario { slots: 2, shards, ..self }
+        Scenario {
+            slots: 2,
+            shards,
+            ..self
+        }
     }
 
     /// A transaction takes at least six requests.
     fn across_slots(self, shards: usize) -> Scenario {
-        Scenario { budget: Budget { attempts: 120, delays: 8, ..self.budget }, ..self.two_slots(shards) }
+        Scenario {
+            budget: Budget {
+                attempts: 120,
+                delays: 8,
+                ..self.budget
+            },
+            ..self.two_slots(shards)
+        }
     }
 
     fn backlog(self, backlog_bytes_max: usize) -> Scenario {
-        Scenario { backlog_bytes_max, ..self }
+        Scenario {
+            backlog_bytes_max,
+            ..self
+        }
     }
 
     fn evicting(self) -> Scenario {
-        Scenario { budget: Budget { evictions: 3, ..self.budget }, ..self }
+        Scenario {
+            budget: Budget {
+                evictions: 3,
+                ..self.budget
+            },
+            ..self
+        }
     }
 
     fn two_clusters(self) -> Scenario {
-        Scenario { has_second_cluster: true, ..self }
+        Scenario {
+            has_second_cluster: true,
+            ..self
+        }
     }
 
     fn quorum(self, quorum: usize) -> Scenario {
@@ -384,23 +463,35 @@ impl Scenario {
     }
 
     fn searched(self, budget: Budget) -> Scenario {
-        let delayed = &["Prepare", "Start", "Commit", "Activate", "Append", "Chunk", "Evict", "Request"];
+        let delayed = &[
+            "Prepare", "Start", "Commit", "Activate", "Append", "Chunk", "Evict", "Request",
+        ];
         Scenario {
             is_exhaustive: true,
             delayed,
-            budget: Budget { faults: self.budget.faults, ..budget },
+            budget: Budget {
+                faults: self.budget.faults,
+                ..budget
+            },
             ..self
         }
     }
 
     fn slow(self) -> Scenario {
-        Scenario { prelude: (0..self.nodes).map(Action::Slow).collect(), ..self }
+        Scenario {
+            prelude: (0..self.nodes).map(Action::Slow).collect(),
+            ..self
+        }
     }
 
     /// The first node is cut off, and both sides serve.
     fn split(self) -> Scenario {
         Scenario {
-            prelude: vec![Action::CutOff(set::Set::of(0)), Action::Stabilize, Action::Stabilize],
+            prelude: vec![
+                Action::CutOff(set::Set::of(0)),
+                Action::Stabilize,
+                Action::Stabilize,
+            ],
             ..self
         }
     }
@@ -414,6 +505,9 @@ impl Scenario {
 
     /// The last node has just begun to learn the slot.
     fn moving(self) -> Scenario {
-        Scenario { prelude: vec![Action::Prefer(self.nodes - 1), Action::Gossip(self.all())], ..self }
+        Scenario {
+            prelude: vec![Action::Prefer(self.nodes - 1), Action::Gossip(self.all())],
+            ..self
+        }
     }
 }

@@ -30,8 +30,10 @@ impl Counterexample {
             .filter(|nodes| nodes.len() > 1)
             .map(Action::Settle)
             .chain([Action::Run(3), Action::Stabilize]);
-        let replacements: Vec<_> =
-            [None].into_iter().chain(shortcuts.filter(|_| !scenario.is_exhaustive).map(Some)).collect();
+        let replacements: Vec<_> = [None]
+            .into_iter()
+            .chain(shortcuts.filter(|_| !scenario.is_exhaustive).map(Some))
+            .collect();
         loop {
             let length = self.actions.len();
             for replacement in &replacements {
@@ -48,7 +50,12 @@ impl Counterexample {
     fn replace_runs(&mut self, start: &World, width: usize, replacement: &[Action]) {
         let mut at = 0;
         while at + width <= self.actions.len() && replacement.len() < width {
-            let shorter = [&self.actions[..at], replacement, &self.actions[at + width..]].concat();
+            let shorter = [
+                &self.actions[..at],
+                replacement,
+                &self.actions[at + width..],
+            ]
+            .concat();
             match replay(start.clone(), &shorter) {
                 Err(found) if found.violation == self.violation => *self = found,
                 _ => at += 1,
@@ -64,7 +71,10 @@ pub(crate) fn replay(mut world: World, actions: &[Action]) -> Result<(), Counter
         if world.allows(action) {
             taken.push(action);
             if let Err(violation) = world.step(action) {
-                return Err(Counterexample { actions: taken, violation });
+                return Err(Counterexample {
+                    actions: taken,
+                    violation,
+                });
             }
         }
     }
@@ -77,21 +87,41 @@ pub(crate) fn replay(mut world: World, actions: &[Action]) -> Result<(), Counter
 ///
 /// The first line that is not possible when its turn comes.
 pub(crate) fn parse(text: &str) -> Result<(Scenario, Vec<Action>, Verdict), String> {
-    let is_step = |line: &&str| !(line.is_empty() || line.starts_with("//") || line.starts_with("=>"));
-    let mut lines = text.lines().filter_map(|line| line.split('|').next()).map(str::trim).filter(is_step);
-    let header =
-        lines.next().and_then(|line| line.strip_prefix("scenario ")).ok_or("expected `scenario NAME`")?;
+    let is_step =
+        |line: &&str| !(line.is_empty() || line.starts_with("//") || line.starts_with("=>"));
+    let mut lines = text
+        .lines()
+        .filter_map(|line| line.split('|').next())
+        .map(str::trim)
+        .filter(is_step);
+    let header = lines
+        .next()
+        .and_then(|line| line.strip_prefix("scenario "))
+        .ok_or("expected `scenario NAME`")?;
     let (name, without) = header.split_once(" without ").unwrap_or((header, ""));
-    let without = Condition::ALL.iter().copied().find(|condition| format!("{condition:?}") == without);
-    let scenario = Scenario { without, ..Scenario::named(name) };
+    let without = Condition::ALL
+        .iter()
+        .copied()
+        .find(|condition| format!("{condition:?}") == without);
+    let scenario = Scenario {
+        without,
+        ..Scenario::named(name)
+    };
     let mut world = World::new(&scenario);
     let mut actions = Vec::new();
     let mut verdict = Ok(());
     while let (Some(line), Ok(())) = (lines.next(), verdict) {
         let labels = (0..world.network.len()).map(|index| world.label(index));
-        let packets =
-            labels.flat_map(|label| [Action::Deliver(label), Action::Lose(label), Action::Duplicate(label)]);
-        let others = Action::groups(&scenario).into_iter().flat_map(|(_, actions)| actions);
+        let packets = labels.flat_map(|label| {
+            [
+                Action::Deliver(label),
+                Action::Lose(label),
+                Action::Duplicate(label),
+            ]
+        });
+        let others = Action::groups(&scenario)
+            .into_iter()
+            .flat_map(|(_, actions)| actions);
         let mut possible = packets
             .chain(others)
             .chain([Action::Endure, Action::Recover])
@@ -109,7 +139,10 @@ pub(crate) fn parse(text: &str) -> Result<(Scenario, Vec<Action>, Verdict), Stri
 /// and the nodes at the end.
 pub(crate) fn print(scenario: &Scenario, actions: &[Action]) -> String {
     let is_traced = std::env::var_os("TRACE").is_some();
-    let without = scenario.without.map(|condition| format!(" without {condition:?}")).unwrap_or_default();
+    let without = scenario
+        .without
+        .map(|condition| format!(" without {condition:?}"))
+        .unwrap_or_default();
     let mut world = World::new(scenario);
     world.is_traced = is_traced;
     let mut shown = describe(&world);
@@ -124,7 +157,11 @@ pub(crate) fn print(scenario: &Scenario, actions: &[Action]) -> String {
             outcome = violation.to_string();
         }
         let old = std::mem::replace(&mut shown, describe(&world));
-        _ = if shown == old { writeln!(text, "{line}") } else { writeln!(text, "{line:27} | {shown}") };
+        _ = if shown == old {
+            writeln!(text, "{line}")
+        } else {
+            writeln!(text, "{line:27} | {shown}")
+        };
     }
     world
         .awake()
@@ -136,14 +173,21 @@ pub(crate) fn print(scenario: &Scenario, actions: &[Action]) -> String {
 fn describe(world: &World) -> String {
     let mut parts = Vec::new();
     for slot in world.scenario.all_slots() {
-        for node in world.awake().filter(|node| node.routes.is_current(world.now(), slot)) {
+        for node in world
+            .awake()
+            .filter(|node| node.routes.is_current(world.now(), slot))
+        {
             let row = node.routes.row(slot).expect("it serves");
             let mut part = format!("{}: {:?} ", Set::of(node_of(node.me)), row.epoch);
-            row.isr.iter().for_each(|member| _ = write!(part, "{}", Set::of(node_of(*member))));
+            row.isr
+                .iter()
+                .for_each(|member| _ = write!(part, "{}", Set::of(node_of(*member))));
             for key in keys_of(slot).iter() {
                 _ = match node.store.entry(key).value {
                     _ if !node.can_read(world.now(), key) => write!(part, " {}=?", key_name(key)),
-                    Value::Present { writer: INITIAL, .. } => write!(part, " {}=old", key_name(key)),
+                    Value::Present {
+                        writer: INITIAL, ..
+                    } => write!(part, " {}=old", key_name(key)),
                     Value::Present { writer, .. } => write!(part, " {}=#{writer}", key_name(key)),
                     Value::Absent | Value::Lost => Ok(()),
                 };
@@ -155,7 +199,13 @@ fn describe(world: &World) -> String {
         parts.push("no reads".to_owned());
     }
     if world.oracle.done.len() > 0 {
-        parts.push(world.oracle.done.iter().fold("done".to_owned(), |text, op| format!("{text} #{op}")));
+        parts.push(
+            world
+                .oracle
+                .done
+                .iter()
+                .fold("done".to_owned(), |text, op| format!("{text} #{op}")),
+        );
     }
     parts.join(", ")
 }

@@ -18,11 +18,16 @@ use crate::world::World;
 
 /// Visits every reachable state, depth first, and returns their number.
 pub(crate) fn exhaust(scenario: &Scenario) -> Result<usize, Counterexample> {
-    let actions: Vec<Action> =
-        Action::groups(scenario).into_iter().flat_map(|(_, actions)| actions).collect();
+    let actions: Vec<Action> = Action::groups(scenario)
+        .into_iter()
+        .flat_map(|(_, actions)| actions)
+        .collect();
     let options = |world: &World| -> Vec<Action> {
         let deliveries = (0..world.network.len()).map(|index| Action::Deliver(world.label(index)));
-        deliveries.chain(actions.iter().copied()).filter(|action| world.allows(*action)).collect()
+        deliveries
+            .chain(actions.iter().copied())
+            .filter(|action| world.allows(*action))
+            .collect()
     };
     let start = World::new(scenario);
     let mut seen = HashSet::<u64, BuildHasherDefault<Fingerprint>>::default();
@@ -37,7 +42,10 @@ pub(crate) fn exhaust(scenario: &Scenario) -> Result<usize, Counterexample> {
         let mut next = world.clone();
         path.push(action);
         if let Err(violation) = next.step(action) {
-            return Err(Counterexample { actions: path, violation });
+            return Err(Counterexample {
+                actions: path,
+                violation,
+            });
         }
         if seen.insert(fingerprint(&next)) {
             stack.push((options(&next), next));
@@ -61,7 +69,10 @@ pub(crate) fn normalize(network: &mut Vec<Packet>) {
 }
 
 /// Runs one random schedule for each seed, and returns those that fail.
-pub(crate) fn sample(scenario: &Scenario, seeds: Range<u64>) -> impl Iterator<Item = (u64, Counterexample)> {
+pub(crate) fn sample(
+    scenario: &Scenario,
+    seeds: Range<u64>,
+) -> impl Iterator<Item = (u64, Counterexample)> {
     let start = World::new(scenario);
     let groups = Action::groups(scenario);
     seeds.filter_map(move |seed| Some((seed, Walk::new(&groups, seed).run(start.clone()).err()?)))
@@ -87,7 +98,13 @@ impl<'a> Walk<'a> {
             *total += weight * [1, 8, 16, 32, 64][random.random_range(0..5)];
             Some(*total)
         });
-        Walk { totals: totals.collect(), random, groups, slow_link: [0; 2], used_epochs: Vec::new() }
+        Walk {
+            totals: totals.collect(),
+            random,
+            groups,
+            slow_link: [0; 2],
+            used_epochs: Vec::new(),
+        }
     }
 
     fn run(mut self, mut world: World) -> Result<(), Counterexample> {
@@ -95,7 +112,8 @@ impl<'a> Walk<'a> {
         let mut actions = Vec::with_capacity(length + 1);
         for step in 0..=length {
             if step % 32 == 0 {
-                self.slow_link = [(); 2].map(|()| self.random.random_range(0..world.scenario.nodes));
+                self.slow_link =
+                    [(); 2].map(|()| self.random.random_range(0..world.scenario.nodes));
             }
             let action = match length - step {
                 0 => Action::Recover,
@@ -112,22 +130,32 @@ impl<'a> Walk<'a> {
 
     fn choose(&mut self, world: &World) -> Action {
         loop {
-            let point = self.random.random_range(0..self.totals[self.totals.len() - 1]);
+            let point = self
+                .random
+                .random_range(0..self.totals[self.totals.len() - 1]);
             let group = self.totals.partition_point(|total| *total <= point);
             let action = match self.groups.get(group) {
-                Some((_, actions)) => {
-                    self.pick(actions.len(), |index| world.allows(actions[index])).map(|index| actions[index])
-                }
+                Some((_, actions)) => self
+                    .pick(actions.len(), |index| world.allows(actions[index]))
+                    .map(|index| actions[index]),
                 None if group == self.groups.len() => {
                     let can_be_lost = |index: usize| !world.network[index].content.is_local();
-                    let fault = if self.random.random_ratio(1, 3) { Action::Duplicate } else { Action::Lose };
-                    self.pick(world.network.len(), can_be_lost).map(|index| fault(world.label(index)))
+                    let fault = if self.random.random_ratio(1, 3) {
+                        Action::Duplicate
+                    } else {
+                        Action::Lose
+                    };
+                    self.pick(world.network.len(), can_be_lost)
+                        .map(|index| fault(world.label(index)))
                 }
                 None => {
                     let slow_link = self.slow_link;
-                    let is_fast = |packet: &Packet| [packet.from, packet.to].map(node_of) != slow_link;
-                    let is_next = |index| world.is_deliverable(index) && is_fast(&world.network[index]);
-                    self.pick(world.network.len(), is_next).map(|index| Action::Deliver(world.label(index)))
+                    let is_fast =
+                        |packet: &Packet| [packet.from, packet.to].map(node_of) != slow_link;
+                    let is_next =
+                        |index| world.is_deliverable(index) && is_fast(&world.network[index]);
+                    self.pick(world.network.len(), is_next)
+                        .map(|index| Action::Deliver(world.label(index)))
                 }
             };
             if let Some(action) = action.filter(|action| self.is_timely(world, *action)) {
@@ -138,12 +166,18 @@ impl<'a> Walk<'a> {
 
     /// Saves most operations for new epochs and for elections, or all would be done before anything goes wrong.
     fn is_timely(&mut self, world: &World, action: Action) -> bool {
-        let (Action::Submit { op, node } | Action::Call { op, node }) = action else { return true };
+        let (Action::Submit { op, node } | Action::Call { op, node }) = action else {
+            return true;
+        };
         if world.is_running(op) {
             return true;
         }
         let slot = slot_of(world.scenario.ops[usize::from(op)].key());
-        let epoch = world.awake().map(|node| node.control.promised(slot)).max().unwrap_or_default();
+        let epoch = world
+            .awake()
+            .map(|node| node.control.promised(slot))
+            .max()
+            .unwrap_or_default();
         let has_room = world.oracle.begun.has(op)
             || world.oracle.begun.len() < world.oracle.done.union(world.oracle.abandoned).len() + 2;
         let is_timely = has_room
@@ -158,7 +192,10 @@ impl<'a> Walk<'a> {
     /// Returns the first suitable index below `count`, going down from a random one.
     fn pick(&mut self, count: usize, suits: impl Fn(usize) -> bool) -> Option<usize> {
         let first = self.random.random_range(0..count.max(1));
-        (first..count).chain(0..first).rev().find(|index| suits(*index))
+        (first..count)
+            .chain(0..first)
+            .rev()
+            .find(|index| suits(*index))
     }
 }
 

@@ -46,13 +46,17 @@ impl Set {
 
 impl FromIterator<u8> for Set {
     fn from_iter<I: IntoIterator<Item = u8>>(elements: I) -> Set {
-        elements.into_iter().map(Set::of).fold(Set::default(), Set::union)
+        elements
+            .into_iter()
+            .map(Set::of)
+            .fold(Set::default(), Set::union)
     }
 }
 
 /// Writes the elements as the names of nodes: `ABD`.
 impl fmt::Display for Set {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.iter().try_for_each(|node| write!(f, "{}", char::from(b'A' + node)))
+        self.iter()
+            .try_for_each(|node| write!(f, "{}", char::from(b'A' + node)))
     }
 }

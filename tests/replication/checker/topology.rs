@@ -30,7 +30,10 @@ pub(crate) struct Topology {
 
 impl Topology {
     pub(crate) fn new() -> Topology {
-        Topology { ring: std::array::from_fn(|node| node as u8), ..Topology::default() }
+        Topology {
+            ring: std::array::from_fn(|node| node as u8),
+            ..Topology::default()
+        }
     }
 
     pub(crate) fn instance(&self, node: u8) -> Instance {
@@ -97,17 +100,30 @@ impl Topology {
             _ if self.leaving.has(node) => Status::Leaving,
             _ => Status::Alive,
         };
-        let ring =
-            self.ring.into_iter().filter(|node| self.known.has(*node) && status(*node) == Status::Alive);
+        let ring = self
+            .ring
+            .into_iter()
+            .filter(|node| self.known.has(*node) && status(*node) == Status::Alive);
         let width = ring.clone().count().min(scenario.copies.into());
-        let owners = (0..scenario.slots).flat_map(|slot| ring.clone().cycle().skip(slot).take(width));
-        let nodes = self.known.iter().map(|node| (self.instance(node), status(node)));
-        View::new(nodes.collect(), owners.map(|node| self.instance(node)).collect(), width)
+        let owners =
+            (0..scenario.slots).flat_map(|slot| ring.clone().cycle().skip(slot).take(width));
+        let nodes = self
+            .known
+            .iter()
+            .map(|node| (self.instance(node), status(node)));
+        View::new(
+            nodes.collect(),
+            owners.map(|node| self.instance(node)).collect(),
+            width,
+        )
     }
 
     /// Returns the nodes that gossip would now report to `viewer` as dead.
     pub(crate) fn dead(&self, scenario: &Scenario, now: UptimeMs, viewer: u8) -> Set {
-        self.known.iter().filter(|node| self.seems_dead(scenario, now, viewer, *node)).collect()
+        self.known
+            .iter()
+            .filter(|node| self.seems_dead(scenario, now, viewer, *node))
+            .collect()
     }
 
     fn seems_dead(&self, scenario: &Scenario, now: UptimeMs, viewer: u8, node: u8) -> bool {

@@ -75,7 +75,11 @@ impl Attempt {
             Op::Audit(one, other) => ([one, other], Mode::Shared),
             _ => return None,
         };
-        let id = TransactionId { began_us: number.into(), coordinator: coordinator(number), number: 0 };
+        let id = TransactionId {
+            began_us: number.into(),
+            coordinator: coordinator(number),
+            number: 0,
+        };
         Some(Attempt {
             id,
             keys,
@@ -89,17 +93,30 @@ impl Attempt {
     }
 
     pub(crate) fn restart(&mut self) {
-        let id = TransactionId { number: self.id.number + CommitId::NUMBERS as u64, ..self.id };
-        *self =
-            Attempt { id, seen: [None; 2], locking: Locking::default(), commit: None, decides: 0, ..*self };
+        let id = TransactionId {
+            number: self.id.number + CommitId::NUMBERS as u64,
+            ..self.id
+        };
+        *self = Attempt {
+            id,
+            seen: [None; 2],
+            locking: Locking::default(),
+            commit: None,
+            decides: 0,
+            ..*self
+        };
     }
 
     /// Returns the place of the first key whose slot has a request due, and is `reachable`.
     pub(crate) fn due(&self, reachable: impl Fn(Slot) -> bool) -> Option<usize> {
-        (0..2).filter(|place| reachable(slot_of(self.keys[*place]))).find(|place| match &self.commit {
-            Some(commit) => commit.unanswered().any(|slot| slot == slot_of(self.keys[*place])),
-            None => self.seen[*place].is_none(),
-        })
+        (0..2)
+            .filter(|place| reachable(slot_of(self.keys[*place])))
+            .find(|place| match &self.commit {
+                Some(commit) => commit
+                    .unanswered()
+                    .any(|slot| slot == slot_of(self.keys[*place])),
+                None => self.seen[*place].is_none(),
+            })
     }
 
     /// Returns the request that is due for a key.
@@ -130,32 +147,46 @@ impl Attempt {
     /// Returns the outcome of the attempt, once it has one.
     pub(crate) fn receive(&mut self, config: Config, tell: Tell) -> Option<Verdict> {
         match (tell, &mut self.commit) {
-            (Tell::Verdict(step, slot, verdict), Some(commit)) => commit.record(step, slot, verdict),
+            (Tell::Verdict(step, slot, verdict), Some(commit)) => {
+                commit.record(step, slot, verdict)
+            }
             (Tell::Signal(slot, signal), None) => self.locking.signal(slot, signal),
             (Tell::Grant(key, grant, entry), None) => {
                 if let seen @ None = &mut self.seen[usize::from(key != self.keys[0])] {
                     self.locking.record(slot_of(key), &grant);
                     *seen = matches!(grant, Grant::Held(_)).then_some(entry);
                 }
-                let first = if self.mode == Mode::Shared { Step::Confirm } else { Step::Prepare };
+                let first = if self.mode == Mode::Shared {
+                    Step::Confirm
+                } else {
+                    Step::Prepare
+                };
                 let slots = self.keys.map(slot_of);
-                self.commit =
-                    (!self.seen.contains(&None)).then(|| Commit::new(config, first, slots[0], slots));
+                self.commit = (!self.seen.contains(&None))
+                    .then(|| Commit::new(config, first, slots[0], slots));
             }
             _ => {}
         }
-        self.commit.as_ref().map_or(self.locking.must_restart().then_some(Verdict::Aborted), Commit::outcome)
+        self.commit.as_ref().map_or(
+            self.locking.must_restart().then_some(Verdict::Aborted),
+            Commit::outcome,
+        )
     }
 
     /// Returns whether it was aborted as silent while it repeated its request to commit. To the cluster, this
     /// coordinator has failed.
     pub(crate) fn was_cut_off(&self) -> bool {
         self.decides > 1
-            && self.commit.as_ref().is_some_and(|commit| commit.step() == Step::End(Verdict::Aborted))
+            && self
+                .commit
+                .as_ref()
+                .is_some_and(|commit| commit.step() == Step::End(Verdict::Aborted))
     }
 
     pub(crate) fn is_preparing(&self) -> bool {
-        self.commit.as_ref().is_some_and(|commit| commit.step() == Step::Prepare)
+        self.commit
+            .as_ref()
+            .is_some_and(|commit| commit.step() == Step::Prepare)
     }
 
     pub(crate) fn time_out(&mut self) {

@@ -21,7 +21,10 @@ pub(crate) fn audit(run: &mut Run) {
     // Backlogs are trimmed, and a node that has just left becomes silent.
     run.wait(SILENCE_MS + HEARTBEAT_MS);
     assert_idle(run);
-    assert!(run.report().last_election <= settled, "an election in an idle cluster");
+    assert!(
+        run.report().last_election <= settled,
+        "an election in an idle cluster"
+    );
     assert_owners_serve_every_key(run);
 }
 
@@ -30,12 +33,20 @@ fn assert_owners_serve_every_key(run: &mut Run) {
     assert_eq!(run.cluster.world.monitor.unavailable_slots(), 0);
     for slot in Slot::all() {
         for node in run.cluster.nodes() {
-            assert_eq!(node.routes.row(slot).map(|row| &row.isr[..]), Some(view.owners(slot)), "{slot:?}");
+            assert_eq!(
+                node.routes.row(slot).map(|row| &row.isr[..]),
+                Some(view.owners(slot)),
+                "{slot:?}"
+            );
         }
     }
     for (key, count) in &run.expected {
         for host in view.owners(key.slot).iter().copied().map(host_of) {
-            assert_eq!(run.cluster.node(host).read(run.now(), *key), Some(*count), "{key:?} on host {host}");
+            assert_eq!(
+                run.cluster.node(host).read(run.now(), *key),
+                Some(*count),
+                "{key:?} on host {host}"
+            );
         }
     }
 }
@@ -56,11 +67,26 @@ fn assert_idle(run: &mut Run) {
 
 /// In each heartbeat, a node may send one lease to each co-owner and one poll, and it may answer those of others.
 /// The packets of the millisecond `start` only serve to recognize the first answers.
-fn assert_only_leases(packets: &[(Ms, Packet)], start: Ms, co_owners: &HashSet<(Instance, Instance)>) {
+fn assert_only_leases(
+    packets: &[(Ms, Packet)],
+    start: Ms,
+    co_owners: &HashSet<(Instance, Instance)>,
+) {
     let mut unanswered = HashSet::new();
     let mut counts = HashMap::new();
-    for &(sent, Packet { from, to, ref frame }) in packets {
-        assert!(matches!(frame, Frame::Control(Message::Lease(_))), "an idle node sent {frame:?}");
+    for &(
+        sent,
+        Packet {
+            from,
+            to,
+            ref frame,
+        },
+    ) in packets
+    {
+        assert!(
+            matches!(frame, Frame::Control(Message::Lease(_))),
+            "an idle node sent {frame:?}"
+        );
         if unanswered.remove(&(sent - 1, to, from)) {
             continue;
         }
@@ -71,7 +97,10 @@ fn assert_only_leases(packets: &[(Ms, Packet)], start: Ms, co_owners: &HashSet<(
         }
     }
     for ((from, co_owner), count) in counts {
-        assert!(count <= IDLE_HEARTBEATS, "{from:?} sent {count} leases to {co_owner:?}");
+        assert!(
+            count <= IDLE_HEARTBEATS,
+            "{from:?} sent {count} leases to {co_owner:?}"
+        );
     }
 }
 
@@ -80,7 +109,11 @@ fn co_owners(run: &mut Run) -> HashSet<(Instance, Instance)> {
     let view = run.cluster.final_view();
     let mut pairs = HashSet::new();
     for owners in Slot::all().map(|slot| view.owners(slot)) {
-        pairs.extend(owners.iter().flat_map(|one| owners.iter().map(|other| (*one, *other))));
+        pairs.extend(
+            owners
+                .iter()
+                .flat_map(|one| owners.iter().map(|other| (*one, *other))),
+        );
     }
     pairs
 }

@@ -53,18 +53,33 @@ impl Counter {
             starts: cluster.world.now + cluster.rng.random_range(0..RAMP_UP_MS),
             call: None,
         });
-        Counter { key, issued: count, acknowledged: count, has_met_election: false, clients }
+        Counter {
+            key,
+            issued: count,
+            acknowledged: count,
+            has_met_election: false,
+            clients,
+        }
     }
 
     pub(crate) fn send(&mut self, cluster: &mut Cluster) {
         let now = cluster.world.now;
-        for client in self.clients.iter_mut().filter(|client| client.call.is_none() && client.starts <= now) {
+        for client in self
+            .clients
+            .iter_mut()
+            .filter(|client| client.call.is_none() && client.starts <= now)
+        {
             if let Operation::Write(increment) = client.operation {
                 self.issued += increment.amount;
             }
             let id = cluster.submit(client.host, client.operation);
             let epoch = epoch_at(cluster, client.host, self.key);
-            client.call = Some(Call { id, sent: now, epoch, acknowledged: self.acknowledged });
+            client.call = Some(Call {
+                id,
+                sent: now,
+                epoch,
+                acknowledged: self.acknowledged,
+            });
         }
     }
 
@@ -75,9 +90,12 @@ impl Counter {
             if let Operation::Write(_) = client.operation {
                 self.has_met_election |= call.epoch != epoch_at(cluster, client.host, key);
             }
-            let Some(outcome) = cluster.world.outcomes.remove(&call.id) else { continue };
+            let Some(outcome) = cluster.world.outcomes.remove(&call.id) else {
+                continue;
+            };
             client.call = None;
-            let count = outcome.unwrap_or_else(|refusal| panic!("a request for {key:?} failed: {refusal}"));
+            let count =
+                outcome.unwrap_or_else(|refusal| panic!("a request for {key:?} failed: {refusal}"));
             assert!(count <= self.issued, "a write to {key:?} was applied twice");
             let wait = cluster.world.now - call.sent;
             let report = &mut cluster.world.monitor.report;
@@ -94,7 +112,9 @@ impl Counter {
 
     /// Sends no further request.
     pub(crate) fn stop(&mut self) {
-        self.clients.iter_mut().for_each(|client| client.starts = Ms::MAX);
+        self.clients
+            .iter_mut()
+            .for_each(|client| client.starts = Ms::MAX);
     }
 
     pub(crate) fn is_waiting(&self) -> bool {

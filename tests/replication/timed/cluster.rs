@@ -60,14 +60,22 @@ impl Cluster {
         }
         self.world.now += 1;
         let now = self.world.now;
-        self.gossip.advance(now).into_iter().for_each(|(host, view)| self.tell(host, Input::View(view)));
-        self.world.network.advance(now).into_iter().for_each(|host| self.next_turns[host] = now);
+        self.gossip
+            .advance(now)
+            .into_iter()
+            .for_each(|(host, view)| self.tell(host, Input::View(view)));
+        self.world
+            .network
+            .advance(now)
+            .into_iter()
+            .for_each(|host| self.next_turns[host] = now);
         let is_due = |host: &Host| self.next_turns[*host] <= now && !self.is_paused[*host];
         let mut due: Vec<Host> = (0..self.nodes.len()).filter(is_due).collect();
         due.shuffle(&mut self.rng);
         for host in due {
-            self.next_turns[host] =
-                self.nodes[host].as_mut().map_or(Ms::MAX, |node| node.turn(&mut self.world));
+            self.next_turns[host] = self.nodes[host]
+                .as_mut()
+                .map_or(Ms::MAX, |node| node.turn(&mut self.world));
         }
         self.measure();
     }
@@ -109,7 +117,9 @@ impl Cluster {
 
     /// Impairs the links between two groups, without gossip noticing.
     pub(crate) fn impair(&mut self, fault: Fault, these: &[Host], those: &[Host]) {
-        self.world.network.impair(fault, [these.to_vec(), those.to_vec()]);
+        self.world
+            .network
+            .impair(fault, [these.to_vec(), those.to_vec()]);
         self.has_changed = true;
     }
 
@@ -134,7 +144,11 @@ impl Cluster {
 
     pub(crate) fn submit(&mut self, host: Host, operation: Operation) -> RequestId {
         self.next_turns[host] = self.world.now;
-        self.nodes[host].as_mut().expect("a running coordinator").coordinator.submit(operation)
+        self.nodes[host]
+            .as_mut()
+            .expect("a running coordinator")
+            .coordinator
+            .submit(operation)
     }
 
     pub(crate) fn node(&self, host: Host) -> &Node {
@@ -147,7 +161,10 @@ impl Cluster {
 
     /// Returns the other hosts that have a node.
     pub(crate) fn hosts_except(&self, hosts: &[Host]) -> Vec<Host> {
-        self.nodes().map(|node| host_of(node.me)).filter(|host| !hosts.contains(host)).collect()
+        self.nodes()
+            .map(|node| host_of(node.me))
+            .filter(|host| !hosts.contains(host))
+            .collect()
     }
 
     /// Returns the view on which gossip converges if no node is paused or cut off.
@@ -159,7 +176,9 @@ impl Cluster {
     pub(crate) fn is_healthy(&self) -> bool {
         !self.has_changed
             && self.gossip.has_converged(self.world.now)
-            && self.nodes().all(|node| node.control.missing_slots().next().is_none())
+            && self
+                .nodes()
+                .all(|node| node.control.missing_slots().next().is_none())
     }
 
     /// Returns whether no election or transfer is left, and the tables on each side of a partition are equal.
@@ -174,12 +193,19 @@ impl Cluster {
     }
 
     fn start_knowing(&mut self, hosts: &[Host], mut beliefs: Vec<Belief>) {
-        let instances: Vec<Instance> =
-            hosts.iter().map(|host| instance_on(*host, self.rng.random())).collect();
-        instances.iter().for_each(|me| beliefs[host_of(*me)] = Some((*me, Status::Alive)));
+        let instances: Vec<Instance> = hosts
+            .iter()
+            .map(|host| instance_on(*host, self.rng.random()))
+            .collect();
+        instances
+            .iter()
+            .for_each(|me| beliefs[host_of(*me)] = Some((*me, Status::Alive)));
         for me in instances {
             let host = host_of(me);
-            let config = Config { quorum: self.setup.quorum, ..Config::new(me, self.setup.copies()) };
+            let config = Config {
+                quorum: self.setup.quorum,
+                ..Config::new(me, self.setup.copies())
+            };
             let view = self.gossip.start(host, &beliefs);
             let delay = self.rng.random_range(0..HEARTBEAT_MS);
             let started = (self.world.now + delay).next_multiple_of(self.setup.phase_ms());
@@ -198,25 +224,40 @@ impl Cluster {
         self.world.monitor.on_fault(self.world.now);
         self.measure();
         for observer in self.hosts_except(&[]) {
-            let facts: Vec<Belief> = (0..self.nodes.len()).map(|host| self.observe(observer, host)).collect();
-            self.gossip.spread(self.world.now, &mut self.rng, observer, &facts);
+            let facts: Vec<Belief> = (0..self.nodes.len())
+                .map(|host| self.observe(observer, host))
+                .collect();
+            self.gossip
+                .spread(self.world.now, &mut self.rng, observer, &facts);
         }
     }
 
     fn observe(&self, observer: Host, host: Host) -> Belief {
         let (node, status) = self.facts[host]?;
-        let is_reachable = !self.is_paused[host] && self.is_cut_off[host] == self.is_cut_off[observer];
-        Some((node, if is_reachable || host == observer { status } else { Status::Dead }))
+        let is_reachable =
+            !self.is_paused[host] && self.is_cut_off[host] == self.is_cut_off[observer];
+        Some((
+            node,
+            if is_reachable || host == observer {
+                status
+            } else {
+                Status::Dead
+            },
+        ))
     }
 
     fn measure(&mut self) {
-        self.world.monitor.measure(self.world.now, |primary, member| {
-            let host = host_of(member);
-            self.nodes[host].as_ref().is_some_and(|node| node.me == member)
-                && !self.is_paused[host]
-                && !self.is_cut_off[host]
-                && self.world.network.carries_writes(host_of(primary), host)
-        });
+        self.world
+            .monitor
+            .measure(self.world.now, |primary, member| {
+                let host = host_of(member);
+                self.nodes[host]
+                    .as_ref()
+                    .is_some_and(|node| node.me == member)
+                    && !self.is_paused[host]
+                    && !self.is_cut_off[host]
+                    && self.world.network.carries_writes(host_of(primary), host)
+            });
     }
 }
 
@@ -232,7 +273,12 @@ pub(crate) struct Setup {
 
 impl Setup {
     pub(crate) const fn of(nodes: usize) -> Setup {
-        Setup { nodes, copies: 2, quorum: 0, zones: None }
+        Setup {
+            nodes,
+            copies: 2,
+            quorum: 0,
+            zones: None,
+        }
     }
 
     /// The last host is a spare, for a node that joins.

@@ -53,55 +53,102 @@ struct Pending {
 
 impl Coordinator {
     pub(crate) fn new(me: Instance) -> Coordinator {
-        Coordinator { me, next_number: 0, pending: BTreeMap::new() }
+        Coordinator {
+            me,
+            next_number: 0,
+            pending: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn submit(&mut self, operation: Operation) -> RequestId {
         let number = self.next_number;
         self.next_number += 1;
-        self.pending.insert(number, Pending { operation, attempts: 0, next_attempt: 0, hint: None });
-        RequestId { coordinator: self.me, number }
+        self.pending.insert(
+            number,
+            Pending {
+                operation,
+                attempts: 0,
+                next_attempt: 0,
+                hint: None,
+            },
+        );
+        RequestId {
+            coordinator: self.me,
+            number,
+        }
     }
 
     pub(crate) fn watermark(&self) -> u64 {
-        self.pending.keys().next().copied().unwrap_or(self.next_number)
+        self.pending
+            .keys()
+            .next()
+            .copied()
+            .unwrap_or(self.next_number)
     }
 
     /// Sends the attempts that are due, and returns when the next one is.
     pub(crate) fn send_due(&mut self, world: &mut World, routes: &Routes) -> Option<Ms> {
         let now = world.now;
         let watermark = self.watermark();
-        for (&number, pending) in self.pending.iter_mut().filter(|(_, pending)| pending.next_attempt <= now) {
+        for (&number, pending) in self
+            .pending
+            .iter_mut()
+            .filter(|(_, pending)| pending.next_attempt <= now)
+        {
             pending.attempts += 1;
             pending.next_attempt = now + TIMEOUT_MS;
             let slot = pending.operation.slot();
             let rows = routes.row(slot).into_iter().chain(&pending.hint);
-            let Some(row) = rows.max_by_key(|row| row.epoch) else { continue };
+            let Some(row) = rows.max_by_key(|row| row.epoch) else {
+                continue;
+            };
             let to = match pending.operation {
                 Operation::Read(_) => row.isr[(number as usize + pending.attempts) % row.isr.len()],
                 Operation::Write(_) => row.primary(),
             };
-            let id = RequestId { coordinator: self.me, number };
-            let request = Request { slot, epoch: row.epoch, id, watermark };
+            let id = RequestId {
+                coordinator: self.me,
+                number,
+            };
+            let request = Request {
+                slot,
+                epoch: row.epoch,
+                id,
+                watermark,
+            };
             world.send(self.me, to, Frame::Execute(request, pending.operation));
         }
-        self.pending.values().map(|pending| pending.next_attempt).min()
+        self.pending
+            .values()
+            .map(|pending| pending.next_attempt)
+            .min()
     }
 
     pub(crate) fn on_answer(&mut self, world: &mut World, number: u64, answer: Answer) {
-        let Some(pending) = self.pending.get_mut(&number) else { return };
+        let Some(pending) = self.pending.get_mut(&number) else {
+            return;
+        };
         if let Err((Refusal::NotPrimary | Refusal::Backlog, row)) = answer {
             pending.hint = row;
             pending.next_attempt = pending.next_attempt.min(world.now + RETRY_MS);
         } else {
             self.pending.remove(&number);
-            let id = RequestId { coordinator: self.me, number };
-            world.outcomes.insert(id, answer.map_err(|(refusal, _)| refusal));
+            let id = RequestId {
+                coordinator: self.me,
+                number,
+            };
+            world
+                .outcomes
+                .insert(id, answer.map_err(|(refusal, _)| refusal));
         }
     }
 
     pub(crate) fn on_new_row(&mut self, slot: Slot) {
-        for pending in self.pending.values_mut().filter(|pending| pending.operation.slot() == slot) {
+        for pending in self
+            .pending
+            .values_mut()
+            .filter(|pending| pending.operation.slot() == slot)
+        {
             pending.next_attempt = 0;
         }
     }

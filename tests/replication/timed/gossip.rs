@@ -36,7 +36,13 @@ pub(crate) struct Gossip {
 impl Gossip {
     pub(crate) fn new(setup: Setup) -> Gossip {
         let beliefs = vec![vec![None; setup.hosts()]; setup.hosts()];
-        Gossip { setup, beliefs, rumors: BTreeMap::new(), next_arrival: Ms::MAX, views: HashMap::new() }
+        Gossip {
+            setup,
+            beliefs,
+            rumors: BTreeMap::new(),
+            next_arrival: Ms::MAX,
+            views: HashMap::new(),
+        }
     }
 
     /// Sets what a starting node knows, and returns its view.
@@ -78,9 +84,17 @@ impl Gossip {
             }
             arrival > now || is_dead(belief)
         });
-        self.next_arrival = self.rumors.values().map(|(_, arrival)| *arrival).min().unwrap_or(Ms::MAX);
+        self.next_arrival = self
+            .rumors
+            .values()
+            .map(|(_, arrival)| *arrival)
+            .min()
+            .unwrap_or(Ms::MAX);
         observers.dedup();
-        observers.into_iter().map(|host| (host, self.view(self.beliefs[host].clone()))).collect()
+        observers
+            .into_iter()
+            .map(|host| (host, self.view(self.beliefs[host].clone())))
+            .collect()
     }
 
     /// Returns whether every node has learned of every change.
@@ -94,8 +108,13 @@ impl Gossip {
         }
         let nodes: Vec<_> = beliefs.iter().flatten().copied().collect();
         let alive = nodes.iter().filter(|(_, status)| *status == Status::Alive);
-        let members: BTreeMap<_, _> = alive.map(|(node, _)| (node_id(host_of(*node)), *node)).collect();
-        let zones = members.iter().map(|(id, node)| (id.clone(), self.setup.zone(host_of(*node)))).collect();
+        let members: BTreeMap<_, _> = alive
+            .map(|(node, _)| (node_id(host_of(*node)), *node))
+            .collect();
+        let zones = members
+            .iter()
+            .map(|(id, node)| (id.clone(), self.setup.zone(host_of(*node))))
+            .collect();
         let ring = Ring::with_zones(&zones, self.setup.copies());
         let view = Arc::new(View::of_ring(nodes, &ring, |id| members[id]));
         self.views.insert(beliefs, Arc::downgrade(&view));
@@ -103,7 +122,11 @@ impl Gossip {
     }
 
     fn schedule(&mut self, pair: (Host, Host), belief: Belief, arrival: Ms) {
-        if self.rumors.get(&pair).is_none_or(|(scheduled, _)| *scheduled != belief) {
+        if self
+            .rumors
+            .get(&pair)
+            .is_none_or(|(scheduled, _)| *scheduled != belief)
+        {
             self.rumors.insert(pair, (belief, arrival));
             self.next_arrival = self.next_arrival.min(arrival);
         }

@@ -29,7 +29,9 @@ pub(crate) fn simulate_from_scratch(setup: Setup, scenario: impl Fn(&mut Run)) {
 
 /// Returns the number in an environment variable.
 pub(crate) fn variable(name: &str) -> Option<u64> {
-    env::var(name).ok().map(|text| text.parse().expect("a number"))
+    env::var(name)
+        .ok()
+        .map(|text| text.parse().expect("a number"))
 }
 
 fn for_each_seed(setup: Setup, scenario: impl Fn(&mut Run), prepare: impl Fn(u64) -> Run) {
@@ -45,7 +47,13 @@ fn for_each_seed(setup: Setup, scenario: impl Fn(&mut Run), prepare: impl Fn(u64
 
 fn seeds(setup: Setup) -> Range<u64> {
     let first = variable("SEED").unwrap_or(1);
-    first..first + if setup.is_large() { 1 } else { variable("RUNS").unwrap_or(1) }
+    first
+        ..first
+            + if setup.is_large() {
+                1
+            } else {
+                variable("RUNS").unwrap_or(1)
+            }
 }
 
 /// A cold start costs more than most scenarios, so they share one for each setup.
@@ -61,14 +69,21 @@ fn settled(setup: Setup) -> Run {
         // A clone has none of the spare capacity that the start has left in the queues.
         run.clone()
     };
-    RUNS.lock().unwrap_or_else(PoisonError::into_inner).entry(setup).or_insert_with(start).clone()
+    RUNS.lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .entry(setup)
+        .or_insert_with(start)
+        .clone()
 }
 
 fn print_row(setup: Setup, reports: &[Report]) {
     let worst = |measure: fn(&Report) -> u64| reports.iter().map(measure).max().unwrap_or(0);
     println!(
         "\n| {:<76} | write {:>4} ms | any slot {:>4} ms | read {:>4} ms | settled {:>4} ms | {:>6} elections | seeds {:?} |",
-        thread::current().name().unwrap_or_default().trim_start_matches("scenarios::"),
+        thread::current()
+            .name()
+            .unwrap_or_default()
+            .trim_start_matches("scenarios::"),
         worst(|report| report.write_wait),
         worst(|report| report.outage),
         worst(|report| report.read_wait),

@@ -49,7 +49,12 @@ struct Availability {
 impl Monitor {
     pub(crate) fn new() -> Monitor {
         let slots = vec![Availability::default(); Slot::COUNT.into()];
-        Monitor { report: Report::default(), slots, changed: Vec::new(), last_counted: None }
+        Monitor {
+            report: Report::default(),
+            slots,
+            changed: Vec::new(),
+            last_counted: None,
+        }
     }
 
     pub(crate) fn on_fault(&mut self, now: Ms) {
@@ -65,7 +70,9 @@ impl Monitor {
         output: &control::Output,
     ) {
         match *output {
-            control::Output::Send(_, Message::Slot(slot, epoch, Step::Prepare)) => self.count(slot, epoch),
+            control::Output::Send(_, Message::Slot(slot, epoch, Step::Prepare)) => {
+                self.count(slot, epoch)
+            }
             control::Output::Publish(Update::Row(..)) => self.report.last_election = now,
             control::Output::Publish(Update::Access(slot, access)) => {
                 self.changed.push(slot);
@@ -95,10 +102,16 @@ impl Monitor {
     /// `reaches` every member.
     pub(crate) fn measure(&mut self, now: Ms, reaches: impl Fn(Instance, Instance) -> bool) {
         for slot in self.changed.drain(..) {
-            let Availability { servers, down_since } = &mut self.slots[slot.index()];
+            let Availability {
+                servers,
+                down_since,
+            } = &mut self.slots[slot.index()];
             let is_available = servers.iter().any(|(_, row)| {
                 let members = servers.iter().filter(|(_, other)| other.epoch == row.epoch);
-                members.filter(|(member, _)| reaches(row.primary(), *member)).count() == row.isr.len()
+                members
+                    .filter(|(member, _)| reaches(row.primary(), *member))
+                    .count()
+                    == row.isr.len()
             });
             if !is_available {
                 down_since.get_or_insert(now);
@@ -109,7 +122,10 @@ impl Monitor {
     }
 
     pub(crate) fn unavailable_slots(&self) -> usize {
-        self.slots.iter().filter(|slot| slot.down_since.is_some()).count()
+        self.slots
+            .iter()
+            .filter(|slot| slot.down_since.is_some())
+            .count()
     }
 
     fn count(&mut self, slot: Slot, epoch: Epoch) {

@@ -64,14 +64,23 @@ pub(crate) struct Network {
 impl Network {
     pub(crate) fn new(hosts: usize) -> Network {
         let inboxes = vec![VecDeque::new(); hosts];
-        Network { inboxes, receivers: Vec::new(), fault: None, held: VecDeque::new(), capture: None }
+        Network {
+            inboxes,
+            receivers: Vec::new(),
+            fault: None,
+            held: VecDeque::new(),
+            capture: None,
+        }
     }
 
     pub(crate) fn send(&mut self, now: Ms, packet: Packet) {
         if let Some(capture) = &mut self.capture {
             capture.push((now, packet.clone()));
         }
-        match (self.fault(host_of(packet.from), host_of(packet.to)), &packet.frame) {
+        match (
+            self.fault(host_of(packet.from), host_of(packet.to)),
+            &packet.frame,
+        ) {
             (Some(Fault::Drop), _) => {}
             (Some(Fault::HoldData), Frame::Control(_)) => self.enqueue(now, packet),
             (Some(Fault::HoldBulk), Frame::Log(Lane::Bulk, _))
@@ -90,7 +99,10 @@ impl Network {
             Some((Fault::Delay(delay), _)) => delay,
             Some(_) => return receivers,
         };
-        while self.held.front().is_some_and(|(sent, _)| sent + delay <= now)
+        while self
+            .held
+            .front()
+            .is_some_and(|(sent, _)| sent + delay <= now)
             && let Some((_, packet)) = self.held.pop_front()
         {
             self.enqueue(now, packet);
@@ -105,7 +117,11 @@ impl Network {
             inbox.clear();
             return None;
         };
-        if sent + LATENCY_MS <= now { inbox.pop_front().map(|(_, packet)| packet) } else { None }
+        if sent + LATENCY_MS <= now {
+            inbox.pop_front().map(|(_, packet)| packet)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn impair(&mut self, fault: Fault, mut groups: [Vec<Host>; 2]) {
@@ -119,12 +135,19 @@ impl Network {
 
     /// Returns whether a small record gets from one host to the other.
     pub(crate) fn carries_writes(&self, from: Host, to: Host) -> bool {
-        matches!(self.fault(from, to), None | Some(Fault::Relay | Fault::HoldBulk))
+        matches!(
+            self.fault(from, to),
+            None | Some(Fault::Relay | Fault::HoldBulk)
+        )
     }
 
     fn fault(&self, from: Host, to: Host) -> Option<Fault> {
         let (fault, groups) = self.fault.as_ref()?;
-        let group_of = |host| groups.iter().position(|group| group.binary_search(&host).is_ok());
+        let group_of = |host| {
+            groups
+                .iter()
+                .position(|group| group.binary_search(&host).is_ok())
+        };
         (group_of(from)? != group_of(to)?).then_some(*fault)
     }
 

@@ -41,7 +41,9 @@ impl Node {
             me: config.me,
             control: Control::new(config, UptimeMs(0), view, &mut control_outputs),
             routes: Routes::new(config),
-            shards: (0..shards).map(|shard| Logs::new(config, shard * size..(shard + 1) * size)).collect(),
+            shards: (0..shards)
+                .map(|shard| Logs::new(config, shard * size..(shard + 1) * size))
+                .collect(),
             store: Store::default(),
             coordinator: Coordinator::new(config.me),
             inputs: VecDeque::new(),
@@ -72,19 +74,28 @@ impl Node {
         }
         let next_attempt = self.coordinator.send_due(world, &self.routes);
         let next_chunk = self.chunks.front().map(|(due, ..)| *due);
-        let next_tick = self.next_shard_tick.min(self.started + self.control.next_tick().0);
-        next_attempt.into_iter().chain(next_chunk).fold(next_tick, Ms::min)
+        let next_tick = self
+            .next_shard_tick
+            .min(self.started + self.control.next_tick().0);
+        next_attempt
+            .into_iter()
+            .chain(next_chunk)
+            .fold(next_tick, Ms::min)
     }
 
     /// Returns a count, if this node may serve it.
     pub(crate) fn read(&self, now: Ms, key: Key) -> Option<u64> {
         let shard = &self.shards[self.shard_of(key.slot)];
-        shard.can_read(self.uptime(now), &self.routes, key.slot, &key).then(|| self.store.get(key))
+        shard
+            .can_read(self.uptime(now), &self.routes, key.slot, &key)
+            .then(|| self.store.get(key))
     }
 
     fn receive(&mut self, world: &mut World, from: Instance, frame: Frame) {
         match frame {
-            Frame::Control(message) => self.step_control(world, control::Input::Message(from, message)),
+            Frame::Control(message) => {
+                self.step_control(world, control::Input::Message(from, message))
+            }
             Frame::Log(_, message) => {
                 self.step_shard(world, message.slot, logs::Input::Message(from, message));
             }
@@ -102,11 +113,22 @@ impl Node {
         }
     }
 
-    fn write(&mut self, now: UptimeMs, request: Request, increment: Increment) -> Result<(), Refusal> {
+    fn write(
+        &mut self,
+        now: UptimeMs,
+        request: Request,
+        increment: Increment,
+    ) -> Result<(), Refusal> {
         let index = self.shard_of(request.slot);
         let shard = &mut self.shards[index];
         let permit = shard.admit(now, &self.routes, request)?;
-        shard.write(now, &self.routes, permit, self.store.run(increment), &mut self.shard_outputs)
+        shard.write(
+            now,
+            &self.routes,
+            permit,
+            self.store.run(increment),
+            &mut self.shard_outputs,
+        )
     }
 
     fn answer(&self, world: &mut World, slot: Slot, id: RequestId, outcome: Outcome) {
@@ -124,7 +146,8 @@ impl Node {
         if self.next_shard_tick <= world.now {
             self.next_shard_tick = world.now + HEARTBEAT_MS;
             self.step_all_shards(world, &logs::Input::Tick);
-            self.inputs.push_back(control::Input::Watermark(self.coordinator.watermark()));
+            self.inputs
+                .push_back(control::Input::Watermark(self.coordinator.watermark()));
         }
     }
 
@@ -135,9 +158,12 @@ impl Node {
     fn step_control(&mut self, world: &mut World, input: control::Input) {
         use control::Output;
         let mut outputs = mem::take(&mut self.control_outputs);
-        self.control.step(self.uptime(world.now), input, &mut outputs);
+        self.control
+            .step(self.uptime(world.now), input, &mut outputs);
         for output in outputs.drain(..) {
-            world.monitor.on_control_output(world.now, self.me, &self.routes, &output);
+            world
+                .monitor
+                .on_control_output(world.now, self.me, &self.routes, &output);
             match output {
                 Output::Send(to, message) => world.send(self.me, to, Frame::Control(message)),
                 Output::Command(slot, command) => {
@@ -162,7 +188,9 @@ impl Node {
     }
 
     fn step_all_shards(&mut self, world: &mut World, input: &logs::Input<Store>) {
-        self.shards.iter_mut().for_each(|shard| shard.step(input.clone(), &mut self.shard_outputs));
+        self.shards
+            .iter_mut()
+            .for_each(|shard| shard.step(input.clone(), &mut self.shard_outputs));
         self.flush_shard(world);
     }
 
@@ -172,16 +200,29 @@ impl Node {
         for output in outputs.drain(..) {
             world.monitor.on_shard_output(world.now, &output);
             match output {
-                Output::Send(to, lane, message) => world.send(self.me, to, Frame::Log(lane, message)),
-                Output::Event(slot, event) => self.inputs.push_back(control::Input::Event(slot, event)),
+                Output::Send(to, lane, message) => {
+                    world.send(self.me, to, Frame::Log(lane, message))
+                }
+                Output::Event(slot, event) => {
+                    self.inputs.push_back(control::Input::Event(slot, event))
+                }
                 Output::Apply(slot, record) => self.store.apply(slot, &record.change),
                 Output::Reply(slot, id, count) => self.answer(world, slot, id, Ok(count)),
                 Output::Retry(slot, id) => self.answer(world, slot, id, Err(Refusal::NotPrimary)),
-                Output::Digest(slot, cursor) => self.step_shard(world, slot, Input::Digest(slot, cursor, ())),
-                Output::ReadChunk(slot, learner, cursor, ()) if cursor.from == 0 => {
-                    self.chunks.push_back((world.rate_limit.reserve(world.now), slot, learner, cursor));
+                Output::Digest(slot, cursor) => {
+                    self.step_shard(world, slot, Input::Digest(slot, cursor, ()))
                 }
-                Output::ReadChunk(slot, learner, cursor, ()) => self.send_chunk(world, slot, learner, cursor),
+                Output::ReadChunk(slot, learner, cursor, ()) if cursor.from == 0 => {
+                    self.chunks.push_back((
+                        world.rate_limit.reserve(world.now),
+                        slot,
+                        learner,
+                        cursor,
+                    ));
+                }
+                Output::ReadChunk(slot, learner, cursor, ()) => {
+                    self.send_chunk(world, slot, learner, cursor)
+                }
                 Output::Install(slot, chunk) => self.store.install(slot, &chunk),
                 // The entries stay, so that a read of an obsolete replica returns a stale value.
                 Output::Release(_) => {}

@@ -33,7 +33,11 @@ pub(crate) struct Run {
 
 impl Run {
     pub(crate) fn new(setup: Setup, seed: u64) -> Run {
-        Run { cluster: Cluster::new(setup, seed), expected: BTreeMap::new(), counters: Vec::new() }
+        Run {
+            cluster: Cluster::new(setup, seed),
+            expected: BTreeMap::new(),
+            counters: Vec::new(),
+        }
     }
 
     pub(crate) fn now(&self) -> Ms {
@@ -73,7 +77,9 @@ impl Run {
     pub(crate) fn settle(&mut self) {
         self.wait_until(|run| run.cluster.is_settled());
         let report = &mut self.cluster.world.monitor.report;
-        let settling = report.last_election.saturating_sub(report.last_fault.max(report.last_transfer));
+        let settling = report
+            .last_election
+            .saturating_sub(report.last_fault.max(report.last_transfer));
         assert!(
             settling <= SETTLING_MS_MAX,
             "elections ended {settling} ms after the last fault or transfer"
@@ -87,10 +93,21 @@ impl Run {
     }
 
     /// Returns the slots whose ISR, according to the node on `observer`, is on hosts that match.
-    pub(crate) fn slots_where(&self, observer: Host, matches: impl Fn(&[Host]) -> bool) -> Vec<Slot> {
+    pub(crate) fn slots_where(
+        &self,
+        observer: Host,
+        matches: impl Fn(&[Host]) -> bool,
+    ) -> Vec<Slot> {
         let routes = &self.cluster.node(observer).routes;
-        let isr = |slot| routes.row(slot).into_iter().flat_map(|row| row.isr.iter().copied().map(host_of));
-        Slot::all().filter(|slot| matches(&isr(*slot).collect::<Vec<_>>())).collect()
+        let isr = |slot| {
+            routes
+                .row(slot)
+                .into_iter()
+                .flat_map(|row| row.isr.iter().copied().map(host_of))
+        };
+        Slot::all()
+            .filter(|slot| matches(&isr(*slot).collect::<Vec<_>>()))
+            .collect()
     }
 
     /// Starts clients on the other hosts, for slots that they share with `victims`. Returns at a random point
@@ -107,10 +124,18 @@ impl Run {
     pub(crate) fn load(&mut self, slots: &[Slot], victims: &[Host]) {
         assert!(self.counters.is_empty() && !slots.is_empty());
         let hosts = self.cluster.hosts_except(victims);
-        for slot in slots.iter().copied().sample(&mut self.cluster.rng, COUNTERS) {
-            let key = Key { slot, hash: COUNTER };
+        for slot in slots
+            .iter()
+            .copied()
+            .sample(&mut self.cluster.rng, COUNTERS)
+        {
+            let key = Key {
+                slot,
+                hash: COUNTER,
+            };
             let count = self.expected.get(&key).copied().unwrap_or(0);
-            self.counters.push(Counter::new(&mut self.cluster, &hosts, key, count));
+            self.counters
+                .push(Counter::new(&mut self.cluster, &hosts, key, count));
         }
         self.wait(RAMP_UP_MS);
         assert!(self.counters.iter().all(Counter::has_write_in_flight));
@@ -124,13 +149,26 @@ impl Run {
     pub(crate) fn unload(&mut self) {
         self.counters.iter_mut().for_each(Counter::stop);
         self.wait_until(|run| !run.counters.iter().any(Counter::is_waiting));
-        self.expected.extend(self.counters.drain(..).map(|counter| (counter.key, counter.issued)));
+        self.expected.extend(
+            self.counters
+                .drain(..)
+                .map(|counter| (counter.key, counter.issued)),
+        );
     }
 
     /// Writes one key in every slot.
     pub(crate) fn fill(&mut self) {
-        let writes: Vec<_> =
-            Slot::all().map(|slot| Increment::new(Key { slot, hash: RESIDENT }, 1)).collect();
+        let writes: Vec<_> = Slot::all()
+            .map(|slot| {
+                Increment::new(
+                    Key {
+                        slot,
+                        hash: RESIDENT,
+                    },
+                    1,
+                )
+            })
+            .collect();
         self.write(0, &writes);
     }
 
@@ -138,7 +176,8 @@ impl Run {
     pub(crate) fn write(&mut self, host: Host, writes: &[Increment]) {
         let outcomes = self.call(host, writes.iter().copied().map(Operation::Write));
         for (write, outcome) in writes.iter().zip(outcomes) {
-            self.expected.insert(write.key, outcome.expect("a successful write"));
+            self.expected
+                .insert(write.key, outcome.expect("a successful write"));
         }
     }
 
@@ -148,23 +187,38 @@ impl Run {
         host: Host,
         operations: impl IntoIterator<Item = Operation>,
     ) -> Vec<Outcome> {
-        let ids: Vec<_> =
-            operations.into_iter().map(|operation| self.cluster.submit(host, operation)).collect();
-        self.wait_until(|run| ids.iter().all(|id| run.cluster.world.outcomes.contains_key(id)));
-        ids.iter().filter_map(|id| self.cluster.world.outcomes.remove(id)).collect()
+        let ids: Vec<_> = operations
+            .into_iter()
+            .map(|operation| self.cluster.submit(host, operation))
+            .collect();
+        self.wait_until(|run| {
+            ids.iter()
+                .all(|id| run.cluster.world.outcomes.contains_key(id))
+        });
+        ids.iter()
+            .filter_map(|id| self.cluster.world.outcomes.remove(id))
+            .collect()
     }
 
     /// Asserts that every slot with clients had an election while one of their writes was in flight.
     #[track_caller]
     pub(crate) fn assert_writes_met_elections(&self) {
-        assert!(!self.counters.is_empty() && self.counters.iter().all(|counter| counter.has_met_election));
+        assert!(
+            !self.counters.is_empty()
+                && self.counters.iter().all(|counter| counter.has_met_election)
+        );
     }
 
     /// Stops the clients, and asserts that none has waited longer than `limit`, nor would have in any slot.
     #[track_caller]
     pub(crate) fn assert_waits_within(&mut self, limit: Ms) {
         self.unload();
-        let Report { write_wait, read_wait, outage, .. } = *self.report();
+        let Report {
+            write_wait,
+            read_wait,
+            outage,
+            ..
+        } = *self.report();
         assert!(write_wait <= limit, "a write waited {write_wait} ms");
         assert!(read_wait <= limit, "a read waited {read_wait} ms");
         assert!(outage <= limit, "a slot was unavailable for {outage} ms");

@@ -26,7 +26,11 @@ pub(crate) struct Increment {
 
 impl Increment {
     pub(crate) fn new(key: Key, amount: u64) -> Increment {
-        Increment { key, amount, bytes: size_of::<Increment>() }
+        Increment {
+            key,
+            amount,
+            bytes: size_of::<Increment>(),
+        }
     }
 }
 
@@ -43,13 +47,20 @@ impl Store {
     /// Runs a write without changing the store.
     pub(crate) fn run(&self, increment: Increment) -> Write<Store> {
         let reply = self.get(increment.key) + increment.amount;
-        Write { keys: Keys::one(increment.key.hash), effects: Some(increment), adds_data: true, reply }
+        Write {
+            keys: Keys::one(increment.key.hash),
+            effects: Some(increment),
+            adds_data: true,
+            reply,
+        }
     }
 
     pub(crate) fn apply(&mut self, slot: Slot, change: &Change<Store>) {
         match change {
             Change::None | Change::Prepare(_) | Change::End(..) => {}
-            Change::Effects(increment) => *self.0.entry(increment.key).or_default() += increment.amount,
+            Change::Effects(increment) => {
+                *self.0.entry(increment.key).or_default() += increment.amount
+            }
             Change::Remove(key) => _ = self.0.remove(key),
             Change::Purge(keys) => self.remove(slot, |hash| keys.contains(hash)),
         }
@@ -59,7 +70,11 @@ impl Store {
     pub(crate) fn read_chunk(&self, slot: Slot, cursor: Cursor) -> Chunk<Store> {
         let mut rest = self.0.range(keys_from(slot, cursor.from as u16));
         let entries = rest.next().map(|(key, count)| (*key, *count));
-        Chunk { cursor, next: rest.next().map(|(key, _)| key.hash.into()), entries }
+        Chunk {
+            cursor,
+            next: rest.next().map(|(key, _)| key.hash.into()),
+            entries,
+        }
     }
 
     pub(crate) fn install(&mut self, slot: Slot, chunk: &Chunk<Store>) {
@@ -69,7 +84,11 @@ impl Store {
     }
 
     fn remove(&mut self, slot: Slot, matches: impl Fn(u16) -> bool) {
-        while let Some((&key, _)) = self.0.range(keys_from(slot, 0)).find(|(key, _)| matches(key.hash)) {
+        while let Some((&key, _)) = self
+            .0
+            .range(keys_from(slot, 0))
+            .find(|(key, _)| matches(key.hash))
+        {
             self.0.remove(&key);
         }
     }
@@ -107,5 +126,8 @@ impl Payload for Store {
 }
 
 fn keys_from(slot: Slot, hash: u16) -> RangeInclusive<Key> {
-    Key { slot, hash }..=Key { slot, hash: u16::MAX }
+    Key { slot, hash }..=Key {
+        slot,
+        hash: u16::MAX,
+    }
 }

@@ -24,26 +24,45 @@ pub(super) fn check(
     anomalies: &AllowedAnomalies<'_>,
     recency: &Recency<'_>,
 ) -> Vec<Verdict> {
-    let writes: Vec<_> = operations.iter().copied().filter(|op| op.action != Action::Get).collect();
+    let writes: Vec<_> = operations
+        .iter()
+        .copied()
+        .filter(|op| op.action != Action::Get)
+        .collect();
     let mut verdicts = check_unique_versions(operations, &writes, anomalies);
     for operation in operations {
         let verdict = match (&operation.action, operation.outcome()) {
-            (Action::Get, Some(Outcome::Found { value, version })) => {
-                check_value(operation, (version, value), &writes, anomalies, "stale read")
-            }
+            (Action::Get, Some(Outcome::Found { value, version })) => check_value(
+                operation,
+                (version, value),
+                &writes,
+                anomalies,
+                "stale read",
+            ),
             (Action::Get, Some(Outcome::Missing)) => {
                 check_miss(operation, &writes, anomalies, recency, "lost write")
             }
             // A successful conditional write also acts as a read: a put-if-absent shows that the key was
             // missing, and a replace shows that the expected version was present.
-            (Action::Create(_), Some(Outcome::Stored { .. })) => {
-                check_miss(operation, &writes, anomalies, recency, "create overwrote a value")
-            }
+            (Action::Create(_), Some(Outcome::Stored { .. })) => check_miss(
+                operation,
+                &writes,
+                anomalies,
+                recency,
+                "create overwrote a value",
+            ),
             (Action::Replace(_, version), Some(Outcome::Stored { .. })) => {
-                let origin =
-                    operations.iter().find_map(|op| op.version().filter(|(seen, _)| seen == version));
+                let origin = operations
+                    .iter()
+                    .find_map(|op| op.version().filter(|(seen, _)| seen == version));
                 let value = origin.map(|(_, value)| value).unwrap_or_default();
-                check_value(operation, (version, value), &writes, anomalies, "lost update")
+                check_value(
+                    operation,
+                    (version, value),
+                    &writes,
+                    anomalies,
+                    "lost update",
+                )
             }
             (Action::Create(_) | Action::Replace(..), Some(Outcome::ConditionFailed)) => {
                 check_rejection(operation, &writes, anomalies, recency)
@@ -68,11 +87,19 @@ fn check_unique_versions(
     writes: &[&Operation],
     anomalies: &AllowedAnomalies<'_>,
 ) -> Vec<Verdict> {
-    let observed = || operations.iter().filter_map(|op| Some((*op, op.version()?)));
+    let observed = || {
+        operations
+            .iter()
+            .filter_map(|op| Some((*op, op.version()?)))
+    };
     // The version that lasts is the acknowledged one, or else the one that was read last.
     let acknowledged = observed().filter(|(op, _)| op.acknowledged().is_some());
     let mut lasting = BTreeMap::new();
-    lasting.extend(observed().chain(acknowledged).map(|(_, (version, value))| (value, version)));
+    lasting.extend(
+        observed()
+            .chain(acknowledged)
+            .map(|(_, (version, value))| (value, version)),
+    );
     let mut values = BTreeMap::new();
     let mut verdicts = Vec::new();
     for (operation, (version, value)) in observed() {
@@ -83,11 +110,15 @@ fn check_unique_versions(
             )));
         }
         if lasting[value] != version
-            && let Some(write) = writes.iter().find(|write| write.action.value() == Some(value))
+            && let Some(write) = writes
+                .iter()
+                .find(|write| write.action.value() == Some(value))
         {
             let anomaly = anomalies.discarded_attempt(write.context(), operation.context());
             verdicts.push(
-                anomaly.map(Some).ok_or_else(|| format!("write applied twice: {write}\n  {operation}")),
+                anomaly
+                    .map(Some)
+                    .ok_or_else(|| format!("write applied twice: {write}\n  {operation}")),
             );
         }
     }
@@ -95,12 +126,21 @@ fn check_unique_versions(
 }
 
 /// Checks that `write` has a higher version than every write that was acknowledged before `write` started.
-fn check_own_version(write: &Operation, writes: &[&Operation], anomalies: &AllowedAnomalies<'_>) -> Verdict {
-    let Some(version) = write.written_version() else { return Ok(None) };
-    let greater =
-        writes.iter().filter(|earlier| earlier.precedes(write) && earlier.written_version() >= Some(version));
-    allow_all(greater, |earlier| anomalies.lower_version(earlier.context(), write.context()))
-        .map_err(|earlier| format!("version regression: {write}\n  {earlier}"))
+fn check_own_version(
+    write: &Operation,
+    writes: &[&Operation],
+    anomalies: &AllowedAnomalies<'_>,
+) -> Verdict {
+    let Some(version) = write.written_version() else {
+        return Ok(None);
+    };
+    let greater = writes
+        .iter()
+        .filter(|earlier| earlier.precedes(write) && earlier.written_version() >= Some(version));
+    allow_all(greater, |earlier| {
+        anomalies.lower_version(earlier.context(), write.context())
+    })
+    .map_err(|earlier| format!("version regression: {write}\n  {earlier}"))
 }
 
 /// Checks the version and value that an operation observed. The operation is either a read or a successful
@@ -112,17 +152,26 @@ fn check_value(
     anomalies: &AllowedAnomalies<'_>,
     violation: &str,
 ) -> Verdict {
-    let Some(origin) = writes.iter().find(|write| write.action.value() == Some(value)) else {
+    let Some(origin) = writes
+        .iter()
+        .find(|write| write.action.value() == Some(value))
+    else {
         return Err(format!("read of a value that was never written: {read}"));
     };
     let rejected_retry = match origin.outcome() {
-        Some(Outcome::ConditionFailed) => anomalies.rejected_retry(origin.context(), read.context()),
+        Some(Outcome::ConditionFailed) => {
+            anomalies.rejected_retry(origin.context(), read.context())
+        }
         _ => None,
     };
     if !origin.may_be_applied() && rejected_retry.is_none() {
         return Err(format!("read of a rejected write: {read}\n  {origin}"));
     }
-    if read.end.as_ref().is_some_and(|(end, _)| *end < origin.start) {
+    if read
+        .end
+        .as_ref()
+        .is_some_and(|(end, _)| *end < origin.start)
+    {
         return Err(format!("read from the future: {read}\n  {origin}"));
     }
     if origin.must_be_expired_at(read.start.ms) {
@@ -132,12 +181,16 @@ fn check_value(
     let is_newer = |write: &Operation| {
         origin.precedes(write) || write.written_version() > Some(version) && !write.precedes(origin)
     };
-    let newer = writes.iter().filter(|write| should_see(read, write) && is_newer(write));
-    match allow_all(newer, |write| anomalies.stale_value(write.context(), read.context())) {
+    let newer = writes
+        .iter()
+        .filter(|write| should_see(read, write) && is_newer(write));
+    match allow_all(newer, |write| {
+        anomalies.stale_value(write.context(), read.context())
+    }) {
         Ok(stale) => Ok(stale.or(rejected_retry)),
-        Err(newer) if newer.action == Action::Delete => {
-            Err(format!("deleted value reappeared: {read}\n  {origin}\n  {newer}"))
-        }
+        Err(newer) if newer.action == Action::Delete => Err(format!(
+            "deleted value reappeared: {read}\n  {origin}\n  {newer}"
+        )),
         Err(newer) => Err(format!("{violation}: {read}\n  {origin}\n  {newer}")),
     }
 }
@@ -164,9 +217,16 @@ fn check_miss(
     let lost = writes
         .iter()
         .filter(|put| !is_gone(put) && should_see(read, put))
-        .filter(|put| !removals.iter().rev().any(|removal| may_follow(removal, put)));
+        .filter(|put| {
+            !removals
+                .iter()
+                .rev()
+                .any(|removal| may_follow(removal, put))
+        });
     let rule = |put: &&Operation| {
-        recency.evicted(put, read).or_else(|| anomalies.missing_value(put.context(), read.context()))
+        recency
+            .evicted(put, read)
+            .or_else(|| anomalies.missing_value(put.context(), read.context()))
     };
     allow_all(lost, rule).map_err(|put| format!("{violation}: {read}\n  {put}"))
 }
@@ -180,23 +240,35 @@ fn check_rejection(
 ) -> Verdict {
     let end = rejected.end.as_ref().map(|(end, _)| *end);
     let others = writes.iter().rev().filter(|write| {
-        write.may_be_applied() && !std::ptr::eq(**write, rejected) && end.is_some_and(|end| write.start < end)
+        write.may_be_applied()
+            && !std::ptr::eq(**write, rejected)
+            && end.is_some_and(|end| write.start < end)
     });
     let anomaly = match &rejected.action {
         // Rejecting a put-if-absent is correct if the key may have had a value.
         Action::Create(_) => {
             let mut puts = others.filter(|write| write.action != Action::Delete);
-            if puts.clone().any(|put| removals_before(put, rejected, writes).next().is_none()) {
+            if puts
+                .clone()
+                .any(|put| removals_before(put, rejected, writes).next().is_none())
+            {
                 return Ok(None);
             }
             puts.find_map(|put| {
-                let rule = |removal: &Operation| anomalies.stale_value(removal.context(), rejected.context());
-                allow_all(removals_before(put, rejected, writes), rule).ok().flatten()
+                let rule = |removal: &Operation| {
+                    anomalies.stale_value(removal.context(), rejected.context())
+                };
+                allow_all(removals_before(put, rejected, writes), rule)
+                    .ok()
+                    .flatten()
             })
         }
         // The rejection is correct if the key could have been missing or at another version.
         Action::Replace(_, version) => {
-            let Some(expected) = writes.iter().find(|write| write.written_version() == Some(version)) else {
+            let Some(expected) = writes
+                .iter()
+                .find(|write| write.written_version() == Some(version))
+            else {
                 return Ok(None);
             };
             let mut others = others.filter(|write| !std::ptr::eq(**write, *expected));
@@ -211,13 +283,17 @@ fn check_rejection(
         }
         _ => return Ok(None),
     };
-    anomaly.map(Some).ok_or_else(|| format!("spurious condition failure: {rejected}"))
+    anomaly
+        .map(Some)
+        .ok_or_else(|| format!("spurious condition failure: {rejected}"))
 }
 
 /// Returns `true` if `write` may have taken effect after the write `acknowledged`.
 fn may_follow(write: &Operation, acknowledged: &Operation) -> bool {
     match write.written_version() {
-        Some(version) => acknowledged.precedes(write) || acknowledged.written_version() < Some(version),
+        Some(version) => {
+            acknowledged.precedes(write) || acknowledged.written_version() < Some(version)
+        }
         None => !write.is_before(acknowledged),
     }
 }

@@ -35,11 +35,14 @@ impl WrittenBytes {
     }
 
     fn between(&self, first_ms: u64, last_ms: u64) -> usize {
-        self.before(last_ms.saturating_add(1)).saturating_sub(self.before(first_ms))
+        self.before(last_ms.saturating_add(1))
+            .saturating_sub(self.before(first_ms))
     }
 
     fn before(&self, ms: u64) -> usize {
-        self.0[..self.0.partition_point(|(at_ms, _)| *at_ms < ms)].last().map_or(0, |(_, total)| *total)
+        self.0[..self.0.partition_point(|(at_ms, _)| *at_ms < ms)]
+            .last()
+            .map_or(0, |(_, total)| *total)
     }
 }
 
@@ -62,9 +65,15 @@ impl<'a> Recency<'a> {
         schedule: &Schedule,
     ) -> Recency<'a> {
         let recent_bytes = schedule.smallest_capacity_bytes().map(|bytes| bytes / 4);
-        let mut recency = Recency { written, recent_bytes, uses: Vec::new() };
-        let mut ended: Vec<_> =
-            operations.iter().filter_map(|op| Some((op.end.as_ref()?, op.start))).collect();
+        let mut recency = Recency {
+            written,
+            recent_bytes,
+            uses: Vec::new(),
+        };
+        let mut ended: Vec<_> = operations
+            .iter()
+            .filter_map(|op| Some((op.end.as_ref()?, op.start)))
+            .collect();
         ended.sort_by_key(|((end, _), _)| *end);
         let mut hits: Vec<(u64, u64)> = Vec::new();
         for ((end, outcome), start) in ended {
@@ -75,7 +84,9 @@ impl<'a> Recency<'a> {
                 // because it was recently used, or the primary restores it. That is reliable only when no
                 // fault is starting or ending.
                 Outcome::Found { .. } => {
-                    let reported = hits.iter().rfind(|(_, end_ms)| end_ms + EVICTION_MS < start.ms);
+                    let reported = hits
+                        .iter()
+                        .rfind(|(_, end_ms)| end_ms + EVICTION_MS < start.ms);
                     let known_ms = last_ms.max(reported.map_or(0, |(start_ms, _)| *start_ms));
                     hits.push((start.ms, end.ms));
                     recency.is_recent(last_ms, end.ms)
@@ -94,17 +105,22 @@ impl<'a> Recency<'a> {
     /// Returns [`Anomaly::Eviction`] if the value of `put` may have been evicted before `read` ended.
     pub(super) fn evicted(&self, put: &Operation, read: &Operation) -> Option<Anomaly> {
         let earlier = &self.uses[..self.uses.partition_point(|(end, _)| *end < read.start)];
-        let used_ms = earlier.last().map_or(0, |(_, start_ms)| *start_ms).max(put.start.ms);
+        let used_ms = earlier
+            .last()
+            .map_or(0, |(_, start_ms)| *start_ms)
+            .max(put.start.ms);
         (!self.is_recent(used_ms, read.span().1)).then_some(Anomaly::Eviction)
     }
 
     fn is_recent(&self, used_ms: u64, now_ms: u64) -> bool {
-        self.recent_bytes.is_none_or(|recent_bytes| self.written.between(used_ms, now_ms) <= recent_bytes)
+        self.recent_bytes
+            .is_none_or(|recent_bytes| self.written.between(used_ms, now_ms) <= recent_bytes)
     }
 
     /// Returns whether a follower's hit can race with the primary's eviction ("Eviction" in `docs/guarantees.md`). That
     /// takes a key that has been idle for half of a turnover.
     fn may_be_evicting(&self, used_ms: u64, now_ms: u64) -> bool {
-        self.recent_bytes.is_some_and(|recent_bytes| self.written.between(used_ms, now_ms) > 2 * recent_bytes)
+        self.recent_bytes
+            .is_some_and(|recent_bytes| self.written.between(used_ms, now_ms) > 2 * recent_bytes)
     }
 }

@@ -39,7 +39,10 @@ impl Workload {
             rings.push(cluster["ring"].to_string());
             let healthy = cluster["cluster_status"]["healthy_nodes"].as_u64();
             if healthy != Some(nodes as u64) {
-                return Err(format!("node{} sees {healthy:?} of {nodes} healthy nodes: {cluster}", node + 1));
+                return Err(format!(
+                    "node{} sees {healthy:?} of {nodes} healthy nodes: {cluster}",
+                    node + 1
+                ));
             }
         }
         if rings.iter().any(|ring| *ring != rings[0]) {
@@ -50,34 +53,57 @@ impl Workload {
 
     /// Checks that all owners of `key` hold the same entry, that non-owners hold no entry, and that every
     /// node returns the owners' entry on a read.
-    pub(super) async fn check_replicas(&self, client: &mut Client, key: usize) -> Result<(), String> {
-        let located = self.json(client, 0, &format!("/admin/locate/k{key}")).await?;
+    pub(super) async fn check_replicas(
+        &self,
+        client: &mut Client,
+        key: usize,
+    ) -> Result<(), String> {
+        let located = self
+            .json(client, 0, &format!("/admin/locate/k{key}"))
+            .await?;
         let owners = located["owners"].as_array().cloned().unwrap_or_default();
-        let owners: BTreeSet<&str> = owners.iter().filter_map(|owner| owner["node_id"].as_str()).collect();
+        let owners: BTreeSet<&str> = owners
+            .iter()
+            .filter_map(|owner| owner["node_id"].as_str())
+            .collect();
         let mut replicas = BTreeMap::new();
         let mut reads = BTreeSet::new();
         for node in 0..self.schedule.total_nodes() {
             let name = format!("node{}", node + 1);
-            let replica = self.get(client, node, &format!("/internal/cache/k{key}")).await?;
+            let replica = self
+                .get(client, node, &format!("/internal/cache/k{key}"))
+                .await?;
             let value = self.access.unpad(&replica.body);
-            replicas.insert(name, (replica.status == 200).then_some((replica.etag, value)));
+            replicas.insert(
+                name,
+                (replica.status == 200).then_some((replica.etag, value)),
+            );
             match self.perform(client, CLIENTS, node, key, Action::Get).await {
                 Outcome::Found { value, version } => drop(reads.insert(Some((version, value)))),
                 Outcome::Missing => drop(reads.insert(None)),
                 other => {
-                    return Err(format!("read failed after recovery: k{key} at node{}: {other:?}", node + 1));
+                    return Err(format!(
+                        "read failed after recovery: k{key} at node{}: {other:?}",
+                        node + 1
+                    ));
                 }
             }
         }
         if reads.len() != 1 {
-            return Err(format!("reads diverge after recovery: k{key}: {reads:?}; replicas: {replicas:?}"));
+            return Err(format!(
+                "reads diverge after recovery: k{key}: {reads:?}; replicas: {replicas:?}"
+            ));
         }
         let agreed = reads.pop_first().flatten();
         for (name, replica) in &replicas {
             let is_owner = owners.contains(name.as_str());
             let expected = if is_owner { &agreed } else { &None };
             if replica != expected {
-                let violation = if expected.is_none() { "extra replica" } else { "missing or stale replica" };
+                let violation = if expected.is_none() {
+                    "extra replica"
+                } else {
+                    "missing or stale replica"
+                };
                 return Err(format!(
                     "{violation} after recovery: k{key} at {name}, owners {owners:?}: {replicas:?}"
                 ));
@@ -88,10 +114,16 @@ impl Workload {
 
     async fn json(&self, client: &mut Client, node: usize, path: &str) -> Result<Value, String> {
         let response = self.get(client, node, path).await?;
-        serde_json::from_slice(&response.body).map_err(|error| format!("node{} at {path}: {error}", node + 1))
+        serde_json::from_slice(&response.body)
+            .map_err(|error| format!("node{} at {path}: {error}", node + 1))
     }
 
-    async fn get(&self, client: &mut Client, node: usize, path: &str) -> Result<HttpResponse, String> {
+    async fn get(
+        &self,
+        client: &mut Client,
+        node: usize,
+        path: &str,
+    ) -> Result<HttpResponse, String> {
         let result = client.get(self.address(node), path).await;
         result.map_err(|failure| format!("node{} at {path}: {failure:?}", node + 1))
     }

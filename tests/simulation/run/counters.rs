@@ -24,7 +24,8 @@ const PAUSE_MS: Range<u64> = 20..500;
 impl Workload {
     /// Runs and checks the workload.
     pub(super) async fn increment_counters(self: Rc<Workload>, mut random: StdRng) {
-        join_all(COUNTERS.map(|key| self.increment(key, StdRng::seed_from_u64(random.random())))).await;
+        join_all(COUNTERS.map(|key| self.increment(key, StdRng::seed_from_u64(random.random()))))
+            .await;
     }
 
     async fn increment(&self, key: usize, mut random: StdRng) {
@@ -34,10 +35,16 @@ impl Workload {
         let mut ambiguous = 0;
         while now_ms() < self.until_ms {
             sleep(Duration::from_millis(random.random_range(PAUSE_MS))).await;
-            let Some(node) = self.random_node(&mut random) else { continue };
-            let mut increment = self.begin_unrecorded(key, node, Action::Create("increment".into()));
+            let Some(node) = self.random_node(&mut random) else {
+                continue;
+            };
+            let mut increment =
+                self.begin_unrecorded(key, node, Action::Create("increment".into()));
             let reply = redis(self.address(node), &format!("INCR k{key}")).await;
-            let count = reply.as_ref().ok().and_then(|reply| reply.strip_prefix(':')?.parse::<u64>().ok());
+            let count = reply
+                .as_ref()
+                .ok()
+                .and_then(|reply| reply.strip_prefix(':')?.parse::<u64>().ok());
             let (outcome, is_applied) = to_outcome(reply);
             increment.end = Some((self.history.borrow_mut().next_time(now_ms()), outcome));
             self.record("increment", check_availability(&increment, &anomalies));

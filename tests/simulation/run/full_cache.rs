@@ -55,9 +55,17 @@ impl Workload {
         let faults = self.schedule.events.iter().enumerate();
         let invalidations =
             join_all(faults.map(|(number, event)| self.invalidate(event, keys_of(number), fork())));
-        let bursts =
-            join_all(self.schedule.events.iter().map(|event| self.delete_absent_keys(event, fork())));
-        let locks = if self.schedule.memory == Memory::Full { LOCKS } else { 0..0 };
+        let bursts = join_all(
+            self.schedule
+                .events
+                .iter()
+                .map(|event| self.delete_absent_keys(event, fork())),
+        );
+        let locks = if self.schedule.memory == Memory::Full {
+            LOCKS
+        } else {
+            0..0
+        };
         tokio::join!(
             biased;
             self.fill(fork()),
@@ -66,7 +74,10 @@ impl Workload {
             invalidations,
             bursts
         );
-        HOT_SET.chain(locks).chain((0..self.schedule.events.len()).flat_map(keys_of)).collect()
+        HOT_SET
+            .chain(locks)
+            .chain((0..self.schedule.events.len()).flat_map(keys_of))
+            .collect()
     }
 
     /// Fills the cache with keys that are never read. With `Memory::TurningOver`, keeps writing such keys,
@@ -75,10 +86,14 @@ impl Workload {
         // Write 1.5 times the capacity, so that every shard is full.
         let full_bytes = self.schedule.capacity_bytes(self.schedule.nodes) * 3 / 2;
         let batches = (0..full_bytes / FILLER_BYTES / FILLERS_PER_BATCH).map(|_| random.random());
-        let batches = batches.collect::<Vec<u64>>().into_iter().zip((0..FILLED_MS).step_by(5));
+        let batches = batches
+            .collect::<Vec<u64>>()
+            .into_iter()
+            .zip((0..FILLED_MS).step_by(5));
         join_all(batches.map(async |(seed, at_ms)| {
             sleep_until(at_ms).await;
-            self.write_fillers(&mut StdRng::seed_from_u64(seed), 0).await;
+            self.write_fillers(&mut StdRng::seed_from_u64(seed), 0)
+                .await;
         }))
         .await;
         while self.schedule.memory == Memory::TurningOver && now_ms() < self.until_ms {
@@ -89,23 +104,35 @@ impl Workload {
 
     async fn write_fillers(&self, random: &mut StdRng, short_lived: usize) {
         let value = "x".repeat(FILLER_BYTES);
-        let mut commands: Vec<String> =
-            (0..FILLERS_PER_BATCH).map(|_| format!("SET f{} {value}", random.random::<u32>())).collect();
-        commands.extend(
-            (0..short_lived)
-                .map(|_| format!("SET s{} x PX {}", random.random::<u32>(), random.random_range(50..500))),
-        );
-        self.history.borrow_mut().written.record(now_ms(), FILLERS_PER_BATCH, FILLER_BYTES);
-        self.history.borrow_mut().written.record(now_ms(), short_lived, 1);
+        let mut commands: Vec<String> = (0..FILLERS_PER_BATCH)
+            .map(|_| format!("SET f{} {value}", random.random::<u32>()))
+            .collect();
+        commands.extend((0..short_lived).map(|_| {
+            format!(
+                "SET s{} x PX {}",
+                random.random::<u32>(),
+                random.random_range(50..500)
+            )
+        }));
+        self.history
+            .borrow_mut()
+            .written
+            .record(now_ms(), FILLERS_PER_BATCH, FILLER_BYTES);
+        self.history
+            .borrow_mut()
+            .written
+            .record(now_ms(), short_lived, 1);
         self.send_unchecked(&commands, random).await;
     }
 
     async fn delete_absent_keys(&self, fault: &Event, mut random: StdRng) {
         sleep_until(fault.start_ms).await;
         while now_ms() < fault.start_ms + DELETE_BURST_MS {
-            let keys: Vec<_> =
-                (0..DELETES_PER_BATCH).map(|_| format!("d{}", random.random::<u32>())).collect();
-            self.send_unchecked(&[format!("DEL {}", keys.join(" "))], &mut random).await;
+            let keys: Vec<_> = (0..DELETES_PER_BATCH)
+                .map(|_| format!("d{}", random.random::<u32>()))
+                .collect();
+            self.send_unchecked(&[format!("DEL {}", keys.join(" "))], &mut random)
+                .await;
             sleep(Duration::from_millis(DELETE_PAUSE_MS)).await;
         }
     }
@@ -113,10 +140,21 @@ impl Workload {
     async fn read_hot_set(&self, mut random: StdRng) {
         sleep_until(FILLED_MS).await;
         let mut client = Client::new(self.access.clone());
-        for (sequence, key) in HOT_SET.cycle().enumerate().take_while(|_| now_ms() < self.until_ms) {
+        for (sequence, key) in HOT_SET
+            .cycle()
+            .enumerate()
+            .take_while(|_| now_ms() < self.until_ms)
+        {
             let is_write = sequence < HOT_SET.len() || random.random_bool(HOT_REWRITE_FRACTION);
-            let action = if is_write { Action::Put(format!("hot-{sequence}")) } else { Action::Get };
-            let node = self.schedule.hot_reader.filter(|node| self.is_serving(*node));
+            let action = if is_write {
+                Action::Put(format!("hot-{sequence}"))
+            } else {
+                Action::Get
+            };
+            let node = self
+                .schedule
+                .hot_reader
+                .filter(|node| self.is_serving(*node));
             let node = node.unwrap_or_else(|| self.serving_node(&mut random));
             self.perform(&mut client, CLIENT, node, key, action).await;
             sleep(Duration::from_millis(random.random_range(5..15))).await;
@@ -128,7 +166,14 @@ impl Workload {
         let mut client = Client::new(self.access.clone());
         for key in locks {
             let node = self.serving_node(&mut random);
-            self.perform(&mut client, CLIENT, node, key, Action::Create("lock".into())).await;
+            self.perform(
+                &mut client,
+                CLIENT,
+                node,
+                key,
+                Action::Create("lock".into()),
+            )
+            .await;
         }
     }
 
@@ -148,16 +193,32 @@ impl Workload {
                     fault.start_ms.saturating_sub(random.random_range(50..300)),
                     Some(Action::Put("old".into())),
                 ),
-                (fault.start_ms + random.random_range(0..DELETE_BURST_MS * 2 / 3), change),
+                (
+                    fault.start_ms + random.random_range(0..DELETE_BURST_MS * 2 / 3),
+                    change,
+                ),
                 // The first read comes before repair has finished, and the second one after.
-                (fault.end_ms + random.random_range(0..300), Some(Action::Get)),
-                (fault.end_ms + random.random_range(1_000..2_500), Some(Action::Get)),
+                (
+                    fault.end_ms + random.random_range(0..300),
+                    Some(Action::Get),
+                ),
+                (
+                    fault.end_ms + random.random_range(1_000..2_500),
+                    Some(Action::Get),
+                ),
             ];
             let mut client = Client::new(self.access.clone());
             for (at_ms, action) in steps {
                 let Some(action) = action else { continue };
                 sleep_until(at_ms).await;
-                self.perform(&mut client, CLIENT, self.serving_node(&mut random), key, action).await;
+                self.perform(
+                    &mut client,
+                    CLIENT,
+                    self.serving_node(&mut random),
+                    key,
+                    action,
+                )
+                .await;
             }
         };
         join_all(keys.map(|key| lifecycle(key, StdRng::seed_from_u64(random.random())))).await;

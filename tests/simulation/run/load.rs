@@ -42,7 +42,8 @@ impl Workload {
             Load::DeletesInSlotOf { key } => {
                 let slot = slot_of(key);
                 let locks = (FIRST_LOCK_KEY..).filter(|lock| slot_of(*lock) == slot);
-                self.lock_among_deletes(&format!("{{k{key}}}"), locks, random).await
+                self.lock_among_deletes(&format!("{{k{key}}}"), locks, random)
+                    .await
             }
         }
     }
@@ -54,7 +55,8 @@ impl Workload {
         let value = "x".repeat(FILLER_BYTES);
         for batch in 0..bytes.div_ceil(FILLER_BYTES * FILLERS_PER_BATCH) {
             let set = |number| format!("SET f{batch}:{number} {value}");
-            self.send_unchecked(&Vec::from_iter((0..FILLERS_PER_BATCH).map(set)), random).await;
+            self.send_unchecked(&Vec::from_iter((0..FILLERS_PER_BATCH).map(set)), random)
+                .await;
         }
     }
 
@@ -68,29 +70,51 @@ impl Workload {
         mut random: StdRng,
     ) -> Vec<usize> {
         let entries = (0..RESIDENT_ENTRIES).map(|number| format!("SET {prefix}f{number} x"));
-        self.send_unchecked(&Vec::from_iter(entries), &mut random).await;
+        self.send_unchecked(&Vec::from_iter(entries), &mut random)
+            .await;
         let delete = async |at_ms, mut random: StdRng| {
             sleep_until(at_ms).await;
             let keys = (0..DELETES_PER_BATCH).map(|number| format!(" {prefix}d{at_ms}:{number}"));
-            self.send_unchecked(&[format!("DEL{}", String::from_iter(keys))], &mut random).await;
+            self.send_unchecked(&[format!("DEL{}", String::from_iter(keys))], &mut random)
+                .await;
         };
         let lock = async |key, mut random: StdRng| {
             sleep_until(random.random_range(self.around_faults_ms())).await;
             let mut client = Client::new(self.access.clone());
             let node = self.serving_node(&mut random);
-            self.perform(&mut client, CLIENT, node, key, Action::Create("lock".into())).await;
+            self.perform(
+                &mut client,
+                CLIENT,
+                node,
+                key,
+                Action::Create("lock".into()),
+            )
+            .await;
             key
         };
         let mut fork = || StdRng::seed_from_u64(random.random());
         let times_ms = self.around_faults_ms().step_by(DELETE_INTERVAL_MS);
         let deletes = join_all(times_ms.map(|at_ms| delete(at_ms, fork())));
-        join(deletes, join_all(locks.take(LOCKS).map(|key| lock(key, fork())))).await.1
+        join(
+            deletes,
+            join_all(locks.take(LOCKS).map(|key| lock(key, fork()))),
+        )
+        .await
+        .1
     }
 
     fn around_faults_ms(&self) -> Range<u64> {
         let events = &self.schedule.events;
-        let start_ms = events.iter().map(|event| event.start_ms).min().unwrap_or_default();
-        let end_ms = events.iter().map(|event| event.end_ms).max().unwrap_or_default();
+        let start_ms = events
+            .iter()
+            .map(|event| event.start_ms)
+            .min()
+            .unwrap_or_default();
+        let end_ms = events
+            .iter()
+            .map(|event| event.end_ms)
+            .max()
+            .unwrap_or_default();
         start_ms.saturating_sub(MARGIN_MS)..end_ms + MARGIN_MS
     }
 }

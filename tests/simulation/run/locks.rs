@@ -28,8 +28,13 @@ impl Workload {
     pub(super) async fn contend_for_locks(&self, mut random: StdRng) -> Vec<Lock> {
         let request = async |key: usize, node: usize, at_ms: u64| {
             sleep(Duration::from_millis(at_ms)).await;
-            let (token, mut client) = (format!("node{}", node + 1), Client::new(self.access.clone()));
-            let outcome = client.perform(self.address(node), key, &Action::Create(token.clone())).await;
+            let (token, mut client) = (
+                format!("node{}", node + 1),
+                Client::new(self.access.clone()),
+            );
+            let outcome = client
+                .perform(self.address(node), key, &Action::Create(token.clone()))
+                .await;
             matches!(outcome, Outcome::Stored { .. }).then_some(token)
         };
         let contend = |(key, at_ms): (usize, u64)| {
@@ -37,17 +42,26 @@ impl Workload {
             let requests = join_all((0..self.schedule.nodes).map(start).collect::<Vec<_>>());
             async move { (key, requests.await.into_iter().flatten().collect()) }
         };
-        join_all((FIRST_KEY..).zip((0..self.until_ms).step_by(PERIOD_MS as usize)).map(contend)).await
+        join_all(
+            (FIRST_KEY..)
+                .zip((0..self.until_ms).step_by(PERIOD_MS as usize))
+                .map(contend),
+        )
+        .await
     }
 
     /// Checks that no lock was granted twice, and that each granted lock still contains its holder's token.
     pub(super) async fn check_locks(&self, locks: &[Lock]) {
         for (key, granted) in locks {
-            let holder = redis(self.address(0), &format!("GET k{key}")).await.unwrap_or_default();
+            let holder = redis(self.address(0), &format!("GET k{key}"))
+                .await
+                .unwrap_or_default();
             match &granted[..] {
                 [] => {}
                 [only] if *only == holder => {}
-                [only] => self.fail(format!("lock holder changed: k{key}, from {only} to {holder}")),
+                [only] => self.fail(format!(
+                    "lock holder changed: k{key}, from {only} to {holder}"
+                )),
                 _ => self.fail(format!("lock granted twice: k{key}, to {granted:?}")),
             }
         }

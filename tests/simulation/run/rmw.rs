@@ -66,9 +66,17 @@ impl Log {
             Log::List => format!("LRANGE k{APPEND_KEY} 0 -1"),
             Log::Hash => format!("HGETALL k{APPEND_KEY}"),
         };
-        let reply = redis_pipeline(node, &[command]).await.unwrap_or_default().concat();
-        let repeated = |pair: &[String]| format!("{},", pair[0]).repeat(pair[1].parse().unwrap_or_default());
-        if let Log::Hash = self { reply.chunks_exact(2).map(repeated).collect() } else { reply.join(",") }
+        let reply = redis_pipeline(node, &[command])
+            .await
+            .unwrap_or_default()
+            .concat();
+        let repeated =
+            |pair: &[String]| format!("{},", pair[0]).repeat(pair[1].parse().unwrap_or_default());
+        if let Log::Hash = self {
+            reply.chunks_exact(2).map(repeated).collect()
+        } else {
+            reply.join(",")
+        }
     }
 }
 
@@ -79,32 +87,44 @@ pub(super) type Append = (Operation, Option<bool>);
 impl Workload {
     /// Picks a random node. Returns `None` if that node has not started yet.
     pub(super) fn random_node(&self, random: &mut StdRng) -> Option<usize> {
-        Some(random.random_range(0..self.schedule.total_nodes())).filter(|node| self.is_started(*node))
+        Some(random.random_range(0..self.schedule.total_nodes()))
+            .filter(|node| self.is_started(*node))
     }
 
     pub(super) async fn flush_periodically(self: Rc<Workload>, mut random: StdRng) {
         let mut client = Client::new(self.access.clone());
-        let covered: Vec<usize> =
-            (0..self.keys()).filter(|key| format!("k{key}").starts_with(FLUSH_PREFIX)).collect();
+        let covered: Vec<usize> = (0..self.keys())
+            .filter(|key| format!("k{key}").starts_with(FLUSH_PREFIX))
+            .collect();
         loop {
             sleep(Duration::from_millis(random.random_range(FLUSH_PAUSE_MS))).await;
             if now_ms() >= self.until_ms {
                 return;
             }
-            let Some(node) = self.random_node(&mut random) else { continue };
+            let Some(node) = self.random_node(&mut random) else {
+                continue;
+            };
             let begin = |key: &usize| {
-                self.history.borrow_mut().begin(now_ms(), CLIENTS + 1, node, *key, Action::Delete)
+                self.history
+                    .borrow_mut()
+                    .begin(now_ms(), CLIENTS + 1, node, *key, Action::Delete)
             };
             let deletes: Vec<usize> = covered.iter().map(begin).collect();
             let outcome = client.flush(self.address(node), FLUSH_PREFIX).await;
             let mut history = self.history.borrow_mut();
-            deletes.iter().for_each(|delete| history.end(*delete, now_ms(), outcome.clone()));
+            deletes
+                .iter()
+                .for_each(|delete| history.end(*delete, now_ms(), outcome.clone()));
             let flush = history.operations[deletes[0]].context();
             history.flushes.push(flush);
         }
     }
 
-    pub(super) async fn append(self: Rc<Workload>, number: usize, mut random: StdRng) -> Vec<Append> {
+    pub(super) async fn append(
+        self: Rc<Workload>,
+        number: usize,
+        mut random: StdRng,
+    ) -> Vec<Append> {
         let mut appends = Vec::new();
         while now_ms() < self.until_ms {
             if let Some(node) = self.random_node(&mut random) {
@@ -113,9 +133,13 @@ impl Workload {
                     .map(|count| format!("{number}-{count}"));
                 let begin = |token| self.begin_unrecorded(APPEND_KEY, node, Action::Create(token));
                 let begun: Vec<Operation> = tokens.map(begin).collect();
-                let command = |append: &Operation| self.log.append(append.action.value().unwrap_or_default());
-                let replies =
-                    redis_pipeline(self.address(node), &Vec::from_iter(begun.iter().map(command))).await;
+                let command =
+                    |append: &Operation| self.log.append(append.action.value().unwrap_or_default());
+                let replies = redis_pipeline(
+                    self.address(node),
+                    &Vec::from_iter(begun.iter().map(command)),
+                )
+                .await;
                 for (index, mut append) in begun.into_iter().enumerate() {
                     let (outcome, is_applied) =
                         to_outcome(replies.clone().map(|replies| replies[index].concat()));
@@ -138,25 +162,45 @@ impl Workload {
     pub(super) async fn check_appends(&self, appends: &[Append]) {
         let mut read = self.begin_unrecorded(APPEND_KEY, 0, Action::Get);
         let value = self.log.read(self.address(0)).await;
-        read.end = Some((self.history.borrow_mut().next_time(now_ms()), Outcome::Missing));
+        read.end = Some((
+            self.history.borrow_mut().next_time(now_ms()),
+            Outcome::Missing,
+        ));
         for node in 1..self.schedule.total_nodes() {
             if self.log.read(self.address(node)).await != value {
-                self.fail(format!("replicas of the appended value differ: node1 and node{}", node + 1));
+                self.fail(format!(
+                    "replicas of the appended value differ: node1 and node{}",
+                    node + 1
+                ));
             }
         }
         let mut counts = BTreeMap::<&str, usize>::new();
-        value.split(',').for_each(|token| *counts.entry(token).or_default() += 1);
-        let count = |append: &Operation| *counts.get(append.action.value().unwrap_or_default()).unwrap_or(&0);
+        value
+            .split(',')
+            .for_each(|token| *counts.entry(token).or_default() += 1);
+        let count = |append: &Operation| {
+            *counts
+                .get(append.action.value().unwrap_or_default())
+                .unwrap_or(&0)
+        };
         // Collect the operations that can explain a lost append by having missed it: the final read, and the
         // appends that are in the final value.
-        let survivors = appends.iter().map(|(append, _)| append).filter(|append| count(append) > 0);
+        let survivors = appends
+            .iter()
+            .map(|(append, _)| append)
+            .filter(|append| count(append) > 0);
         let survivors: Vec<_> = once(&read).chain(survivors).collect();
         let schedule = self.injected.borrow();
         let writes = appends.iter().map(|(append, _)| append);
-        let anomalies = self.history.borrow().allowed_anomalies(&schedule, APPEND_KEY, writes);
+        let anomalies = self
+            .history
+            .borrow()
+            .allowed_anomalies(&schedule, APPEND_KEY, writes);
         for (append, is_applied) in appends {
             let lost = || {
-                survivors.iter().find_map(|other| anomalies.lost_append(append.context(), other.context()))
+                survivors
+                    .iter()
+                    .find_map(|other| anomalies.lost_append(append.context(), other.context()))
             };
             let durability = match (count(append), is_applied) {
                 (2.., _) => Err("append applied twice"),
@@ -165,8 +209,8 @@ impl Workload {
                 _ => Ok(None),
             };
             let durability = durability.map_err(|violation| format!("{violation}: {append}"));
-            let availability =
-                check_availability(append, &anomalies).map_err(|reason| format!("append with {reason}"));
+            let availability = check_availability(append, &anomalies)
+                .map_err(|reason| format!("append with {reason}"));
             for verdict in [durability, availability] {
                 if let Err(violation) = self.anomalies.borrow_mut().record(verdict) {
                     self.fail(violation);
@@ -178,14 +222,26 @@ impl Workload {
     /// Starts an operation that is not added to the history, because the history checker does not model it.
     pub(super) fn begin_unrecorded(&self, key: usize, node: usize, action: Action) -> Operation {
         let start = self.history.borrow_mut().next_time(now_ms());
-        Operation { client: CLIENTS + 1, node, key, action, start, end: None }
+        Operation {
+            client: CLIENTS + 1,
+            node,
+            key,
+            action,
+            start,
+            end: None,
+        }
     }
 }
 
 /// Returns the outcome of an append, and whether it was applied.
 pub(super) fn to_outcome(reply: Result<String, Failure>) -> (Outcome, Option<bool>) {
     match reply {
-        Ok(reply) if reply.starts_with(':') => (Outcome::Stored { version: String::new() }, Some(true)),
+        Ok(reply) if reply.starts_with(':') => (
+            Outcome::Stored {
+                version: String::new(),
+            },
+            Some(true),
+        ),
         Ok(reply) if reply.starts_with("-TRYAGAIN this node has not joined") => {
             (Outcome::Joining, Some(false))
         }

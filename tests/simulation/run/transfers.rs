@@ -28,25 +28,46 @@ pub(super) type Step = (Operation, Option<i64>);
 /// Returns the commands that move `amount` from one account to the next.
 pub(crate) fn transfer(from: usize, amount: i64) -> [String; 4] {
     let (debit, credit) = (account(from), account((from + 1) % ACCOUNTS));
-    ["MULTI".into(), format!("DECRBY {debit} {amount}"), format!("INCRBY {credit} {amount}"), "EXEC".into()]
+    [
+        "MULTI".into(),
+        format!("DECRBY {debit} {amount}"),
+        format!("INCRBY {credit} {amount}"),
+        "EXEC".into(),
+    ]
 }
 
 /// Like [`transfer`], but a script credits the amount. It learns of that key only at the primary.
 fn scripted_transfer(from: usize, amount: i64) -> [String; 4] {
     let script = "redis.call('get',ARGV[1])return(redis.call('incrby',ARGV[2],ARGV[3]))";
     let mut commands = transfer(from, amount);
-    commands[2] = format!("EVAL {script} 0 {} {} {amount}", account(from), account((from + 1) % ACCOUNTS));
+    commands[2] = format!(
+        "EVAL {script} 0 {} {} {amount}",
+        account(from),
+        account((from + 1) % ACCOUNTS)
+    );
     commands
 }
 
 /// Returns the command that reads all accounts.
 pub(crate) fn read_accounts() -> String {
-    format!("MGET {}", (0..ACCOUNTS).map(account).collect::<Vec<_>>().join(" "))
+    format!(
+        "MGET {}",
+        (0..ACCOUNTS).map(account).collect::<Vec<_>>().join(" ")
+    )
 }
 
 /// Adds up the reply to [`read_accounts`]. Returns `None` for an error.
 pub(crate) fn sum(balances: &[String]) -> Option<i64> {
-    balances.iter().map(|balance| if balance == NIL { Some(0) } else { balance.parse::<i64>().ok() }).sum()
+    balances
+        .iter()
+        .map(|balance| {
+            if balance == NIL {
+                Some(0)
+            } else {
+                balance.parse::<i64>().ok()
+            }
+        })
+        .sum()
 }
 
 fn account(number: usize) -> String {
@@ -59,12 +80,23 @@ impl Workload {
         while now_ms() < self.until_ms {
             if let Some(node) = self.random_node(&mut random) {
                 // A script is sent alone. In a pipeline, its request timeout would start only after the earlier commands.
-                let transfers =
-                    [0, 0, 0, 1, TRANSFERS_PER_PIPELINE, TRANSFERS_PER_PIPELINE][random.random_range(0..6)];
-                let transfer = if transfers == 1 { scripted_transfer } else { transfer };
-                let commands = (0..transfers)
-                    .map(|_| transfer(random.random_range(0..ACCOUNTS), random.random_range(1..1000)));
-                steps.extend(self.send_transfers(node, commands.flatten().collect()).await);
+                let transfers = [0, 0, 0, 1, TRANSFERS_PER_PIPELINE, TRANSFERS_PER_PIPELINE]
+                    [random.random_range(0..6)];
+                let transfer = if transfers == 1 {
+                    scripted_transfer
+                } else {
+                    transfer
+                };
+                let commands = (0..transfers).map(|_| {
+                    transfer(
+                        random.random_range(0..ACCOUNTS),
+                        random.random_range(1..1000),
+                    )
+                });
+                steps.extend(
+                    self.send_transfers(node, commands.flatten().collect())
+                        .await,
+                );
             }
             sleep(Duration::from_millis(random.random_range(PAUSE_MS))).await;
         }
@@ -75,7 +107,11 @@ impl Workload {
     async fn send_transfers(&self, node: usize, transfers: Vec<String>) -> Vec<Step> {
         let begun = self.begin_unrecorded(ACCOUNTS_KEY, node, Action::Create("transfer".into()));
         let (is_read, read) = (transfers.is_empty(), [read_accounts()]);
-        let replies = match redis_pipeline(self.address(node), if is_read { &read } else { &transfers }).await
+        let replies = match redis_pipeline(
+            self.address(node),
+            if is_read { &read } else { &transfers },
+        )
+        .await
         {
             Ok(replies) => replies.into_iter().rev().step_by(4).map(Ok).collect(),
             Err(failure) => vec![Err(failure)],
@@ -87,7 +123,13 @@ impl Workload {
             let (outcome, _) =
                 to_outcome(reply.map(|reply| sum.map_or(text(reply), |sum| format!(":{sum}"))));
             let end = Some((self.history.borrow_mut().next_time(now_ms()), outcome));
-            (Operation { end, ..begun.clone() }, sum)
+            (
+                Operation {
+                    end,
+                    ..begun.clone()
+                },
+                sum,
+            )
         };
         replies.into_iter().map(step).collect()
     }
@@ -102,15 +144,25 @@ impl Workload {
         steps.sort_by_key(|(step, _)| step.start);
         let schedule = self.injected.borrow().clone();
         let writes = steps.iter().map(|(step, _)| step);
-        let anomalies = self.history.borrow().allowed_anomalies(&schedule, ACCOUNTS_KEY, writes);
-        let mut verdicts: Vec<_> =
-            steps.iter().map(|(step, _)| check_availability(step, &anomalies)).collect();
-        if let Some((read, sum)) = steps.iter().find(|(_, sum)| sum.is_some_and(|sum| sum != 0)) {
+        let anomalies = self
+            .history
+            .borrow()
+            .allowed_anomalies(&schedule, ACCOUNTS_KEY, writes);
+        let mut verdicts: Vec<_> = steps
+            .iter()
+            .map(|(step, _)| check_availability(step, &anomalies))
+            .collect();
+        if let Some((read, sum)) = steps
+            .iter()
+            .find(|(_, sum)| sum.is_some_and(|sum| sum != 0))
+        {
             let lost = anomalies.merge_delete(0, read.span().1);
-            verdicts.push(
-                lost.map(Some).ok_or(format!("half a commit is visible: the sum is {sum:?} in {read}")),
-            );
+            verdicts.push(lost.map(Some).ok_or(format!(
+                "half a commit is visible: the sum is {sum:?} in {read}"
+            )));
         }
-        verdicts.into_iter().for_each(|verdict| self.record("transfer", verdict));
+        verdicts
+            .into_iter()
+            .for_each(|verdict| self.record("transfer", verdict));
     }
 }

@@ -136,7 +136,10 @@ fn key_deleted_during_a_leave_stays_deleted_under_many_deletes() {
         cluster.inner.wait(300);
         cluster.delete(KEYS);
         cluster.delete_absent_keys(OVERFLOW);
-        cluster.inner.world.set_network_faults(NetworkFaults::default());
+        cluster
+            .inner
+            .world
+            .set_network_faults(NetworkFaults::default());
         cluster.inner.wait(LEAVE_MS);
         cluster.assert_values(0..2, KEYS, &[NIL]);
     }
@@ -172,31 +175,55 @@ fn join_under_many_deletes_loses_no_live_key() {
 /// To stay balanced, the ring of the survivors gives a few slots two new owners.
 #[test]
 fn orphaned_slots_survive_the_loss_of_a_zone_under_many_deletes() {
-    let schedule = Schedule { nodes: 6, copies: 2, zones: 3, ..Schedule::default() };
+    let schedule = Schedule {
+        nodes: 6,
+        copies: 2,
+        zones: 3,
+        ..Schedule::default()
+    };
     let is_orphaned = |key: &usize| {
         let after = schedule.owners_among(&[0, 2, 3, 5], *key);
-        !schedule.owners(*key).iter().any(|owner| after.contains(owner))
+        !schedule
+            .owners(*key)
+            .iter()
+            .any(|owner| after.contains(owner))
     };
     let keys = Vec::from_iter((0..5_000).filter(is_orphaned).take(8));
     assert_eq!(keys.len(), 8);
     for seed in seeds() {
-        let mut cluster = FullCluster { inner: Cluster::new(seed, 6), unused_key: 0 };
-        cluster.inner.world.set_zones((0..6).map(|node| schedule.zone_of(node)));
+        let mut cluster = FullCluster {
+            inner: Cluster::new(seed, 6),
+            unused_key: 0,
+        };
+        cluster
+            .inner
+            .world
+            .set_zones((0..6).map(|node| schedule.zone_of(node)));
         cluster.inner.start(0..6);
-        cluster.pipeline(0, keys.iter().map(|key| format!("SET k{key} kept")).collect());
+        cluster.pipeline(
+            0,
+            keys.iter().map(|key| format!("SET k{key} kept")).collect(),
+        );
         (0..6).for_each(|node| cluster.inner.world.set_latency(node, 20));
-        [1, 4].into_iter().for_each(|node| cluster.inner.world.kill(node));
+        [1, 4]
+            .into_iter()
+            .for_each(|node| cluster.inner.world.kill(node));
         // The client does not wait for replies, so that it keeps its rate during the failover.
         for _ in 0..150 {
             let absent = cluster.unused_keys(16).into_iter().zip(keys.iter().cycle());
-            let deletes: Vec<_> = absent.map(|(name, key)| format!("DEL {{k{key}}}{name}")).collect();
+            let deletes: Vec<_> = absent
+                .map(|(name, key)| format!("DEL {{k{key}}}{name}"))
+                .collect();
             let address = cluster.inner.world.addresses()[0];
             let send = async move { redis_pipeline(address, &deletes).await };
-            cluster.inner.run(async move |_| drop(tokio::task::spawn_local(send)));
+            cluster
+                .inner
+                .run(async move |_| drop(tokio::task::spawn_local(send)));
             cluster.inner.wait(20);
         }
         cluster.inner.wait(RECOVERY_MS);
-        keys.iter().for_each(|key| cluster.assert_values(0..1, *key..key + 1, &["kept"]));
+        keys.iter()
+            .for_each(|key| cluster.assert_values(0..1, *key..key + 1, &["kept"]));
     }
 }
 
@@ -229,7 +256,11 @@ fn merge_keeps_the_writes_of_the_only_side_that_has_written() {
     for (seed, writer) in seeds().flat_map(|seed| [(seed, 0), (seed, 1)]) {
         let mut cluster = FullCluster::start(seed, 2);
         // These expire on both sides, which does not count as a write.
-        cluster.pipeline(0, KEYS.map(|key| format!("SET {{k{key}}}other x PX 3000")).collect());
+        cluster.pipeline(
+            0,
+            KEYS.map(|key| format!("SET {{k{key}}}other x PX 3000"))
+                .collect(),
+        );
         cluster.isolate(1, 2);
         cluster.each(writer, KEYS, "SET", "new");
         cluster.heal();
@@ -249,7 +280,11 @@ fn merge_deletes_the_keys_that_both_sides_have_written() {
         cluster.heal();
         cluster.assert_values(0..2, KEYS, &[NIL]);
         // A write set is a Bloom filter, and one of these keys is a false positive.
-        let kept = cluster.each(0, UNTOUCHED, "GET", "").iter().filter(|reply| *reply == "kept").count();
+        let kept = cluster
+            .each(0, UNTOUCHED, "GET", "")
+            .iter()
+            .filter(|reply| *reply == "kept")
+            .count();
         assert_eq!(kept, UNTOUCHED.len() - 1, "seed {seed}");
     }
 }
@@ -263,7 +298,10 @@ fn create_succeeds_after_an_entry_from_a_clock_far_ahead_expires() {
         cluster.each(1, KEYS, "SET", "x PX 300");
         cluster.inner.wait(5_000);
         let replies = cluster.each(0, KEYS, "SET", "held NX");
-        assert!(replies.iter().all(|reply| reply == "+OK"), "seed {seed}: wrong replies: {replies:?}");
+        assert!(
+            replies.iter().all(|reply| reply == "+OK"),
+            "seed {seed}: wrong replies: {replies:?}"
+        );
     }
 }
 
@@ -283,7 +321,10 @@ fn creates_succeed_when_an_owner_skips_a_ring() {
         }
         cluster.inner.world.pause(1, false);
         let replies = cluster.each(0, KEYS, "SET", "held NX");
-        assert!(replies.iter().all(|reply| reply == "+OK"), "seed {seed}: wrong replies: {replies:?}");
+        assert!(
+            replies.iter().all(|reply| reply == "+OK"),
+            "seed {seed}: wrong replies: {replies:?}"
+        );
     }
 }
 
@@ -347,7 +388,11 @@ fn del_counts_every_key_that_get_finds() {
         let mut cluster = FullCluster::start(seed, 3);
         cluster.set(KEYS, "hot");
         cluster.turn_over_while_reading(KEYS);
-        let removed = cluster.each(0, KEYS, "DEL", "").iter().filter(|reply| *reply == ":1").count();
+        let removed = cluster
+            .each(0, KEYS, "DEL", "")
+            .iter()
+            .filter(|reply| *reply == ":1")
+            .count();
         assert_eq!(removed, KEYS.len(), "seed {seed}");
     }
 }
@@ -366,7 +411,10 @@ impl FullCluster {
         let mut inner = Cluster::new(seed, nodes + 1);
         inner.world.shrink_memory();
         inner.start(0..nodes);
-        FullCluster { inner, unused_key: 0 }
+        FullCluster {
+            inner,
+            unused_key: 0,
+        }
     }
 
     /// Pauses a node, and waits until the other nodes have declared it dead.
@@ -382,24 +430,40 @@ impl FullCluster {
 
     /// Isolates `node` in a cluster of `nodes` nodes, and waits until each side has formed a separate ring.
     fn isolate(&mut self, node: usize, nodes: usize) {
-        let pairs = Fault::Isolate { node }.blocked_links(nodes).into_iter().collect();
-        self.inner.world.set_network_faults(NetworkFaults { pairs, ..NetworkFaults::default() });
+        let pairs = Fault::Isolate { node }
+            .blocked_links(nodes)
+            .into_iter()
+            .collect();
+        self.inner.world.set_network_faults(NetworkFaults {
+            pairs,
+            ..NetworkFaults::default()
+        });
         self.inner.wait(4_000);
     }
 
     fn heal(&mut self) {
-        self.inner.world.set_network_faults(NetworkFaults::default());
+        self.inner
+            .world
+            .set_network_faults(NetworkFaults::default());
         self.inner.wait(RECOVERY_MS);
     }
 
     fn set(&mut self, keys: Range<usize>, value: &str) {
         let replies = self.each(0, keys, "SET", value);
-        assert!(replies.iter().all(|reply| reply == "+OK"), "seed {}: {replies:?}", self.inner.seed);
+        assert!(
+            replies.iter().all(|reply| reply == "+OK"),
+            "seed {}: {replies:?}",
+            self.inner.seed
+        );
     }
 
     fn delete(&mut self, keys: Range<usize>) {
         let replies = self.each(0, keys, "DEL", "");
-        assert!(replies.iter().all(|reply| reply.starts_with(':')), "seed {}: {replies:?}", self.inner.seed);
+        assert!(
+            replies.iter().all(|reply| reply.starts_with(':')),
+            "seed {}: {replies:?}",
+            self.inner.seed
+        );
     }
 
     /// Writes `bytes` of values that are never read.
@@ -414,7 +478,12 @@ impl FullCluster {
 
     fn set_other_keys(&mut self, count: usize, arguments: &str) {
         for keys in self.unused_keys(count).chunks(100) {
-            self.pipeline(0, keys.iter().map(|key| format!("SET {key} {arguments}")).collect());
+            self.pipeline(
+                0,
+                keys.iter()
+                    .map(|key| format!("SET {key} {arguments}"))
+                    .collect(),
+            );
         }
     }
 
@@ -433,7 +502,8 @@ impl FullCluster {
             self.delete(first..keys.end.min(first + KEYS_PER_ROUND));
             self.delete_absent_keys(OVERFLOW / 2);
             let next_ms = started_ms + ADMISSION_MS / 2 * round / rounds;
-            self.inner.wait(next_ms.saturating_sub(self.inner.world.now_ms()));
+            self.inner
+                .wait(next_ms.saturating_sub(self.inner.world.now_ms()));
         }
         self.inner.wait(LEAVE_MS);
     }
@@ -463,9 +533,15 @@ impl FullCluster {
     fn assert_values(&mut self, nodes: Range<usize>, keys: Range<usize>, expected: &[&str]) {
         for node in nodes {
             let replies = keys.clone().zip(self.each(node, keys.clone(), "GET", ""));
-            let wrong: Vec<_> = replies.filter(|(_, reply)| !expected.contains(&reply.as_str())).collect();
+            let wrong: Vec<_> = replies
+                .filter(|(_, reply)| !expected.contains(&reply.as_str()))
+                .collect();
             let (seed, count, total) = (self.inner.seed, wrong.len(), keys.len());
-            assert!(wrong.is_empty(), "seed {seed}, node{}: {count} of {total} wrong: {wrong:?}", node + 1);
+            assert!(
+                wrong.is_empty(),
+                "seed {seed}, node{}: {count} of {total} wrong: {wrong:?}",
+                node + 1
+            );
         }
     }
 
@@ -473,24 +549,45 @@ impl FullCluster {
     fn assert_two_replicas(&mut self, nodes: Range<usize>, keys: Range<usize>) {
         for key in keys {
             let has_replica = |node: &usize| {
-                let (address, path) =
-                    (self.inner.world.addresses()[*node], format!("/internal/cache/k{key}"));
-                let response = self.inner.run(async move |client| client.get(address, &path).await);
+                let (address, path) = (
+                    self.inner.world.addresses()[*node],
+                    format!("/internal/cache/k{key}"),
+                );
+                let response = self
+                    .inner
+                    .run(async move |client| client.get(address, &path).await);
                 response.expect("node should respond").status == 200
             };
             let holders: Vec<_> = nodes.clone().filter(has_replica).collect();
-            assert_eq!(holders.len(), 2, "seed {}: k{key} is on {holders:?}", self.inner.seed);
+            assert_eq!(
+                holders.len(),
+                2,
+                "seed {}: k{key} is on {holders:?}",
+                self.inner.seed
+            );
         }
     }
 
     fn unused_keys(&mut self, count: usize) -> Vec<String> {
         self.unused_key += count;
-        (self.unused_key - count..self.unused_key).map(|number| format!("other{number}")).collect()
+        (self.unused_key - count..self.unused_key)
+            .map(|number| format!("other{number}"))
+            .collect()
     }
 
     /// Runs `command` on each key, in one pipeline.
-    fn each(&mut self, node: usize, keys: Range<usize>, command: &str, arguments: &str) -> Vec<String> {
-        let commands = keys.map(|key| format!("{command} k{key} {arguments}").trim_end().to_string());
+    fn each(
+        &mut self,
+        node: usize,
+        keys: Range<usize>,
+        command: &str,
+        arguments: &str,
+    ) -> Vec<String> {
+        let commands = keys.map(|key| {
+            format!("{command} k{key} {arguments}")
+                .trim_end()
+                .to_string()
+        });
         self.pipeline(node, commands.collect()).concat()
     }
 
@@ -500,6 +597,8 @@ impl FullCluster {
 
     fn pipeline(&mut self, node: usize, commands: Vec<String>) -> Vec<Vec<String>> {
         let address = self.inner.world.addresses()[node];
-        self.inner.run(async move |_| redis_pipeline(address, &commands).await).expect("node should respond")
+        self.inner
+            .run(async move |_| redis_pipeline(address, &commands).await)
+            .expect("node should respond")
     }
 }

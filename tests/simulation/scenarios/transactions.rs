@@ -22,7 +22,10 @@ fn killed_coordinator_leaves_all_or_nothing_and_blocks_no_key_for_long() {
 #[test]
 fn unreachable_coordinator_leaves_all_or_nothing_and_blocks_no_key_for_long() {
     interrupt_coordinator(|world| {
-        world.set_network_faults(NetworkFaults { unreachable: [0].into(), ..NetworkFaults::default() });
+        world.set_network_faults(NetworkFaults {
+            unreachable: [0].into(),
+            ..NetworkFaults::default()
+        });
     });
 }
 
@@ -33,24 +36,33 @@ fn interrupt_coordinator(fault: impl Fn(&mut World)) {
         let (mut cluster, addresses) = start(seed);
         let write = String::from_iter((0..10).map(|key| format!(" k{key} 1")));
         cluster.run(async move |_| {
-            drop(spawn_local(async move { redis(addresses[0], &format!("MSET{write}")).await }));
+            drop(spawn_local(async move {
+                redis(addresses[0], &format!("MSET{write}")).await
+            }));
         });
         cluster.wait(after_ms);
         fault(&mut cluster.world);
         let (replies, elapsed) = cluster.run(async move |_| {
             let started = Instant::now();
-            let increments =
-                (0..10).map(async |key| call(addresses[1 + key % 2], &format!("INCR k{key}")).await);
+            let increments = (0..10)
+                .map(async |key| call(addresses[1 + key % 2], &format!("INCR k{key}")).await);
             (join_all(increments).await.concat(), started.elapsed())
         });
         assert!(
             replies == ":1".repeat(10) || replies == ":2".repeat(10),
             "seed {seed}: wrong values: {replies}"
         );
-        assert!(elapsed < Duration::from_millis(1500), "seed {seed}: blocked for {elapsed:?}");
+        assert!(
+            elapsed < Duration::from_millis(1500),
+            "seed {seed}: blocked for {elapsed:?}"
+        );
         outcomes.push(replies);
     }
-    assert_ne!(outcomes.first(), outcomes.last(), "the faults should span the commit");
+    assert_ne!(
+        outcomes.first(),
+        outcomes.last(),
+        "the faults should span the commit"
+    );
 }
 
 /// Neither half can finish the commit that the partition interrupts.
@@ -70,8 +82,13 @@ fn keys_of_an_interrupted_commit_are_readable_below_quorum() {
                 for key in ["k0", "k1", "k2"] {
                     assert_eq!(call(address, &format!("STRLEN {key}")).await, ":1");
                 }
-                assert_eq!(call(address, &eval("return redis.call('exists','k0','k1','k2')")).await, ":3");
-                let write = redis(address, "MSET k0 3 k1 3").await.expect("node should respond");
+                assert_eq!(
+                    call(address, &eval("return redis.call('exists','k0','k1','k2')")).await,
+                    ":3"
+                );
+                let write = redis(address, "MSET k0 3 k1 3")
+                    .await
+                    .expect("node should respond");
                 assert!(write.contains("quorum"), "seed {seed}: {write}");
             }
         });
@@ -85,9 +102,9 @@ fn readers_of_busy_keys_do_not_fail_with_the_writers_below_quorum() {
         let (mut cluster, [address, _]) = start_halves(seed);
         cluster.run(async move |_| {
             for _ in 0..4 {
-                drop(spawn_local(
-                    async move { while redis(address, "MSET k0 1 k1 1 k2 1").await.is_ok() {} },
-                ));
+                drop(spawn_local(async move {
+                    while redis(address, "MSET k0 1 k1 1 k2 1").await.is_ok() {}
+                }));
             }
         });
         cluster.wait(100);
@@ -115,10 +132,19 @@ fn writes_in_one_slot_wait_for_the_transactions_on_their_keys() {
         let (mut cluster, addresses) = start(seed);
         let commands = commands.clone();
         let counts = cluster.run(async move |_| {
-            join_all((0..12).map(|client| repeat(10, addresses[client % 3], &commands[client % 4]))).await;
-            redis_pipeline(addresses[0], &["MGET k0 k1".into()]).await.expect("node should respond").concat()
+            join_all(
+                (0..12).map(|client| repeat(10, addresses[client % 3], &commands[client % 4])),
+            )
+            .await;
+            redis_pipeline(addresses[0], &["MGET k0 k1".into()])
+                .await
+                .expect("node should respond")
+                .concat()
         });
-        assert!(counts == ["120", "60"], "seed {seed}: lost updates: {counts:?}");
+        assert!(
+            counts == ["120", "60"],
+            "seed {seed}: lost updates: {counts:?}"
+        );
     }
 }
 
@@ -129,21 +155,41 @@ fn messages_follow_the_commits_on_a_common_key() {
         let [primary, _, distant] = nodes_by_role();
         cluster.world.set_latency(distant, 15);
         let received = cluster.run(async move |_| {
-            let mut subscriber = TcpStream::connect(addresses[primary]).await.expect("node should accept");
-            subscriber.write_all(b"SUBSCRIBE bus\r\n").await.expect("node should read");
+            let mut subscriber = TcpStream::connect(addresses[primary])
+                .await
+                .expect("node should accept");
+            subscriber
+                .write_all(b"SUBSCRIBE bus\r\n")
+                .await
+                .expect("node should read");
             sleep(Duration::from_millis(50)).await;
             let script = eval("return redis.call('publish','bus',redis.call('incr','k0'))");
-            join_all(addresses.repeat(2).into_iter().map(|address| repeat(5, address, &script))).await;
+            join_all(
+                addresses
+                    .repeat(2)
+                    .into_iter()
+                    .map(|address| repeat(5, address, &script)),
+            )
+            .await;
             let mut lines = BufReader::new(subscriber).lines();
             let mut received = Vec::new();
             while received.len() < 30 {
                 received.extend(
-                    lines.next_line().await.ok().flatten().expect("a message should arrive").parse::<u32>(),
+                    lines
+                        .next_line()
+                        .await
+                        .ok()
+                        .flatten()
+                        .expect("a message should arrive")
+                        .parse::<u32>(),
                 );
             }
             received
         });
-        assert!(received.is_sorted(), "seed {seed}: wrong order: {received:?}");
+        assert!(
+            received.is_sorted(),
+            "seed {seed}: wrong order: {received:?}"
+        );
     }
 }
 
@@ -176,11 +222,22 @@ fn transactions_leave_the_ttl_of_a_busy_key_as_it_is() {
         let [before, after] = cluster.run(async move |_| {
             call(addresses[primary], "SET k0 0 EX 60").await;
             let before = repeat(1, addresses[primary], "PEXPIRETIME k0").await[0];
-            repeat(30, addresses[distant], &eval("redis.call('incr','k0') return redis.call('incr','k1')"))
-                .await;
-            [before, repeat(1, addresses[primary], "PEXPIRETIME k0").await[0]]
+            repeat(
+                30,
+                addresses[distant],
+                &eval("redis.call('incr','k0') return redis.call('incr','k1')"),
+            )
+            .await;
+            [
+                before,
+                repeat(1, addresses[primary], "PEXPIRETIME k0").await[0],
+            ]
         });
-        assert!((after - before).abs() <= 2, "seed {seed}: wrong TTL by {} ms", after - before);
+        assert!(
+            (after - before).abs() <= 2,
+            "seed {seed}: wrong TTL by {} ms",
+            after - before
+        );
     }
 }
 
@@ -235,9 +292,14 @@ fn scripts_that_scan_or_delete_in_bulk_have_one_winner() {
             let name = script.clone();
             let replies = cluster.run(async move |_| {
                 call(addresses[0], "SET job 1").await;
-                join_all(addresses.map(|address| repeat(1, address, &script))).await.concat()
+                join_all(addresses.map(|address| repeat(1, address, &script)))
+                    .await
+                    .concat()
             });
-            assert!(replies.iter().sum::<i64>() == 1, "seed {seed}: wrong replies to {name}: {replies:?}");
+            assert!(
+                replies.iter().sum::<i64>() == 1,
+                "seed {seed}: wrong replies to {name}: {replies:?}"
+            );
         }
     }
 }
@@ -255,7 +317,10 @@ fn transactions_on_a_busy_key_share_their_round_trips_but_not_their_errors() {
             let send = async |argument| redis(addresses[0], &format!("{script}{argument}")).await.expect("node should respond");
             (elapsed, join_all(["", "", "", " fail", "", ""].map(send)).await)
         });
-        assert!(elapsed < Duration::from_millis(300), "seed {seed}: took {elapsed:?}");
+        assert!(
+            elapsed < Duration::from_millis(300),
+            "seed {seed}: took {elapsed:?}"
+        );
         let kinds = String::from_iter(replies.iter().map(|reply| &reply[..1]));
         assert!(
             kinds == ":::-::" && replies.contains(&":101".into()),
@@ -281,8 +346,12 @@ fn start_halves(seed: u64) -> (Cluster, [SocketAddr; 2]) {
 }
 
 fn separate_halves(world: &mut World) {
-    let pairs = (0..2).flat_map(|left| (2..4).flat_map(move |right| [(left, right), (right, left)]));
-    world.set_network_faults(NetworkFaults { pairs: pairs.collect(), ..NetworkFaults::default() });
+    let pairs =
+        (0..2).flat_map(|left| (2..4).flat_map(move |right| [(left, right), (right, left)]));
+    world.set_network_faults(NetworkFaults {
+        pairs: pairs.collect(),
+        ..NetworkFaults::default()
+    });
 }
 
 fn eval(script: &str) -> String {
@@ -300,7 +369,11 @@ async fn call(address: SocketAddr, command: &str) -> String {
 async fn repeat(times: usize, address: SocketAddr, command: &str) -> Vec<i64> {
     let mut replies = Vec::new();
     for _ in 0..times {
-        replies.push(call(address, command).await[1..].parse().expect("reply should be an integer"));
+        replies.push(
+            call(address, command).await[1..]
+                .parse()
+                .expect("reply should be an integer"),
+        );
     }
     replies
 }

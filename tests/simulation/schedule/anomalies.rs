@@ -29,7 +29,8 @@ use std::ops::AddAssign;
 use shoal::replication::timing::HEARTBEAT_MS;
 
 use super::{
-    ADMISSION_MS, Event, Fault, MOVE_ADMISSION_MS, RECOVERY_MS, RELAY_MS, SYNC_MS, Schedule, Traffic,
+    ADMISSION_MS, Event, Fault, MOVE_ADMISSION_MS, RECOVERY_MS, RELAY_MS, SYNC_MS, Schedule,
+    Traffic,
 };
 use crate::operation::{OpContext, Operation, Outcome};
 
@@ -131,9 +132,12 @@ impl AllowedAnomalies<'_> {
     /// Allows merges to delete the key. `writes` are all attempts to write it, and all flushes.
     pub(crate) fn with_writes(mut self, writes: impl Iterator<Item = OpContext>) -> Self {
         let writes: Vec<_> = writes.collect();
-        let is_written = |event: &Event| writes.iter().any(|&write| event.is_unmerged_during(write));
+        let is_written =
+            |event: &Event| writes.iter().any(|&write| event.is_unmerged_during(write));
         let events = self.schedule.events.iter();
-        self.merges = events.filter(|event| self.may_divide(event) && is_written(event)).collect();
+        self.merges = events
+            .filter(|event| self.may_divide(event) && is_written(event))
+            .collect();
         self
     }
 
@@ -141,7 +145,11 @@ impl AllowedAnomalies<'_> {
     /// below, `read` can also be a write that depends on the current value.
     pub(crate) fn missing_value(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
         self.lost_write(write.start_ms, read.end_ms)
-            .or_else(|| self.pauses().any(|pause| pause.hides(write, read)).then_some(Anomaly::OwnersPaused))
+            .or_else(|| {
+                self.pauses()
+                    .any(|pause| pause.hides(write, read))
+                    .then_some(Anomaly::OwnersPaused)
+            })
             .or_else(|| self.partitioned(write, read))
             .or_else(|| self.merge_delete(write.start_ms, read.end_ms))
     }
@@ -150,34 +158,46 @@ impl AllowedAnomalies<'_> {
     pub(crate) fn stale_value(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
         let schedule = self.schedule;
         // Every replica has a write that no fault has affected.
-        schedule.active_faults(write.start_ms, write.end_ms).find(|event| event.fault.is_failure())?;
+        schedule
+            .active_faults(write.start_ms, write.end_ms)
+            .find(|event| event.fault.is_failure())?;
         let mut outages = self.losses().chain(self.pauses());
-        let is_unknown = outages.any(|event| event.hides(write, read) && schedule.may_hide_epoch(event));
-        self.partitioned(write, read).or(is_unknown.then_some(Anomaly::UnknownEpoch))
+        let is_unknown =
+            outages.any(|event| event.hides(write, read) && schedule.may_hide_epoch(event));
+        self.partitioned(write, read)
+            .or(is_unknown.then_some(Anomaly::UnknownEpoch))
     }
 
     /// Returns the anomaly, if any, that allows a write that started at `from_ms` to be lost by `to_ms`.
     pub(crate) fn lost_write(&self, from_ms: u64, to_ms: u64) -> Option<Anomaly> {
-        self.losses().any(|loss| loss.loses_data_between(from_ms, to_ms)).then_some(Anomaly::ReplicaLoss)
+        self.losses()
+            .any(|loss| loss.loses_data_between(from_ms, to_ms))
+            .then_some(Anomaly::ReplicaLoss)
     }
 
     /// Returns the anomaly, if any, that allows a merge to delete the key in the interval.
     pub(crate) fn merge_delete(&self, from_ms: u64, to_ms: u64) -> Option<Anomaly> {
-        let is_between = |event: &&Event| event.end_ms <= to_ms && from_ms <= event.end_ms + MERGE_MS;
-        self.merges.iter().any(is_between).then_some(Anomaly::MergeDelete)
+        let is_between =
+            |event: &&Event| event.end_ms <= to_ms && from_ms <= event.end_ms + MERGE_MS;
+        self.merges
+            .iter()
+            .any(is_between)
+            .then_some(Anomaly::MergeDelete)
     }
 
     /// Returns the anomaly, if any, that allows `later` to get a lower version than `earlier`. That takes a primary
     /// whose clock is behind, and whose replica has never had `earlier`.
     pub(crate) fn lower_version(&self, earlier: OpContext, later: OpContext) -> Option<Anomaly> {
-        self.missing_value(earlier, later).filter(|_| self.schedule.has_skew())
+        self.missing_value(earlier, later)
+            .filter(|_| self.schedule.has_skew())
     }
 
     /// Returns the anomaly, if any, that allows `read` to see an attempt of `write` that does not last. That takes a
     /// fault that could also have hidden an acknowledged write from the retry, or a partition that hides the retry
     /// from `read`.
     pub(crate) fn discarded_attempt(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
-        self.missing_value(write, write).or_else(|| self.partitioned(write, read))
+        self.missing_value(write, write)
+            .or_else(|| self.partitioned(write, read))
     }
 
     /// Like `discarded_attempt`, but the retry of `write` has failed its condition. That takes a partition that begins
@@ -188,18 +208,24 @@ impl AllowedAnomalies<'_> {
                 && event.fault.side(write.node) != event.fault.side(read.node)
                 && event.is_unmerged_during(read)
         };
-        self.partitioned(write, read).filter(|_| self.schedule.events.iter().any(separates))
+        self.partitioned(write, read)
+            .filter(|_| self.schedule.events.iter().any(separates))
     }
 
     /// Returns the anomaly, if any, that allows `other` to miss or overwrite the acknowledged `append`.
     /// `other` is another append, or the final read.
     pub(crate) fn lost_append(&self, append: OpContext, other: OpContext) -> Option<Anomaly> {
-        (append.start_ms <= other.end_ms).then(|| self.missing_value(append, other)).flatten()
+        (append.start_ms <= other.end_ms)
+            .then(|| self.missing_value(append, other))
+            .flatten()
     }
 
     /// Returns the anomaly, if any, that allows `request` to get no response by `deadline_ms`.
     pub(crate) fn late_response(&self, request: &Operation, deadline_ms: u64) -> Option<Anomaly> {
-        (!self.schedule.was_up(request.node, request.start.ms, deadline_ms)).then_some(Anomaly::NodeDown)
+        (!self
+            .schedule
+            .was_up(request.node, request.start.ms, deadline_ms))
+        .then_some(Anomaly::NodeDown)
     }
 
     /// Returns the anomaly, if any, that allows `request` to fail with an error before its deadline.
@@ -215,7 +241,8 @@ impl AllowedAnomalies<'_> {
         } else {
             let divides = |event: &Event| self.may_divide(event) && event.is_unmerged_during(op);
             let is_lost = request.has_lost_decision() && schedule.events.iter().any(divides);
-            self.any_error(op).or(is_lost.then_some(Anomaly::LostDecision))
+            self.any_error(op)
+                .or(is_lost.then_some(Anomaly::LostDecision))
         }
     }
 
@@ -230,13 +257,20 @@ impl AllowedAnomalies<'_> {
         };
         if schedule.has_overlapping_partitions(op) {
             Some(Anomaly::OverlappingFaults)
-        } else if active().any(|event| event.fault.peer_of(op.node).is_some() && may_lack_relay(event)) {
+        } else if active()
+            .any(|event| event.fault.peer_of(op.node).is_some() && may_lack_relay(event))
+        {
             Some(Anomaly::BrokenLink)
         } else if active()
             .any(|event| event.fault.is_partition() && schedule.replicas_may_be_cut_off(event, op))
         {
             Some(Anomaly::PartitionError)
-        } else if schedule.has_too_many_down(std::iter::empty(), op.start_ms, op.end_ms, RECOVERY_MS) {
+        } else if schedule.has_too_many_down(
+            std::iter::empty(),
+            op.start_ms,
+            op.end_ms,
+            RECOVERY_MS,
+        ) {
             Some(Anomaly::TooManyDown)
         } else {
             None
@@ -249,7 +283,11 @@ impl AllowedAnomalies<'_> {
         if schedule.has_overlapping_partitions(write) || schedule.has_overlapping_partitions(read) {
             Some(Anomaly::OverlappingFaults)
         } else if schedule.is_hidden_by_partition(write, read) {
-            Some(if read.is_write { Anomaly::PartitionedWrite } else { Anomaly::PartitionedRead })
+            Some(if read.is_write {
+                Anomaly::PartitionedWrite
+            } else {
+                Anomaly::PartitionedRead
+            })
         } else {
             None
         }
@@ -257,7 +295,12 @@ impl AllowedAnomalies<'_> {
 
     /// Returns `true` if two replicas of the key may accept writes without each other because of `event`.
     fn may_divide(&self, event: &Event) -> bool {
-        let during = OpContext { node: 0, start_ms: event.start_ms, end_ms: event.end_ms, is_write: true };
+        let during = OpContext {
+            node: 0,
+            start_ms: event.start_ms,
+            end_ms: event.end_ms,
+            is_write: true,
+        };
         event.fault.is_partition() && self.schedule.quorum_side(event).is_none()
             || self.pauses().any(|pause| pause == event)
             || event.fault.is_failure() && self.schedule.has_overlapping_partitions(during)
@@ -265,12 +308,18 @@ impl AllowedAnomalies<'_> {
 
     /// Returns the faults that erase a node's data and exceed the cluster's fault tolerance.
     fn losses(&self) -> impl Iterator<Item = &Event> {
-        self.exceeds_tolerance.iter().copied().filter(|event| event.fault.loses_memory().is_some())
+        self.exceeds_tolerance
+            .iter()
+            .copied()
+            .filter(|event| event.fault.loses_memory().is_some())
     }
 
     /// Returns the pauses that exceed the cluster's fault tolerance.
     fn pauses(&self) -> impl Iterator<Item = &Event> {
-        self.exceeds_tolerance.iter().copied().filter(|event| matches!(event.fault, Fault::Pause { .. }))
+        self.exceeds_tolerance
+            .iter()
+            .copied()
+            .filter(|event| matches!(event.fault, Fault::Pause { .. }))
     }
 }
 
@@ -317,15 +366,20 @@ impl fmt::Display for AnomalyCounts {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(out, "allowed anomalies used (see docs/guarantees.md):")?;
         let count = |anomaly| self.0.get(anomaly).unwrap_or(&0);
-        ANOMALIES
-            .iter()
-            .try_for_each(|(anomaly, name)| writeln!(out, "{:10}  {anomaly:?} ({name})", count(anomaly)))
+        ANOMALIES.iter().try_for_each(|(anomaly, name)| {
+            writeln!(out, "{:10}  {anomaly:?} ({name})", count(anomaly))
+        })
     }
 }
 
 impl Schedule {
     /// Returns the anomaly, if any, that allows a message that `publisher` acknowledged to be lost unnoticed.
-    pub(crate) fn lost_message(&self, publisher: usize, start_ms: u64, end_ms: u64) -> Option<Anomaly> {
+    pub(crate) fn lost_message(
+        &self,
+        publisher: usize,
+        start_ms: u64,
+        end_ms: u64,
+    ) -> Option<Anomaly> {
         let ends_publisher = |event: &&Event| {
             matches!(event.fault, Fault::Crash { node } | Fault::Move { node } | Fault::PowerLoss { node } | Fault::Leave { node } if node == publisher)
                 && start_ms <= event.data_at_risk_until_ms()
@@ -343,21 +397,30 @@ impl Schedule {
     }
 
     pub(crate) fn allowed_anomalies(&self, key: usize) -> AllowedAnomalies<'_> {
-        let exceeds_tolerance =
-            self.events.iter().filter(|event| self.exceeds_tolerance(event, key)).collect();
-        AllowedAnomalies { schedule: self, exceeds_tolerance, merges: Vec::new() }
+        let exceeds_tolerance = self
+            .events
+            .iter()
+            .filter(|event| self.exceeds_tolerance(event, key))
+            .collect();
+        AllowedAnomalies {
+            schedule: self,
+            exceeds_tolerance,
+            merges: Vec::new(),
+        }
     }
 
     /// Returns `true` if the nodes that remain reachable in `outage` may all have missed an election. That takes a
     /// partition, or the failure of at least half of the nodes, of which one keeps its old replicas.
     fn may_hide_epoch(&self, outage: &Event) -> bool {
         let faults = || {
-            let events = self.unrepaired_faults(outage.start_ms, outage.data_at_risk_until_ms(), SYNC_MS);
+            let events =
+                self.unrepaired_faults(outage.start_ms, outage.data_at_risk_until_ms(), SYNC_MS);
             events.map(|event| &event.fault)
         };
         let down = BTreeSet::from_iter(faults().filter_map(Fault::down_node));
         let keeps_replicas = |fault: &Fault| fault.is_failure() && fault.loses_memory().is_none();
-        faults().any(Fault::is_partition) || 2 * down.len() >= self.nodes && faults().any(keeps_replicas)
+        faults().any(Fault::is_partition)
+            || 2 * down.len() >= self.nodes && faults().any(keeps_replicas)
     }
 
     /// Returns `true` if `event` takes a node down and may leave no replica of `key` available.
@@ -368,13 +431,17 @@ impl Schedule {
     ///   the last `SYNC_MS`, and nodes with a broken link to the faulty node.
     /// - Each owner of the key is affected by a fault, or may stop owning the key because the ring changes.
     fn exceeds_tolerance(&self, event: &Event, key: usize) -> bool {
-        let Some(node) = event.fault.down_node() else { return false };
+        let Some(node) = event.fault.down_node() else {
+            return false;
+        };
         let (start_ms, end_ms) = (event.start_ms, event.data_at_risk_until_ms());
         // A broken link does not put the data of a leaving node at risk, because the node can hand off its
         // records to any other node.
         let leaves = matches!(event.fault, Fault::Leave { .. });
         let active = || self.active_faults(start_ms, end_ms);
-        let unreachable = active().filter_map(|other| other.fault.peer_of(node)).filter(|_| !leaves);
+        let unreachable = active()
+            .filter_map(|other| other.fault.peer_of(node))
+            .filter(|_| !leaves);
         active().any(|other| other.fault.is_partition())
             || self.has_too_many_down(unreachable, start_ms, end_ms, SYNC_MS)
                 && !self.has_unaffected_owner(key, start_ms, end_ms)
@@ -383,16 +450,21 @@ impl Schedule {
     /// Returns `true` if some node owns `key` throughout the interval, and no fault affects that node.
     fn has_unaffected_owner(&self, key: usize, start_ms: u64, end_ms: u64) -> bool {
         let faults = self.unrepaired_faults(start_ms, end_ms, SYNC_MS);
-        let affected: BTreeSet<_> =
-            faults.flat_map(|event| event.fault.affected_nodes(self.total_nodes())).collect();
+        let affected: BTreeSet<_> = faults
+            .flat_map(|event| event.fault.affected_nodes(self.total_nodes()))
+            .collect();
         let rings = self.possible_owners(key, &affected);
-        (0..self.nodes)
-            .any(|node| !affected.contains(&node) && rings.iter().all(|owners| owners.contains(&node)))
+        (0..self.nodes).any(|node| {
+            !affected.contains(&node) && rings.iter().all(|owners| owners.contains(&node))
+        })
     }
 
     /// Returns `true` if a partition may prevent `read` from seeing `write`.
     fn is_hidden_by_partition(&self, write: OpContext, read: OpContext) -> bool {
-        let mut partitions = self.events.iter().filter(|event| event.fault.is_partition());
+        let mut partitions = self
+            .events
+            .iter()
+            .filter(|event| event.fault.is_partition());
         partitions.any(|partition| {
             // A write commits on the majority side, regardless of which node received it.
             if let Some(majority) = self.quorum_side(partition)
@@ -403,18 +475,27 @@ impl Schedule {
             // If the partition drops only TCP, a node that is cut off forwards requests to any member that it
             // can still reach. Assume that these requests may run on either side.
             let has_lost_tcp = |op: OpContext| {
-                matches!(partition.fault, Fault::Filter { .. } | Fault::Partition { drops: Traffic::Tcp, .. })
-                    && partition.fault.side(op.node) == Some(true)
+                matches!(
+                    partition.fault,
+                    Fault::Filter { .. }
+                        | Fault::Partition {
+                            drops: Traffic::Tcp,
+                            ..
+                        }
+                ) && partition.fault.side(op.node) == Some(true)
             };
             let is_on_either_side = [write, read].into_iter().any(|op| {
-                has_lost_tcp(op) || self.may_join_either(partition, op) || self.has_missed(partition, op)
+                has_lost_tcp(op)
+                    || self.may_join_either(partition, op)
+                    || self.has_missed(partition, op)
             });
-            let is_same_side =
-                partition.fault.side(write.node) == partition.fault.side(read.node) && !is_on_either_side;
+            let is_same_side = partition.fault.side(write.node) == partition.fault.side(read.node)
+                && !is_on_either_side;
             if !partition.affects(read) {
                 false
             } else if write.end_ms < partition.start_ms {
-                self.replicas_may_be_cut_off(partition, read) || self.may_join_either(partition, read)
+                self.replicas_may_be_cut_off(partition, read)
+                    || self.may_join_either(partition, read)
             } else {
                 write.start_ms < partition.start_ms || partition.affects(write) && !is_same_side
             }
@@ -429,7 +510,11 @@ impl Schedule {
         if self.quorum == 0 || self.events.len() > 1 {
             return None;
         }
-        let size = |side| (0..self.nodes).filter(|node| partition.fault.side(*node) == Some(side)).count();
+        let size = |side| {
+            (0..self.nodes)
+                .filter(|node| partition.fault.side(*node) == Some(side))
+                .count()
+        };
         [true, false]
             .into_iter()
             .find(|side| size(*side) >= self.quorum && size(!side) < usize::from(self.copies))
@@ -438,16 +523,22 @@ impl Schedule {
     /// Returns `true` if `--quorum` guarantees that locks and counters stay correct in this schedule. This is
     /// the case if the only fault is a partition, and one side has a quorum and a replica of every key.
     pub(crate) fn is_protected_by_quorum(&self) -> bool {
-        self.events.iter().any(|event| self.quorum_side(event).is_some())
+        self.events
+            .iter()
+            .any(|event| self.quorum_side(event).is_some())
     }
 
     /// Returns `true` if the node that received `op` is in a partition, and its side has fewer nodes than the
     /// quorum. Such a node must reject writes; see `docs/guarantees.md`.
     fn may_lose_quorum(&self, op: OpContext) -> bool {
-        let mut partitions =
-            self.active_faults(op.start_ms, op.end_ms).filter(|event| event.fault.is_partition());
+        let mut partitions = self
+            .active_faults(op.start_ms, op.end_ms)
+            .filter(|event| event.fault.is_partition());
         partitions.any(|Event { fault, .. }| {
-            (0..self.nodes).filter(|node| fault.side(*node) == fault.side(op.node)).count() < self.quorum
+            (0..self.nodes)
+                .filter(|node| fault.side(*node) == fault.side(op.node))
+                .count()
+                < self.quorum
         })
     }
 
@@ -477,7 +568,9 @@ impl Schedule {
     fn replicas_may_be_cut_off(&self, partition: &Event, op: OpContext) -> bool {
         let other_side = (0..self.total_nodes())
             .filter(|node| partition.fault.side(*node) != partition.fault.side(op.node));
-        let down = self.active_faults(op.start_ms, op.end_ms).filter_map(|event| event.fault.down_node());
+        let down = self
+            .active_faults(op.start_ms, op.end_ms)
+            .filter_map(|event| event.fault.down_node());
         other_side.chain(down).collect::<BTreeSet<_>>().len() >= usize::from(self.copies)
     }
 
@@ -486,14 +579,19 @@ impl Schedule {
     fn has_overlapping_partitions(&self, op: OpContext) -> bool {
         // Avoid allocating here, because this function runs for every write/read pair.
         let active = || self.active_faults(op.start_ms, op.end_ms);
-        let count = |predicate: fn(&Fault) -> bool| active().filter(|event| predicate(&event.fault)).count();
+        let count = |predicate: fn(&Fault) -> bool| {
+            active().filter(|event| predicate(&event.fault)).count()
+        };
         // Two pauses can split one side of a partition again: if two of its nodes pause one after the other,
         // each declares the other dead.
-        let has_second_partition =
-            || count(Fault::is_network_fault) > 1 || count(|fault| matches!(fault, Fault::Pause { .. })) > 1;
+        let has_second_partition = || {
+            count(Fault::is_network_fault) > 1
+                || count(|fault| matches!(fault, Fault::Pause { .. })) > 1
+        };
         count(Fault::is_partition) > 0 && has_second_partition()
             || active().any(|event| self.is_unreachable_with_another_down(event))
-            || active().any(|event| event.fault.broken_link().is_some()) && self.may_lose_majority(op)
+            || active().any(|event| event.fault.broken_link().is_some())
+                && self.may_lose_majority(op)
     }
 
     /// Returns `true` if broken links and down nodes may prevent some node from reaching a majority during
@@ -503,22 +601,35 @@ impl Schedule {
             .active_faults(op.start_ms, op.end_ms)
             .partition(|event| matches!(event.fault, Fault::Leave { .. }));
         let nodes = |events: &[&Event]| -> BTreeSet<usize> {
-            events.iter().filter_map(|event| event.fault.down_node()).collect()
+            events
+                .iter()
+                .filter_map(|event| event.fault.down_node())
+                .collect()
         };
         let (leave, down) = (nodes(&leave), nodes(&gone));
         // A link that breaks repeatedly counts once.
-        let pairs: BTreeSet<_> = gone.iter().filter_map(|event| event.fault.broken_link()).collect();
+        let pairs: BTreeSet<_> = gone
+            .iter()
+            .filter_map(|event| event.fault.broken_link())
+            .collect();
         let pairs = Vec::from_iter(pairs);
         let has_no_majority = |pairs: &[(usize, usize)], members: usize| {
             (0..self.nodes).any(|node| {
-                let broken_links = pairs.iter().filter(|(a, b)| *a == node || *b == node).count();
+                let broken_links = pairs
+                    .iter()
+                    .filter(|(a, b)| *a == node || *b == node)
+                    .count();
                 2 * (broken_links + down.iter().filter(|other| **other != node).count()) >= members
             })
         };
         // A leaving node remains a member until its handoff completes, so check for a majority both with and
         // without the leaving nodes.
         let stays = |node: &usize| !leave.contains(node);
-        let staying: Vec<_> = pairs.iter().copied().filter(|(a, b)| stays(a) && stays(b)).collect();
+        let staying: Vec<_> = pairs
+            .iter()
+            .copied()
+            .filter(|(a, b)| stays(a) && stays(b))
+            .collect();
         has_no_majority(&pairs, self.nodes)
             || has_no_majority(&staying, self.nodes.saturating_sub(leave.len()))
     }
@@ -526,12 +637,23 @@ impl Schedule {
     /// Returns `true` if `event` blocks inbound connections to one node, and another node fails at about
     /// the same time (at most `RECOVERY_MS` before or after `event`).
     fn is_unreachable_with_another_down(&self, event: &Event) -> bool {
-        let (from_ms, to_ms) = (event.start_ms.saturating_sub(RECOVERY_MS), event.end_ms + RECOVERY_MS);
+        let (from_ms, to_ms) = (
+            event.start_ms.saturating_sub(RECOVERY_MS),
+            event.end_ms + RECOVERY_MS,
+        );
         let is_another = |other: &Event| {
-            other.fault.failed_node().is_some_and(|node| Some(node) != event.fault.down_node())
+            other
+                .fault
+                .failed_node()
+                .is_some_and(|node| Some(node) != event.fault.down_node())
         };
-        matches!(event.fault, Fault::Unreachable { .. } | Fault::Refuse { .. })
-            && self.events.iter().any(|other| is_another(other) && other.overlaps(from_ms, to_ms))
+        matches!(
+            event.fault,
+            Fault::Unreachable { .. } | Fault::Refuse { .. }
+        ) && self
+            .events
+            .iter()
+            .any(|other| is_another(other) && other.overlaps(from_ms, to_ms))
     }
 
     /// Returns `(node, start time, maximum time to join)` for every node that joins or restarts during the
@@ -549,26 +671,34 @@ impl Schedule {
 
     /// Returns `true` if `node` may still be joining the cluster at time `ms`.
     pub(crate) fn has_just_started(&self, node: usize, ms: u64) -> bool {
-        self.starts().filter(|(started, ..)| *started == node).any(|(_, at_ms, within_ms)| {
-            // A node cannot join until the members can connect to it. If it is unreachable when it starts,
-            // the time allowed for joining begins when it becomes reachable.
-            let is_blocking =
-                |event: &&Event| event.fault == Fault::Unreachable { node } && event.overlaps(at_ms, at_ms);
-            let reachable_ms = self.events.iter().find(is_blocking).map_or(at_ms, |event| event.end_ms);
-            (at_ms..=reachable_ms.max(self.awaits_seeds_until(at_ms)) + within_ms).contains(&ms)
-        })
+        self.starts()
+            .filter(|(started, ..)| *started == node)
+            .any(|(_, at_ms, within_ms)| {
+                // A node cannot join until the members can connect to it. If it is unreachable when it starts,
+                // the time allowed for joining begins when it becomes reachable.
+                let is_blocking = |event: &&Event| {
+                    event.fault == Fault::Unreachable { node } && event.overlaps(at_ms, at_ms)
+                };
+                let reachable_ms = self
+                    .events
+                    .iter()
+                    .find(is_blocking)
+                    .map_or(at_ms, |event| event.end_ms);
+                (at_ms..=reachable_ms.max(self.awaits_seeds_until(at_ms)) + within_ms).contains(&ms)
+            })
     }
 
     /// Returns until when a node that starts at `at_ms` may wait for its seeds. It waits only if there is no
     /// cluster to join, because all nodes were stopped just before.
     fn awaits_seeds_until(&self, at_ms: u64) -> u64 {
         let restart_of = |node| {
-            let stops =
-                |event: &&Event| event.fault.loses_memory() == Some(node) && event.overlaps(at_ms, at_ms);
+            let stops = |event: &&Event| {
+                event.fault.loses_memory() == Some(node) && event.overlaps(at_ms, at_ms)
+            };
             self.events.iter().find(stops).map(|event| event.end_ms)
         };
-        let last_ms =
-            (0..self.total_nodes()).try_fold(at_ms, |last_ms, node| Some(last_ms.max(restart_of(node)?)));
+        let last_ms = (0..self.total_nodes())
+            .try_fold(at_ms, |last_ms, node| Some(last_ms.max(restart_of(node)?)));
         last_ms.map_or(at_ms, |last_ms| last_ms.min(at_ms + JOIN_TIMEOUT_MS))
     }
 
@@ -601,21 +731,36 @@ impl Schedule {
 
     /// Returns the number of zones in which a node is down at some point.
     pub(crate) fn down_zone_count(&self) -> usize {
-        let down = self.events.iter().filter_map(|event| event.fault.down_node());
-        down.map(|node| self.zone_of(node)).collect::<BTreeSet<_>>().len()
+        let down = self
+            .events
+            .iter()
+            .filter_map(|event| event.fault.down_node());
+        down.map(|node| self.zone_of(node))
+            .collect::<BTreeSet<_>>()
+            .len()
     }
 
     fn active_faults(&self, start_ms: u64, end_ms: u64) -> impl Iterator<Item = &Event> {
-        self.events.iter().filter(move |event| event.affects_interval(start_ms, end_ms))
+        self.events
+            .iter()
+            .filter(move |event| event.affects_interval(start_ms, end_ms))
     }
 
     /// Like `active_faults`, but a node that was down takes `outage_ms` to recover instead of `RECOVERY_MS`.
     /// A node that restarts at a new address gets extra time to rejoin.
-    fn unrepaired_faults(&self, start_ms: u64, end_ms: u64, outage_ms: u64) -> impl Iterator<Item = &Event> {
-        self.active_faults(start_ms, end_ms).filter(move |event| match event.fault {
-            Fault::Move { .. } => start_ms <= event.end_ms + MOVE_ADMISSION_MS - ADMISSION_MS + outage_ms,
-            _ => event.fault.down_node().is_none() || start_ms <= event.end_ms + outage_ms,
-        })
+    fn unrepaired_faults(
+        &self,
+        start_ms: u64,
+        end_ms: u64,
+        outage_ms: u64,
+    ) -> impl Iterator<Item = &Event> {
+        self.active_faults(start_ms, end_ms)
+            .filter(move |event| match event.fault {
+                Fault::Move { .. } => {
+                    start_ms <= event.end_ms + MOVE_ADMISSION_MS - ADMISSION_MS + outage_ms
+                }
+                _ => event.fault.down_node().is_none() || start_ms <= event.end_ms + outage_ms,
+            })
     }
 
     /// Whether nodes of at least `--copies` zones have failed, or all nodes are down. This counts the `unreachable`
@@ -630,12 +775,23 @@ impl Schedule {
         end_ms: u64,
         outage_ms: u64,
     ) -> bool {
-        let faults =
-            |outage_ms| self.unrepaired_faults(start_ms, end_ms, outage_ms).map(|event| &event.fault);
-        let failed = BTreeSet::from_iter(faults(outage_ms).filter_map(Fault::failed_node).chain(unreachable));
+        let faults = |outage_ms| {
+            self.unrepaired_faults(start_ms, end_ms, outage_ms)
+                .map(|event| &event.fault)
+        };
+        let failed = BTreeSet::from_iter(
+            faults(outage_ms)
+                .filter_map(Fault::failed_node)
+                .chain(unreachable),
+        );
         let zones = BTreeSet::from_iter(failed.iter().map(|node| self.zone_of(*node)));
-        let outage_ms = if failed.is_empty() { ADMISSION_MS } else { outage_ms };
-        let down = BTreeSet::from_iter(faults(outage_ms).filter_map(Fault::down_node).chain(failed));
+        let outage_ms = if failed.is_empty() {
+            ADMISSION_MS
+        } else {
+            outage_ms
+        };
+        let down =
+            BTreeSet::from_iter(faults(outage_ms).filter_map(Fault::down_node).chain(failed));
         zones.len() >= self.copies.into() || down.len() >= self.nodes
     }
 }
@@ -686,7 +842,9 @@ impl Fault {
     /// Returns the node that this fault makes unavailable to its peers, if any.
     pub(crate) fn down_node(&self) -> Option<usize> {
         match self {
-            Fault::Pause { node } | Fault::Unreachable { node } | Fault::Refuse { node } => Some(*node),
+            Fault::Pause { node } | Fault::Unreachable { node } | Fault::Refuse { node } => {
+                Some(*node)
+            }
             fault => fault.loses_memory(),
         }
     }
@@ -727,7 +885,14 @@ impl Fault {
         match self {
             // Losing only UDP does not partition the cluster, because a node that responds over TCP remains a
             // member.
-            Fault::Partition { drops: Traffic::Udp, .. } | Fault::Filter { drops: Traffic::Udp, .. } => None,
+            Fault::Partition {
+                drops: Traffic::Udp,
+                ..
+            }
+            | Fault::Filter {
+                drops: Traffic::Udp,
+                ..
+            } => None,
             Fault::Partition { left, .. } => Some(left.contains(&node)),
             Fault::Isolate { node: isolated } | Fault::Filter { node: isolated, .. } => {
                 Some(*isolated == node)
@@ -743,7 +908,9 @@ impl Fault {
     /// Returns the two nodes whose link this fault breaks.
     fn broken_link(&self) -> Option<(usize, usize)> {
         match self {
-            Fault::OneWayPartition { from, to } | Fault::Pair { from, to, .. } => Some((*from, *to)),
+            Fault::OneWayPartition { from, to } | Fault::Pair { from, to, .. } => {
+                Some((*from, *to))
+            }
             _ => None,
         }
     }

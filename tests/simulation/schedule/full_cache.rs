@@ -19,15 +19,22 @@ const TAIL_MS: u64 = 3_000;
 pub(super) fn pauses(random: &mut StdRng, end_ms: u64) -> Schedule {
     const PAUSE_MS_MAX: u64 = 4_000;
     let mut schedule = cluster(random, Memory::TurningOver);
-    let (nodes, start_ms) = (schedule.nodes, FIRST_FAULT_MS + random.random_range(0..2_000));
+    let (nodes, start_ms) = (
+        schedule.nodes,
+        FIRST_FAULT_MS + random.random_range(0..2_000),
+    );
     let node = random.random_range(0..nodes);
     // Break a link only if there are at least three nodes. With two, it would partition the cluster.
-    let link =
-        (nodes > 2 && random.random_bool(0.2)).then(|| broken_link(random, &[node, (node + 1) % nodes]));
+    let link = (nodes > 2 && random.random_bool(0.2))
+        .then(|| broken_link(random, &[node, (node + 1) % nodes]));
     schedule.repeat(start_ms, end_ms - TAIL_MS - PAUSE_MS_MAX, || {
         // Vary the duration, so that the node is declared dead in some pauses but not in others.
         let fault = link.clone().unwrap_or(Fault::Pause { node });
-        (fault, random.random_range(500..PAUSE_MS_MAX), random.random_range(3_000..5_000))
+        (
+            fault,
+            random.random_range(500..PAUSE_MS_MAX),
+            random.random_range(3_000..5_000),
+        )
     });
     schedule
 }
@@ -36,13 +43,19 @@ pub(super) fn pauses(random: &mut StdRng, end_ms: u64) -> Schedule {
 /// use, so they must survive both eviction and the crash.
 pub(super) fn crash(random: &mut StdRng, end_ms: u64) -> Schedule {
     let mut schedule = cluster(random, Memory::TurningOver);
-    let node = schedule.hot_reader.unwrap_or_else(|| random.random_range(0..schedule.nodes));
+    let node = schedule
+        .hot_reader
+        .unwrap_or_else(|| random.random_range(0..schedule.nodes));
     let (fault, duration_ms) = match random.random_range(0..4) {
         0 => (Fault::PowerLoss { node }, random.random_range(1_500..5_000)),
         1 => (Fault::Crash { node }, random.random_range(20..600)),
         _ => (Fault::Crash { node }, random.random_range(1_500..5_000)),
     };
-    schedule.add(fault, random.random_range(8_000..end_ms - TAIL_MS - duration_ms), duration_ms);
+    schedule.add(
+        fault,
+        random.random_range(8_000..end_ms - TAIL_MS - duration_ms),
+        duration_ms,
+    );
     schedule
 }
 
@@ -50,17 +63,35 @@ pub(super) fn crash(random: &mut StdRng, end_ms: u64) -> Schedule {
 pub(super) fn join_or_leave(random: &mut StdRng, end_ms: u64) -> Schedule {
     let mut schedule = cluster(random, Memory::TurningOver);
     let (fault, duration_ms) = match random.random() {
-        true => (Fault::Join { node: schedule.nodes }, 1_500),
-        false => (Fault::Leave { node: random.random_range(0..schedule.nodes) }, LEAVE_MS),
+        true => (
+            Fault::Join {
+                node: schedule.nodes,
+            },
+            1_500,
+        ),
+        false => (
+            Fault::Leave {
+                node: random.random_range(0..schedule.nodes),
+            },
+            LEAVE_MS,
+        ),
     };
-    schedule.add(fault, random.random_range(FIRST_FAULT_MS..end_ms - TAIL_MS - duration_ms), duration_ms);
+    schedule.add(
+        fault,
+        random.random_range(FIRST_FAULT_MS..end_ms - TAIL_MS - duration_ms),
+        duration_ms,
+    );
     schedule
 }
 
 /// Restarts the nodes one after another. Most runs have few client writes, in order to test the evictions
 /// that occur when a full node receives data from other nodes.
 pub(super) fn rolling_restart(random: &mut StdRng, end_ms: u64) -> Schedule {
-    let memory = if random.random_bool(0.75) { Memory::Full } else { Memory::TurningOver };
+    let memory = if random.random_bool(0.75) {
+        Memory::Full
+    } else {
+        Memory::TurningOver
+    };
     let mut schedule = cluster(random, memory);
     schedule.add_rolling_restart(random, FIRST_FAULT_MS, end_ms);
     schedule
@@ -68,7 +99,19 @@ pub(super) fn rolling_restart(random: &mut StdRng, end_ms: u64) -> Schedule {
 
 fn cluster(random: &mut StdRng, memory: Memory) -> Schedule {
     let nodes = [2, 3, 3, 4][random.random_range(0..4)];
-    let copies = if nodes > 3 && random.random_bool(0.2) { 3 } else { 2 };
-    let hot_reader = random.random_bool(0.7).then(|| random.random_range(0..nodes));
-    Schedule { nodes, copies, memory, hot_reader, ..Schedule::default() }
+    let copies = if nodes > 3 && random.random_bool(0.2) {
+        3
+    } else {
+        2
+    };
+    let hot_reader = random
+        .random_bool(0.7)
+        .then(|| random.random_range(0..nodes));
+    Schedule {
+        nodes,
+        copies,
+        memory,
+        hot_reader,
+        ..Schedule::default()
+    }
 }

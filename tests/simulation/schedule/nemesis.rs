@@ -22,26 +22,57 @@ struct Target {
 impl Target {
     fn new(random: &mut StdRng) -> Target {
         let nodes = random.random_range(3..=5);
-        let copies = if nodes > 3 && random.random_bool(0.2) { 3 } else { 2 };
+        let copies = if nodes > 3 && random.random_bool(0.2) {
+            3
+        } else {
+            2
+        };
         let key = random.random_range(KEYS);
-        let schedule = Schedule { nodes, copies, target_key: Some(key), ..Schedule::default() };
-        let (start_ms, duration_ms) = (random.random_range(500..4_000), random.random_range(2_000..9_000));
-        Target { owners: schedule.owners(key), schedule, start_ms, duration_ms }
+        let schedule = Schedule {
+            nodes,
+            copies,
+            target_key: Some(key),
+            ..Schedule::default()
+        };
+        let (start_ms, duration_ms) = (
+            random.random_range(500..4_000),
+            random.random_range(2_000..9_000),
+        );
+        Target {
+            owners: schedule.owners(key),
+            schedule,
+            start_ms,
+            duration_ms,
+        }
     }
 }
 
 /// Partitions the cluster, but drops only TCP traffic or only UDP traffic.
 pub(super) fn protocol_partition(random: &mut StdRng, _end_ms: u64) -> Schedule {
-    let Target { mut schedule, start_ms, duration_ms, .. } = Target::new(random);
+    let Target {
+        mut schedule,
+        start_ms,
+        duration_ms,
+        ..
+    } = Target::new(random);
     let left = (0..random.random_range(1..=schedule.nodes / 2)).collect();
-    let drops = if random.random() { Traffic::Tcp } else { Traffic::Udp };
+    let drops = if random.random() {
+        Traffic::Tcp
+    } else {
+        Traffic::Udp
+    };
     schedule.add(Fault::Partition { left, drops }, start_ms, duration_ms);
     schedule
 }
 
 /// Sets `--quorum` to a majority, and partitions the cluster.
 pub(super) fn partition_with_quorum(random: &mut StdRng, _end_ms: u64) -> Schedule {
-    let Target { mut schedule, start_ms, duration_ms, .. } = Target::new(random);
+    let Target {
+        mut schedule,
+        start_ms,
+        duration_ms,
+        ..
+    } = Target::new(random);
     schedule.quorum = schedule.nodes / 2 + 1;
     schedule.add(partition(random, schedule.nodes), start_ms, duration_ms);
     schedule
@@ -49,25 +80,43 @@ pub(super) fn partition_with_quorum(random: &mut StdRng, _end_ms: u64) -> Schedu
 
 /// Repeatedly makes the primary unreachable for a short time. It does not notice, and keeps serving its own clients.
 pub(super) fn flapping_primary(random: &mut StdRng, end_ms: u64) -> Schedule {
-    let Target { mut schedule, owners, start_ms, .. } = Target::new(random);
+    let Target {
+        mut schedule,
+        owners,
+        start_ms,
+        ..
+    } = Target::new(random);
     schedule.repeat(start_ms, end_ms - 2_000, || {
         let fault = Fault::Unreachable { node: owners[0] };
-        (fault, random.random_range(150..400), random.random_range(300..700))
+        (
+            fault,
+            random.random_range(150..400),
+            random.random_range(300..700),
+        )
     });
     schedule
 }
 
 /// Pauses the owners of the target key, or blocks some of their traffic.
 pub(super) fn fault_on_owners(random: &mut StdRng, end_ms: u64) -> Schedule {
-    let Target { mut schedule, owners, start_ms, duration_ms } = Target::new(random);
+    let Target {
+        mut schedule,
+        owners,
+        start_ms,
+        duration_ms,
+    } = Target::new(random);
     match random.random_range(0..13) {
         0..3 => {
             let fault = broken_link(random, &owners);
             schedule.add(fault, start_ms, duration_ms);
         }
         3..5 => {
-            let fault =
-                Fault::Pair { from: owners[0], to: owners[1], drops: Traffic::Tcp, bidirectional: true };
+            let fault = Fault::Pair {
+                from: owners[0],
+                to: owners[1],
+                drops: Traffic::Tcp,
+                bidirectional: true,
+            };
             let leave_ms = LEAVE_MS + random.random_range(0..3_000);
             schedule.add(fault, start_ms, leave_ms + 4_000);
             schedule.add(
@@ -76,29 +125,55 @@ pub(super) fn fault_on_owners(random: &mut StdRng, end_ms: u64) -> Schedule {
                 leave_ms,
             );
         }
-        5 => schedule.add(Fault::Refuse { node: owners[random.random_range(0..2)] }, start_ms, duration_ms),
-        6..8 => schedule.add(Fault::Unreachable { node: owners[0] }, start_ms, duration_ms),
+        5 => schedule.add(
+            Fault::Refuse {
+                node: owners[random.random_range(0..2)],
+            },
+            start_ms,
+            duration_ms,
+        ),
+        6..8 => schedule.add(
+            Fault::Unreachable { node: owners[0] },
+            start_ms,
+            duration_ms,
+        ),
         8 => {
-            let drops = if random.random() { Traffic::Tcp } else { Traffic::Udp };
-            let direction = [Direction::In, Direction::Out, Direction::Both][random.random_range(0..3)];
-            schedule.add(Fault::Filter { node: owners[0], drops, direction }, start_ms, duration_ms);
+            let drops = if random.random() {
+                Traffic::Tcp
+            } else {
+                Traffic::Udp
+            };
+            let direction =
+                [Direction::In, Direction::Out, Direction::Both][random.random_range(0..3)];
+            schedule.add(
+                Fault::Filter {
+                    node: owners[0],
+                    drops,
+                    direction,
+                },
+                start_ms,
+                duration_ms,
+            );
         }
         9..11 => schedule.repeat(start_ms, end_ms - 2_000, || {
             // Test pauses that are too short for the owner's read leases to expire (600 ms). Half of them end
             // just before the coordinator sends a read to another owner (100 ms), and half end after.
             let range = if random.random() { 80..100 } else { 100..590 };
             let fault = Fault::Pause { node: owners[0] };
-            (fault, random.random_range(range), random.random_range(400..1_000))
+            (
+                fault,
+                random.random_range(range),
+                random.random_range(400..1_000),
+            )
         }),
         _ => {
             // Pause two of the target key's owners at the same time. The pause is long enough for the other
             // nodes to declare both dead and accept writes without them.
             let duration_ms = random.random_range(1_100..1_700);
             for at_ms in [start_ms, start_ms + 12_000] {
-                owners
-                    .iter()
-                    .take(2)
-                    .for_each(|node| schedule.add(Fault::Pause { node: *node }, at_ms, duration_ms));
+                owners.iter().take(2).for_each(|node| {
+                    schedule.add(Fault::Pause { node: *node }, at_ms, duration_ms)
+                });
             }
         }
     }
@@ -108,13 +183,29 @@ pub(super) fn fault_on_owners(random: &mut StdRng, end_ms: u64) -> Schedule {
 /// Blocks TCP between two owners, then makes one of them leave with a short `--drain-timeout`. The leaving
 /// owner has no time to send its latest writes through a third node, so the other owner misses them.
 pub(super) fn leave_with_short_drain(random: &mut StdRng, _end_ms: u64) -> Schedule {
-    let Target { mut schedule, owners, start_ms, .. } = Target::new(random);
+    let Target {
+        mut schedule,
+        owners,
+        start_ms,
+        ..
+    } = Target::new(random);
     (schedule.has_short_drain, schedule.target_key) = (true, None);
-    let fault = Fault::Pair { from: owners[0], to: owners[1], drops: Traffic::Tcp, bidirectional: true };
+    let fault = Fault::Pair {
+        from: owners[0],
+        to: owners[1],
+        drops: Traffic::Tcp,
+        bidirectional: true,
+    };
     let leave_ms = LEAVE_MS + random.random_range(0..6_000);
     let leaves_at_ms = start_ms + random.random_range(50..600);
     schedule.add(fault, start_ms, leaves_at_ms + leave_ms - start_ms);
-    schedule.add(Fault::Leave { node: owners[random.random_range(0..2)] }, leaves_at_ms, leave_ms);
+    schedule.add(
+        Fault::Leave {
+            node: owners[random.random_range(0..2)],
+        },
+        leaves_at_ms,
+        leave_ms,
+    );
     schedule
 }
 
@@ -122,16 +213,32 @@ pub(super) fn leave_with_short_drain(random: &mut StdRng, _end_ms: u64) -> Sched
 fn partition(random: &mut StdRng, nodes: usize) -> Fault {
     let node = random.random_range(0..nodes);
     match random.random_range(0..6) {
-        0 => Fault::Filter { node, drops: Traffic::Tcp, direction: Direction::Both },
-        1 => Fault::Partition { left: (0..nodes / 2).collect(), drops: Traffic::All },
+        0 => Fault::Filter {
+            node,
+            drops: Traffic::Tcp,
+            direction: Direction::Both,
+        },
+        1 => Fault::Partition {
+            left: (0..nodes / 2).collect(),
+            drops: Traffic::All,
+        },
         _ => Fault::Isolate { node },
     }
 }
 
 pub(super) fn broken_link(random: &mut StdRng, owners: &[usize]) -> Fault {
     let drops = [Traffic::All, Traffic::Tcp, Traffic::Tcp, Traffic::Udp][random.random_range(0..4)];
-    let [from, to] = if random.random() { [owners[0], owners[1]] } else { [owners[1], owners[0]] };
-    Fault::Pair { from, to, drops, bidirectional: random.random_bool(0.6) }
+    let [from, to] = if random.random() {
+        [owners[0], owners[1]]
+    } else {
+        [owners[1], owners[0]]
+    };
+    Fault::Pair {
+        from,
+        to,
+        drops,
+        bidirectional: random.random_bool(0.6),
+    }
 }
 
 impl Schedule {
@@ -142,11 +249,19 @@ impl Schedule {
 
     /// Postpones the pauses due at `now_ms` by 1 ms, unless a write is in flight to a node that is about to
     /// be paused. Call this every millisecond, so that each pause interrupts a write.
-    pub(crate) fn delay_pauses_until_write(&mut self, now_ms: u64, is_forwarded: impl Fn(&[usize]) -> bool) {
-        let is_due =
-            |event: &&mut Event| matches!(event.fault, Fault::Pause { .. }) && event.start_ms == now_ms;
+    pub(crate) fn delay_pauses_until_write(
+        &mut self,
+        now_ms: u64,
+        is_forwarded: impl Fn(&[usize]) -> bool,
+    ) {
+        let is_due = |event: &&mut Event| {
+            matches!(event.fault, Fault::Pause { .. }) && event.start_ms == now_ms
+        };
         let mut due: Vec<_> = self.events.iter_mut().filter(is_due).collect();
-        let nodes: Vec<usize> = due.iter().filter_map(|event| event.fault.down_node()).collect();
+        let nodes: Vec<usize> = due
+            .iter()
+            .filter_map(|event| event.fault.down_node())
+            .collect();
         if !nodes.is_empty() && !is_forwarded(&nodes) {
             for event in &mut due {
                 event.start_ms += 1;
@@ -158,12 +273,20 @@ impl Schedule {
 
 #[test]
 fn pause_is_delayed_until_a_write_is_in_transit() {
-    let mut schedule = Schedule { nodes: 3, copies: 2, target_key: Some(0), ..Schedule::default() };
+    let mut schedule = Schedule {
+        nodes: 3,
+        copies: 2,
+        target_key: Some(0),
+        ..Schedule::default()
+    };
     schedule.add(Fault::Pause { node: 1 }, 100, 50);
     schedule.delay_pauses_until_write(99, |_| false);
     assert_eq!(schedule.events[0].start_ms, 100);
     schedule.delay_pauses_until_write(100, |nodes| nodes != [1]);
-    assert_eq!((schedule.events[0].start_ms, schedule.events[0].end_ms), (101, 151));
+    assert_eq!(
+        (schedule.events[0].start_ms, schedule.events[0].end_ms),
+        (101, 151)
+    );
     schedule.delay_pauses_until_write(101, |nodes| nodes == [1]);
     assert_eq!(schedule.events[0].start_ms, 101);
 }

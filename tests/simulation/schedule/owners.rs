@@ -29,26 +29,42 @@ impl Schedule {
     pub(super) fn possible_owners(&self, key: usize, absent: &BTreeSet<usize>) -> Vec<Vec<usize>> {
         let mut memberships = vec![Vec::new()];
         for node in 0..self.total_nodes() {
-            let without =
-                if node >= self.nodes || absent.contains(&node) { memberships.clone() } else { Vec::new() };
-            memberships.iter_mut().for_each(|members| members.push(node));
+            let without = if node >= self.nodes || absent.contains(&node) {
+                memberships.clone()
+            } else {
+                Vec::new()
+            };
+            memberships
+                .iter_mut()
+                .for_each(|members| members.push(node));
             memberships.extend(without);
         }
-        let memberships = memberships.into_iter().filter(|members| !members.is_empty());
-        memberships.map(|members| self.owners_among(&members, key)).collect()
+        let memberships = memberships
+            .into_iter()
+            .filter(|members| !members.is_empty());
+        memberships
+            .map(|members| self.owners_among(&members, key))
+            .collect()
     }
 
     /// Returns the owners of a key in the ring of `members`, primary first.
     pub(crate) fn owners_among(&self, members: &[usize], key: usize) -> Vec<usize> {
-        let id = |node: usize| NodeId::parse(&format!("node{}", node + 1)).expect("ID should be valid");
+        let id =
+            |node: usize| NodeId::parse(&format!("node{}", node + 1)).expect("ID should be valid");
         let copies = NonZeroU8::new(self.copies).unwrap_or(NonZeroU8::MIN);
         let slot = slot_of(key);
         let zones = || members.iter().map(|node| (*node, self.zone_of(*node)));
         RINGS.with_borrow_mut(|rings| {
-            let ring = rings.entry((zones().collect(), self.copies)).or_insert_with(|| {
-                Ring::with_zones(&zones().map(|(node, zone)| (id(node), zone)).collect(), copies)
-            });
-            let index_of = |owner: &NodeId| members.iter().copied().find(|node| id(*node) == *owner);
+            let ring = rings
+                .entry((zones().collect(), self.copies))
+                .or_insert_with(|| {
+                    Ring::with_zones(
+                        &zones().map(|(node, zone)| (id(node), zone)).collect(),
+                        copies,
+                    )
+                });
+            let index_of =
+                |owner: &NodeId| members.iter().copied().find(|node| id(*node) == *owner);
             ring.owners(slot).filter_map(index_of).collect()
         })
     }

@@ -13,7 +13,11 @@ pub(super) fn generate(random: &mut StdRng, end_ms: u64) -> Schedule {
         1..3 if nodes > 3 => 3,
         _ => 2,
     };
-    let mut schedule = Schedule { nodes, copies, ..Schedule::default() };
+    let mut schedule = Schedule {
+        nodes,
+        copies,
+        ..Schedule::default()
+    };
     let pattern = random.random_range(0..12);
     if pattern == 10 && nodes > 2 {
         schedule.add_leaves(random, end_ms);
@@ -38,7 +42,9 @@ pub(super) fn generate(random: &mut StdRng, end_ms: u64) -> Schedule {
         } else {
             from_ms + random.random_range(0..2000)
         };
-        let Some(event) = schedule.random_event(random, start_ms, end_ms) else { continue };
+        let Some(event) = schedule.random_event(random, start_ms, end_ms) else {
+            continue;
+        };
         from_ms = event.end_ms + spacing_ms;
         schedule.events.push(event);
         if from_ms + 2000 > end_ms && spacing_ms > 0 {
@@ -53,11 +59,18 @@ impl Schedule {
     /// Makes several nodes leave within one second, so that a node may hand off its keys to another node that
     /// is also leaving.
     fn add_leaves(&mut self, random: &mut StdRng, end_ms: u64) {
-        let (first_ms, leavers) = (random.random_range(500..end_ms / 2), random.random_range(2..self.nodes));
+        let (first_ms, leavers) = (
+            random.random_range(500..end_ms / 2),
+            random.random_range(2..self.nodes),
+        );
         for node in 0..leavers {
             let start_ms = first_ms + random.random_range(0..1000);
             let end_ms = start_ms + LEAVE_MS + random.random_range(0..3000);
-            self.events.push(Event { fault: Fault::Leave { node }, start_ms, end_ms });
+            self.events.push(Event {
+                fault: Fault::Leave { node },
+                start_ms,
+                end_ms,
+            });
         }
         self.events.sort_by_key(|event| event.start_ms);
     }
@@ -71,7 +84,11 @@ impl Schedule {
                 if random.random_bool(0.5) {
                     duration_ms = random.random_range(20..600);
                 }
-                if random.random_bool(MOVE_FRACTION) { Fault::Move { node } } else { Fault::Crash { node } }
+                if random.random_bool(MOVE_FRACTION) {
+                    Fault::Move { node }
+                } else {
+                    Fault::Crash { node }
+                }
             }
             20..28 => Fault::PowerLoss { node },
             28..46 => {
@@ -79,8 +96,12 @@ impl Schedule {
                 Fault::Pause { node }
             }
             46..54 => {
-                let left = (0..self.nodes).filter(|other| *other != node && random.random_bool(0.4));
-                Fault::Partition { left: left.chain([node]).collect(), drops: Traffic::All }
+                let left =
+                    (0..self.nodes).filter(|other| *other != node && random.random_bool(0.4));
+                Fault::Partition {
+                    left: left.chain([node]).collect(),
+                    drops: Traffic::All,
+                }
             }
             54..60 => Fault::Isolate { node },
             60..66 => Fault::OneWayPartition {
@@ -92,16 +113,27 @@ impl Schedule {
                 duplication: random.random_range(0.0..0.2),
                 corruption: random.random_range(0.0..0.1),
             },
-            76..82 => Fault::Skew { node, ms: random.random_range(-300_000..=300_000) },
+            76..82 => Fault::Skew {
+                node,
+                ms: random.random_range(-300_000..=300_000),
+            },
             // `total_nodes` includes the nodes that join during the run.
-            82..86 => Fault::Unreachable { node: random.random_range(0..self.total_nodes()) },
-            86..92 => Fault::Join { node: self.nodes + self.joined() },
+            82..86 => Fault::Unreachable {
+                node: random.random_range(0..self.total_nodes()),
+            },
+            86..92 => Fault::Join {
+                node: self.nodes + self.joined(),
+            },
             _ => {
                 duration_ms = LEAVE_MS + random.random_range(0..5_000);
                 Fault::Leave { node }
             }
         };
-        let event = Event { fault, start_ms, end_ms: (start_ms + duration_ms).min(end_ms) };
+        let event = Event {
+            fault,
+            start_ms,
+            end_ms: (start_ms + duration_ms).min(end_ms),
+        };
         let down = event.fault.down_node();
         let conflicts = |earlier: &Event| {
             down.is_some()

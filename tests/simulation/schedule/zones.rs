@@ -9,8 +9,17 @@ use super::{Event, Fault, Memory, Schedule};
 
 pub(super) fn outage(random: &mut StdRng, memory: Memory) -> Schedule {
     let (nodes, zones) = [(4, 2), (6, 3), (6, 3)][random.random_range(0..3)];
-    let mut schedule = Schedule { nodes, zones, copies: 2, memory, ..Schedule::default() };
-    let (kind, start_ms) = (random.random_range(0..4), random.random_range(3_000..10_000));
+    let mut schedule = Schedule {
+        nodes,
+        zones,
+        copies: 2,
+        memory,
+        ..Schedule::default()
+    };
+    let (kind, start_ms) = (
+        random.random_range(0..4),
+        random.random_range(3_000..10_000),
+    );
     for node in (random.random_range(0..zones)..nodes).step_by(zones) {
         let (fault, duration_ms) = match kind {
             0 => (Fault::Crash { node }, 20..600),

@@ -25,7 +25,10 @@ impl Access {
             let secret = Secret::generate(&mut StdRng::seed_from_u64(seed));
             Arc::new(Keyring::parse(&secret.to_text()).expect("generated secret should parse"))
         });
-        Access { keyring, pads_values: false }
+        Access {
+            keyring,
+            pads_values: false,
+        }
     }
 
     /// Pads `value` with spaces if padding is enabled. Padded values vary in length, and are so large that
@@ -34,7 +37,9 @@ impl Access {
         if !self.pads_values {
             return value.to_string();
         }
-        let hash = value.bytes().fold(7_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
+        let hash = value.bytes().fold(7_usize, |sum, byte| {
+            sum.wrapping_mul(31).wrapping_add(byte.into())
+        });
         let bytes = PADDED_BYTES.start + hash % PADDED_BYTES.len();
         value.to_string() + &" ".repeat(bytes - value.len())
     }
@@ -43,6 +48,10 @@ impl Access {
     pub(crate) fn unpad(&self, sent: &[u8]) -> String {
         let sent = String::from_utf8_lossy(sent);
         let value = sent.split(' ').next().unwrap_or_default();
-        if self.pads_values && self.pad(value) == sent { value.to_string() } else { sent.into_owned() }
+        if self.pads_values && self.pad(value) == sent {
+            value.to_string()
+        } else {
+            sent.into_owned()
+        }
     }
 }

@@ -54,17 +54,24 @@ impl NetworkFaults {
 impl World {
     /// Replaces the active network faults.
     pub(crate) fn set_network_faults(&mut self, mut faults: NetworkFaults) {
-        let ips: Vec<IpAddr> =
-            self.hosts.iter().map(|host| host.address.ip()).chain([self.clients]).collect();
+        let ips: Vec<IpAddr> = self
+            .hosts
+            .iter()
+            .map(|host| host.address.ip())
+            .chain([self.clients])
+            .collect();
         for &node in &faults.silent {
             let others = (0..ips.len()).filter(|other| *other != node);
-            faults.pairs.extend(others.flat_map(|other| [(node, other), (other, node)]));
+            faults
+                .pairs
+                .extend(others.flat_map(|other| [(node, other), (other, node)]));
         }
         let nodes = self.hosts.len();
         for a in 0..ips.len() {
             for b in a + 1..ips.len() {
-                let link_state =
-                    |state: &NetworkFaults| (state.is_blocked(a, b), b < nodes && state.is_filtered(a, b));
+                let link_state = |state: &NetworkFaults| {
+                    (state.is_blocked(a, b), b < nodes && state.is_filtered(a, b))
+                };
                 let [before, now] = [link_state(&self.network_faults), link_state(&faults)];
                 if before != now {
                     self.set_blocked((ips[a], ips[b]), now.0);
@@ -89,12 +96,15 @@ impl World {
         }
         let index_of = |ip| self.hosts.iter().position(|host| host.address.ip() == ip);
         let is_black_holed = |end: SocketAddr| {
-            end.port() == PORT && index_of(end.ip()).is_some_and(|host| faults.unreachable.contains(&host))
+            end.port() == PORT
+                && index_of(end.ip()).is_some_and(|host| faults.unreachable.contains(&host))
         };
         self.sim.links(|links| {
             for link in links {
                 let (a, b) = link.pair();
-                let (Some(a), Some(b)) = (index_of(a), index_of(b)) else { continue };
+                let (Some(a), Some(b)) = (index_of(a), index_of(b)) else {
+                    continue;
+                };
                 if faults.is_blocked(a, b) != (false, false) || !faults.is_filtered(a, b) {
                     continue;
                 }
@@ -116,7 +126,8 @@ impl World {
     pub(crate) fn set_latency(&self, node: usize, ms: u64) {
         let ip = |host: usize| self.hosts[host].address.ip();
         for other in (0..self.hosts.len()).filter(|other| *other != node) {
-            self.sim.set_link_latency(ip(node), ip(other), Duration::from_millis(ms));
+            self.sim
+                .set_link_latency(ip(node), ip(other), Duration::from_millis(ms));
         }
     }
 
@@ -133,7 +144,10 @@ impl World {
         };
         self.sim.repair_oneway(open_from, open_to);
         self.sim.links(|links| {
-            for sent in links.flatten().filter(|sent| sent.pair().0.ip() == open_from) {
+            for sent in links
+                .flatten()
+                .filter(|sent| sent.pair().0.ip() == open_from)
+            {
                 if sent.pair().1.ip() == open_to {
                     sent.deliver();
                 }
@@ -146,13 +160,28 @@ impl World {
         let nodes = self.hosts.len();
         let ip = |host: usize| self.hosts[host].address.ip();
         for (number, host) in self.hosts.iter().enumerate() {
-            let Some(running) = &host.process else { continue };
-            let from_here = self.network_faults.pairs.iter().chain(&self.network_faults.udp);
+            let Some(running) = &host.process else {
+                continue;
+            };
+            let from_here = self
+                .network_faults
+                .pairs
+                .iter()
+                .chain(&self.network_faults.udp);
             let from_here = from_here.filter(|(from, to)| *from == number && *to < nodes);
             let unreachable = from_here.map(|(_, to)| ip(*to)).collect();
-            running.process.set_datagram_faults(DatagramFaults { unreachable, ..self.datagrams.clone() });
-            let refusing = self.network_faults.refusing.iter().filter(|node| **node != number);
-            running.process.set_refusing(refusing.map(|node| ip(*node)).collect());
+            running.process.set_datagram_faults(DatagramFaults {
+                unreachable,
+                ..self.datagrams.clone()
+            });
+            let refusing = self
+                .network_faults
+                .refusing
+                .iter()
+                .filter(|node| **node != number);
+            running
+                .process
+                .set_refusing(refusing.map(|node| ip(*node)).collect());
         }
     }
 }

@@ -29,7 +29,10 @@ impl Write for Scripted {
 
 impl Scripted {
     fn new(calls: impl IntoIterator<Item = io::Result<usize>>) -> Scripted {
-        Scripted { calls: Arc::new(Mutex::new(calls.into_iter().collect())), ..Scripted::default() }
+        Scripted {
+            calls: Arc::new(Mutex::new(calls.into_iter().collect())),
+            ..Scripted::default()
+        }
     }
 
     fn text(&self) -> String {
@@ -55,7 +58,10 @@ impl Write for Stalled {
 fn start(out: impl Write + Send + 'static) -> (Arc<Queue>, Counter) {
     let dropped = Counter::new("dropped", "dropped").unwrap();
     let format_drop_notice = |lines: u64, reason: &str| format!("{lines} lost: {reason}\n");
-    (Queue::start(out, dropped.clone(), format_drop_notice).unwrap(), dropped)
+    (
+        Queue::start(out, dropped.clone(), format_drop_notice).unwrap(),
+        dropped,
+    )
 }
 
 fn system_error(number: i32) -> io::Error {
@@ -67,7 +73,9 @@ fn lines_are_written_in_order() {
     let file = Scripted::default();
     let (queue, dropped) = start(file.clone());
     let lines: Vec<String> = (0..5000).map(|number| format!("line {number}\n")).collect();
-    lines.iter().for_each(|line| queue.push(LogClass::Node, line.as_bytes()));
+    lines
+        .iter()
+        .for_each(|line| queue.push(LogClass::Node, line.as_bytes()));
     queue.flush(TIMEOUT);
     assert_eq!((file.text(), dropped.get()), (lines.concat(), 0));
 }
@@ -75,7 +83,10 @@ fn lines_are_written_in_order() {
 #[test]
 fn failed_lines_are_counted_and_reported_after_recovery() {
     // Simulate four write failures: ENOSPC, EIO, EPIPE, and a zero-length write.
-    let broken = [28, 5, 32].map(|number| Err(system_error(number))).into_iter().chain([Ok(0)]);
+    let broken = [28, 5, 32]
+        .map(|number| Err(system_error(number)))
+        .into_iter()
+        .chain([Ok(0)]);
     let file = Scripted::new(broken);
     let (queue, dropped) = start(file.clone());
     for number in 0..4 {
@@ -113,13 +124,20 @@ fn partial_line_is_terminated_before_next_line() {
     queue.flush(TIMEOUT);
     queue.push(LogClass::Node, b"whole\n");
     queue.flush(TIMEOUT);
-    assert_eq!(file.text(), format!("hal\nwhole\n1 lost: {}\n", system_error(28)));
+    assert_eq!(
+        file.text(),
+        format!("hal\nwhole\n1 lost: {}\n", system_error(28))
+    );
     assert_eq!(dropped.get(), 1);
 }
 
 #[test]
 fn interrupted_and_would_block_writes_are_retried() {
-    let calls = [Err(ErrorKind::Interrupted.into()), Ok(2), Err(ErrorKind::WouldBlock.into())];
+    let calls = [
+        Err(ErrorKind::Interrupted.into()),
+        Ok(2),
+        Err(ErrorKind::WouldBlock.into()),
+    ];
     let file = Scripted::new(calls);
     let (queue, dropped) = start(file.clone());
     queue.push(LogClass::Node, b"line\n");

@@ -18,8 +18,12 @@ impl World<'_> {
         is_open
             && self.topology.awake.has(node)
             && match self.attempts.get(&op) {
-                Some(attempt) => attempt.due(|slot| self.node(node).is_primary(slot)).is_some(),
-                None => self.node(node).is_primary(slot_of(self.scenario.ops[usize::from(op)].key())),
+                Some(attempt) => attempt
+                    .due(|slot| self.node(node).is_primary(slot))
+                    .is_some(),
+                None => self
+                    .node(node)
+                    .is_primary(slot_of(self.scenario.ops[usize::from(op)].key())),
             }
     }
 
@@ -37,7 +41,11 @@ impl World<'_> {
     /// Passes a message to the coordinator of a transaction.
     pub(super) fn tell(&mut self, id: TransactionId, tell: Tell) -> Verdict {
         let op = op_of(id);
-        let Some(attempt) = self.attempts.get_mut(&op).filter(|attempt| attempt.id == id) else {
+        let Some(attempt) = self
+            .attempts
+            .get_mut(&op)
+            .filter(|attempt| attempt.id == id)
+        else {
             return Ok(());
         };
         let Some(outcome) = attempt.receive(self.scenario.config(id.coordinator), tell) else {
@@ -46,7 +54,11 @@ impl World<'_> {
         if outcome == transaction::Verdict::Aborted {
             attempt.restart();
             for slot in attempt.keys.map(slot_of) {
-                let primaries = self.nodes.iter().flatten().filter(|node| node.is_primary(slot));
+                let primaries = self
+                    .nodes
+                    .iter()
+                    .flatten()
+                    .filter(|node| node.is_primary(slot));
                 let content = || Content::Ask(Ask::Unlock(id, slot));
                 self.network.extend(primaries.map(|node| Packet {
                     from: node.me,
@@ -66,7 +78,15 @@ impl World<'_> {
         if !has_changed {
             self.oracle.check_snapshot(self.scenario, op, seen)?;
         }
-        self.oracle.finish(self.scenario, op, Reply { has_changed, count: 1, ..Reply::default() })?;
+        self.oracle.finish(
+            self.scenario,
+            op,
+            Reply {
+                has_changed,
+                count: 1,
+                ..Reply::default()
+            },
+        )?;
         self.check_all()
     }
 
@@ -76,10 +96,16 @@ impl World<'_> {
     }
 
     pub(super) fn submit(&mut self, op: u8, node: u8) {
-        let content =
-            self.ask(op, node).map_or_else(|| Content::Request(op, self.request(op, node)), Content::Ask);
+        let content = self.ask(op, node).map_or_else(
+            || Content::Request(op, self.request(op, node)),
+            Content::Ask,
+        );
         let me = self.node(node).me;
-        self.network.push(Packet { from: me, to: me, content });
+        self.network.push(Packet {
+            from: me,
+            to: me,
+            content,
+        });
     }
 
     pub(super) fn admit(&mut self, op: u8, node: u8) -> Verdict {
@@ -102,8 +128,11 @@ impl World<'_> {
     pub(super) fn run(&self, number: u8, node: u8) -> (Op, Write<Store>) {
         let op = self.scenario.ops[usize::from(number)];
         let mut write = self.node(node).store.run(number, op);
-        let verdict = self.oracle.check_entry(self.scenario, self.node(node), op.key());
-        write.reply.is_stale = matches!(op, Op::Incr(_) | Op::Lock(_)) && verdict == Err(Violation::Stale);
+        let verdict = self
+            .oracle
+            .check_entry(self.scenario, self.node(node), op.key());
+        write.reply.is_stale =
+            matches!(op, Op::Incr(_) | Op::Lock(_)) && verdict == Err(Violation::Stale);
         (op, write)
     }
 
@@ -111,7 +140,11 @@ impl World<'_> {
     fn ask(&mut self, op: u8, node: u8) -> Option<Ask> {
         let attempt = self.attempts.get(&op)?;
         let place = attempt.due(|slot| self.node(node).is_primary(slot))?;
-        let epoch = self.node(node).routes.row(slot_of(attempt.keys[place]))?.epoch;
+        let epoch = self
+            .node(node)
+            .routes
+            .row(slot_of(attempt.keys[place]))?
+            .epoch;
         self.oracle.begin(op, self.scenario.ops[usize::from(op)]);
         Some(self.attempts.get_mut(&op)?.ask(place, epoch))
     }
@@ -123,16 +156,21 @@ impl World<'_> {
         if (self.scenario.may_lose || self.oracle.was_split)
             && self.scenario.without != Some(Condition::RetryAbandons)
         {
-            self.network.retain(|packet| !matches!(packet.content, Content::Reply(op, _) if op == number));
+            self.network
+                .retain(|packet| !matches!(packet.content, Content::Reply(op, _) if op == number));
         }
         let slot = slot_of(op.key());
         let node = self.node(node);
         Request {
             slot,
             epoch: node.routes.row(slot).expect("it is the primary").epoch,
-            id: RequestId { coordinator: CLIENT, number: number.into() },
-            watermark: (0..).take_while(|op| self.oracle.done.union(self.oracle.abandoned).has(*op)).count()
-                as u64,
+            id: RequestId {
+                coordinator: CLIENT,
+                number: number.into(),
+            },
+            watermark: (0..)
+                .take_while(|op| self.oracle.done.union(self.oracle.abandoned).has(*op))
+                .count() as u64,
         }
     }
 }

@@ -19,8 +19,12 @@ impl World<'_> {
     pub(super) fn create(&mut self, node: u8) {
         let view = Arc::new(self.topology.view(self.scenario, self.dead(node)));
         let config = self.scenario.config(self.topology.instance(node));
-        self.nodes[usize::from(node)] =
-            Some(Rc::new(Node::start(&mut self.io, config, self.scenario.shards, view)));
+        self.nodes[usize::from(node)] = Some(Rc::new(Node::start(
+            &mut self.io,
+            config,
+            self.scenario.shards,
+            view,
+        )));
     }
 
     pub(super) fn boot(&mut self, node: u8) -> Verdict {
@@ -38,7 +42,11 @@ impl World<'_> {
 
     pub(super) fn revise(&mut self, node: u8, about: u8) -> Verdict {
         let is_dead = |other: &u8| {
-            if *other == about { self.dead(node).has(about) } else { self.takes_for_dead(node, *other) }
+            if *other == about {
+                self.dead(node).has(about)
+            } else {
+                self.takes_for_dead(node, *other)
+            }
         };
         self.gossip(node, (0..self.scenario.nodes).filter(is_dead).collect())
     }
@@ -63,7 +71,12 @@ impl World<'_> {
     pub(super) fn may_exit(&self, leaver: u8) -> bool {
         let others = || self.topology.running.iter().filter(|node| *node != leaver);
         let knows = |node, other| {
-            node != other && self.node(node).view.status(self.topology.instance(other)).is_some()
+            node != other
+                && self
+                    .node(node)
+                    .view
+                    .status(self.topology.instance(other))
+                    .is_some()
         };
         let is_stranded =
             |node| self.takes_for_dead(leaver, node) && !others().any(|other| knows(node, other));
@@ -89,7 +102,9 @@ impl World<'_> {
     fn has_false_death(&self, counts: impl Fn(u8, u8) -> bool) -> bool {
         let running = self.topology.running;
         running.iter().any(|viewer| {
-            running.iter().any(|node| counts(viewer, node) && self.takes_for_dead(viewer, node))
+            running
+                .iter()
+                .any(|node| counts(viewer, node) && self.takes_for_dead(viewer, node))
         })
     }
 
@@ -109,17 +124,28 @@ impl World<'_> {
     }
 
     pub(super) fn end_split(&mut self) -> Verdict {
-        if self.oracle.split.len() == 0 || self.topology.has_cut() || self.has_false_death(|_, _| true) {
+        if self.oracle.split.len() == 0
+            || self.topology.has_cut()
+            || self.has_false_death(|_, _| true)
+        {
             return Ok(());
         }
-        let is_merged =
-            |slot| self.has_one_row(slot) && self.running().all(|node| node.control.elections() == 0);
-        let split = self.scenario.all_slots().filter(|slot| !is_merged(*slot)).map(|slot| slot.index() as u8);
+        let is_merged = |slot| {
+            self.has_one_row(slot) && self.running().all(|node| node.control.elections() == 0)
+        };
+        let split = self
+            .scenario
+            .all_slots()
+            .filter(|slot| !is_merged(*slot))
+            .map(|slot| slot.index() as u8);
         self.oracle.split = split.filter(|slot| self.oracle.split.has(*slot)).collect();
         self.check_all()
     }
 
     pub(super) fn has_one_row(&self, slot: Slot) -> bool {
-        all_equal(self.running().map(|node| node.routes.row(slot).map(|row| row.epoch)))
+        all_equal(
+            self.running()
+                .map(|node| node.routes.row(slot).map(|row| row.epoch)),
+        )
     }
 }

@@ -70,7 +70,10 @@ impl<'a> World<'a> {
             is_traced: false,
             io: Io::default(),
         };
-        world.form().and_then(|()| world.fill()).expect("a new cluster should be correct");
+        world
+            .form()
+            .and_then(|()| world.fill())
+            .expect("a new cluster should be correct");
         world
     }
 
@@ -79,7 +82,9 @@ impl<'a> World<'a> {
     }
 
     pub(crate) fn node(&self, node: u8) -> &Node {
-        self.nodes[usize::from(node)].as_ref().expect("the node runs")
+        self.nodes[usize::from(node)]
+            .as_ref()
+            .expect("the node runs")
     }
 
     pub(crate) fn awake(&self) -> impl Iterator<Item = &Node> {
@@ -94,28 +99,45 @@ impl<'a> World<'a> {
             name: packet.content.name(),
             skip: 0,
         };
-        Label { skip: self.matches(label).take_while(|other| *other < index).count(), ..label }
+        Label {
+            skip: self
+                .matches(label)
+                .take_while(|other| *other < index)
+                .count(),
+            ..label
+        }
     }
 
     pub(crate) fn is_deliverable(&self, index: usize) -> bool {
         let Packet { from, to, content } = &self.network[index];
-        let is_ahead =
-            |earlier: &Packet| earlier.to == *to && content.follows(&earlier.content, self.scenario.shards);
+        let is_ahead = |earlier: &Packet| {
+            earlier.to == *to && content.follows(&earlier.content, self.scenario.shards)
+        };
         self.topology.reaches(node_of(*from), node_of(*to))
             && !(content.is_local() && self.network[..index].iter().any(is_ahead))
     }
 
     pub(crate) fn allows(&self, action: Action) -> bool {
-        let Topology { running, awake, leaving, .. } = self.topology;
+        let Topology {
+            running,
+            awake,
+            leaving,
+            ..
+        } = self.topology;
         let mut budget = self.budget;
-        if budget.account(self.scenario, action).is_some_and(|left| *left == 0) {
+        if budget
+            .account(self.scenario, action)
+            .is_some_and(|left| *left == 0)
+        {
             return false;
         }
         match action {
-            Action::Deliver(label) => self.find(label).is_some_and(|index| self.is_deliverable(index)),
-            Action::Lose(label) | Action::Duplicate(label) => {
-                self.find(label).is_some_and(|index| !self.network[index].content.is_local())
-            }
+            Action::Deliver(label) => self
+                .find(label)
+                .is_some_and(|index| self.is_deliverable(index)),
+            Action::Lose(label) | Action::Duplicate(label) => self
+                .find(label)
+                .is_some_and(|index| !self.network[index].content.is_local()),
             Action::Settle(_)
             | Action::Wait(_)
             | Action::Run(_)
@@ -134,14 +156,18 @@ impl<'a> World<'a> {
             | Action::Multiply(node, _)
             | Action::Pause(node) => awake.has(node),
             Action::Prefer(node) => node != self.topology.preferred(),
-            Action::Rumor { node, about } | Action::News { node, about } => awake.has(node) && node != about,
+            Action::Rumor { node, about } | Action::News { node, about } => {
+                awake.has(node) && node != about
+            }
             Action::Slow(node) => !self.slow.has(node),
             Action::Evict { node, key } | Action::Expire { node, key } => {
                 awake.has(node) && self.node(node).store.entry(key).value.count() > 0
             }
             Action::Start(node) => !running.has(node) && awake.len() > 0,
             Action::Leave(node) => {
-                awake.has(node) && !leaving.has(node) && running.len() - leaving.len() > self.scenario.copies
+                awake.has(node)
+                    && !leaving.has(node)
+                    && running.len() - leaving.len() > self.scenario.copies
             }
             Action::Resign(node) => awake.has(node) && leaving.has(node),
             Action::Exit(node) => awake.has(node) && leaving.has(node) && self.may_exit(node),
@@ -172,12 +198,19 @@ impl<'a> World<'a> {
         let now = self.now();
         match action {
             Action::Deliver(label) => self.deliver(self.find(label).expect("it is allowed"))?,
-            Action::Lose(label) => _ = self.network.remove(self.find(label).expect("it is allowed")),
+            Action::Lose(label) => {
+                _ = self
+                    .network
+                    .remove(self.find(label).expect("it is allowed"))
+            }
             Action::Duplicate(label) => {
-                self.network.push(self.network[self.find(label).expect("it is allowed")].clone());
+                self.network
+                    .push(self.network[self.find(label).expect("it is allowed")].clone());
             }
             Action::Settle(nodes) => {
-                self.settle(0, |packet| nodes.has(node_of(packet.from)) && nodes.has(node_of(packet.to)))?;
+                self.settle(0, |packet| {
+                    nodes.has(node_of(packet.from)) && nodes.has(node_of(packet.to))
+                })?;
             }
             Action::Wait(beats) => {
                 (0..beats).try_for_each(|_| self.beat(|packet| packet.content.is_lease()))?;
@@ -190,7 +223,11 @@ impl<'a> World<'a> {
             Action::Admit { op, node } => self.admit(op, node)?,
             Action::Call { op, node } => self.call(op, node)?,
             Action::Delay { op, node } => self.submit(op, node),
-            Action::TimeOut(op) => self.attempts.get_mut(&op).expect("it is allowed").time_out(),
+            Action::TimeOut(op) => self
+                .attempts
+                .get_mut(&op)
+                .expect("it is allowed")
+                .time_out(),
             Action::Abandon(op) => {
                 self.attempts.remove(&op);
                 self.oracle.abandoned.insert(op);
@@ -200,15 +237,24 @@ impl<'a> World<'a> {
                 .all_slots()
                 .try_for_each(|slot| self.input(node, control::Input::Elect(slot)))?,
             Action::Prefer(node) => self.topology.prefer(node),
-            Action::Gossip(nodes) => nodes.iter().try_for_each(|node| self.gossip(node, self.dead(node)))?,
-            Action::Rumor { node, about } => self.gossip(node, self.dead(node).union(Set::of(about)))?,
+            Action::Gossip(nodes) => nodes
+                .iter()
+                .try_for_each(|node| self.gossip(node, self.dead(node)))?,
+            Action::Rumor { node, about } => {
+                self.gossip(node, self.dead(node).union(Set::of(about)))?
+            }
             Action::News { node, about } => self.revise(node, about)?,
             Action::Slow(node) => self.slow.insert(node),
             Action::Evict { node, key } => self.with_node(node, |node, io| node.evict(io, key))?,
-            Action::Expire { node, key } => self.with_node(node, |node, io| node.expire(io, key))?,
+            Action::Expire { node, key } => {
+                self.with_node(node, |node, io| node.expire(io, key))?
+            }
             Action::Memory(node, memory) => self.input(node, control::Input::Memory(memory))?,
             Action::Multiply(node, factor) => {
-                self.input(node, control::Input::Multiplier(Multiplier::new(factor.into())))?;
+                self.input(
+                    node,
+                    control::Input::Multiplier(Multiplier::new(factor.into())),
+                )?;
             }
             Action::Start(node) => self.boot(node)?,
             Action::Leave(node) => {
@@ -267,7 +313,9 @@ impl<'a> World<'a> {
         for _ in 0..SETTLE_PACKETS_MAX {
             match self.network.get(index) {
                 None => return Ok(()),
-                Some(packet) if wanted(packet) && self.is_deliverable(index) => self.deliver(index)?,
+                Some(packet) if wanted(packet) && self.is_deliverable(index) => {
+                    self.deliver(index)?
+                }
                 Some(_) => index += 1,
             }
         }
@@ -280,20 +328,29 @@ impl<'a> World<'a> {
             println!("    {} {:x}>{:x} {content:x?}", self.now().0, from.0, to.0);
         }
         match content {
-            Content::Reply(op, reply) => {
-                self.oracle.finish(self.scenario, op, reply).and_then(|()| self.check_all())
-            }
+            Content::Reply(op, reply) => self
+                .oracle
+                .finish(self.scenario, op, reply)
+                .and_then(|()| self.check_all()),
             Content::Tell(id, tell) => self.tell(id, tell),
-            Content::Request(op, _) | Content::Script(op, _) if self.is_blocked(op, node_of(to)) => Ok(()),
+            Content::Request(op, _) | Content::Script(op, _)
+                if self.is_blocked(op, node_of(to)) =>
+            {
+                Ok(())
+            }
             Content::Request(op, request) => match self.run(op, node_of(to)) {
                 (Op::Scan(_), seen) => {
                     self.with_node(node_of(to), |node, io| node.scan(io, request, seen.reply))
                 }
-                (_, write) => self.with_node(node_of(to), |node, io| _ = node.execute(io, request, write)),
+                (_, write) => {
+                    self.with_node(node_of(to), |node, io| _ = node.execute(io, request, write))
+                }
             },
             Content::Script(op, permit) => {
                 let (op, write) = self.run(op, node_of(to));
-                self.with_node(node_of(to), |node, io| node.write(io, slot_of(op.key()), permit, write))
+                self.with_node(node_of(to), |node, io| {
+                    node.write(io, slot_of(op.key()), permit, write)
+                })
             }
             content => self.with_node(node_of(to), |node, io| node.receive(io, from, content)),
         }
@@ -304,7 +361,11 @@ impl<'a> World<'a> {
     }
 
     fn with_node(&mut self, node: u8, step: impl FnOnce(&mut Node, &mut Io)) -> Verdict {
-        let state = Rc::make_mut(self.nodes[usize::from(node)].as_mut().expect("the node runs"));
+        let state = Rc::make_mut(
+            self.nodes[usize::from(node)]
+                .as_mut()
+                .expect("the node runs"),
+        );
         let old = self.network.len();
         step(state, &mut self.io);
         while let Some(packet) = self.io.sent.pop_front() {
@@ -317,7 +378,11 @@ impl<'a> World<'a> {
         }
         self.oracle.check(self.scenario, self.io.now, state)?;
         self.oracle.observe(self.scenario, self.io.now, state);
-        if self.scenario.is_exhaustive { self.take_shortcuts(old) } else { Ok(()) }
+        if self.scenario.is_exhaustive {
+            self.take_shortcuts(old)
+        } else {
+            Ok(())
+        }
     }
 
     /// Keeps an exhaustive search small: a packet that is obsolete, or of a kind that the scenario does not delay,
@@ -344,7 +409,9 @@ impl<'a> World<'a> {
             Content::Log(message) => (message.slot, message.epoch),
             _ => return false,
         };
-        let mut ends = self.running().filter(|node| [packet.from, packet.to].contains(&node.me));
+        let mut ends = self
+            .running()
+            .filter(|node| [packet.from, packet.to].contains(&node.me));
         ends.all(|node| node.control.promised(slot) > epoch)
     }
 
@@ -353,7 +420,8 @@ impl<'a> World<'a> {
     }
 
     fn check_all(&self) -> Verdict {
-        self.awake().try_for_each(|node| self.oracle.check(self.scenario, self.now(), node))
+        self.awake()
+            .try_for_each(|node| self.oracle.check(self.scenario, self.now(), node))
     }
 
     fn find(&self, label: Label) -> Option<usize> {
@@ -387,5 +455,7 @@ impl Hash for World<'_> {
 }
 
 fn all_equal<T: PartialEq>(mut items: impl Iterator<Item = T>) -> bool {
-    items.next().is_none_or(|first| items.all(|item| item == first))
+    items
+        .next()
+        .is_none_or(|first| items.all(|item| item == first))
 }

@@ -32,7 +32,11 @@ impl World<'_> {
         if scenario.has_second_cluster {
             self.perform(Action::CutOff(Set::of(scenario.nodes - 1)))?;
         }
-        for action in [Action::Run(3), Action::Gossip(scenario.all()), Action::Run(10)] {
+        for action in [
+            Action::Run(3),
+            Action::Gossip(scenario.all()),
+            Action::Run(10),
+        ] {
             self.perform(action)?;
         }
         self.network.clear();
@@ -42,15 +46,27 @@ impl World<'_> {
     pub(super) fn fill(&mut self) -> Verdict {
         for key in 0..self.scenario.keys() {
             let slot = slot_of(key);
-            let row = self.node(0).routes.row(slot).expect("every slot has a row").clone();
+            let row = self
+                .node(0)
+                .routes
+                .row(slot)
+                .expect("every slot has a row")
+                .clone();
             let ops = [Op::Set(key), Op::Del(key)];
-            let count = if self.scenario.ops.contains(&Op::Lock(key)) { 2 } else { 1 };
+            let count = if self.scenario.ops.contains(&Op::Lock(key)) {
+                2
+            } else {
+                1
+            };
             for (op, writer) in ops.into_iter().take(count).zip([INITIAL, INITIAL - 1]) {
                 let number = u64::from(2 * INITIAL + 2 * key - writer);
                 let request = Request {
                     slot,
                     epoch: row.epoch,
-                    id: RequestId { coordinator: LOADER, number },
+                    id: RequestId {
+                        coordinator: LOADER,
+                        number,
+                    },
                     watermark: number,
                 };
                 self.with_node(node_of(row.primary()), |node, io| {
@@ -62,11 +78,19 @@ impl World<'_> {
         self.free_results(LOADER)?;
         self.perform(Action::Run(1))?;
         self.end_split()?;
-        self.scenario.prelude.iter().try_for_each(|action| self.perform(*action))
+        self.scenario
+            .prelude
+            .iter()
+            .try_for_each(|action| self.perform(*action))
     }
 
     pub(super) fn endure(&mut self) -> Verdict {
-        let tables = |world: &World| world.awake().map(|node| node.control.table_hash()).collect::<Vec<_>>();
+        let tables = |world: &World| {
+            world
+                .awake()
+                .map(|node| node.control.table_hash())
+                .collect::<Vec<_>>()
+        };
         self.settle(0, |_| true)?;
         self.perform(Action::Stabilize)?;
         self.perform(Action::Run(39))?;
@@ -83,18 +107,28 @@ impl World<'_> {
         };
         let is_served = |slot| {
             self.awake().any(|node| {
-                node.is_primary(slot) && node.routes.is_current(self.now(), slot) && !is_blocked(node, slot)
+                node.is_primary(slot)
+                    && node.routes.is_current(self.now(), slot)
+                    && !is_blocked(node, slot)
             })
         };
         // If both ends of a broken link have committed a row at other nodes, only a relay helps. See "What is not
         // guaranteed" in the crate's documentation.
         let others = || {
             self.awake().filter(|node| {
-                !self.scenario.all().iter().any(|end| self.topology.is_cut(node_of(node.me), end))
+                !self
+                    .scenario
+                    .all()
+                    .iter()
+                    .any(|end| self.topology.is_cut(node_of(node.me), end))
             })
         };
         let needs_relay = |slot| !all_equal(others().map(|node| node.routes.row(slot)));
-        if self.scenario.all_slots().all(|slot| is_served(slot) || needs_relay(slot)) {
+        if self
+            .scenario
+            .all_slots()
+            .all(|slot| is_served(slot) || needs_relay(slot))
+        {
             Ok(())
         } else {
             Err(Violation::Unavailable)
@@ -105,7 +139,10 @@ impl World<'_> {
         self.topology.heal();
         self.topology.awake = self.topology.running;
         self.check_all()?;
-        let late = self.network.extract_if(.., |packet| !packet.content.is_local()).collect();
+        let late = self
+            .network
+            .extract_if(.., |packet| !packet.content.is_local())
+            .collect();
         self.settle(0, |_| true)?;
         self.slow = Set::default();
         if self.scenario.faults.contains(&Fault::Memory) {
@@ -115,7 +152,10 @@ impl World<'_> {
                 .try_for_each(|node| self.perform(Action::Memory(node, Memory::Free)))?;
         }
         if self.scenario.faults.contains(&Fault::Overload) {
-            self.topology.awake.iter().try_for_each(|node| self.perform(Action::Multiply(node, 1)))?;
+            self.topology
+                .awake
+                .iter()
+                .try_for_each(|node| self.perform(Action::Multiply(node, 1)))?;
             // The timers that have already started keep their length.
             self.perform(Action::Run(40))?;
         }
@@ -126,11 +166,18 @@ impl World<'_> {
         if self.scenario.has_transactions() {
             // The watermark of a coordinator that has crashed stays where it is, for much longer than its intents.
             let done = self.oracle.done;
-            done.iter().try_for_each(|op| self.free_results(coordinator(op)))?;
+            done.iter()
+                .try_for_each(|op| self.free_results(coordinator(op)))?;
             self.run_until(|world| {
-                Ok(world.awake().flat_map(|node| &node.shards).all(|shard| shard.lock_bytes() == 0))
+                Ok(world
+                    .awake()
+                    .flat_map(|node| &node.shards)
+                    .all(|shard| shard.lock_bytes() == 0))
             })?;
-            self.oracle.abandoned.iter().try_for_each(|op| self.free_results(coordinator(op)))?;
+            self.oracle
+                .abandoned
+                .iter()
+                .try_for_each(|op| self.free_results(coordinator(op)))?;
         }
         self.run_until(|world| Ok(world.is_in_place() && world.awake().all(Node::is_idle)))?;
         self.check_replicas()
@@ -152,7 +199,9 @@ impl World<'_> {
     }
 
     fn is_in_place(&self) -> bool {
-        self.scenario.all_slots().all(|slot| self.is_with_owners(slot))
+        self.scenario
+            .all_slots()
+            .all(|slot| self.is_with_owners(slot))
     }
 
     /// Returns whether all nodes route a slot to its owners, and exactly those serve it.
@@ -160,7 +209,9 @@ impl World<'_> {
         self.awake().all(|node| {
             let owners = node.view.owners(slot);
             node.routes.row(slot).is_some_and(|row| *row.isr == *owners)
-                && owners.iter().all(|owner| self.topology.awake.has(node_of(*owner)))
+                && owners
+                    .iter()
+                    .all(|owner| self.topology.awake.has(node_of(*owner)))
                 && node.routes.is_current(self.now(), slot) == owners.contains(&node.me)
         }) && self.has_one_row(slot)
     }
@@ -170,36 +221,54 @@ impl World<'_> {
         let polls = std::mem::take(&mut self.io.polls);
         for node in self.topology.awake.iter() {
             let ids = self.attempts.values().map(|attempt| attempt.id);
-            let open: Arc<[_]> =
-                ids.filter(|id| polls.contains(&(self.node(node).me, id.coordinator))).collect();
+            let open: Arc<[_]> = ids
+                .filter(|id| polls.contains(&(self.node(node).me, id.coordinator)))
+                .collect();
             if !open.is_empty() {
                 self.with_node(node, |node, io| node.renew(io, &open))?;
             }
         }
         for op in 0..self.scenario.ops.len() as u8 {
-            for _ in 0..if self.attempts.contains_key(&op) { TRANSACTION_REQUESTS } else { 1 } {
-                if let Some(node) = self.topology.awake.iter().find(|node| self.may_submit(op, *node)) {
+            for _ in 0..if self.attempts.contains_key(&op) {
+                TRANSACTION_REQUESTS
+            } else {
+                1
+            } {
+                if let Some(node) = self
+                    .topology
+                    .awake
+                    .iter()
+                    .find(|node| self.may_submit(op, *node))
+                {
                     self.call(op, node)?;
                 }
             }
         }
-        Ok(usize::from(self.oracle.done.union(self.oracle.abandoned).len()) == self.scenario.ops.len())
+        Ok(
+            usize::from(self.oracle.done.union(self.oracle.abandoned).len())
+                == self.scenario.ops.len(),
+        )
     }
 
     fn free_results(&mut self, coordinator: Instance) -> Verdict {
         let notice = || Content::Notice(Notice::Watermark(coordinator, u64::MAX));
-        self.topology
-            .awake
-            .iter()
-            .try_for_each(|node| self.with_node(node, |node, io| node.receive(io, coordinator, notice())))
+        self.topology.awake.iter().try_for_each(|node| {
+            self.with_node(node, |node, io| node.receive(io, coordinator, notice()))
+        })
     }
 
     fn check_replicas(&self) -> Verdict {
         let is_agreed = |key| {
             all_equal(
-                self.awake().filter(|node| node.can_read(self.now(), key)).map(|node| node.store.entry(key)),
+                self.awake()
+                    .filter(|node| node.can_read(self.now(), key))
+                    .map(|node| node.store.entry(key)),
             )
         };
-        if (0..self.scenario.keys()).all(is_agreed) { Ok(()) } else { Err(Violation::Diverged) }
+        if (0..self.scenario.keys()).all(is_agreed) {
+            Ok(())
+        } else {
+            Err(Violation::Diverged)
+        }
     }
 }

@@ -76,10 +76,15 @@ fn crash_of_joining_node(setup: Setup) {
 }
 
 fn zone_loss(setup: Setup) {
-    let setup = Setup { zones: Some(3), ..setup };
+    let setup = Setup {
+        zones: Some(3),
+        ..setup
+    };
     simulate(setup, |run| {
         let zone = setup.zone(run.pick_host());
-        let victims: Vec<Host> = (0..setup.nodes).filter(|host| setup.zone(*host) == zone).collect();
+        let victims: Vec<Host> = (0..setup.nodes)
+            .filter(|host| setup.zone(*host) == zone)
+            .collect();
         crash_under_load(run, &victims);
         assert_failover(run, &victims);
     });
@@ -100,7 +105,9 @@ fn pauses_of_lowest_id(setup: Setup) {
 fn short_stalls_cause_no_election(setup: Setup) {
     simulate(setup, |run| {
         run.load_slots_of(&[0]);
-        let phases: Vec<Ms> = (0..setup.nodes).map(|_| run.cluster.rng.random_range(0..10)).collect();
+        let phases: Vec<Ms> = (0..setup.nodes)
+            .map(|_| run.cluster.rng.random_range(0..10))
+            .collect();
         for tenth in 0..100 {
             for (host, phase) in phases.iter().enumerate() {
                 match (tenth + phase) % 10 {
@@ -165,14 +172,24 @@ fn pause_repeatedly(run: &mut Run, victim: Host) {
 pub(super) fn assert_failover(run: &mut Run, victims: &[Host]) {
     run.settle();
     run.assert_writes_met_elections();
-    assert!(run.report().replays > 0, "no write was retried after it had been applied");
+    assert!(
+        run.report().replays > 0,
+        "no write was retried after it had been applied"
+    );
     let needs_gossip = run.cluster.setup.nodes == 2 && victims == [0];
-    run.assert_waits_within(if needs_gossip { GOSSIP_FAILOVER_MS_MAX } else { FAILOVER_MS_MAX });
+    run.assert_waits_within(if needs_gossip {
+        GOSSIP_FAILOVER_MS_MAX
+    } else {
+        FAILOVER_MS_MAX
+    });
 }
 
 /// Returns whether `instance` occurs anywhere in the state of a node's machines, all of which `Hash` visits.
 fn mentions(node: &Node, instance: Instance) -> bool {
-    let mut search = Search { instance, matches: 0 };
+    let mut search = Search {
+        instance,
+        matches: 0,
+    };
     (&node.control, &node.routes, &node.shards).hash(&mut search);
     search.finish() > 0
 }

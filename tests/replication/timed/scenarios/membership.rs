@@ -81,8 +81,11 @@ fn leave(setup: Setup) {
 
 /// A node starts as soon as it has exited, and the next one leaves as soon as the cluster is healthy.
 pub(super) fn rolling_restart(setup: Setup) {
-    let restarts =
-        if setup.is_large() { variable("RESTARTS").unwrap_or(RESTARTS) as usize } else { setup.nodes };
+    let restarts = if setup.is_large() {
+        variable("RESTARTS").unwrap_or(RESTARTS) as usize
+    } else {
+        setup.nodes
+    };
     simulate(setup, |run| {
         for host in 0..restarts {
             remove_node(run, host);
@@ -99,14 +102,18 @@ pub(super) fn add_node(run: &mut Run, host: Host) {
     run.cluster.start(&[host]);
     let view = run.cluster.final_view();
     let me = run.cluster.node(host).me;
-    let slots: Vec<Slot> = Slot::all().filter(|slot| view.owners(*slot).contains(&me)).collect();
+    let slots: Vec<Slot> = Slot::all()
+        .filter(|slot| view.owners(*slot).contains(&me))
+        .collect();
     move_slots(run, host, &slots, |run| run.cluster.is_healthy());
 }
 
 pub(super) fn remove_node(run: &mut Run, host: Host) {
     run.cluster.leave(host);
     let slots = run.slots_where(host, |isr| isr.contains(&host));
-    move_slots(run, host, &slots, |run| run.cluster.node(host).control.is_drained());
+    move_slots(run, host, &slots, |run| {
+        run.cluster.node(host).control.is_drained()
+    });
     run.cluster.exit(host);
 }
 
@@ -118,7 +125,10 @@ fn move_slots(run: &mut Run, host: Host, slots: &[Slot], is_done: impl Fn(&Run) 
     run.wait_until(is_done);
     run.assert_writes_met_elections();
     let duration = run.report().last_transfer.saturating_sub(start);
-    assert!(transfers == 0 || duration >= TRANSFERS_MS, "the transfers took only {duration} ms");
+    assert!(
+        transfers == 0 || duration >= TRANSFERS_MS,
+        "the transfers took only {duration} ms"
+    );
 }
 
 /// Makes the transfers that the ring now requires take at least [`TRANSFERS_MS`], and returns their number.
@@ -128,9 +138,17 @@ pub(super) fn pace_transfers(run: &mut Run) -> usize {
         let row = run.cluster.node(host_of(owner)).routes.row(slot);
         row.is_none_or(|row| !row.isr.contains(&owner))
     };
-    let learners = |slot| view.owners(slot).iter().filter(|owner| lacks(slot, **owner)).count();
+    let learners = |slot| {
+        view.owners(slot)
+            .iter()
+            .filter(|owner| lacks(slot, **owner))
+            .count()
+    };
     let transfers = Slot::all().map(learners).sum();
     // The count is an estimate, so the pace has a margin.
-    run.cluster.world.rate_limit.set(transfers, TRANSFERS_MS + TRANSFERS_MS / 20);
+    run.cluster
+        .world
+        .rate_limit
+        .set(transfers, TRANSFERS_MS + TRANSFERS_MS / 20);
     transfers
 }

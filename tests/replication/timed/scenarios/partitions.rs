@@ -24,18 +24,31 @@ at_every_size! {
 const RELAY_MS: Ms = 2000;
 
 /// The hashes of the keys that the two sides of a partition write in one slot.
-const CONFLICTS: [[&[u16]; 2]; 5] =
-    [[&[2], &[]], [&[], &[2]], [&[2], &[3]], [&[2, 3, 4], &[4, 5]], [&[2, 3], &[3, 4, 5]]];
+const CONFLICTS: [[&[u16]; 2]; 5] = [
+    [&[2], &[]],
+    [&[], &[2]],
+    [&[2], &[3]],
+    [&[2, 3, 4], &[4, 5]],
+    [&[2, 3], &[3, 4, 5]],
+];
 
 fn broken_link(setup: Setup) {
     simulate(setup, |run| {
         let far = run.pick_host();
-        let shared_with = |near| run.slots_where(far, |isr| isr.contains(&near) && isr.contains(&far));
+        let shared_with =
+            |near| run.slots_where(far, |isr| isr.contains(&near) && isr.contains(&far));
         let others = run.cluster.hosts_except(&[far]);
-        let near = others.into_iter().find(|near| !shared_with(*near).is_empty()).expect("a co-owner");
+        let near = others
+            .into_iter()
+            .find(|near| !shared_with(*near).is_empty())
+            .expect("a co-owner");
         let slots = shared_with(near);
         // A client at either end would wait for the relay if the other end becomes the primary.
-        let ends = if setup.nodes == 2 { vec![far] } else { vec![near, far] };
+        let ends = if setup.nodes == 2 {
+            vec![far]
+        } else {
+            vec![near, far]
+        };
         run.load(&slots, &ends);
         run.cluster.impair(Fault::Drop, &[near], &[far]);
         run.wait(RELAY_MS);
@@ -76,7 +89,8 @@ fn short_cut_loses_nothing(setup: Setup) {
             let slots = run.slots_where(victim, |isr| isr.contains(&victim));
             run.cluster.cut_off(fault, &[victim]);
             for key in slots.into_iter().take(20).map(|slot| Key { slot, hash: 2 }) {
-                run.cluster.submit(victim, Operation::Write(Increment::new(key, 1)));
+                run.cluster
+                    .submit(victim, Operation::Write(Increment::new(key, 1)));
                 *run.expected.entry(key).or_default() += 1;
             }
             run.wait(700);
@@ -95,16 +109,22 @@ fn long_cut_loses_only_writes_of_loser(setup: Setup) {
 
 /// A third of the nodes is cut off. Below 10 nodes, that is the previous scenario.
 fn partition_loses_only_writes_of_loser(setup: Setup) {
-    simulate(setup, |run| diverge_and_merge(run, &Vec::from_iter(1..=setup.nodes / 3)));
+    simulate(setup, |run| {
+        diverge_and_merge(run, &Vec::from_iter(1..=setup.nodes / 3))
+    });
 }
 
 /// Both sides write, in slots that have no other clients. The audit finds any loss in the remaining keys.
 fn diverge_and_merge(run: &mut Run, minority: &[Host]) {
     run.load_slots_of(minority);
-    let slots = Slot::all().step_by(8).filter(|slot| !run.has_clients(*slot));
+    let slots = Slot::all()
+        .step_by(8)
+        .filter(|slot| !run.has_clients(*slot));
     let conflicts: Vec<_> = slots.zip(CONFLICTS.into_iter().cycle()).collect();
     let writes = |side: usize, amount| -> Vec<Increment> {
-        let keys = conflicts.iter().flat_map(|(slot, sides)| keys(*slot, sides[side]));
+        let keys = conflicts
+            .iter()
+            .flat_map(|(slot, sides)| keys(*slot, sides[side]));
         keys.map(|key| Increment::new(key, amount)).collect()
     };
     run.write(0, &writes(0, 1));
@@ -119,14 +139,19 @@ fn diverge_and_merge(run: &mut Run, minority: &[Host]) {
     run.cluster.heal();
     run.settle();
     run.assert_waits_within(GOSSIP_FAILOVER_MS_MAX);
-    conflicts.into_iter().for_each(|(slot, sides)| assert_merged(run, slot, sides));
+    conflicts
+        .into_iter()
+        .for_each(|(slot, sides)| assert_merged(run, slot, sides));
 }
 
 /// Asserts that each key has its last value or none, and that one side has written all of the lost keys.
 fn assert_merged(run: &mut Run, slot: Slot, sides: [&[u16]; 2]) {
     let mut lost = Vec::new();
     for key in keys(slot, &sides.concat()) {
-        let count = run.cluster.nodes().find_map(|node| node.read(run.now(), key));
+        let count = run
+            .cluster
+            .nodes()
+            .find_map(|node| node.read(run.now(), key));
         if count == Some(0) {
             lost.push(key.hash);
             run.expected.insert(key, 0);
@@ -134,7 +159,10 @@ fn assert_merged(run: &mut Run, slot: Slot, sides: [&[u16]; 2]) {
         assert_eq!(count, Some(run.expected[&key]), "{key:?} is stale");
     }
     let is_loser = |written: &[u16]| lost.iter().all(|hash| written.contains(hash));
-    assert!(sides.into_iter().any(is_loser), "{slot:?} lost {lost:?} after writes to {sides:?}");
+    assert!(
+        sides.into_iter().any(is_loser),
+        "{slot:?} lost {lost:?} after writes to {sides:?}"
+    );
 }
 
 fn keys(slot: Slot, hashes: &[u16]) -> impl Iterator<Item = Key> {

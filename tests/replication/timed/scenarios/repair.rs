@@ -55,15 +55,21 @@ fn node_resigns_and_restarts_without_being_replaced() {
 
 #[test]
 fn last_replica_of_leaving_node_moves_without_delay() {
-    simulate(Setup { copies: 1, ..Setup::of(3) }, |run| {
-        tell_all(run, &Input::Memory(Memory::Evicting));
-        let start = run.now();
-        run.cluster.tell(1, Input::Resign);
-        remove_node(run, 1);
-        assert!(run.now() - start < REPAIR_DELAY_MS);
-        tell_all(run, &Input::RepairNow);
-        run.assert_waits_within(HANDOVER_MS_MAX);
-    });
+    simulate(
+        Setup {
+            copies: 1,
+            ..Setup::of(3)
+        },
+        |run| {
+            tell_all(run, &Input::Memory(Memory::Evicting));
+            let start = run.now();
+            run.cluster.tell(1, Input::Resign);
+            remove_node(run, 1);
+            assert!(run.now() - start < REPAIR_DELAY_MS);
+            tell_all(run, &Input::RepairNow);
+            run.assert_waits_within(HANDOVER_MS_MAX);
+        },
+    );
 }
 
 #[test]
@@ -75,7 +81,12 @@ fn primary_keeps_no_backlog_for_learner_that_gave_up() {
         tell_all(run, &Input::Memory(Memory::Evicting));
         run.fill();
         run.wait(2 * HEARTBEAT_MS);
-        assert!(run.cluster.nodes().flat_map(|node| &node.shards).all(Logs::is_idle));
+        assert!(
+            run.cluster
+                .nodes()
+                .flat_map(|node| &node.shards)
+                .all(Logs::is_idle)
+        );
 
         tell_all(run, &Input::RepairNow);
         run.wait_until(|run| run.cluster.node(1).control.is_drained());
@@ -84,7 +95,10 @@ fn primary_keeps_no_backlog_for_learner_that_gave_up() {
 }
 
 pub(super) fn tell_all(run: &mut Run, input: &Input) {
-    run.cluster.hosts_except(&[]).into_iter().for_each(|host| run.cluster.tell(host, input.clone()));
+    run.cluster
+        .hosts_except(&[])
+        .into_iter()
+        .for_each(|host| run.cluster.tell(host, input.clone()));
 }
 
 #[track_caller]

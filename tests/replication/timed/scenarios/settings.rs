@@ -11,9 +11,18 @@ use crate::network::Fault;
 use crate::store::{Increment, Key};
 use crate::{GOSSIP_FAILOVER_MS_MAX, HANDOVER_MS_MAX};
 
-const ONE_COPY: Setup = Setup { copies: 1, ..Setup::of(3) };
-const THREE_COPIES: Setup = Setup { copies: 3, ..Setup::of(5) };
-const QUORUM: Setup = Setup { quorum: 2, ..Setup::of(3) };
+const ONE_COPY: Setup = Setup {
+    copies: 1,
+    ..Setup::of(3)
+};
+const THREE_COPIES: Setup = Setup {
+    copies: 3,
+    ..Setup::of(5)
+};
+const QUORUM: Setup = Setup {
+    quorum: 2,
+    ..Setup::of(3)
+};
 
 #[test]
 fn join_with_one_copy_loses_nothing() {
@@ -31,7 +40,11 @@ fn crash_with_one_copy_empties_only_slots_of_victim() {
         let lost = run.slots_where(0, |isr| isr == [victim]);
         run.cluster.crash(victim);
         run.load(&lost, &[victim]);
-        for (_, count) in run.expected.iter_mut().filter(|(key, _)| lost.binary_search(&key.slot).is_ok()) {
+        for (_, count) in run
+            .expected
+            .iter_mut()
+            .filter(|(key, _)| lost.binary_search(&key.slot).is_ok())
+        {
             *count = 0;
         }
         run.settle();
@@ -59,9 +72,19 @@ fn minority_without_quorum_refuses_writes_and_loses_nothing() {
         run.load_slots_of(&[victim]);
         run.cluster.cut_off(Fault::Drop, &[victim]);
         run.settle();
-        let writes = keys.iter().map(|key| Operation::Write(Increment::new(*key, 1)));
-        assert!(run.call(victim, writes).iter().all(|outcome| *outcome == Err(Refusal::NoQuorum)));
-        assert!(run.call(victim, keys.into_iter().map(Operation::Read)).iter().all(Result::is_ok));
+        let writes = keys
+            .iter()
+            .map(|key| Operation::Write(Increment::new(*key, 1)));
+        assert!(
+            run.call(victim, writes)
+                .iter()
+                .all(|outcome| *outcome == Err(Refusal::NoQuorum))
+        );
+        assert!(
+            run.call(victim, keys.into_iter().map(Operation::Read))
+                .iter()
+                .all(Result::is_ok)
+        );
         run.cluster.heal();
         assert_failover(run, &[victim]);
     });
