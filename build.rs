@@ -1,4 +1,5 @@
-//! Finds the commit that `shoal --version` shows. `GIT_COMMIT` supplies it where there is no repository.
+//! Finds the commit that `shoal --version` shows. `GIT_COMMIT` supplies it where there is no
+//! repository.
 
 use std::path::Path;
 use std::process::Command;
@@ -26,7 +27,8 @@ fn packaged() -> Option<String> {
 }
 
 fn checked_out() -> Option<String> {
-    // `--git-dir` keeps git from finding the repository of a project that has vendored these sources.
+    // `--git-dir` keeps git from finding the repository of a project that has vendored these
+    // sources.
     let arguments = [
         "--git-dir=.git",
         "rev-parse",

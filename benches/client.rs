@@ -5,8 +5,8 @@
 //! - Batch reads, compared with Redis.
 //! - Failover.
 //!
-//! The nodes run the release binary built by `make dist`. The benchmark alternates between setups in short
-//! rounds, so that background noise affects all setups equally.
+//! The nodes run the release binary built by `make dist`. The benchmark alternates between setups
+//! in short rounds, so that background noise affects all setups equally.
 
 use std::error::Error;
 use std::time::{Duration, Instant};
@@ -25,8 +25,8 @@ const CALLERS: usize = 64;
 const VALUE: &str = "a value of one hundred bytes, as many are: names, numbers, a session, a small piece of a page, a count..";
 const KEYS: usize = 10_000;
 
-/// A benchmark setup and its measurements. Each round is stored as `[elapsed time, keys read, server CPU
-/// time, client CPU time]`, with times in seconds.
+/// A benchmark setup and its measurements. Each round is stored as `[elapsed time, keys read,
+/// server CPU time, client CPU time]`, with times in seconds.
 struct Subject {
     name: &'static str,
     rounds: Vec<[f64; 4]>,
@@ -84,8 +84,8 @@ fn print(title: &str, subjects: &[Subject]) {
     }
 }
 
-/// Runs one round with `callers` concurrent callers, each of which issues one read at a time. Returns the
-/// total number of reads.
+/// Runs one round with `callers` concurrent callers, each of which issues one read at a time.
+/// Returns the total number of reads.
 async fn run_callers(
     callers: usize,
     read: impl AsyncFn(usize, usize) -> Result<()>,
@@ -135,7 +135,8 @@ fn pids(cluster: &Cluster) -> Vec<u32> {
     cluster.running().map(Node::pid).collect()
 }
 
-/// Kills a node, then measures latency and counts failures for the calls that start in the next two seconds.
+/// Kills a node, then measures latency and counts failures for the calls that start in the next two
+/// seconds.
 async fn node_failure() -> Result<()> {
     let (mut latencies, mut failed) = (Vec::new(), 0);
     for _ in 0..ROUNDS {

@@ -1,8 +1,9 @@
-//! Measures failure detection time: from `kill -9` of one node until every other node has reported it dead.
+//! Measures failure detection time: from `kill -9` of one node until every other node has reported
+//! it dead.
 //!
-//! Runs real processes on loopback and watches the event stream of every surviving node. Between trials,
-//! restarts the killed node and waits for the cluster to be ready. Flags: `--trials N`, `--nodes N` (run
-//! only this cluster size), `--detection PROFILE`.
+//! Runs real processes on loopback and watches the event stream of every surviving node. Between
+//! trials, restarts the killed node and waits for the cluster to be ready. Flags: `--trials N`,
+//! `--nodes N` (run only this cluster size), `--detection PROFILE`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -72,8 +73,8 @@ fn kill(cluster: &mut Cluster, victim: usize, trial: usize) -> Measurements {
             }
         });
     }
-    // Nodes probe each other every 100 to 500 ms. Vary the delay, so that each trial kills the node at a
-    // different point in that interval.
+    // Nodes probe each other every 100 to 500 ms. Vary the delay, so that each trial kills the node
+    // at a different point in that interval.
     thread::sleep(Duration::from_millis(200 + trial as u64 * 37 % 500));
     let killed = Instant::now();
     cluster.kill(victim);

@@ -1,8 +1,10 @@
-//! Measures each node's CPU usage in an idle cluster, and how long a new cluster takes to become ready.
+//! Measures each node's CPU usage in an idle cluster, and how long a new cluster takes to become
+//! ready.
 //!
-//! Runs real processes on loopback and measures their user and system CPU time, so other load on the machine
-//! has little effect. Flags: `--nodes N` (run only this cluster size), `--rounds N`, `--seconds N` (idle time
-//! per round), `--base BINARY` (also measure another build, in alternating rounds).
+//! Runs real processes on loopback and measures their user and system CPU time, so other load on
+//! the machine has little effect. Flags: `--nodes N` (run only this cluster size), `--rounds N`,
+//! `--seconds N` (idle time per round), `--base BINARY` (also measure another build, in alternating
+//! rounds).
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -63,8 +65,8 @@ fn main() {
     }
 }
 
-/// Starts a cluster and leaves it idle. Returns the mean CPU usage per node, as a percentage of one core, and
-/// the time that the cluster took to become fully replicated.
+/// Starts a cluster and leaves it idle. Returns the mean CPU usage per node, as a percentage of one
+/// core, and the time that the cluster took to become fully replicated.
 fn measure_idle(binary: &str, size: usize, time: Duration) -> (f64, Duration) {
     let starting = Instant::now();
     let cluster = Cluster::start_with_binary(binary, size, &[]);

@@ -1,8 +1,8 @@
 //! Measures the memory usage of entries: `make bench NAME=memory`.
 //!
-//! Reports resident memory (RSS), minus the RSS of a process with an empty store. The program re-executes
-//! itself so that each case runs in a fresh process. The last cases measure a real node, filled over HTTP,
-//! instead of a standalone store.
+//! Reports resident memory (RSS), minus the RSS of a process with an empty store. The program
+//! re-executes itself so that each case runs in a fresh process. The last cases measure a real
+//! node, filled over HTTP, instead of a standalone store.
 
 #[cfg(feature = "jemalloc")]
 #[path = "../src/allocator.rs"]
@@ -153,8 +153,9 @@ fn bounded(name: &str, total: usize, size: fn(usize) -> usize) -> Outcome {
     report(name, &store, empty, size)
 }
 
-/// Fills a node in phases that alternate between small and large values. The allocator groups pages by
-/// allocation size, so a phase can reuse the previous one's pages only after defragmentation. A standalone store has none.
+/// Fills a node in phases that alternate between small and large values. The allocator groups pages
+/// by allocation size, so a phase can reuse the previous one's pages only after defragmentation. A
+/// standalone store has none.
 fn churn() -> Outcome {
     const SIZES: [fn(usize) -> usize; 7] = [
         |random| 40 + random % 40,
@@ -171,8 +172,8 @@ fn churn() -> Outcome {
         .try_for_each(|size| fill_node(&node, &format!("{} B in turn", size(0)), 2 * BUDGET, size))
 }
 
-/// Fills the store from four threads. The threads stay alive during the measurement, so that the allocator's
-/// per-thread memory is included.
+/// Fills the store from four threads. The threads stay alive during the measurement, so that the
+/// allocator's per-thread memory is included.
 fn threads() -> Outcome {
     const THREADS: usize = 4;
     let store = Store::new(config(BUDGET));
@@ -200,8 +201,8 @@ fn threads() -> Outcome {
     })
 }
 
-/// Starts a node that has a 128 MiB memory budget. Returns it with its resident bytes once it is ready, because
-/// what it allocates at startup is not part of the budget.
+/// Starts a node that has a 128 MiB memory budget. Returns it with its resident bytes once it is
+/// ready, because what it allocates at startup is not part of the budget.
 fn start_node() -> Result<(Cluster, usize), Box<dyn Error>> {
     let cluster = Cluster::start_with(1, &["--max-memory", "128MiB"]);
     let empty = resident(&cluster[1].pid().to_string())?;
@@ -257,8 +258,8 @@ fn fill_node(
     }
 }
 
-/// Prints the ratio of resident memory to the budget twice: immediately, and after a few seconds of light
-/// write load. The delay gives the allocator time to return freed memory to the OS.
+/// Prints the ratio of resident memory to the budget twice: immediately, and after a few seconds of
+/// light write load. The delay gives the allocator time to return freed memory to the OS.
 fn report(name: &str, store: &Store, empty: usize, size: fn(usize) -> usize) -> Outcome {
     let ratio = || resident("self").map(|bytes| bytes.saturating_sub(empty) as f64 / BUDGET as f64);
     let initial = ratio()?;
@@ -348,7 +349,8 @@ fn peak_mib(process: &str) -> Result<usize, Box<dyn Error>> {
     Ok(line.trim().trim_end_matches(" kB").parse::<usize>()? >> 10)
 }
 
-/// The resident memory of a process in bytes, from the second field of `/proc/PID/statm` (in 4 KiB pages).
+/// The resident memory of a process in bytes, from the second field of `/proc/PID/statm` (in 4 KiB
+/// pages).
 fn resident(process: &str) -> Result<usize, Box<dyn Error>> {
     let statm = fs::read_to_string(format!("/proc/{process}/statm"))?;
     let pages: usize = statm

@@ -1,7 +1,8 @@
-//! Fuzz targets for the parsers of untrusted input. They are run by cargo-fuzz (`tests/fuzz`, with the
-//! `fuzzing` feature) and by the seeded test below.
+//! Fuzz targets for the parsers of untrusted input. They are run by cargo-fuzz (`tests/fuzz`, with
+//! the `fuzzing` feature) and by the seeded test below.
 //!
-//! Invariant: a target returns without panicking for any input. Each target may also assert other properties.
+//! Invariant: a target returns without panicking for any input. Each target may also assert other
+//! properties.
 
 /// One fuzz target.
 #[derive(Clone, Copy)]

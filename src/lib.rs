@@ -1,13 +1,13 @@
 //! shoal: a gossip-based peer-to-peer cache.
 //!
-//! All nodes have the same role. A node starts with the address of any peer and discovers the others with
-//! SWIM over UDP. Keys are distributed over 16384 hash slots, and every node serves both HTTP and the Redis
-//! protocol.
+//! All nodes have the same role. A node starts with the address of any peer and discovers the
+//! others with SWIM over UDP. Keys are distributed over 16384 hash slots, and every node serves
+//! both HTTP and the Redis protocol.
 //!
 //! # Layers
 //!
-//! A module never imports from a higher layer, even in tests. Each module in layers 0 to 2 is a separate
-//! crate, so it is not recompiled when a higher layer changes.
+//! A module never imports from a higher layer, even in tests. Each module in layers 0 to 2 is a
+//! separate crate, so it is not recompiled when a higher layer changes.
 //!
 //! | layer | module | responsibility |
 //! | --- | --- | --- |
@@ -40,31 +40,35 @@
 //! # A read
 //!
 //! `edge` accepts the connection, and `http/client/keys.rs` parses the path into a [`types::Key`].
-//! [`node::Node::perform`] looks up the *in-sync replica set* (ISR) of the key's slot. A node in the ISR reads
-//! from its own [`store::Store`] while it has a lease from each of the others (`replication-driver/shard.rs`). Any other
-//! node forwards the request over a `link`, and retries it until its deadline (`node/coordinator.rs`).
+//! [`node::Node::perform`] looks up the *in-sync replica set* (ISR) of the key's slot. A node in
+//! the ISR reads from its own [`store::Store`] while it has a lease from each of the others
+//! (`replication-driver/shard.rs`). Any other node forwards the request over a `link`, and retries
+//! it until its deadline (`node/coordinator.rs`).
 //!
 //! # A write
 //!
-//! The slot's primary runs the write (`node/executor.rs`), and appends its effects and its result to the slot's
-//! log. The record goes to the other replicas in an ordered stream (`replication-driver/outbox.rs`), and the primary
-//! replies once all have it. If the store is full, it evicts its least recently used entries
-//! (`store/shard.rs`), and those deletes are replicated too.
+//! The slot's primary runs the write (`node/executor.rs`), and appends its effects and its result
+//! to the slot's log. The record goes to the other replicas in an ordered stream
+//! (`replication-driver/outbox.rs`), and the primary replies once all have it. If the store is
+//! full, it evicts its least recently used entries (`store/shard.rs`), and those deletes are
+//! replicated too.
 //!
-//! A command such as `INCR`, or a transaction, is a [`commands::Program`], and takes the same path. A Lua script
-//! is a call in such a program (`resp/eval.rs`, `scripts/atomic.rs`).
+//! A command such as `INCR`, or a transaction, is a [`commands::Program`], and takes the same path.
+//! A Lua script is a call in such a program (`resp/eval.rs`, `scripts/atomic.rs`).
 //!
 //! # A node failure
 //!
-//! After 600 ms of silence, elections remove the node from its ISRs (`replication/control`), and requests go on.
-//! Its replicas are then replaced:
+//! After 600 ms of silence, elections remove the node from its ISRs (`replication/control`), and
+//! requests go on. Its replicas are then replaced:
 //!
-//! 1. The foca crate implements SWIM. It probes members and times out suspects (`gossip/machine.rs`).
-//! 2. `gossip/machine/view.rs` classifies the member as dead, and `gossip/members.rs` records the change.
-//!    foca calls this state `Down`, and the APIs call it `unhealthy`.
-//! 3. Every node switches to the same new ring (`membership/ring_change.rs`). [`ring::Ring::with_zones`]
-//!    computes the new owners.
-//! 4. The new owners copy their slots (`replication-driver/transfer.rs`), and elections add them to the ISRs.
+//! 1. The foca crate implements SWIM. It probes members and times out suspects
+//!    (`gossip/machine.rs`).
+//! 2. `gossip/machine/view.rs` classifies the member as dead, and `gossip/members.rs` records the
+//!    change. foca calls this state `Down`, and the APIs call it `unhealthy`.
+//! 3. Every node switches to the same new ring (`membership/ring_change.rs`).
+//!    [`ring::Ring::with_zones`] computes the new owners.
+//! 4. The new owners copy their slots (`replication-driver/transfer.rs`), and elections add them to
+//!    the ISRs.
 //!
 //! [`replication`] specifies the protocol, and `CONTRIBUTING.md` explains where to add new code.
 

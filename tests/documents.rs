@@ -17,8 +17,8 @@ fn collect_sources(dir: &Path, text: &mut String) {
     }
 }
 
-/// Returns `true` if `word` looks like a test name: it is in snake case, has at least four parts, and is not
-/// a metric name.
+/// Returns `true` if `word` looks like a test name: it is in snake case, has at least four parts,
+/// and is not a metric name.
 fn is_test_name(word: &str) -> bool {
     !word.starts_with("shoal_")
         && word.matches('_').count() >= 3
@@ -163,7 +163,8 @@ fn stated_limits_are_those_of_the_code() {
     }
 }
 
-/// Writes the value of a constant as the docs do. Most limits are private, so they are read from the source.
+/// Writes the value of a constant as the docs do. Most limits are private, so they are read from
+/// the source.
 fn as_documented(name: &str, expression: &str) -> String {
     let expression = expression.trim().trim_end_matches(')');
     let sizes = [(" << 10", "KiB"), (" << 20", "MiB"), (" * MIB", "MiB")];

@@ -1,5 +1,5 @@
-//! A background writer that simulates production traffic during a scenario: the cluster's memory stays full,
-//! and keys expire continuously.
+//! A background writer that simulates production traffic during a scenario: the cluster's memory
+//! stays full, and keys expire continuously.
 
 use std::net::SocketAddr;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -12,8 +12,8 @@ use shoal_kit::node::batch;
 const INTERVAL: Duration = Duration::from_millis(20);
 const WRITES_PER_INTERVAL: usize = 20;
 
-/// Writes up to 1000 new keys per second until the writer is dropped. Half of the keys expire after a second.
-/// The other half have a long TTL, so they fill the memory and cause evictions.
+/// Writes up to 1000 new keys per second until the writer is dropped. Half of the keys expire after
+/// a second. The other half have a long TTL, so they fill the memory and cause evictions.
 pub(super) struct Writer {
     _stop: mpsc::Sender<()>,
 }

@@ -1,13 +1,15 @@
-//! Measures the impact on clients when nodes crash, pause, leave, restart or join. Runs real processes under
-//! load, and verifies the responses: `GET` and `PUT` over HTTP, and `INCR` and a script over the Redis protocol.
+//! Measures the impact on clients when nodes crash, pause, leave, restart or join. Runs real
+//! processes under load, and verifies the responses: `GET` and `PUT` over HTTP, and `INCR` and a
+//! script over the Redis protocol.
 //!
-//! `make bench NAME=failure` runs all scenarios, and `make bench NAME=failure FLAGS="kill partition"` runs only the
-//! named ones. The run fails if a check fails. `partition` requires iproute2, iptables and permission to
-//! create namespaces.
+//! `make bench NAME=failure` runs all scenarios, and `make bench NAME=failure FLAGS="kill
+//! partition"` runs only the named ones. The run fails if a check fails. `partition` requires
+//! iproute2, iptables and permission to create namespaces.
 //!
-//! In every scenario except `copies-cost` and `partition`, the cluster's memory is full and keys expire
-//! continuously. With `--not-full`, the cluster holds only the keys that the scenario verifies. To measure
-//! the hit ratio before and after a node is killed, run `make bench NAME=full FLAGS=hot`.
+//! In every scenario except `copies-cost` and `partition`, the cluster's memory is full and keys
+//! expire continuously. With `--not-full`, the cluster holds only the keys that the scenario
+//! verifies. To measure the hit ratio before and after a node is killed, run
+//! `make bench NAME=full FLAGS=hot`.
 
 mod background;
 mod cost;
@@ -129,7 +131,8 @@ impl Checks {
         self.0.extend(counters.report("during the change"));
     }
 
-    /// Checks that every key has its latest value. Also checks that every 50th key has two replicas.
+    /// Checks that every key has its latest value. Also checks that every 50th key has two
+    /// replicas.
     fn check_keys(&mut self, cluster: &Cluster, keys: &Keys) {
         const STEP: usize = 50;
         let node = cluster.running().next().expect("a node should be running");
@@ -147,8 +150,8 @@ impl Checks {
     }
 }
 
-/// Starts a cluster and stores `keys` keys for the scenario to verify. By default, also fills the cluster's
-/// memory first and starts a background writer. `--not-full` skips both steps.
+/// Starts a cluster and stores `keys` keys for the scenario to verify. By default, also fills the
+/// cluster's memory first and starts a background writer. `--not-full` skips both steps.
 fn preloaded_cluster(nodes: usize, keys: usize) -> (Cluster, Arc<Keys>, Option<Writer>) {
     let cluster = Cluster::start_with(nodes, &[&memory_flag(nodes, keys)]);
     if is_full() {
@@ -164,9 +167,9 @@ fn is_full() -> bool {
     !has_flag("--not-full")
 }
 
-/// Returns the `--max-memory` flag for each node. The scenario's keys must not be evicted, even after a node
-/// fails, so the limit is about twice each surviving node's share of them. With `--not-full`, the limit is
-/// 256 MiB.
+/// Returns the `--max-memory` flag for each node. The scenario's keys must not be evicted, even
+/// after a node fails, so the limit is about twice each surviving node's share of them. With
+/// `--not-full`, the limit is 256 MiB.
 fn memory_flag(nodes: usize, keys: usize) -> String {
     const REPLICA_BYTES: usize = 300;
     let verified_bytes = 2 * keys * REPLICA_BYTES / (nodes - 1);
@@ -219,8 +222,8 @@ enum Fault {
     Stop,
 }
 
-/// Injects one fault into a five-node cluster: a node is killed, stopped gracefully, or paused for ten
-/// seconds.
+/// Injects one fault into a five-node cluster: a node is killed, stopped gracefully, or paused for
+/// ten seconds.
 fn one_fault(fault: Fault) -> Vec<String> {
     const VICTIM: usize = 3;
     let (mut cluster, keys, _writer) = preloaded_cluster(5, KEYS);
@@ -306,8 +309,8 @@ fn rolling() -> Vec<String> {
     checks.0
 }
 
-/// Kills two nodes simultaneously. Checks that the only keys lost are those with both replicas on these
-/// nodes.
+/// Kills two nodes simultaneously. Checks that the only keys lost are those with both replicas on
+/// these nodes.
 fn double_failure() -> Vec<String> {
     const KEY_COUNT: usize = KEYS / 10;
     let (mut cluster, keys, _writer) = preloaded_cluster(5, KEY_COUNT);
@@ -390,7 +393,8 @@ fn join() -> Vec<String> {
     checks.0
 }
 
-/// Restarts one of two full nodes. At 64 MiB/s, its transfer takes five times as long as a request may.
+/// Restarts one of two full nodes. At 64 MiB/s, its transfer takes five times as long as a request
+/// may.
 fn long_transfer() -> Vec<String> {
     let mut cluster = Cluster::start_with(2, &["--max-memory=900MiB"]);
     full::fill_with(&cluster, 20_000);
@@ -461,8 +465,8 @@ fn slowloris() -> Vec<String> {
     checks.0
 }
 
-/// Opens many connections. Each connection sends one header byte every 500 ms until `time` has elapsed.
-/// Returns the number of connections opened, and the number that the node closed.
+/// Opens many connections. Each connection sends one header byte every 500 ms until `time` has
+/// elapsed. Returns the number of connections opened, and the number that the node closed.
 #[tokio::main(flavor = "current_thread")]
 async fn send_slow_headers(node: SocketAddr, time: Duration) -> (usize, usize) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -483,7 +487,8 @@ async fn send_slow_headers(node: SocketAddr, time: Duration) -> (usize, usize) {
         for mut stream in streams {
             let mut response = [0; 64];
             let read = tokio::time::timeout(Duration::ZERO, stream.read(&mut response)).await;
-            // The read completes on EOF or on an error response. Either way, the node closes the connection.
+            // The read completes on EOF or on an error response. Either way, the node closes the
+            // connection.
             if read.is_ok() || stream.write_all(b"y").await.is_err() {
                 closed += 1;
             } else {

@@ -1,7 +1,7 @@
 //! Partitions four nodes into two pairs for twenty seconds, then heals the partition.
 //!
-//! Both sides receive writes throughout, each to its own keys. The partition drops only the traffic between
-//! the two sides.
+//! Both sides receive writes throughout, each to its own keys. The partition drops only the traffic
+//! between the two sides.
 
 use std::collections::BTreeMap;
 use std::thread::sleep;
@@ -36,8 +36,8 @@ pub(super) fn run() -> Vec<String> {
     // The version of each key's last write.
     let mut newest: BTreeMap<usize, String> = BTreeMap::new();
     let mut write = |node: usize, key: usize, value: &str| {
-        // The first writes after the partition starts are slow, because they block until the node detects
-        // that the other side is not responding.
+        // The first writes after the partition starts are slow, because they block until the node
+        // detects that the other side is not responding.
         let response = cluster[node].request("PUT", &key_path(&name(key)), &[], value.as_bytes());
         let version = response
             .header("etag")
@@ -117,8 +117,8 @@ pub(super) fn run() -> Vec<String> {
     checks.0
 }
 
-/// Returns whether the side that writes `key` can lose the merge of its slot: it has no replica, or the other
-/// side writes to the slot too.
+/// Returns whether the side that writes `key` can lose the merge of its slot: it has no replica, or
+/// the other side writes to the slot too.
 fn may_lose(net: &Net, key: usize) -> bool {
     let side = key % 2;
     let owners = net.cluster.owners_of(&name(key));

@@ -1,5 +1,5 @@
-//! Baseline servers for comparison with shoal: a bare hyper server, and an nginx proxy in front of a second
-//! nginx.
+//! Baseline servers for comparison with shoal: a bare hyper server, and an nginx proxy in front of
+//! a second nginx.
 
 use std::convert::Infallible;
 use std::fs;
@@ -18,8 +18,8 @@ use shoal_kit::process::{Process, WAIT_TIMEOUT, poll};
 
 use super::{CannedResponse, Subject};
 
-/// The flag that makes this executable run a minimal hyper server instead of the benchmark. Usage: `--bare
-/// ETAG BODY`.
+/// The flag that makes this executable run a minimal hyper server instead of the benchmark. Usage:
+/// `--bare ETAG BODY`.
 const BARE: &str = "--bare";
 
 /// Starts a minimal hyper server with the same runtime and allocator as a node.
@@ -88,10 +88,11 @@ pub(crate) async fn serve_bare(canned: CannedResponse) {
     }
 }
 
-/// Starts two nginx servers: an origin, and a proxy that reaches it over keep-alive connections. Returns
-/// `None` if nginx is not installed.
+/// Starts two nginx servers: an origin, and a proxy that reaches it over keep-alive connections.
+/// Returns `None` if nginx is not installed.
 ///
-/// Both run in single-process mode, because killing a master process would leave its workers running.
+/// Both run in single-process mode, because killing a master process would leave its workers
+/// running.
 pub(crate) fn nginx_pair(canned: &CannedResponse) -> Option<Subject> {
     Command::new("nginx")
         .arg("-v")

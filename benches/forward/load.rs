@@ -95,7 +95,8 @@ impl Load {
     }
 }
 
-/// Generates the wrk script. The script builds the request once and reuses it, to minimize wrk's overhead.
+/// Generates the wrk script. The script builds the request once and reuses it, to minimize wrk's
+/// overhead.
 fn script_text(value_bytes: usize, is_raw: bool) -> String {
     let (content_type, before, after) = match is_raw {
         true => ("application/octet-stream", "", ""),

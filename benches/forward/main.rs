@@ -5,17 +5,18 @@
 //! - Nodes with a cluster secret, and nodes with TLS.
 //! - A bare hyper server.
 //!
-//! Every setup returns the same body and headers under the same load. The setups take turns in short rounds,
-//! so that background noise affects them equally. CPU time is the user and system time of all threads in the
-//! processes involved.
+//! Every setup returns the same body and headers under the same load. The setups take turns in
+//! short rounds, so that background noise affects them equally. CPU time is the user and system
+//! time of all threads in the processes involved.
 //!
 //! Flags:
 //!
 //! - `--rounds N` and `--seconds S`: the number and duration of rounds.
 //! - `--only TEXT`: run only the setups whose name contains `TEXT`.
-//! - `--base BINARY`: also measure another build in the same rounds, for before-and-after comparisons.
-//! - `--value-bytes N` and `--connections N`: change the load. Values of 64 KiB or more are sent as raw
-//!   bytes, and the hyper and nginx baselines are skipped.
+//! - `--base BINARY`: also measure another build in the same rounds, for before-and-after
+//!   comparisons.
+//! - `--value-bytes N` and `--connections N`: change the load. Values of 64 KiB or more are sent as
+//!   raw bytes, and the hyper and nginx baselines are skipped.
 
 #[cfg(feature = "jemalloc")]
 #[path = "../../src/allocator.rs"]
@@ -75,8 +76,8 @@ fn main() {
     let only = flag("--only", String::new());
     subjects.retain(|subject| subject.name.contains(&only));
     for subject in &subjects {
-        // Run a warm-up round, so that connection setup and page faults are not measured. The warm-up also
-        // exposes a broken setup early.
+        // Run a warm-up round, so that connection setup and page faults are not measured. The
+        // warm-up also exposes a broken setup early.
         load.run(subject);
     }
     for round in 0..rounds {
@@ -142,7 +143,8 @@ struct Pair {
     response: CannedResponse,
 }
 
-/// A GET response recorded from the node that owns the key. The baseline servers return the same response.
+/// A GET response recorded from the node that owns the key. The baseline servers return the same
+/// response.
 pub(crate) struct CannedResponse {
     pub(crate) etag: String,
     pub(crate) body: String,
@@ -221,8 +223,8 @@ fn print_subjects(subjects: &[Subject]) {
     }
 }
 
-/// Compares the CPU time of pairs of setups. For each pair, prints the median and range of the per-round
-/// ratios.
+/// Compares the CPU time of pairs of setups. For each pair, prints the median and range of the
+/// per-round ratios.
 fn print_ratios(subjects: &[Subject]) {
     println!(
         "\n{:<44}{:>8}{:>16}",

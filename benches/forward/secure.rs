@@ -52,8 +52,8 @@ impl Files {
     }
 }
 
-/// Starts a two-node cluster with a cluster secret and TLS. It has the same node IDs and cache key as the
-/// cluster `other`, so the first node owns the key here too.
+/// Starts a two-node cluster with a cluster secret and TLS. It has the same node IDs and cache key
+/// as the cluster `other`, so the first node owns the key here too.
 #[tokio::main]
 pub(crate) async fn start_tls(files: &Files, other: &Pair) -> Pair {
     let [cert, key, ca] = &files.tls;

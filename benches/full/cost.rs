@@ -1,5 +1,5 @@
-//! Compares the CPU cost of reads on a three-node cluster and on a baseline, in interleaved rounds. Clients
-//! connect to one node, but CPU time is summed over all server processes.
+//! Compares the CPU cost of reads on a three-node cluster and on a baseline, in interleaved rounds.
+//! Clients connect to one node, but CPU time is summed over all server processes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -119,8 +119,8 @@ pub(super) fn hit(report: &mut Report) {
     }
 }
 
-/// Runs `measure` alternately on `own` (the system under test) and on `baseline`. `measure` returns a time in
-/// microseconds. Checks that the median of `own / baseline` is at most `limit`.
+/// Runs `measure` alternately on `own` (the system under test) and on `baseline`. `measure` returns
+/// a time in microseconds. Checks that the median of `own / baseline` is at most `limit`.
 fn compare(
     report: &mut Report,
     name: &str,
@@ -159,7 +159,8 @@ fn store(targets: &[Target], keys: &[String]) {
     }
 }
 
-/// Splits `keys` into pipelines of `depth` `GET` commands, and returns each pipeline encoded as RESP.
+/// Splits `keys` into pipelines of `depth` `GET` commands, and returns each pipeline encoded as
+/// RESP.
 fn gets(keys: &[String], depth: usize) -> Vec<Vec<u8>> {
     keys.chunks_exact(depth)
         .map(|keys| keys.iter().flat_map(|key| encode(&["GET", key])).collect())

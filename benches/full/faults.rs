@@ -1,4 +1,5 @@
-//! Runs the fault scenarios from [`shoal_kit::full`] with production-sized data and unthrottled clients.
+//! Runs the fault scenarios from [`shoal_kit::full`] with production-sized data and unthrottled
+//! clients.
 
 use shoal_kit::cluster::Cluster;
 use shoal_kit::full::{
@@ -25,8 +26,9 @@ pub(super) fn run(report: &mut Report) {
     let outcome = evict_during_pause(&mut Cluster::start_with(3, &["--max-memory=16MiB"]), 6000);
     check(report, "pause, evictions", &outcome);
 
-    // The expiry workload needs more memory, because expired keys use memory until a background sweep removes
-    // them. With only 64 MiB, the nodes would evict live keys, which the benchmark would count as lost.
+    // The expiry workload needs more memory, because expired keys use memory until a background
+    // sweep removes them. With only 64 MiB, the nodes would evict live keys, which the benchmark
+    // would count as lost.
     let churns = [
         ("deletes", DELETES, "--max-memory=64MiB"),
         ("expiries", EXPIRIES, "--max-memory=256MiB"),

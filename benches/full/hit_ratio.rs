@@ -1,5 +1,6 @@
-//! Runs a cache-aside application against a cluster whose memory is full. The application reads a key and, on
-//! a miss, stores it with a TTL. The Redis baseline has the same total memory as the three nodes.
+//! Runs a cache-aside application against a cluster whose memory is full. The application reads a
+//! key and, on a miss, stores it with a TTL. The Redis baseline has the same total memory as the
+//! three nodes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -22,8 +23,8 @@ const MIB: usize = 1 << 20;
 /// The memory limit of each node in the Zipf workload, in MiB.
 const NODE_MIB: usize = 32;
 const VALUE_BYTES: usize = 200;
-/// The number of warm-up reads. Each miss stores a value, so the warm-up writes about twice the cache's
-/// capacity.
+/// The number of warm-up reads. Each miss stores a value, so the warm-up writes about twice the
+/// cache's capacity.
 const WARM_UP_READS: usize = 700_000;
 const MEASURED_READS: usize = 100_000;
 const HOT_KEYS: usize = 1000;
@@ -64,9 +65,11 @@ pub(super) fn kill(report: &mut Report) {
     println!("  Redis with a replica lost {lost} hot keys; {ratios}");
 }
 
-/// Warms up the cache, then kills a server by calling `fail`, which returns the surviving servers' addresses.
+/// Warms up the cache, then kills a server by calling `fail`, which returns the surviving servers'
+/// addresses.
 ///
-/// Returns the number of hot keys lost, and a summary of the hit ratios before and after the failure.
+/// Returns the number of hot keys lost, and a summary of the hit ratios before and after the
+/// failure.
 fn across_failure(
     mut application: Application,
     fail: impl FnOnce() -> Vec<SocketAddr>,
@@ -77,7 +80,8 @@ fn across_failure(
     let survivors = fail();
     let mut client = Client::connect(survivors[0]);
     let lost = HOT_KEYS - client.existing(&keys("key", 0..HOT_KEYS)).len();
-    // The application has not refilled the cache yet, so this hit ratio reflects only the surviving entries.
+    // The application has not refilled the cache yet, so this hit ratio reflects only the surviving
+    // entries.
     let sample = zipf.sample(MEASURED_READS / 5);
     let survived = 100.0 * client.existing(&sample).len() as f64 / sample.len() as f64;
     let after = Application::new(&survivors, VALUE_BYTES).replay(&zipf.sample(MEASURED_READS));
@@ -88,8 +92,8 @@ fn across_failure(
     (lost, ratios)
 }
 
-/// Fills the cache, pauses one node under load, then resumes it. Counts the entries that the nodes exchange
-/// to bring that node up to date.
+/// Fills the cache, pauses one node under load, then resumes it. Counts the entries that the nodes
+/// exchange to bring that node up to date.
 pub(super) fn pause(report: &mut Report) {
     const PAUSE: Duration = Duration::from_millis(2500);
     let (mut cluster, mut zipf) = (start(), Zipf::new());
@@ -104,8 +108,8 @@ pub(super) fn pause(report: &mut Report) {
         application.replay(&zipf.sample(PIPELINE_DEPTH));
     }
     cluster.resume(3);
-    // Each write goes to two of the three nodes, so about two thirds of the writes were meant for the paused
-    // node.
+    // Each write goes to two of the three nodes, so about two thirds of the writes were meant for
+    // the paused node.
     let missed = (application.writes - writes_before) as f64 * 2.0 / 3.0;
     let sent = || total(&cluster, "shoal_sync_keys_total") - sent_before;
     cluster.wait_until("repair has ended", Duration::from_secs(120), || {
@@ -122,10 +126,11 @@ pub(super) fn pause(report: &mut Report) {
     );
 }
 
-/// Replays each access trace in the `--traces` directory. A trace is an xz-compressed sequence of keys. Each
-/// key is a 32-bit big-endian integer.
+/// Replays each access trace in the `--traces` directory. A trace is an xz-compressed sequence of
+/// keys. Each key is a 32-bit big-endian integer.
 pub(super) fn traces(report: &mut Report) {
-    // With these sizes, the cache holds about 5000 entries, which is 5% to 33% of the keys in a trace.
+    // With these sizes, the cache holds about 5000 entries, which is 5% to 33% of the keys in a
+    // trace.
     const NODE_MIB: usize = 2;
     const VALUE_BYTES: usize = 500;
     let directory = flag("--traces", String::new());
@@ -233,8 +238,8 @@ impl Application {
         }
     }
 
-    /// Creates an application that routes each key according to `CLUSTER SLOTS`, as a Redis Cluster client
-    /// does.
+    /// Creates an application that routes each key according to `CLUSTER SLOTS`, as a Redis Cluster
+    /// client does.
     fn at_cluster_port(cluster: &Cluster) -> Application {
         let table = slot_table(redis_port(&cluster[1], "cluster"), 3);
         let addresses = Vec::from_iter(BTreeSet::from_iter(table.iter().copied()));
@@ -248,7 +253,8 @@ impl Application {
         }
     }
 
-    /// Reads `keys` in pipelines, and stores a value after each miss. Returns the hit ratio as a percentage.
+    /// Reads `keys` in pipelines, and stores a value after each miss. Returns the hit ratio as a
+    /// percentage.
     fn replay(&mut self, keys: &[String]) -> f64 {
         let writes_before = self.writes;
         for (turn, keys) in keys.chunks(PIPELINE_DEPTH).enumerate() {
@@ -260,9 +266,9 @@ impl Application {
             }
             for (client, keys) in self.clients.iter_mut().zip(shares) {
                 let replies = client.retrying(keys.iter().map(|key| format!("GET {key}")));
-                // If a missing key appears several times in one pipeline, count only one miss. Without
-                // pipelining, the application would store the key after the first miss, and the later reads
-                // would hit.
+                // If a missing key appears several times in one pipeline, count only one miss.
+                // Without pipelining, the application would store the key after the first miss, and
+                // the later reads would hit.
                 let mut seen = BTreeSet::new();
                 let misses = keys
                     .into_iter()
@@ -281,8 +287,8 @@ impl Application {
     }
 }
 
-/// A reproducible key generator. It draws from a million keys with a Zipf distribution (exponent 0.9).
-/// `key:0` is the most popular.
+/// A reproducible key generator. It draws from a million keys with a Zipf distribution (exponent
+/// 0.9). `key:0` is the most popular.
 struct Zipf {
     cumulative_weights: Vec<f64>,
     random: u64,

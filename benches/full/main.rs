@@ -1,10 +1,11 @@
-//! Checks the guarantees of a cluster whose memory is full, and measures its performance. The baseline is a
-//! Redis primary with one replica. Run with `make bench NAME=full`.
+//! Checks the guarantees of a cluster whose memory is full, and measures its performance. The
+//! baseline is a Redis primary with one replica. Run with `make bench NAME=full`.
 //!
-//! To run only some benchmarks, pass their names (see `ROWS` below). The run fails if a measurement exceeds
-//! its limit.
+//! To run only some benchmarks, pass their names (see `ROWS` below). The run fails if a measurement
+//! exceeds its limit.
 //!
-//! - `--base BINARY`: the baseline binary. Without it, `hit` is skipped, and `traces` compares with Redis.
+//! - `--base BINARY`: the baseline binary. Without it, `hit` is skipped, and `traces` compares with
+//!   Redis.
 //! - `--traces DIR`: the `*.trace.xz` files that `traces` replays. Without it, `traces` is skipped.
 //! - `--reads N`: how many reads of each trace are replayed.
 //! - `--keys N`: the number of keys in `million`, `scan` and `join`. Lower it for a quick run.

@@ -1,5 +1,5 @@
-//! Measures the costs that grow with the number of keys: memory usage, `DBSIZE` latency, and the CPU time to
-//! add a node. Each entry has a 16 B key, a 64 B value and a TTL.
+//! Measures the costs that grow with the number of keys: memory usage, `DBSIZE` latency, and the
+//! CPU time to add a node. Each entry has a 16 B key, a 64 B value and a TTL.
 
 use std::net::SocketAddr;
 use std::thread::{self, sleep};
@@ -16,7 +16,8 @@ use shoal_kit::resp::Client;
 use super::Report;
 
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// The interval between metrics requests. It is long because these requests add to the measured CPU time.
+/// The interval between metrics requests. It is long because these requests add to the measured CPU
+/// time.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) fn million(report: &mut Report) {
@@ -73,8 +74,8 @@ pub(super) fn million(report: &mut Report) {
 pub(super) fn join(report: &mut Report) {
     const FEW: usize = 100_000;
     let many = flag("--keys", 5_000_000);
-    // Take the median of three runs. With so few keys, a join uses too little CPU time to measure precisely
-    // in one run.
+    // Take the median of three runs. With so few keys, a join uses too little CPU time to measure
+    // precisely in one run.
     let few_us = (0..3)
         .map(|_| join_us(FEW))
         .collect::<Measurements>()
@@ -90,8 +91,8 @@ pub(super) fn join(report: &mut Report) {
     );
 }
 
-/// Adds a node to a three-node cluster that holds `count` keys. Returns the combined CPU time of all nodes
-/// per entry moved, in microseconds.
+/// Adds a node to a three-node cluster that holds `count` keys. Returns the combined CPU time of
+/// all nodes per entry moved, in microseconds.
 fn join_us(count: usize) -> f64 {
     const FLAGS: &[&str] = &["--max-memory=2GiB"];
     let mut cluster = Cluster::start_with(3, FLAGS);
@@ -118,8 +119,8 @@ fn join_us(count: usize) -> f64 {
     used * 1e6 / moved as f64
 }
 
-/// Adds a replica to a Redis primary that holds `count` keys. Returns the combined CPU time of both servers
-/// per key, in microseconds.
+/// Adds a replica to a Redis primary that holds `count` keys. Returns the combined CPU time of both
+/// servers per key, in microseconds.
 fn new_replica_us(count: usize) -> f64 {
     let primary = Server::start();
     store(primary.address, count, 3600);

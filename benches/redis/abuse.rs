@@ -1,5 +1,6 @@
-//! Measures how abusive clients affect a well-behaved client that sends one request per millisecond. The
-//! abusive clients send oversized requests, never read replies, or open too many connections.
+//! Measures how abusive clients affect a well-behaved client that sends one request per
+//! millisecond. The abusive clients send oversized requests, never read replies, or open too many
+//! connections.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -47,8 +48,8 @@ pub(super) fn run() -> bool {
             (node.address, Measurements::default(), Instant::now());
         let abuser = thread::spawn(move || abuse(address));
         for iteration in (0..).take_while(|_| !abuser.is_finished()) {
-            // Measure latency from the scheduled send time. If the node stalls, every request that the stall
-            // delays then counts as slow, not just the first one.
+            // Measure latency from the scheduled send time. If the node stalls, every request that
+            // the stall delays then counts as slow, not just the first one.
             let due = started + Duration::from_millis(iteration);
             thread::sleep(due.saturating_duration_since(Instant::now()));
             expect(&mut stream, b"GET short\r\n", b"$1\r\nv\r\n");

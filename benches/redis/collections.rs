@@ -1,5 +1,6 @@
-//! Compares the CPU time of adding a member to a large and to a small collection, in interleaved rounds. Only the
-//! additions are measured. Their members are removed between rounds, so that the sizes stay the same.
+//! Compares the CPU time of adding a member to a large and to a small collection, in interleaved
+//! rounds. Only the additions are measured. Their members are removed between rounds, so that the
+//! sizes stay the same.
 
 use shoal_kit::baseline::Server;
 use shoal_kit::cluster::Cluster;
@@ -64,7 +65,8 @@ pub(super) fn run() -> bool {
     passed
 }
 
-/// Compares the resident memory per key with that of `--server`, which is `redis-server` or `valkey-server`.
+/// Compares the resident memory per key with that of `--server`, which is `redis-server` or
+/// `valkey-server`.
 pub(super) fn bytes() -> bool {
     const KEYS: usize = 100_000;
     let set = String::from_iter((0..10).map(|number| format!(" member:{number}")));

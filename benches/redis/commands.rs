@@ -1,13 +1,16 @@
-//! Compares the CPU time per command between three shoal nodes and a Redis primary with one asynchronous
-//! replica, in interleaved rounds. CPU time is summed over all servers. Clients connect to one node,
-//! except on the cluster port. Both caches are full, and have the same total memory.
+//! Compares the CPU time per command between three shoal nodes and a Redis primary with one
+//! asynchronous replica, in interleaved rounds. CPU time is summed over all servers. Clients
+//! connect to one node, except on the cluster port. Both caches are full, and have the same total
+//! memory.
 //!
-//! - `--core`: measures only the basic commands, and only on the plain port. This takes about two minutes.
+//! - `--core`: measures only the basic commands, and only on the plain port. This takes about two
+//!   minutes.
 //! - `--not-full`: gives the servers more memory than the rows use. `--cluster` always does.
 //! - `--base BINARY`: compares with another build of shoal instead of with Redis.
-//! - `--cluster SERVER`: compares the cluster port with a cluster of six `redis-server` or `valkey-server`
-//!   processes. Select rows on one key, other than `EVAL`.
-//! - `--rows TEXT`: measures only the rows whose name contains `TEXT`, or is in the list `NAME;NAME`.
+//! - `--cluster SERVER`: compares the cluster port with a cluster of six `redis-server` or
+//!   `valkey-server` processes. Select rows on one key, other than `EVAL`.
+//! - `--rows TEXT`: measures only the rows whose name contains `TEXT`, or is in the list
+//!   `NAME;NAME`.
 //! - `--rounds N`: the number of rounds per row.
 
 use std::collections::BTreeMap;
@@ -28,7 +31,8 @@ use shoal_kit::resp::{Client, Reply, encode, redis_port, slot_table};
 use shoal_types::{Slot, splitmix};
 
 const ROUND: Duration = Duration::from_millis(700);
-/// The speed of a shared machine changes within a second. Resolving a few percent takes many short rounds.
+/// The speed of a shared machine changes within a second. Resolving a few percent takes many short
+/// rounds.
 const SHORT_ROUND: Duration = Duration::from_millis(80);
 /// The ratio to Redis from which the sweep lists a command, and the highest that it allows.
 const CLIFF: f64 = 8.0;
@@ -82,9 +86,9 @@ impl Memory {
     }
 }
 
-/// One row of the table. In its commands, `#` stands for a key number, `HOT` for a key whose primary is
-/// another node, `SCRIPT` for a rate limiter, `HASH` for its SHA-1, `MIX` for one of [`MIX`],
-/// and `*N` for a value of `N` bytes.
+/// One row of the table. In its commands, `#` stands for a key number, `HOT` for a key whose
+/// primary is another node, `SCRIPT` for a rate limiter, `HASH` for its SHA-1, `MIX` for one of
+/// [`MIX`], and `*N` for a value of `N` bytes.
 #[derive(Clone, Copy)]
 struct Row {
     name: &'static str,
@@ -95,7 +99,8 @@ struct Row {
     keys: usize,
     /// For how many consecutive keys a command repeats its arguments, or a `MULTI` its commands.
     width: usize,
-    /// Whether each command needs a key that no earlier one has used. A round ends early if it runs out of keys.
+    /// Whether each command needs a key that no earlier one has used. A round ends early if it runs
+    /// out of keys.
     has_new_keys: bool,
     memory: Memory,
     /// How many of those a pipeline has.
@@ -411,7 +416,8 @@ pub(super) fn run() -> bool {
     true
 }
 
-/// Runs each line of `sweep.txt`, and prints those that cost more than [`CLIFF`] times what they cost in Redis.
+/// Runs each line of `sweep.txt`, and prints those that cost more than [`CLIFF`] times what they
+/// cost in Redis.
 pub(super) fn sweep() -> bool {
     let mut setup = "";
     let mut rows = Vec::new();
@@ -552,8 +558,8 @@ fn compare_with_redis(rows: &[Row]) -> bool {
     passed
 }
 
-/// Prints the median ratio of each row's CPU time on two targets, with its 95% confidence interval from the sign
-/// test. Each target comes with its key for `HOT`.
+/// Prints the median ratio of each row's CPU time on two targets, with its 95% confidence interval
+/// from the sign test. Each target comes with its key for `HOT`.
 fn compare(rows: &[Row], targets: &[(Target, String); 2]) {
     let rounds = flag("--rounds", 60);
     for row in rows {
@@ -598,8 +604,8 @@ fn unused_numbers(count: usize) -> Range<usize> {
     first..first + count
 }
 
-/// The CPU time of the running threads of these processes. The kernel reports that of a whole process only in
-/// steps of 10 ms.
+/// The CPU time of the running threads of these processes. The kernel reports that of a whole
+/// process only in steps of 10 ms.
 pub(super) fn cpu_seconds(pids: &[u32]) -> f64 {
     let threads = pids
         .iter()
@@ -615,7 +621,8 @@ pub(super) fn cpu_seconds(pids: &[u32]) -> f64 {
     threads.flatten().map(nanoseconds).sum::<f64>() / 1e9
 }
 
-/// Keeps one pipeline in flight on each connection for one round, and adds the measurements to `results`.
+/// Keeps one pipeline in flight on each connection for one round, and adds the measurements to
+/// `results`.
 fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mut Results) {
     let numbers = if row.has_new_keys {
         unused_numbers(row.keys)
@@ -685,7 +692,8 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
         .add(commands / started.elapsed().as_secs_f64());
 }
 
-/// Encodes the row's pipelines for each of the target's addresses. Each comes with its number of replies.
+/// Encodes the row's pipelines for each of the target's addresses. Each comes with its number of
+/// replies.
 fn pipelines(
     row: &Row,
     numbers: Range<usize>,

@@ -1,5 +1,5 @@
-//! Flushes ten million keys on a five-node cluster, and checks that the keys stay deleted after one node
-//! joins and another crashes. Then runs a flush on one side of a network partition.
+//! Flushes ten million keys on a five-node cluster, and checks that the keys stay deleted after one
+//! node joins and another crashes. Then runs a flush on one side of a network partition.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -12,8 +12,8 @@ use super::{client, connect, encode, expect};
 
 const KEYS: usize = 10_000_000;
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Number of keys to sample on each node after each step. The remaining keys are checked only through the
-/// total entry count.
+/// Number of keys to sample on each node after each step. The remaining keys are checked only
+/// through the total entry count.
 const SAMPLE: usize = 20_000;
 
 pub(super) fn run() -> bool {
@@ -63,8 +63,8 @@ pub(super) fn run() -> bool {
     };
     check(&net.cluster, "immediately", "old:");
     net.cluster.restart(6);
-    // Node 6 joins while the other nodes are still removing the flushed entries in the background. The join
-    // must not bring those entries back.
+    // Node 6 joins while the other nodes are still removing the flushed entries in the background.
+    // The join must not bring those entries back.
     net.cluster
         .wait_until("the sixth node has joined", TIMEOUT, || {
             net.cluster.is_converged()
@@ -128,7 +128,8 @@ fn flush(node: &Node, prefix: &str) -> Duration {
     started.elapsed()
 }
 
-/// Looks up an evenly spaced sample of the first `keys` keys on every node. Returns the total number of hits.
+/// Looks up an evenly spaced sample of the first `keys` keys on every node. Returns the total
+/// number of hits.
 fn count_existing(cluster: &Cluster, prefix: &str, keys: usize) -> usize {
     let sample: Vec<_> = (0..SAMPLE)
         .map(|number| format!("{prefix}{}", number * keys / SAMPLE))

@@ -1,7 +1,9 @@
-//! Benchmarks the Redis API: CPU usage compared with Redis, a large flush, and the impact of abusive clients.
+//! Benchmarks the Redis API: CPU usage compared with Redis, a large flush, and the impact of
+//! abusive clients.
 //!
-//! To select benchmarks, pass one or more of `commands`, `sweep`, `collections`, `bytes`, `publish`, `transactions`, `flush` and `abuse`.
-//! The run fails if a benchmark misses its performance target.
+//! To select benchmarks, pass one or more of `commands`, `sweep`, `collections`, `bytes`,
+//! `publish`, `transactions`, `flush` and `abuse`. The run fails if a benchmark misses its
+//! performance target.
 
 mod abuse;
 mod collections;

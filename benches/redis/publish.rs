@@ -1,5 +1,5 @@
-//! Compares the CPU time of `PUBLISH` to 100 subscribers between three nodes and Redis with one replica, in
-//! interleaved rounds. The subscribers are spread over the nodes.
+//! Compares the CPU time of `PUBLISH` to 100 subscribers between three nodes and Redis with one
+//! replica, in interleaved rounds. The subscribers are spread over the nodes.
 
 use shoal_kit::baseline::Pair;
 use shoal_kit::cluster::Cluster;

@@ -1,5 +1,6 @@
-//! Times scripts across slots on three full nodes: one that all clients run on the same keys, one that computes many
-//! keys, and invalidations. `commands --base` has the CPU time of `MULTI` and `MSET`.
+//! Times scripts across slots on three full nodes: one that all clients run on the same keys, one
+//! that computes many keys, and invalidations. `commands --base` has the CPU time of `MULTI` and
+//! `MSET`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;

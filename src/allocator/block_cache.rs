@@ -1,9 +1,10 @@
 //! Reuses large freed blocks, so that a large value is not copied into fresh pages at each step.
 //!
-//! jemalloc can limit how long it keeps freed pages, but not how many. This cache has a fixed size, so it fits
-//! in a node's memory bound.
+//! jemalloc can limit how long it keeps freed pages, but not how many. This cache has a fixed size,
+//! so it fits in a node's memory bound.
 //!
-//! Invariant: every block in the cache is unused, and was allocated by the inner allocator with its `Layout`.
+//! Invariant: every block in the cache is unused, and was allocated by the inner allocator with its
+//! `Layout`.
 
 #![expect(unsafe_code, reason = "`GlobalAlloc` is an unsafe trait")]
 
@@ -61,8 +62,8 @@ impl<A> BlockCache<A> {
     }
 }
 
-/// Rounds a layout up to its size class, or returns `None` if such blocks are not cached. Like jemalloc, this
-/// has four classes for each power of two, so the rounding wastes no further memory.
+/// Rounds a layout up to its size class, or returns `None` if such blocks are not cached. Like
+/// jemalloc, this has four classes for each power of two, so the rounding wastes no further memory.
 #[inline]
 fn size_class(layout: Layout) -> Option<Layout> {
     let bytes = Some(layout.size()).filter(|bytes| BLOCK_BYTES.contains(bytes))?;
@@ -73,9 +74,10 @@ fn size_class(layout: Layout) -> Option<Layout> {
     .ok()
 }
 
-// SAFETY: every method passes the inner allocator the size class of a cached layout, and any other layout
-// unchanged. A block is therefore freed with the layout that it was allocated with, which is at least as large
-// as the caller's. A cached block is handed out once, and only for the same layout.
+// SAFETY: every method passes the inner allocator the size class of a cached layout, and any other
+// layout unchanged. A block is therefore freed with the layout that it was allocated with, which is
+// at least as large as the caller's. A cached block is handed out once, and only for the same
+// layout.
 unsafe impl<A: GlobalAlloc> GlobalAlloc for BlockCache<A> {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
@@ -126,8 +128,8 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for BlockCache<A> {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, old: Layout, bytes: usize) -> *mut u8 {
-        // SAFETY: the caller guarantees that `bytes` is a valid size for this alignment, and not zero, and that
-        // the block was allocated with `old`. A new block does not overlap it.
+        // SAFETY: the caller guarantees that `bytes` is a valid size for this alignment, and not
+        // zero, and that the block was allocated with `old`. A new block does not overlap it.
         unsafe {
             let new = Layout::from_size_align_unchecked(bytes, old.align());
             match (size_class(old), size_class(new)) {

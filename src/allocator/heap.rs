@@ -9,16 +9,19 @@ use shoal::runtime::block_in_place;
 use shoal::store::Heap;
 use tikv_jemalloc_sys::mallctl;
 
-/// Each size class has one partly used slab, however compact the heap is. Together, they have about this many pages.
+/// Each size class has one partly used slab, however compact the heap is. Together, they have about
+/// this many pages.
 const PARTIAL_SLAB_PAGES: usize = 128;
-/// Moving more than this takes tens of milliseconds, which the other tasks of the worker must not wait for.
+/// Moving more than this takes tens of milliseconds, which the other tasks of the worker must not
+/// wait for.
 const INLINE_BYTES_MAX: usize = 4 << 20;
 
 /// The heap of the global allocator.
 pub(crate) struct Jemalloc;
 
 impl Heap for Jemalloc {
-    /// Asks the kernel, because jemalloc does not know which pages were written; see proc_pid_statm(5).
+    /// Asks the kernel, because jemalloc does not know which pages were written; see
+    /// proc_pid_statm(5).
     fn resident_bytes(&self) -> Option<usize> {
         let text = std::fs::read_to_string("/proc/self/statm").ok()?;
         let [resident, files] =
@@ -61,7 +64,8 @@ fn read(name: &CStr) -> usize {
 }
 
 fn write<T: Into<u64>>(name: &CStr, mut value: T) {
-    // SAFETY: jemalloc checks the size of `value`, and none of the settings in this module is a pointer.
+    // SAFETY: jemalloc checks the size of `value`, and none of the settings in this module is a
+    // pointer.
     let status = unsafe {
         mallctl(
             name.as_ptr(),

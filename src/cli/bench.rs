@@ -1,8 +1,8 @@
 //! `shoal bench`: a load generator that simulates many clients and reports throughput and latency.
 //!
-//! With `--rate`, latency is measured from the scheduled send time, not the actual one. A long stall
-//! therefore counts against every request that it delays. This avoids coordinated omission (Gil Tene, "How
-//! NOT to Measure Latency").
+//! With `--rate`, latency is measured from the scheduled send time, not the actual one. A long
+//! stall therefore counts against every request that it delays. This avoids coordinated omission
+//! (Gil Tene, "How NOT to Measure Latency").
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,8 +62,8 @@ pub(super) struct BenchArgs {
     /// Fraction of requests that are reads, from 0 to 1; the rest are writes
     #[arg(long, value_name = "SHARE", default_value = "0.9", value_parser = parse_fraction)]
     reads: f64,
-    /// Pick keys from a Zipf distribution with this exponent, which must be greater than 0. An exponent of
-    /// about 1 is typical of web traffic [default: uniform]
+    /// Pick keys from a Zipf distribution with this exponent, which must be greater than 0. An
+    /// exponent of about 1 is typical of web traffic [default: uniform]
     #[arg(long, value_name = "EXPONENT", value_parser = parse_exponent)]
     zipf: Option<f64>,
     /// Print the result as JSON
@@ -199,7 +199,8 @@ async fn run_caller(workload: Arc<Workload>, number: usize) -> Stats {
     for iteration in 0_usize.. {
         let due = match workload.rate {
             None => Instant::now(),
-            // Stagger the callers' send times, so that requests are evenly spaced across all callers.
+            // Stagger the callers' send times, so that requests are evenly spaced across all
+            // callers.
             Some(rate) => {
                 start
                     + Duration::from_secs_f64((iteration * workload.callers + number) as f64 / rate)

@@ -1,4 +1,5 @@
-//! `shoal config`: prints the effective node configuration as TOML, with the source of each setting.
+//! `shoal config`: prints the effective node configuration as TOML, with the source of each
+//! setting.
 
 use std::path::PathBuf;
 
@@ -24,8 +25,8 @@ pub(super) async fn run(args: &ConfigArgs, settings: &Settings) -> Result<(), Fa
     let secret = args.node.security.secret().map_err(usage)?;
     let mut node = args.node.clone();
     if secret.is_none() {
-        // A missing secret is not an error here: the node may get its secret from a service manager such as
-        // systemd. Use a placeholder so that validation passes.
+        // A missing secret is not an error here: the node may get its secret from a service manager
+        // such as systemd. Use a placeholder so that validation passes.
         node.security.cluster_secret_file = Some("secret".into());
     }
     let config = Config::try_from(&node).map_err(usage)?;
@@ -91,7 +92,8 @@ mod tests {
 
     use super::*;
 
-    /// Generates the flag reference in `docs/configuration.md`: one table per heading of `shoal node --help`.
+    /// Generates the flag reference in `docs/configuration.md`: one table per heading of
+    /// `shoal node --help`.
     fn tables(node: &clap::Command) -> String {
         let mut text = String::new();
         let mut section = None;

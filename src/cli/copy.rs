@@ -23,9 +23,11 @@ const SYSTEM_CA_FILES: [&str; 3] = [
 // clap does not parse the URLs, because its errors would print their passwords.
 #[derive(Args, Debug)]
 pub(super) struct CopyArgs {
-    /// A redis:// or rediss:// URL, or a file. A URL that ends in /NUMBER selects one database instead of all
+    /// A redis:// or rediss:// URL, or a file. A URL that ends in /NUMBER selects one database
+    /// instead of all
     source: String,
-    /// A redis:// or rediss:// URL, or a file. Keys keep their database, unless both URLs end in /NUMBER
+    /// A redis:// or rediss:// URL, or a file. Keys keep their database, unless both URLs end in
+    /// /NUMBER
     target: String,
     /// Copy only the keys that match this glob pattern
     #[arg(long = "match", value_name = "PATTERN")]
@@ -33,7 +35,8 @@ pub(super) struct CopyArgs {
     /// Overwrite the keys that the target has, or the target file
     #[arg(long)]
     replace: bool,
-    /// Maximum number of keys per second; each page of a large value counts as one [default: unlimited]
+    /// Maximum number of keys per second; each page of a large value counts as one [default:
+    /// unlimited]
     #[arg(long, value_name = "KEYS")]
     rate: Option<NonZeroU32>,
     /// File containing the source's password or API key, to keep it out of the process list

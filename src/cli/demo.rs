@@ -30,10 +30,12 @@ pub(super) struct DemoArgs {
     /// Number of nodes: 1 to 50
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=50))]
     nodes: u16,
-    /// Number of zones to spread the nodes over: 1 to --nodes [default: none, so all nodes share a zone]
+    /// Number of zones to spread the nodes over: 1 to --nodes [default: none, so all nodes share a
+    /// zone]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=50))]
     zones: Option<u16>,
-    /// Port of the first node: 1 to 65000. Additional nodes use consecutive ports (PORT+1, PORT+2, ...)
+    /// Port of the first node: 1 to 65000. Additional nodes use consecutive ports (PORT+1, PORT+2,
+    /// ...)
     #[arg(long, value_name = "PORT", default_value_t = 8001)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=65000))]
     port: u16,
@@ -51,8 +53,8 @@ impl DemoArgs {
         self.zones.map(|zones| format!("zone{}", index % zones + 1))
     }
 
-    /// Returns the command-line arguments for one node. `--join` lists all the other nodes, so that a
-    /// restarted node can rejoin through any of them.
+    /// Returns the command-line arguments for one node. `--join` lists all the other nodes, so that
+    /// a restarted node can rejoin through any of them.
     fn arguments(&self, index: u16) -> Vec<String> {
         let others = (0..self.nodes)
             .filter(|other| *other != index)
@@ -76,8 +78,8 @@ impl DemoArgs {
             arguments.extend(["--join".to_string(), join]);
         }
         if std::env::var_os("SHOAL_MAX_MEMORY").is_none() {
-            // In a container, `--max-memory` defaults to two thirds of the container's memory. With that
-            // default, several nodes could run the container out of memory.
+            // In a container, `--max-memory` defaults to two thirds of the container's memory. With
+            // that default, several nodes could run the container out of memory.
             arguments.extend(["--max-memory", "32MiB"].map(String::from));
         }
         arguments
@@ -94,13 +96,14 @@ pub(super) async fn run(args: &DemoArgs) -> Result<(), Failure> {
     };
     let mut nodes = Vec::new();
     let result = tokio::select! {
-        // Poll `shutdown_signal` first, so that the signal handlers are installed before any node starts.
+        // Poll `shutdown_signal` first, so that the signal handlers are installed before any node
+        // starts.
         biased;
         () = shutdown_signal() => Ok(()),
         result = run_cluster(args, &mut nodes, &logs) => result,
     };
-    // Print with a timeout and ignore errors, so that a closed or blocked terminal cannot keep the demo from
-    // stopping the nodes.
+    // Print with a timeout and ignore errors, so that a closed or blocked terminal cannot keep the
+    // demo from stopping the nodes.
     let _ = timeout(FINAL_MESSAGE_TIMEOUT, output::line("\nstopping the nodes")).await;
     stop(&mut nodes).await;
     if let (Ok(()), Logs::Files(dir)) = (&result, &logs) {
@@ -151,7 +154,8 @@ async fn run_cluster(args: &DemoArgs, nodes: &mut Vec<Node>, logs: &Logs) -> Res
     }
 }
 
-/// Prints cluster events until stdout is closed. Never stops trying to reconnect, even if all nodes are down.
+/// Prints cluster events until stdout is closed. Never stops trying to reconnect, even if all nodes
+/// are down.
 async fn follow_events(args: &DemoArgs) -> Failure {
     for index in (0..args.nodes).cycle() {
         if let Err(Failure::OutputClosed) =
@@ -186,8 +190,8 @@ fn check_ports(args: &DemoArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Creates a log directory in the world-writable temp directory. The name is random, so that another user
-/// cannot predict it and create the directory first.
+/// Creates a log directory in the world-writable temp directory. The name is random, so that
+/// another user cannot predict it and create the directory first.
 fn create_log_dir() -> Result<PathBuf, Failure> {
     let dir = std::env::temp_dir().join(format!("shoal-demo-{:08x}", rand::random::<u32>()));
     let created = DirBuilder::new().mode(0o700).create(&dir);
@@ -207,13 +211,13 @@ fn start(args: &DemoArgs, index: u16, logs: &Logs) -> Result<Node, Failure> {
         command
             .args(args.arguments(index))
             .args(["--log-format", "text"]);
-        // An inherited `SHOAL_ADVERTISE` would make all nodes advertise the same address. An inherited
-        // `SHOAL_JOIN` could make them join another cluster.
+        // An inherited `SHOAL_ADVERTISE` would make all nodes advertise the same address. An
+        // inherited `SHOAL_JOIN` could make them join another cluster.
         command
             .env_remove("SHOAL_ADVERTISE")
             .env_remove("SHOAL_JOIN");
-        // Start each node in its own process group, so that Ctrl-C reaches only the demo process. The demo
-        // then stops the nodes itself.
+        // Start each node in its own process group, so that Ctrl-C reaches only the demo process.
+        // The demo then stops the nodes itself.
         command
             .process_group(0)
             .stdin(Stdio::null())
@@ -347,8 +351,8 @@ Cluster events, as shown by `shoal watch` (Ctrl-C stops the nodes):
     text
 }
 
-/// Returns the name that this program was invoked with, so that the example commands can be run exactly as
-/// printed.
+/// Returns the name that this program was invoked with, so that the example commands can be run
+/// exactly as printed.
 fn program() -> String {
     std::env::args().next().unwrap_or_else(|| "shoal".into())
 }
@@ -369,8 +373,8 @@ async fn report_exits(nodes: &mut [Node]) -> Failure {
     }
 }
 
-/// Waits for Ctrl-C, SIGTERM or SIGHUP. The demo must handle SIGHUP and stop the nodes itself: they run in
-/// separate process groups, so they do not receive SIGHUP when the terminal closes.
+/// Waits for Ctrl-C, SIGTERM or SIGHUP. The demo must handle SIGHUP and stop the nodes itself: they
+/// run in separate process groups, so they do not receive SIGHUP when the terminal closes.
 async fn shutdown_signal() {
     // Registering a handler fails only for signals that cannot be caught.
     let mut hangup = signal(SignalKind::hangup()).expect("SIGHUP should be catchable");
@@ -380,8 +384,8 @@ async fn shutdown_signal() {
     }
 }
 
-/// Stops all nodes concurrently. Stopping them one by one would waste time: each node would hand off its
-/// entries to another node that is about to stop.
+/// Stops all nodes concurrently. Stopping them one by one would waste time: each node would hand
+/// off its entries to another node that is about to stop.
 async fn stop(nodes: &mut [Node]) {
     let deadline = Instant::now() + STOP_TIMEOUT;
     for node in nodes.iter() {

@@ -1,4 +1,5 @@
-//! `shoal doctor`: collects diagnostics from every node, compares their settings, and suggests fixes.
+//! `shoal doctor`: collects diagnostics from every node, compares their settings, and suggests
+//! fixes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -7,7 +8,8 @@ use super::{Failure, Target, output};
 use crate::client::{Diagnosis, Member, NodeClient, Problem};
 use crate::security::RENEWAL_DAYS;
 
-/// Maximum tolerated clock skew. Skew shifts absolute expiration times, and a large one makes signed requests fail.
+/// Maximum tolerated clock skew. Skew shifts absolute expiration times, and a large one makes
+/// signed requests fail.
 const CLOCK_OFFSET_MS_MAX: i64 = 1000;
 
 /// Fewer denials of a command are taken for a mistyped password or a probe. They are only logged.
@@ -75,7 +77,8 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
     )))
 }
 
-/// Returns what is worth knowing, but is normal in development, passes by itself, or may have passed.
+/// Returns what is worth knowing, but is normal in development, passes by itself, or may have
+/// passed.
 fn notes(nodes: &[Diagnosis]) -> Vec<String> {
     let mut notes = Vec::new();
     if nodes.len() > 1 && nodes[0].zones == 1 {
@@ -285,7 +288,8 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             );
         }
         for (member, offset_ms) in &node.clock_offsets_ms {
-            // If A is ahead of B, then B is behind A. Ignore negative offsets to report each pair once.
+            // If A is ahead of B, then B is behind A. Ignore negative offsets to report each pair
+            // once.
             if *offset_ms > CLOCK_OFFSET_MS_MAX {
                 let skew_s = *offset_ms as f64 / 1000.0;
                 report(
@@ -398,7 +402,8 @@ const CLOCK_SKEW_REMEDY: &str = "synchronize the clocks of all hosts with NTP";
 
 type Setting = fn(&Diagnosis) -> String;
 
-/// The settings that must match on all nodes. Each tuple is (problem message, getter, suggested fix).
+/// The settings that must match on all nodes. Each tuple is (problem message, getter, suggested
+/// fix).
 const MUST_MATCH: [(&str, Setting, &str); 6] = [
     (
         "quorum mismatch",
@@ -489,7 +494,8 @@ mod tests {
         })
     }
 
-    /// Returns the problems found in a two-node cluster whose second node has `field` set to `value`.
+    /// Returns the problems found in a two-node cluster whose second node has `field` set to
+    /// `value`.
     fn problems_with(field: &str, value: serde_json::Value) -> Vec<String> {
         let mut modified = node("b");
         modified[field] = value;

@@ -1,8 +1,8 @@
 //! Filters and validates environment variables.
 //!
-//! An empty variable is treated as unset, because orchestrators often define variables with empty values.
-//! File paths are the exception, for safety. For example, a node that ignored an empty `SHOAL_API_KEYS_FILE`
-//! would start without API keys, and might accept any client.
+//! An empty variable is treated as unset, because orchestrators often define variables with empty
+//! values. File paths are the exception, for safety. For example, a node that ignored an empty
+//! `SHOAL_API_KEYS_FILE` would start without API keys, and might accept any client.
 //!
 //! Invariant: a node refuses to start if an unknown `SHOAL_*` variable is set.
 
@@ -38,7 +38,8 @@ fn is_file_path(variable: &str) -> bool {
         || variable.starts_with("SHOAL_TLS_") && variable != "SHOAL_TLS_SERVER_NAME"
 }
 
-/// Checks that every `SHOAL_*` variable corresponds to a flag of the command or one of its subcommands.
+/// Checks that every `SHOAL_*` variable corresponds to a flag of the command or one of its
+/// subcommands.
 ///
 /// # Errors
 /// Returns a message that names the unknown variable and suggests the most similar valid name.
@@ -69,9 +70,9 @@ fn is_known(name: &str, known: &BTreeSet<String>) -> bool {
     known.contains(name) || is_set_by_kubernetes(name)
 }
 
-/// Whether Kubernetes may have set this variable. Kubernetes injects variables for each service into every
-/// container in the namespace, so a service named shoal or shoal-web produces `SHOAL_*` variables. See
-/// "Accessing the Service" in the Kubernetes documentation.
+/// Whether Kubernetes may have set this variable. Kubernetes injects variables for each service
+/// into every container in the namespace, so a service named shoal or shoal-web produces `SHOAL_*`
+/// variables. See "Accessing the Service" in the Kubernetes documentation.
 fn is_set_by_kubernetes(name: &str) -> bool {
     let is_port = |rest: &str| {
         let mut words = rest.split('_');

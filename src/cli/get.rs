@@ -1,4 +1,5 @@
-//! `shoal get`: writes a value to stdout. A collection is written as one line of JSON for each page.
+//! `shoal get`: writes a value to stdout. A collection is written as one line of JSON for each
+//! page.
 
 use std::io::{self, IsTerminal};
 

@@ -1,4 +1,5 @@
-//! `shoal health`: checks one node's liveness or readiness, for container health checks and scripts.
+//! `shoal health`: checks one node's liveness or readiness, for container health checks and
+//! scripts.
 
 use clap::Args;
 
@@ -6,8 +7,8 @@ use super::{Failure, Target};
 
 #[derive(Args, Debug)]
 pub(super) struct HealthArgs {
-    /// Check readiness instead of liveness. A node is ready if it has joined the cluster, has finished
-    /// syncing entries with other nodes, and is not shutting down
+    /// Check readiness instead of liveness. A node is ready if it has joined the cluster, has
+    /// finished syncing entries with other nodes, and is not shutting down
     #[arg(long)]
     ready: bool,
     #[command(flatten)]

@@ -2,9 +2,9 @@
 //!
 //! Invariant: the command never overwrites an existing cluster secret or `api-keys` file.
 //!
-//! An interrupted run is safe to repeat. The command writes `admin-key` and `metrics-key` first, and
-//! `api-keys` after them. If a run stops before it writes `api-keys`, the next run regenerates all three
-//! files.
+//! An interrupted run is safe to repeat. The command writes `admin-key` and `metrics-key` first,
+//! and `api-keys` after them. If a run stops before it writes `api-keys`, the next run regenerates
+//! all three files.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
@@ -20,8 +20,9 @@ const SECRET: &str = "cluster-secret";
 const API_KEYS: &str = "api-keys";
 /// File mode: readable and writable only by the owner.
 const PRIVATE: u32 = 0o600;
-/// The initial API keys, as (file name, client name, rights, file mode). The metrics key is world-readable,
-/// because Prometheus often runs as another user and the key only grants access to metrics.
+/// The initial API keys, as (file name, client name, rights, file mode). The metrics key is
+/// world-readable, because Prometheus often runs as another user and the key only grants access to
+/// metrics.
 const KEYS: [(&str, &str, &[Right], u32); 2] = [
     ("admin-key", "admin", &Right::ALL, PRIVATE),
     ("metrics-key", "metrics", &[Right::Metrics], 0o644),
@@ -61,8 +62,8 @@ fn create_missing(dir: &Path) -> io::Result<bool> {
         for (file, client, rights, mode) in KEYS {
             let issued = Grant::issue(client, rights, &[], &mut rand::rng());
             let (key, grant) = issued.map_err(io::Error::other)?;
-            // Omit the trailing newline. A Kubernetes Secret created from this file would include the newline
-            // in the API key.
+            // Omit the trailing newline. A Kubernetes Secret created from this file would include
+            // the newline in the API key.
             write_atomically(dir, file, mode, &key)?;
             lines.push(format!("{grant}\n"));
         }

@@ -12,8 +12,8 @@ use crate::security::{ApiKeys, FileError, Grant, Right};
 
 #[derive(Args, Debug)]
 pub(super) struct KeyArgs {
-    /// Client name: 1 to 64 characters from letters, digits, '.', '_' and '-'. An existing client gets an
-    /// additional key
+    /// Client name: 1 to 64 characters from letters, digits, '.', '_' and '-'. An existing client
+    /// gets an additional key
     name: String,
     /// Comma-separated rights to grant: read, write, metrics, operate
     #[arg(
@@ -23,12 +23,12 @@ pub(super) struct KeyArgs {
         default_value = "read,write"
     )]
     rights: Vec<Right>,
-    /// Allow the client to access only the cache keys that start with this prefix; repeatable [default: all
-    /// keys]
+    /// Allow the client to access only the cache keys that start with this prefix; repeatable
+    /// [default: all keys]
     #[arg(long, value_name = "PREFIX")]
     prefix: Vec<String>,
-    /// Add an entry for the client to this API key file, creating the file if necessary [default: print the
-    /// entry to stdout and the key to stderr]
+    /// Add an entry for the client to this API key file, creating the file if necessary [default:
+    /// print the entry to stdout and the key to stderr]
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
 }
@@ -40,7 +40,8 @@ pub(super) async fn run(args: KeyArgs) -> Result<(), Failure> {
         add(file, &grant).map_err(|error| Failure::Usage(error.to_string()))?;
         return output::line(&key).await;
     }
-    // Print the API key first, and stop if that fails: the API key file entry is useless without the key.
+    // Print the API key first, and stop if that fails: the API key file entry is useless without
+    // the key.
     output::stderr_line(&format!(
         "API key for {} (save it now; it is not stored anywhere): {key}",
         grant.name
@@ -52,8 +53,8 @@ pub(super) async fn run(args: KeyArgs) -> Result<(), Failure> {
 /// Appends an entry for a client to an API key file.
 ///
 /// # Errors
-/// Fails if the file cannot be read or written, or if the new entry would make it invalid. The file is then
-/// left unchanged.
+/// Fails if the file cannot be read or written, or if the new entry would make it invalid. The file
+/// is then left unchanged.
 fn add(file: &Path, grant: &Grant) -> Result<(), FileError> {
     let unreadable = |source| FileError::Unreadable {
         path: file.into(),

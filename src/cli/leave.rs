@@ -8,8 +8,9 @@ use tokio::time::sleep;
 use super::{Failure, Target, output};
 use crate::client::ClientError;
 
-/// How often to poll the handoff progress. A node keeps responding for only one second after its handoff
-/// ends, so the interval must be shorter than that. Otherwise, a successful handoff could look unfinished.
+/// How often to poll the handoff progress. A node keeps responding for only one second after its
+/// handoff ends, so the interval must be shorter than that. Otherwise, a successful handoff could
+/// look unfinished.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(target: &Target) -> Result<(), Failure> {

@@ -12,8 +12,8 @@ pub(super) struct ListArgs {
     /// List only keys with this prefix
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
-    /// Print keys without escaping, and end each key with NUL instead of a newline (for `xargs -0` and
-    /// similar tools)
+    /// Print keys without escaping, and end each key with NUL instead of a newline (for `xargs -0`
+    /// and similar tools)
     #[arg(short = '0', long)]
     null: bool,
     #[command(flatten)]

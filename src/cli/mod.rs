@@ -1,7 +1,8 @@
-//! The command-line interface: parses arguments, validates the environment and runs a subcommand. Each
-//! subcommand has its own module.
+//! The command-line interface: parses arguments, validates the environment and runs a subcommand.
+//! Each subcommand has its own module.
 //!
-//! Invariant: a command exits with a meaningful exit code even if it cannot write to stdout or stderr.
+//! Invariant: a command exits with a meaningful exit code even if it cannot write to stdout or
+//! stderr.
 
 mod bench;
 mod config;
@@ -125,7 +126,8 @@ enum Command {
     /// Publish a message, and print the number of its receivers
     #[command(after_help = "Example:\n  shoal publish news hello")]
     Publish(pubsub::PublishArgs),
-    /// Print the channel and text of each message, one per line; fails if a message may have been lost
+    /// Print the channel and text of each message, one per line; fails if a message may have been
+    /// lost
     #[command(
         after_help = "Examples:\n  shoal subscribe news\n  shoal subscribe --pattern 'changed:*'"
     )]
@@ -158,7 +160,8 @@ enum Command {
     /// Wait until a node is ready and a given number of nodes are serving
     #[command(after_help = "Example:\n  shoal wait --healthy 3 --timeout 30s")]
     Wait(wait::WaitArgs),
-    /// Check all nodes for failing commands and for network, clock, configuration and resource problems, and suggest fixes
+    /// Check all nodes for failing commands and for network, clock, configuration and resource
+    /// problems, and suggest fixes
     #[command(after_help = "Example:\n  shoal doctor --node 127.0.0.1:8002")]
     Doctor(Target),
     /// Decommission a node: hand off its entries, leave the cluster and stop
@@ -179,8 +182,8 @@ enum Command {
         shoal key reports --rights read --prefix report/ --file api-keys\n  \
         shoal key prometheus --rights metrics --file api-keys")]
     Key(key::KeyArgs),
-    /// Print the header that signs a request to the node-to-node /internal API (required if the cluster has a
-    /// secret)
+    /// Print the header that signs a request to the node-to-node /internal API (required if the
+    /// cluster has a secret)
     #[command(after_help = "Example:\n  \
         curl -H \"$(shoal proof --to node1 GET /internal/cluster/health)\" 127.0.0.1:8001/internal/cluster/health")]
     Proof(proof::ProofArgs),
@@ -221,7 +224,8 @@ impl From<ClientError> for Failure {
     }
 }
 
-/// Parses the command line, runs the command, and returns its exit code. A node defragments `heap`, if given.
+/// Parses the command line, runs the command, and returns its exit code. A node defragments `heap`,
+/// if given.
 #[must_use]
 pub fn main(heap: Option<&'static dyn Heap>) -> ExitCode {
     let command = environment::without_empty(Cli::command());
@@ -243,7 +247,8 @@ pub fn main(heap: Option<&'static dyn Heap>) -> ExitCode {
     match runtime::for_command() {
         Ok(runtime) => {
             let code = runtime.block_on(run(parsed, &settings));
-            // Exit without waiting for blocking tasks, such as pending writes to stdout or DNS lookups.
+            // Exit without waiting for blocking tasks, such as pending writes to stdout or DNS
+            // lookups.
             runtime.shutdown_background();
             code
         }
@@ -270,8 +275,8 @@ fn fail(reason: &str) -> ExitCode {
 
 /// Runs any command except `node`.
 async fn run(command: Command, settings: &Settings) -> ExitCode {
-    // These commands exit successfully if stdout is closed, because users often pipe them into `head`. Other
-    // commands treat a closed stdout as a failure.
+    // These commands exit successfully if stdout is closed, because users often pipe them into
+    // `head`. Other commands treat a closed stdout as a failure.
     let is_interactive = matches!(
         command,
         Command::Demo(_)

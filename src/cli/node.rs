@@ -59,11 +59,11 @@ async fn serve(
 ) -> ExitCode {
     // Install the SIGHUP handler first, because SIGHUP terminates the process by default.
     let hangup = signal(SignalKind::hangup()).expect("SIGHUP should be catchable");
-    // Install the SIGTERM and SIGINT handlers before starting the node. Otherwise, either signal would kill
-    // the process during startup, and the exit would look like a crash.
+    // Install the SIGTERM and SIGINT handlers before starting the node. Otherwise, either signal
+    // would kill the process during startup, and the exit would look like a crash.
     let stop_requested = stop_signal();
-    // Dropping `_traces` flushes the remaining spans and ends the export, so keep it until this function
-    // returns.
+    // Dropping `_traces` flushes the remaining spans and ends the export, so keep it until this
+    // function returns.
     let (started, memory, _traces) = match start(args, logs, threads, shortage).await {
         Ok(started) => started,
         Err(reason) => return fail(&reason),
@@ -144,7 +144,8 @@ async fn start(
     Ok((started, memory, traces))
 }
 
-/// Keeps the default memory limits in step with the container's, which an orchestrator can change in place.
+/// Keeps the default memory limits in step with the container's, which an orchestrator can change
+/// in place.
 struct MemoryWatch {
     flags: MemoryFlags,
     limits: MemoryLimits,
@@ -169,8 +170,8 @@ impl MemoryWatch {
     }
 }
 
-/// Raises the soft limit on open files to the hard limit. The usual default of 1024 is too low for a node's
-/// connections.
+/// Raises the soft limit on open files to the hard limit. The usual default of 1024 is too low for
+/// a node's connections.
 fn raise_file_limit(wanted: usize) {
     let limit = getrlimit(Resource::Nofile);
     // Ignore errors: if the limit is still too low, a warning is logged below.
@@ -195,8 +196,8 @@ fn fail(reason: &str) -> ExitCode {
     ExitCode::from(super::EXIT_USAGE)
 }
 
-/// Installs SIGTERM and SIGINT handlers immediately, and returns a future that completes when either signal
-/// arrives.
+/// Installs SIGTERM and SIGINT handlers immediately, and returns a future that completes when
+/// either signal arrives.
 pub(super) fn stop_signal() -> impl Future<Output = ()> {
     let mut signals = [SignalKind::terminate(), SignalKind::interrupt()].map(|kind| {
         // Installing a handler fails only for signals that cannot be caught.

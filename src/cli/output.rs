@@ -1,8 +1,8 @@
 //! Command output: results go to stdout and errors to stderr.
 //!
-//! Writes run on tokio's blocking threads, so a command still handles signals while its output is blocked.
-//! Unlike `println!`, these functions return an error instead of panicking if the pipe is closed or the disk
-//! is full.
+//! Writes run on tokio's blocking threads, so a command still handles signals while its output is
+//! blocked. Unlike `println!`, these functions return an error instead of panicking if the pipe is
+//! closed or the disk is full.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -15,7 +15,8 @@ use super::Failure;
 /// Timeout for writing an error message to stderr.
 const ERROR_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Writes all bytes to stdout and flushes, so that a write error is detected before the command exits.
+/// Writes all bytes to stdout and flushes, so that a write error is detected before the command
+/// exits.
 pub(super) async fn write(bytes: impl AsRef<[u8]>) -> Result<(), Failure> {
     let written = write_to(&mut tokio::io::stdout(), bytes.as_ref()).await;
     written.map_err(|error| match error.kind() {
@@ -34,8 +35,8 @@ pub(super) async fn stderr_line(text: &str) -> Result<(), Failure> {
     written.map_err(|error| Failure::Refused(format!("cannot write to stderr: {error}")))
 }
 
-/// Prints an error message to stderr. Write errors are ignored, because the exit code also reports that the
-/// command failed.
+/// Prints an error message to stderr. Write errors are ignored, because the exit code also reports
+/// that the command failed.
 pub(super) async fn print_error(reason: &str) {
     let text = format!("shoal: {reason}\n");
     let _ = timeout(
@@ -45,11 +46,11 @@ pub(super) async fn print_error(reason: &str) {
     .await;
 }
 
-/// Escapes line breaks and terminal control characters, so that client-supplied text is safe to print on one
-/// line.
+/// Escapes line breaks and terminal control characters, so that client-supplied text is safe to
+/// print on one line.
 pub(super) fn escaped(text: &str) -> String {
-    // Matches the Unicode line and paragraph separators, and the `Bidi_Control` characters that can reorder
-    // displayed text.
+    // Matches the Unicode line and paragraph separators, and the `Bidi_Control` characters that can
+    // reorder displayed text.
     let is_separator_or_bidi = |c| matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     text.chars()
         .fold(String::with_capacity(text.len()), |mut line, c| {

@@ -1,7 +1,8 @@
-//! Configuration reload: the `shoal reload` command, and the task that performs reloads in a running node.
+//! Configuration reload: the `shoal reload` command, and the task that performs reloads in a
+//! running node.
 //!
-//! A node also reloads on SIGHUP and when a watched file changes. Invariant: if a reload fails, the node
-//! keeps its previous configuration.
+//! A node also reloads on SIGHUP and when a watched file changes. Invariant: if a reload fails, the
+//! node keeps its previous configuration.
 
 use std::convert::Infallible;
 use std::fs;
@@ -22,8 +23,8 @@ use crate::telemetry::Logs;
 
 /// IDs of the flags that can change without a restart.
 const RELOADABLE: [&str; 3] = ["log", "access_log", "quorum"];
-/// Interval between checks for changed files. Polling faster would gain little, because Kubernetes takes
-/// about a minute to propagate a changed secret to a pod.
+/// Interval between checks for changed files. Polling faster would gain little, because Kubernetes
+/// takes about a minute to propagate a changed secret to a pod.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs `shoal reload`.
@@ -32,7 +33,8 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
     output::line(&format!("{node_id} reloaded its configuration")).await
 }
 
-/// Reloads the configuration on SIGHUP, when a client requests a reload, or when a watched file changes.
+/// Reloads the configuration on SIGHUP, when a client requests a reload, or when a watched file
+/// changes.
 pub(super) async fn reload_loop(
     server: &Server,
     logs: &Logs,
@@ -88,8 +90,8 @@ fn reload(server: &Server, logs: &Logs, old: &Settings) -> Result<Settings, Stri
 /// The watched files, each with its state at the last poll.
 struct WatchedFiles(Vec<(PathBuf, Option<FileState>)>);
 
-/// A file's device, inode, size and ctime. At least one of these changes when the file is modified or
-/// replaced.
+/// A file's device, inode, size and ctime. At least one of these changes when the file is modified
+/// or replaced.
 type FileState = (u64, u64, u64, (i64, i64));
 
 impl WatchedFiles {
@@ -101,9 +103,9 @@ impl WatchedFiles {
         )
     }
 
-    /// Waits for a watched file to change, then keeps polling until a poll finds no more changes. The extra
-    /// wait avoids a reload in the middle of an update, for example with a new certificate but the old
-    /// private key.
+    /// Waits for a watched file to change, then keeps polling until a poll finds no more changes.
+    /// The extra wait avoids a reload in the middle of an update, for example with a new
+    /// certificate but the old private key.
     async fn changed(&mut self) {
         let mut has_changed = false;
         loop {

@@ -1,8 +1,8 @@
 //! Builds the tokio runtime without exceeding the system's thread limit.
 //!
-//! If tokio cannot spawn a thread, it panics or leaves a task waiting forever. To avoid both, this module
-//! checks at startup how many threads the system allows. It also starts one thread in tokio's blocking pool
-//! right away, so that later DNS lookups always have a thread to run on.
+//! If tokio cannot spawn a thread, it panics or leaves a task waiting forever. To avoid both, this
+//! module checks at startup how many threads the system allows. It also starts one thread in
+//! tokio's blocking pool right away, so that later DNS lookups always have a thread to run on.
 
 use std::fs;
 use std::io;
@@ -19,25 +19,25 @@ use crate::telemetry::log_fatal;
 
 /// An effectively infinite keep-alive time, so that idle threads never exit.
 const FOREVER: Duration = Duration::from_secs(1 << 32);
-/// The limit on threads for DNS lookups, long scans and scripts. Idle threads are kept, so tokio's default of 512 would
-/// let a burst of requests take their stacks and allocator caches for good.
+/// The limit on threads for DNS lookups, long scans and scripts. Idle threads are kept, so tokio's
+/// default of 512 would let a burst of requests take their stacks and allocator caches for good.
 const BLOCKING_THREADS_MAX: usize = 32;
 /// How long to wait for a new thread to run its first task.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum time to wait for the kernel to reap exited threads. Until they are reaped, they count against the
-/// system's thread limit.
+/// Maximum time to wait for the kernel to reap exited threads. Until they are reaped, they count
+/// against the system's thread limit.
 const THREAD_REAP_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) struct NodeRuntime {
     pub(super) runtime: Runtime,
     pub(super) threads: Threads,
-    /// A message that explains why the runtime has fewer worker threads than requested. `None` if all
-    /// requested threads started.
+    /// A message that explains why the runtime has fewer worker threads than requested. `None` if
+    /// all requested threads started.
     pub(super) shortage: Option<String>,
 }
 
-/// Builds a node's runtime with that many `workers`, or fewer if the system's thread limit is too low. By default, it
-/// has one for each CPU that its cgroup allows.
+/// Builds a node's runtime with that many `workers`, or fewer if the system's thread limit is too
+/// low. By default, it has one for each CPU that its cgroup allows.
 pub(super) fn for_node(workers: Option<usize>) -> Result<NodeRuntime, String> {
     let wanted = workers.unwrap_or_else(|| thread::available_parallelism().map_or(1, usize::from));
     // Reserve one extra thread for DNS lookups, and one for the control plane.
@@ -78,8 +78,9 @@ pub(super) fn spawn_error_message(error: &io::Error) -> String {
 }
 
 fn build(mut builder: Builder) -> Result<Runtime, String> {
-    // Spawning a thread can fail even though `probe_thread_limit` succeeded. tokio then panics, and may hang
-    // while unwinding. Install a panic hook that exits the process before unwinding starts.
+    // Spawning a thread can fail even though `probe_thread_limit` succeeded. tokio then panics, and
+    // may hang while unwinding. Install a panic hook that exits the process before unwinding
+    // starts.
     std::panic::set_hook(Box::new(|_| {
         log_fatal(&spawn_error_message(&io::ErrorKind::WouldBlock.into()));
         std::process::exit(EXIT_USAGE.into());
@@ -97,7 +98,8 @@ fn build(mut builder: Builder) -> Result<Runtime, String> {
     match started {
         Ok(_) => Ok(runtime),
         Err(reason) => {
-            // Shut down without waiting for the runtime's threads. A plain `drop` waits, and could hang.
+            // Shut down without waiting for the runtime's threads. A plain `drop` waits, and could
+            // hang.
             runtime.shutdown_background();
             Err(reason)
         }
@@ -122,7 +124,8 @@ fn probe_thread_limit(wanted: usize) -> (usize, Option<io::Error>) {
     let count = started.len();
     // Ignore the results of `join`, because the threads cannot panic.
     started.into_iter().for_each(|thread| drop(thread.join()));
-    // Wait for the kernel to reap the exited threads. Until then, they still count against the thread limit.
+    // Wait for the kernel to reap the exited threads. Until then, they still count against the
+    // thread limit.
     let polls = (0..THREAD_REAP_TIMEOUT.as_millis()).take_while(|_| thread_count() > before);
     polls.for_each(|_| thread::sleep(Duration::from_millis(1)));
     (count, spawn_error)

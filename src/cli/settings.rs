@@ -1,9 +1,9 @@
-//! Merges a node's settings. Flags take precedence over environment variables, which take precedence over the
-//! configuration file.
+//! Merges a node's settings. Flags take precedence over environment variables, which take
+//! precedence over the configuration file.
 //!
-//! Settings in the file are converted to command-line flags, so that the same parser handles the file and the
-//! command line. Invariant: the file accepts one key for each flag of `shoal node` except `--config`, and no
-//! other keys.
+//! Settings in the file are converted to command-line flags, so that the same parser handles the
+//! file and the command line. Invariant: the file accepts one key for each flag of `shoal node`
+//! except `--config`, and no other keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -24,7 +24,8 @@ pub(super) const FILE_FLAGS: [&str; 2] = ["check", "config"];
 #[derive(Clone)]
 pub(super) struct Settings {
     pub(super) matches: ArgMatches,
-    /// The path of the configuration file, and the IDs of the flags whose values came from that file.
+    /// The path of the configuration file, and the IDs of the flags whose values came from that
+    /// file.
     pub(super) file: Option<(PathBuf, BTreeSet<String>)>,
 }
 
@@ -52,8 +53,8 @@ impl Settings {
         let invalid = |reason: String| {
             Error::raw(ErrorKind::ValueValidation, format!("{reason}\n")).with_cmd(command)
         };
-        // `read_public_file` also checks the file's permissions. The check is needed because anyone who can
-        // modify the configuration file could make the node load a different secret.
+        // `read_public_file` also checks the file's permissions. The check is needed because anyone
+        // who can modify the configuration file could make the node load a different secret.
         let text = security::read_public_file(&path).map_err(|error| invalid(error.to_string()))?;
         let flags = command
             .find_subcommand(name)
@@ -175,8 +176,8 @@ fn to_args(key: &str, flag: &Arg, value: Value) -> Result<Vec<OsString>, String>
     }
 }
 
-/// Validates one setting from the configuration file. After the setting is merged into the command line, an
-/// error can no longer be traced to the file.
+/// Validates one setting from the configuration file. After the setting is merged into the command
+/// line, an error can no longer be traced to the file.
 fn check(flag: &Arg, args: &[OsString]) -> Result<(), String> {
     let single_flag = Command::new("shoal")
         .no_binary_name(true)

@@ -12,7 +12,8 @@ const CALLS: &str = "shoal_commands_total";
 
 #[derive(Args, Debug)]
 pub(super) struct StatsArgs {
-    /// Watch for this long, and count only what happens meanwhile: 1s to 1h [default: count since each node started]
+    /// Watch for this long, and count only what happens meanwhile: 1s to 1h [default: count since
+    /// each node started]
     #[arg(long, value_name = "DURATION")]
     interval: Option<Span<1000, 3_600_000>>,
     #[command(flatten)]

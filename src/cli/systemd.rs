@@ -1,6 +1,7 @@
 //! Sends ready, reloading, stopping and watchdog notifications to systemd. See `sd_notify(3)`.
 //!
-//! Nothing is sent if `NOTIFY_SOCKET` is not set, for example when the node is not running under systemd.
+//! Nothing is sent if `NOTIFY_SOCKET` is not set, for example when the node is not running under
+//! systemd.
 
 use std::convert::Infallible;
 
@@ -9,8 +10,9 @@ use tokio::time::sleep;
 
 use crate::node::Node;
 
-/// Waits for the node to join a cluster, then notifies systemd that the node is ready. If the systemd
-/// watchdog is enabled, also sends periodic pings; systemd restarts the process if they stop.
+/// Waits for the node to join a cluster, then notifies systemd that the node is ready. If the
+/// systemd watchdog is enabled, also sends periodic pings; systemd restarts the process if they
+/// stop.
 pub(super) async fn notify_loop(node: &Node) -> Infallible {
     node.lifecycle().joined().await;
     notify(&[NotifyState::Ready]);

@@ -24,12 +24,12 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The nodes that a command connects to, and the credentials to use.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Target {
-    /// Address of a node (host:port), or a comma-separated list of addresses [default: the local node, on
-    /// port 8001 or the port in SHOAL_LISTEN]
+    /// Address of a node (host:port), or a comma-separated list of addresses [default: the local
+    /// node, on port 8001 or the port in SHOAL_LISTEN]
     #[arg(long, value_name = "ADDR", env = "SHOAL_NODE")]
     node: Option<List<HostPort>>,
-    /// File containing the API key [default: /etc/shoal/access/admin-key, if it is readable and --node is not
-    /// set]
+    /// File containing the API key [default: /etc/shoal/access/admin-key, if it is readable and
+    /// --node is not set]
     #[arg(long, value_name = "FILE", env = "SHOAL_KEY_FILE")]
     key_file: Option<PathBuf>,
     /// CA certificates for verifying the node, in PEM format [default: plain HTTP without TLS]
@@ -59,8 +59,8 @@ pub(super) struct Target {
 
 impl Target {
     /// Returns a client for the first healthy node. If no node is healthy, uses the first node that
-    /// responded, or else the first address. Health check errors are ignored: the caller's request will
-    /// report any problem.
+    /// responded, or else the first address. Health check errors are ignored: the caller's request
+    /// will report any problem.
     pub(super) async fn client(&self) -> Result<NodeClient, Failure> {
         let (addresses, access) = (self.addresses()?, self.access()?);
         let mut responding = None;
@@ -83,8 +83,8 @@ impl Target {
         ))
     }
 
-    /// Returns a client for the specified node. Fails if several nodes are specified, because a command that
-    /// modifies a node must not guess which one the user meant.
+    /// Returns a client for the specified node. Fails if several nodes are specified, because a
+    /// command that modifies a node must not guess which one the user meant.
     pub(super) fn single_node_client(&self) -> Result<NodeClient, Failure> {
         match &self.addresses()?[..] {
             [only] => Ok(NodeClient::new(only, &self.access()?)),
@@ -100,8 +100,8 @@ impl Target {
         self.cluster_with(self.access()?)
     }
 
-    /// Like [`Self::cluster`], but for high request rates. The returned client does not encrypt the API key,
-    /// because nodes rate-limit requests that carry an encrypted key.
+    /// Like [`Self::cluster`], but for high request rates. The returned client does not encrypt the
+    /// API key, because nodes rate-limit requests that carry an encrypted key.
     pub(super) fn high_rate_cluster(&self) -> Result<Client, Failure> {
         self.cluster_with(Access {
             encrypts_key: false,
@@ -119,8 +119,8 @@ impl Target {
     }
 
     /// Returns the node addresses; the list is never empty. Without `--node`, uses the address in
-    /// `SHOAL_LISTEN`. A node's container usually sets that variable, so commands run in the container find
-    /// the node automatically.
+    /// `SHOAL_LISTEN`. A node's container usually sets that variable, so commands run in the
+    /// container find the node automatically.
     fn addresses(&self) -> Result<Vec<String>, Failure> {
         if let Some(List(nodes)) = &self.node {
             let addresses: Vec<String> = nodes.iter().map(|node| node.as_str().into()).collect();

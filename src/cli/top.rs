@@ -40,8 +40,8 @@ struct View {
 pub(super) async fn run(target: &Target) -> Result<(), Failure> {
     let client = target.cluster()?;
     let mut view = View::default();
-    // Refresh once before switching to the alternate screen, so that any initial error is printed to the
-    // normal screen and stays visible.
+    // Refresh once before switching to the alternate screen, so that any initial error is printed
+    // to the normal screen and stays visible.
     view.refresh(&client, REFRESH_INTERVAL).await?;
     let mut terminal = ratatui::try_init()
         .map_err(|error| Failure::Refused(format!("cannot initialize the terminal: {error}")))?;
@@ -91,8 +91,8 @@ async fn next_event(events: &mut Option<EventStream>, client: &Client) -> Event 
     }
 }
 
-/// Spawns a thread that reads keyboard input. The returned channel closes when the user presses q, Escape or
-/// Ctrl-C.
+/// Spawns a thread that reads keyboard input. The returned channel closes when the user presses q,
+/// Escape or Ctrl-C.
 fn quit_key() -> mpsc::Receiver<()> {
     let (pressed, keys) = mpsc::channel(1);
     std::thread::spawn(move || {

@@ -1,4 +1,5 @@
-//! `shoal wait`: blocks until a given number of nodes are serving. Intended for scripts that start a cluster.
+//! `shoal wait`: blocks until a given number of nodes are serving. Intended for scripts that start
+//! a cluster.
 
 use std::time::Duration;
 
@@ -31,8 +32,8 @@ pub(super) async fn run(args: &WaitArgs) -> Result<(), Failure> {
             Ok(None) => return Ok(()),
             Ok(Some(reason)) => Failure::Refused(reason),
             Err(error) => match error.into() {
-                // Retry if the node is unreachable, because it may not have started yet. All other errors are
-                // fatal.
+                // Retry if the node is unreachable, because it may not have started yet. All other
+                // errors are fatal.
                 unreachable @ Failure::Unreachable(_) => unreachable,
                 other => return Err(other),
             },

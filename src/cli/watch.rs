@@ -1,7 +1,7 @@
 //! `shoal watch`: prints cluster events, one per line.
 //!
-//! The command learns the addresses of other nodes from the events. If its current node fails, the command
-//! reconnects to another node.
+//! The command learns the addresses of other nodes from the events. If its current node fails, the
+//! command reconnects to another node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -104,8 +104,8 @@ impl KnownNodes {
             else {
                 continue;
             };
-            // Remove the address of a node that has died or left, because another process may reuse that
-            // address.
+            // Remove the address of a node that has died or left, because another process may reuse
+            // that address.
             if is_gone || member["status"] == "unhealthy" {
                 self.addresses.remove(node_id);
             } else {

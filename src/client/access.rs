@@ -18,12 +18,12 @@ use super::ClientError;
 pub struct Access {
     /// The client's API key.
     pub api_key: Option<String>,
-    /// Whether to encrypt the API key before sending it. This protects the key if the client connects to the
-    /// wrong server: only a node that already has the key's hash can decrypt it.
+    /// Whether to encrypt the API key before sending it. This protects the key if the client
+    /// connects to the wrong server: only a node that already has the key's hash can decrypt it.
     ///
-    /// This option is intended for command-line tools, and works with or without TLS. The client's clock must
-    /// be within 30 s of the node's clock. Each node accepts at most 2000 requests per second with an
-    /// encrypted API key.
+    /// This option is intended for command-line tools, and works with or without TLS. The client's
+    /// clock must be within 30 s of the node's clock. Each node accepts at most 2000 requests per
+    /// second with an encrypted API key.
     pub encrypts_key: bool,
     /// The TLS configuration, if the nodes use TLS.
     pub tls: Option<ClientTls>,
@@ -33,12 +33,12 @@ impl Access {
     /// Reads the credentials from the environment variables that the `shoal` CLI uses:
     ///
     /// - `SHOAL_KEY_FILE`: the file that contains the API key.
-    /// - `SHOAL_TLS_CA`: the file that contains the trusted CA certificates. Setting this variable enables
-    ///   TLS.
-    /// - `SHOAL_TLS_CERT` and `SHOAL_TLS_KEY`: the client certificate and private key files, for nodes that
-    ///   require them.
-    /// - `SHOAL_TLS_SERVER_NAME`: the server name to expect in node certificates. Defaults to the host in the
-    ///   node's address.
+    /// - `SHOAL_TLS_CA`: the file that contains the trusted CA certificates. Setting this variable
+    ///   enables TLS.
+    /// - `SHOAL_TLS_CERT` and `SHOAL_TLS_KEY`: the client certificate and private key files, for
+    ///   nodes that require them.
+    /// - `SHOAL_TLS_SERVER_NAME`: the server name to expect in node certificates. Defaults to the
+    ///   host in the node's address.
     ///
     /// # Errors
     /// Returns [`ClientError::Invalid`] if a file is unreadable or invalid.
@@ -124,8 +124,8 @@ pub enum TlsError {
 }
 
 impl ClientTls {
-    /// Creates a configuration that trusts the PEM-encoded CA certificates in `ca`. `identity` is the
-    /// PEM-encoded client certificate and private key, for nodes that require one.
+    /// Creates a configuration that trusts the PEM-encoded CA certificates in `ca`. `identity` is
+    /// the PEM-encoded client certificate and private key, for nodes that require one.
     ///
     /// # Errors
     /// Returns a [`TlsError`] if a certificate or the key is invalid.

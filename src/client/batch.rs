@@ -1,5 +1,5 @@
-//! Batch operations. The client groups the keys by primary node, sends the groups concurrently, and returns
-//! the results in input order.
+//! Batch operations. The client groups the keys by primary node, sends the groups concurrently, and
+//! returns the results in input order.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -20,8 +20,8 @@ use super::{Client, ClientError, Hit, Result, Version};
 const PATH: &str = "/api/v1/batch";
 /// The API's limit on the number of operations in one batch request.
 const OPERATIONS_MAX: usize = 1000;
-/// The client's limit on the total size of the values in one batch request. Larger requests would delay
-/// other, small requests.
+/// The client's limit on the total size of the values in one batch request. Larger requests would
+/// delay other, small requests.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Serialize)]
@@ -141,8 +141,8 @@ impl Client {
         .await
     }
 
-    /// Deletes multiple keys. Returns one result per key, in input order. A result is `Ok(true)` if the key
-    /// existed.
+    /// Deletes multiple keys. Returns one result per key, in input order. A result is `Ok(true)` if
+    /// the key existed.
     pub async fn batch_delete<K: AsRef<str>>(
         &self,
         keys: impl IntoIterator<Item = K>,
@@ -159,8 +159,8 @@ impl Client {
         .await
     }
 
-    /// Groups the operations by primary node and sends them in batches. `single(index)` retries one operation
-    /// as an individual request.
+    /// Groups the operations by primary node and sends them in batches. `single(index)` retries one
+    /// operation as an individual request.
     pub(super) async fn run_batch<T>(
         &self,
         operations: &[JsonOperation<'_>],
@@ -216,7 +216,8 @@ impl Client {
             ..Call::post_json(PATH, body)
         };
         let response = match self.call(&call).await.and_then(RawResponse::success) {
-            // The batch exceeded the node's size limit, so split the chunk in half and retry each half.
+            // The batch exceeded the node's size limit, so split the chunk in half and retry each
+            // half.
             Err(error) if error.is_too_large() && chunk.len() > 1 => {
                 let (first, second) = chunk.split_at(chunk.len() / 2);
                 let mut results = Box::pin(self.run_chunk(operations, first, parse, single)).await;
@@ -234,7 +235,8 @@ impl Client {
         };
         let mut results: Vec<Result<T>> = outcomes.into_iter().map(parse).collect();
         for (result, index) in results.iter_mut().zip(chunk) {
-            // An operation that is too large for a batch may still succeed as an individual request.
+            // An operation that is too large for a batch may still succeed as an individual
+            // request.
             let is_retryable = |error: &ClientError| error.is_too_large() || error.is_transient();
             if result
                 .as_ref()

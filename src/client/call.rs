@@ -138,8 +138,8 @@ impl Call {
             Some(Condition::Absent) => self.add_header(IF_NONE_MATCH, "*")?,
             Some(Condition::Version(version)) => self.add_header(IF_MATCH, &version.to_string())?,
         }
-        // A conditional write is not idempotent: if the first attempt succeeded, a retry would fail the
-        // precondition.
+        // A conditional write is not idempotent: if the first attempt succeeded, a retry would fail
+        // the precondition.
         self.is_idempotent = false;
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The cluster client, which executes calls and retries them when it is safe to do so.
 //!
-//! `Router` chooses the node for each attempt. Invariant: a call that may already have been executed is
-//! retried only if it is idempotent.
+//! `Router` chooses the node for each attempt. Invariant: a call that may already have been
+//! executed is retried only if it is idempotent.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -21,8 +21,8 @@ use super::ring::Ring;
 use super::router::{Router, jittered, no_address, watch_ring};
 use super::{Access, ClientConfig, Cluster, Delete, EventStream, Hit, HotKey, Put, Result};
 
-/// The minimum and maximum delays for exponential backoff. A call backs off only after it has failed on every
-/// node.
+/// The minimum and maximum delays for exponential backoff. A call backs off only after it has
+/// failed on every node.
 const BACKOFF: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(500)];
 
 /// A client for a shoal cluster. Clones share the connection pool and the cached ring.
@@ -41,8 +41,8 @@ impl fmt::Debug for Client {
 
 struct Inner {
     router: Arc<Router>,
-    /// The background task that keeps the cached ring up to date. The task starts on the first call and is
-    /// aborted when the last `Client` clone is dropped.
+    /// The background task that keeps the cached ring up to date. The task starts on the first call
+    /// and is aborted when the last `Client` clone is dropped.
     ring_watcher: OnceLock<JoinSet<()>>,
     loads: Loads,
 }
@@ -70,7 +70,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Returns [`ClientError::Invalid`](super::ClientError::Invalid) if a file is unreadable or invalid.
+    /// Returns [`ClientError::Invalid`](super::ClientError::Invalid) if a file is unreadable or
+    /// invalid.
     pub fn from_env() -> Result<Client> {
         let mut config = ClientConfig {
             access: Access::from_env()?,
@@ -125,17 +126,18 @@ impl Client {
         self.call(&Call::get(key)).await?.hit()
     }
 
-    /// Reads the page of a collection that starts at `cursor`; see [`Hit::next_cursor`]. As with `SSCAN`, the
-    /// pages have every member that is present from the first to the last.
+    /// Reads the page of a collection that starts at `cursor`; see [`Hit::next_cursor`]. As with
+    /// `SSCAN`, the pages have every member that is present from the first to the last.
     ///
     /// # Errors
-    /// See [`ClientError`](super::ClientError). The node refuses the cursor of a list whose items have moved.
+    /// See [`ClientError`](super::ClientError). The node refuses the cursor of a list whose items
+    /// have moved.
     pub async fn get_page(&self, key: &str, cursor: u64) -> Result<Option<Hit>> {
         self.call(&Call::get_page(key, cursor)).await?.hit()
     }
 
-    /// Stores a value. The request is sent when the returned [`Put`] is awaited; use its methods to set
-    /// options.
+    /// Stores a value. The request is sent when the returned [`Put`] is awaited; use its methods to
+    /// set options.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -150,8 +152,8 @@ impl Client {
         Put::new(self, key, Ok(value.into()))
     }
 
-    /// Deletes a key and returns whether it existed. The request is sent when the returned [`Delete`] is
-    /// awaited; use its methods to set options.
+    /// Deletes a key and returns whether it existed. The request is sent when the returned
+    /// [`Delete`] is awaited; use its methods to set options.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -167,8 +169,8 @@ impl Client {
         Delete::new(self, key)
     }
 
-    /// Returns one node's view of the cluster. Requires an API key with the `operate` right, or a localhost
-    /// connection if API keys are not configured.
+    /// Returns one node's view of the cluster. Requires an API key with the `operate` right, or a
+    /// localhost connection if API keys are not configured.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -188,8 +190,9 @@ impl Client {
             .json()
     }
 
-    /// Returns the most frequently requested keys in the cluster, up to `limit` (1 to 100). Requires an API
-    /// key with the `operate` right, or a localhost connection if API keys are not configured.
+    /// Returns the most frequently requested keys in the cluster, up to `limit` (1 to 100).
+    /// Requires an API key with the `operate` right, or a localhost connection if API keys are not
+    /// configured.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -205,8 +208,8 @@ impl Client {
             .map(|ranking| ranking.keys)
     }
 
-    /// Returns the metrics of all reachable members, in the Prometheus text format. Requires an API key with
-    /// the `metrics` right, or a localhost connection if API keys are not configured.
+    /// Returns the metrics of all reachable members, in the Prometheus text format. Requires an API
+    /// key with the `metrics` right, or a localhost connection if API keys are not configured.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -218,8 +221,9 @@ impl Client {
         Ok(String::from_utf8_lossy(&response.body).into_owned())
     }
 
-    /// Subscribes to cluster events from one node. The first event is a snapshot of the cluster. Requires an
-    /// API key with the `operate` right, or a localhost connection if API keys are not configured.
+    /// Subscribes to cluster events from one node. The first event is a snapshot of the cluster.
+    /// Requires an API key with the `operate` right, or a localhost connection if API keys are not
+    /// configured.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -284,8 +288,8 @@ impl Client {
         let deadline = Instant::now() + router.config.call_timeout;
         let (mut tried, mut backoff, mut ambiguous_error, mut last_error) =
             (Vec::new(), BACKOFF[0], None, None);
-        // The minimum wait before the next pass over the nodes. If every node was overloaded, this is the
-        // shortest `Retry-After`. Otherwise, it is zero.
+        // The minimum wait before the next pass over the nodes. If every node was overloaded, this
+        // is the shortest `Retry-After`. Otherwise, it is zero.
         let mut retry_delay = Duration::MAX;
         loop {
             let Some(node) = router.choose(call.slot, &tried) else {

@@ -25,26 +25,26 @@ use super::{Access, ClientError};
 /// ```
 #[derive(Clone)]
 pub struct ClientConfig {
-    /// Seed node addresses, as `host:port`. One seed is enough to discover the whole cluster. With several
-    /// seeds, the client can start even if one of them is down.
+    /// Seed node addresses, as `host:port`. One seed is enough to discover the whole cluster. With
+    /// several seeds, the client can start even if one of them is down.
     pub addresses: Vec<String>,
     /// The credentials and TLS settings.
     pub access: Access,
     /// The timeout for a call, including all retries.
     pub call_timeout: Duration,
-    /// How long to wait for a node's response headers before trying another node. The client adds one second
-    /// for each megabyte of request body.
+    /// How long to wait for a node's response headers before trying another node. The client adds
+    /// one second for each megabyte of request body.
     pub attempt_timeout: Duration,
-    /// Maximum number of connections per node, which also limits concurrent calls to that node. Additional
-    /// calls wait for a free connection.
+    /// Maximum number of connections per node, which also limits concurrent calls to that node.
+    /// Additional calls wait for a free connection.
     pub connections_per_node: usize,
     /// A callback invoked after each attempt, for example to record metrics. It must not block.
     pub on_attempt: Option<OnAttempt>,
 }
 
 impl Default for ClientConfig {
-    /// Returns a configuration that connects to `127.0.0.1:8001` without credentials. It has a 5 s call
-    /// timeout, a 1 s attempt timeout and at most 32 connections per node.
+    /// Returns a configuration that connects to `127.0.0.1:8001` without credentials. It has a 5 s
+    /// call timeout, a 1 s attempt timeout and at most 32 connections per node.
     fn default() -> ClientConfig {
         ClientConfig {
             addresses: vec!["127.0.0.1:8001".into()],
@@ -82,7 +82,7 @@ pub struct Attempt<'a> {
     pub method: &'a str,
     /// The time from the start of the attempt until it failed or the full response was read.
     pub duration: Duration,
-    /// The reason the attempt failed. `None` if the node responded with a success, or with an error that the
-    /// client does not retry.
+    /// The reason the attempt failed. `None` if the node responded with a success, or with an error
+    /// that the client does not retry.
     pub error: Option<&'a ClientError>,
 }

@@ -1,7 +1,7 @@
 //! A bounded pool of keep-alive connections to one node.
 //!
-//! An HTTP/1.1 connection handles one request at a time, so each concurrent call uses a separate connection.
-//! If all connections are in use, new calls wait.
+//! An HTTP/1.1 connection handles one request at a time, so each concurrent call uses a separate
+//! connection. If all connections are in use, new calls wait.
 
 use std::error::Error;
 use std::io;
@@ -34,12 +34,12 @@ const PROBES: [&str; 3] = ["/livez", "/readyz", "/api/v1/health"];
 /// Maximum size of a response body.
 const BODY_BYTES_MAX: usize = 1 << 30;
 
-/// Maximum idle time of a pooled connection. This is shorter than the node's default idle timeout (75 s), so
-/// that the client does not reuse a connection just as the node closes it.
+/// Maximum idle time of a pooled connection. This is shorter than the node's default idle timeout
+/// (75 s), so that the client does not reuse a connection just as the node closes it.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// How long to wait for a connection attempt before also trying the next resolved address (Happy Eyeballs;
-/// RFC 8305, section 5).
+/// How long to wait for a connection attempt before also trying the next resolved address (Happy
+/// Eyeballs; RFC 8305, section 5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 pub(super) type Sender = SendRequest<Full<Bytes>>;
@@ -47,11 +47,12 @@ pub(super) type Sender = SendRequest<Full<Bytes>>;
 /// The connection pool for one node.
 pub(super) struct ConnectionPool {
     address: String,
-    /// The `Host` and `Authorization` headers for every request. Holds an error if the address or the API key
-    /// contains invalid characters.
+    /// The `Host` and `Authorization` headers for every request. Holds an error if the address or
+    /// the API key contains invalid characters.
     headers: Result<Vec<(HeaderName, HeaderValue)>>,
     access: Access,
-    /// The idle connections, each with the time it became idle. The most recently used connection is last.
+    /// The idle connections, each with the time it became idle. The most recently used connection
+    /// is last.
     idle: Mutex<Vec<(Sender, Instant)>>,
     /// Limits the number of connections in use.
     permits: Semaphore,
@@ -68,8 +69,8 @@ impl ConnectionPool {
     /// Creates a connection pool for the node at `address` (`host:port`). The pool allows up to
     /// `max_connections` concurrent calls, and connects on first use.
     pub(super) fn new(address: &str, access: &Access, max_connections: usize) -> ConnectionPool {
-        // Do not reject a malformed address here. The first call will fail with an error that includes the
-        // address.
+        // Do not reject a malformed address here. The first call will fail with an error that
+        // includes the address.
         let address = shoal_types::host_port(address).unwrap_or_else(|| address.into());
         ConnectionPool {
             headers: headers(
@@ -87,8 +88,8 @@ impl ConnectionPool {
         &self.address
     }
 
-    /// Sends a request and reads the full response, regardless of its status code. The response headers must
-    /// arrive by `head_deadline`, and the body by `deadline`.
+    /// Sends a request and reads the full response, regardless of its status code. The response
+    /// headers must arrive by `head_deadline`, and the body by `deadline`.
     pub(super) async fn exchange(
         &self,
         call: &Call,
@@ -108,14 +109,15 @@ impl ConnectionPool {
     }
 
     async fn exchange_inner(&self, call: &Call, head_deadline: Instant) -> Result<RawResponse> {
-        // If waiting for a permit times out, the request has not been sent, so report `Busy` rather than
-        // `Timeout`.
+        // If waiting for a permit times out, the request has not been sent, so report `Busy` rather
+        // than `Timeout`.
         let permit = timeout_at(head_deadline, self.permits.acquire()).await;
         let _permit = permit.map_err(|_| ClientError::Busy {
             address: self.address.clone(),
         })?;
-        // The node may close a pooled connection at any time, even just after the client has sent a request
-        // on it. In that case, retry on another connection if the request is idempotent or was never sent.
+        // The node may close a pooled connection at any time, even just after the client has sent a
+        // request on it. In that case, retry on another connection if the request is idempotent or
+        // was never sent.
         while let Some(mut pooled) = self.take_idle() {
             match self.send(&mut pooled, call, head_deadline).await {
                 Ok(response) => return self.finish(pooled, response).await,
@@ -141,7 +143,8 @@ impl ConnectionPool {
         let mut idle = self.idle.lock();
         while let Some((sender, since)) = idle.pop() {
             if since.elapsed() > IDLE_MAX {
-                // Discard all remaining connections, because they have been idle even longer than this one.
+                // Discard all remaining connections, because they have been idle even longer than
+                // this one.
                 idle.clear();
             } else if !sender.is_closed() {
                 return Some(sender);
@@ -184,8 +187,8 @@ impl ConnectionPool {
                 .headers_mut()
                 .insert(AUTHORIZATION, authorization.map_err(unsent)?);
         }
-        // Wait until the connection can accept a request. Even a healthy connection may not be ready
-        // immediately after the previous response.
+        // Wait until the connection can accept a request. Even a healthy connection may not be
+        // ready immediately after the previous response.
         sender
             .ready()
             .await
@@ -228,8 +231,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Like [`ConnectionPool::exchange`], but uses a dedicated connection, so the call neither waits for nor
-    /// blocks other calls.
+    /// Like [`ConnectionPool::exchange`], but uses a dedicated connection, so the call neither
+    /// waits for nor blocks other calls.
     pub(super) async fn exchange_dedicated(
         &self,
         call: &Call,
@@ -248,7 +251,8 @@ impl ConnectionPool {
             })
     }
 
-    /// Sends a request on a dedicated connection, and returns the response without reading its body.
+    /// Sends a request on a dedicated connection, and returns the response without reading its
+    /// body.
     pub(super) async fn open(
         &self,
         call: &Call,
@@ -282,8 +286,8 @@ impl ConnectionPool {
         let stream = connect_to_any(addresses)
             .await
             .map_err(|error| self.unreachable(&error))?;
-        // `set_nodelay` fails only if the connection is already closed. In that case, the handshake reports
-        // the error.
+        // `set_nodelay` fails only if the connection is already closed. In that case, the handshake
+        // reports the error.
         let _ = stream.set_nodelay(true);
         let Some(tls) = &self.access.tls else {
             return self.handshake(stream).await;
@@ -314,9 +318,9 @@ impl ConnectionPool {
         Ok(sender)
     }
 
-    /// Encrypts the API key for one request. Encryption needs the receiving node's ID, so this method first
-    /// fetches the ID over `sender`. The caller must send its request over `sender` too, because a load
-    /// balancer could route another connection to a different node.
+    /// Encrypts the API key for one request. Encryption needs the receiving node's ID, so this
+    /// method first fetches the ID over `sender`. The caller must send its request over `sender`
+    /// too, because a load balancer could route another connection to a different node.
     async fn encrypted_key(
         &self,
         sender: &mut Sender,
@@ -334,8 +338,8 @@ impl ConnectionPool {
         let alive = timeout_at(deadline, read(response.map_err(|failure| failure.error)?)).await;
         let alive = alive
             .map_err(|_| self.unreachable_with("timed out waiting for a response".into()))??;
-        // A node that is shutting down closes the connection after each response. In that case, open a new
-        // connection for the caller's request.
+        // A node that is shutting down closes the connection after each response. In that case,
+        // open a new connection for the caller's request.
         if alive
             .head
             .headers
@@ -373,8 +377,8 @@ impl ConnectionPool {
     }
 }
 
-/// Tries each address and returns the first successful connection. Attempts start at short intervals and run
-/// concurrently, so an unresponsive address causes only a brief delay.
+/// Tries each address and returns the first successful connection. Attempts start at short
+/// intervals and run concurrently, so an unresponsive address causes only a brief delay.
 pub(super) async fn connect_to_any(
     mut addresses: impl Iterator<Item = SocketAddr>,
 ) -> io::Result<TcpStream> {
@@ -433,8 +437,8 @@ fn is_gateway_error(response: &Response<Incoming>) -> bool {
     }
 }
 
-/// Returns the message of the error's source, or of the error itself if it has no source. This exposes the OS
-/// errors that hyper wraps in its own error type.
+/// Returns the message of the error's source, or of the error itself if it has no source. This
+/// exposes the OS errors that hyper wraps in its own error type.
 fn cause(error: &dyn Error) -> String {
     error
         .source()

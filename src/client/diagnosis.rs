@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-/// A node's diagnostic report. It lists the problems that the node has detected, and the settings that must
-/// match across nodes.
+/// A node's diagnostic report. It lists the problems that the node has detected, and the settings
+/// that must match across nodes.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Diagnosis {
     /// The ID of the node that responded.
@@ -14,17 +14,19 @@ pub struct Diagnosis {
     pub version: String,
     /// The reason the node has not joined a cluster yet. `None` if it has joined.
     pub joining: Option<String>,
-    /// Why the node could not join a cluster through its `--join` addresses. `None` if the node has peers or
-    /// has no `--join` addresses.
+    /// Why the node could not join a cluster through its `--join` addresses. `None` if the node has
+    /// peers or has no `--join` addresses.
     pub alone: Option<String>,
-    /// Why this node is incompatible with one of its `--join` nodes. `None` if no incompatibility was found.
+    /// Why this node is incompatible with one of its `--join` nodes. `None` if no incompatibility
+    /// was found.
     pub incompatible: Option<String>,
     /// The node's `--quorum`, or 0 if it is not set. The node rejects writes while its ring has
     /// fewer members than this.
     pub quorum: usize,
     /// The number of members in the node's ring.
     pub ring_members: usize,
-    /// The fingerprint (hash) of the node's ring. Nodes with the same ring report the same fingerprint.
+    /// The fingerprint (hash) of the node's ring. Nodes with the same ring report the same
+    /// fingerprint.
     pub ring: String,
     /// The number of zones in the node's ring.
     pub zones: usize,
@@ -36,14 +38,14 @@ pub struct Diagnosis {
     pub open_to: String,
     /// The maximum value size, in bytes.
     pub max_value_size: u64,
-    /// When the node's certificate or its CA certificate expires, whichever is earlier, in Unix milliseconds.
-    /// `None` if TLS is disabled.
+    /// When the node's certificate or its CA certificate expires, whichever is earlier, in Unix
+    /// milliseconds. `None` if TLS is disabled.
     pub certificate_expiry_ms: Option<u64>,
-    /// The IDs of the cluster secrets that the node accepts. The node uses the first one to encrypt its own
-    /// traffic.
+    /// The IDs of the cluster secrets that the node accepts. The node uses the first one to encrypt
+    /// its own traffic.
     pub secrets: Vec<String>,
-    /// The clock offset of each peer in milliseconds, by node ID. An offset is positive if the peer's clock
-    /// is ahead of this node's clock.
+    /// The clock offset of each peer in milliseconds, by node ID. An offset is positive if the
+    /// peer's clock is ahead of this node's clock.
     pub clock_offsets_ms: BTreeMap<String, i64>,
     /// Connectivity problems between this node and other members.
     pub faults: Vec<Fault>,
@@ -54,7 +56,8 @@ pub struct Diagnosis {
     /// How much of the memory for entries is in use.
     #[serde(default)]
     pub used_percent: u64,
-    /// The hash tag, or the key without one, that takes the most of that memory, and its estimated percentage.
+    /// The hash tag, or the key without one, that takes the most of that memory, and its estimated
+    /// percentage.
     pub largest_tag: Option<(String, u64)>,
     /// The members that are alive, but too slow or unreachable to own slots.
     pub excluded: Vec<String>,
@@ -98,7 +101,8 @@ pub struct Fault {
     pub node_id: String,
     /// The other member's address.
     pub address: String,
-    /// A human-readable description of the problem, such as which protocol is blocked and in which direction.
+    /// A human-readable description of the problem, such as which protocol is blocked and in which
+    /// direction.
     pub reason: String,
 }
 

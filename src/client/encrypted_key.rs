@@ -1,10 +1,11 @@
-//! Encrypts an API key, so that a client can send it to a node without first verifying the node's identity.
+//! Encrypts an API key, so that a client can send it to a node without first verifying the node's
+//! identity.
 //!
-//! The encryption key is derived from the SHA-256 hash of the API key, which the nodes store. An attacker who
-//! steals that hash also needs a captured request to recover the API key.
+//! The encryption key is derived from the SHA-256 hash of the API key, which the nodes store. An
+//! attacker who steals that hash also needs a captured request to recover the API key.
 //!
-//! An encrypted API key is bound to one node, method and path, and expires after 30 s. The request body is
-//! not authenticated, so this scheme does not replace TLS.
+//! An encrypted API key is bound to one node, method and path, and expires after 30 s. The request
+//! body is not authenticated, so this scheme does not replace TLS.
 
 use ::ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ::ring::{digest, hmac};
@@ -13,8 +14,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 /// The scheme name in the `Authorization` header for encrypted API keys.
 pub const SCHEME: &str = "Shoal-Key";
-/// The length of an API key's ID, in bytes. The ID is a prefix of the API key's hash. The node uses the ID to
-/// find the full hash, from which it derives the decryption key.
+/// The length of an API key's ID, in bytes. The ID is a prefix of the API key's hash. The node uses
+/// the ID to find the full hash, from which it derives the decryption key.
 const ID_BYTES: usize = 8;
 
 type Hash = [u8; 32];
@@ -22,8 +23,8 @@ type Hash = [u8; 32];
 /// The request that an API key is encrypted for. Decryption fails if any of these fields differs.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestContext<'a> {
-    /// The ID of the receiving node. Including it prevents an intercepted ciphertext from being replayed to
-    /// other nodes.
+    /// The ID of the receiving node. Including it prevents an intercepted ciphertext from being
+    /// replayed to other nodes.
     pub node: &'a str,
     /// The HTTP method.
     pub method: &'a str,
@@ -49,8 +50,8 @@ pub fn encrypt(api_key: &str, context: RequestContext<'_>) -> String {
     format!("{id}.{}.{:x}.{ciphertext}", context.at_ms, context.nonce)
 }
 
-/// Decrypts an API key. Returns `(API key, request timestamp, nonce)`, or `None` if the API key is unknown or
-/// was encrypted for a different request.
+/// Decrypts an API key. Returns `(API key, request timestamp, nonce)`, or `None` if the API key is
+/// unknown or was encrypted for a different request.
 ///
 /// `hash_of` receives the first `ID_BYTES` bytes of an API key's hash, and returns the full hash.
 pub fn decrypt(
@@ -83,8 +84,8 @@ pub fn decrypt(
     ))
 }
 
-/// Derives the encryption key for one request. Each encryption key is used only once, so a constant AEAD
-/// nonce is safe.
+/// Derives the encryption key for one request. Each encryption key is used only once, so a constant
+/// AEAD nonce is safe.
 fn cipher(hash: &[u8], context: RequestContext<'_>) -> LessSafeKey {
     let RequestContext {
         node,

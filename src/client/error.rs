@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// The reason a call failed. Use [`ClientError::is_ambiguous`] to check whether a failed write may still have
-/// been applied.
+/// The reason a call failed. Use [`ClientError::is_ambiguous`] to check whether a failed write may
+/// still have been applied.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
@@ -31,8 +31,8 @@ pub enum ClientError {
         /// The timeout that elapsed.
         timeout: Duration,
     },
-    /// The request was not sent, because all of this client's connections to the node were in use. See
-    /// [`ClientConfig::connections_per_node`](super::ClientConfig::connections_per_node).
+    /// The request was not sent, because all of this client's connections to the node were in use.
+    /// See [`ClientConfig::connections_per_node`](super::ClientConfig::connections_per_node).
     #[error("all connections to {address} are in use")]
     Busy {
         /// The node's address.
@@ -56,8 +56,8 @@ pub enum ClientError {
     /// The response was malformed or unexpected. A write may have been applied.
     #[error("{0}")]
     Protocol(String),
-    /// The request or the configuration is invalid. For example, a header contains invalid characters. The
-    /// request was not executed.
+    /// The request or the configuration is invalid. For example, a header contains invalid
+    /// characters. The request was not executed.
     #[error("{0}")]
     Invalid(String),
 }
@@ -75,8 +75,8 @@ const TRANSIENT: [&str; 6] = [
 ];
 
 impl ClientError {
-    /// Returns whether a write that failed with this error may have been applied, or may still be applied
-    /// later.
+    /// Returns whether a write that failed with this error may have been applied, or may still be
+    /// applied later.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -103,8 +103,8 @@ impl ClientError {
         }
     }
 
-    /// Returns whether the error indicates that the node is down, unresponsive or not serving. Later calls
-    /// should avoid such a node.
+    /// Returns whether the error indicates that the node is down, unresponsive or not serving.
+    /// Later calls should avoid such a node.
     pub(super) fn is_node_failure(&self) -> bool {
         match self {
             ClientError::Unreachable { .. }
@@ -118,8 +118,8 @@ impl ClientError {
         }
     }
 
-    /// Returns `true` if the node rejected the request because it has no API keys configured. Such a node
-    /// serves only local clients.
+    /// Returns `true` if the node rejected the request because it has no API keys configured. Such
+    /// a node serves only local clients.
     pub(super) fn is_local_only(&self) -> bool {
         matches!(self, ClientError::Refused { error, .. } if error == "no_keys")
     }
@@ -131,11 +131,11 @@ impl ClientError {
             || matches!(self, ClientError::Refused { error, .. } if TRANSIENT.contains(&error.as_str()))
     }
 
-    /// Returns how long to wait before a retry. This is the `Retry-After` delay if the node is overloaded,
-    /// and zero otherwise.
+    /// Returns how long to wait before a retry. This is the `Retry-After` delay if the node is
+    /// overloaded, and zero otherwise.
     ///
-    /// `Retry-After` is ignored for other errors, because they usually clear up sooner than the header says.
-    /// For example, a dead node's slots are reassigned within a second.
+    /// `Retry-After` is ignored for other errors, because they usually clear up sooner than the
+    /// header says. For example, a dead node's slots are reassigned within a second.
     pub(super) fn retry_delay(&self) -> Duration {
         match self {
             ClientError::Refused {

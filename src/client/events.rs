@@ -1,5 +1,5 @@
-//! A Server-Sent Events client. The parser follows the section "Interpreting an event stream" of the HTML
-//! standard.
+//! A Server-Sent Events client. The parser follows the section "Interpreting an event stream" of
+//! the HTML standard.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,9 +17,11 @@ use super::connections::{self, ConnectionPool, Sender};
 
 const EVENTS: &str = "text/event-stream";
 
-/// How long to wait for data before treating the stream as broken. Nodes send a keep-alive every 5 s.
+/// How long to wait for data before treating the stream as broken. Nodes send a keep-alive every 5
+/// s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum size of an event, and of any single line in the stream. The largest message can take 8 MiB as JSON.
+/// Maximum size of an event, and of any single line in the stream. The largest message can take 8
+/// MiB as JSON.
 const EVENT_BYTES_MAX: usize = 9 << 20;
 /// The Unicode byte order mark, which the parser skips at the start of a stream.
 const BYTE_ORDER_MARK: char = '\u{feff}';
@@ -27,8 +29,8 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 /// A cluster event.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Event {
-    /// The event's sequence number, as text. Each node numbers its own events. A gap in the numbers means
-    /// that this stream missed events.
+    /// The event's sequence number, as text. Each node numbers its own events. A gap in the numbers
+    /// means that this stream missed events.
     pub id: String,
     /// The event type, such as `snapshot`, `member_up` or `ring_changed`.
     pub kind: String,
@@ -111,8 +113,8 @@ struct Parser {
     started: bool,
     kind: String,
     data: String,
-    /// The current event ID. As the HTML standard requires, an event without an `id` field keeps the ID of
-    /// the previous event.
+    /// The current event ID. As the HTML standard requires, an event without an `id` field keeps
+    /// the ID of the previous event.
     id: String,
 }
 

@@ -9,8 +9,8 @@ use serde::Deserialize;
 use super::call::{Call, ESCAPED, JSON};
 use super::{Client, ClientError, Result};
 
-/// The number of keys to request per page. This is the API's maximum. Every page request makes the nodes scan
-/// part of their stores, so fewer, larger pages are cheaper.
+/// The number of keys to request per page. This is the API's maximum. Every page request makes the
+/// nodes scan part of their stores, so fewer, larger pages are cheaper.
 const PAGE_KEYS: usize = 50_000;
 
 /// An unordered listing of the keys that start with a prefix; see [`Client::keys`].
@@ -38,11 +38,11 @@ struct BinaryKey {
 }
 
 impl Client {
-    /// Lists the keys that start with `prefix`, in no particular order. Pages are fetched on demand and do
-    /// not block other calls.
+    /// Lists the keys that start with `prefix`, in no particular order. Pages are fetched on demand
+    /// and do not block other calls.
     ///
-    /// A key that exists throughout the listing is returned exactly once. A key that is written or deleted
-    /// during the listing may or may not be returned.
+    /// A key that exists throughout the listing is returned exactly once. A key that is written or
+    /// deleted during the listing may or may not be returned.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -69,12 +69,12 @@ impl Client {
 }
 
 impl Keys {
-    /// Returns the next key, or `None` at the end of the listing. Skips keys that are not valid UTF-8, such
-    /// as binary keys written by a Redis client. Use `next_bytes` to include them.
+    /// Returns the next key, or `None` at the end of the listing. Skips keys that are not valid
+    /// UTF-8, such as binary keys written by a Redis client. Use `next_bytes` to include them.
     ///
     /// # Errors
-    /// See [`ClientError`]. After an error, calling this method again retries the failed page request, so no
-    /// keys are lost.
+    /// See [`ClientError`]. After an error, calling this method again retries the failed page
+    /// request, so no keys are lost.
     pub async fn next(&mut self) -> Result<Option<String>> {
         while let Some(key) = self.next_bytes().await? {
             if let Ok(text) = String::from_utf8(key) {

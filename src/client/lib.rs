@@ -11,12 +11,13 @@
 //! # });
 //! ```
 //!
-//! [`Client`] fetches the ring from the cluster, sends each request directly to the key's primary, and fails
-//! over to other members. [`NodeClient`] talks to a single node, for example to check its health or make it
-//! leave the cluster.
+//! [`Client`] fetches the ring from the cluster, sends each request directly to the key's primary,
+//! and fails over to other members. [`NodeClient`] talks to a single node, for example to check its
+//! health or make it leave the cluster.
 //!
-//! Apart from the mapping from keys to slots, the client does not depend on server internals. Invariant:
-//! every call has a timeout, and every error indicates whether a write may have been applied.
+//! Apart from the mapping from keys to slots, the client does not depend on server internals.
+//! Invariant: every call has a timeout, and every error indicates whether a write may have been
+//! applied.
 
 #![forbid(unsafe_code)]
 

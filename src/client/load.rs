@@ -1,5 +1,5 @@
-//! Cache-aside loading with request coalescing: concurrent misses for the same key on one client compute the
-//! value only once.
+//! Cache-aside loading with request coalescing: concurrent misses for the same key on one client
+//! compute the value only once.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use super::{Client, ClientError};
 #[derive(Default)]
 pub(super) struct Loads(Mutex<HashMap<Box<str>, Arc<OnceCell<Bytes>>>>);
 
-/// One caller's handle to the computation of a key's value. Concurrent callers for the same key share one
-/// computation.
+/// One caller's handle to the computation of a key's value. Concurrent callers for the same key
+/// share one computation.
 struct Load<'a> {
     loads: &'a Loads,
     key: &'a str,
@@ -35,12 +35,12 @@ impl Loads {
 }
 
 impl Drop for Load<'_> {
-    /// Removes the key from the in-progress map if its value has been computed, or if this is the last caller
-    /// waiting for it.
+    /// Removes the key from the in-progress map if its value has been computed, or if this is the
+    /// last caller waiting for it.
     fn drop(&mut self) {
         let mut in_progress = self.loads.0.lock();
-        // A reference count of 2 means that no other caller is waiting: the map holds one reference and
-        // `self` holds the other.
+        // A reference count of 2 means that no other caller is waiting: the map holds one reference
+        // and `self` holds the other.
         let is_finished = self.value.initialized() || Arc::strong_count(&self.value) == 2;
         if is_finished
             && in_progress
@@ -55,9 +55,9 @@ impl Drop for Load<'_> {
 impl Client {
     /// Reads a key, or computes and stores its value on a miss.
     ///
-    /// Concurrent misses for the same key on this client and its clones share a single call to `compute`. If
-    /// that call fails, the next waiting caller runs its own `compute`. If the cluster is unreachable, the
-    /// value is still computed and returned.
+    /// Concurrent misses for the same key on this client and its clones share a single call to
+    /// `compute`. If that call fails, the next waiting caller runs its own `compute`. If the
+    /// cluster is unreachable, the value is still computed and returned.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -73,8 +73,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Returns any error from `compute`, and any non-transient [`ClientError`] (for example, if the key is
-    /// too long).
+    /// Returns any error from `compute`, and any non-transient [`ClientError`] (for example, if the
+    /// key is too long).
     pub async fn get_or_insert_with<V, E>(
         &self,
         key: &str,
@@ -90,7 +90,8 @@ impl Client {
         }
         let load = self.loads().join(key);
         let value = load.value.get_or_try_init(|| async {
-            // Check the cache again, because another caller may have stored the value since the first lookup.
+            // Check the cache again, because another caller may have stored the value since the
+            // first lookup.
             if let Some(value) = self.find(key).await? {
                 return Ok(value);
             }

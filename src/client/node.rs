@@ -33,8 +33,8 @@ pub struct NodeClient {
 }
 
 impl NodeClient {
-    /// Creates a client for the node at `address` (`host:port`). Connects on first use. The default call
-    /// timeout is 5 s.
+    /// Creates a client for the node at `address` (`host:port`). Connects on first use. The default
+    /// call timeout is 5 s.
     #[must_use]
     pub fn new(address: impl AsRef<str>, access: &Access) -> NodeClient {
         let connections = ConnectionPool::new(address.as_ref(), access, CONNECTIONS);
@@ -64,11 +64,12 @@ impl NodeClient {
         self.call(&Call::get(key)).await?.hit()
     }
 
-    /// Reads the page of a collection that starts at `cursor`; see [`Hit::next_cursor`]. As with `SSCAN`, the
-    /// pages have every member that is present from the first to the last.
+    /// Reads the page of a collection that starts at `cursor`; see [`Hit::next_cursor`]. As with
+    /// `SSCAN`, the pages have every member that is present from the first to the last.
     ///
     /// # Errors
-    /// See [`ClientError`](super::ClientError). The node refuses the cursor of a list whose items have moved.
+    /// See [`ClientError`](super::ClientError). The node refuses the cursor of a list whose items
+    /// have moved.
     pub async fn get_page(&self, key: &str, cursor: u64) -> Result<Option<Hit>> {
         self.call(&Call::get_page(key, cursor)).await?.hit()
     }
@@ -97,8 +98,8 @@ impl NodeClient {
 
     /// Deletes a key and returns whether it existed.
     ///
-    /// If the node closes a pooled connection before responding, the request is retried. The result may then
-    /// be `false` even though this call deleted the key.
+    /// If the node closes a pooled connection before responding, the request is retried. The result
+    /// may then be `false` even though this call deleted the key.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -117,8 +118,8 @@ impl NodeClient {
         self.read("/admin/cluster").await?.json()
     }
 
-    /// Returns the node's health. This call succeeds even if the node is shutting down; the returned
-    /// [`Health`] shows its state.
+    /// Returns the node's health. This call succeeds even if the node is shutting down; the
+    /// returned [`Health`] shows its state.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -135,7 +136,8 @@ impl NodeClient {
         Ok(())
     }
 
-    /// Returns the reasons why the node is not ready, or an empty list if it is ready. Requires no API key.
+    /// Returns the reasons why the node is not ready, or an empty list if it is ready. Requires no
+    /// API key.
     ///
     /// A node is not ready in these cases:
     /// - It is joining or leaving.
@@ -155,8 +157,8 @@ impl NodeClient {
             .map(|readiness| readiness.reasons)
     }
 
-    /// Returns the number of under-replicated slots: those that this node holds, and whose in-sync replicas
-    /// differ from their owners in the ring.
+    /// Returns the number of under-replicated slots: those that this node holds, and whose in-sync
+    /// replicas differ from their owners in the ring.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -173,8 +175,8 @@ impl NodeClient {
         Ok(metrics.migration_stats.under_replicated_slots)
     }
 
-    /// Returns the node's diagnostic report: the problems that it has detected, and the settings that must be
-    /// identical on all nodes.
+    /// Returns the node's diagnostic report: the problems that it has detected, and the settings
+    /// that must be identical on all nodes.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -193,7 +195,8 @@ impl NodeClient {
     /// Reloads the node's configuration, secrets, certificates and API keys. Returns the node's ID.
     ///
     /// # Errors
-    /// See [`ClientError`](super::ClientError). If any setting or file is invalid, nothing is changed.
+    /// See [`ClientError`](super::ClientError). If any setting or file is invalid, nothing is
+    /// changed.
     pub async fn reload(&self) -> Result<String> {
         self.command("/admin/reload").await
     }
@@ -207,7 +210,8 @@ impl NodeClient {
         response.json::<Done>().map(|done| done.node_id)
     }
 
-    /// Subscribes to cluster events on a dedicated connection. The first event is a snapshot of the cluster.
+    /// Subscribes to cluster events on a dedicated connection. The first event is a snapshot of the
+    /// cluster.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).

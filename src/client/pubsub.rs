@@ -1,6 +1,7 @@
 //! Publishing and subscribing.
 //!
-//! Invariant: a subscription never reconnects by itself, because its user must learn that it may have missed messages.
+//! Invariant: a subscription never reconnects by itself, because its user must learn that it may
+//! have missed messages.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -27,7 +28,8 @@ pub struct Message {
 pub struct Subscription(EventStream);
 
 impl Client {
-    /// Publishes a message at most once. Returns the number of subscriptions that it was queued for.
+    /// Publishes a message at most once. Returns the number of subscriptions that it was queued
+    /// for.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -85,8 +87,8 @@ impl Subscription {
     /// Waits for the next message.
     ///
     /// # Errors
-    /// [`ClientError::Interrupted`] if messages may have been lost. Discard what they could have invalidated, and
-    /// subscribe again.
+    /// [`ClientError::Interrupted`] if messages may have been lost. Discard what they could have
+    /// invalidated, and subscribe again.
     pub async fn next(&mut self) -> Result<Message> {
         loop {
             let event = self.0.next().await?;

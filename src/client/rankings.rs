@@ -22,7 +22,8 @@ pub struct SlowCommand {
     pub command: String,
     /// How many calls of the command ran together, in a pipeline, a transaction or a batch.
     pub calls: u64,
-    /// The first key, or the one for which a transaction has waited, with `\xNN` for bytes that are not UTF-8. Empty if there is none.
+    /// The first key, or the one for which a transaction has waited, with `\xNN` for bytes that are
+    /// not UTF-8. Empty if there is none.
     pub key: String,
     /// The client's address.
     pub client: String,
@@ -44,8 +45,8 @@ pub struct PrefixUsage {
 }
 
 impl Client {
-    /// Returns up to `limit` (1 to 100) entries from the slow logs of all reachable members, slowest first. Requires
-    /// the `operate` right.
+    /// Returns up to `limit` (1 to 100) entries from the slow logs of all reachable members,
+    /// slowest first. Requires the `operate` right.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -62,8 +63,9 @@ impl Client {
             .commands)
     }
 
-    /// Groups the keys that start with `parent` by their next part, and returns up to `limit` (1 to 100) groups,
-    /// largest first. Keys without a further part are listed under `parent`. Requires the `operate` right.
+    /// Groups the keys that start with `parent` by their next part, and returns up to `limit` (1
+    /// to 100) groups, largest first. Keys without a further part are listed under `parent`.
+    /// Requires the `operate` right.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).

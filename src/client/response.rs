@@ -1,5 +1,5 @@
-//! Types and parsers for a node's responses: cache hits, cluster state and errors. This module performs no
-//! I/O.
+//! Types and parsers for a node's responses: cache hits, cluster state and errors. This module
+//! performs no I/O.
 
 use std::fmt;
 use std::time::Duration;
@@ -24,11 +24,13 @@ pub struct Hit {
     pub version: Version,
     /// The remaining TTL, in whole seconds. `None` if the value does not expire.
     pub ttl: Option<Duration>,
-    /// Where the next page of a large collection starts; see [`Client::get_page`](crate::Client::get_page).
+    /// Where the next page of a large collection starts; see
+    /// [`Client::get_page`](crate::Client::get_page).
     pub next_cursor: Option<u64>,
 }
 
-/// An opaque version identifier, used in conditional writes. Every write to a key produces a new version.
+/// An opaque version identifier, used in conditional writes. Every write to a key produces a new
+/// version.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Version(pub(super) Box<str>);
 
@@ -44,7 +46,8 @@ impl fmt::Display for Version {
 pub struct Cluster {
     /// The ID of the node that responded.
     pub current_node: String,
-    /// The fingerprint (hash) of the node's ring. Nodes with the same ring report the same fingerprint.
+    /// The fingerprint (hash) of the node's ring. Nodes with the same ring report the same
+    /// fingerprint.
     pub ring: String,
     /// The members known to the node.
     pub cluster_status: ClusterStatus,
@@ -84,8 +87,8 @@ pub struct Member {
     /// Whether the member is alive, but too slow or unreachable to own slots.
     #[serde(default)]
     pub excluded: bool,
-    /// The state that the member last announced: `joining`, `serving` or `stopping`. `None` if the member is
-    /// dead or its state is not known yet.
+    /// The state that the member last announced: `joining`, `serving` or `stopping`. `None` if the
+    /// member is dead or its state is not known yet.
     pub readiness: Option<String>,
     /// The fingerprint of the member's ring, if known.
     pub ring: Option<String>,
@@ -139,14 +142,14 @@ impl RawResponse {
             .map_err(|error| ClientError::Protocol(format!("malformed response: {error}")))
     }
 
-    /// Parses the response to a health probe, even if it has an error status. A node that is not serving
-    /// returns an error status together with the usual JSON body.
+    /// Parses the response to a health probe, even if it has an error status. A node that is not
+    /// serving returns an error status together with the usual JSON body.
     pub(super) fn probe<T: DeserializeOwned>(self) -> Result<T> {
         serde_json::from_slice(&self.body).or_else(|_| self.json())
     }
 
-    /// Parses the response to a read. Returns `None` if the key does not exist. A 404 with any other cause is
-    /// an error.
+    /// Parses the response to a read. Returns `None` if the key does not exist. A 404 with any
+    /// other cause is an error.
     pub(super) fn hit(self) -> Result<Option<Hit>> {
         if self.is_miss() {
             return Ok(None);
@@ -177,8 +180,8 @@ impl RawResponse {
         version.ok_or_else(|| ClientError::Protocol("response has no ETag header".into()))
     }
 
-    /// Returns `true` if the response is a 404 for a missing key. Returns `false` for a 404 caused by an
-    /// unknown URL path.
+    /// Returns `true` if the response is a 404 for a missing key. Returns `false` for a 404 caused
+    /// by an unknown URL path.
     pub(super) fn is_miss(&self) -> bool {
         #[derive(Deserialize)]
         struct Miss {

@@ -11,16 +11,16 @@ use shoal_types::Slot;
 use super::connections::ConnectionPool;
 use super::{ClientError, Result};
 
-/// The node index that means "primary unknown". Node indexes are one byte, so a primary beyond the first 255
-/// nodes is also reported as unknown.
+/// The node index that means "primary unknown". Node indexes are one byte, so a primary beyond the
+/// first 255 nodes is also reported as unknown.
 const UNKNOWN_PRIMARY: u8 = u8::MAX;
 
 /// The body of `GET /api/v1/ring`.
 #[derive(Debug, Deserialize)]
 pub(super) struct RingResponse {
     pub(super) nodes: Vec<RingNode>,
-    /// A base64-encoded array with one byte per slot. Each byte is the index of the slot's primary in
-    /// `nodes`.
+    /// A base64-encoded array with one byte per slot. Each byte is the index of the slot's primary
+    /// in `nodes`.
     primaries: String,
 }
 
@@ -34,14 +34,15 @@ pub(super) struct RingNode {
 pub(super) struct Ring {
     /// The ring's `ETag`. Empty until the first ring is fetched.
     pub(super) version: String,
-    /// The cluster members, in the order that the server listed them, followed by any seed nodes that are not
-    /// members.
+    /// The cluster members, in the order that the server listed them, followed by any seed nodes
+    /// that are not members.
     pub(super) nodes: Vec<Arc<Node>>,
     /// The index in `nodes` of each slot's primary. Empty until the first ring is fetched.
     primaries: Vec<u8>,
 }
 
-/// The client's state for one node: a connection pool, and a flag that is set while the node is failing.
+/// The client's state for one node: a connection pool, and a flag that is set while the node is
+/// failing.
 pub(super) struct Node {
     pub(super) connections: ConnectionPool,
     is_failing: AtomicBool,

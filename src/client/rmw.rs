@@ -1,5 +1,5 @@
-//! Atomic read-modify-write operations, and flushes. These operations are not idempotent, so the client
-//! retries them only if it knows that the failed attempt had no effect.
+//! Atomic read-modify-write operations, and flushes. These operations are not idempotent, so the
+//! client retries them only if it knows that the failed attempt had no effect.
 
 use std::time::Duration;
 
@@ -11,10 +11,11 @@ use super::call::{Call, ESCAPED, JSON};
 use super::{Client, ClientError, Hit, Result};
 
 impl Client {
-    /// Atomically adds `by` to a key's integer value and returns the result. A missing key counts as 0.
+    /// Atomically adds `by` to a key's integer value and returns the result. A missing key counts
+    /// as 0.
     ///
-    /// `ttl` is applied only if the counter has no TTL yet, so it defines a fixed window that starts at the
-    /// first increment.
+    /// `ttl` is applied only if the counter has no TTL yet, so it defines a fixed window that
+    /// starts at the first increment.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -28,8 +29,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// See [`ClientError`]. Fails with `wrong_value` if the value is not an integer or the result overflows
-    /// 64 bits.
+    /// See [`ClientError`]. Fails with `wrong_value` if the value is not an integer or the result
+    /// overflows 64 bits.
     pub async fn increment(&self, key: &str, by: i64, ttl: Option<Duration>) -> Result<i64> {
         sum(self
             .call(&Call::rmw(&JsonOperation::increment(key, by, ttl)))
@@ -37,7 +38,8 @@ impl Client {
             .hit()?)
     }
 
-    /// Sets a key's TTL, or removes the TTL if `ttl` is `None`. Returns `false` if the key does not exist.
+    /// Sets a key's TTL, or removes the TTL if `ttl` is `None`. Returns `false` if the key does not
+    /// exist.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -52,7 +54,8 @@ impl Client {
         }
     }
 
-    /// Atomically deletes a key and returns its value. If several callers race, only one gets the value.
+    /// Atomically deletes a key and returns its value. If several callers race, only one gets the
+    /// value.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -73,8 +76,8 @@ impl Client {
             .hit()
     }
 
-    /// Runs [`Client::increment`] on multiple keys, each with its own delta. Returns one result per key, in
-    /// input order.
+    /// Runs [`Client::increment`] on multiple keys, each with its own delta. Returns one result per
+    /// key, in input order.
     pub async fn batch_increment<K: AsRef<str>>(
         &self,
         deltas: impl IntoIterator<Item = (K, i64)>,

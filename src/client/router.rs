@@ -20,15 +20,16 @@ use super::response::RawResponse;
 use super::ring::{Node, Ring, RingResponse};
 use super::{Attempt, ClientConfig, ClientError, Result};
 
-/// The minimum and maximum backoff delay between health probes, and between attempts to fetch the ring.
+/// The minimum and maximum backoff delay between health probes, and between attempts to fetch the
+/// ring.
 const PROBE_BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(5)];
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The long-poll duration: how long a node waits for a ring change before it responds with 304.
 const RING_WAIT: Duration = Duration::from_secs(20);
 /// The `Prefer` header (RFC 7240).
 const PREFER: HeaderName = HeaderName::from_static("prefer");
-/// The slowest upload rate that the client tolerates. Each attempt's timeout is extended by the time needed
-/// to upload the request body at this rate.
+/// The slowest upload rate that the client tolerates. Each attempt's timeout is extended by the
+/// time needed to upload the request body at this rate.
 const BYTES_PER_SECOND_MIN: f64 = 1e6;
 
 /// A client's routing state for one cluster.
@@ -60,8 +61,9 @@ impl Router {
         self.ring.borrow().clone()
     }
 
-    /// Selects the node for the next attempt: first the slot's primary, then the other nodes in round-robin
-    /// order, and recently failed nodes last. Returns `None` if all nodes have been tried.
+    /// Selects the node for the next attempt: first the slot's primary, then the other nodes in
+    /// round-robin order, and recently failed nodes last. Returns `None` if all nodes have been
+    /// tried.
     pub(super) fn choose(&self, slot: Option<Slot>, tried: &[Arc<Node>]) -> Option<Arc<Node>> {
         let ring = self.ring.borrow();
         let is_untried = |node: &&Arc<Node>| !tried.iter().any(|tried| Arc::ptr_eq(tried, node));
@@ -77,8 +79,8 @@ impl Router {
         candidates.min_by_key(|node| node.is_failing()).cloned()
     }
 
-    /// Sends one request to one node. Retryable error responses are returned as `Err`, and all other
-    /// responses as `Ok`.
+    /// Sends one request to one node. Retryable error responses are returned as `Err`, and all
+    /// other responses as `Ok`.
     pub(super) async fn attempt(
         &self,
         node: &Arc<Node>,
@@ -106,8 +108,8 @@ impl Router {
             .as_ref()
             .is_err_and(|error| self.is_remote_rejection(node, error))
         {
-            // The node serves only local clients, so avoid it from now on. Do not probe it: it will keep
-            // rejecting this client until an operator restarts it with different settings.
+            // The node serves only local clients, so avoid it from now on. Do not probe it: it will
+            // keep rejecting this client until an operator restarts it with different settings.
             node.set_failing(true);
         }
         if result.as_ref().is_err_and(ClientError::is_node_failure) {
@@ -124,11 +126,12 @@ impl Router {
         result
     }
 
-    /// Returns `true` if `node` rejected the request because it serves only local clients. The caller should
-    /// then retry on another node.
+    /// Returns `true` if `node` rejected the request because it serves only local clients. The
+    /// caller should then retry on another node.
     ///
-    /// The ring lists such nodes too, so a remote client may send requests to them. Always returns `false`
-    /// for a seed node: the application configured that address, so it should see the error.
+    /// The ring lists such nodes too, so a remote client may send requests to them. Always returns
+    /// `false` for a seed node: the application configured that address, so it should see the
+    /// error.
     pub(super) fn is_remote_rejection(&self, node: &Node, error: &ClientError) -> bool {
         let is_seed = self
             .config
@@ -146,7 +149,8 @@ impl Router {
         }
     }
 
-    /// Long-polls for a ring that differs from the cached one. Returns `None` if the ring has not changed.
+    /// Long-polls for a ring that differs from the cached one. Returns `None` if the ring has not
+    /// changed.
     async fn poll_ring(&self) -> Result<Option<Ring>> {
         let known_version = self.ring.borrow().version.clone();
         let node = self.choose(None, &[]).ok_or_else(no_address)?;
@@ -178,8 +182,8 @@ impl Router {
         )))
     }
 
-    /// Builds a ring from `addresses` and the seed addresses. Reuses the connection pools of nodes that are
-    /// in the current ring.
+    /// Builds a ring from `addresses` and the seed addresses. Reuses the connection pools of nodes
+    /// that are in the current ring.
     fn build_ring(&self, addresses: &[String], version: String, primaries: Vec<u8>) -> Ring {
         let old = self.ring.borrow().clone();
         let configured = self
@@ -216,8 +220,8 @@ pub(super) async fn watch_ring(router: Arc<Router>) {
         let polled_at = Instant::now();
         let polled = tokio::select! {
             polled = router.poll_ring() => polled,
-            // The failed node may be the one that this task is polling. Restart the poll on a healthy node,
-            // so that the new ring arrives promptly.
+            // The failed node may be the one that this task is polling. Restart the poll on a
+            // healthy node, so that the new ring arrives promptly.
             () = router.node_failed.notified() => continue,
         };
         match polled {
@@ -227,12 +231,12 @@ pub(super) async fn watch_ring(router: Arc<Router>) {
                 continue;
             }
             Ok(None) => {}
-            // This error is not fatal. Without a ring, the client can still send a request to any node, and
-            // that node forwards it to the key's owner.
+            // This error is not fatal. Without a ring, the client can still send a request to any
+            // node, and that node forwards it to the key's owner.
             Err(error) => tracing::debug!(%error, "failed to fetch the ring"),
         }
-        // Back off if the long poll returned early. This happens if the node is shutting down, or if a proxy
-        // strips the `Prefer` header.
+        // Back off if the long poll returned early. This happens if the node is shutting down, or
+        // if a proxy strips the `Prefer` header.
         if polled_at.elapsed() < RING_WAIT / 2 {
             sleep(jittered(backoff)).await;
             backoff = (backoff * 2).min(PROBE_BACKOFF[1]);
@@ -262,7 +266,8 @@ async fn probe(node: Weak<Node>) {
     }
 }
 
-/// Returns a random duration between `backoff / 2` and `backoff`, so that clients do not retry in lockstep.
+/// Returns a random duration between `backoff / 2` and `backoff`, so that clients do not retry in
+/// lockstep.
 pub(super) fn jittered(backoff: Duration) -> Duration {
     backoff.mul_f64(rand::random_range(0.5..1.0))
 }

@@ -18,8 +18,8 @@ fn client(listener: &TcpListener) -> NodeClient {
     )
 }
 
-/// Starts a server that responds to one request with `response`. The task returns the request that it
-/// received.
+/// Starts a server that responds to one request with `response`. The task returns the request that
+/// it received.
 async fn canned(response: &'static str) -> (NodeClient, tokio::task::JoinHandle<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = client(&listener);
@@ -74,8 +74,9 @@ async fn missing_key_is_a_miss_but_unknown_path_is_an_error() {
     ));
 }
 
-/// Starts a server with canned responses. Each element of `connections` lists the responses to send on one
-/// connection. The task returns the received request lines, each with the index of its connection.
+/// Starts a server with canned responses. Each element of `connections` lists the responses to send
+/// on one connection. The task returns the received request lines, each with the index of its
+/// connection.
 async fn canned_connections(
     connections: Vec<Vec<&'static str>>,
 ) -> (NodeClient, tokio::task::JoinHandle<Vec<(usize, String)>>) {
@@ -116,8 +117,8 @@ async fn sequential_calls_reuse_one_connection() {
 
 #[tokio::test]
 async fn client_reconnects_when_a_pooled_connection_closes() {
-    // The server reads the second request on the first connection, then closes that connection without
-    // responding.
+    // The server reads the second request on the first connection, then closes that connection
+    // without responding.
     let (client, received) = canned_connections(vec![vec![STORED, ""], vec![STORED]]).await;
     for key in ["a", "b"] {
         client.put(key, "1", "text/plain", None).await.unwrap();
@@ -180,7 +181,8 @@ async fn client_honors_retry_after_from_an_overloaded_node() {
             tokio::spawn(async move {
                 let mut request = vec![0; 4096];
                 while let Ok(1..) = stream.read(&mut request).await {
-                    // Count only PUT requests, because the client also sends ring requests in the background.
+                    // Count only PUT requests, because the client also sends ring requests in the
+                    // background.
                     let is_first =
                         request.starts_with(b"PUT") && counter.fetch_add(1, Ordering::Relaxed) == 0;
                     let overloaded = "HTTP/1.1 503 X\r\nretry-after: 1\r\ncontent-length: 39\r\n\r\n\
@@ -245,8 +247,8 @@ async fn error_response_is_not_parsed_as_an_event_stream() {
 
 #[tokio::test]
 async fn call_to_an_unresponsive_node_times_out() {
-    // The test never calls `accept`. The kernel completes the TCP handshake, but the client never gets a
-    // response.
+    // The test never calls `accept`. The kernel completes the TCP handshake, but the client never
+    // gets a response.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = client(&listener).with_timeout(Duration::from_millis(100));
     assert!(matches!(
@@ -268,9 +270,9 @@ async fn closed_port_is_reported_as_unreachable() {
     assert!(error.to_string().contains("is unreachable: "), "{error}");
 }
 
-/// Starts one fake node for each element of `responses`. Each node sends its canned response to every cache
-/// request, or closes the connection if its response is `None`. The fake nodes do not respond to ring
-/// requests.
+/// Starts one fake node for each element of `responses`. Each node sends its canned response to
+/// every cache request, or closes the connection if its response is `None`. The fake nodes do not
+/// respond to ring requests.
 async fn cluster<const N: usize>(
     responses: [Option<&'static str>; N],
 ) -> (Client, Arc<AtomicUsize>) {
@@ -308,7 +310,8 @@ async fn write_fails_over_when_the_response_is_lost() {
             "\"7\""
         );
     }
-    // The client stops using a node after its first failure, so the four writes need at most one retry.
+    // The client stops using a node after its first failure, so the four writes need at most one
+    // retry.
     assert!(requests.load(Ordering::Relaxed) <= 5);
 }
 

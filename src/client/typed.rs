@@ -60,8 +60,8 @@ pub trait Codec {
 pub struct Json;
 
 impl Codec for Json {
-    // Do not use `application/json`. With that type, the server expects a body of the form `{"value": ...}`
-    // and does not store the body verbatim.
+    // Do not use `application/json`. With that type, the server expects a body of the form
+    // `{"value": ...}` and does not store the body verbatim.
     const CONTENT_TYPE: &'static str = "text/plain; charset=utf-8";
     type Error = serde_json::Error;
 
@@ -114,8 +114,8 @@ impl<C: Codec> Typed<C> {
     /// Reads and decodes a key. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// Returns [`ClientError::Protocol`] if the value cannot be decoded as `T`. See [`ClientError`] for other
-    /// errors.
+    /// Returns [`ClientError::Protocol`] if the value cannot be decoded as `T`. See [`ClientError`]
+    /// for other errors.
     pub async fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>> {
         self.client
             .get(key)
@@ -129,7 +129,8 @@ impl<C: Codec> Typed<C> {
         Put::new(&self.client, key, encode::<C, T>(key, value)).content_type(C::CONTENT_TYPE)
     }
 
-    /// Returns a builder that deletes the key when awaited. The output is `true` if the key existed.
+    /// Returns a builder that deletes the key when awaited. The output is `true` if the key
+    /// existed.
     pub fn delete<'a>(&'a self, key: &'a str) -> Delete<'a> {
         self.client.delete(key)
     }
@@ -147,7 +148,8 @@ impl<C: Codec> Typed<C> {
     /// ```
     ///
     /// # Errors
-    /// Returns any error from `compute`, and the errors of [`Client::get_or_insert_with`] and [`Typed::get`].
+    /// Returns any error from `compute`, and the errors of [`Client::get_or_insert_with`] and
+    /// [`Typed::get`].
     pub async fn get_or_insert_with<T, E>(
         &self,
         key: &str,

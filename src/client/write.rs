@@ -13,10 +13,11 @@ use super::{Client, Result, Version};
 /// The boxed future that executes a put or delete request.
 type WriteFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
-/// A pending write, created by [`Client::put`]. Awaiting it stores the value and returns the new version.
+/// A pending write, created by [`Client::put`]. Awaiting it stores the value and returns the new
+/// version.
 ///
-/// An unconditional write is retried if its response is lost. The retry can overwrite a value that another
-/// client wrote after the first attempt.
+/// An unconditional write is retried if its response is lost. The retry can overwrite a value that
+/// another client wrote after the first attempt.
 #[must_use = "the value is not stored unless you `.await` the request"]
 #[derive(Debug)]
 pub struct Put<'a> {
@@ -45,8 +46,9 @@ impl<'a> Put<'a> {
     /// Sets the value's media type, which is returned with the value on reads. Defaults to
     /// `application/octet-stream`.
     ///
-    /// Do not use `application/json`. With that type, the server expects a body of the form `{"value": ...}`
-    /// and does not store your bytes verbatim. To store JSON, use [`Client::json`].
+    /// Do not use `application/json`. With that type, the server expects a body of the form
+    /// `{"value": ...}` and does not store your bytes verbatim. To store JSON, use
+    /// [`Client::json`].
     pub fn content_type(mut self, content_type: impl Into<String>) -> Put<'a> {
         self.options.content_type = Some(content_type.into());
         self
@@ -105,11 +107,11 @@ impl<'a> IntoFuture for Put<'a> {
     }
 }
 
-/// A pending delete, created by [`Client::delete`]. Awaiting it deletes the key and returns `true` if the key
-/// existed.
+/// A pending delete, created by [`Client::delete`]. Awaiting it deletes the key and returns `true`
+/// if the key existed.
 ///
-/// An unconditional delete is retried if its response is lost. If the first attempt deleted the key, the
-/// retry returns `false`.
+/// An unconditional delete is retried if its response is lost. If the first attempt deleted the
+/// key, the retry returns `false`.
 #[must_use = "the key is not deleted unless you `.await` the request"]
 #[derive(Debug)]
 pub struct Delete<'a> {
@@ -127,8 +129,8 @@ impl<'a> Delete<'a> {
         }
     }
 
-    /// Deletes the key only if its current version equals `version`. Otherwise the delete fails with
-    /// [`ClientError::PreconditionFailed`](super::ClientError::PreconditionFailed).
+    /// Deletes the key only if its current version equals `version`. Otherwise the delete fails
+    /// with [`ClientError::PreconditionFailed`](super::ClientError::PreconditionFailed).
     pub fn if_version(mut self, version: &Version) -> Delete<'a> {
         self.condition = Some(Condition::Version(version.clone()));
         self

@@ -1,7 +1,7 @@
 //! A command with its arguments.
 //!
-//! Invariant: a call has as many arguments and keys as its row of the command table requires, and at least
-//! one key. Commands can therefore index them without checks.
+//! Invariant: a call has as many arguments and keys as its row of the command table requires, and
+//! at least one key. Commands can therefore index them without checks.
 
 use std::sync::Arc;
 
@@ -71,7 +71,8 @@ impl Call {
         call.checked()
     }
 
-    /// Creates a call of a command whose only key is its first argument. `arguments` are those after the key.
+    /// Creates a call of a command whose only key is its first argument. `arguments` are those
+    /// after the key.
     ///
     /// # Panics
     /// Panics if there is no such command, or if it takes a different number of arguments.
@@ -105,8 +106,8 @@ impl Call {
         }
     }
 
-    /// Makes the call depend on the previous one in its program. If that one fails, this one is skipped and
-    /// has the same error.
+    /// Makes the call depend on the previous one in its program. If that one fails, this one is
+    /// skipped and has the same error.
     #[must_use]
     pub fn if_ok(self) -> Call {
         Call {
@@ -184,7 +185,8 @@ impl Call {
         }
     }
 
-    /// The keys whose values the command needs. Of the others, it needs at most the type and the TTL.
+    /// The keys whose values the command needs. Of the others, it needs at most the type and the
+    /// TTL.
     #[must_use]
     pub fn read_keys(&self) -> &[Key] {
         match (self.spec.name, self.flags()) {
@@ -202,8 +204,8 @@ impl Call {
         matches!(self.spec.name, "del" | "unlink")
     }
 
-    /// Returns a command with [`KeyPositions::COUNTED`](crate::KeyPositions::COUNTED) for just one of its keys, unless
-    /// that leaves too few arguments.
+    /// Returns a command with [`KeyPositions::COUNTED`](crate::KeyPositions::COUNTED) for just one
+    /// of its keys, unless that leaves too few arguments.
     pub(crate) fn narrowed_to(&self, key: &Key) -> Option<Call> {
         let arguments = [&[Argument("1".into())], &self.arguments[self.keys.len()..]]
             .concat()

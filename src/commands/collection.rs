@@ -1,5 +1,5 @@
-//! What hashes, lists, sets and sorted sets have in common. Each is one [`Sequence`], so the store and the
-//! replicas need not know their types.
+//! What hashes, lists, sets and sorted sets have in common. Each is one [`Sequence`], so the store
+//! and the replicas need not know their types.
 //!
 //! | type | elements of a small one | elements of a large one |
 //! | --- | --- | --- |
@@ -8,9 +8,9 @@
 //! | hash | likewise, each packed and followed by its value | the index, with the values |
 //! | sorted set | for each member, its score and its name, in order | the index, with scores as values; then the same |
 //!
-//! A collection with an index ends with an empty element. As in Redis, it keeps its index when it shrinks. The index is
-//! sorted, so a hash code is a scan cursor that no change invalidates. Names with the same code only make a page longer;
-//! lookups stay logarithmic.
+//! A collection with an index ends with an empty element. As in Redis, it keeps its index when it
+//! shrinks. The index is sorted, so a hash code is a scan cursor that no change invalidates. Names
+//! with the same code only make a page longer; lookups stay logarithmic.
 //!
 //! Invariant: a stored collection is not empty.
 
@@ -30,8 +30,8 @@ const SMALL_BYTES_MAX: usize = 32 << 10;
 const CODE_BYTES: usize = size_of::<u32>();
 /// The maximum number of random members with repetitions.
 const SAMPLES_MAX: u64 = 50_000;
-/// The work of finding or changing one member, of visiting the next one, and of matching one byte of a pattern
-/// with one byte of a name; see [`Draft::work_bytes`].
+/// The work of finding or changing one member, of visiting the next one, and of matching one byte
+/// of a pattern with one byte of a name; see [`Draft::work_bytes`].
 pub(crate) const LOOKUP_WORK_BYTES: usize = 256;
 pub(crate) const VISIT_WORK_BYTES: usize = 64;
 const MATCH_WORK_BYTES: usize = 4;
@@ -71,7 +71,8 @@ impl Collection {
         }
     }
 
-    /// Opens the call's first key, and accounts for a lookup and a change for each further argument.
+    /// Opens the call's first key, and accounts for a lookup and a change for each further
+    /// argument.
     pub(crate) fn open(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Collection, Error> {
         draft.spend(2 * LOOKUP_WORK_BYTES * call.from(2).len())?;
         Collection::open_nth(draft, call, 0, &[kind])
@@ -168,7 +169,8 @@ impl Collection {
         self.members(0..self.len(), false)
     }
 
-    /// Iterates over the members whose hash code is at least `first`, with their codes and in that order.
+    /// Iterates over the members whose hash code is at least `first`, with their codes and in that
+    /// order.
     pub(crate) fn by_code(&self, first: u32) -> impl Iterator<Item = (u32, Member<'_>)> {
         let small = (!self.has_index())
             .then(|| self.all())
@@ -209,7 +211,8 @@ impl Collection {
         }
     }
 
-    /// Adds a member, or replaces its value. Returns whether it is new. Of a sorted set, this changes only the index.
+    /// Adds a member, or replaces its value. Returns whether it is new. Of a sorted set, this
+    /// changes only the index.
     pub(crate) fn insert(&mut self, name: &[u8], value: &[u8]) -> bool {
         self.grow_for((name, value));
         let range = self
@@ -227,7 +230,8 @@ impl Collection {
         is_new
     }
 
-    /// Removes a member, and returns whether it was there. Of a sorted set with an index, this changes only that.
+    /// Removes a member, and returns whether it was there. Of a sorted set with an index, this
+    /// changes only that.
     pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
         let Ok((index, _)) = self.find(name) else {
             return false;
@@ -269,7 +273,8 @@ impl Collection {
             .ok_or(index)
     }
 
-    /// Chooses `count` distinct members, or all of them, by a Fisher-Yates shuffle that records only its swaps.
+    /// Chooses `count` distinct members, or all of them, by a Fisher-Yates shuffle that records
+    /// only its swaps.
     pub(crate) fn choose(&self, draft: &mut Draft, count: usize) -> Result<Vec<Member<'_>>, Error> {
         draft.spend(2 * LOOKUP_WORK_BYTES * count.min(self.len()))?;
         if count >= self.len() {
@@ -338,7 +343,8 @@ impl Collection {
     }
 }
 
-/// Returns the elements of a new hash, set or sorted set. `members` are distinct, and in their order.
+/// Returns the elements of a new hash, set or sorted set. `members` are distinct, and in their
+/// order.
 pub(crate) fn pack(kind: Kind, members: &[Member<'_>]) -> Vec<u8> {
     let mut elements = Vec::new();
     for member in members {
@@ -378,7 +384,8 @@ pub(crate) fn push_small(out: &mut Vec<u8>, kind: Kind, (name, value): Member<'_
     }
 }
 
-/// Returns whether a small collection of `bytes` bytes can take a member. An empty element would mark an index.
+/// Returns whether a small collection of `bytes` bytes can take a member. An empty element would
+/// mark an index.
 fn fits(kind: Kind, bytes: usize, (name, value): Member<'_>) -> bool {
     bytes + name.len() + value.len() <= SMALL_BYTES_MAX && !(kind == Kind::Set && name.is_empty())
 }
@@ -459,7 +466,8 @@ pub(crate) fn len(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Reply, E
     Ok(Reply::count(Collection::open(draft, call, kind)?.len()))
 }
 
-/// `SADD`, `SREM`, `HDEL` and `ZREM`: applies `change` to each argument, and counts how often it had an effect.
+/// `SADD`, `SREM`, `HDEL` and `ZREM`: applies `change` to each argument, and counts how often it
+/// had an effect.
 pub(crate) fn change_each(
     draft: &mut Draft,
     call: &Call,
@@ -477,7 +485,8 @@ pub(crate) fn change_each(
         .map(|()| Reply::count(count))
 }
 
-/// `LMPOP` and `ZMPOP`: `numkeys key… end [COUNT count]`. `pop` gets the count, and whether the end is `ends[1]`.
+/// `LMPOP` and `ZMPOP`: `numkeys key… end [COUNT count]`. `pop` gets the count, and whether the end
+/// is `ends[1]`.
 pub(crate) fn pop_first(
     draft: &mut Draft,
     call: &Call,
@@ -510,7 +519,8 @@ pub(crate) fn pop_first(
     Ok(Reply::NullArray)
 }
 
-/// `HSCAN`, `SSCAN` and `ZSCAN`: `key cursor [MATCH pattern] [COUNT count]`. A small collection is one page.
+/// `HSCAN`, `SSCAN` and `ZSCAN`: `key cursor [MATCH pattern] [COUNT count]`. A small collection is
+/// one page.
 pub(crate) fn scan(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Reply, Error> {
     // phpredis sends an empty cursor for a null one.
     let cursor = str::from_utf8(call.get(2)).ok().and_then(|text| {
@@ -571,7 +581,8 @@ pub(crate) fn scan(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Reply, 
     Ok(Reply::Array(vec![Reply::bulk(next.to_string()), page]))
 }
 
-/// `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER`: `key [count [WITHVALUES]]`. A negative count allows repetitions.
+/// `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER`: `key [count [WITHVALUES]]`. A negative count
+/// allows repetitions.
 pub(crate) fn sample(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Reply, Error> {
     let count = match call.len() {
         2 => None,

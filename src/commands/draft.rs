@@ -2,7 +2,8 @@
 //!
 //! A `Draft` serves one request.
 //!
-//! Invariant: the versions of the changed keys are distinct, and all have the time of the request's ID.
+//! Invariant: the versions of the changed keys are distinct, and all have the time of the request's
+//! ID.
 
 use bytes::Bytes;
 use shoal_types::{
@@ -15,12 +16,13 @@ use crate::{Abort, Call, Edit, Error, Flags, Reply, ReplySize, Tally, tally};
 
 /// A value of at most this size is replicated whole, because a delta would save little.
 const WHOLE_BYTES_MAX: usize = 512;
-/// A value with more changes than this is replicated whole, unless it has [`WHOLE_BYTES_MAX`] for each.
+/// A value with more changes than this is replicated whole, unless it has [`WHOLE_BYTES_MAX`] for
+/// each.
 const SPLICES_MAX: usize = 16_384;
 /// The limit on everything but values in a record or a reply, each of which must fit in one frame.
 const OVERHEAD_BYTES_MAX: usize = 2 << 20;
-/// The limit on [`Draft::work_bytes`]. It refuses a step that would take too long before that step starts, because the
-/// CPU time is checked only between steps.
+/// The limit on [`Draft::work_bytes`]. It refuses a step that would take too long before that step
+/// starts, because the CPU time is checked only between steps.
 const WORK_BYTES_MAX: usize = 256 << 20;
 /// The work after which the CPU clock is read again, which takes a system call.
 const UNTIMED_BYTES_MAX: usize = 32 << 10;
@@ -30,7 +32,8 @@ const STEP_BYTES: usize = 512;
 const ELEMENT_WORK_BYTES: usize = 512;
 /// Moving rows within a warm buffer is about this many times faster than copying a value.
 const MOVE_DISCOUNT: usize = 8;
-/// Upper bounds on what a write and a splice add to a frame, apart from key, content type and value.
+/// Upper bounds on what a write and a splice add to a frame, apart from key, content type and
+/// value.
 pub(crate) const WRITE_BYTES: usize = 128;
 pub(crate) const SPLICE_BYTES: usize = 16;
 
@@ -45,7 +48,8 @@ pub struct CommandContext {
     pub value_bytes_max: usize,
     /// The limit on one collection, in bytes.
     pub collection_bytes_max: usize,
-    /// The limit on the total size of the values written, and on that of the values returned, in bytes.
+    /// The limit on the total size of the values written, and on that of the values returned, in
+    /// bytes.
     pub total_bytes_max: usize,
     /// Reads the clocks that limit a program.
     pub clock: fn() -> Elapsed,
@@ -54,9 +58,11 @@ pub struct CommandContext {
 /// The work that one program may do.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowance {
-    /// What it may add to [`Draft::work_bytes`]. That is an estimate, which refuses work before it is done.
+    /// What it may add to [`Draft::work_bytes`]. That is an estimate, which refuses work before it
+    /// is done.
     pub bytes: usize,
-    /// The time that it may take. This is the bound, because the estimate can be many times too low.
+    /// The time that it may take. This is the bound, because the estimate can be many times too
+    /// low.
     pub time: Elapsed,
 }
 
@@ -68,7 +74,8 @@ impl Allowance {
     };
 }
 
-/// Measures the time of a program, from the first point at which it has done enough work for that to matter.
+/// Measures the time of a program, from the first point at which it has done enough work for that
+/// to matter.
 #[derive(Debug)]
 struct Timer {
     limit: Elapsed,
@@ -123,7 +130,8 @@ pub struct KeyUpdate {
 }
 
 impl Draft {
-    /// Loads the entries of some keys. An expired entry must be passed as `None`. A key may be repeated.
+    /// Loads the entries of some keys. An expired entry must be passed as `None`. A key may be
+    /// repeated.
     pub fn new(
         entries: impl IntoIterator<Item = (Key, Option<Entry>)>,
         context: CommandContext,
@@ -150,14 +158,15 @@ impl Draft {
         draft
     }
 
-    /// Starts the request `id`, whose clock shows `wall`. The time of `id` must be above all loaded versions.
+    /// Starts the request `id`, whose clock shows `wall`. The time of `id` must be above all loaded
+    /// versions.
     pub fn begin(&mut self, id: Version, wall: UnixMs) {
         self.id = id;
         self.wall = wall;
     }
 
-    /// The work so far that the size of the requests does not bound, as the number of bytes that could be copied
-    /// in the same time.
+    /// The work so far that the size of the requests does not bound, as the number of bytes that
+    /// could be copied in the same time.
     #[must_use]
     pub fn work_bytes(&self) -> usize {
         self.work_bytes
@@ -210,8 +219,8 @@ impl Draft {
         exists
     }
 
-    /// Checks that the writes fit in one record, and the replies in one response, and that the work so far is
-    /// within its limit.
+    /// Checks that the writes fit in one record, and the replies in one response, and that the work
+    /// so far is within its limit.
     ///
     /// # Errors
     /// [`Abort::TooLarge`] or [`Abort::OverAllowance`].
@@ -326,8 +335,8 @@ impl Draft {
             .map_err(|abort| Error::too_large(abort.to_string()))
     }
 
-    /// Fails like `spend` once the program's time is used up. A loop that finds or changes members must call this
-    /// in each iteration.
+    /// Fails like `spend` once the program's time is used up. A loop that finds or changes members
+    /// must call this in each iteration.
     pub(crate) fn check_time(&mut self) -> Result<(), Error> {
         self.timer.advance(STEP_BYTES, self.context.clock);
         self.spend(0)
@@ -435,7 +444,8 @@ impl Draft {
         Ok(length)
     }
 
-    /// Stores what `splices` have made of a key's collection, and keeps its TTL. An empty one deletes the key.
+    /// Stores what `splices` have made of a key's collection, and keeps its TTL. An empty one
+    /// deletes the key.
     pub(crate) fn edit(
         &mut self,
         key: &Key,
@@ -612,7 +622,8 @@ impl Row {
         });
     }
 
-    /// The space that the row takes in a record, and on the heap. A string counts whole, because each change copies it.
+    /// The space that the row takes in a record, and on the heap. A string counts whole, because
+    /// each change copies it.
     fn size(&self) -> ReplySize {
         if self.version.is_none() {
             return ReplySize::default();

@@ -1,7 +1,8 @@
-//! The uncommitted changes to one key, as they travel between a transaction's coordinator and the key's primary.
+//! The uncommitted changes to one key, as they travel between a transaction's coordinator and the
+//! key's primary.
 //!
-//! Invariant: an expiry that the transaction has not changed stays exactly as it is. One that travels is rounded, and
-//! on a busy key those errors would add up.
+//! Invariant: an expiry that the transaction has not changed stays exactly as it is. One that
+//! travels is rounded, and on a busy key those errors would add up.
 
 use serde::{Deserialize, Serialize};
 use shoal_types::{Delta, Entry, Expiry, Key, Value};
@@ -43,8 +44,8 @@ impl Edit {
         self.keeps_expiry || self.delta.is_some()
     }
 
-    /// Returns what the changes make of the `stored` entry. Returns `None` if they are a delta to another version, or
-    /// would make a string longer than `value_bytes_max`.
+    /// Returns what the changes make of the `stored` entry. Returns `None` if they are a delta to
+    /// another version, or would make a string longer than `value_bytes_max`.
     #[must_use]
     pub fn apply(
         self,

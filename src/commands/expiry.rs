@@ -1,8 +1,8 @@
 //! TTLs, for keys of any type.
 //!
-//! Nodes track TTLs on a monotonic clock, so a Unix time (as in `PEXPIREAT`) is converted to a TTL. The entry
-//! also stores the original Unix time, so that `PEXPIRETIME` can return it exactly. Converting the TTL back
-//! would be off by a few milliseconds.
+//! Nodes track TTLs on a monotonic clock, so a Unix time (as in `PEXPIREAT`) is converted to a TTL.
+//! The entry also stores the original Unix time, so that `PEXPIRETIME` can return it exactly.
+//! Converting the TTL back would be off by a few milliseconds.
 
 use std::cmp::Ordering;
 

@@ -21,7 +21,8 @@ commands! {
     "export"     2 [READ DATA INTERNAL]       FIRST export;
 }
 
-/// The memory that the store needs for an entry besides its key and value, before the allocator rounds it up.
+/// The memory that the store needs for an entry besides its key and value, before the allocator
+/// rounds it up.
 const ENTRY_OVERHEAD_BYTES: usize = 72;
 
 fn del(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {

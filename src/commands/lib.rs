@@ -4,13 +4,14 @@
 //! fn strlen(draft: &mut Draft, call: &Call) -> Result<Reply, Error>
 //! ```
 //!
-//! A [`Call`] is a command with its arguments, and a [`Program`] is a list of calls that run atomically. The
-//! primary of the slot loads the keys into a [`Draft`], runs the program on it, and replicates the [`KeyUpdate`]s.
+//! A [`Call`] is a command with its arguments, and a [`Program`] is a list of calls that run
+//! atomically. The primary of the slot loads the keys into a [`Draft`], runs the program on it, and
+//! replicates the [`KeyUpdate`]s.
 //!
 //! A transaction across slots runs the same functions at its coordinator, in a [`Workspace`].
 //!
-//! Each data type is one file with its functions, its rows of the command table, and its tests. Replies and
-//! error messages are those of Redis 7.
+//! Each data type is one file with its functions, its rows of the command table, and its tests.
+//! Replies and error messages are those of Redis 7.
 //!
 //! This crate has no I/O, clock or session. Invariant: a command that fails changes nothing.
 

@@ -1,11 +1,11 @@
 //! A part of a collection, for clients that do not speak the Redis protocol.
 //!
-//! The cursor of a hash, a set or a sorted set is a hash code, as in `SSCAN`. The items of a list have no
-//! identity, so its cursor is an index, with a checksum of the items before it. The checksum detects that the
-//! items have moved.
+//! The cursor of a hash, a set or a sorted set is a hash code, as in `SSCAN`. The items of a list
+//! have no identity, so its cursor is an index, with a checksum of the items before it. The
+//! checksum detects that the items have moved.
 //!
-//! Invariant: the pages from cursor 0 to the end have every member that was present all the time, or one of
-//! them fails.
+//! Invariant: the pages from cursor 0 to the end have every member that was present all the time,
+//! or one of them fails.
 
 use bytes::{Buf, BufMut, Bytes};
 use shoal_types::{Entry, Kind, packed, splitmix};
@@ -23,7 +23,8 @@ pub struct Page<'a> {
     pub length: u64,
     /// The cursor of the next page, if there is one.
     pub next_cursor: Option<u64>,
-    /// A [`packed`] list of the members. In a hash and in a sorted set, each is followed by its value or score.
+    /// A [`packed`] list of the members. In a hash and in a sorted set, each is followed by its
+    /// value or score.
     pub strings: &'a [u8],
 }
 
@@ -31,7 +32,8 @@ impl Page<'_> {
     /// The largest cursor. JavaScript would round a larger number.
     pub const CURSOR_MAX: u64 = (1 << 53) - 1;
 
-    /// Encodes the first page of a collection. If it is the only one, it has the collection's own order.
+    /// Encodes the first page of a collection. If it is the only one, it has the collection's own
+    /// order.
     #[must_use]
     pub fn first(entry: &Entry) -> Bytes {
         let collection = Collection::new(entry.kind, entry.value.to_sequence());
@@ -45,8 +47,8 @@ impl Page<'_> {
         }
     }
 
-    /// Encodes a later page. Returns `None` if the entry is a string, or a list that has changed before the
-    /// cursor.
+    /// Encodes a later page. Returns `None` if the entry is a string, or a list that has changed
+    /// before the cursor.
     pub(crate) fn at(entry: &Entry, cursor: u64) -> Option<Bytes> {
         let collection = || Collection::new(entry.kind, entry.value.to_sequence());
         match entry.kind {

@@ -17,25 +17,29 @@ pub type Replies = SmallVec<[Reply; 1]>;
 /// Runs a script. It can add keys with [`Draft::load`], and run commands with [`Draft::run`].
 pub type RunScript<'a> = &'a mut dyn FnMut(&mut Draft, &Arc<Invocation>) -> Result<Reply, Abort>;
 
-/// Calls on the keys of one slot, which run in order, in isolation, and with one reading of the clock.
+/// Calls on the keys of one slot, which run in order, in isolation, and with one reading of the
+/// clock.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "Unchecked")]
 pub struct Program {
     calls: SmallVec<[Call; 1]>,
     /// The program runs only if each of these keys meets its condition.
     watched: Vec<(Key, Condition)>,
-    /// The wall clock of the node that received the request. Unix times in arguments are relative to it.
+    /// The wall clock of the node that received the request. Unix times in arguments are relative
+    /// to it.
     wall: UnixMs,
     /// The memory that the node that received the request has reserved for the replies, in bytes.
     pub reserved_bytes: usize,
-    /// If the program has waited for its turn at that node, and may therefore be expensive, a hash of its tenant's name.
+    /// If the program has waited for its turn at that node, and may therefore be expensive, a hash
+    /// of its tenant's name.
     pub turn: Option<u64>,
     pub(crate) dry_run: Option<Box<DryRun>>,
     #[serde(skip_serializing)]
     summary: Summary,
 }
 
-/// What follows from a program's calls and conditions. Batching, routing and execution each ask for it several times.
+/// What follows from a program's calls and conditions. Batching, routing and execution each ask for
+/// it several times.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Summary {
     slot: Slot,
@@ -184,7 +188,8 @@ impl Program {
         !self.watched.is_empty()
     }
 
-    /// Whether the program belongs to a transaction across slots, and only returns what it would write.
+    /// Whether the program belongs to a transaction across slots, and only returns what it would
+    /// write.
     #[must_use]
     pub fn is_dry_run(&self) -> bool {
         self.dry_run.is_some()
@@ -196,8 +201,9 @@ impl Program {
         self.summary.flags.contains(flag)
     }
 
-    /// Runs the program on `draft`, which must hold all of its keys. As in Redis, a call that fails does not
-    /// stop the others. `id` determines the versions of the writes, and its time must be above all loaded versions.
+    /// Runs the program on `draft`, which must hold all of its keys. As in Redis, a call that fails
+    /// does not stop the others. `id` determines the versions of the writes, and its time must be
+    /// above all loaded versions.
     ///
     /// # Errors
     /// See [`Abort`].
@@ -245,7 +251,8 @@ impl Program {
                     .and_then(|()| draft.execute(call))
                     .unwrap_or_else(Reply::Error),
             };
-            // A reply may be a slice of a value. A small one must not keep the whole value in memory.
+            // A reply may be a slice of a value. A small one must not keep the whole value in
+            // memory.
             let reply_bytes = draft.count_reply(&reply);
             if reply_bytes < stored_bytes / 2 && draft.spend(reply_bytes).is_ok() {
                 reply.for_each_value(&mut |value| *value = Bytes::copy_from_slice(value));
@@ -422,7 +429,8 @@ mod tests {
         }
     }
 
-    /// Each of these is within the estimate's limit. The test's clock advances by 1 ms whenever it is read.
+    /// Each of these is within the estimate's limit. The test's clock advances by 1 ms whenever it
+    /// is read.
     #[test]
     fn long_program_is_aborted_when_its_cpu_time_is_used_up() {
         let mut keyspace = Keyspace::default();

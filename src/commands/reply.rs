@@ -33,18 +33,20 @@ pub enum Reply {
     Edit(Box<Edit>),
     /// Interleaved keys and values: a flat array in RESP2.
     Map(#[serde(deserialize_with = "nested")] Vec<Reply>),
-    /// A [`packed`](shoal_types::packed) list of bulk strings. It takes a fraction of the memory of an array, and
-    /// counts as one bulk string.
+    /// A [`packed`](shoal_types::packed) list of bulk strings. It takes a fraction of the memory of
+    /// an array, and counts as one bulk string.
     Packed(Layout, #[serde(with = "wire::value")] Bytes),
     /// A floating-point number: a bulk string in RESP2.
     Double(f64),
     /// An entry without its value. Only internal commands return it.
     Metadata(Box<Entry>),
-    /// A reply that is already encoded in its client's protocol, such as a script's. It counts as a bulk string.
+    /// A reply that is already encoded in its client's protocol, such as a script's. It counts as a
+    /// bulk string.
     Encoded(#[serde(with = "wire::value")] Bytes),
 }
 
-/// How the strings of [`Reply::Packed`] are grouped in RESP3. In RESP2, all but the last are a flat array.
+/// How the strings of [`Reply::Packed`] are grouped in RESP3. In RESP2, all but the last are a flat
+/// array.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Layout {
     /// An array.
@@ -215,7 +217,8 @@ impl From<Option<Bytes>> for Reply {
     }
 }
 
-/// Decodes the elements of an array or map. Limits the nesting, so that a peer cannot overflow the stack.
+/// Decodes the elements of an array or map. Limits the nesting, so that a peer cannot overflow the
+/// stack.
 fn nested<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Reply>, D::Error> {
     const DEPTH_MAX: u8 = 16;
     thread_local!(static DEPTH: Cell<u8> = const { Cell::new(0) });
@@ -242,7 +245,8 @@ impl Error {
     /// The code for a command that shoal does not have. It is not `ERR`, because phpredis turns
     /// that into `false`, and the application goes on as if the key were missing.
     pub const UNSUPPORTED: &str = "UNSUPPORTED";
-    /// The code for a value, collection, request or reply over its limit; not `ERR`, for the same reason.
+    /// The code for a value, collection, request or reply over its limit; not `ERR`, for the same
+    /// reason.
     pub const TOO_LARGE: &str = "TOOLARGE";
 
     /// The options of a command are invalid.

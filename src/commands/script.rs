@@ -1,4 +1,5 @@
-//! A Lua script as one call of a program. The caller of [`Program::run`](crate::Program::run) provides the engine.
+//! A Lua script as one call of a program. The caller of [`Program::run`](crate::Program::run)
+//! provides the engine.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -31,8 +32,8 @@ pub struct Invocation {
     pub is_resp3: bool,
     /// Whether the command was `EVAL_RO` or `EVALSHA_RO`.
     pub is_read_only: bool,
-    /// The seed of `math.random`. Each run gets the same one, or running again would favor the choices that need no
-    /// further run.
+    /// The seed of `math.random`. Each run gets the same one, or running again would favor the
+    /// choices that need no further run.
     pub seed: u32,
     /// What the client may do.
     pub rights: Rights,

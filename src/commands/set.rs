@@ -61,8 +61,8 @@ impl Sources {
         first: usize,
         kinds: &[Kind],
     ) -> Result<Sources, Error> {
-        // Without scores, repeating one of the further keys changes nothing. The copy of another slot's key does not
-        // have that key's name.
+        // Without scores, repeating one of the further keys changes nothing. The copy of another
+        // slot's key does not have that key's name.
         let mut seen = HashSet::new();
         let is_needed =
             |&index: &usize| index == first || kinds != [Set] || seen.insert(&call.keys()[index]);

@@ -67,7 +67,8 @@ fn getrange(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     }))
 }
 
-/// The options of `SET key value [NX | XX | IFEQ old] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`.
+/// The options of `SET key value [NX | XX | IFEQ old] [GET] [EX s | PX ms | EXAT s | PXAT ms |
+/// KEEPTTL]`.
 #[derive(Default)]
 struct SetOptions<'a> {
     guard: Option<Guard<'a>>,
@@ -167,8 +168,9 @@ fn set(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
 }
 
 impl Call {
-    /// Returns the value and the condition of a valid `SET`, `SETEX` or `PSETEX` that needs nothing from the
-    /// old entry. Such a write does not have to run as a program. `wall` is the current time.
+    /// Returns the value and the condition of a valid `SET`, `SETEX` or `PSETEX` that needs nothing
+    /// from the old entry. Such a write does not have to run as a program. `wall` is the current
+    /// time.
     #[must_use]
     pub fn as_put(&self, wall: UnixMs) -> Option<(NewValue, Condition)> {
         let expiring = |unit| SetOptions {

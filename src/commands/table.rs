@@ -60,7 +60,8 @@ impl Spec {
     }
 }
 
-/// Returns whether a command with this [`Spec::arity`] accepts that many `arguments`, including its name.
+/// Returns whether a command with this [`Spec::arity`] accepts that many `arguments`, including its
+/// name.
 #[must_use]
 pub fn accepts_arity(arity: i64, arguments: usize) -> bool {
     if arity < 0 {
@@ -154,8 +155,8 @@ impl KeyPositions {
         ..KeyPositions::FIRST
     };
 
-    /// Returns the indexes of the keys in a command that has `length` arguments, including its name. An invalid
-    /// number of keys counts as zero.
+    /// Returns the indexes of the keys in a command that has `length` arguments, including its
+    /// name. An invalid number of keys counts as zero.
     pub fn indexes<'a>(
         self,
         length: usize,
@@ -207,7 +208,8 @@ impl de::Visitor<'_> for NameVisitor {
         out.write_str("the name of a command")
     }
 
-    /// An unknown name is not a decoding error, which would close the link. It may come from a newer release.
+    /// An unknown name is not a decoding error, which would close the link. It may come from a
+    /// newer release.
     fn visit_str<E: de::Error>(self, name: &str) -> Result<&'static Spec, E> {
         Ok(Spec::find(name).unwrap_or(&UNKNOWN))
     }

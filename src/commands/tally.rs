@@ -1,9 +1,11 @@
-//! What only a key's owner can tell about a program, for the statistics of the node that received it.
+//! What only a key's owner can tell about a program, for the statistics of the node that received
+//! it.
 //!
-//! A lookup counts as in Redis' `keyspace_hits`: once for each key that a command reads for its reply or as a source.
-//! It is a hit if the key exists, whether or not it has the field or member.
+//! A lookup counts as in Redis' `keyspace_hits`: once for each key that a command reads for its
+//! reply or as a source. It is a hit if the key exists, whether or not it has the field or member.
 //!
-//! Invariant: each lookup is either [in the reply](Lookups::in_reply) or in a [`Tally`], never in both.
+//! Invariant: each lookup is either [in the reply](Lookups::in_reply) or in a [`Tally`], never in
+//! both.
 
 use std::borrow::Cow;
 
@@ -89,7 +91,8 @@ impl Lookups {
         }
     }
 
-    /// Returns the lookups that the reply to `command` shows. `arguments` is the number of those after its name.
+    /// Returns the lookups that the reply to `command` shows. `arguments` is the number of those
+    /// after its name.
     #[must_use]
     pub fn in_reply(command: &str, arguments: usize, reply: &Reply) -> Lookups {
         match reply {

@@ -55,7 +55,8 @@ pub(crate) struct Keyspace {
 }
 
 impl Keyspace {
-    /// Runs lines of the form `COMMAND => reply`. An expected reply that ends with `…` matches as a prefix.
+    /// Runs lines of the form `COMMAND => reply`. An expected reply that ends with `…` matches as a
+    /// prefix.
     #[track_caller]
     pub(crate) fn expect(&mut self, table: &str) {
         for line in table.lines().map(str::trim).filter(|line| !line.is_empty()) {
@@ -85,8 +86,8 @@ impl Keyspace {
         self.last_writes.clone()
     }
 
-    /// Runs and commits a program. Checks that a failed command writes nothing, and that each delta yields
-    /// its value.
+    /// Runs and commits a program. Checks that a failed command writes nothing, and that each delta
+    /// yields its value.
     pub(crate) fn run(&mut self, program: &Program) -> Result<Replies, Abort> {
         self.requests += 1;
         let (value_bytes_max, total_bytes_max) = (VALUE_BYTES_MAX, 2 * VALUE_BYTES_MAX);

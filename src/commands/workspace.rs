@@ -1,11 +1,12 @@
 //! The keys of a transaction across slots, as its commands see them at the coordinator.
 //!
-//! A lock brings a [`Snapshot`] of its key, and commands run on those. A large value is *omitted*, and its commands run
-//! at its primary as a *dry run*, until they have cost as much as fetching it would (ski rental).
+//! A lock brings a [`Snapshot`] of its key, and commands run on those. A large value is *omitted*,
+//! and its commands run at its primary as a *dry run*, until they have cost as much as fetching it
+//! would (ski rental).
 //!
-//! A script does not say which keys it needs. In a *trial run*, it therefore goes on as if each key without a lock were
-//! absent. Those keys are then locked in one round trip, and the script runs again (reconnaissance; Thomson et al. 2012,
-//! "Calvin").
+//! A script does not say which keys it needs. In a *trial run*, it therefore goes on as if each key
+//! without a lock were absent. Those keys are then locked in one round trip, and the script runs
+//! again (reconnaissance; Thomson et al. 2012, "Calvin").
 //!
 //! Invariant: only a run that has assumed nothing is committed, or deletes in bulk.
 
@@ -26,8 +27,8 @@ use crate::{
     format_double,
 };
 
-/// A script that deletes more keys than this is a *bulk* script. Its further deletes take no lock, and are applied in
-/// batches of this size.
+/// A script that deletes more keys than this is a *bulk* script. Its further deletes take no lock,
+/// and are applied in batches of this size.
 pub const BULK_DELETES: usize = 1000;
 /// A larger value is omitted from its snapshot.
 const COPIED_BYTES_MAX: usize = 4 << 10;
@@ -38,8 +39,8 @@ const LOOKUPS_MAX: usize = 8;
 
 /// After this many trial runs, a script waits for each further key.
 const TRIALS_MAX: u32 = 4;
-/// The commands after which the first trial run ends, because an assumption can make a loop endless. Each further one
-/// gets twice as many.
+/// The commands after which the first trial run ends, because an assumption can make a loop
+/// endless. Each further one gets twice as many.
 const TRIAL_CALLS: usize = 4096;
 /// The memory of a key at the coordinator, apart from its name and its values.
 const ROW_BYTES: usize = 512;
@@ -151,7 +152,8 @@ impl Workspace {
         }
     }
 
-    /// Undoes all commands. Returns the keys that a trial run has assumed, each with whether it needs the value.
+    /// Undoes all commands. Returns the keys that a trial run has assumed, each with whether it
+    /// needs the value.
     pub fn rewind(&mut self) -> Vec<(Key, bool)> {
         let assumed = self
             .rows
@@ -226,7 +228,8 @@ impl Workspace {
         self.row(key).stored.version()
     }
 
-    /// Runs a command, and returns its reply. Returns `None` if it needs a lock or an omitted value.
+    /// Runs a command, and returns its reply. Returns `None` if it needs a lock or an omitted
+    /// value.
     ///
     /// # Errors
     /// [`Abort::TooLarge`] or [`Abort::OverAllowance`]. The run cannot go on then.
@@ -274,8 +277,8 @@ impl Workspace {
         self.check_size(0).map(|()| Some(reply))
     }
 
-    /// Notes that the transaction has flushed these scopes, which takes effect at once. Returns whether that deletes a
-    /// locked key.
+    /// Notes that the transaction has flushed these scopes, which takes effect at once. Returns
+    /// whether that deletes a locked key.
     pub fn flush(&mut self, scopes: &[Scope]) -> bool {
         let mut has_deleted = false;
         for row in self
@@ -321,7 +324,8 @@ impl Workspace {
         self.rows.iter().any(|row| row.is_written)
     }
 
-    /// The locked keys, each with the length of its stored value, and whether a command could have changed it.
+    /// The locked keys, each with the length of its stored value, and whether a command could have
+    /// changed it.
     pub fn keys(&self) -> impl Iterator<Item = (&Key, usize, bool)> {
         self.rows.iter().map(|row| {
             (
@@ -374,13 +378,15 @@ impl Workspace {
         self.rows.len() > self.locked
     }
 
-    /// Makes the later runs assume nothing, because the script does something that should not be repeated.
+    /// Makes the later runs assume nothing, because the script does something that should not be
+    /// repeated.
     pub fn end_trials(&mut self) {
         self.trials = TRIALS_MAX;
     }
 
-    /// Makes the script a bulk script. Scans are expensive, so only this run can still become a trial. The next one then
-    /// scans under its locks, instead of acting on a listing from before it has waited for them.
+    /// Makes the script a bulk script. Scans are expensive, so only this run can still become a
+    /// trial. The next one then scans under its locks, instead of acting on a listing from before
+    /// it has waited for them.
     pub fn note_scan(&mut self) {
         if !self.is_trial() {
             self.trials = self.trials.max(TRIALS_MAX - 1);
@@ -388,14 +394,15 @@ impl Workspace {
         }
     }
 
-    /// The keys that a bulk script has deleted without a lock, or `None` for another script. The caller must either
-    /// delete each and take it out, or lock it, which makes its delete a part of the transaction.
+    /// The keys that a bulk script has deleted without a lock, or `None` for another script. The
+    /// caller must either delete each and take it out, or lock it, which makes its delete a part of
+    /// the transaction.
     pub fn queued_deletes(&mut self) -> Option<&mut BTreeSet<Key>> {
         self.queued.as_mut()
     }
 
-    /// Like [`Workspace::run`], but may assume keys or queue deletes. In a trial run, `None` means that it should end.
-    /// Otherwise, it can also mean that a batch of deletes is due.
+    /// Like [`Workspace::run`], but may assume keys or queue deletes. In a trial run, `None` means
+    /// that it should end. Otherwise, it can also mean that a batch of deletes is due.
     ///
     /// # Errors
     /// Like [`Workspace::run`].
@@ -474,7 +481,8 @@ impl Workspace {
         self.program(row, calls, row.edit())
     }
 
-    /// Takes the changes from the `replies` to a [`Workspace::dry_run`], and leaves those of its calls.
+    /// Takes the changes from the `replies` to a [`Workspace::dry_run`], and leaves those of its
+    /// calls.
     pub fn finish_dry_run(&mut self, program: &Program, replies: &mut Replies) {
         self.update(program.key(), |row| {
             row.is_written |= program.has(crate::Flags::WRITE);
@@ -544,8 +552,9 @@ impl Workspace {
         self.check_size(0)
     }
 
-    /// Returns how to run `LMOVE` or one of its relatives without fetching a collection. Returns `None` for any other
-    /// command, and for one that fails for its syntax or the type of its destination.
+    /// Returns how to run `LMOVE` or one of its relatives without fetching a collection. Returns
+    /// `None` for any other command, and for one that fails for its syntax or the type of its
+    /// destination.
     #[must_use]
     pub fn as_move(&self, call: &Call) -> Option<Move> {
         let kind_of = |key| self.row(key).entry(&self.draft).map(|entry| entry.kind);
@@ -583,12 +592,14 @@ impl Workspace {
             })
     }
 
-    /// Returns a lookup for each omitted source of an intersection or a difference, if the members of a small source are the
-    /// only ones that can be in its result (semi-join; Bernstein and Chiu 1981).
+    /// Returns a lookup for each omitted source of an intersection or a difference, if the members
+    /// of a small source are the only ones that can be in its result (semi-join; Bernstein and Chiu
+    /// 1981).
     pub fn lookups(&mut self, call: &Call) -> Option<Vec<Call>> {
         let name = call.spec.name;
         let sources = call.read_keys();
-        // Scores are combined in the order of the sets' sizes. That matters for three, and if a weight can make one NaN.
+        // Scores are combined in the order of the sets' sizes. That matters for three, and if a
+        // weight can make one NaN.
         let has_plain_weights = || {
             call.from(1)
                 .filter_map(|text| float(text))
@@ -621,7 +632,8 @@ impl Workspace {
         (omitted.len() <= LOOKUPS_MAX).then(|| omitted.into_iter().map(lookup).collect())?
     }
 
-    /// Runs `call` as if the keys of its [lookups](Workspace::lookups) had only the members that their `replies` show.
+    /// Runs `call` as if the keys of its [lookups](Workspace::lookups) had only the members that
+    /// their `replies` show.
     ///
     /// # Errors
     /// Like [`Workspace::run`].
@@ -665,7 +677,8 @@ impl Workspace {
         Ok(reply)
     }
 
-    /// Returns the members of a set or a sorted set. An absent key gets an arbitrary one, because a lookup needs one.
+    /// Returns the members of a set or a sorted set. An absent key gets an arbitrary one, because a
+    /// lookup needs one.
     fn members(&mut self, key: &Key) -> Option<Vec<Bytes>> {
         let list = match self.row(key).entry(&self.draft).map(|entry| entry.kind) {
             None => return Some(vec![Bytes::new()]),

@@ -1,6 +1,7 @@
 //! Sorted sets. [`crate::collection`] describes how they are stored.
 //!
-//! Invariant: a score is never NaN or negative zero, and encoded scores are ordered like their numbers.
+//! Invariant: a score is never NaN or negative zero, and encoded scores are ordered like their
+//! numbers.
 
 use std::ops::Range;
 
@@ -52,7 +53,8 @@ pub(crate) const SCORE_BYTES: usize = size_of::<f64>();
 const SIGN: u64 = 1 << 63;
 /// The types that can be combined into a sorted set.
 const SOURCES: &[Kind] = &[SortedSet, Kind::Set];
-/// Removing more than one in this many members rebuilds the index, which is then faster than the lookups.
+/// Removing more than one in this many members rebuilds the index, which is then faster than the
+/// lookups.
 const REBUILD_SHARE: usize = 16;
 
 pub(crate) fn encode_score(score: f64) -> [u8; SCORE_BYTES] {
@@ -316,7 +318,8 @@ impl Interval<'_> {
     }
 
     fn ranks(&self, set: &Collection) -> Range<usize> {
-        // The members that equal an end come before an excluded minimum, and before an included maximum.
+        // The members that equal an end come before an excluded minimum, and before an included
+        // maximum.
         let by_score = |(end, is_excluded), is_min| {
             rank(set, |score, _| {
                 if is_excluded == is_min {
@@ -346,7 +349,8 @@ impl Interval<'_> {
     }
 }
 
-/// The arguments of `ZRANGE` after its keys: `start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`.
+/// The arguments of `ZRANGE` after its keys: `start stop [BYSCORE | BYLEX] [REV] [LIMIT offset
+/// count] [WITHSCORES]`.
 struct Selection<'a> {
     interval: Interval<'a>,
     is_reversed: bool,
@@ -355,7 +359,8 @@ struct Selection<'a> {
 }
 
 impl Selection<'_> {
-    /// `implied` is what the name of an older command says in place of `BYSCORE`, `BYLEX` and `REV`.
+    /// `implied` is what the name of an older command says in place of `BYSCORE`, `BYLEX` and
+    /// `REV`.
     fn parse(call: &Call, implied: Option<(By, bool)>) -> Result<Selection<'_>, Error> {
         let ((mut by, mut is_reversed), first) = (implied.unzip(), 1 + call.keys().len());
         let (mut limit, mut layout, mut indexes) = ([0, -1], Layout::Array, first + 2..call.len());
@@ -496,7 +501,8 @@ fn zmpop(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     )
 }
 
-/// `ZUNION [destination] numkeys key… [WEIGHTS weight…] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`, and its relatives.
+/// `ZUNION [destination] numkeys key… [WEIGHTS weight…] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`,
+/// and its relatives.
 fn combine(draft: &mut Draft, call: &Call, operator: Operator) -> Result<Reply, Error> {
     let is_store = call.flags().contains(Flags::WRITE);
     let mut sources = Sources::open(draft, call, is_store.into(), SOURCES)?;

@@ -1,7 +1,7 @@
 //! Parses and resolves a node's listen address and advertised address.
 //!
-//! Invariant: the listening socket accepts traffic in the address family (IPv4 or IPv6) of the advertised
-//! address.
+//! Invariant: the listening socket accepts traffic in the address family (IPv4 or IPv6) of the
+//! advertised address.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::str::FromStr;
@@ -11,14 +11,15 @@ use super::{ConfigError, host_name, invalid_flag};
 
 /// The default port.
 const DEFAULT_PORT: u16 = 8001;
-/// Dummy destinations, used to find the source address of the default route. These addresses are reserved for
-/// documentation (RFC 5737, RFC 3849), and no packets are sent to them.
+/// Dummy destinations, used to find the source address of the default route. These addresses are
+/// reserved for documentation (RFC 5737, RFC 3849), and no packets are sent to them.
 const ROUTE_PROBES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
-/// A node's listen address. `:8001` means all interfaces, and a host without a port uses the default port.
+/// A node's listen address. `:8001` means all interfaces, and a host without a port uses the
+/// default port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listen(pub(super) HostPort);
 
@@ -36,8 +37,8 @@ impl Listen {
     #[must_use]
     pub fn local_address(&self) -> HostPort {
         match self.0.as_str().parse::<SocketAddr>() {
-            // Use 127.0.0.1 for both `0.0.0.0` and `[::]`. A socket bound to `[::]` also accepts IPv4
-            // connections, and some hosts do not have `::1` configured.
+            // Use 127.0.0.1 for both `0.0.0.0` and `[::]`. A socket bound to `[::]` also accepts
+            // IPv4 connections, and some hosts do not have `::1` configured.
             Ok(address) if address.ip().is_unspecified() => {
                 HostPort::from_address(SocketAddr::from((Ipv4Addr::LOCALHOST, address.port())))
             }
@@ -85,8 +86,8 @@ pub enum Advertise {
     Auto,
     /// An explicit host and port.
     At(HostPort),
-    /// An explicit IP address, combined with the listen port. Kubernetes provides a pod's address in this
-    /// form.
+    /// An explicit IP address, combined with the listen port. Kubernetes provides a pod's address
+    /// in this form.
     Ip(IpAddr),
 }
 
@@ -107,8 +108,9 @@ impl FromStr for Advertise {
     }
 }
 
-/// Resolves the address to advertise. Returns `None` if the node should advertise its listen address. Port 0
-/// in the result is a placeholder for the actual listen port, which is known once the socket is bound.
+/// Resolves the address to advertise. Returns `None` if the node should advertise its listen
+/// address. Port 0 in the result is a placeholder for the actual listen port, which is known once
+/// the socket is bound.
 pub(super) fn advertised(
     advertise: Option<&Advertise>,
     listen: SocketAddr,
@@ -128,8 +130,8 @@ pub(super) fn advertised(
     }
 }
 
-/// Resolves an explicit `--advertise` address. Returns the first result in an address family (IPv4 or IPv6)
-/// that the listening socket accepts.
+/// Resolves an explicit `--advertise` address. Returns the first result in an address family (IPv4
+/// or IPv6) that the listening socket accepts.
 fn resolve_explicit(address: &HostPort, listen: SocketAddr) -> Result<SocketAddr, ConfigError> {
     let (all, text) = (address.resolve("advertise")?, address.as_str());
     let Some(usable) = all
@@ -164,8 +166,8 @@ fn listens_for(listen: SocketAddr, ip: IpAddr) -> bool {
     listen.is_ipv4() == ip.is_ipv4() || listen.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED)
 }
 
-/// Returns the local IP address that this host uses to reach the seed nodes. If there is no route to a seed,
-/// falls back to another usable local address.
+/// Returns the local IP address that this host uses to reach the seed nodes. If there is no route
+/// to a seed, falls back to another usable local address.
 fn detect_address(listen: SocketAddr, seeds: &[String]) -> Result<IpAddr, ConfigError> {
     if !listen.ip().is_unspecified() {
         return Ok(listen.ip());
@@ -174,8 +176,8 @@ fn detect_address(listen: SocketAddr, seeds: &[String]) -> Result<IpAddr, Config
         .iter()
         .filter_map(|seed| seed.to_socket_addrs().ok())
         .flatten();
-    // Advertise a loopback address only as a last resort, because other machines cannot reach it. A seed can
-    // resolve to loopback if, for example, the seed is this node's own host name.
+    // Advertise a loopback address only as a last resort, because other machines cannot reach it. A
+    // seed can resolve to loopback if, for example, the seed is this node's own host name.
     let (loopback_seeds, seeds): (Vec<_>, Vec<_>) = known.partition(|seed| seed.ip().is_loopback());
     let route_probes = ROUTE_PROBES.map(|ip| SocketAddr::new(ip, DEFAULT_PORT));
     let mut own: Vec<_> = (host_name(), DEFAULT_PORT)

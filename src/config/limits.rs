@@ -6,11 +6,11 @@ use super::units::{Count, Size, Span};
 use crate::edge::Limits;
 use crate::node::BATCH_OPERATIONS_MAX;
 
-/// A client timeout, from 1 s to 1 h. A shorter timeout would disconnect legitimate clients, and a longer
-/// timeout would have no practical effect.
+/// A client timeout, from 1 s to 1 h. A shorter timeout would disconnect legitimate clients, and a
+/// longer timeout would have no practical effect.
 type Timeout = Span<1000, 3_600_000>;
-/// The value of `--max-header-size`. The HTTP parser requires at least 8 KiB. The 1 MiB maximum bounds the
-/// memory used per connection.
+/// The value of `--max-header-size`. The HTTP parser requires at least 8 KiB. The 1 MiB maximum
+/// bounds the memory used per connection.
 type HeaderSize = Size<{ 8 << 10 }, { 1 << 20 }>;
 type BodyMemory = Size<{ 1 << 20 }, { 1 << 40 }>;
 type LargeCount = Count<1, 1_000_000>;
@@ -51,8 +51,8 @@ pub struct LimitArgs {
         env = "SHOAL_BODY_TIMEOUT"
     )]
     pub body_timeout: Timeout,
-    /// Timeout for idle connections: 1s to 1h. Keep this above 60s, because the shoal client keeps idle
-    /// connections that long. Does not apply to authenticated Redis connections
+    /// Timeout for idle connections: 1s to 1h. Keep this above 60s, because the shoal client keeps
+    /// idle connections that long. Does not apply to authenticated Redis connections
     #[arg(
         long,
         value_name = "DURATION",
@@ -60,13 +60,14 @@ pub struct LimitArgs {
         env = "SHOAL_IDLE_TIMEOUT"
     )]
     pub idle_timeout: Timeout,
-    /// Memory for all requests and responses in flight: 1MiB to 1TiB. One connection may use a third of it.
-    /// Larger values are accepted one at a time [default: 1/6 of --max-memory, or without that flag 1/9 of the
-    /// available memory; between 8MiB and 384MiB]
+    /// Memory for all requests and responses in flight: 1MiB to 1TiB. One connection may use a
+    /// third of it. Larger values are accepted one at a time [default: 1/6 of --max-memory, or
+    /// without that flag 1/9 of the available memory; between 8MiB and 384MiB]
     #[arg(long, value_name = "SIZE", env = "SHOAL_MAX_BODY_MEMORY")]
     pub max_body_memory: Option<BodyMemory>,
-    /// Maximum number of open connections: 1 to 1000000. At the limit, the client with the most connections
-    /// loses one to make room for a new connection [default: one per 256KiB of available memory, up to 8192]
+    /// Maximum number of open connections: 1 to 1000000. At the limit, the client with the most
+    /// connections loses one to make room for a new connection [default: one per 256KiB of
+    /// available memory, up to 8192]
     #[arg(long, value_name = "N", env = "SHOAL_MAX_CONNECTIONS")]
     pub max_connections: Option<LargeCount>,
     /// Maximum number of open connections per IP address or public IPv6 /64 network: 1 to 1000000
@@ -77,7 +78,8 @@ pub struct LimitArgs {
         env = "SHOAL_MAX_CONNECTIONS_PER_ADDRESS"
     )]
     pub max_connections_per_address: LargeCount,
-    /// Maximum number of operations in flight per API key: 1 to 1000000. Further requests wait for up to 2s
+    /// Maximum number of operations in flight per API key: 1 to 1000000. Further requests wait for
+    /// up to 2s
     #[arg(
         long,
         value_name = "N",
@@ -112,8 +114,8 @@ pub struct LimitArgs {
 }
 
 impl LimitArgs {
-    /// Converts the flags into `Limits`. `body_memory_bytes` is the value of `--max-body-memory`, and
-    /// `connections` is the default for `--max-connections`.
+    /// Converts the flags into `Limits`. `body_memory_bytes` is the value of `--max-body-memory`,
+    /// and `connections` is the default for `--max-connections`.
     pub(super) fn resolve(&self, body_memory_bytes: usize, connections: usize) -> Limits {
         Limits {
             head_bytes: self.max_header_size.bytes(),

@@ -12,10 +12,11 @@ use crate::scripts::script_memory_bytes;
 use crate::store::BufferLimits;
 
 const MIB: usize = 1 << 20;
-/// The value of `--max-memory`. The minimum is 1 MiB, because overhead would take up most of a smaller store.
+/// The value of `--max-memory`. The minimum is 1 MiB, because overhead would take up most of a
+/// smaller store.
 pub(super) type MaxMemory = Size<MIB, { usize::MAX }>;
-/// The default memory limit for entries when there is no container memory limit. The value is low because the
-/// node may share the host with other processes.
+/// The default memory limit for entries when there is no container memory limit. The value is low
+/// because the node may share the host with other processes.
 const ENTRY_BYTES_WITHOUT_LIMIT: usize = 256 * MIB;
 /// Default percentage of the available memory to use for entries.
 const ENTRIES_PERCENT: usize = 67;
@@ -23,18 +24,19 @@ const ENTRIES_PERCENT: usize = 67;
 /// [`BODY_MEMORY_RANGE`].
 const BODY_MEMORY_DIVISOR: usize = 6;
 const BODY_MEMORY_RANGE: [usize; 2] = [8 * MIB, 384 * MIB];
-/// By default, a value may take 1/64 of the available memory, clamped to [`VALUE_RANGE`]. The process needs room for four.
+/// By default, a value may take 1/64 of the available memory, clamped to [`VALUE_RANGE`]. The
+/// process needs room for four.
 const VALUE_DIVISOR: usize = 64;
 const VALUE_RANGE: [usize; 2] = [MIB, 8 * MIB];
 
 /// The default connection limit allows one connection per this many bytes of available memory.
 ///
-/// A connection uses from 17 KiB up to 39 KiB (with TLS and 16 KiB of headers). At the default limit,
-/// connections therefore use at most about 15% of the available memory.
+/// A connection uses from 17 KiB up to 39 KiB (with TLS and 16 KiB of headers). At the default
+/// limit, connections therefore use at most about 15% of the available memory.
 const BYTES_PER_CONNECTION: usize = 256 << 10;
 const CONNECTIONS_RANGE: [usize; 2] = [64, 8192];
-/// Frames from other nodes get half as much memory as `--max-body-memory`, but at most this much, which is what
-/// a link can queue.
+/// Frames from other nodes get half as much memory as `--max-body-memory`, but at most this much,
+/// which is what a link can queue.
 const TRANSFER_BYTES_MAX: usize = 64 * MIB;
 /// Fixed memory overhead of the process. It covers the memory that the process uses at startup, the
 /// allocator's caches, and an allowance for connections.
@@ -47,7 +49,8 @@ pub struct EntryMemory {
     pub bytes: usize,
     /// The maximum memory use of the whole process, in bytes.
     pub process_bytes: usize,
-    /// The available memory from which `bytes` was derived, or `None` if `bytes` comes from `--max-memory`.
+    /// The available memory from which `bytes` was derived, or `None` if `bytes` comes from
+    /// `--max-memory`.
     derived_from: Option<AvailableMemory>,
 }
 
@@ -100,7 +103,8 @@ impl MemoryFlags {
     }
 }
 
-/// Returns [`BufferLimits::allowance_bytes`] if memory is not scarce. It always covers one value and its copy.
+/// Returns [`BufferLimits::allowance_bytes`] if memory is not scarce. It always covers one value
+/// and its copy.
 fn buffers(bodies: usize, value_bytes_max: usize) -> usize {
     value_bytes_max
         .saturating_mul(2)
@@ -116,21 +120,21 @@ fn without_buffers(entries: usize, bodies: usize, value_bytes_max: usize) -> usi
         .fold(PROCESS_OVERHEAD_BYTES, usize::saturating_add)
 }
 
-/// Returns the memory limit for entries: `--max-memory` if it is set, otherwise a default derived from the
-/// available memory.
+/// Returns the memory limit for entries: `--max-memory` if it is set, otherwise a default derived
+/// from the available memory.
 fn entries(available: AvailableMemory, given: Option<MaxMemory>) -> usize {
     given.map_or_else(|| default_entry_bytes(available).max(MIB), MaxMemory::bytes)
 }
 
-/// Computes the maximum memory use of the process. `entries` is the memory limit for entries, in bytes.
-/// `given` is the value of `--max-memory`, if set.
+/// Computes the maximum memory use of the process. `entries` is the memory limit for entries, in
+/// bytes. `given` is the value of `--max-memory`, if set.
 ///
 /// # Errors
-/// Fails if `--max-memory` or `--max-body-memory` is above its default and the process could exceed the
-/// container's memory limit.
+/// Fails if `--max-memory` or `--max-body-memory` is above its default and the process could exceed
+/// the container's memory limit.
 ///
-/// The default values are always accepted. In theory, they can exceed the container's limit if all memory
-/// budgets are full at once. This worst case is untested.
+/// The default values are always accepted. In theory, they can exceed the container's limit if all
+/// memory budgets are full at once. This worst case is untested.
 pub(super) fn process(
     available: AvailableMemory,
     entries: usize,
@@ -198,10 +202,11 @@ fn default_entry_bytes(available: AvailableMemory) -> usize {
     }
 }
 
-/// Returns the default value of `--max-body-memory`. `given` is the value of `--max-memory`, if set.
+/// Returns the default value of `--max-body-memory`. `given` is the value of `--max-memory`, if
+/// set.
 ///
-/// Without it, the result follows the available memory even where the entries do not. Requests hold memory
-/// only briefly, and bulk jobs need a lot of it.
+/// Without it, the result follows the available memory even where the entries do not. Requests hold
+/// memory only briefly, and bulk jobs need a lot of it.
 fn bodies(available: AvailableMemory, given: Option<MaxMemory>) -> usize {
     let entries = entries(
         AvailableMemory {
@@ -213,7 +218,8 @@ fn bodies(available: AvailableMemory, given: Option<MaxMemory>) -> usize {
     (entries / BODY_MEMORY_DIVISOR).clamp(BODY_MEMORY_RANGE[0], BODY_MEMORY_RANGE[1])
 }
 
-/// Returns the default value of `--max-value-size`. It is rounded up to a power of two, so that similar nodes agree.
+/// Returns the default value of `--max-value-size`. It is rounded up to a power of two, so that
+/// similar nodes agree.
 pub(super) fn value_bytes(available: AvailableMemory) -> usize {
     (available.bytes / VALUE_DIVISOR)
         .clamp(VALUE_RANGE[0], VALUE_RANGE[1])
@@ -258,7 +264,8 @@ mod tests {
         }
     }
 
-    /// Returns the memory limits for entries and for the process, in MiB, with `--max-value-size 8MiB`.
+    /// Returns the memory limits for entries and for the process, in MiB, with
+    /// `--max-value-size 8MiB`.
     fn memory(available: AvailableMemory, given: Option<&str>) -> Result<[usize; 2], String> {
         let given = given.map(|text| text.parse().unwrap());
         let bytes = entries(available, given);

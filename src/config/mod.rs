@@ -1,7 +1,7 @@
 //! Converts flags and environment variables into each module's configuration.
 //!
-//! Values are validated once, at startup. Invariant: every error names the flag, the given value and the
-//! accepted values.
+//! Values are validated once, at startup. Invariant: every error names the flag, the given value
+//! and the accepted values.
 
 mod addresses;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -41,24 +41,26 @@ use crate::store::{EvictionPolicy, StoreConfig};
 use crate::telemetry::{LogFilter, LogFormat};
 use crate::types::{NodeId, Zone, splitmix};
 
-/// The value of `--request-timeout`. The minimum is 1 s, because an unresponsive replica can delay a write by
-/// 0.6 s (until the replica's read lease expires). The maximum is 60 s, because clients time out well before
-/// then.
+/// The value of `--request-timeout`. The minimum is 1 s, because an unresponsive replica can delay
+/// a write by 0.6 s (until the replica's read lease expires). The maximum is 60 s, because clients
+/// time out well before then.
 type RequestTimeout = Span<1000, 60_000>;
-/// The value of `--stop-delay` or `--drain-timeout`. The maximum is an hour, because service managers do not
-/// wait longer than that for a process to stop.
+/// The value of `--stop-delay` or `--drain-timeout`. The maximum is an hour, because service
+/// managers do not wait longer than that for a process to stop.
 type StopTime = Span<0, 3_600_000>;
-/// The replication factor. It is capped at 8 because each write waits for its replicas, so more replicas
-/// would make writes slow.
+/// The replication factor. It is capped at 8 because each write waits for its replicas, so more
+/// replicas would make writes slow.
 type Copies = Count<1, 8>;
-/// The value of `--repair-delay`. The maximum is an hour, because slots can lack a replica for that long.
+/// The value of `--repair-delay`. The maximum is an hour, because slots can lack a replica for that
+/// long.
 type RepairDelay = Span<0, 3_600_000>;
 /// The value of `--quorum`. The maximum is the largest supported cluster size.
 type QuorumSize = Count<0, 65_535>;
-/// The value of `--join-timeout`. The minimum is 1 s, so that the node has time for one connection attempt.
+/// The value of `--join-timeout`. The minimum is 1 s, so that the node has time for one connection
+/// attempt.
 type JoinTimeout = Span<1000, 3_600_000>;
-/// The value of `--max-value-size`. The maximum is 1 GiB, because a node may need several times a value's
-/// size in buffer memory.
+/// The value of `--max-value-size`. The maximum is 1 GiB, because a node may need several times a
+/// value's size in buffer memory.
 type ValueSize = Size<1, { 1 << 30 }>;
 
 /// The flags of `shoal node`.
@@ -68,8 +70,8 @@ pub struct NodeArgs {
     /// environment variables override the file
     #[arg(long, value_name = "FILE", env = "SHOAL_CONFIG")]
     pub config: Option<PathBuf>,
-    /// Address to listen on for HTTP and Redis (TCP) and gossip (UDP): host:port, host (port 8001), or :port
-    /// (all interfaces)
+    /// Address to listen on for HTTP and Redis (TCP) and gossip (UDP): host:port, host (port 8001),
+    /// or :port (all interfaces)
     #[arg(
         long,
         value_name = "ADDR",
@@ -77,27 +79,28 @@ pub struct NodeArgs {
         env = "SHOAL_LISTEN"
     )]
     pub listen: Listen,
-    /// Address to advertise to other nodes: host:port, an IP address, or auto (the local IP address used to
-    /// reach the --join nodes). If no port is given, the port of --listen is used [default: the listen
-    /// address, or auto when listening on all interfaces]
+    /// Address to advertise to other nodes: host:port, an IP address, or auto (the local IP address
+    /// used to reach the --join nodes). If no port is given, the port of --listen is used [default:
+    /// the listen address, or auto when listening on all interfaces]
     #[arg(long, value_name = "ADDR", env = "SHOAL_ADVERTISE")]
     pub advertise: Option<Advertise>,
-    /// Node ID, unique in the cluster: 1 to 64 characters from letters, digits, '.', '_' and '-' [default:
-    /// host name and port]
+    /// Node ID, unique in the cluster: 1 to 64 characters from letters, digits, '.', '_' and '-'
+    /// [default: host name and port]
     #[arg(long, value_name = "NAME", env = "SHOAL_ID")]
     pub id: Option<NodeId>,
-    /// Failure domain, such as a rack or an availability zone. The replicas of a key are placed in different
-    /// zones. Of several comma-separated names, the first nonempty one is used. A name has letters, digits and
-    /// ._-: and is shortened to 64 bytes [default: the advertised IP address]
+    /// Failure domain, such as a rack or an availability zone. The replicas of a key are placed in
+    /// different zones. Of several comma-separated names, the first nonempty one is used. A name
+    /// has letters, digits and ._-: and is shortened to 64 bytes [default: the advertised IP
+    /// address]
     #[arg(long, value_name = "NAME", env = "SHOAL_ZONE", value_parser = units::zone)]
     pub zone: Option<Zone>,
-    /// Seed node to join, as host:port; repeatable or comma-separated. If a host name resolves to several
-    /// addresses, all of them are tried [default: none, which starts a new cluster]
+    /// Seed node to join, as host:port; repeatable or comma-separated. If a host name resolves to
+    /// several addresses, all of them are tried [default: none, which starts a new cluster]
     #[arg(long, value_name = "ADDR", env = "SHOAL_JOIN")]
     pub join: Vec<List<HostPort>>,
-    /// Time to wait for the --join nodes before starting a new cluster without them: 1s to 1h. If --quorum is
-    /// not set, make this longer than the DNS cache TTL of the --join host names. Otherwise, stale DNS
-    /// records can cause nodes to start separate clusters
+    /// Time to wait for the --join nodes before starting a new cluster without them: 1s to 1h. If
+    /// --quorum is not set, make this longer than the DNS cache TTL of the --join host names.
+    /// Otherwise, stale DNS records can cause nodes to start separate clusters
     #[arg(
         long,
         value_name = "DURATION",
@@ -105,9 +108,9 @@ pub struct NodeArgs {
         env = "SHOAL_JOIN_TIMEOUT"
     )]
     pub join_timeout: JoinTimeout,
-    /// Minimum cluster size, for split-brain protection. Set this to a majority of the nodes, or to 0 to
-    /// disable the protection. A new node becomes ready only after the cluster reaches this size. A node in a
-    /// smaller cluster rejects all writes
+    /// Minimum cluster size, for split-brain protection. Set this to a majority of the nodes, or to
+    /// 0 to disable the protection. A new node becomes ready only after the cluster reaches this
+    /// size. A node in a smaller cluster rejects all writes
     #[arg(long, value_name = "N", default_value = "0", env = "SHOAL_QUORUM")]
     pub quorum: QuorumSize,
     /// Cluster name. Nodes with a different cluster name are ignored
@@ -118,12 +121,13 @@ pub struct NodeArgs {
         env = "SHOAL_CLUSTER"
     )]
     pub cluster: ClusterName,
-    /// Replication factor: the number of nodes that store each entry, 1 to 8. More replicas tolerate more
-    /// failures, but use more memory and slow down writes
+    /// Replication factor: the number of nodes that store each entry, 1 to 8. More replicas
+    /// tolerate more failures, but use more memory and slow down writes
     #[arg(long, value_name = "N", default_value = "2", env = "SHOAL_COPIES")]
     pub copies: Copies,
-    /// Time to wait for a missing node before evicting entries to replace its replicas: 0s to 1h. Until then,
-    /// repair uses only free memory, so a restart evicts nothing. The shoal leave command skips the delay
+    /// Time to wait for a missing node before evicting entries to replace its replicas: 0s to 1h.
+    /// Until then, repair uses only free memory, so a restart evicts nothing. The shoal leave
+    /// command skips the delay
     #[arg(
         long,
         value_name = "DURATION",
@@ -131,12 +135,13 @@ pub struct NodeArgs {
         env = "SHOAL_REPAIR_DELAY"
     )]
     pub repair_delay: RepairDelay,
-    /// Maximum memory for entries, for example 512MiB or 2GiB; at least 1MiB [default: 67% of the container's
-    /// memory limit, or 256MiB if there is none]
+    /// Maximum memory for entries, for example 512MiB or 2GiB; at least 1MiB [default: 67% of the
+    /// container's memory limit, or 256MiB if there is none]
     #[arg(long, value_name = "SIZE", env = "SHOAL_MAX_MEMORY")]
     pub max_memory: Option<MaxMemory>,
-    /// Eviction policy when memory is full: allkeys-lru or volatile-lru. With volatile-lru, the node evicts
-    /// only entries with a TTL, and rejects writes once entries without a TTL fill its memory
+    /// Eviction policy when memory is full: allkeys-lru or volatile-lru. With volatile-lru, the
+    /// node evicts only entries with a TTL, and rejects writes once entries without a TTL fill its
+    /// memory
     #[arg(
         long,
         value_name = "POLICY",
@@ -148,9 +153,9 @@ pub struct NodeArgs {
     /// [default: 1/64 of the available memory, between 1MiB and 8MiB]
     #[arg(long, value_name = "SIZE", env = "SHOAL_MAX_VALUE_SIZE")]
     pub max_value_size: Option<ValueSize>,
-    /// Failure detection profile. The lan profile declares an unresponsive node dead after about 1 s. The
-    /// fast profile takes about half as long. The relaxed profile takes longer and is intended for slow
-    /// networks
+    /// Failure detection profile. The lan profile declares an unresponsive node dead after about 1
+    /// s. The fast profile takes about half as long. The relaxed profile takes longer and is
+    /// intended for slow networks
     #[arg(
         long,
         value_name = "PROFILE",
@@ -158,8 +163,8 @@ pub struct NodeArgs {
         env = "SHOAL_DETECTION"
     )]
     pub detection: DetectionArg,
-    /// Timeout for a request, including any calls to other nodes: 1s to 60s. With --detection relaxed, the
-    /// default is 4s, so that a request outlasts a failover
+    /// Timeout for a request, including any calls to other nodes: 1s to 60s. With --detection
+    /// relaxed, the default is 4s, so that a request outlasts a failover
     #[arg(
         long,
         value_name = "DURATION",
@@ -174,11 +179,12 @@ pub struct NodeArgs {
     #[arg(long, value_name = "DURATION", env = "SHOAL_SCRIPT_TIMEOUT")]
     pub script_timeout: Option<Span<1, 15_000>>,
 
-    /// Number of threads that serve requests: 1 to 1024 [default: the container's CPU limit, or the number of CPUs]
+    /// Number of threads that serve requests: 1 to 1024 [default: the container's CPU limit, or the
+    /// number of CPUs]
     #[arg(long, value_name = "N", env = "SHOAL_THREADS")]
     pub threads: Option<Count<1, 1024>>,
-    /// Time to keep serving requests after a stop signal: 0s to 1h. Health checks return 503 during this
-    /// time, so that load balancers can remove the node
+    /// Time to keep serving requests after a stop signal: 0s to 1h. Health checks return 503 during
+    /// this time, so that load balancers can remove the node
     #[arg(
         long,
         value_name = "DURATION",
@@ -187,8 +193,8 @@ pub struct NodeArgs {
     )]
     pub stop_delay: StopTime,
     /// Maximum time for a stopping node to hand off its entries: 0s to 1h. A shutdown takes up to
-    /// --stop-delay, plus this timeout, plus 3 s. Keep that total within the grace period of docker stop
-    /// (10 s by default) or Kubernetes (30 s by default)
+    /// --stop-delay, plus this timeout, plus 3 s. Keep that total within the grace period of docker
+    /// stop (10 s by default) or Kubernetes (30 s by default)
     #[arg(
         long,
         value_name = "DURATION",
@@ -206,8 +212,8 @@ pub struct NodeArgs {
     /// Log every command, with its key, client and API key name
     #[arg(long, env = "SHOAL_ACCESS_LOG", value_parser = BoolishValueParser::new())]
     pub access_log: bool,
-    /// OpenTelemetry collector to export request traces to, for example http://127.0.0.1:4318 [default:
-    /// none]. Use OTEL_TRACES_SAMPLER and OTEL_TRACES_SAMPLER_ARG to configure sampling
+    /// OpenTelemetry collector to export request traces to, for example http://127.0.0.1:4318
+    /// [default: none]. Use OTEL_TRACES_SAMPLER and OTEL_TRACES_SAMPLER_ARG to configure sampling
     #[arg(long, value_name = "URL", env = "SHOAL_OTLP_ENDPOINT", value_parser = units::collector)]
     pub otlp_endpoint: Option<Uri>,
     /// Flags for secrets, certificates and keys.
@@ -235,8 +241,8 @@ pub enum DetectionArg {
 pub struct Config {
     /// The address to listen on; port 0 lets the system choose.
     pub listen: SocketAddr,
-    /// The address advertised to other nodes, or `None` to use the listen address. Port 0 is replaced with
-    /// the actual listen port once the socket is bound.
+    /// The address advertised to other nodes, or `None` to use the listen address. Port 0 is
+    /// replaced with the actual listen port once the socket is bound.
     pub advertise: Option<SocketAddr>,
     /// The node ID, or `None` to derive it from the host name and the bound port.
     pub id: Option<NodeId>,
@@ -246,8 +252,8 @@ pub struct Config {
     pub stop_delay: Duration,
     /// Maximum time for a leaving node to hand off its entries.
     pub drain_timeout: Duration,
-    /// The memory limit for entries, and how it was derived. The store capacity in `self.node` is computed
-    /// from this limit.
+    /// The memory limit for entries, and how it was derived. The store capacity in `self.node` is
+    /// computed from this limit.
     pub entry_memory: EntryMemory,
     /// How the memory limits follow from the available memory.
     pub memory_flags: MemoryFlags,
@@ -278,7 +284,8 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
-    /// Creates an error that does not include the flag's value. Use this when the value may be a secret.
+    /// Creates an error that does not include the flag's value. Use this when the value may be a
+    /// secret.
     fn redacted(name: &str, reason: impl Into<String>) -> ConfigError {
         ConfigError {
             what: name.into(),
@@ -471,7 +478,8 @@ fn host_name() -> String {
         .into_owned()
 }
 
-/// Returns the default node ID, `<host name>-<port>`. The port distinguishes nodes on the same host.
+/// Returns the default node ID, `<host name>-<port>`. The port distinguishes nodes on the same
+/// host.
 fn default_id(port: u16) -> NodeId {
     id_for_host(&host_name(), port)
 }
@@ -490,8 +498,8 @@ fn id_for_host(host: &str, port: u16) -> NodeId {
     let host = if host.len() <= max_len {
         host
     } else {
-        // Truncate the host name and append a hash of the full name. The hash keeps IDs unique when host
-        // names differ only at the end.
+        // Truncate the host name and append a hash of the full name. The hash keeps IDs unique when
+        // host names differ only at the end.
         let suffix = format!("-{:08x}", splitmix::hash(0, host.as_bytes()) >> 32);
         format!("{}{suffix}", &host[..max_len - suffix.len()])
     };

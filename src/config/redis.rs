@@ -1,5 +1,5 @@
-//! Flags for the Redis Sentinel and Redis Cluster ports. Standalone Redis clients use the `--listen` port and
-//! need no flags.
+//! Flags for the Redis Sentinel and Redis Cluster ports. Standalone Redis clients use the
+//! `--listen` port and need no flags.
 
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
@@ -14,8 +14,8 @@ use crate::membership::Endpoints;
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Redis")]
 pub struct RedisArgs {
-    /// Address to listen on for Redis Sentinel clients: host:port or :port. The node reports itself as the
-    /// master [default: none]
+    /// Address to listen on for Redis Sentinel clients: host:port or :port. The node reports itself
+    /// as the master [default: none]
     #[arg(long, value_name = "ADDR", env = "SHOAL_REDIS_SENTINEL_LISTEN")]
     pub redis_sentinel_listen: Option<Listen>,
     /// Master name for Redis Sentinel clients
@@ -26,19 +26,19 @@ pub struct RedisArgs {
         env = "SHOAL_REDIS_SENTINEL_NAME"
     )]
     pub redis_sentinel_name: ClusterName,
-    /// Address to listen on for Redis Cluster clients: host:port or :port. Each node that sets this flag
-    /// appears to clients as the master of its slots [default: none]
+    /// Address to listen on for Redis Cluster clients: host:port or :port. Each node that sets this
+    /// flag appears to clients as the master of its slots [default: none]
     #[arg(long, value_name = "ADDR", env = "SHOAL_REDIS_CLUSTER_LISTEN")]
     pub redis_cluster_listen: Option<Listen>,
-    /// Host to advertise to Redis Sentinel and Redis Cluster clients. Use host:port to also set the port that
-    /// clients send commands to. If both Sentinel and Cluster are enabled, specify only the host [default:
-    /// the host of --advertise]
+    /// Host to advertise to Redis Sentinel and Redis Cluster clients. Use host:port to also set the
+    /// port that clients send commands to. If both Sentinel and Cluster are enabled, specify only
+    /// the host [default: the host of --advertise]
     #[arg(long, value_name = "ADDR", env = "SHOAL_REDIS_ADVERTISE")]
     pub redis_advertise: Option<RedisAdvertise>,
 }
 
-/// The value of `--redis-advertise`: a host with an optional port. The node passes the host to clients
-/// without resolving it.
+/// The value of `--redis-advertise`: a host with an optional port. The node passes the host to
+/// clients without resolving it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedisAdvertise {
     host: String,
@@ -125,8 +125,9 @@ impl RedisArgs {
 }
 
 impl RedisConfig {
-    /// Returns the endpoints to advertise to Redis clients. `node` is the node's advertised address.
-    /// `sentinel` and `cluster` are the bound addresses of the Sentinel and Redis Cluster listeners.
+    /// Returns the endpoints to advertise to Redis clients. `node` is the node's advertised
+    /// address. `sentinel` and `cluster` are the bound addresses of the Sentinel and Redis Cluster
+    /// listeners.
     #[must_use]
     pub fn endpoints(
         &self,

@@ -1,7 +1,7 @@
 //! Parsers for sizes, durations, counts and addresses in the configuration.
 //!
-//! Flags, environment variables and files use the same syntax. Invariant: a parsed value is between the
-//! minimum and maximum that its type parameters specify.
+//! Flags, environment variables and files use the same syntax. Invariant: a parsed value is between
+//! the minimum and maximum that its type parameters specify.
 
 use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -53,7 +53,8 @@ pub struct HostName(String);
 #[serde(try_from = "String")]
 pub struct ClusterName(String);
 
-/// A comma-separated list. Items are trimmed and empty items are skipped, so a trailing comma is allowed.
+/// A comma-separated list. Items are trimmed and empty items are skipped, so a trailing comma is
+/// allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct List<T>(pub(crate) Vec<T>);
 
@@ -347,8 +348,8 @@ pub(super) fn collector(text: &str) -> Result<Uri, ValueError> {
     })
 }
 
-/// Implements `TryFrom<String>` for each type, so that the configuration file accepts the same syntax as the
-/// flags.
+/// Implements `TryFrom<String>` for each type, so that the configuration file accepts the same
+/// syntax as the flags.
 macro_rules! from_string {
     ($($type:ty: [$($bound:tt)*],)*) => {
         $(impl<$($bound)*> TryFrom<String> for $type {

@@ -17,7 +17,8 @@ const DEFAULT_PORT: u16 = 6379;
 pub enum Endpoint {
     /// `redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]`.
     Server(Server),
-    /// A path. If it has a colon, it starts with `.` or `/`, so that a mistyped URL does not become a file.
+    /// A path. If it has a colon, it starts with `.` or `/`, so that a mistyped URL does not become
+    /// a file.
     File(PathBuf),
 }
 
@@ -58,7 +59,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// The parser of the `redis` crate does not tell database 0 from none, and links large Unicode tables.
+    /// The parser of the `redis` crate does not tell database 0 from none, and links large Unicode
+    /// tables.
     fn parse(url: &str) -> Option<Server> {
         let uri: Uri = url.parse().ok().filter(|_| !url.contains(['?', '#']))?;
         let authority = uri.authority()?.as_str();

@@ -1,4 +1,5 @@
-//! Reads and writes files of keys. Numbers are big-endian, and `bytes` is a `u64` length and that many bytes.
+//! Reads and writes files of keys. Numbers are big-endian, and `bytes` is a `u64` length and that
+//! many bytes.
 //!
 //! ```text
 //! file   = "shoal keys 1\n"  (record: bytes)*  keys: u64  CRC-64/XZ of all that precedes: u64
@@ -6,7 +7,8 @@
 //! entry  = database: u16  key: bytes  type: u8  Unix expiration time in ms, or 0: u64  items: u64  bytes*
 //! ```
 //!
-//! Invariant: a file gets its name only when it is complete, and is verified before any of it is used.
+//! Invariant: a file gets its name only when it is complete, and is verified before any of it is
+//! used.
 
 use std::io::{self, ErrorKind, SeekFrom};
 use std::path::{Path, PathBuf};

@@ -1,9 +1,10 @@
 //! Copies keys between files and servers that speak the Redis protocol.
 //!
-//! The source (`scan` or `file`) sends `record`s through a bounded queue to the target (`restore` or `file`).
+//! The source (`scan` or `file`) sends `record`s through a bounded queue to the target (`restore`
+//! or `file`).
 //!
-//! Invariant: a key appears in the target with its whole value and its TTL, or not at all. Unless the copy
-//! ends with an [`Error`], each key that the source lists gets an [`Outcome`].
+//! Invariant: a key appears in the target with its whole value and its TTL, or not at all. Unless
+//! the copy ends with an [`Error`], each key that the source lists gets an [`Outcome`].
 
 #![forbid(unsafe_code)]
 
@@ -68,7 +69,8 @@ pub enum Outcome {
     Failed(String),
 }
 
-/// Why a copy stopped. A target server keeps the keys copied so far. No message contains a password.
+/// Why a copy stopped. A target server keeps the keys copied so far. No message contains a
+/// password.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The arguments are invalid. Nothing was written.

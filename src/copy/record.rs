@@ -112,7 +112,8 @@ impl Kind {
     }
 }
 
-/// The Unix time in milliseconds. The wall clock is read once, so adjusting it during a copy changes no TTL.
+/// The Unix time in milliseconds. The wall clock is read once, so adjusting it during a copy
+/// changes no TTL.
 pub(crate) fn now_ms() -> u64 {
     static START: LazyLock<(Duration, Instant)> =
         LazyLock::new(|| (UNIX_EPOCH.elapsed().unwrap_or_default(), Instant::now()));

@@ -1,7 +1,9 @@
-//! Writes keys to a server. No command creates a collection only if it is absent, so a collection is built
-//! under a temporary key and then renamed. Both keys share a slot, which makes a transaction atomic on shoal.
+//! Writes keys to a server. No command creates a collection only if it is absent, so a collection
+//! is built under a temporary key and then renamed. Both keys share a slot, which makes a
+//! transaction atomic on shoal.
 //!
-//! Invariant: outside a transaction, a temporary key has a TTL, so a killed copy leaves nothing for long.
+//! Invariant: outside a transaction, a temporary key has a TTL, so a killed copy leaves nothing for
+//! long.
 
 use std::sync::LazyLock;
 
@@ -22,8 +24,8 @@ pub(crate) struct Restorer<'a> {
     connection: Connection<'a>,
     replaces: bool,
     progress: &'a dyn Progress,
-    /// How much of its key the temporary key of a transaction repeats. If the rights allow it, this is 0, so
-    /// that the temporary key is short.
+    /// How much of its key the temporary key of a transaction repeats. If the rights allow it, this
+    /// is 0, so that the temporary key is short.
     prefix_bytes: usize,
     evictions_before: u64,
     upload: Option<Upload>,
@@ -70,8 +72,8 @@ impl<'a> Restorer<'a> {
         })
     }
 
-    /// Writes a batch, and retries each failed key alone: one key can abort the transaction for all, and a
-    /// failover fails the writes in flight.
+    /// Writes a batch, and retries each failed key alone: one key can abort the transaction for
+    /// all, and a failover fails the writes in flight.
     async fn write_batch(&mut self, entries: &[Entry]) -> Result<(), Error> {
         for (entry, mut outcome) in entries.iter().zip(self.create(entries, None).await?) {
             if matches!(outcome, Outcome::Failed(_)) {
@@ -175,8 +177,8 @@ impl<'a> Restorer<'a> {
             .remove(0))
     }
 
-    /// Creates keys in one transaction, and returns the outcome of each. `uploaded` is the temporary key that
-    /// already has the value.
+    /// Creates keys in one transaction, and returns the outcome of each. `uploaded` is the
+    /// temporary key that already has the value.
     async fn create(
         &mut self,
         entries: &[Entry],
@@ -288,7 +290,8 @@ impl Target for Restorer<'_> {
     }
 }
 
-/// Returns a key in the slot of `name`. It starts like `name`, because rights are granted by prefix.
+/// Returns a key in the slot of `name`. It starts like `name`, because rights are granted by
+/// prefix.
 fn temporary_key(database: u16, name: &[u8], prefix_bytes: usize, id: u64) -> Vec<u8> {
     let database = u8::try_from(database)
         .ok()

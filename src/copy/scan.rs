@@ -1,7 +1,9 @@
-//! Reads the keys of a server. Their sizes are requested first, to bound the replies. Small keys are read in
-//! pipelined batches. A key that is large, or that fails in a batch, is read alone and in pages.
+//! Reads the keys of a server. Their sizes are requested first, to bound the replies. Small keys
+//! are read in pipelined batches. A key that is large, or that fails in a batch, is read alone and
+//! in pages.
 //!
-//! Invariant: a value is one that its key had at some moment. It is read by one command, or under `WATCH`.
+//! Invariant: a value is one that its key had at some moment. It is read by one command, or under
+//! `WATCH`.
 
 use std::mem::take;
 
@@ -12,7 +14,8 @@ use crate::record::{Entry, Key, Kind, Record, now_ms};
 use crate::restore::TEMPORARY_SUFFIX;
 use crate::{Error, Options, Outcome, Progress, Queue, Server};
 
-/// The size of a batch or a page, in the server's memory. Tiny members take up to 50 times as much here.
+/// The size of a batch or a page, in the server's memory. Tiny members take up to 50 times as much
+/// here.
 const RECORD_BYTES: u64 = 256 << 10;
 /// The number of keys or members to request at a time.
 const COUNT: u64 = 1000;

@@ -1,4 +1,5 @@
-//! The accept loop. A connection that exceeds a connection limit receives an error that names the limit.
+//! The accept loop. A connection that exceeds a connection limit receives an error that names the
+//! limit.
 //!
 //! Invariant: handling rejected connections never delays the other connections.
 
@@ -16,11 +17,12 @@ use super::protocol::Protocol;
 use super::state::{Edge, LogKind};
 use crate::runtime::{TcpListener, TcpStream, task};
 
-/// Maximum number of connections accepted beyond the connection limits. The node keeps them open just long
-/// enough to send an error or answer a health probe. Further connections are closed without a response.
+/// Maximum number of connections accepted beyond the connection limits. The node keeps them open
+/// just long enough to send an error or answer a health probe. Further connections are closed
+/// without a response.
 const REJECTED_MAX: usize = 256;
-/// How long to wait after `accept` fails. The delay lets other connections close and release their file
-/// descriptors.
+/// How long to wait after `accept` fails. The delay lets other connections close and release their
+/// file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The state shared by all connections accepted from one listener.
@@ -32,8 +34,8 @@ struct Connections<P> {
 }
 
 impl Edge {
-    /// Accepts connections and serves them with `protocol` until the node shuts down, then briefly drains
-    /// in-flight requests.
+    /// Accepts connections and serves them with `protocol` until the node shuts down, then briefly
+    /// drains in-flight requests.
     pub(crate) async fn serve<P: Protocol>(self, listener: TcpListener, protocol: P) {
         let connections = Connections {
             edge: self,
@@ -51,7 +53,8 @@ impl Edge {
             match accepted {
                 Ok((stream, address)) => connections.add(stream, address),
                 Err(error) => {
-                    // `accept` most likely failed because the process has run out of file descriptors.
+                    // `accept` most likely failed because the process has run out of file
+                    // descriptors.
                     if edge.log_limiter.should_log(LogKind::Accept) {
                         warn!(%error, log_rate_limited = true, "failed to accept a connection");
                     }

@@ -1,7 +1,7 @@
 //! Memory and time limits for reading request bodies.
 //!
-//! This module only does the accounting. The protocol implementation reads and buffers the body. Invariant: a
-//! body is charged for the bytes received so far, never for its declared length.
+//! This module only does the accounting. The protocol implementation reads and buffers the body.
+//! Invariant: a body is charged for the bytes received so far, never for its declared length.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use crate::runtime::{Account, MemoryPermit, SMALL_VALUE_BYTES};
 use crate::store::MEASURED_BYTES_MIN;
 use crate::telemetry::{Limit, Metrics};
 
-/// Up to this size, a partially received request is not charged to a memory budget. The threshold applies
-/// separately to the body and to the head (request line and headers). Almost all heads are smaller, even with
-/// a cache key of maximum length.
+/// Up to this size, a partially received request is not charged to a memory budget. The threshold
+/// applies separately to the body and to the head (request line and headers). Almost all heads are
+/// smaller, even with a cache key of maximum length.
 pub(crate) const UNCOUNTED_BYTES: usize = 4 << 10;
 
 /// Maximum size of a buffer that counts as small.
@@ -63,7 +63,8 @@ impl BodyLimiter {
         }
     }
 
-    /// Creates a limiter with a budget of its own, of which small buffers may use `buffer_bytes_max`.
+    /// Creates a limiter with a budget of its own, of which small buffers may use
+    /// `buffer_bytes_max`.
     #[cfg(test)]
     pub(crate) fn for_test(bytes_max: usize, buffer_bytes_max: usize) -> BodyLimiter {
         use crate::runtime::{AccountRules, MemoryBudget, Overdraft};
@@ -95,7 +96,8 @@ impl BodyLimiter {
         self.buffers.reserved_bytes() + self.requests.reserved_bytes()
     }
 
-    /// Awaits `reading`. Returns `None` if it does not finish within the timeout for request bodies.
+    /// Awaits `reading`. Returns `None` if it does not finish within the timeout for request
+    /// bodies.
     pub(crate) async fn with_timeout<F: Future>(
         &self,
         mut reading: Pin<&mut F>,
@@ -115,10 +117,11 @@ impl BodyLimiter {
     ///
     /// - A body larger than `SMALL_VALUE_BYTES` is charged to `requests`.
     /// - A smaller, incomplete body is charged to `buffers` once it exceeds `UNCOUNTED_BYTES`.
-    /// - A smaller, complete body is not charged, because `--max-requests` limits the number of such bodies.
+    /// - A smaller, complete body is not charged, because `--max-requests` limits the number of
+    ///   such bodies.
     ///
-    /// `buffers` overflows into `requests`. A burst of new connections can leave many bodies incomplete, because
-    /// TCP sends only about 14 KB in the first round trip (RFC 6928).
+    /// `buffers` overflows into `requests`. A burst of new connections can leave many bodies
+    /// incomplete, because TCP sends only about 14 KB in the first round trip (RFC 6928).
     ///
     /// # Errors
     /// Returns [`NodeError::Overloaded`] if the memory is still not available after a short wait.
@@ -147,8 +150,8 @@ impl BodyLimiter {
         Ok(())
     }
 
-    /// Tries to reserve `bytes` for input that is read in advance. Never waits, and never uses the overdraft,
-    /// because the client decides how long this memory is held.
+    /// Tries to reserve `bytes` for input that is read in advance. Never waits, and never uses the
+    /// overdraft, because the client decides how long this memory is held.
     pub(crate) fn try_count(&self, permit: &mut BodyPermit, bytes: usize) -> bool {
         match bytes {
             ..=BUFFER_BYTES_MAX => self.buffers.try_charge(&mut permit.small, bytes),
@@ -185,8 +188,8 @@ impl BodyPermit {
         self.large.is_unbounded()
     }
 
-    /// Returns the memory reservation to keep for a fully received body of size `bytes`. Only large bodies
-    /// keep a reservation.
+    /// Returns the memory reservation to keep for a fully received body of size `bytes`. Only large
+    /// bodies keep a reservation.
     pub(crate) fn complete(self, bytes: usize) -> MemoryPermit {
         if bytes > SMALL_VALUE_BYTES {
             self.large

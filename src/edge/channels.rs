@@ -11,7 +11,8 @@ use crate::security::Right;
 use crate::types::glob;
 
 impl Edge {
-    /// The maximum length of a payload. Several such messages fit in the memory of a tenant's subscribers.
+    /// The maximum length of a payload. Several such messages fit in the memory of a tenant's
+    /// subscribers.
     pub(crate) fn payload_bytes_max(&self) -> usize {
         PAYLOAD_BYTES_MAX.min(self.tenants.connection_bytes_max() / 4)
     }
@@ -36,7 +37,8 @@ impl Edge {
         }
     }
 
-    /// Checks that `principal` may subscribe to `names` now. A pattern must start with one of its prefixes.
+    /// Checks that `principal` may subscribe to `names` now. A pattern must start with one of its
+    /// prefixes.
     ///
     /// # Errors
     /// A [`Denial`], [`NodeError::TooLarge`] or [`NodeError::Joining`].

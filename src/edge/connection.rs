@@ -1,7 +1,8 @@
 //! The lifecycle of one client connection: optional TLS, timeouts, and dispatch to its protocol.
 //!
-//! Invariant: a connection stops accepting requests when shutdown begins, or when the node stops trusting the
-//! CA that signed the client's certificate. The in-flight request gets `DRAIN_TIMEOUT` to finish.
+//! Invariant: a connection stops accepting requests when shutdown begins, or when the node stops
+//! trusting the CA that signed the client's certificate. The in-flight request gets `DRAIN_TIMEOUT`
+//! to finish.
 
 use std::io;
 use std::net::SocketAddr;
@@ -26,11 +27,11 @@ use crate::runtime::{TcpStream, local_socket, peek_first_byte, set_dead_peer_tim
 use crate::security::{self, Session, Stream, TlsFailure};
 use crate::types::splitmix;
 
-/// How long an in-flight request may continue after the node decides to close its connection. This happens on
-/// shutdown, on eviction, or when the client's CA is no longer trusted.
+/// How long an in-flight request may continue after the node decides to close its connection. This
+/// happens on shutdown, on eviction, or when the client's CA is no longer trusted.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a client machine may be unreachable before the kernel closes its connection. Without this
-/// timeout, a dead client's event stream would count toward `--max-event-streams` forever.
+/// How long a client machine may be unreachable before the kernel closes its connection. Without
+/// this timeout, a dead client's event stream would count toward `--max-event-streams` forever.
 const LOSS_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long a rejected client has to send its request and read the response.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,17 +44,19 @@ pub(crate) struct Caller {
     pub(crate) socket: Option<(SocketAddr, i32)>,
     /// The TLS session, if any.
     pub(crate) session: Option<Arc<Session>>,
-    /// The reason for rejecting this client, if any. The node still answers a rejected client's health
-    /// probes, but no other requests.
+    /// The reason for rejecting this client, if any. The node still answers a rejected client's
+    /// health probes, but no other requests.
     pub(crate) rejection: Option<Rejection>,
     /// Measures the connection's CPU time; see [`Tenant::turn`](super::Tenant::turn).
     pub(crate) cpu: Arc<CpuMeter>,
-    /// Counts this connection toward the connection limits until the last clone of this `Caller` is dropped.
+    /// Counts this connection toward the connection limits until the last clone of this `Caller` is
+    /// dropped.
     admission: Arc<Admission>,
 }
 
-/// Whether a new connection is within the connection limits. A rejected connection stays open briefly to
-/// receive its error. The number of such connections is limited too, so both variants hold a permit.
+/// Whether a new connection is within the connection limits. A rejected connection stays open
+/// briefly to receive its error. The number of such connections is limited too, so both variants
+/// hold a permit.
 pub(super) enum Admission {
     Admitted(ConnectionPermit),
     /// A connection limit has been reached. The client will be disconnected shortly.
@@ -80,7 +83,8 @@ impl Caller {
         }
     }
 
-    /// Exempts the connection from eviction. Called when the connection is upgraded to a node-to-node link.
+    /// Exempts the connection from eviction. Called when the connection is upgraded to a
+    /// node-to-node link.
     pub(crate) fn exempt_from_eviction(&self) {
         if let Admission::Admitted(permit) = &*self.admission {
             permit.exempt_from_eviction();
@@ -112,8 +116,8 @@ async fn run<P: Protocol>(
     admission: Admission,
     cpu: &Arc<CpuMeter>,
 ) {
-    // Ignore errors from setting the socket options. They occur only if the connection is already closed,
-    // which the first read will detect.
+    // Ignore errors from setting the socket options. They occur only if the connection is already
+    // closed, which the first read will detect.
     let _ = stream.set_nodelay(true);
     let _ = set_dead_peer_timeout(&stream, LOSS_TIMEOUT);
     let socket = local_socket(&stream);
@@ -162,8 +166,9 @@ async fn run<P: Protocol>(
         }
     });
     let next_check = || sleep(check_interval).map(|()| None).right_future();
-    // Optimization: avoid polling the timer and `must_close` on every request. `select!` polls its branches
-    // on every wakeup, but `FuturesUnordered` polls a future only when that future was woken.
+    // Optimization: avoid polling the timer and `must_close` on every request. `select!` polls its
+    // branches on every wakeup, but `FuturesUnordered` polls a future only when that future was
+    // woken.
     let mut watched = FuturesUnordered::from_iter([must_close.left_future(), next_check()]);
     let served = loop {
         let reason = tokio::select! {
@@ -172,8 +177,8 @@ async fn run<P: Protocol>(
             Some(reason) = watched.next() => reason,
         };
         if let Some(reason) = reason {
-            // Let the current request finish, but limit the wait: the request may be an event stream, which
-            // never ends.
+            // Let the current request finish, but limit the wait: the request may be an event
+            // stream, which never ends.
             state.close();
             match timeout(DRAIN_TIMEOUT, serving.as_mut()).await {
                 Ok(served) => break served,
@@ -234,8 +239,8 @@ async fn accept_tls<P: Protocol>(
     }
 }
 
-/// Sends the message `last`, then waits for the client to close the connection. Closing a socket that has
-/// unread input sends a TCP reset, which could make the client lose the message.
+/// Sends the message `last`, then waits for the client to close the connection. Closing a socket
+/// that has unread input sends a TCP reset, which could make the client lose the message.
 pub(crate) async fn send_and_close(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     last: &[u8],

@@ -1,10 +1,10 @@
 //! Limits on open connections, in total and per address.
 //!
-//! At the total limit, the node makes room for a new connection by closing (evicting) one from the client
-//! with the most connections.
+//! At the total limit, the node makes room for a new connection by closing (evicting) one from the
+//! client with the most connections.
 //!
-//! Invariant: a connection counts toward the limits until its permit is dropped. This includes connections
-//! from other nodes.
+//! Invariant: a connection counts toward the limits until its permit is dropped. This includes
+//! connections from other nodes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,15 +18,15 @@ use super::protocol::Rejection;
 use crate::runtime::{limit_key, prefix};
 use crate::telemetry::Metrics;
 
-/// The number of connections that cluster members may open beyond the connection limits. This reserve keeps
-/// clients from locking out other nodes.
+/// The number of connections that cluster members may open beyond the connection limits. This
+/// reserve keeps clients from locking out other nodes.
 const RESERVED_FOR_MEMBERS: usize = 256;
 /// Maximum number of evicted connections that may stay open while they finish an in-flight request.
 const CLOSING_MAX: usize = 256;
 /// The length of an IPv6 site prefix (/48), in 16-bit segments.
 ///
-/// Eviction treats a /48 as one client, because an ISP may assign a whole /48 to one customer. That customer
-/// could otherwise pose as 65,536 clients, one per /64.
+/// Eviction treats a /48 as one client, because an ISP may assign a whole /48 to one customer. That
+/// customer could otherwise pose as 65,536 clients, one per /64.
 const SITE_SEGMENTS: usize = 3;
 
 /// Tracks and limits open connections. Clones share the state.
@@ -36,8 +36,8 @@ pub(super) struct ConnectionLimiter(Arc<Inner>);
 struct Inner {
     total_max: usize,
     per_address_max: usize,
-    /// Canceled when the node shuts down. Each connection has a child token, so canceling this token closes
-    /// all connections.
+    /// Canceled when the node shuts down. Each connection has a child token, so canceling this
+    /// token closes all connections.
     stopping: CancellationToken,
     metrics: Arc<Metrics>,
     open: Mutex<Open>,
@@ -49,8 +49,9 @@ struct Open {
     /// The number of evicted connections that are still open. They are included in `total`.
     closing: usize,
     last_number: u64,
-    /// The open connections, by address and connection number, excluding evicted ones. Each value is the
-    /// token that evicts the connection, or `None` for a node-to-node link, which is never evicted.
+    /// The open connections, by address and connection number, excluding evicted ones. Each value
+    /// is the token that evicts the connection, or `None` for a node-to-node link, which is never
+    /// evicted.
     by_address: BTreeMap<IpAddr, BTreeMap<u64, Option<CancellationToken>>>,
 }
 
@@ -80,7 +81,8 @@ impl ConnectionLimiter {
     /// Admits one more connection from `address`.
     ///
     /// # Errors
-    /// Returns [`Rejection::Connections`] or [`Rejection::ConnectionsPerAddress`] if a limit is reached.
+    /// Returns [`Rejection::Connections`] or [`Rejection::ConnectionsPerAddress`] if a limit is
+    /// reached.
     pub(super) fn admit(
         &self,
         address: IpAddr,
@@ -115,15 +117,15 @@ impl ConnectionLimiter {
 }
 
 impl Open {
-    /// Tries to evict a connection to make room for a new connection from `address`. Returns `true` if a
-    /// connection was evicted.
+    /// Tries to evict a connection to make room for a new connection from `address`. Returns `true`
+    /// if a connection was evicted.
     ///
-    /// Connections are grouped by site: an IPv4 address or an IPv6 /48. This method picks the site with the
-    /// most connections, then the address with the most connections in that site. It evicts that address's
-    /// newest connection.
+    /// Connections are grouped by site: an IPv4 address or an IPv6 /48. This method picks the site
+    /// with the most connections, then the address with the most connections in that site. It
+    /// evicts that address's newest connection.
     ///
-    /// Evicts only if the chosen site has at least two more connections than the new client's site. With a
-    /// difference of one, two sites could take turns evicting each other's connections.
+    /// Evicts only if the chosen site has at least two more connections than the new client's site.
+    /// With a difference of one, two sites could take turns evicting each other's connections.
     fn evict_for(&mut self, address: IpAddr) -> bool {
         if self.closing >= CLOSING_MAX {
             return false;
@@ -283,8 +285,8 @@ mod tests {
         let _first = limiter.admit(ip("2001:db8:1:2::1"), false).ok().unwrap();
         assert!(limiter.admit(ip("2001:db8:1:2:ffff::2"), false).is_err());
         assert!(limiter.admit(ip("2001:db8:1:3::1"), false).is_ok());
-        // Private IPv6 addresses are not grouped by /64. Otherwise, all pods on one machine would share one
-        // connection limit.
+        // Private IPv6 addresses are not grouped by /64. Otherwise, all pods on one machine would
+        // share one connection limit.
         let _private = limiter.admit(ip("fd00::1"), false).ok().unwrap();
         assert!(limiter.admit(ip("fd00::2"), false).is_ok());
     }

@@ -1,11 +1,12 @@
 //! Shares the workers' CPU time between tenants, and between the connections of one tenant.
 //!
-//! tokio runs tasks in arrival order, so a thousand busy connections would delay every other task by a
-//! thousand polls. Instead, a connection waits for its *turn* before it starts new work. Once a tenant has used
-//! a quantum, its connections queue until the other tasks have run (deficit round robin; Shreedhar and
-//! Varghese 1995).
+//! tokio runs tasks in arrival order, so a thousand busy connections would delay every other task
+//! by a thousand polls. Instead, a connection waits for its *turn* before it starts new work. Once
+//! a tenant has used a quantum, its connections queue until the other tasks have run (deficit round
+//! robin; Shreedhar and Varghese 1995).
 //!
-//! Invariant: an operation that has started never waits for a turn, because others may depend on it.
+//! Invariant: an operation that has started never waits for a turn, because others may depend on
+//! it.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -104,8 +105,8 @@ impl RunQueue {
         let used_ns = || self.used_ns.load(Ordering::Relaxed);
         let _yielding = match self.yielding.try_lock() {
             Ok(yielding) => yielding,
-            // Another connection is yielding. Unless the node is overloaded, it resumes within a second
-            // quantum, so the others need not pay for queuing.
+            // Another connection is yielding. Unless the node is overloaded, it resumes within a
+            // second quantum, so the others need not pay for queuing.
             Err(_) if used_ns() < 2 * QUANTUM_NS => return,
             Err(_) => self.yielding.lock().await,
         };
@@ -122,7 +123,8 @@ mod tests {
 
     use super::*;
 
-    /// Spawns a connection that is always ready, and counts its turns. Each turn uses a whole quantum.
+    /// Spawns a connection that is always ready, and counts its turns. Each turn uses a whole
+    /// quantum.
     fn spawn_busy(share: &Arc<CpuShare>) -> Arc<AtomicU64> {
         let (share, turns) = (share.clone(), Arc::<AtomicU64>::default());
         let counted = turns.clone();

@@ -1,12 +1,12 @@
 //! Finds the most requested keys in bounded memory.
 //!
-//! The algorithm is Space-Saving (Metwally, Agrawal and El Abbadi 2005, "Efficient Computation of Frequent
-//! and Top-k Elements in Data Streams"): when all counters are in use, a new key takes over the counter with
-//! the smallest count. Counts decay exponentially over time, using forward decay (Cormode, Shkapenyuk,
-//! Srivastava and Xu 2009).
+//! The algorithm is Space-Saving (Metwally, Agrawal and El Abbadi 2005, "Efficient Computation of
+//! Frequent and Top-k Elements in Data Streams"): when all counters are in use, a new key takes
+//! over the counter with the smallest count. Counts decay exponentially over time, using forward
+//! decay (Cormode, Shkapenyuk, Srivastava and Xu 2009).
 //!
-//! Invariant: a reported rate includes only requests recorded for that key, so it is a lower bound. The
-//! counters use at most 64 KiB.
+//! Invariant: a reported rate includes only requests recorded for that key, so it is a lower bound.
+//! The counters use at most 64 KiB.
 
 use crate::types::{Key, UptimeMs};
 
@@ -21,8 +21,8 @@ const _: () = assert!(COUNTERS_MAX * size_of::<Counter>() + KEY_BYTES_MAX <= 64 
 pub(crate) struct HotKeys {
     counters: Vec<Counter>,
     key_bytes: usize,
-    /// The reference time for request weights (the "landmark" in forward decay). A request at this time has
-    /// weight 1, and later requests have exponentially larger weights.
+    /// The reference time for request weights (the "landmark" in forward decay). A request at this
+    /// time has weight 1, and later requests have exponentially larger weights.
     landmark: UptimeMs,
 }
 
@@ -31,8 +31,8 @@ struct Counter {
     hash: u64,
     key: Box<[u8]>,
     weight: f64,
-    /// The part of `weight` that was taken over from the replaced counter. This part counts requests for
-    /// other keys, so the reported rate excludes it.
+    /// The part of `weight` that was taken over from the replaced counter. This part counts
+    /// requests for other keys, so the reported rate excludes it.
     inherited: f64,
     value_bytes: u32,
 }
@@ -49,8 +49,8 @@ pub(crate) struct HotKey {
 }
 
 impl HotKeys {
-    /// The time constant of the exponential decay. A request's contribution to the rate falls by a factor of
-    /// e in this time.
+    /// The time constant of the exponential decay. A request's contribution to the rate falls by a
+    /// factor of e in this time.
     pub(crate) const WINDOW_MS: u64 = 15_000;
 
     /// Adds `requests` to the request count of a key at time `now`.
@@ -86,8 +86,8 @@ impl HotKeys {
     /// Returns up to `count` of the most requested keys.
     pub(crate) fn top(&self, count: usize, now: UptimeMs) -> Vec<HotKey> {
         let window = HotKeys::WINDOW_MS as f64 / 1000.0;
-        // Shortly after startup, the counters cover only part of the averaging window, so the rates would be
-        // too low. Scale them up to compensate.
+        // Shortly after startup, the counters cover only part of the averaging window, so the rates
+        // would be too low. Scale them up to compensate.
         let full = 1.0 - (-(now.0 as f64) / HotKeys::WINDOW_MS as f64).exp();
         let scale = 1.0 / (self.weight_at(now) * window * full.max(f64::EPSILON));
         let rate = |counter: &Counter| (counter.weight - counter.inherited) * scale;
@@ -109,8 +109,9 @@ impl HotKeys {
         (now.since(self.landmark) as f64 / HotKeys::WINDOW_MS as f64).exp()
     }
 
-    /// Returns the weight of a request made at `now`. Weights grow exponentially over time. When they get too
-    /// large, this method scales down all counters to preserve floating-point precision.
+    /// Returns the weight of a request made at `now`. Weights grow exponentially over time. When
+    /// they get too large, this method scales down all counters to preserve floating-point
+    /// precision.
     fn weight(&mut self, now: UptimeMs) -> f64 {
         let weight = self.weight_at(now);
         if weight < 1e9 {
@@ -126,7 +127,8 @@ impl HotKeys {
 
     /// Removes the counter with the smallest weight, and returns that weight.
     fn drop_smallest(&mut self) -> f64 {
-        // Weights are positive, so their bit patterns have the same order and are faster to compare.
+        // Weights are positive, so their bit patterns have the same order and are faster to
+        // compare.
         let weights = self
             .counters
             .iter()
@@ -152,8 +154,8 @@ mod tests {
     #[test]
     fn hottest_keys_are_found_among_one_off_keys() {
         let mut hot = HotKeys::default();
-        // Simulate 100 s of traffic: 40 requests/s for one key, 20 requests/s for another, and about 300
-        // requests/s for keys that are each requested once.
+        // Simulate 100 s of traffic: 40 requests/s for one key, 20 requests/s for another, and
+        // about 300 requests/s for keys that are each requested once.
         for tick in 0..100_000_u64 {
             let now = UptimeMs(tick);
             if tick % 25 == 0 {

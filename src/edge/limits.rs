@@ -1,11 +1,12 @@
 //! Limits on the size, number and duration of client requests and connections.
 //!
-//! This module only defines the values. They are enforced in `tenant`, `connections` and `timeouts`.
+//! This module only defines the values. They are enforced in `tenant`, `connections` and
+//! `timeouts`.
 
 use std::time::Duration;
 
-/// The number of file descriptors reserved for everything except client connections: node-to-node links,
-/// listening sockets and stdout.
+/// The number of file descriptors reserved for everything except client connections: node-to-node
+/// links, listening sockets and stdout.
 const OTHER_FILES: usize = 512;
 
 /// The limits that apply to clients. Each field corresponds to a `shoal node` flag.
@@ -17,8 +18,8 @@ pub struct Limits {
     pub headers: usize,
     /// Maximum time from the first byte of a request to the end of its headers.
     pub head_timeout: Duration,
-    /// Maximum time from the end of the headers to the end of the body. This is also the timeout for a
-    /// blocked write of the response.
+    /// Maximum time from the end of the headers to the end of the body. This is also the timeout
+    /// for a blocked write of the response.
     pub body_timeout: Duration,
     /// Maximum time that a connection may stay open without a request.
     pub idle_timeout: Duration,
@@ -55,8 +56,8 @@ impl Limits {
         slow_log_threshold: Duration::ZERO,
     };
 
-    /// Returns the total number of file descriptors that the node may need: the connection limit plus a fixed
-    /// reserve.
+    /// Returns the total number of file descriptors that the node may need: the connection limit
+    /// plus a fixed reserve.
     #[must_use]
     pub fn open_files(&self) -> usize {
         self.connections + OTHER_FILES

@@ -1,11 +1,11 @@
 //! Infrastructure shared by all client protocols: connection limits, TLS, timeouts, each tenant's
 //! share of memory and CPU, authorization, statistics and logs.
 //!
-//! Each protocol implements the `Protocol` trait and executes its operations through `Edge`. This module does
-//! not depend on any specific protocol.
+//! Each protocol implements the `Protocol` trait and executes its operations through `Edge`. This
+//! module does not depend on any specific protocol.
 //!
-//! Invariant: the same limits apply to all protocols. Every client connection, request and large value counts
-//! toward them.
+//! Invariant: the same limits apply to all protocols. Every client connection, request and large
+//! value counts toward them.
 
 mod accept;
 mod bodies;

@@ -1,9 +1,10 @@
-//! Executes key operations for clients. Also limits the number of requests in flight, samples hot keys, and
-//! reserves memory for responses.
+//! Executes key operations for clients. Also limits the number of requests in flight, samples hot
+//! keys, and reserves memory for responses.
 //!
-//! This module does not check permissions. The protocol handler checks them first, so that it can reject a
-//! request without reading the body. Invariant: a response value larger than [`SMALL_VALUE_BYTES`] counts
-//! against the memory budget until the value is freed. The reservation for a write is made before the write.
+//! This module does not check permissions. The protocol handler checks them first, so that it can
+//! reject a request without reading the body. Invariant: a response value larger than
+//! [`SMALL_VALUE_BYTES`] counts against the memory budget until the value is freed. The reservation
+//! for a write is made before the write.
 
 use std::sync::atomic::Ordering;
 
@@ -45,12 +46,12 @@ pub(crate) struct Completed {
 impl Edge {
     /// Executes an operation.
     ///
-    /// Reserves response memory for a large value that the operation reads. To skip the reservation, return
-    /// `false` from `will_send`, meaning that the response will omit the value.
+    /// Reserves response memory for a large value that the operation reads. To skip the
+    /// reservation, return `false` from `will_send`, meaning that the response will omit the value.
     ///
     /// # Errors
-    /// Returns the errors of [`crate::node::Node::perform`], and [`NodeError::Overloaded`] if too many
-    /// requests are in flight or the response memory budget is exhausted.
+    /// Returns the errors of [`crate::node::Node::perform`], and [`NodeError::Overloaded`] if too
+    /// many requests are in flight or the response memory budget is exhausted.
     pub(crate) async fn perform(
         &self,
         tenant: &Tenant,
@@ -89,8 +90,8 @@ impl Edge {
         })
     }
 
-    /// Fast path that reads a key from the local store, if the local copy is known to be up to date. The read
-    /// never waits, so it does not count toward `--max-requests`.
+    /// Fast path that reads a key from the local store, if the local copy is known to be up to
+    /// date. The read never waits, so it does not count toward `--max-requests`.
     ///
     /// Returns:
     /// - `Some(Some(value))` for a small string value.
@@ -163,8 +164,8 @@ impl Edge {
         })
     }
 
-    /// Removes all keys in `scopes` and logs which client requested the flush. The caller must first check
-    /// that the client has write permission for every scope.
+    /// Removes all keys in `scopes` and logs which client requested the flush. The caller must
+    /// first check that the client has write permission for every scope.
     ///
     /// # Errors
     /// Returns the errors of [`crate::node::Keyspace::flush`], and [`NodeError::Overloaded`].
@@ -214,7 +215,8 @@ impl Edge {
         }
     }
 
-    /// Retries a program that its owner refused for lack of reserved memory or of the tenant's turn.
+    /// Retries a program that its owner refused for lack of reserved memory or of the tenant's
+    /// turn.
     async fn retry_refused(
         &self,
         tenant: &Tenant,
@@ -256,8 +258,8 @@ pub(crate) fn is_degraded(outcome: &Outcome) -> bool {
     }
 }
 
-/// Ties the memory reservation to the last value, so that the reservation is released once that value has
-/// been sent.
+/// Ties the memory reservation to the last value, so that the reservation is released once that
+/// value has been sent.
 fn attach_reservation(mut done: Done, held: MemoryPermit) -> Done {
     let (mut left, mut held) = (0, Some(held));
     done.outcome.for_each_value(|_| left += 1);

@@ -1,7 +1,8 @@
 //! Authenticates clients by API key, and authorizes their operations on cache keys.
 //!
-//! Each protocol implementation extracts the API key from the request. Invariant: a remote client without a
-//! valid API key is accepted only if the operator has explicitly enabled anonymous access.
+//! Each protocol implementation extracts the API key from the request. Invariant: a remote client
+//! without a valid API key is accepted only if the operator has explicitly enabled anonymous
+//! access.
 
 use std::sync::Arc;
 
@@ -48,7 +49,8 @@ pub(crate) enum Denial {
     /// The API key does not grant the required permission (`right`) for any cache key.
     #[error("API key {:?} is not allowed to {right}", .grant.name)]
     Right { grant: Arc<Grant>, right: Right },
-    /// The API key grants `right`, but none of its allowed prefixes matches the requested cache key.
+    /// The API key grants `right`, but none of its allowed prefixes matches the requested cache
+    /// key.
     #[error("API key {:?} has no {right} access to the requested cache key; allowed prefixes: {}", .grant.name, .grant.describe_prefixes())]
     Prefix { grant: Arc<Grant>, right: Right },
 }
@@ -63,7 +65,8 @@ impl Authorizer {
         }
     }
 
-    /// Authenticates a client by its API key. `is_local` returns whether the client is on the node's machine.
+    /// Authenticates a client by its API key. `is_local` returns whether the client is on the
+    /// node's machine.
     ///
     /// # Errors
     /// Returns [`Denial::NoKey`], [`Denial::UnknownKey`] or [`Denial::NoKeys`].
@@ -75,12 +78,12 @@ impl Authorizer {
         self.identify(api_key, is_local, OpenTo::Clients)
     }
 
-    /// Authenticates the sender of an admin request, and checks that the sender has the permission `right`.
-    /// Ignores any prefix restrictions on the API key.
+    /// Authenticates the sender of an admin request, and checks that the sender has the permission
+    /// `right`. Ignores any prefix restrictions on the API key.
     ///
     /// # Errors
-    /// Returns the same errors as [`Authorizer::client`], or [`Denial::Right`] if the sender lacks the
-    /// permission.
+    /// Returns the same errors as [`Authorizer::client`], or [`Denial::Right`] if the sender lacks
+    /// the permission.
     pub(crate) fn operator(
         &self,
         api_key: Option<&str>,
@@ -92,7 +95,8 @@ impl Authorizer {
     }
 
     /// Authenticates a client. A client without an API key is accepted as anonymous in two cases:
-    /// - The node's settings allow this kind of request without an API key (`self.open_to >= required`).
+    /// - The node's settings allow this kind of request without an API key
+    ///   (`self.open_to >= required`).
     /// - The client is local, and the node has no API keys.
     fn identify(
         &self,
@@ -113,7 +117,8 @@ impl Authorizer {
         }
     }
 
-    /// Returns a token that this process accepts in place of the principal's API key, if it has one.
+    /// Returns a token that this process accepts in place of the principal's API key, if it has
+    /// one.
     pub(crate) fn token_for(&self, principal: &Principal) -> Option<String> {
         let Principal::Client(grant) = principal else {
             return None;
@@ -124,7 +129,8 @@ impl Authorizer {
         )
     }
 
-    /// Authenticates a client by a token. Only HTTP accepts tokens, because only the console needs them.
+    /// Authenticates a client by a token. Only HTTP accepts tokens, because only the console needs
+    /// them.
     pub(crate) fn token_holder(&self, token: &str) -> Option<Principal> {
         let keys = self.api_keys.as_ref()?.load();
         self.tokens
@@ -139,8 +145,8 @@ impl Authorizer {
 
     /// Returns the API key hash that starts with `hash_prefix`.
     ///
-    /// The node needs the full hash to decrypt an encrypted API key, because the encryption key is derived
-    /// from the hash. The client sends only a prefix of the hash.
+    /// The node needs the full hash to decrypt an encrypted API key, because the encryption key is
+    /// derived from the hash. The client sends only a prefix of the hash.
     pub(crate) fn hash_by_prefix(&self, hash_prefix: &[u8]) -> Option<Hash> {
         self.api_keys
             .as_ref()?
@@ -148,8 +154,8 @@ impl Authorizer {
             .find_hash_by_prefix(hash_prefix)
     }
 
-    /// Returns `true` if the principal's API key or token is still valid. Event streams and Redis sessions
-    /// call this to detect revoked keys.
+    /// Returns `true` if the principal's API key or token is still valid. Event streams and Redis
+    /// sessions call this to detect revoked keys.
     pub(crate) fn is_still_valid(&self, principal: &Principal) -> bool {
         match (principal, &self.api_keys) {
             (Principal::Client(grant), Some(keys)) => {
@@ -162,13 +168,14 @@ impl Authorizer {
         }
     }
 
-    /// Returns `true` if the principal's API key has been removed, and not merely given other rights.
+    /// Returns `true` if the principal's API key has been removed, and not merely given other
+    /// rights.
     pub(super) fn is_revoked(&self, principal: &Principal) -> bool {
         matches!((principal, &self.api_keys), (Principal::Client(grant), Some(keys)) if !keys.load().has_key_of(grant))
     }
 
-    /// Describes this node's client authentication settings. `shoal doctor` compares this text across nodes
-    /// to find mismatched API keys or access settings.
+    /// Describes this node's client authentication settings. `shoal doctor` compares this text
+    /// across nodes to find mismatched API keys or access settings.
     pub(super) fn describe(&self) -> String {
         let keys = self
             .api_keys
@@ -194,7 +201,8 @@ impl Principal {
         }
     }
 
-    /// Returns the key prefixes that the principal may read or write. An empty list means no restriction.
+    /// Returns the key prefixes that the principal may read or write. An empty list means no
+    /// restriction.
     pub(crate) fn prefixes(&self) -> &[String] {
         if let Principal::Client(grant) = self {
             grant.prefixes()
@@ -211,8 +219,8 @@ impl Principal {
         self.check_prefix(right, key.as_bytes())
     }
 
-    /// Checks that the principal has the permission `right` for all stored keys that start with `prefix`. An
-    /// API key grants the same permissions in every database.
+    /// Checks that the principal has the permission `right` for all stored keys that start with
+    /// `prefix`. An API key grants the same permissions in every database.
     ///
     /// # Errors
     /// Returns [`Denial::Right`] or [`Denial::Prefix`].
@@ -262,8 +270,8 @@ mod tests {
     use super::*;
     use crate::runtime::WallClock;
 
-    /// Authenticates a client request and an admin request, both without an API key, and returns the two
-    /// results. `"."` means that the request was accepted.
+    /// Authenticates a client request and an admin request, both without an API key, and returns
+    /// the two results. `"."` means that the request was accepted.
     fn without_key(api_keys: bool, open_to: OpenTo, is_local: bool) -> [&'static str; 2] {
         let api_keys = api_keys.then(Arc::<ArcSwap<ApiKeys>>::default);
         let authorizer = Authorizer {

@@ -1,4 +1,5 @@
-//! The errors that clients have got lately, and that an operator has to know about. `shoal doctor` lists them.
+//! The errors that clients have got lately, and that an operator has to know about. `shoal doctor`
+//! lists them.
 //!
 //! Invariant: there is one entry for each command and error code, both of which are `'static`.
 

@@ -12,10 +12,10 @@ pub(crate) trait Protocol: Send + Sync + 'static {
     /// Serves one connection until it closes.
     ///
     /// Implementations must:
-    /// - Check [`Caller::rejection`]. If it is set, answer health probes normally and fail all other requests
-    ///   with that error.
-    /// - Call [`ConnectionState::begin`] for each request, so that the idle timeout does not close a busy
-    ///   connection.
+    /// - Check [`Caller::rejection`]. If it is set, answer health probes normally and fail all
+    ///   other requests with that error.
+    /// - Call [`ConnectionState::begin`] for each request, so that the idle timeout does not close
+    ///   a busy connection.
     fn serve(
         &self,
         stream: TimeoutStream,
@@ -23,12 +23,13 @@ pub(crate) trait Protocol: Send + Sync + 'static {
         state: &ConnectionState,
     ) -> impl Future<Output = io::Result<()>> + Send;
 
-    /// Encodes the error message for a rejected connection. `first` is the first byte received from the
-    /// client.
+    /// Encodes the error message for a rejected connection. `first` is the first byte received from
+    /// the client.
     fn rejection(rejection: Rejection, first: u8) -> Vec<u8>;
 }
 
-/// The reason a connection is rejected. A protocol may replace the default error message with its own.
+/// The reason a connection is rejected. A protocol may replace the default error message with its
+/// own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Rejection {
     /// The `--max-connections` limit has been reached.

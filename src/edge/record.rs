@@ -1,6 +1,8 @@
-//! Records what clients have asked for: in the statistics, the slow log, the access log and the recent problems.
+//! Records what clients have asked for: in the statistics, the slow log, the access log and the
+//! recent problems.
 //!
-//! Invariant: each command is recorded once, at the node that received it, whether or not it succeeds. No value is.
+//! Invariant: each command is recorded once, at the node that received it, whether or not it
+//! succeeds. No value is.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -158,7 +160,8 @@ impl Edge {
         }
     }
 
-    /// Tells the operator that the node has closed a connection because of a limit, or a lost message.
+    /// Tells the operator that the node has closed a connection because of a limit, or a lost
+    /// message.
     pub(crate) fn report_closed(
         &self,
         tenant: &Tenant,

@@ -1,7 +1,7 @@
 //! Samples client requests to track hot keys.
 //!
-//! Under load, only one request in 16 is recorded, which keeps the overhead low. Invariant: recording a
-//! request never waits for a lock.
+//! Under load, only one request in 16 is recorded, which keeps the overhead low. Invariant:
+//! recording a request never waits for a lock.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 use super::hot_keys::{HotKey, HotKeys};
 use crate::types::{Key, UptimeMs, splitmix};
 
-/// Under load, only one in this many requests is recorded. Each recorded request then counts as this many
-/// requests.
+/// Under load, only one in this many requests is recorded. Each recorded request then counts as
+/// this many requests.
 const SAMPLE_INTERVAL: u64 = 16;
-/// Sampling starts when the load exceeds this many requests per second. At lower rates, every request is
-/// recorded.
+/// Sampling starts when the load exceeds this many requests per second. At lower rates, every
+/// request is recorded.
 const SAMPLING_THRESHOLD: u64 = 100;
 
 #[derive(Default)]
@@ -39,8 +39,8 @@ impl HotKeySampler {
         } else {
             1
         };
-        // Hash the request number to pick samples pseudorandomly. Sampling every nth request could miss some
-        // keys entirely if a client cycles through its keys in a fixed order.
+        // Hash the request number to pick samples pseudorandomly. Sampling every nth request could
+        // miss some keys entirely if a client cycles through its keys in a fixed order.
         if !splitmix::mix(number).is_multiple_of(interval) {
             return;
         }

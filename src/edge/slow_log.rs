@@ -1,7 +1,8 @@
-//! The slow commands of one tenant. Each tenant has its own log, so none can read or displace another's.
+//! The slow commands of one tenant. Each tenant has its own log, so none can read or displace
+//! another's.
 //!
-//! Half of the log has the latest commands, and half the slowest of the last hour. One slow command delays many
-//! others, which must not displace it.
+//! Half of the log has the latest commands, and half the slowest of the last hour. One slow command
+//! delays many others, which must not displace it.
 //!
 //! Invariant: an entry has no argument but one key.
 
@@ -32,7 +33,8 @@ pub(crate) struct SlowCommand {
     pub(crate) elapsed: Duration,
     pub(crate) protocol: Protocol,
     pub(crate) command: &'static str,
-    /// How many calls of the command ran together, in a pipeline or a transaction. `key` is that of the first.
+    /// How many calls of the command ran together, in a pipeline or a transaction. `key` is that of
+    /// the first.
     pub(crate) calls: u64,
     pub(crate) key: Box<[u8]>,
     pub(crate) address: SocketAddr,
@@ -44,8 +46,9 @@ impl SlowLog {
     /// The number of entries that are kept, as by default in Redis.
     pub(crate) const ENTRIES_MAX: usize = 128;
 
-    /// Adds the `entry` of a command. Commands that ran together have the same `elapsed`, and share one entry for
-    /// each name. Otherwise, the fast commands of a pipeline would displace the one that held them up.
+    /// Adds the `entry` of a command. Commands that ran together have the same `elapsed`, and share
+    /// one entry for each name. Otherwise, the fast commands of a pipeline would displace the one
+    /// that held them up.
     pub(super) fn add(
         &mut self,
         command: &str,

@@ -1,6 +1,7 @@
 //! State shared by all client protocols of a node.
 //!
-//! Invariant: all listeners of a node share one [`Edge`], so each limit applies to their combined load.
+//! Invariant: all listeners of a node share one [`Edge`], so each limit applies to their combined
+//! load.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -46,8 +47,8 @@ pub(crate) struct Inner {
     pub(crate) stopping: CancellationToken,
 }
 
-/// A channel that returns the result of a configuration reload to the requesting client. An `Err` holds the
-/// error message and means that the configuration is unchanged.
+/// A channel that returns the result of a configuration reload to the requesting client. An `Err`
+/// holds the error message and means that the configuration is unchanged.
 pub type ReloadResult = oneshot::Sender<Result<(), String>>;
 
 /// The queue of reload requests from clients.
@@ -56,8 +57,8 @@ struct Reloads {
     receiver: Mutex<mpsc::Receiver<ReloadResult>>,
 }
 
-/// The kinds of log messages that a client can trigger. They are rate-limited so that clients cannot flood
-/// the log.
+/// The kinds of log messages that a client can trigger. They are rate-limited so that clients
+/// cannot flood the log.
 #[derive(PartialEq, Eq, Hash)]
 pub(super) enum LogKind {
     /// A TLS handshake failed. Each kind of failure is rate-limited separately.
@@ -77,8 +78,8 @@ impl Deref for Edge {
 }
 
 impl Edge {
-    /// Creates the state that all of the node's client listeners share. Canceling `stopping` shuts down the
-    /// listeners and their connections.
+    /// Creates the state that all of the node's client listeners share. Canceling `stopping` shuts
+    /// down the listeners and their connections.
     pub(crate) fn new(
         node: Node,
         limits: Limits,
@@ -112,8 +113,8 @@ impl Edge {
         }))
     }
 
-    /// Describes the node's authentication and TLS requirements. `shoal doctor` compares this text across
-    /// nodes to find mismatched settings.
+    /// Describes the node's authentication and TLS requirements. `shoal doctor` compares this text
+    /// across nodes to find mismatched settings.
     pub(crate) fn open_to(&self) -> String {
         let callers = self.authorizer.describe();
         match &self.tls {
@@ -125,8 +126,8 @@ impl Edge {
         }
     }
 
-    /// Counts a rejected request in the `overloaded` metric. Rejections during joining or shutdown are not
-    /// counted, because load is not their cause.
+    /// Counts a rejected request in the `overloaded` metric. Rejections during joining or shutdown
+    /// are not counted, because load is not their cause.
     pub(crate) fn count_unavailable(&self) {
         if self.node.lifecycle().readiness() == Readiness::Serving {
             self.node.metrics.overloaded.inc();
@@ -181,7 +182,8 @@ impl Edge {
         }
     }
 
-    /// Returns the current values of the node's gauges, including buffer usage and certificate expiry.
+    /// Returns the current values of the node's gauges, including buffer usage and certificate
+    /// expiry.
     pub(crate) fn readings(&self) -> NodeSnapshot {
         NodeSnapshot {
             request_bytes: self.tenants.sum(Tenant::request_bytes),
@@ -209,7 +211,8 @@ impl Edge {
     /// Fails if a setting or file is invalid. Nothing is changed in that case.
     pub(crate) async fn reload(&self) -> Result<(), String> {
         let (result, reloaded) = oneshot::channel();
-        // Ignore the error. If sending fails, `result` is dropped, so `reloaded` returns an error below.
+        // Ignore the error. If sending fails, `result` is dropped, so `reloaded` returns an error
+        // below.
         let _ = self.reloads.sender.send(result).await;
         reloaded.await.unwrap_or_else(|_| {
             Err("this process does not support reloading its configuration".into())
@@ -222,8 +225,8 @@ impl Edge {
         request.expect("reload channel should stay open while `Edge` holds its sender")
     }
 
-    /// Returns the time at which the node's certificate chain or its CA certificate expires, whichever is
-    /// earlier.
+    /// Returns the time at which the node's certificate chain or its CA certificate expires,
+    /// whichever is earlier.
     pub(crate) fn certificate_expiry(&self) -> Option<UnixMs> {
         self.tls.as_ref()?.expiry()
     }

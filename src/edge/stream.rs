@@ -1,8 +1,8 @@
 //! A stream wrapper that enforces a connection's timeouts.
 //!
-//! The wrapper reports I/O activity to the [`ConnectionState`] and tracks the memory used by request heads.
-//! If a request head exceeds a time or memory limit, the wrapper sends the client an error and closes the
-//! stream. Invariant: the wrapper never modifies the bytes that it forwards.
+//! The wrapper reports I/O activity to the [`ConnectionState`] and tracks the memory used by
+//! request heads. If a request head exceeds a time or memory limit, the wrapper sends the client an
+//! error and closes the stream. Invariant: the wrapper never modifies the bytes that it forwards.
 
 use std::io;
 use std::pin::Pin;
@@ -65,8 +65,8 @@ impl TimeoutStream {
         self.stream
     }
 
-    /// Records that `bytes` more bytes of the request head (request line and headers) have arrived. Returns
-    /// `false` if the memory budget for heads is exhausted.
+    /// Records that `bytes` more bytes of the request head (request line and headers) have arrived.
+    /// Returns `false` if the memory budget for heads is exhausted.
     fn record_head_bytes(&mut self, bytes: usize) -> bool {
         match self.state.phase() {
             Phase::Idle => {
@@ -85,8 +85,8 @@ impl TimeoutStream {
         self.head_bytes <= UNCOUNTED_BYTES || self.heads.try_charge(&mut self.head, self.head_bytes)
     }
 
-    /// Sends the error message for `rejection` and marks the connection as closed. Sending is best effort: if
-    /// the socket is not writable, the message is dropped.
+    /// Sends the error message for `rejection` and marks the connection as closed. Sending is best
+    /// effort: if the socket is not writable, the message is dropped.
     fn reject(&mut self, cx: &mut Context<'_>, rejection: Rejection) {
         let last = (self.rejection)(rejection, self.first.unwrap_or_default());
         let _ = Pin::new(&mut self.stream).poll_write(cx, &last);
@@ -94,8 +94,8 @@ impl TimeoutStream {
         self.state.enter(Phase::Closed);
     }
 
-    /// Releases the memory reserved for the request head, if the head is complete. Does nothing if the
-    /// protocol handler has called [`ConnectionState::keep_head`].
+    /// Releases the memory reserved for the request head, if the head is complete. Does nothing if
+    /// the protocol handler has called [`ConnectionState::keep_head`].
     fn release_head(&mut self) {
         if self.state.phase() != Phase::Head && !self.state.keeps_head() {
             self.head = MemoryPermit::default();
@@ -135,8 +135,8 @@ impl AsyncRead for TimeoutStream {
         let bytes = buf.filled().len() - before;
         self.first = self.first.or_else(|| buf.filled().get(before).copied());
         if bytes > 0 && !self.record_head_bytes(bytes) {
-            // Discard the bytes just read. An empty read signals EOF, so the protocol handler exits and frees
-            // its buffers.
+            // Discard the bytes just read. An empty read signals EOF, so the protocol handler exits
+            // and frees its buffers.
             buf.set_filled(before);
             self.state.metrics.refuse(Rejection::HeadMemory.limit());
             self.reject(cx, Rejection::HeadMemory);
@@ -169,8 +169,8 @@ impl AsyncWrite for TimeoutStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // The protocol handler flushes when it starts serving a request, so this is an early chance to
-        // release the request head's memory. The response may not be written until much later.
+        // The protocol handler flushes when it starts serving a request, so this is an early chance
+        // to release the request head's memory. The response may not be written until much later.
         self.release_head();
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
         self.state.record_flush(flushed)

@@ -1,5 +1,6 @@
-//! Tenants, which share the node's memory and CPU. The API keys of one name are one tenant. All anonymous clients together
-//! are another, and so are the connections that have yet to authenticate.
+//! Tenants, which share the node's memory and CPU. The API keys of one name are one tenant. All
+//! anonymous clients together are another, and so are the connections that have yet to
+//! authenticate.
 //!
 //! Invariant: a tenant that exhausts its share delays only its own requests.
 
@@ -41,7 +42,8 @@ pub(crate) struct Tenants {
     /// Admin requests, which must get through while clients overload the node.
     pub(crate) operators: Arc<Tenant>,
     anonymous: Arc<Tenant>,
-    /// By the name of the API key. A tenant is kept when its key is revoked, because it may still hold memory.
+    /// By the name of the API key. A tenant is kept when its key is revoked, because it may still
+    /// hold memory.
     named: RwLock<BTreeMap<String, Arc<Tenant>>>,
     resources: Resources,
 }
@@ -56,8 +58,8 @@ struct Resources {
     metrics: Arc<Metrics>,
 }
 
-/// One tenant's share of the node. It has an account for each use of memory, so that slow uploads cannot block
-/// responses, and neither can block small requests.
+/// One tenant's share of the node. It has an account for each use of memory, so that slow uploads
+/// cannot block responses, and neither can block small requests.
 pub(crate) struct Tenant {
     /// The name of the API key, if there is one.
     pub(crate) name: Option<Arc<str>>,
@@ -225,7 +227,8 @@ impl Tenant {
         node.read_budget(self.responses.clone(), self.expensive.clone())
     }
 
-    /// Counts `operations` as in flight until the returned permit is dropped. Waits briefly for capacity.
+    /// Counts `operations` as in flight until the returned permit is dropped. Waits briefly for
+    /// capacity.
     ///
     /// Call this after the request body has arrived, so that slow uploads do not count toward
     /// `--max-requests`. Do not call it for endpoints that respond immediately.
@@ -240,8 +243,8 @@ impl Tenant {
         Ok(permit)
     }
 
-    /// Waits until the tenant's earlier scans have each read a page. Call this before reserving memory for a
-    /// page, so that waiting scans hold none.
+    /// Waits until the tenant's earlier scans have each read a page. Call this before reserving
+    /// memory for a page, so that waiting scans hold none.
     ///
     /// # Errors
     /// Returns [`NodeError::Overloaded`] if the wait times out.
@@ -266,7 +269,8 @@ impl Tenant {
             })
     }
 
-    /// Counts a script as in flight until the returned permit is dropped. Waits briefly for capacity.
+    /// Counts a script as in flight until the returned permit is dropped. Waits briefly for
+    /// capacity.
     ///
     /// # Errors
     /// Returns [`NodeError::Overloaded`] if the wait times out.
@@ -278,7 +282,8 @@ impl Tenant {
             .ok_or_else(|| NodeError::behind("scripts"))
     }
 
-    /// Publishes messages that have already been authorized; see [`crate::pubsub::PubSub::publish`].
+    /// Publishes messages that have already been authorized; see
+    /// [`crate::pubsub::PubSub::publish`].
     pub(crate) async fn publish(
         &self,
         node: &Node,

@@ -1,10 +1,10 @@
 //! Timeouts for idle connections, slow request heads and blocked response writes.
 //!
-//! Each connection's task checks for timeouts periodically, so request handling never needs to read the
-//! clock.
+//! Each connection's task checks for timeouts periodically, so request handling never needs to read
+//! the clock.
 //!
-//! Invariant: only the connection's task modifies its [`ConnectionState`]. The atomic fields can therefore be
-//! updated with a separate load and store, without a race.
+//! Invariant: only the connection's task modifies its [`ConnectionState`]. The atomic fields can
+//! therefore be updated with a separate load and store, without a race.
 
 use std::io;
 use std::sync::Arc;
@@ -18,8 +18,9 @@ use super::limits::Limits;
 use super::principal::{Authorizer, Principal};
 use crate::telemetry::{Limit, Metrics};
 
-/// A connection is closed after this many requests without a valid credential. Some Redis clients send about
-/// ten commands in their handshake, and need the replies to report that a password is missing.
+/// A connection is closed after this many requests without a valid credential. Some Redis clients
+/// send about ten commands in their handshake, and need the replies to report that a password is
+/// missing.
 const UNAUTHENTICATED_MAX: u32 = 16;
 
 /// The current activity of a connection.
@@ -50,15 +51,18 @@ pub(crate) struct ConnectionState {
     phase: AtomicU8,
     /// An activity counter, incremented whenever the connection makes progress.
     events: AtomicU32,
-    /// Incremented when a write blocks, and again when the output has been flushed. An odd value means that
-    /// writes are blocked. Unlike a flag, a counter shows whether writes resumed between two timeout checks.
+    /// Incremented when a write blocks, and again when the output has been flushed. An odd value
+    /// means that writes are blocked. Unlike a flag, a counter shows whether writes resumed between
+    /// two timeout checks.
     blocked: AtomicU32,
     /// Whether to close the connection after the in-flight request.
     is_closing: AtomicBool,
-    /// Whether the request head's memory stays reserved until the connection closes; see `keep_head`.
+    /// Whether the request head's memory stays reserved until the connection closes; see
+    /// `keep_head`.
     keeps_head: AtomicBool,
     may_have_large_head: AtomicBool,
-    /// The client that exempts the connection from the idle timeout, for as long as its API key is valid.
+    /// The client that exempts the connection from the idle timeout, for as long as its API key is
+    /// valid.
     idle_principal: Mutex<Option<Principal>>,
     /// The number of requests that came without a valid credential.
     unauthenticated: AtomicU32,
@@ -97,35 +101,37 @@ impl ConnectionState {
         })
     }
 
-    /// Marks the connection as busy. Call this when a request head is complete, and drop the guard when the
-    /// response is ready.
+    /// Marks the connection as busy. Call this when a request head is complete, and drop the guard
+    /// when the response is ready.
     pub(crate) fn begin(&self) -> Serving<'_> {
         self.enter(Phase::Busy);
         Serving(self)
     }
 
-    /// Records that more than `SMALL_VALUE_BYTES` arrived while the request head was being read. The head
-    /// itself may be smaller, because some of those bytes may belong to the body.
+    /// Records that more than `SMALL_VALUE_BYTES` arrived while the request head was being read.
+    /// The head itself may be smaller, because some of those bytes may belong to the body.
     pub(super) fn record_large_head(&self) {
         self.may_have_large_head.store(true, Ordering::Relaxed);
     }
 
-    /// Returns `true` if the request head may be larger than `SMALL_VALUE_BYTES`. The caller must then
-    /// measure the head to be sure.
+    /// Returns `true` if the request head may be larger than `SMALL_VALUE_BYTES`. The caller must
+    /// then measure the head to be sure.
     pub(crate) fn may_have_large_head(&self) -> bool {
         self.may_have_large_head.load(Ordering::Relaxed)
     }
 
-    /// Keeps a large request head's memory reserved until the connection closes, because the HTTP parser
-    /// holds its buffer until then.
+    /// Keeps a large request head's memory reserved until the connection closes, because the HTTP
+    /// parser holds its buffer until then.
     ///
-    /// Call this right after [`ConnectionState::begin`], and close the connection after the request.
+    /// Call this right after [`ConnectionState::begin`], and close the connection after the
+    /// request.
     pub(crate) fn keep_head(&self) {
         self.keeps_head.store(true, Ordering::Relaxed);
     }
 
-    /// Exempts the connection from the idle timeout until the API key of `principal` is revoked. `None` ends the
-    /// exemption. An exempt connection can still be evicted. Its earlier unauthenticated requests are forgiven.
+    /// Exempts the connection from the idle timeout until the API key of `principal` is revoked.
+    /// `None` ends the exemption. An exempt connection can still be evicted. Its earlier
+    /// unauthenticated requests are forgiven.
     pub(crate) fn allow_idling(&self, principal: Option<Principal>) {
         if principal.is_some() {
             self.unauthenticated.store(0, Ordering::Relaxed);
@@ -140,13 +146,15 @@ impl ConnectionState {
             .take_if(|principal| authorizer.is_revoked(principal));
     }
 
-    /// Counts a request that came without a valid credential. Returns `true` if the caller must close the
-    /// connection after it, which makes guessing keys slow and limits the work that untrusted clients can cause.
+    /// Counts a request that came without a valid credential. Returns `true` if the caller must
+    /// close the connection after it, which makes guessing keys slow and limits the work that
+    /// untrusted clients can cause.
     pub(crate) fn count_unauthenticated(&self) -> bool {
         self.unauthenticated.fetch_add(1, Ordering::Relaxed) + 1 >= UNAUTHENTICATED_MAX
     }
 
-    /// Counts a request that needs no credential. Returns `true` if they come faster than health probes do.
+    /// Counts a request that needs no credential. Returns `true` if they come faster than health
+    /// probes do.
     pub(crate) fn count_probe(&self) -> bool {
         self.probes.fetch_add(1, Ordering::Relaxed) >= UNAUTHENTICATED_MAX
     }
@@ -155,8 +163,8 @@ impl ConnectionState {
         self.keeps_head.load(Ordering::Relaxed)
     }
 
-    /// Clears the `is_closing` flag and returns its previous value. If the result is `true`, the caller must
-    /// close the connection.
+    /// Clears the `is_closing` flag and returns its previous value. If the result is `true`, the
+    /// caller must close the connection.
     pub(crate) fn take_closing(&self) -> bool {
         let is_closing = self.is_closing();
         if is_closing {
@@ -169,8 +177,8 @@ impl ConnectionState {
         self.is_closing.load(Ordering::Relaxed)
     }
 
-    /// Marks the connection to be closed after the in-flight request. This takes effect the next time the
-    /// protocol handler is polled.
+    /// Marks the connection to be closed after the in-flight request. This takes effect the next
+    /// time the protocol handler is polled.
     pub(super) fn close(&self) {
         self.is_closing.store(true, Ordering::Relaxed);
     }
@@ -188,13 +196,13 @@ impl ConnectionState {
 
     /// Checks whether the connection has timed out. `previous` holds the state from the last check.
     ///
-    /// On a timeout, sets the phase to `Phase::HeadTimedOut` or `Phase::Closed`. The stream detects the new
-    /// phase on its next read or write.
+    /// On a timeout, sets the phase to `Phase::HeadTimedOut` or `Phase::Closed`. The stream detects
+    /// the new phase on its next read or write.
     pub(super) fn check(&self, previous: &mut Snapshot, limits: &Limits) {
         let now = self.snapshot();
         self.probes.store(0, Ordering::Relaxed);
-        // Receiving part of a request head or sending part of a response does not reset the timeout.
-        // Otherwise a client could keep the connection open forever by trickling bytes.
+        // Receiving part of a request head or sending part of a response does not reset the
+        // timeout. Otherwise a client could keep the connection open forever by trickling bytes.
         if (now.phase, now.events) != (previous.phase, previous.events) {
             (previous.phase, previous.events, previous.since) = (now.phase, now.events, now.since);
         }
@@ -219,8 +227,8 @@ impl ConnectionState {
         self.enter(next);
     }
 
-    /// Records the result of a write. A successful write resets the idle timer, so an active event stream
-    /// does not time out.
+    /// Records the result of a write. A successful write resets the idle timer, so an active event
+    /// stream does not time out.
     pub(super) fn record_write(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         match self.phase() {
             Phase::HeadTimedOut | Phase::Closed => {
@@ -233,8 +241,8 @@ impl ConnectionState {
         written
     }
 
-    /// Records the result of a flush. Flushes are tracked as well as writes because TLS may buffer written
-    /// bytes until the stream is flushed.
+    /// Records the result of a flush. Flushes are tracked as well as writes because TLS may buffer
+    /// written bytes until the stream is flushed.
     pub(super) fn record_flush(&self, done: Poll<io::Result<()>>) -> Poll<io::Result<()>> {
         self.record_blocked(done.is_pending(), done.is_ready());
         match (done, self.phase()) {

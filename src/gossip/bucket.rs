@@ -1,7 +1,8 @@
 //! Per-source rate limit for gossip datagrams, applied before they are decrypted or parsed.
 //!
-//! Each source has a token bucket. A source is an IPv4 address or an IPv6 /64 prefix. The number of buckets
-//! is limited, but cluster members are exempt: each member address always gets a dedicated bucket.
+//! Each source has a token bucket. A source is an IPv4 address or an IPv6 /64 prefix. The number of
+//! buckets is limited, but cluster members are exempt: each member address always gets a dedicated
+//! bucket.
 //!
 //! Invariant: rejecting a datagram costs only a few lookups.
 
@@ -14,13 +15,13 @@ use tokio::time::Instant;
 
 /// Maximum number of datagrams per second from one source.
 ///
-/// The limit is far above normal traffic, even if many members share one IP address. A high limit makes it
-/// hard for an attacker to exhaust a member's quota by spoofing its address. Decrypting at this rate takes
-/// only about 1% of a CPU core.
+/// The limit is far above normal traffic, even if many members share one IP address. A high limit
+/// makes it hard for an attacker to exhaust a member's quota by spoofing its address. Decrypting at
+/// this rate takes only about 1% of a CPU core.
 const RATE_PER_S: f64 = 5000.0;
 const BURST: f64 = 10_000.0;
-/// Maximum number of sources with a dedicated bucket. Beyond this limit, new sources that are not members
-/// share one bucket.
+/// Maximum number of sources with a dedicated bucket. Beyond this limit, new sources that are not
+/// members share one bucket.
 const SOURCES_MAX: usize = 4096;
 /// A bucket that is idle for this long has refilled completely, so it can be dropped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,8 +48,8 @@ impl Buckets {
         }
     }
 
-    /// Returns `true` if a datagram from `source` is within the rate limit. `is_member` is slow, so it is
-    /// called only when needed.
+    /// Returns `true` if a datagram from `source` is within the rate limit. `is_member` is slow, so
+    /// it is called only when needed.
     pub(super) fn admit(
         &mut self,
         source: IpAddr,
@@ -56,7 +57,8 @@ impl Buckets {
         now: Instant,
     ) -> bool {
         let (source, group) = (source.to_canonical(), limit_key(source));
-        // IPv6 addresses in the same /64 prefix normally share a bucket, but a member's address gets its own.
+        // IPv6 addresses in the same /64 prefix normally share a bucket, but a member's address
+        // gets its own.
         let group = if group != source && is_member(source) {
             source
         } else {

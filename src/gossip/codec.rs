@@ -1,7 +1,7 @@
 //! Wire format of foca messages and member lists: bincode with size limits.
 //!
-//! This is the only gossip module that uses bincode. Invariant: for any input, decoding either fails or
-//! returns a value of bounded size.
+//! This is the only gossip module that uses bincode. Invariant: for any input, decoding either
+//! fails or returns a value of bounded size.
 
 use bincode::config::{Configuration, Limit, LittleEndian, Varint, standard};
 use bytes::{Buf, BufMut};
@@ -11,13 +11,13 @@ use serde::de::DeserializeOwned;
 
 use super::identity::Identity;
 
-/// Size limit for one encoded item, such as a header or a member. Valid items never reach this limit, because
-/// a datagram payload is at most 1350 bytes.
+/// Size limit for one encoded item, such as a header or a member. Valid items never reach this
+/// limit, because a datagram payload is at most 1350 bytes.
 const ITEM_BYTES_MAX: usize = 2048;
 /// Maximum size of an encoded member list: 10,000 members of about 100 bytes each.
 const LIST_BYTES_MAX: usize = 1 << 20;
-/// Size limit for a decoded member list. Bincode applies its limit to the decoded size, which can be eight
-/// times the encoded size: a one-byte varint can decode to a `u64`.
+/// Size limit for a decoded member list. Bincode applies its limit to the decoded size, which can
+/// be eight times the encoded size: a one-byte varint can decode to a `u64`.
 const LIST_DECODED_MAX: usize = 8 * LIST_BYTES_MAX;
 
 const ITEM: Configuration<LittleEndian, Varint, Limit<ITEM_BYTES_MAX>> =
@@ -49,8 +49,8 @@ pub enum CodecError {
     },
 }
 
-/// The codec used by foca. It encodes into a scratch buffer first, so that the datagram is left unchanged if
-/// an item does not fit.
+/// The codec used by foca. It encodes into a scratch buffer first, so that the datagram is left
+/// unchanged if an item does not fit.
 #[derive(Debug, Default)]
 pub(super) struct BincodeCodec {
     scratch: Vec<u8>,
@@ -128,8 +128,8 @@ pub(super) fn decode_item<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecE
     decode(bytes)
 }
 
-/// Encodes a member list to be sent to a peer over TCP. A list that exceeds the size limit is truncated; the
-/// peer learns about the remaining members through gossip.
+/// Encodes a member list to be sent to a peer over TCP. A list that exceeds the size limit is
+/// truncated; the peer learns about the remaining members through gossip.
 pub(super) fn encode_list(members: &[Member<Identity>]) -> Result<Vec<u8>, CodecError> {
     // Reserve space for the list's length prefix, a varint of up to nine bytes.
     let mut remaining = LIST_BYTES_MAX - size_of::<u64>() - 1;
@@ -234,8 +234,9 @@ mod tests {
             ("n", 60_000),
             (&*"n".repeat(64), 20_000),
         ] {
-            // Integers are encoded as varints. Large ones test the limit on the encoded size. Small ones test
-            // the limit on the decoded size, because one encoded byte can decode to eight.
+            // Integers are encoded as varints. Large ones test the limit on the encoded size. Small
+            // ones test the limit on the decoded size, because one encoded byte can decode to
+            // eight.
             for (epoch, incarnation) in [(1, 0), (u64::MAX - 1, u16::MAX)] {
                 let member = Member::new(identity(name, epoch), incarnation, State::Alive);
                 let list = encode_list(&vec![member; count]).unwrap();

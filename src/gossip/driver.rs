@@ -1,8 +1,8 @@
 //! The gossip task, which owns the UDP socket and drives the protocol state machine.
 //!
-//! The task waits for datagrams, commands and the next timer; the protocol logic is in `machine`. Invariant:
-//! the task reads pending datagrams (up to `DATAGRAMS_PER_ITERATION`) before it runs timers. Otherwise a
-//! probe could time out while its ack is waiting in the socket buffer.
+//! The task waits for datagrams, commands and the next timer; the protocol logic is in `machine`.
+//! Invariant: the task reads pending datagrams (up to `DATAGRAMS_PER_ITERATION`) before it runs
+//! timers. Otherwise a probe could time out while its ack is waiting in the socket buffer.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,15 +23,16 @@ use super::{
     PAYLOAD_BYTES_MAX,
 };
 
-/// Size of the receive buffer. Every valid datagram fits; an oversized datagram is truncated and then
-/// rejected.
+/// Size of the receive buffer. Every valid datagram fits; an oversized datagram is truncated and
+/// then rejected.
 const DATAGRAM_BYTES_MAX: usize = 2048;
 /// Maximum number of datagrams read per loop iteration, so that a flood cannot starve the timers.
 const DATAGRAMS_PER_ITERATION: usize = 1024;
 /// Capacity of the event channel. A subscriber that lags further behind loses the oldest events.
 const EVENT_CAPACITY: usize = 1024;
 const COMMANDS_MAX: usize = 64;
-/// How many times a node gossips its leave notice. Once is not enough, because datagrams can be lost.
+/// How many times a node gossips its leave notice. Once is not enough, because datagrams can be
+/// lost.
 const LEAVE_ROUNDS: usize = 3;
 const LEAVE_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -105,14 +106,14 @@ impl Driver {
                 },
                 () = sleep_until(deadline) => {}
             }
-            // If the process stalled, postpone the timer deadlines. Do this before reading datagrams, because
-            // a datagram may start a new timer that must not be postponed.
+            // If the process stalled, postpone the timer deadlines. Do this before reading
+            // datagrams, because a datagram may start a new timer that must not be postponed.
             if let Some(lateness) = stalled_for(deadline, Instant::now(), STALL_THRESHOLD) {
                 self.machine.postpone_deadlines(lateness);
             }
             self.drain(&mut buffer);
-            // Check for a command explicitly. During a datagram flood the socket is always readable, so the
-            // biased `select!` above never polls the command channel.
+            // Check for a command explicitly. During a datagram flood the socket is always
+            // readable, so the biased `select!` above never polls the command channel.
             if command.is_none() {
                 command = self.inbox.try_recv().ok();
             }
@@ -134,8 +135,9 @@ impl Driver {
             match self.socket.try_recv_from(buffer) {
                 Ok((bytes, from)) => self.receive(&buffer[..bytes], from),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                // On Linux, a receive fails if an earlier send triggered an ICMP "port unreachable" message.
-                // The error needs no handling, because the failure detector will detect the dead peer.
+                // On Linux, a receive fails if an earlier send triggered an ICMP "port unreachable"
+                // message. The error needs no handling, because the failure detector will detect
+                // the dead peer.
                 Err(error) => debug!(%error, "failed to receive datagram"),
             }
         }
@@ -211,7 +213,8 @@ impl Driver {
 
     fn send_outbox(&mut self) {
         for (to, datagram) in self.machine.outbox.drain(..) {
-            // If the socket buffer is full, the datagram is dropped. The protocol tolerates packet loss.
+            // If the socket buffer is full, the datagram is dropped. The protocol tolerates packet
+            // loss.
             match self.socket.try_send_to(&datagram, to) {
                 Ok(bytes) => {
                     self.metrics.gossip_sent.inc();

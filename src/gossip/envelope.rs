@@ -1,14 +1,17 @@
-//! The envelope that wraps every datagram. It carries the protocol version and identifies the cluster.
+//! The envelope that wraps every datagram. It carries the protocol version and identifies the
+//! cluster.
 //!
-//! With a cluster secret, the payload is encrypted with XChaCha20-Poly1305 and a random nonce. The cluster
-//! name is authenticated too, and an encrypted timestamp lets the receiver reject replayed datagrams.
+//! With a cluster secret, the payload is encrypted with XChaCha20-Poly1305 and a random nonce. The
+//! cluster name is authenticated too, and an encrypted timestamp lets the receiver reject replayed
+//! datagrams.
 //!
 //! Without a secret, the envelope holds a hash of the cluster name and a checksum. These detect
-//! misconfiguration and corruption, but do not stop an attacker. UDP's own 16-bit checksum is too weak: it
-//! misses one in 65536 corrupted datagrams, and a corrupted address would add a nonexistent member.
+//! misconfiguration and corruption, but do not stop an attacker. UDP's own 16-bit checksum is too
+//! weak: it misses one in 65536 corrupted datagrams, and a corrupted address would add a
+//! nonexistent member.
 //!
-//! The payload is opaque to this module. Invariant: no payload is decoded before its envelope has been
-//! verified.
+//! The payload is opaque to this module. Invariant: no payload is decoded before its envelope has
+//! been verified.
 
 use std::sync::Arc;
 
@@ -19,11 +22,13 @@ use rand::{Rng, SeedableRng};
 use shoal_security::{KeyId, Keyring, ReplayError, ReplayGuard, SharedKeyring};
 use shoal_types::{ProtocolError, Protocols, UnixMs, splitmix};
 
-/// The first byte of a plaintext datagram and of an encrypted one. No common UDP protocol starts with either.
+/// The first byte of a plaintext datagram and of an encrypted one. No common UDP protocol starts
+/// with either.
 const PLAIN: u8 = 0xB5;
 const ENCRYPTED: u8 = 0xB6;
-/// Size of the header: the first byte, the sender's oldest and newest protocol versions, and a four-byte ID. The
-/// ID is the secret's key ID if the datagram is encrypted, and the CRC of the cluster name otherwise.
+/// Size of the header: the first byte, the sender's oldest and newest protocol versions, and a
+/// four-byte ID. The ID is the secret's key ID if the datagram is encrypted, and the CRC of the
+/// cluster name otherwise.
 const HEADER_BYTES: usize = 7;
 const CHECKSUM_BYTES: usize = 8;
 const NONCE_BYTES: usize = 24;
@@ -61,8 +66,8 @@ pub enum Rejected {
         "decryption failed: datagram is forged, corrupted, or from a cluster with a different name"
     )]
     Forged,
-    /// The datagram may be a replay: its timestamp is too old or too far in the future, or its nonce was
-    /// already used.
+    /// The datagram may be a replay: its timestamp is too old or too far in the future, or its
+    /// nonce was already used.
     #[error("{0}")]
     Stale(#[from] ReplayError),
     /// The sender exceeded the per-source rate limit.
@@ -118,11 +123,11 @@ pub(super) struct Envelope {
 }
 
 impl Envelope {
-    /// Creates an envelope that generates its nonces from `seed`. Never reuse a seed with the same cluster
-    /// secret: the nonces would repeat, which breaks the encryption.
+    /// Creates an envelope that generates its nonces from `seed`. Never reuse a seed with the same
+    /// cluster secret: the nonces would repeat, which breaks the encryption.
     pub(super) fn new(cluster: &str, keyring: SharedKeyring, seed: [u8; 32]) -> Envelope {
-        // Hash the cluster name with a CRC, which is stable across releases. The hash only has to tell
-        // clusters apart, so it need not be cryptographic.
+        // Hash the cluster name with a CRC, which is stable across releases. The hash only has to
+        // tell clusters apart, so it need not be cryptographic.
         let crc = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI).checksum(cluster.as_bytes());
         Envelope {
             cluster: cluster.into(),

@@ -49,9 +49,10 @@ fn machine(number: u16, now: ClockReading) -> Machine {
 
 /// Fuzzes datagram decoding and the gossip state machine.
 ///
-/// First decodes `bytes` as a datagram from an untrusted sender. Then splits `bytes` into payloads and feeds
-/// them to a state machine, as if a faulty member had sent them. After each payload, the state machine must
-/// still run its timers and produce a view. At the end, its member list must still decode.
+/// First decodes `bytes` as a datagram from an untrusted sender. Then splits `bytes` into payloads
+/// and feeds them to a state machine, as if a faulty member had sent them. After each payload, the
+/// state machine must still run its timers and produce a view. At the end, its member list must
+/// still decode.
 pub fn gossip(bytes: &[u8]) {
     let (mut plain, mut encrypted, mut out) = (envelope(false), envelope(true), Vec::new());
     // Ignore the results. These calls only check that decoding does not panic.
@@ -72,7 +73,8 @@ pub fn gossip(bytes: &[u8]) {
     {
         plain.encode(payload, NOW, &mut out);
         let now = at(index as u64 * 100);
-        // `plain` uses the same cluster name as the state machine, so the datagram passes the envelope check.
+        // `plain` uses the same cluster name as the state machine, so the datagram passes the
+        // envelope check.
         machine
             .receive(&out, now)
             .expect("datagram from this cluster should be accepted");
@@ -89,7 +91,8 @@ pub fn gossip(bytes: &[u8]) {
     }
 }
 
-/// Decodes a datagram of the fuzzer's cluster, or else a member list, for the test of the wire format.
+/// Decodes a datagram of the fuzzer's cluster, or else a member list, for the test of the wire
+/// format.
 pub fn describe(bytes: &[u8]) -> String {
     let mut payload = Vec::new();
     if ![false, true]

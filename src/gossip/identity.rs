@@ -1,7 +1,8 @@
-//! The identity of a node in the gossip protocol. An identity includes the process start time, which the
-//! caller supplies because this module never reads a clock.
+//! The identity of a node in the gossip protocol. An identity includes the process start time,
+//! which the caller supplies because this module never reads a clock.
 //!
-//! A node that was wrongly declared dead *renews* its identity, so that it can rejoin without restarting.
+//! A node that was wrongly declared dead *renews* its identity, so that it can rejoin without
+//! restarting.
 //!
 //! Invariant: a renewed identity supersedes the previous one and keeps the same boot ID.
 
@@ -13,21 +14,22 @@ use shoal_types::{NodeId, UnixMs, Zone};
 
 /// Identifies a running node process in gossip.
 ///
-/// A node that was wrongly declared dead rejoins with a higher `epoch` and the same `boot_id`. A restart
-/// changes the `boot_id`, so peers can tell that the node's data is gone. Slot ownership depends on
-/// `node_id` and `zone`, not on `epoch` or `boot_id`.
+/// A node that was wrongly declared dead rejoins with a higher `epoch` and the same `boot_id`. A
+/// restart changes the `boot_id`, so peers can tell that the node's data is gone. Slot ownership
+/// depends on `node_id` and `zone`, not on `epoch` or `boot_id`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The advertised address, for UDP and TCP.
     pub address: SocketAddr,
     /// The node ID.
     pub node_id: NodeId,
-    /// The version number of this identity. It starts as the process start time in Unix milliseconds. It
-    /// increases when the node needs a new identity, for example to rejoin after being declared dead. If two
-    /// identities have the same address, the one with the higher epoch is newer.
+    /// The version number of this identity. It starts as the process start time in Unix
+    /// milliseconds. It increases when the node needs a new identity, for example to rejoin after
+    /// being declared dead. If two identities have the same address, the one with the higher epoch
+    /// is newer.
     pub epoch: u64,
-    /// Identifies one run of the node's process, and changes on every restart. The upper 48 bits hold the
-    /// process start time in Unix milliseconds, and the lower 16 bits are random.
+    /// Identifies one run of the node's process, and changes on every restart. The upper 48 bits
+    /// hold the process start time in Unix milliseconds, and the lower 16 bits are random.
     pub boot_id: u64,
     /// Whether the node is leaving. A leaving node owns no slots and is handing off its data.
     pub is_leaving: bool,
@@ -73,10 +75,12 @@ impl Identity {
 impl foca::Identity for Identity {
     type Addr = SocketAddr;
 
-    /// Returns this identity with its epoch incremented, so that the new identity supersedes the old one.
+    /// Returns this identity with its epoch incremented, so that the new identity supersedes the
+    /// old one.
     ///
-    /// A restarted process uses its start time in milliseconds as its epoch. Renewals happen far less often
-    /// than once per millisecond, so a restart normally supersedes a renewed identity too.
+    /// A restarted process uses its start time in milliseconds as its epoch. Renewals happen far
+    /// less often than once per millisecond, so a restart normally supersedes a renewed identity
+    /// too.
     fn renew(&self) -> Option<Identity> {
         Some(self.superseding(self.epoch))
     }

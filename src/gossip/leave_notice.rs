@@ -1,11 +1,11 @@
 //! Leave notices, which distinguish a member that left from one that died.
 //!
-//! SWIM marks a member as "down" in both cases, so shoal piggybacks leave notices on gossip messages. A node
-//! sends its own notice when it leaves. Removing a dead member through the admin API also sends a notice for
-//! that member.
+//! SWIM marks a member as "down" in both cases, so shoal piggybacks leave notices on gossip
+//! messages. A node sends its own notice when it leaves. Removing a dead member through the admin
+//! API also sends a notice for that member.
 //!
-//! This module only stores and spreads the notices. Invariant: only the latest [`NOTICES_MAX`] notices are
-//! kept.
+//! This module only stores and spreads the notices. Invariant: only the latest [`NOTICES_MAX`]
+//! notices are kept.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -40,8 +40,8 @@ impl Invalidates for LeaveNotice {
     }
 }
 
-/// The leave notices received by this node. Clones share state: foca holds one clone and the state machine
-/// holds another.
+/// The leave notices received by this node. Clones share state: foca holds one clone and the state
+/// machine holds another.
 #[derive(Clone)]
 pub(super) struct LeaveNotices(Arc<Mutex<LruCache<LeaveNotice, ()>>>);
 

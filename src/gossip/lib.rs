@@ -1,12 +1,12 @@
 //! Cluster membership, using the SWIM protocol over UDP.
 //!
-//! SWIM itself is implemented by `foca`, an external crate. Foca probes members, suspects those that do not
-//! respond, and declares a suspect dead after a timeout.
+//! SWIM itself is implemented by `foca`, an external crate. Foca probes members, suspects those
+//! that do not respond, and declares a suspect dead after a timeout.
 //!
-//! A single task (`driver`) owns the socket and the protocol state (`machine`). The task publishes the
-//! membership view on a `watch` channel and events on a `broadcast` channel, and receives commands on an
-//! `mpsc` channel. This module does not depend on higher layers. Invariant: the protocol logic is synchronous
-//! and never awaits.
+//! A single task (`driver`) owns the socket and the protocol state (`machine`). The task publishes
+//! the membership view on a `watch` channel and events on a `broadcast` channel, and receives
+//! commands on an `mpsc` channel. This module does not depend on higher layers. Invariant: the
+//! protocol logic is synchronous and never awaits.
 
 #![forbid(unsafe_code)]
 
@@ -43,23 +43,25 @@ pub use self::identity::Identity;
 pub use self::machine::LivenessCheck;
 pub use self::members::{Absence, ActiveMember, Change, Counts, Member, Members, Status};
 
-/// Maximum payload size of a datagram, in bytes. A payload of this size plus its envelope fits in one
-/// Ethernet frame.
+/// Maximum payload size of a datagram, in bytes. A payload of this size plus its envelope fits in
+/// one Ethernet frame.
 pub const PAYLOAD_BYTES_MAX: usize = 1350;
 /// Maximum datagram size, in bytes: the largest payload plus the encrypted envelope.
 pub const DATAGRAM_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + envelope::OVERHEAD_BYTES;
-/// How many attempts [`Gossip::check_path`] makes. One attempt is not enough, because datagrams can be lost.
+/// How many attempts [`Gossip::check_path`] makes. One attempt is not enough, because datagrams can
+/// be lost.
 const PATH_CHECK_ATTEMPTS: usize = 4;
 const PATH_CHECK_TIMEOUT: Duration = Duration::from_millis(150);
 
-/// Failure detector profile, which sets how quickly an unresponsive member is suspected and declared dead.
+/// Failure detector profile, which sets how quickly an unresponsive member is suspected and
+/// declared dead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Detection {
     /// For a single data center. All members learn of a failure within about a second.
     #[default]
     Lan,
-    /// For a single rack or machine. Detects failures in about half the time of [`Detection::Lan`], with
-    /// twice the traffic.
+    /// For a single rack or machine. Detects failures in about half the time of [`Detection::Lan`],
+    /// with twice the traffic.
     Fast,
     /// For multi-site clusters, or for machines that are prone to stalls.
     Relaxed,
@@ -96,8 +98,8 @@ impl Detection {
             max_packet_size: NonZeroUsize::MIN.saturating_add(PAYLOAD_BYTES_MAX - 1),
             notify_down_members: true,
             periodic_announce: every(Duration::from_secs(30), 1),
-            // Keep trying to contact dead members, so that the cluster merges after a network partition
-            // heals. Otherwise each side would continue to consider the other side dead.
+            // Keep trying to contact dead members, so that the cluster merges after a network
+            // partition heals. Otherwise each side would continue to consider the other side dead.
             periodic_announce_to_down_members: every(Duration::from_secs(1), 2),
             periodic_gossip: every(gossip, 3),
         }
@@ -128,23 +130,26 @@ pub struct GossipEncryption {
 pub enum GossipEvent {
     /// A member's state changed.
     Member(Change, Member),
-    /// Other members declared this node dead. It has rejoined with a new identity and kept its data.
+    /// Other members declared this node dead. It has rejoined with a new identity and kept its
+    /// data.
     Renewed,
-    /// The process stalled for the given duration. All gossip timers were postponed by the same duration.
+    /// The process stalled for the given duration. All gossip timers were postponed by the same
+    /// duration.
     Stalled(Duration),
     /// A live member at the given address has the same node ID as this node.
     IdConflict(SocketAddr),
-    /// A datagram from the given address was dropped, because the sender uses a different replication factor.
+    /// A datagram from the given address was dropped, because the sender uses a different
+    /// replication factor.
     Incompatible(SocketAddr),
     /// No member responds over UDP, although some members are still reachable over TCP.
     UdpLost,
     /// Members are responding over UDP again.
     UdpRestored,
-    /// The member at the given address responds over TCP but not over UDP. It remains a suspect instead of
-    /// being declared dead.
+    /// The member at the given address responds over TCP but not over UDP. It remains a suspect
+    /// instead of being declared dead.
     Silent(SocketAddr),
-    /// The node at `address` echoed a challenge (a test datagram with a nonce), so UDP works in both
-    /// directions.
+    /// The node at `address` echoed a challenge (a test datagram with a nonce), so UDP works in
+    /// both directions.
     Echoed {
         /// The node's advertised address.
         address: SocketAddr,
@@ -192,8 +197,8 @@ impl Gossip {
         &self.identity
     }
 
-    /// Returns whether datagrams are encrypted. Encrypted datagrams are rejected if their timestamp is too
-    /// far from the receiver's clock, to prevent replay attacks.
+    /// Returns whether datagrams are encrypted. Encrypted datagrams are rejected if their timestamp
+    /// is too far from the receiver's clock, to prevent replay attacks.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
         self.is_encrypted
@@ -211,8 +216,8 @@ impl Gossip {
         self.events.subscribe()
     }
 
-    /// Sends a join request (an *announcement*) to each of the given addresses. The requests are repeated as
-    /// long as this node has no peers.
+    /// Sends a join request (an *announcement*) to each of the given addresses. The requests are
+    /// repeated as long as this node has no peers.
     pub async fn announce(&self, addresses: Vec<SocketAddr>) {
         self.send(Command::Announce(addresses)).await;
     }
@@ -229,8 +234,8 @@ impl Gossip {
         list.await.unwrap_or_default()
     }
 
-    /// Checks whether datagrams can reach `address` and come back. Tries both small and maximum-size
-    /// datagrams, and takes at most 600 ms.
+    /// Checks whether datagrams can reach `address` and come back. Tries both small and
+    /// maximum-size datagrams, and takes at most 600 ms.
     pub async fn check_path(&self, address: SocketAddr) -> PathStatus {
         let (mut events, mut status) = (self.events.subscribe(), PathStatus::Blocked);
         for _ in 0..PATH_CHECK_ATTEMPTS {
@@ -262,24 +267,24 @@ impl Gossip {
         status
     }
 
-    /// Returns the size in bytes of the largest challenge recently received from `address`, or zero if there
-    /// was none. A challenge is a test datagram that the receiver must echo.
+    /// Returns the size in bytes of the largest challenge recently received from `address`, or zero
+    /// if there was none. A challenge is a test datagram that the receiver must echo.
     pub async fn largest_challenge_from(&self, address: SocketAddr) -> usize {
         let (reply, bytes) = oneshot::channel();
         self.send(Command::LargestChallenge(address, reply)).await;
         bytes.await.unwrap_or(0)
     }
 
-    /// Removes a dead member from the membership view on all nodes, without waiting for it to expire. Returns
-    /// `false` if `node_id` is unknown or still alive.
+    /// Removes a dead member from the membership view on all nodes, without waiting for it to
+    /// expire. Returns `false` if `node_id` is unknown or still alive.
     pub async fn forget(&self, node_id: NodeId) -> bool {
         let (reply, done) = oneshot::channel();
         self.send(Command::Forget(node_id, reply)).await;
         done.await.unwrap_or(false)
     }
 
-    /// Announces that this node is leaving and is about to hand off its data. The node keeps participating in
-    /// gossip.
+    /// Announces that this node is leaving and is about to hand off its data. The node keeps
+    /// participating in gossip.
     pub async fn withdraw(&self) {
         self.send(Command::Withdraw).await;
     }
@@ -288,19 +293,20 @@ impl Gossip {
     pub async fn leave(&self) {
         let (reply, done) = oneshot::channel();
         self.send(Command::Leave(reply)).await;
-        // Ignore the error. It means that the gossip task has already exited, so no leave notice can be sent.
+        // Ignore the error. It means that the gossip task has already exited, so no leave notice
+        // can be sent.
         let _ = done.await;
     }
 
     async fn send(&self, command: Command) {
-        // Ignore the error. Sending fails only if the gossip task has exited, and in that case the process
-        // exits too.
+        // Ignore the error. Sending fails only if the gossip task has exited, and in that case the
+        // process exits too.
         let _ = self.commands.send(command).await;
     }
 }
 
-/// Decodes a member list and returns the identities of its live members. The list is not merged into this
-/// node's view.
+/// Decodes a member list and returns the identities of its live members. The list is not merged
+/// into this node's view.
 ///
 /// # Errors
 /// Returns [`CodecError`] if `list` is not a valid member list.

@@ -1,14 +1,15 @@
 //! The gossip state machine, which wraps foca and adds shoal's extensions to SWIM.
 //!
-//! Foca is the external crate that implements SWIM. The state machine passes datagrams to foca and runs
-//! foca's timers.
+//! Foca is the external crate that implements SWIM. The state machine passes datagrams to foca and
+//! runs foca's timers.
 //!
-//! The inputs are datagrams, commands and the current time; the outputs are datagrams, events and the
-//! membership view. The state machine performs no I/O, so a test can run a whole cluster without sockets.
+//! The inputs are datagrams, commands and the current time; the outputs are datagrams, events and
+//! the membership view. The state machine performs no I/O, so a test can run a whole cluster
+//! without sockets.
 //!
-//! Invariant: [`Machine::refresh`] updates the view after every input. A member is live in the view if foca
-//! lists it as alive or suspect. A member reported dead may also stay live briefly, so that it has time to
-//! refute the report.
+//! Invariant: [`Machine::refresh`] updates the view after every input. A member is live in the view
+//! if foca lists it as alive or suspect. A member reported dead may also stay live briefly, so that
+//! it has time to refute the report.
 
 mod announce;
 mod inbound;
@@ -38,21 +39,23 @@ use super::timers::Timers;
 use super::{GossipConfig, GossipEvent};
 use crate::Members;
 
-/// How early a timer may fire if the gossip task is already awake. Timers with nearby deadlines then fire
-/// together, instead of waking the task separately.
+/// How early a timer may fire if the gossip task is already awake. Timers with nearby deadlines
+/// then fire together, instead of waking the task separately.
 const TIMER_SLACK: Duration = Duration::from_millis(5);
-/// How often this node tries to contact seeds and former members while foca is idle, that is, not probing or
-/// gossiping. For example, foca is idle when this node has no peers.
+/// How often this node tries to contact seeds and former members while foca is idle, that is, not
+/// probing or gossiping. For example, foca is idle when this node has no peers.
 const WATCHDOG_PERIOD: Duration = Duration::from_secs(1);
-/// Maximum number of seeds to contact in one attempt to join or rejoin the cluster. The same limit applies
-/// separately to former members.
+/// Maximum number of seeds to contact in one attempt to join or rejoin the cluster. The same limit
+/// applies separately to former members.
 const WATCHDOG_TARGETS_MAX: usize = 16;
-/// Interval between attempts to reconnect to a dead member, cycling through `Machine::lost`. These attempts
-/// are needed because foca stops its own after one hour.
+/// Interval between attempts to reconnect to a dead member, cycling through `Machine::lost`. These
+/// attempts are needed because foca stops its own after one hour.
 const LOST_PERIOD: Duration = Duration::from_secs(30);
-/// Passed to `collect_output` as `step` when foca starts a probe, so that the outgoing ping is recorded.
+/// Passed to `collect_output` as `step` when foca starts a probe, so that the outgoing ping is
+/// recorded.
 const PROBE: &str = "probe";
-/// If the gossip task wakes up at least this long after its deadline, assume that the process stalled.
+/// If the gossip task wakes up at least this long after its deadline, assume that the process
+/// stalled.
 pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(150);
 
 /// The current time on each of the node's clocks.
@@ -92,8 +95,9 @@ pub(super) struct Machine {
     view_hash: Option<u64>,
     seeds: Vec<SocketAddr>,
     watchdog_at: Instant,
-    /// Addresses of the last [`WATCHDOG_TARGETS_MAX`] members that were declared dead and have not rejoined.
-    /// After a long network partition, these addresses may be the only way to reach the other side.
+    /// Addresses of the last [`WATCHDOG_TARGETS_MAX`] members that were declared dead and have not
+    /// rejoined. After a long network partition, these addresses may be the only way to reach the
+    /// other side.
     lost: VecDeque<SocketAddr>,
     lost_at: Instant,
     /// Whether foca is running its periodic probes and gossip. If `false`, foca is idle.
@@ -162,7 +166,8 @@ impl Machine {
     /// Processes an incoming datagram.
     ///
     /// # Errors
-    /// Returns [`Rejected`] if the envelope is invalid. The protocol state is unchanged in that case.
+    /// Returns [`Rejected`] if the envelope is invalid. The protocol state is unchanged in that
+    /// case.
     pub(super) fn receive(&mut self, datagram: &[u8], now: ClockReading) -> Result<(), Rejected> {
         let mut payload = std::mem::take(&mut self.payload_buffer);
         let result = self.envelope.decode(datagram, now.wall, &mut payload);
@@ -173,8 +178,8 @@ impl Machine {
         result
     }
 
-    /// Postpones all deadlines by `lateness` after this process stalled. Otherwise probes would time out
-    /// because of the stall, and healthy members would become suspects.
+    /// Postpones all deadlines by `lateness` after this process stalled. Otherwise probes would
+    /// time out because of the stall, and healthy members would become suspects.
     pub(super) fn postpone_deadlines(&mut self, lateness: Duration) {
         self.timers.shift(lateness);
         self.watchdog_at += lateness;
@@ -209,17 +214,17 @@ impl Machine {
                 step = PROBE;
             }
             Timer::SendIndirectProbe { .. } => self.challenge_other_members(now),
-            // The suspect still responds over TCP, so it is alive even though it has not refuted the
-            // suspicion over UDP. Drop the timer, so that foca does not declare the suspect dead. If the
-            // suspect dies later, the next failed probe starts a new timer.
+            // The suspect still responds over TCP, so it is alive even though it has not refuted
+            // the suspicion over UDP. Drop the timer, so that foca does not declare the suspect
+            // dead. If the suspect dies later, the next failed probe starts a new timer.
             Timer::ChangeSuspectToDown { member_id, .. }
                 if self.health.is_alive(member_id.address)
                     && !shoal_types::is_injected("silent-is-dead") =>
             {
                 return self.events.push(GossipEvent::Silent(member_id.address));
             }
-            // Pass all other timers to foca unchanged. In particular, if a suspect does not respond over TCP
-            // either, its timer fires and foca declares it dead.
+            // Pass all other timers to foca unchanged. In particular, if a suspect does not respond
+            // over TCP either, its timer fires and foca declares it dead.
             _ => {}
         }
         let result = self.foca.handle_timer(timer, &mut self.runtime);
@@ -229,8 +234,8 @@ impl Machine {
     pub(super) fn list(&self) -> Vec<u8> {
         let mut members = vec![foca::Member::alive(self.foca.identity().clone())];
         members.extend(self.foca.iter_membership_state().cloned());
-        // There may be many dead members. Sort them last, so that they are dropped first if the list has to
-        // be truncated.
+        // There may be many dead members. Sort them last, so that they are dropped first if the
+        // list has to be truncated.
         members.sort_by_key(|member| member.state() == State::Down);
         codec::encode_list(&members).unwrap_or_default()
     }
@@ -244,8 +249,8 @@ impl Machine {
             Err(error) => return debug!(%error, "ignoring invalid member list"),
         };
         let me = self.foca.identity();
-        // While this node receives no UDP responses, do not refute a peer's suspicion of it. This node would
-        // only fail the next probe, and flap between healthy and suspect.
+        // While this node receives no UDP responses, do not refute a peer's suspicion of it. This
+        // node would only fail the next probe, and flap between healthy and suspect.
         if self.health.is_isolated() {
             members.retain(|member| member.id() != me || member.state() != State::Suspect);
         }
@@ -253,9 +258,9 @@ impl Machine {
             .iter()
             .map(foca::Member::id)
             .filter(|id| id.address == me.address && id.boot_id != me.boot_id);
-        // For each address, peers keep only the identity with the highest epoch (initially the process start
-        // time). If the clock was set back, an earlier process at our address may outrank us. In that case,
-        // switch to a higher epoch.
+        // For each address, peers keep only the identity with the highest epoch (initially the
+        // process start time). If the clock was set back, an earlier process at our address may
+        // outrank us. In that case, switch to a higher epoch.
         if let Some(epoch) = previous
             .map(|id| id.epoch)
             .max()
@@ -266,8 +271,8 @@ impl Machine {
                 .change_identity(me.superseding(epoch), &mut self.runtime);
             self.collect_output("supersede previous identity", result, now);
         }
-        // Foca deletes a dead member after an hour, but the peer may still list it. To avoid adding it back,
-        // ignore dead members that foca does not know.
+        // Foca deletes a dead member after an hour, but the peer may still list it. To avoid adding
+        // it back, ignore dead members that foca does not know.
         let mut known: BTreeSet<SocketAddr> = BTreeSet::from([self.foca.identity().address]);
         known.extend(
             self.foca
@@ -282,8 +287,8 @@ impl Machine {
         self.collect_output("member list", result, now);
     }
 
-    /// Removes a dead member from the membership view on all nodes. Returns `false` if `node_id` is unknown
-    /// or still alive.
+    /// Removes a dead member from the membership view on all nodes. Returns `false` if `node_id` is
+    /// unknown or still alive.
     pub(super) fn forget(&mut self, node_id: &NodeId, now: ClockReading) -> bool {
         let dead = |members: &Members| {
             members
@@ -315,7 +320,8 @@ impl Machine {
         self.resume_probing(now);
     }
 
-    /// Tells a few randomly chosen members that this node has left. Call it repeatedly to reach more members.
+    /// Tells a few randomly chosen members that this node has left. Call it repeatedly to reach
+    /// more members.
     pub(super) fn leave(&mut self, now: ClockReading) {
         let me = self.foca.identity().clone();
         let result = if self.has_left {
@@ -331,8 +337,9 @@ impl Machine {
         self.has_left = true;
     }
 
-    /// Returns `true` if `timer` is the timeout of a suspicion that has ended, for example by being refuted.
-    /// The caller must drop such a timer: it would make foca tell a healthy member that it is down.
+    /// Returns `true` if `timer` is the timeout of a suspicion that has ended, for example by being
+    /// refuted. The caller must drop such a timer: it would make foca tell a healthy member that it
+    /// is down.
     fn is_refuted(&self, timer: &Timer<Identity>) -> bool {
         let Timer::ChangeSuspectToDown {
             member_id,
@@ -369,7 +376,8 @@ impl Machine {
         self.outbox.push((to, datagram));
     }
 
-    /// Collects the datagrams, timers and notifications produced by one call to foca. `step` names the call.
+    /// Collects the datagrams, timers and notifications produced by one call to foca. `step` names
+    /// the call.
     fn collect_output(&mut self, step: &str, result: Result<(), foca::Error>, now: ClockReading) {
         if let Err(error) = result {
             debug!(%error, step, "gossip step failed");

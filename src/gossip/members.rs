@@ -1,9 +1,9 @@
 //! The membership view: the known nodes, their addresses and their status.
 //!
-//! The failure detector (SWIM; Das, Gupta and Motivala 2002) supplies the set of active members. This module
-//! compares successive snapshots of that set and reports the changes. Dead members stay in the view for
-//! [`Members::DEAD_VISIBLE_MS`]. Invariant: each node ID appears only once in the view, even if several
-//! processes use the same ID.
+//! The failure detector (SWIM; Das, Gupta and Motivala 2002) supplies the set of active members.
+//! This module compares successive snapshots of that set and reports the changes. Dead members stay
+//! in the view for [`Members::DEAD_VISIBLE_MS`]. Invariant: each node ID appears only once in the
+//! view, even if several processes use the same ID.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,7 +19,8 @@ pub enum Status {
     Healthy,
     /// The member missed a probe but still owns its slots.
     Suspect,
-    /// The member was declared dead and owns no hash slots. It stays in the member list for a limited time.
+    /// The member was declared dead and owns no hash slots. It stays in the member list for a
+    /// limited time.
     Unhealthy,
 }
 
@@ -44,8 +45,8 @@ pub struct Member {
     pub address: SocketAddr,
     /// The member's zone. It can change only with the boot ID.
     pub zone: Zone,
-    /// The boot ID, which distinguishes successive processes at the same address. Boot IDs are ordered by
-    /// start time.
+    /// The boot ID, which distinguishes successive processes at the same address. Boot IDs are
+    /// ordered by start time.
     pub boot_id: u64,
     /// The member's current status.
     pub status: Status,
@@ -77,8 +78,8 @@ pub enum Absence {
     Left,
     /// The member was declared dead.
     Dead,
-    /// The member was reported dead, but still responds over TCP. It keeps its previous status for a grace
-    /// period.
+    /// The member was reported dead, but still responds over TCP. It keeps its previous status for
+    /// a grace period.
     Unconfirmed,
 }
 
@@ -165,8 +166,8 @@ impl Members {
         self.live().filter(|member| member.node_id != self.me)
     }
 
-    /// Returns the nodes that are handing off their records before they exit. These nodes no longer count as
-    /// members.
+    /// Returns the nodes that are handing off their records before they exit. These nodes no longer
+    /// count as members.
     #[must_use]
     pub fn leaving(&self) -> &BTreeMap<NodeId, ActiveMember> {
         &self.leaving
@@ -191,11 +192,12 @@ impl Members {
         }
     }
 
-    /// Updates the view from `active`, a snapshot of all alive and suspect peers. Returns the changes since
-    /// the previous snapshot.
+    /// Updates the view from `active`, a snapshot of all alive and suspect peers. Returns the
+    /// changes since the previous snapshot.
     ///
-    /// If a known member is missing from `active`, the `absence` callback supplies the reason. If two peers
-    /// have the same node ID, the one that started first is kept, so that all nodes make the same choice.
+    /// If a known member is missing from `active`, the `absence` callback supplies the reason. If
+    /// two peers have the same node ID, the one that started first is kept, so that all nodes make
+    /// the same choice.
     pub fn observe(
         &mut self,
         active: impl IntoIterator<Item = ActiveMember>,

@@ -1,9 +1,9 @@
 //! Path validation, which checks that datagrams get through to an address and back.
 //!
-//! The design follows QUIC (RFC 9000, section 8.2). A challenge carries a nonce, and the response echoes it.
-//! The response is the same size as the challenge, which prevents amplification attacks. This module performs
-//! no I/O. Invariant: an address counts as validated only after echoing a nonce, and only until that nonce is
-//! [`VALID_FOR`] old.
+//! The design follows QUIC (RFC 9000, section 8.2). A challenge carries a nonce, and the response
+//! echoes it. The response is the same size as the challenge, which prevents amplification attacks.
+//! This module performs no I/O. Invariant: an address counts as validated only after echoing a
+//! nonce, and only until that nonce is [`VALID_FOR`] old.
 
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
@@ -17,21 +17,21 @@ use tokio::time::Instant;
 
 use super::codec::{decode_item, encode_item};
 
-/// First byte of a path validation message. It distinguishes these messages from foca messages, which start
-/// with 0 or 1 (the address family tag).
+/// First byte of a path validation message. It distinguishes these messages from foca messages,
+/// which start with 0 or 1 (the address family tag).
 const MARKER: u8 = 0xFF;
 /// How long an address can stay validated, counted from when its nonce was first sent.
 ///
-/// The time is short, so that validation normally expires before a member is declared dead. To rejoin, the
-/// member then has to echo a new nonce, which proves that it can receive datagrams.
+/// The time is short, so that validation normally expires before a member is declared dead. To
+/// rejoin, the member then has to echo a new nonce, which proves that it can receive datagrams.
 const VALID_FOR: Duration = Duration::from_secs(1);
 /// How long `largest_challenge_from` remembers a received challenge (echo request).
 const CHALLENGE_RETENTION: Duration = Duration::from_secs(3);
-/// After a new nonce is sent to an address, datagrams from that address trigger no further challenge (echo
-/// request) for this long.
+/// After a new nonce is sent to an address, datagrams from that address trigger no further
+/// challenge (echo request) for this long.
 const CHALLENGE_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of tracked addresses. The limit is needed because an attacker can spoof any number of
-/// addresses. The least recently used address is evicted first.
+/// Maximum number of tracked addresses. The limit is needed because an attacker can spoof any
+/// number of addresses. The least recently used address is evicted first.
 const PATHS_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("capacity should be nonzero");
 /// Maximum number of datagrams buffered per address while its validation is pending.
 const BUFFERED_MAX: usize = 4;
@@ -58,8 +58,8 @@ impl Message {
         (*marker == MARKER).then(|| decode_item(message).ok())?
     }
 
-    /// Encodes the message and pads it to a length of `bytes`. Returns `None` if the message is longer than
-    /// that.
+    /// Encodes the message and pads it to a length of `bytes`. Returns `None` if the message is
+    /// longer than that.
     fn encode(&self, bytes: usize) -> Option<Vec<u8>> {
         let mut payload = vec![MARKER];
         payload.extend(encode_item(self).ok()?);
@@ -77,7 +77,8 @@ pub(super) struct PathOutcome {
     pub(super) response: Option<(SocketAddr, Vec<u8>)>,
     /// The address that has just been validated.
     pub(super) valid: Option<SocketAddr>,
-    /// The datagrams that were buffered until the sender's address was validated. They can now be processed.
+    /// The datagrams that were buffered until the sender's address was validated. They can now be
+    /// processed.
     pub(super) released: Vec<Vec<u8>>,
 }
 
@@ -86,8 +87,8 @@ struct Path {
     challenged: Option<(Instant, u64)>,
     is_valid: bool,
     buffered: Vec<Vec<u8>>,
-    /// Recent challenges (echo requests) from this address: when the last one arrived, and the size of the
-    /// largest one in bytes.
+    /// Recent challenges (echo requests) from this address: when the last one arrived, and the size
+    /// of the largest one in bytes.
     received: Option<(Instant, usize)>,
 }
 
@@ -103,8 +104,8 @@ impl Path {
     }
 }
 
-/// The path validation state of each recently seen address. An address is added when this node sends a
-/// challenge to it, receives a challenge from it, or buffers a datagram from it.
+/// The path validation state of each recently seen address. An address is added when this node
+/// sends a challenge to it, receives a challenge from it, or buffers a datagram from it.
 #[derive(Debug)]
 pub(super) struct Paths {
     paths: LruCache<SocketAddr, Path>,
@@ -119,8 +120,8 @@ impl Paths {
         }
     }
 
-    /// Builds a challenge, which asks the node at `to` to echo a nonce back to `me`. If `bytes` is set, the
-    /// challenge is padded to that size.
+    /// Builds a challenge, which asks the node at `to` to echo a nonce back to `me`. If `bytes` is
+    /// set, the challenge is padded to that size.
     pub(super) fn challenge(
         &mut self,
         to: SocketAddr,
@@ -139,16 +140,19 @@ impl Paths {
             nonce,
             from: me,
         };
-        // Add one byte for the marker, and two bytes of padding so that the response fits. The response must
-        // not be larger than the challenge, but the peer's port can take two more bytes to encode than ours.
+        // Add one byte for the marker, and two bytes of padding so that the response fits. The
+        // response must not be larger than the challenge, but the peer's port can take two more
+        // bytes to encode than ours.
         let shortest = || 3 + encode_item(&message).map_or(0, |bytes| bytes.len());
         message.encode(bytes.unwrap_or_else(shortest))
     }
 
-    /// Buffers a datagram until its source address is validated, and returns a challenge to send there.
+    /// Buffers a datagram until its source address is validated, and returns a challenge to send
+    /// there.
     ///
-    /// Returns `None` if the address was just challenged, or if the challenge would be larger than the
-    /// datagram. A larger reply would let an attacker amplify traffic by spoofing the source address.
+    /// Returns `None` if the address was just challenged, or if the challenge would be larger than
+    /// the datagram. A larger reply would let an attacker amplify traffic by spoofing the source
+    /// address.
     pub(super) fn buffer(
         &mut self,
         datagram: &[u8],
@@ -178,8 +182,8 @@ impl Paths {
             .is_some_and(|path| path.is_valid(now))
     }
 
-    /// Returns the size in bytes of the largest challenge (echo request) recently received from `address`, or
-    /// zero if there was none.
+    /// Returns the size in bytes of the largest challenge (echo request) recently received from
+    /// `address`, or zero if there was none.
     pub(super) fn largest_challenge_from(&self, address: SocketAddr, now: Instant) -> usize {
         let received = self.paths.peek(&address).and_then(|path| path.received);
         received
@@ -187,8 +191,8 @@ impl Paths {
             .map_or(0, |(_, bytes)| bytes)
     }
 
-    /// Handles a path validation challenge or response. `bytes` is the size of `message` as received,
-    /// including padding.
+    /// Handles a path validation challenge or response. `bytes` is the size of `message` as
+    /// received, including padding.
     pub(super) fn handle(
         &mut self,
         message: &Message,

@@ -1,4 +1,5 @@
-//! Deterministic tests that run clusters of [`Machine`]s on a simulated network, without sockets or sleeps.
+//! Deterministic tests that run clusters of [`Machine`]s on a simulated network, without sockets or
+//! sleeps.
 
 mod deaths;
 mod large;
@@ -48,7 +49,8 @@ struct World {
     sent: u64,
     /// Maximum delay of a datagram, as a multiple of the base latency.
     max_latency_factor: u64,
-    /// Blocked `(from, to)` port pairs. Datagrams sent from the first port to the second are dropped.
+    /// Blocked `(from, to)` port pairs. Datagrams sent from the first port to the second are
+    /// dropped.
     blocked: HashSet<(u16, u16)>,
     /// State of the TCP links between nodes, consulted by the liveness checks.
     links: Arc<Mutex<Links>>,
@@ -93,8 +95,8 @@ impl World {
         for port in 1..=count {
             world.start_node(port, 0);
             world.with(port, |machine, now| machine.announce(&[address(1)], now));
-            // Start the nodes in batches of 100, because the seed node can validate only a limited number of
-            // new addresses at a time (`PATHS_MAX`).
+            // Start the nodes in batches of 100, because the seed node can validate only a limited
+            // number of new addresses at a time (`PATHS_MAX`).
             if port % 100 == 0 {
                 world.run(Duration::from_millis(100));
             }
@@ -183,7 +185,8 @@ impl World {
         self.links.lock().blocked.clone_from(&self.blocked);
     }
 
-    /// Drops the datagrams sent from `senders` to `port`. TCP and the reverse direction are unaffected.
+    /// Drops the datagrams sent from `senders` to `port`. TCP and the reverse direction are
+    /// unaffected.
     fn drop_inbound(&mut self, port: u16, senders: impl IntoIterator<Item = u16>) {
         self.blocked
             .extend(senders.into_iter().map(|other| (other, port)));
@@ -207,8 +210,8 @@ impl World {
         self.links.lock().running.remove(&port);
     }
 
-    /// Mimics the driver after a stall: postpones the deadlines, processes pending datagrams, then runs the
-    /// timers.
+    /// Mimics the driver after a stall: postpones the deadlines, processes pending datagrams, then
+    /// runs the timers.
     fn resume(&mut self, port: u16) {
         let now = self.clock();
         let arrived: Vec<_> = self

@@ -1,8 +1,8 @@
 //! A priority queue for foca's timers.
 //!
-//! The caller supplies the current time. Invariant: timers fire in deadline order. Ties are broken by foca's
-//! `Ord` for `Timer`, then by submission order. Foca's order puts the current probe's indirect pings before
-//! the start of the next probe.
+//! The caller supplies the current time. Invariant: timers fire in deadline order. Ties are broken
+//! by foca's `Ord` for `Timer`, then by submission order. Foca's order puts the current probe's
+//! indirect pings before the start of the next probe.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -1,8 +1,8 @@
-//! Determines which credential a path requires, and extracts that credential from the request headers.
-//! [`crate::edge`] then validates it.
+//! Determines which credential a path requires, and extracts that credential from the request
+//! headers. [`crate::edge`] then validates it.
 //!
-//! A malicious web page could make a browser send requests that need no credential. This module rejects such
-//! cross-site requests.
+//! A malicious web page could make a browser send requests that need no credential. This module
+//! rejects such cross-site requests.
 //!
 //! Invariant: a path is public only if this module explicitly lists it as public.
 
@@ -35,8 +35,8 @@ pub(super) struct AccessRules {
     hosts: AllowedHosts,
     keyring: SharedKeyring,
     replays: Mutex<ReplayGuard>,
-    /// Rejects replays of requests that carry an encrypted API key. Each API key (indexed by its hash) has
-    /// its own nonce cache, so that one client cannot fill the cache for all others.
+    /// Rejects replays of requests that carry an encrypted API key. Each API key (indexed by its
+    /// hash) has its own nonce cache, so that one client cannot fill the cache for all others.
     key_replays: Mutex<BTreeMap<Hash, ReplayGuard>>,
 }
 
@@ -47,13 +47,14 @@ pub(super) enum Admitted {
     Public,
     /// The request runs with the permissions of this principal.
     As(Principal),
-    /// A member signed the request. Holds the body hash that the signature covers. The caller must still
-    /// check the actual body against this hash.
+    /// A member signed the request. Holds the body hash that the signature covers. The caller must
+    /// still check the actual body against this hash.
     Signed(Hash),
 }
 
 impl AccessRules {
-    /// Creates the access rules. `hosts` lists the host names allowed for requests that need no credential.
+    /// Creates the access rules. `hosts` lists the host names allowed for requests that need no
+    /// credential.
     pub(super) fn new(
         security: &Security,
         cluster: &str,
@@ -115,7 +116,8 @@ impl AccessRules {
         let principal = if path.starts_with(PREFIX) {
             client()?
         } else if path == crate::link::PATH && self.keyring.is_some() {
-            // The link handshake authenticates the peer, so the upgrade request needs no credential.
+            // The link handshake authenticates the peer, so the upgrade request needs no
+            // credential.
             return Ok(Admitted::Public);
         } else if path.starts_with("/internal/") {
             match &self.keyring {
@@ -138,8 +140,8 @@ impl AccessRules {
         Ok(Admitted::As(principal))
     }
 
-    /// Decrypts the API key in the `Authorization` header. Returns `None` if the header does not hold an
-    /// encrypted key. The `encrypted_key` module describes the scheme.
+    /// Decrypts the API key in the `Authorization` header. Returns `None` if the header does not
+    /// hold an encrypted key. The `encrypted_key` module describes the scheme.
     fn decrypt_api_key<B>(
         &self,
         request: &Request<B>,
@@ -158,8 +160,8 @@ impl AccessRules {
             (self.node_id.as_str(), request.method().as_str(), target),
             |first| edge.authorizer.hash_by_prefix(&first),
         );
-        // If decryption fails, return an empty API key, which matches no client. This is not an error yet: a
-        // node without API keys may still serve the request.
+        // If decryption fails, return an empty API key, which matches no client. This is not an
+        // error yet: a node without API keys may still serve the request.
         let Some((api_key, at_ms, nonce)) = decrypted else {
             return Ok(Some(String::new()));
         };
@@ -200,11 +202,11 @@ impl AccessRules {
 
     /// Rejects cross-site browser requests. Called only for requests that need no credential.
     ///
-    /// A malicious web page can make a browser send requests to this node. The attack shows up as an
-    /// unexpected `Host` (DNS rebinding) or `Origin` (CSRF).
+    /// A malicious web page can make a browser send requests to this node. The attack shows up as
+    /// an unexpected `Host` (DNS rebinding) or `Origin` (CSRF).
     ///
-    /// Another member's address is allowed as the `Origin`, so that its web console can switch to this node
-    /// if that member goes down.
+    /// Another member's address is allowed as the `Origin`, so that its web console can switch to
+    /// this node if that member goes down.
     fn check_site(&self, fields: &Fields<'_>, edge: &Edge) -> Result<(), ApiError> {
         if let Some(host) = fields.host.filter(|host| !self.hosts.allows(*host)) {
             return Err(ApiError::forbidden(format!(
@@ -230,8 +232,8 @@ fn credential<'a>(fields: &Fields<'a>, scheme: &str) -> Option<&'a str> {
         .then_some(token.trim())
 }
 
-/// Whether a browser sent the request on behalf of another site. Uses `Sec-Fetch-Site` (W3C Fetch Metadata)
-/// if present, and `Origin` (RFC 6454) otherwise. Only browsers send these headers.
+/// Whether a browser sent the request on behalf of another site. Uses `Sec-Fetch-Site` (W3C Fetch
+/// Metadata) if present, and `Origin` (RFC 6454) otherwise. Only browsers send these headers.
 fn is_cross_site(fields: &Fields<'_>) -> bool {
     if let Some(site) = fields.fetch_site {
         return site != "same-origin" && site != "none";

@@ -53,8 +53,8 @@ pub(crate) fn batch(bytes: &[u8]) {
     }
 }
 
-/// Fuzzes key and header parsing. The first input line is the path, and each following line is a header
-/// value.
+/// Fuzzes key and header parsing. The first input line is the path, and each following line is a
+/// header value.
 pub(crate) fn request(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let mut lines = text.split('\n');

@@ -1,9 +1,10 @@
 //! Request header validation common to all paths, per RFC 9110 and RFC 9112. See `docs/http.md`.
 //!
-//! If a header affects the meaning of a request, either the handler honors the header or this module rejects
-//! the request.
+//! If a header affects the meaning of a request, either the handler honors the header or this
+//! module rejects the request.
 //!
-//! Invariant: a validated request has one `Host`, an unambiguous body length, and no content encoding.
+//! Invariant: a validated request has one `Host`, an unambiguous body length, and no content
+//! encoding.
 
 use hyper::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LANGUAGE, CONTENT_RANGE,
@@ -23,8 +24,8 @@ const CONTINUE: &str = "100-continue";
 /// Sent by browsers to indicate whether a request is cross-site.
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// The request headers that authentication and other later steps need. Validation collects them in one pass,
-/// to avoid repeated hash lookups.
+/// The request headers that authentication and other later steps need. Validation collects them in
+/// one pass, to avoid repeated hash lookups.
 #[derive(Default)]
 pub(super) struct Fields<'a> {
     /// The request's host. Only an HTTP/1.0 request may omit it.
@@ -36,14 +37,15 @@ pub(super) struct Fields<'a> {
     pub(super) has_transfer_coding: bool,
 }
 
-/// Validates the request line and headers, and returns the headers that are needed to process the request.
+/// Validates the request line and headers, and returns the headers that are needed to process the
+/// request.
 ///
 /// # Errors
 /// 400, 406, 415, 417 or 501. The error message lists the supported values.
 pub(super) fn check<B>(request: &Request<B>) -> Result<Fields<'_>, ApiError> {
     let headers = request.headers();
-    // Most requests have only a few headers, so one pass over all of them is cheaper than a lookup for each
-    // name.
+    // Most requests have only a few headers, so one pass over all of them is cheaper than a lookup
+    // for each name.
     let (mut fields, mut host, mut has_accepted_codings) = (Fields::default(), None, false);
     let has_content = matches!(*request.method(), Method::PUT | Method::POST);
     for (name, value) in headers {
@@ -66,7 +68,8 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<Fields<'_>, ApiError> {
                     "Content-Language is not supported: only Content-Type is stored with a value";
                 return Err(ApiError::unsupported(reason, None));
             }
-            // Repeated `Accept-Encoding` headers form one list, so check them together after the loop.
+            // Repeated `Accept-Encoding` headers form one list, so check them together after the
+            // loop.
             ACCEPT_ENCODING => has_accepted_codings = true,
             _ if *name == KEY_HEADER => fields.api_key = Some(value),
             _ if *name == FETCH_SITE => fields.fetch_site = Some(value),
@@ -121,8 +124,8 @@ fn bad_host(sent: impl AsRef<[u8]>) -> ApiError {
     ))
 }
 
-/// Rejects any `Transfer-Encoding` other than `chunked`, the only one that the node can decode. If the node
-/// accepted `gzip`, for example, it would store the compressed bytes as the value.
+/// Rejects any `Transfer-Encoding` other than `chunked`, the only one that the node can decode. If
+/// the node accepted `gzip`, for example, it would store the compressed bytes as the value.
 fn check_transfer_coding(value: &HeaderValue) -> Result<(), ApiError> {
     let text = value.to_str().unwrap_or_default();
     let codings: Vec<&str> = text
@@ -158,8 +161,8 @@ fn check_expectation(value: &HeaderValue) -> Result<(), ApiError> {
     )))
 }
 
-/// Rejects any `Content-Encoding` other than `identity`. The store does not keep a value's encoding, so an
-/// encoded value would later be returned without its `Content-Encoding` header.
+/// Rejects any `Content-Encoding` other than `identity`. The store does not keep a value's
+/// encoding, so an encoded value would later be returned without its `Content-Encoding` header.
 fn check_content_coding(value: &HeaderValue) -> Result<(), ApiError> {
     let text = value.to_str().unwrap_or("?");
     let mut codings = text
@@ -191,7 +194,8 @@ fn check_identity(headers: &HeaderMap) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Rejects a request that repeats a single-valued header, because it would be ambiguous which value applies.
+/// Rejects a request that repeats a single-valued header, because it would be ambiguous which value
+/// applies.
 fn check_duplicates(headers: &HeaderMap) -> Result<(), ApiError> {
     const SINGLE: [HeaderName; 8] = [
         HOST,
@@ -211,8 +215,8 @@ fn check_duplicates(headers: &HeaderMap) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Checks that the request target is a path or an absolute URI (RFC 9112, section 3.2). The other target
-/// forms are used only by `CONNECT` and `OPTIONS *`, which are not supported.
+/// Checks that the request target is a path or an absolute URI (RFC 9112, section 3.2). The other
+/// target forms are used only by `CONNECT` and `OPTIONS *`, which are not supported.
 fn check_target<B>(request: &Request<B>) -> Result<(), ApiError> {
     let (target, method) = (request.uri(), request.method());
     if *method == Method::CONNECT || (*method == Method::OPTIONS && target.path() == "*") {

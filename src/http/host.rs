@@ -1,9 +1,10 @@
-//! Parses the `Host` of a request (RFC 9110 section 7.2, RFC 9112 section 3.2) and checks it against the
-//! node's allowed host names.
+//! Parses the `Host` of a request (RFC 9110 section 7.2, RFC 9112 section 3.2) and checks it
+//! against the node's allowed host names.
 //!
-//! The check defends against DNS rebinding. In this attack, the attacker's domain resolves to the node's
-//! address, so a browser treats the node as having the same origin as the attacker's page. The node can
-//! detect the attack only from the `Host` header, which contains the attacker's domain.
+//! The check defends against DNS rebinding. In this attack, the attacker's domain resolves to the
+//! node's address, so a browser treats the node as having the same origin as the attacker's page.
+//! The node can detect the attack only from the `Host` header, which contains the attacker's
+//! domain.
 //!
 //! Invariant: IP addresses are always allowed, because DNS rebinding requires a host name.
 
@@ -12,8 +13,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use hyper::Uri;
 use hyper::header::HeaderValue;
 
-/// `localhost` is always allowed. Browsers resolve it without a DNS query (RFC 6761, section 6.3), so it
-/// cannot be used for DNS rebinding.
+/// `localhost` is always allowed. Browsers resolve it without a DNS query (RFC 6761, section 6.3),
+/// so it cannot be used for DNS rebinding.
 const LOCALHOST: &str = "localhost";
 
 /// The host that a request is addressed to.
@@ -31,8 +32,8 @@ impl<'a> Host<'a> {
         Host::parse(value.to_str().ok()?)
     }
 
-    /// Parses the host from an absolute request URI. This host takes precedence over the `Host` header.
-    /// Returns `None` if the authority is malformed or contains userinfo.
+    /// Parses the host from an absolute request URI. This host takes precedence over the `Host`
+    /// header. Returns `None` if the authority is malformed or contains userinfo.
     pub(super) fn from_target(target: &'a Uri) -> Option<Host<'a>> {
         Host::parse(target.authority()?.as_str())
     }
@@ -77,8 +78,8 @@ fn is_reg_name_char(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-._~%!$&'()*+,;=".contains(&byte)
 }
 
-/// The host names allowed in the `Host` header or URI of an unauthenticated request. IP addresses and
-/// `localhost` are always allowed.
+/// The host names allowed in the `Host` header or URI of an unauthenticated request. IP addresses
+/// and `localhost` are always allowed.
 #[derive(Clone, Debug)]
 pub(super) struct AllowedHosts(Vec<String>);
 

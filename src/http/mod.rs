@@ -8,11 +8,12 @@
 //! | `console` | `/console` | browsers |
 //! | `shared` | | errors, request parsing and state for all handlers |
 //!
-//! `service` validates a request's headers (`headers`, `host`), authenticates it (`credentials`) and
-//! dispatches it (`routes`). Connections and limits are handled by [`crate::edge`].
+//! `service` validates a request's headers (`headers`, `host`), authenticates it (`credentials`)
+//! and dispatches it (`routes`). Connections and limits are handled by [`crate::edge`].
 //!
-//! Single-key requests bypass axum's router, because it boxes a future and a body for every request. With a
-//! trivial handler, a request cost 8.2 us of CPU with the router and 6.9 us without it.
+//! Single-key requests bypass axum's router, because it boxes a future and a body for every
+//! request. With a trivial handler, a request cost 8.2 us of CPU with the router and 6.9 us without
+//! it.
 
 mod admin;
 mod client;

@@ -16,8 +16,8 @@ use super::shared::response;
 use super::shared::state::HttpEdge;
 use super::{admin, client, internal};
 
-/// Returns the route pattern for `path`, or `None` if the path is not traced. Only single-key and batch
-/// requests are traced.
+/// Returns the route pattern for `path`, or `None` if the path is not traced. Only single-key and
+/// batch requests are traced.
 pub(super) fn traced(path: &str) -> Option<&'static str> {
     match path {
         BATCH => Some(BATCH),

@@ -1,7 +1,7 @@
 //! Serves an HTTP connection with hyper: authorizes each request and dispatches it to its handler.
 //!
-//! Connection limits and timeouts come from the `edge` module. Invariant: every response passes through
-//! [`Http::handle`], which adds the browser security headers.
+//! Connection limits and timeouts come from the `edge` module. Invariant: every response passes
+//! through [`Http::handle`], which adds the browser security headers.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -48,12 +48,12 @@ use crate::runtime::SMALL_VALUE_BYTES;
 use crate::security::{self, Security};
 use crate::telemetry::{Limit, traces};
 
-/// hyper's default limit on the number of headers. Calling `max_headers`, even with this value, moves hyper's
-/// header buffer from the stack to the heap. Call it only to set a different limit.
+/// hyper's default limit on the number of headers. Calling `max_headers`, even with this value,
+/// moves hyper's header buffer from the stack to the heap. Call it only to set a different limit.
 const HEADERS_ON_STACK: usize = 100;
 
-/// Size and time limits for discarding the body of a rejected request. The size limit is low because hyper
-/// grows its read buffer for a large body, and the connection then keeps that memory.
+/// Size and time limits for discarding the body of a rejected request. The size limit is low
+/// because hyper grows its read buffer for a large body, and the connection then keeps that memory.
 const DRAIN_BYTES_MAX: u64 = SMALL_VALUE_BYTES as u64;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -73,8 +73,8 @@ impl Protocol for Http {
     ) -> io::Result<()> {
         let io = HttpStream::new(stream, self.edge.node.metrics.clone());
         if traces::is_enabled() {
-            // Box this branch's future. Otherwise it would make every connection's future larger, even with
-            // tracing disabled.
+            // Box this branch's future. Otherwise it would make every connection's future larger,
+            // even with tracing disabled.
             let service = service_fn(|request| self.handle_traced(caller, state, request));
             return Box::pin(self.serve_with(service, io, state)).await;
         }
@@ -95,7 +95,8 @@ fn parser(limits: &Limits) -> http1::Builder {
     let mut parser = http1::Builder::new();
     parser
         .max_buf_size(limits.head_bytes)
-        // Keep responding to clients that half-close the connection after sending a request, as `nc -N` does.
+        // Keep responding to clients that half-close the connection after sending a request, as
+        // `nc -N` does.
         .half_close(true);
     if limits.headers != HEADERS_ON_STACK {
         parser.max_headers(limits.headers);
@@ -104,7 +105,8 @@ fn parser(limits: &Limits) -> http1::Builder {
 }
 
 impl Http {
-    /// Creates the server. `link` configures the connections that are upgraded to node-to-node links.
+    /// Creates the server. `link` configures the connections that are upgraded to node-to-node
+    /// links.
     pub(crate) fn new(
         edge: Edge,
         config: HttpConfig,
@@ -153,8 +155,8 @@ impl Http {
                 connection.as_mut().graceful_shutdown();
             }
             let served = connection.as_mut().poll(cx);
-            // Flush the buffered responses. Ignore `Pending` (a slow client), so that hyper can keep reading
-            // requests.
+            // Flush the buffered responses. Ignore `Pending` (a slow client), so that hyper can
+            // keep reading requests.
             if let Poll::Ready(Err(error)) = write_buffer.poll_send(cx) {
                 return Poll::Ready(Err(error));
             }
@@ -186,8 +188,8 @@ impl Http {
 
     /// Authorizes and dispatches one request.
     ///
-    /// hyper moves the returned future several times per request. To keep the future small, rarely used
-    /// handlers are boxed.
+    /// hyper moves the returned future several times per request. To keep the future small, rarely
+    /// used handlers are boxed.
     async fn handle(
         &self,
         caller: &Caller,
@@ -196,9 +198,9 @@ impl Http {
     ) -> Result<HttpResponse, Infallible> {
         let _serving = state.begin();
         let fields = headers::check(&request);
-        // To prevent request smuggling, close the connection after any request that has `Transfer-Encoding`.
-        // A proxy might ignore that header and use `Content-Length`. The proxy and this node would then
-        // disagree about where the next request starts.
+        // To prevent request smuggling, close the connection after any request that has
+        // `Transfer-Encoding`. A proxy might ignore that header and use `Content-Length`. The proxy
+        // and this node would then disagree about where the next request starts.
         let (mut should_close, origin) = match &fields {
             Ok(fields) => (fields.has_transfer_coding, fields.origin),
             Err(_) => (
@@ -233,7 +235,8 @@ impl Http {
             Ok(Admitted::Signed(_)) => self.edge.tenants.operators.clone(),
             Ok(Admitted::Public) | Err(_) => self.edge.tenants.unauthenticated.clone(),
         };
-        // A health probe or a link does not wait behind other clients, unless its connection floods the node.
+        // A health probe or a link does not wait behind other clients, unless its connection floods
+        // the node.
         if !matches!(admitted, Ok(Admitted::Public)) || state.count_probe() {
             tenant.turn(&caller.cpu).await;
         }
@@ -298,8 +301,8 @@ impl Http {
         }
         should_close |= match unread {
             Some(body) => !body.is_end_stream() && !Box::pin(drain_body(body)).await,
-            // The body was moved into the handler, so it cannot be drained here. If the handler failed, it
-            // may have left part of the body unread, so close the connection.
+            // The body was moved into the handler, so it cannot be drained here. If the handler
+            // failed, it may have left part of the body unread, so close the connection.
             None => has_body && !response.status().is_success(),
         };
         count_failure(&self.edge, &response);
@@ -329,8 +332,8 @@ impl Http {
         }
     }
 
-    /// Serves the console's static files and responds to CORS preflight requests. A browser sends a preflight
-    /// if it loaded the console from another member and now calls this node.
+    /// Serves the console's static files and responds to CORS preflight requests. A browser sends a
+    /// preflight if it loaded the console from another member and now calls this node.
     fn handle_console(
         &self,
         caller: &Caller,
@@ -347,8 +350,8 @@ impl Http {
         }
     }
 
-    /// Handles a signed request from a member. The signature covers the body, so the body is read in full and
-    /// verified first.
+    /// Handles a signed request from a member. The signature covers the body, so the body is read
+    /// in full and verified first.
     async fn handle_signed(
         &self,
         caller: &Caller,
@@ -358,8 +361,8 @@ impl Http {
         let (head, body) = request.into_parts();
         let bytes_max =
             request::json_bytes_max(self.edge.value_bytes_max).max(batch::BODY_BYTES_MAX);
-        // Drop the memory reservation that `read` returns. The handler will call `read` again and make its
-        // own reservation, so keeping this one would count the body twice.
+        // Drop the memory reservation that `read` returns. The handler will call `read` again and
+        // make its own reservation, so keeping this one would count the body twice.
         let read = bodies::read(
             &self.edge.tenants.operators.bodies,
             &head.headers,
@@ -395,8 +398,8 @@ impl Http {
         if request.uri().path().starts_with(INTERNAL_PREFIX) {
             return Ok(internal::cache::serve(&self.edge, caller, &principal, request).await);
         }
-        // Single-key requests never get this far. Of the remaining endpoints, only `/api/v1/ring` accepts
-        // conditional requests.
+        // Single-key requests never get this far. Of the remaining endpoints, only `/api/v1/ring`
+        // accepts conditional requests.
         if request.uri().path() != RING
             && let Err(error) = headers::check_unconditional(request.headers())
         {
@@ -412,8 +415,8 @@ impl Http {
             }
             Err(error) => return Ok(error.to_response().map(Either::Left)),
         }
-        // Write an audit log line for requests that change the cluster. Such requests are rare, and only
-        // operators and members can send them.
+        // Write an audit log line for requests that change the cluster. Such requests are rare, and
+        // only operators and members can send them.
         let path = request.uri().path();
         let is_action = ["/admin/", "/internal/cluster/"]
             .iter()
@@ -448,9 +451,9 @@ fn head_bytes<B>(request: &Request<B>) -> usize {
             .sum::<usize>()
 }
 
-/// Reads and discards an unused request body, so that the connection can be reused. Returns `false` if the
-/// body is too large, too slow or unreadable. In that case hyper will close the connection, so the caller
-/// must add `connection: close` to the response.
+/// Reads and discards an unused request body, so that the connection can be reused. Returns `false`
+/// if the body is too large, too slow or unreadable. In that case hyper will close the connection,
+/// so the caller must add `connection: close` to the response.
 async fn drain_body(mut body: Incoming) -> bool {
     if body
         .size_hint()
@@ -475,8 +478,8 @@ async fn drain_body(mut body: Incoming) -> bool {
 
 fn count_failure(edge: &Edge, response: &HttpResponse) {
     let (metrics, status) = (&edge.node.metrics, response.status());
-    // A 501 is not counted as a server error, because the client caused it by requesting an unsupported
-    // feature.
+    // A 501 is not counted as a server error, because the client caused it by requesting an
+    // unsupported feature.
     let is_server_fault = status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED;
     if let Some(ApiError { code, .. }) = response.extensions().get().filter(|_| is_server_fault) {
         metrics.record_error(code);

@@ -1,7 +1,7 @@
 //! Splits a list of items into batches that each fit in one frame.
 //!
-//! A frame consists of an encoded message (the *head*) and raw values. The receiver limits the size of both
-//! parts, so each item is measured before it is added to a batch.
+//! A frame consists of an encoded message (the *head*) and raw values. The receiver limits the size
+//! of both parts, so each item is measured before it is added to a batch.
 //!
 //! Invariant: only a single-item batch can exceed a receiver's frame size limit.
 
@@ -10,8 +10,8 @@ use smallvec::SmallVec;
 
 use super::frame;
 
-/// Maximum total encoded size of the items in one frame, excluding their values. Leaves 1 KiB for the message
-/// that wraps the items.
+/// Maximum total encoded size of the items in one frame, excluding their values. Leaves 1 KiB for
+/// the message that wraps the items.
 const HEADS_BYTES_MAX: usize = frame::HEAD_BYTES_GUARANTEED - 1024;
 
 /// The number of bytes that one item occupies in a frame.
@@ -37,8 +37,8 @@ impl ItemSize {
         self.value_bytes
     }
 
-    /// Creates an `ItemSize` without encoding the item. `head_bytes` is an upper bound on the item's encoded
-    /// size, excluding its values.
+    /// Creates an `ItemSize` without encoding the item. `head_bytes` is an upper bound on the
+    /// item's encoded size, excluding its values.
     pub fn at_most(head_bytes: usize, value_bytes: usize) -> ItemSize {
         ItemSize {
             head_bytes,
@@ -113,10 +113,11 @@ impl<T> FrameBatch<T> {
         }
     }
 
-    /// Adds an item. If the item does not fit, returns the full batch and starts a new batch with the item.
+    /// Adds an item. If the item does not fit, returns the full batch and starts a new batch with
+    /// the item.
     ///
-    /// An item that exceeds the batch limits by itself gets its own batch. This method does not reject such
-    /// an item, because the encoder checks the frame size limit later.
+    /// An item that exceeds the batch limits by itself gets its own batch. This method does not
+    /// reject such an item, because the encoder checks the frame size limit later.
     #[must_use]
     pub fn push(&mut self, item: T, size: ItemSize) -> Option<Vec<T>> {
         if self.budget.try_reserve(size) {

@@ -1,7 +1,8 @@
 //! The read and write buffers of a connection.
 //!
-//! An encrypted link carries the same stream of frames as any other, cut into Noise messages without regard to
-//! frame boundaries. Invariant: no byte is decoded before it has been authenticated.
+//! An encrypted link carries the same stream of frames as any other, cut into Noise messages
+//! without regard to frame boundaries. Invariant: no byte is decoded before it has been
+//! authenticated.
 
 use std::io;
 
@@ -23,10 +24,12 @@ const BATCH_BYTES: usize = 1 << 20;
 /// The size of a full batch if memory is scarce. A node has several outboxes for each peer.
 const SMALL_BATCH_BYTES: usize = 256 << 10;
 
-/// A queue of frames waiting to be written. Large values are queued by reference instead of being copied.
+/// A queue of frames waiting to be written. Large values are queued by reference instead of being
+/// copied.
 #[derive(Debug, Default)]
 pub(super) struct FrameQueue {
-    /// The queued large frames, in order. A frame is large if its values add up to more than `BULK_BYTES`.
+    /// The queued large frames, in order. A frame is large if its values add up to more than
+    /// `BULK_BYTES`.
     large: Vec<LargeFrame>,
     large_bytes: usize,
     /// The small frames that were queued after the last frame in `large`.
@@ -35,7 +38,8 @@ pub(super) struct FrameQueue {
 
 #[derive(Debug)]
 struct LargeFrame {
-    /// Holds the preceding small frames, followed by this frame. This frame's values are kept in `values`.
+    /// Holds the preceding small frames, followed by this frame. This frame's values are kept in
+    /// `values`.
     bytes: BytesMut,
     values: Values,
 }
@@ -59,8 +63,8 @@ impl FrameQueue {
             }
     }
 
-    /// Encodes `message` as a frame and queues it, with `now` as its send time. Returns `false` and queues
-    /// nothing if [`frame::encode`] fails.
+    /// Encodes `message` as a frame and queues it, with `now` as its send time. Returns `false` and
+    /// queues nothing if [`frame::encode`] fails.
     pub(super) fn push<T: Serialize + DeserializeOwned>(
         &mut self,
         tag: Tag,
@@ -160,7 +164,8 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
-    /// Creates an inbox that accepts frames of up to `bytes_max` bytes. Large ones wait for the window of `flow`.
+    /// Creates an inbox that accepts frames of up to `bytes_max` bytes. Large ones wait for the
+    /// window of `flow`.
     pub(super) fn new(
         decryptor: Option<Decryptor>,
         bytes_max: usize,
@@ -179,7 +184,8 @@ impl Inbox {
         }
     }
 
-    /// Takes the memory of the frame that [`Inbox::next`] has just returned. Its next call releases it otherwise.
+    /// Takes the memory of the frame that [`Inbox::next`] has just returned. Its next call releases
+    /// it otherwise.
     pub(super) fn take_reservation(&mut self) -> Option<Reservation> {
         self.decoded.take()
     }
@@ -189,8 +195,8 @@ impl Inbox {
         !buffer.is_empty() || !self.plaintext.is_empty()
     }
 
-    /// Removes and decodes the first frame in `buffer`. Returns `None` if the frame is incomplete or has not
-    /// been admitted. Pass the time of the last socket read as `now`.
+    /// Removes and decodes the first frame in `buffer`. Returns `None` if the frame is incomplete
+    /// or has not been admitted. Pass the time of the last socket read as `now`.
     pub(super) fn next<T: DeserializeOwned>(
         &mut self,
         buffer: &mut BytesMut,
@@ -209,7 +215,8 @@ impl Inbox {
                     self.arriving.enter(flow, bytes);
                 }
                 if self.arriving.waiting().is_some() {
-                    // Record the header's arrival, or the wait could be taken for the connection's normal latency.
+                    // Record the header's arrival, or the wait could be taken for the connection's
+                    // normal latency.
                     self.transit.delay_ms(sent_ms);
                     return Ok(None);
                 }
@@ -236,8 +243,9 @@ impl Inbox {
         }
     }
 
-    /// Waits until [`Inbox::next`] can make progress. Returns the number of bytes read into `buffer`, or `None` at
-    /// the end of the stream. Reads nothing if the next frame was waiting for admission. This is cancel safe.
+    /// Waits until [`Inbox::next`] can make progress. Returns the number of bytes read into
+    /// `buffer`, or `None` at the end of the stream. Reads nothing if the next frame was waiting
+    /// for admission. This is cancel safe.
     pub(super) async fn receive(
         &mut self,
         stream: &mut (impl AsyncRead + Unpin),
@@ -247,7 +255,8 @@ impl Inbox {
             ticket.admitted().await;
             return Ok(Some(0));
         }
-        // Decoding a large value replaces `buffer` with a new one, which may have no spare capacity.
+        // Decoding a large value replaces `buffer` with a new one, which may have no spare
+        // capacity.
         buffer.reserve(READ_BYTES_MIN);
         Ok(Some(stream.read_buf(buffer).await?).filter(|bytes| *bytes > 0))
     }

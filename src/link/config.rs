@@ -22,22 +22,23 @@ pub const PATH: &str = "/internal/link";
 pub const CLUSTER_HEADER: &str = "shoal-cluster";
 /// The header that carries the connecting node's `RingSettings` (the replication factor).
 ///
-/// If the receiving node has different settings, it rejects the link. It then reports its own state,
-/// [`RING_MEMBER`] or `joining`: in its Noise message if the cluster has a secret, and otherwise in this
-/// header.
+/// If the receiving node has different settings, it rejects the link. It then reports its own
+/// state, [`RING_MEMBER`] or `joining`: in its Noise message if the cluster has a secret, and
+/// otherwise in this header.
 pub(super) const RING_HEADER: &str = "shoal-ring";
-/// The [`RING_HEADER`] value that means "the rejecting node has already joined a cluster". It tells the
-/// connecting node that its settings conflict with those of a running cluster.
+/// The [`RING_HEADER`] value that means "the rejecting node has already joined a cluster". It tells
+/// the connecting node that its settings conflict with those of a running cluster.
 pub(super) const RING_MEMBER: &str = "member";
 /// The header in which each end advertises its maximum frame size.
 pub const FRAME_HEADER: &str = "shoal-frame";
 
 /// Maximum total size of the values in one batch request or reply, in bytes.
 pub const BATCH_BYTES_MAX: usize = 32 << 20;
-/// Calls and replies above this size use a separate connection, so that they do not delay small frames.
+/// Calls and replies above this size use a separate connection, so that they do not delay small
+/// frames.
 pub const BULK_BYTES: usize = 64 << 10;
-/// The frame size that every node accepts, regardless of its configuration. A frame of this size can hold a
-/// full batch.
+/// The frame size that every node accepts, regardless of its configuration. A frame of this size
+/// can hold a full batch.
 pub const FRAME_BYTES_MIN: usize = BATCH_BYTES_MAX + (1 << 20);
 /// Maximum number of in-flight requests per connection.
 pub(super) const OUTSTANDING_MAX: usize = 8192;
@@ -46,28 +47,31 @@ pub(super) const ONE_WAY_ID: u32 = 0;
 /// New requests are rejected once this many bytes are waiting to be written.
 pub(super) const QUEUED_BYTES_MAX: usize = 64 << 20;
 
-/// If a peer sends nothing for this long while a request is pending, the peer is assumed to be stalled or
-/// unreachable. Such a peer is called *silent*.
+/// If a peer sends nothing for this long while a request is pending, the peer is assumed to be
+/// stalled or unreachable. Such a peer is called *silent*.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long the request lane may leave a probe unanswered before the peer counts as silent, although its control
-/// lane works. Busy workers need less. A lane that takes longer is stuck, for example because large packets are lost.
+/// How long the request lane may leave a probe unanswered before the peer counts as silent,
+/// although its control lane works. Busy workers need less. A lane that takes longer is stuck, for
+/// example because large packets are lost.
 pub(super) const REQUEST_LANE_GRACE: Duration = Duration::from_millis(400);
-/// How often an idle request lane is probed. The probes also keep the peer's estimate of transit delays exact.
+/// How often an idle request lane is probed. The probes also keep the peer's estimate of transit
+/// delays exact.
 pub(super) const IDLE_PROBE_PERIOD: Duration = Duration::from_secs(1);
 /// See [`LinkConfig::frame_bytes_max`].
 const VALUES_PER_FRAME: usize = 3;
 const FRAME_SPARE_BYTES: usize = 8 << 20;
-/// After a peer exceeds `SILENCE_TIMEOUT`, requests to it fail fast for this long, or until it sends data
-/// again. Some requests are exempt; see [`Message::waits_for_deadline`](super::Message::waits_for_deadline).
+/// After a peer exceeds `SILENCE_TIMEOUT`, requests to it fail fast for this long, or until it
+/// sends data again. Some requests are exempt; see
+/// [`Message::waits_for_deadline`](super::Message::waits_for_deadline).
 pub(super) const SILENT_BACKOFF: Duration = Duration::from_secs(1);
-/// How long the kernel waits for an unresponsive peer before it closes a link's connection. Kept short so
-/// that links recover quickly after a network outage.
+/// How long the kernel waits for an unresponsive peer before it closes a link's connection. Kept
+/// short so that links recover quickly after a network outage.
 const LOSS_TIMEOUT: Duration = Duration::from_secs(5);
-/// The receive buffer of the lanes whose frames can wait. They would otherwise pile up in the kernel, where they count
-/// against the limit of a container too.
+/// The receive buffer of the lanes whose frames can wait. They would otherwise pile up in the
+/// kernel, where they count against the limit of a container too.
 const RECEIVE_BUFFER_BYTES: usize = 512 << 10;
-/// If a timer fires at least this late, this process is assumed to have been paused. The peer may have
-/// responded during the pause, so the `SILENCE_TIMEOUT` countdown restarts.
+/// If a timer fires at least this late, this process is assumed to have been paused. The peer may
+/// have responded during the pause, so the `SILENCE_TIMEOUT` countdown restarts.
 pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(30);
 /// Timeout for connecting to a peer, including the HTTP upgrade.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -83,8 +87,8 @@ pub struct LinkConfig {
     pub me: PeerIdentity,
     /// The cluster secrets. If any are configured, both ends of a link must share one of them.
     pub keyring: SharedKeyring,
-    /// The nonces of this node's unfinished outgoing handshakes. If an incoming handshake carries one of
-    /// them, the node has connected to itself.
+    /// The nonces of this node's unfinished outgoing handshakes. If an incoming handshake carries
+    /// one of them, the node has connected to itself.
     pub nonces: Arc<Nonces>,
     /// If set, links use TLS. Otherwise they use plain TCP.
     pub tls: Option<Arc<Tls>>,
@@ -92,8 +96,8 @@ pub struct LinkConfig {
     pub protocols: Protocols,
     /// Maximum size of a value, in bytes.
     pub value_bytes_max: usize,
-    /// The node's clock. Used to timestamp frames, and to convert expiration times to and from the relative
-    /// TTLs that frames carry.
+    /// The node's clock. Used to timestamp frames, and to convert expiration times to and from the
+    /// relative TTLs that frames carry.
     pub clock: NodeClock,
     /// A random seed for backoff jitter.
     pub seed: u64,
@@ -113,7 +117,8 @@ impl LinkConfig {
         }
     }
 
-    /// Returns where the frames of `lane` are reported. The control thread must not wait for evictions.
+    /// Returns where the frames of `lane` are reported. The control thread must not wait for
+    /// evictions.
     pub(super) fn frame_memory_of(&self, lane: Lane) -> FrameMemory {
         if lane == Lane::Control {
             FrameMemory::default()
@@ -122,8 +127,8 @@ impl LinkConfig {
         }
     }
 
-    /// Returns the maximum frame size that this node accepts: enough for one replication message with a write's
-    /// effects, its reply and a backlog.
+    /// Returns the maximum frame size that this node accepts: enough for one replication message
+    /// with a write's effects, its reply and a backlog.
     #[must_use]
     pub fn frame_bytes_max(&self) -> usize {
         VALUES_PER_FRAME * self.value_bytes_max.max(BATCH_BYTES_MAX) + FRAME_SPARE_BYTES
@@ -134,8 +139,8 @@ impl LinkConfig {
         frame_bytes_max.saturating_sub(FRAME_SPARE_BYTES) / VALUES_PER_FRAME
     }
 
-    /// Parses a peer's maximum frame size from the value of its [`FRAME_HEADER`]. Falls back to this node's
-    /// own limit if the header is missing.
+    /// Parses a peer's maximum frame size from the value of its [`FRAME_HEADER`]. Falls back to
+    /// this node's own limit if the header is missing.
     #[must_use]
     pub fn peer_frame_bytes_max(&self, advertised: Option<&str>) -> usize {
         let advertised = advertised.and_then(|text| text.parse().ok());
@@ -178,7 +183,8 @@ async fn change<T>(watched: Option<watch::Receiver<T>>) {
         return std::future::pending().await;
     };
     if watched.changed().await.is_err() {
-        // The watch channel closed because the node is shutting down. Do not report that as a change.
+        // The watch channel closed because the node is shutting down. Do not report that as a
+        // change.
         std::future::pending::<()>().await;
     }
 }

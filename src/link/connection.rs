@@ -1,8 +1,8 @@
 //! A multiplexed connection to a peer.
 //!
-//! A writer task sends all queued requests in one write. A reader task dispatches each reply to its caller by
-//! request ID, or drops the reply if the caller has given up. Invariant: no two outstanding requests share an
-//! ID.
+//! A writer task sends all queued requests in one write. A reader task dispatches each reply to its
+//! caller by request ID, or drops the reply if the caller has given up. Invariant: no two
+//! outstanding requests share an ID.
 
 mod tasks;
 
@@ -29,8 +29,8 @@ use super::memory::{Flow, FrameMemory, Reservation};
 use super::message::{Lane, Message};
 use super::upgrade::Upgraded;
 
-/// `Connection::retire` checks for in-flight requests at this interval, up to `RETIRE_ROUNDS_MAX` times. The
-/// total wait is long enough for every request to time out.
+/// `Connection::retire` checks for in-flight requests at this interval, up to `RETIRE_ROUNDS_MAX`
+/// times. The total wait is long enough for every request to time out.
 const RETIRE_INTERVAL: Duration = Duration::from_secs(1);
 const RETIRE_ROUNDS_MAX: usize = 65;
 /// How long `Connection::retire` then waits for one-way requests to arrive.
@@ -42,8 +42,8 @@ const CONGESTED_BYTES: usize = 256 << 10;
 pub(super) struct Connection<M: Message> {
     address: SocketAddr,
     lane: Lane,
-    /// The ID of the cluster secret that authenticated the peer, and that peer's identity. `None` if the
-    /// cluster has no secret.
+    /// The ID of the cluster secret that authenticated the peer, and that peer's identity. `None`
+    /// if the cluster has no secret.
     authenticated: Option<(KeyId, PeerIdentity)>,
     /// The underlying TLS session, if any.
     session: Option<Session>,
@@ -153,8 +153,8 @@ impl<M: Message> Connection<M> {
         connection
     }
 
-    /// Returns `true` if the node at the other end is `target`. Always returns `true` if the cluster has no
-    /// secret, because the peer's identity cannot be verified.
+    /// Returns `true` if the node at the other end is `target`. Always returns `true` if the
+    /// cluster has no secret, because the peer's identity cannot be verified.
     pub(super) fn is_connected_to(&self, target: Target<'_>) -> bool {
         self.authenticated
             .as_ref()
@@ -166,19 +166,20 @@ impl<M: Message> Connection<M> {
         self.authenticated.as_ref().map(|(key, _)| *key)
     }
 
-    /// Returns `true` if this connection's certificates are still trusted and have not been replaced.
+    /// Returns `true` if this connection's certificates are still trusted and have not been
+    /// replaced.
     pub(super) fn is_current(&self, tls: &Tls) -> bool {
         self.session
             .as_ref()
             .is_none_or(|session| tls.is_current(session))
     }
 
-    /// Waits a limited time for the in-flight requests to finish, then closes the connection. The caller must
-    /// stop using the connection for new requests.
+    /// Waits a limited time for the in-flight requests to finish, then closes the connection. The
+    /// caller must stop using the connection for new requests.
     pub(super) async fn retire(self: Arc<Connection<M>>) {
         for _ in 0..RETIRE_ROUNDS_MAX {
-            // Sleep before the first check: another task may have just obtained this connection and not yet
-            // queued its request.
+            // Sleep before the first check: another task may have just obtained this connection and
+            // not yet queued its request.
             sleep(RETIRE_INTERVAL).await;
             if self.queue.lock().outstanding.is_empty() {
                 break;
@@ -236,7 +237,8 @@ impl<M: Message> Connection<M> {
     /// Sends a one-way request, which gets no reply.
     pub(super) fn send_one_way(self: Arc<Self>, request: &M) -> Result<(), LinkError> {
         self.enqueue(request, None, None)?;
-        // On the other lanes, the sender has batched its messages. Here, a heartbeat and a lease share one write.
+        // On the other lanes, the sender has batched its messages. Here, a heartbeat and a lease
+        // share one write.
         if self.lane == Lane::Control {
             self.writer_wakeup.notify_one();
         } else {
@@ -272,20 +274,20 @@ impl<M: Message> Connection<M> {
             return Err(LinkError::Unsupported(self.address));
         }
         let trace = request.span().and_then(|_| traces::current());
-        // The peer computes the deadline as `now + left_ms`. Read `now` first, so that a pause between these
-        // two lines cannot extend the deadline.
+        // The peer computes the deadline as `now + left_ms`. Read `now` first, so that a pause
+        // between these two lines cannot extend the deadline.
         let now = self.clock.now().ms();
         let left_ms =
             deadline.map(|at| at.saturating_duration_since(Instant::now()).as_millis() as u32);
-        // Fail an expired request here. It cannot be sent, because the peer would read a `left_ms` of zero as
-        // "no deadline".
+        // Fail an expired request here. It cannot be sent, because the peer would read a `left_ms`
+        // of zero as "no deadline".
         if left_ms == Some(0) {
             return Err(LinkError::DeadlineExceeded(self.address));
         }
         let deadline_ms = left_ms.unwrap_or_default();
         let mut queue = self.queue.lock();
-        // Check for a closed connection while holding the queue lock. Otherwise a concurrent `close` could
-        // miss this request and leave it pending.
+        // Check for a closed connection while holding the queue lock. Otherwise a concurrent
+        // `close` could miss this request and leave it pending.
         if self.closed.is_cancelled() {
             return Err(LinkError::Broken(self.address));
         }
@@ -338,8 +340,8 @@ impl<M: Message> Connection<M> {
     }
 }
 
-/// A handle to an in-flight request. If the handle is dropped before the reply arrives, the reply is
-/// discarded.
+/// A handle to an in-flight request. If the handle is dropped before the reply arrives, the reply
+/// is discarded.
 pub(super) struct Outstanding<'a, M: Message> {
     connection: &'a Connection<M>,
     id: u32,
@@ -357,7 +359,8 @@ impl<M: Message> Outstanding<'_, M> {
 
 impl<M: Message> Drop for Outstanding<'_, M> {
     fn drop(&mut self) {
-        // Remove the request from `outstanding`, unless a reply or a disconnect has already removed it.
+        // Remove the request from `outstanding`, unless a reply or a disconnect has already removed
+        // it.
         if !self.reply.is_terminated() {
             self.connection.queue.lock().outstanding.remove(&self.id);
         }

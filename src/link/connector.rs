@@ -1,7 +1,7 @@
 //! Manages a single connection to a peer: connects on first use and reconnects after a failure.
 //!
-//! Invariant: at most one connection attempt is in progress at a time. Failed attempts are retried with
-//! exponential backoff.
+//! Invariant: at most one connection attempt is in progress at a time. Failed attempts are retried
+//! with exponential backoff.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -23,7 +23,8 @@ use super::liveness::Liveness;
 use super::message::{Lane, Message};
 use super::upgrade::{Upgraded, upgrade};
 
-/// Minimum and maximum backoff after a failed connection attempt. Jitter shortens each delay by up to half.
+/// Minimum and maximum backoff after a failed connection attempt. Jitter shortens each delay by up
+/// to half.
 const BACKOFF: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 
 /// Manages one of the connections to a peer. Holds the open connection, or the backoff state if
@@ -58,13 +59,13 @@ impl<M: Message> Connector<M> {
             .filter(|connection| !connection.is_closed())
     }
 
-    /// Gracefully closes the current connection if it is outdated. In-flight requests finish on the old
-    /// connection, and the next request opens a new one.
+    /// Gracefully closes the current connection if it is outdated. In-flight requests finish on the
+    /// old connection, and the next request opens a new one.
     pub(super) fn retire_if(&self, is_outdated: impl Fn(&Connection<M>) -> bool) {
         if let Some(connection) = self.open().filter(|connection| is_outdated(connection)) {
             *self.retired.lock() = Arc::downgrade(&connection);
-            // Use compare-and-swap, because another task may have just installed a new connection. Clearing
-            // `current` unconditionally would leak that connection.
+            // Use compare-and-swap, because another task may have just installed a new connection.
+            // Clearing `current` unconditionally would leak that connection.
             self.current.compare_and_swap(&connection, None);
             spawn(connection.retire());
         }
@@ -79,7 +80,8 @@ impl<M: Message> Connector<M> {
 
     /// Resets the backoff, so that the next request connects immediately.
     pub(super) fn reset_backoff(&self) {
-        // If the lock is held, a connection attempt is already in progress, so there is nothing to reset.
+        // If the lock is held, a connection attempt is already in progress, so there is nothing to
+        // reset.
         if let Ok(mut backoff) = self.backoff.try_lock() {
             *backoff = None;
         }
@@ -104,15 +106,15 @@ impl<M: Message> Connector<M> {
         let connection =
             Connection::start(address, upgraded, liveness.clone(), lane, config, metrics);
         if let Some(previous) = self.current.swap(Some(connection.clone())) {
-            // Close the previous connection, which may still be open. For example, it may lead to a node that
-            // no longer has this address.
+            // Close the previous connection, which may still be open. For example, it may lead to a
+            // node that no longer has this address.
             previous.close();
         }
         connection
     }
 
-    /// Returns the open connection, or opens a new one. During backoff, returns the error of the last
-    /// attempt.
+    /// Returns the open connection, or opens a new one. During backoff, returns the error of the
+    /// last attempt.
     pub(super) async fn connect(
         self: Arc<Self>,
         address: SocketAddr,
@@ -157,9 +159,9 @@ impl<M: Message> Connector<M> {
                 metrics.link_connects.inc();
                 liveness.record_contact(lane);
                 let connection = self.start(address, lane, upgraded, &liveness, &config, &metrics);
-                // If the secrets or certificates changed during the handshake, the new connection is already
-                // outdated. Close it here, because the pool checked only the connections that were open at
-                // the time of the change.
+                // If the secrets or certificates changed during the handshake, the new connection
+                // is already outdated. Close it here, because the pool checked only the connections
+                // that were open at the time of the change.
                 if unconstrained(change).now_or_never().is_some() {
                     self.retire_if(|open| std::ptr::eq(open, &*connection));
                 }
@@ -185,8 +187,9 @@ impl<M: Message> Connector<M> {
     }
 }
 
-/// Closes the connection on drop. A connection attempt can complete after the pool has removed the peer. The
-/// pool no longer tracks such a connection, so it would otherwise stay open with outdated credentials.
+/// Closes the connection on drop. A connection attempt can complete after the pool has removed the
+/// peer. The pool no longer tracks such a connection, so it would otherwise stay open with outdated
+/// credentials.
 impl<M: Message> Drop for Connector<M> {
     fn drop(&mut self) {
         self.close();

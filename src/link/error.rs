@@ -18,8 +18,8 @@ pub enum LinkError {
         /// The cause of the failure.
         reason: String,
     },
-    /// The connection was refused. Either the process is gone, or a firewall rejects connections to it.
-    /// Nothing was sent.
+    /// The connection was refused. Either the process is gone, or a firewall rejects connections to
+    /// it. Nothing was sent.
     #[error("connection refused by {0}")]
     Refused(SocketAddr),
     /// A node is listening at the address, but the TLS or link handshake failed. Nothing was sent.
@@ -54,8 +54,8 @@ pub enum LinkError {
     /// The connection was lost while the request was in flight. The request may have been executed.
     #[error("link to {0} was lost")]
     Broken(SocketAddr),
-    /// Nothing was received from the peer while the request was in flight. The request may have been
-    /// executed.
+    /// Nothing was received from the peer while the request was in flight. The request may have
+    /// been executed.
     #[error("{0} is not responding")]
     Silent(SocketAddr),
     /// The deadline passed before the reply arrived. The request may have been executed.
@@ -75,8 +75,8 @@ pub enum LinkError {
 }
 
 impl LinkError {
-    /// Returns `true` if the error affects only this request. Returns `false` if the next request to the same
-    /// peer is likely to fail too.
+    /// Returns `true` if the error affects only this request. Returns `false` if the next request
+    /// to the same peer is likely to fail too.
     #[must_use]
     pub fn is_request_specific(&self) -> bool {
         matches!(

@@ -1,8 +1,8 @@
-//! The frame format: a fixed header, a bincode-encoded message (the *head*), and the message's *values*.
-//! Values are byte strings, such as cached values. They bypass bincode to avoid a copy.
+//! The frame format: a fixed header, a bincode-encoded message (the *head*), and the message's
+//! *values*. Values are byte strings, such as cached values. They bypass bincode to avoid a copy.
 //!
-//! This is the only link module that depends on bincode. The header consists of five little-endian `u32`
-//! fields:
+//! This is the only link module that depends on bincode. The header consists of five little-endian
+//! `u32` fields:
 //!
 //! 1. the length of the rest of the frame
 //! 2. the request ID
@@ -25,10 +25,11 @@ use super::transit::Transit;
 
 /// Size of the fixed header.
 pub(super) const HEADER_BYTES: usize = 20;
-/// Maximum decoded size of a frame's head (the message without its values). This is enough for a batch of
-/// 1000 operations with maximum-length keys.
+/// Maximum decoded size of a frame's head (the message without its values). This is enough for a
+/// batch of 1000 operations with maximum-length keys.
 const HEAD_BYTES_MAX: usize = 4 << 20;
-/// How many bytes of a large frame must arrive before memory is allocated for its full declared length.
+/// How many bytes of a large frame must arrive before memory is allocated for its full declared
+/// length.
 const TRUST_LENGTH_AFTER_BYTES: usize = 512 << 10;
 /// Memory for the full declared length is at most this multiple of the bytes that have arrived.
 const TRUST_RATIO_MAX: usize = 64;
@@ -36,8 +37,8 @@ const TRUST_RATIO_MAX: usize = 64;
 const UNTRUSTED_BYTES: usize = 2 * TRUST_LENGTH_AFTER_BYTES;
 /// The spare capacity that a buffer has before each socket read.
 pub(super) const READ_BYTES_MIN: usize = 4 << 10;
-/// A head of up to this many encoded bytes always decodes to at most `HEAD_BYTES_MAX` bytes. In the worst
-/// case, a 1-byte varint decodes to an 8-byte integer.
+/// A head of up to this many encoded bytes always decodes to at most `HEAD_BYTES_MAX` bytes. In the
+/// worst case, a 1-byte varint decodes to an 8-byte integer.
 pub(super) const HEAD_BYTES_GUARANTEED: usize = HEAD_BYTES_MAX / 8;
 /// See [`Appender`]. The record of a small write fits.
 const STAGED_BYTES: usize = 128;
@@ -62,8 +63,8 @@ pub enum FrameError {
     Decryption(#[from] NoiseError),
 }
 
-/// The flag bit that marks a frame as carrying a trace context. It is stored in the same header field as the
-/// head length.
+/// The flag bit that marks a frame as carrying a trace context. It is stored in the same header
+/// field as the head length.
 const TRACED: u32 = 1 << 31;
 
 /// The metadata of a frame.
@@ -89,14 +90,15 @@ impl Tag {
 pub(super) struct Frame<T> {
     pub(super) tag: Tag,
     pub(super) message: T,
-    /// How much longer the frame took to arrive than the fastest frame on the connection; see [`Transit`].
+    /// How much longer the frame took to arrive than the fastest frame on the connection; see
+    /// [`Transit`].
     pub(super) delay_ms: u32,
     /// The encoded size.
     pub(super) bytes: usize,
 }
 
-/// Returns two sizes: that of the encoded `message` without its byte strings (such as cached values), and
-/// that of the byte strings. The first size is `usize::MAX` if encoding fails.
+/// Returns two sizes: that of the encoded `message` without its byte strings (such as cached
+/// values), and that of the byte strings. The first size is `usize::MAX` if encoding fails.
 pub(super) fn lengths(message: &impl Serialize) -> (usize, usize) {
     let encode = || bincode::serde::encode_into_std_write(message, &mut std::io::sink(), CONFIG);
     let (head_bytes, values) = wire::write(UptimeMs::default(), encode);
@@ -107,11 +109,11 @@ pub(super) fn total(values: &Values) -> usize {
     values.iter().map(Bytes::len).sum()
 }
 
-/// Appends a frame's header and encoded message to `out`, with `now` as the send time. Returns the message's
-/// values without copying them. The caller must append them.
+/// Appends a frame's header and encoded message to `out`, with `now` as the send time. Returns the
+/// message's values without copying them. The caller must append them.
 ///
-/// Returns `None` and leaves `out` unchanged if the frame exceeds `bytes_max`, or if the peer's [`decode`]
-/// would reject the frame.
+/// Returns `None` and leaves `out` unchanged if the frame exceeds `bytes_max`, or if the peer's
+/// [`decode`] would reject the frame.
 pub(super) fn encode<T: Serialize + DeserializeOwned>(
     out: &mut BytesMut,
     tag: Tag,
@@ -145,8 +147,8 @@ pub(super) fn encode<T: Serialize + DeserializeOwned>(
     Some(values)
 }
 
-/// Decodes the first frame in `buffer` and removes it. If the frame is incomplete, reserves space for the
-/// missing bytes and returns `None`.
+/// Decodes the first frame in `buffer` and removes it. If the frame is incomplete, reserves space
+/// for the missing bytes and returns `None`.
 pub(super) fn decode<T: DeserializeOwned>(
     buffer: &mut BytesMut,
     bytes_max: usize,
@@ -189,8 +191,8 @@ pub(super) fn decode<T: DeserializeOwned>(
     let delay_ms = transit.delay_ms(sent_ms);
     let sent_at = transit.now - u64::from(delay_ms);
     let (frame_bytes, value_bytes) = (HEADER_BYTES + bytes, bytes - head_end);
-    // Copy small values, so that they do not keep the whole receive buffer alive. A large value is not
-    // copied: it keeps the buffer's allocation, and the unread bytes move to a new buffer.
+    // Copy small values, so that they do not keep the whole receive buffer alive. A large value is
+    // not copied: it keeps the buffer's allocation, and the unread bytes move to a new buffer.
     let message = if value_bytes < BULK_BYTES || value_bytes < buffer.len() - frame_bytes {
         let values = Bytes::copy_from_slice(&frame[head_end..]);
         let message = decode_head(&frame[trace_bytes..head_end], Some(values), sent_at)?;
@@ -217,17 +219,19 @@ pub(super) fn decode<T: DeserializeOwned>(
     }))
 }
 
-/// Returns the declared size and the send time of the first frame in `buffer`, or `None` if its header is incomplete.
+/// Returns the declared size and the send time of the first frame in `buffer`, or `None` if its
+/// header is incomplete.
 pub(super) fn peek(buffer: &[u8]) -> Option<(usize, u32)> {
     let mut header = buffer.get(..HEADER_BYTES)?;
     let [bytes, _id, sent_ms] = std::array::from_fn(|_| header.get_u32_le());
     Some((HEADER_BYTES + bytes as usize, sent_ms))
 }
 
-/// Grows `buffer` to hold a frame of `bytes` bytes. A peer could forge the frame length to trigger a large
-/// allocation, so a large size is reserved only after enough of the frame has arrived.
+/// Grows `buffer` to hold a frame of `bytes` bytes. A peer could forge the frame length to trigger
+/// a large allocation, so a large size is reserved only after enough of the frame has arrived.
 fn reserve(buffer: &mut BytesMut, bytes: usize) {
-    // Without room for the last read, the buffer would be doubled and copied when the frame is almost complete.
+    // Without room for the last read, the buffer would be doubled and copied when the frame is
+    // almost complete.
     let whole = bytes + READ_BYTES_MIN;
     // A buffer at least doubles when it grows, so a smaller frame must get its size in one step.
     let is_trusted = whole <= 2 * UNTRUSTED_BYTES
@@ -236,8 +240,8 @@ fn reserve(buffer: &mut BytesMut, bytes: usize) {
     buffer.reserve(capacity.saturating_sub(buffer.len()));
 }
 
-/// Encodes a message without a frame header. Returns the bincode data (the head) and the byte strings that
-/// follow it in a frame (the values). Returns `None` if encoding fails.
+/// Encodes a message without a frame header. Returns the bincode data (the head) and the byte
+/// strings that follow it in a frame (the values). Returns `None` if encoding fails.
 pub(super) fn encode_head(message: &impl Serialize, now: UptimeMs) -> Option<(Vec<u8>, Values)> {
     let (head, values) = wire::write(now, || bincode::serde::encode_to_vec(message, CONFIG));
     Some((head.ok()?, values))
@@ -261,7 +265,8 @@ pub(super) fn append_head(
     written.ok().map(|()| values)
 }
 
-/// Collects the fields of a message on the stack. Most have one byte, and each append to `out` checks its capacity twice.
+/// Collects the fields of a message on the stack. Most have one byte, and each append to `out`
+/// checks its capacity twice.
 struct Appender<'a> {
     out: &'a mut BytesMut,
     staged: [u8; STAGED_BYTES],
@@ -296,8 +301,8 @@ impl bincode::enc::write::Writer for Appender<'_> {
     }
 }
 
-/// Decodes a message from the `head` and `values` that [`encode_head`] produced. `sent_at` is the time when
-/// the message was sent. To check only that `head` is valid, pass `None` for `values`.
+/// Decodes a message from the `head` and `values` that [`encode_head`] produced. `sent_at` is the
+/// time when the message was sent. To check only that `head` is valid, pass `None` for `values`.
 pub(super) fn decode_head<T: DeserializeOwned>(
     head: &[u8],
     values: Option<Bytes>,
@@ -325,8 +330,8 @@ pub(super) fn decode_limited<T: DeserializeOwned, const BYTES_MAX: usize>(
     }
 }
 
-/// Encodes and decodes a message, simulating an instant transfer to a peer whose frame limit is `bytes_max`.
-/// Returns `None` if the message cannot be sent.
+/// Encodes and decodes a message, simulating an instant transfer to a peer whose frame limit is
+/// `bytes_max`. Returns `None` if the message cannot be sent.
 #[cfg(any(test, feature = "testing"))]
 pub fn round_trip<T: Serialize + DeserializeOwned>(message: &T, bytes_max: usize) -> Option<T> {
     let mut sent = BytesMut::new();

@@ -23,7 +23,8 @@ use super::upgrade::header;
 
 const BYTES_MAX: usize = 1 << 16;
 
-/// Parses `bytes` as plaintext frames and packets, as Noise messages and as the headers of an upgrade request.
+/// Parses `bytes` as plaintext frames and packets, as Noise messages and as the headers of an
+/// upgrade request.
 pub fn link(bytes: &[u8]) {
     frames::<String>(bytes).for_each(drop);
     frames::<Packet>(bytes).for_each(|packet| drop(packet.decode::<String>()));
@@ -100,8 +101,8 @@ fn handshake(head: &str) {
         boot_id: 1,
     };
     if let Some(parsed) = PeerIdentity::parse(head) {
-        // Compare parsed identities, not strings. The formatted identity may differ from the input in letter
-        // case and leading zeros.
+        // Compare parsed identities, not strings. The formatted identity may differ from the input
+        // in letter case and leading zeros.
         assert_eq!(
             PeerIdentity::parse(&parsed.to_string()).as_ref(),
             Some(&parsed)

@@ -1,13 +1,16 @@
 //! The link handshake. It travels in the HTTP upgrade, so it adds no round trip.
 //!
-//! 1. The connecting node (the initiator) sends its identity, its protocol versions, and which node it expects to
-//!    reach. With a cluster secret, it adds the secret's ID and the first Noise message; see [`Handshake`].
-//! 2. The other node (the responder) replies with the chosen version and the second Noise message, which carries
-//!    its identity.
-//! 3. The initiator sends an empty transport message, which proves that its request was not a replay.
+//! 1. The connecting node (the initiator) sends its identity, its protocol versions, and which node
+//!    it expects to reach. With a cluster secret, it adds the secret's ID and the first Noise
+//!    message; see [`Handshake`].
+//! 2. The other node (the responder) replies with the chosen version and the second Noise message,
+//!    which carries its identity.
+//! 3. The initiator sends an empty transport message, which proves that its request was not a
+//!    replay.
 //!
-//! Frames are then encrypted, unless the link already uses TLS. A rejection that describes the responder
-//! travels in the second Noise message too, so that it can be neither forged nor read by replaying a request.
+//! Frames are then encrypted, unless the link already uses TLS. A rejection that describes the
+//! responder travels in the second Noise message too, so that it can be neither forged nor read by
+//! replaying a request.
 //!
 //! Invariant: no frame from a peer is decoded before the peer has authenticated.
 
@@ -30,7 +33,8 @@ use super::config::{
 use super::identity::{self, OwnNonce, PeerIdentity, Target};
 use super::message::Lane;
 
-/// The header with the initiator's protocol versions in the request, and the chosen version in the response.
+/// The header with the initiator's protocol versions in the request, and the chosen version in the
+/// response.
 const PROTOCOLS_HEADER: &str = "shoal-protocols";
 /// The request header that carries the secret's ID.
 const KEY_HEADER: &str = "shoal-key";
@@ -58,7 +62,8 @@ const REJECTED: &str = "rejected\n";
 /// How long the responder waits for the initiator's first transport message.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The encryptor and decryptor for a link's frames. `None` if the link uses TLS or the cluster has no secret.
+/// The encryptor and decryptor for a link's frames. `None` if the link uses TLS or the cluster has
+/// no secret.
 pub type Ciphers = Option<(Encryptor, Decryptor)>;
 
 /// The reason a node rejects an upgrade request.
@@ -157,7 +162,8 @@ pub(super) struct Established {
 }
 
 impl<'a> Initiator<'a> {
-    /// Starts a handshake, and returns its HTTP request. `channel` is the TLS channel binding, if any.
+    /// Starts a handshake, and returns its HTTP request. `channel` is the TLS channel binding, if
+    /// any.
     pub(super) fn new(
         config: &'a LinkConfig,
         target: Target<'a>,
@@ -210,9 +216,9 @@ impl<'a> Initiator<'a> {
         self.nonce.looped_back()
     }
 
-    /// Reads a rejection whose body has `message`. Returns the reason and, if the ring settings differ,
-    /// whether the responder is a member. With a cluster secret, only a holder of the secret can claim that
-    /// they differ.
+    /// Reads a rejection whose body has `message`. Returns the reason and, if the ring settings
+    /// differ, whether the responder is a member. With a cluster secret, only a holder of the
+    /// secret can claim that they differ.
     pub(super) fn rejected<'h>(
         self,
         header: impl Fn(&str) -> Option<&'h str>,
@@ -234,7 +240,8 @@ impl<'a> Initiator<'a> {
         (reason.into(), is_member(state))
     }
 
-    /// Reads the headers of the response. With a cluster secret, checks that the responder is the target node.
+    /// Reads the headers of the response. With a cluster secret, checks that the responder is the
+    /// target node.
     ///
     /// # Errors
     /// See [`ResponderError`].
@@ -318,8 +325,8 @@ pub struct Accepted {
     pub ciphers: Ciphers,
 }
 
-/// Validates the headers of an upgrade request and prepares the response. `channel` is the TLS channel
-/// binding, if the link uses TLS. `is_member` is whether this node has joined a cluster.
+/// Validates the headers of an upgrade request and prepares the response. `channel` is the TLS
+/// channel binding, if the link uses TLS. `is_member` is whether this node has joined a cluster.
 ///
 /// # Errors
 /// See [`LinkRejection`].
@@ -431,8 +438,8 @@ fn ring_mismatch<'a>(
     })
 }
 
-/// Returns the rejection of a request for another node. Fails unless the request names both ends, and is from
-/// another node.
+/// Returns the rejection of a request for another node. Fails unless the request names both ends,
+/// and is from another node.
 fn wrong_target(
     me: &PeerIdentity,
     from: Option<&PeerIdentity>,
@@ -442,7 +449,8 @@ fn wrong_target(
         None => Err(LinkRejection::MissingIdentity),
         Some((from, _)) if from == me => Err(LinkRejection::SelfConnection),
         Some((_, true)) => Ok(None),
-        // A Noise message has a limited length, and an address can have any number of leading zeros.
+        // A Noise message has a limited length, and an address can have any number of leading
+        // zeros.
         Some((_, false)) => Ok(Some(LinkRejection::WrongTarget {
             me: me.to_string(),
             target: to.chars().take(200).collect(),
@@ -457,15 +465,17 @@ fn find<'a>(headers: &'a [(&str, String)], name: &str) -> Option<&'a str> {
         .map(|header| &*header.1)
 }
 
-/// Returns the response headers that the second Noise message repeats, so that a change to them is detected.
+/// Returns the response headers that the second Noise message repeats, so that a change to them is
+/// detected.
 fn repeated_headers<'a>(header: impl Fn(&str) -> Option<&'a str>) -> String {
     [PROTOCOLS_HEADER, FRAME_HEADER]
         .map(|name| format!("{name}: {}\n", header(name).unwrap_or_default()))
         .concat()
 }
 
-/// Returns the data that both ends must agree on. It binds the handshake to its target and its TLS connection
-/// (RFC 9266), so that it cannot be relayed. The encoding is unambiguous, because a header has no line break.
+/// Returns the data that both ends must agree on. It binds the handshake to its target and its TLS
+/// connection (RFC 9266), so that it cannot be relayed. The encoding is unambiguous, because a
+/// header has no line break.
 fn prologue<'a>(header: impl Fn(&str) -> Option<&'a str>, channel: Option<&Hash>) -> Vec<u8> {
     let values = PROLOGUE_HEADERS
         .map(|name| header(name).unwrap_or_default())
@@ -477,7 +487,8 @@ fn prologue<'a>(header: impl Fn(&str) -> Option<&'a str>, channel: Option<&Hash>
     .into()
 }
 
-/// Returns no bytes for a missing or malformed header, which then fails like any other invalid message.
+/// Returns no bytes for a missing or malformed header, which then fails like any other invalid
+/// message.
 fn noise_message<'a>(header: impl Fn(&str) -> Option<&'a str>) -> Vec<u8> {
     header(NOISE_HEADER)
         .and_then(|text| BASE64.decode(text).ok())
@@ -485,8 +496,8 @@ fn noise_message<'a>(header: impl Fn(&str) -> Option<&'a str>) -> Vec<u8> {
 }
 
 impl Responder {
-    /// Reads the initiator's first transport message, if the cluster has a secret. `buffered` holds the bytes
-    /// already received, and keeps any that follow the message.
+    /// Reads the initiator's first transport message, if the cluster has a secret. `buffered` holds
+    /// the bytes already received, and keeps any that follow the message.
     ///
     /// # Errors
     /// See [`InitiatorAuthError`].
@@ -539,13 +550,14 @@ pub enum InitiatorAuthError {
     Unconfirmed(#[from] NoiseError),
 }
 
-/// Waits until the secret with the ID `key` is removed from the keyring. Never completes if `key` is `None`.
+/// Waits until the secret with the ID `key` is removed from the keyring. Never completes if `key`
+/// is `None`.
 pub async fn until_revoked(config: &LinkConfig, key: Option<KeyId>) {
     let (Some(mut keyring), Some(key)) = (config.keyring.clone(), key) else {
         return std::future::pending().await;
     };
-    // `wait_for` fails only when the node is shutting down. The shutdown closes the link anyway, so do not
-    // report the secret as revoked.
+    // `wait_for` fails only when the node is shutting down. The shutdown closes the link anyway, so
+    // do not report the secret as revoked.
     let revoked = keyring
         .wait_for(|keyring| keyring.get(key).is_none())
         .await

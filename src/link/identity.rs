@@ -37,8 +37,8 @@ impl PeerIdentity {
 
     /// Returns `true` if this identity has the node ID and address of `target`.
     ///
-    /// A target without a node ID, such as a seed, matches any node. Its address is not compared, because a
-    /// seed's configured address may differ from the one it advertises.
+    /// A target without a node ID, such as a seed, matches any node. Its address is not compared,
+    /// because a seed's configured address may differ from the one it advertises.
     pub(super) fn matches_target(&self, target: Target<'_>) -> bool {
         target.node_id.is_none_or(|node_id| {
             self.node_id == *node_id && is_same_address(self.address, target.address)
@@ -92,7 +92,8 @@ impl fmt::Display for Target<'_> {
     }
 }
 
-/// Parses `text` as a [`Target`] and returns whether it matches `me`. Returns `None` if `text` is malformed.
+/// Parses `text` as a [`Target`] and returns whether it matches `me`. Returns `None` if `text` is
+/// malformed.
 pub(super) fn is_target(text: &str, me: &PeerIdentity) -> Option<bool> {
     let (address, node_id) = match text.split_once(' ') {
         None => (text, None),
@@ -109,8 +110,8 @@ fn is_same_address(a: SocketAddr, b: SocketAddr) -> bool {
     (a.ip().to_canonical(), a.port()) == (b.ip().to_canonical(), b.port())
 }
 
-/// The nonces of this node's unfinished outgoing handshakes. Each nonce maps to `true` once it has appeared
-/// in an incoming request, which means that the node has connected to itself.
+/// The nonces of this node's unfinished outgoing handshakes. Each nonce maps to `true` once it has
+/// appeared in an incoming request, which means that the node has connected to itself.
 #[derive(Debug, Default)]
 pub struct Nonces(Mutex<BTreeMap<Hash, bool>>);
 
@@ -126,8 +127,8 @@ impl Nonces {
     }
 }
 
-/// The nonce of an outgoing handshake. The nonce stays registered in [`Nonces`] until this value is dropped,
-/// so that the node can detect a connection to itself.
+/// The nonce of an outgoing handshake. The nonce stays registered in [`Nonces`] until this value is
+/// dropped, so that the node can detect a connection to itself.
 pub(super) struct OwnNonce {
     registry: Arc<Nonces>,
     nonce: Hash,
@@ -147,8 +148,8 @@ impl OwnNonce {
         &self.nonce
     }
 
-    /// Returns whether this nonce came back in an incoming request, which means that the node connected to
-    /// itself.
+    /// Returns whether this nonce came back in an incoming request, which means that the node
+    /// connected to itself.
     pub(super) fn looped_back(&self) -> bool {
         self.registry
             .0

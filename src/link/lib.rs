@@ -1,17 +1,18 @@
-//! Node-to-node links, which carry framed, multiplexed requests and replies. Each link has up to five TCP
-//! connections, called lanes: the control lane for membership and leases, the request lane for small messages, the
-//! write lane for large forwarded writes, the replication lane for large records and transfers, and the bulk lane
-//! for other large messages. The control lane runs on
-//! the control thread at both ends.
+//! Node-to-node links, which carry framed, multiplexed requests and replies. Each link has up to
+//! five TCP connections, called lanes: the control lane for membership and leases, the request lane
+//! for small messages, the write lane for large forwarded writes, the replication lane for large
+//! records and transfers, and the bulk lane for other large messages. The control lane runs on the
+//! control thread at both ends.
 //!
-//! A connection starts as an HTTP upgrade on the peer's HTTP port, then carries frames in both directions.
-//! This crate sends any request type that implements [`Message`], and passes received requests to a
-//! [`Service`]. It does not depend on cluster membership or on the contents of a request.
+//! A connection starts as an HTTP upgrade on the peer's HTTP port, then carries frames in both
+//! directions. This crate sends any request type that implements [`Message`], and passes received
+//! requests to a [`Service`]. It does not depend on cluster membership or on the contents of a
+//! request.
 //!
 //! [`Pool::call`] waits for a reply. [`Pool::send`] sends an ordered stream of one-way requests.
 //!
-//! If a node cannot reach a peer directly, another member (a relay) can forward the node's requests.
-//! Invariant: a request passes through at most one relay.
+//! If a node cannot reach a peer directly, another member (a relay) can forward the node's
+//! requests. Invariant: a request passes through at most one relay.
 
 #![forbid(unsafe_code)]
 

@@ -1,10 +1,10 @@
 //! Tracks when a peer last sent data, on any connection, and whether its responses are late.
 //!
-//! This state never removes a member from the cluster. That is left to gossip, which reacts more slowly and
-//! also consults other members.
+//! This state never removes a member from the cluster. That is left to gossip, which reacts more
+//! slowly and also consults other members.
 //!
-//! A peer that stops responding is marked as *silent*, and requests to it fail fast. Invariant: any data
-//! received directly from the peer clears the mark.
+//! A peer that stops responding is marked as *silent*, and requests to it fail fast. Invariant: any
+//! data received directly from the peer clears the mark.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -23,7 +23,8 @@ pub(super) struct Liveness {
     direct_contact_ms: AtomicU64,
     /// When data was last received on the request lane.
     request_lane_contact_ms: AtomicU64,
-    /// Since when a probe or a connection attempt on the request lane has had no response, or [`NEVER`].
+    /// Since when a probe or a connection attempt on the request lane has had no response, or
+    /// [`NEVER`].
     unanswered_since_ms: AtomicU64,
     /// When data was last received through a relay.
     relayed_contact_ms: AtomicU64,
@@ -37,8 +38,8 @@ pub(super) struct Liveness {
 
 const NEVER: u64 = u64::MAX;
 
-/// Late responses belong to the same series (a streak) if they are at most this far apart. After a longer
-/// gap, the peer counts as recovered.
+/// Late responses belong to the same series (a streak) if they are at most this far apart. After a
+/// longer gap, the peer counts as recovered.
 const LATE_STREAK_GAP: Duration = Duration::from_millis(2500);
 
 impl Default for Liveness {
@@ -84,8 +85,8 @@ impl Liveness {
             || self.unanswered_since_ms.load(Ordering::Relaxed) != NEVER
     }
 
-    /// Returns when the direct path was last known to carry requests. Unlike `last_direct_contact`, it stops
-    /// advancing if the request lane is stuck.
+    /// Returns when the direct path was last known to carry requests. Unlike `last_direct_contact`,
+    /// it stops advancing if the request lane is stuck.
     pub(super) fn last_usable(&self) -> Instant {
         let stuck_ms = self
             .unanswered_since_ms
@@ -135,7 +136,8 @@ impl Liveness {
             .store(self.since_epoch(now), Ordering::Relaxed);
     }
 
-    /// Shortens the current series of late responses, so that it starts no earlier than `max` before now.
+    /// Shortens the current series of late responses, so that it starts no earlier than `max`
+    /// before now.
     pub(super) fn cap_late_streak(&self, max: Duration) {
         let since_ms = self
             .since_epoch(Instant::now())

@@ -1,7 +1,8 @@
-//! Limits the memory of large incoming frames, and reports it, so that the node can make room for them.
+//! Limits the memory of large incoming frames, and reports it, so that the node can make room for
+//! them.
 //!
-//! Invariant: a request is counted until it has been served. A reply is counted until its caller, which has
-//! its own budget, resumes.
+//! Invariant: a request is counted until it has been served. A reply is counted until its caller,
+//! which has its own budget, resumes.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -34,8 +35,8 @@ struct Shared {
     small_write_bytes: AtomicUsize,
 }
 
-/// A kind of frame with its own [`Window`]. A frame stays in its window while it waits for frames of the later kinds,
-/// so a shared window could deadlock.
+/// A kind of frame with its own [`Window`]. A frame stays in its window while it waits for frames
+/// of the later kinds, so a shared window could deadlock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Flow {
     Writes,
@@ -55,7 +56,8 @@ impl Flow {
         }
     }
 
-    /// Like `of_requests`, for replies. The caller of a write has reserved the memory for its reply.
+    /// Like `of_requests`, for replies. The caller of a write has reserved the memory for its
+    /// reply.
     pub(super) fn of_replies(lane: Lane) -> Option<Flow> {
         (lane == Lane::Bulk).then_some(Flow::BulkReplies)
     }
@@ -81,10 +83,10 @@ impl FrameMemory {
         self.window_bytes() < SMALL_WINDOW_BYTES
     }
 
-    /// Calls `observer` with the old and the new size, in bytes, whenever the buffer of a frame changes. A buffer
-    /// starts and ends at 0. Frames of up to [`SMALL_VALUE_BYTES`] and those of the control lane are not reported.
-    /// The observer must not block when a buffer shrinks, because a [`ReplySender`](super::ReplySender) may be used
-    /// under a lock.
+    /// Calls `observer` with the old and the new size, in bytes, whenever the buffer of a frame
+    /// changes. A buffer starts and ends at 0. Frames of up to [`SMALL_VALUE_BYTES`] and those of
+    /// the control lane are not reported. The observer must not block when a buffer shrinks,
+    /// because a [`ReplySender`](super::ReplySender) may be used under a lock.
     ///
     /// # Panics
     /// Panics if there is an observer already.
@@ -95,8 +97,8 @@ impl FrameMemory {
         );
     }
 
-    /// Counts a write of `bytes` bytes that has arrived on the request lane, where it cannot wait. Returns `None` if
-    /// such writes take as much memory as a window already.
+    /// Counts a write of `bytes` bytes that has arrived on the request lane, where it cannot wait.
+    /// Returns `None` if such writes take as much memory as a window already.
     pub(super) fn admit_small_write(&self, bytes: usize) -> Option<SmallWrite> {
         let write = SmallWrite {
             memory: self.clone(),
@@ -138,8 +140,8 @@ impl Reservation {
         }
     }
 
-    /// Enters a frame of `bytes` bytes into the window of `flow`, unless it has entered already. Small frames pass,
-    /// except for writes that did not fit on the request lane.
+    /// Enters a frame of `bytes` bytes into the window of `flow`, unless it has entered already.
+    /// Small frames pass, except for writes that did not fit on the request lane.
     pub(super) fn enter(&mut self, flow: Flow, bytes: usize) {
         if (bytes > BULK_BYTES || flow == Flow::Writes) && self.ticket.is_none() {
             self.ticket = Some(self.memory.0.windows[flow as usize].enter(bytes));

@@ -1,6 +1,7 @@
 //! The [`Message`] trait, which tells the link layer how to send each request.
 //!
-//! Each concrete message type is defined in the module that sends it. The link layer uses only this trait.
+//! Each concrete message type is defined in the module that sends it. The link layer uses only this
+//! trait.
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -14,12 +15,14 @@ pub enum Lane {
     Control,
     /// Requests and small values.
     Requests,
-    /// Large records, and transfers of slots. They are handled as they arrive, so no request can hold them up.
+    /// Large records, and transfers of slots. They are handled as they arrive, so no request can
+    /// hold them up.
     Replication,
     /// Reads with a large request or reply.
     Bulk,
-    /// Requests that are not idempotent (forwarded writes), if they are large or the receiver is busy. They wait for
-    /// earlier writes to be replicated, so they must not block the lane that carries the replication.
+    /// Requests that are not idempotent (forwarded writes), if they are large or the receiver is
+    /// busy. They wait for earlier writes to be replicated, so they must not block the lane that
+    /// carries the replication.
     Writes,
 }
 
@@ -50,32 +53,33 @@ impl Lane {
 
 /// A request that can be sent over a link.
 pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {
-    /// The reply type. It must be convertible from `LinkReply`, because the link layer generates some replies
-    /// itself.
+    /// The reply type. It must be convertible from `LinkReply`, because the link layer generates
+    /// some replies itself.
     type Reply: Serialize + DeserializeOwned + From<LinkReply> + Send + 'static;
 
     /// Returns which connection to send this request on. A large request uses `Lane::Bulk` or
     /// `Lane::Writes` instead of `Lane::Requests`, unless it is one-way.
     fn lane(&self) -> Lane;
 
-    /// Returns whether the call keeps waiting for an unresponsive peer until the deadline. If `false`, the
-    /// call fails once the peer has sent nothing for `SILENCE_TIMEOUT`.
+    /// Returns whether the call keeps waiting for an unresponsive peer until the deadline. If
+    /// `false`, the call fails once the peer has sent nothing for `SILENCE_TIMEOUT`.
     fn waits_for_deadline(&self) -> bool;
 
-    /// Returns the oldest protocol version that supports this request; see [`Protocols`](shoal_types::Protocols).
-    /// The default, 0, means that every version supports it.
+    /// Returns the oldest protocol version that supports this request; see
+    /// [`Protocols`](shoal_types::Protocols). The default, 0, means that every version supports it.
     fn protocol(&self) -> u8 {
         0
     }
 
     /// Returns whether the request is safe to execute twice.
     ///
-    /// If an idempotent request on `Lane::Requests` produces a large reply, the peer discards the reply, and
-    /// the caller repeats the request on `Lane::Bulk`. This keeps large replies from delaying small ones.
+    /// If an idempotent request on `Lane::Requests` produces a large reply, the peer discards the
+    /// reply, and the caller repeats the request on `Lane::Bulk`. This keeps large replies from
+    /// delaying small ones.
     fn is_idempotent(&self) -> bool;
 
-    /// Returns whether the request is sent with [`Pool::send`](super::Pool::send). A relay forwards such requests
-    /// in order, and waits for no reply.
+    /// Returns whether the request is sent with [`Pool::send`](super::Pool::send). A relay forwards
+    /// such requests in order, and waits for no reply.
     fn is_one_way(&self) -> bool {
         false
     }
@@ -83,16 +87,17 @@ pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Returns whether another node may relay the request.
     fn is_relayable(&self) -> bool;
 
-    /// Returns the name of the tracing span that the peer opens to serve this request. Returns `None` if
-    /// this kind of request is not traced.
+    /// Returns the name of the tracing span that the peer opens to serve this request. Returns
+    /// `None` if this kind of request is not traced.
     fn span(&self) -> Option<&'static str>;
 
-    /// Returns a liveness probe, which is a request that peers respond to immediately even under load.
+    /// Returns a liveness probe, which is a request that peers respond to immediately even under
+    /// load.
     fn probe() -> Self;
 
-    /// Builds a message that asks another node to forward this request to the member `to`. The request is
-    /// passed already encoded: `values` holds its byte strings, such as cached values, and `head` holds the
-    /// rest.
+    /// Builds a message that asks another node to forward this request to the member `to`. The
+    /// request is passed already encoded: `values` holds its byte strings, such as cached values,
+    /// and `head` holds the rest.
     fn relay(&self, to: &NodeId, head: Vec<u8>, values: Bytes) -> Self;
 
     /// Converts `reply` back to a `LinkReply` if it is one that the link layer handles itself:
@@ -100,8 +105,8 @@ pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {
     fn link_reply(reply: &Self::Reply) -> Option<LinkReply>;
 }
 
-/// A [`Message`] type that includes the requests and replies of one component. The component can thus share a
-/// pool with others, without depending on their messages.
+/// A [`Message`] type that includes the requests and replies of one component. The component can
+/// thus share a pool with others, without depending on their messages.
 pub trait Carries<Request, Reply>: Message {
     /// Converts the component's request to its wire format.
     fn embed(request: Request) -> Self;
@@ -113,10 +118,12 @@ pub trait Carries<Request, Reply>: Message {
 /// A reply generated by the link itself rather than by the service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinkReply {
-    /// The reply is too large for `Lane::Requests`. The caller should repeat the request on `Lane::Bulk`.
+    /// The reply is too large for `Lane::Requests`. The caller should repeat the request on
+    /// `Lane::Bulk`.
     ///
-    /// For a request that is not idempotent, this means that it was not executed, because too many are in flight or
-    /// it has arrived late. The caller should repeat it on `Lane::Writes`, where it can wait.
+    /// For a request that is not idempotent, this means that it was not executed, because too many
+    /// are in flight or it has arrived late. The caller should repeat it on `Lane::Writes`, where
+    /// it can wait.
     RetryOnBulk,
     /// Too many requests are in flight on this connection. The request was not executed.
     Overloaded,

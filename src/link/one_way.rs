@@ -1,7 +1,8 @@
 //! One-way requests, which get no reply.
 //!
-//! Invariant: the requests to a peer on one lane arrive in order, and at most once. They can be lost or reordered
-//! only if a connection fails or stalls, the route changes, or a relay's queue is full.
+//! Invariant: the requests to a peer on one lane arrive in order, and at most once. They can be
+//! lost or reordered only if a connection fails or stalls, the route changes, or a relay's queue is
+//! full.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -40,13 +41,15 @@ impl<M> Default for Backlog<M> {
 }
 
 impl<M: Message> Pool<M> {
-    /// Queues a one-way request on [`Message::lane`], whatever its size. Successive calls arrive in order.
+    /// Queues a one-way request on [`Message::lane`], whatever its size. Successive calls arrive in
+    /// order.
     ///
-    /// Connects if necessary, even to a silent peer, and waits while the connection is congested. Uses the member's
-    /// relay if it has one; see [`Message::is_one_way`].
+    /// Connects if necessary, even to a silent peer, and waits while the connection is congested.
+    /// Uses the member's relay if it has one; see [`Message::is_one_way`].
     ///
     /// # Errors
-    /// Nothing was sent. The error is [`LinkError::Overloaded`] if the connection stays congested for a second.
+    /// Nothing was sent. The error is [`LinkError::Overloaded`] if the connection stays congested
+    /// for a second.
     pub async fn send(&self, target: (&NodeId, SocketAddr), request: &M) -> Result<(), LinkError> {
         let target = Target::from(target);
         let relay = self.relays.load().get(&target.address).cloned();
@@ -115,8 +118,8 @@ impl<M: Message> Pool<M> {
             .map_err(|_| LinkError::Broken(peer.address))?
     }
 
-    /// Queues another node's request of `bytes` bytes, or drops it if the queue is full. Waiting instead would let
-    /// one slow target block everything else that the other node sends here.
+    /// Queues another node's request of `bytes` bytes, or drops it if the queue is full. Waiting
+    /// instead would let one slow target block everything else that the other node sends here.
     pub(super) fn forward(&self, target: Target<'_>, request: M, bytes: usize) {
         let lane = request.lane();
         let peer = self.peer(target.address);

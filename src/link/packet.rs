@@ -1,9 +1,10 @@
 //! A sequence of encoded messages that travels as one field of a request.
 //!
-//! Each message consists of the lengths of its head and its values (little-endian `u32`s), the head, and the values.
+//! Each message consists of the lengths of its head and its values (little-endian `u32`s), the
+//! head, and the values.
 //!
-//! Invariant: the times in the messages are relative to the packet's creation, and the packet carries its age. They
-//! therefore stay correct however long the packet is queued or relayed.
+//! Invariant: the times in the messages are relative to the packet's creation, and the packet
+//! carries its age. They therefore stay correct however long the packet is queued or relayed.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
@@ -16,7 +17,8 @@ use super::frame::{self, FrameError};
 const PREFIX_BYTES: usize = 8;
 /// The spare capacity before a message is encoded. Most messages fit in it.
 const SPARE_BYTES: usize = 512;
-/// The capacity of a new part. The allocator reuses blocks of one size, whereas a growing buffer takes page faults.
+/// The capacity of a new part. The allocator reuses blocks of one size, whereas a growing buffer
+/// takes page faults.
 const PART_BYTES: usize = 4 << 10;
 /// Larger values are kept by reference.
 const COPIED_BYTES_MAX: usize = 4 << 10;
@@ -102,7 +104,8 @@ impl Packet {
         Ok(all)
     }
 
-    /// Like [`Packet::decode`], but passes up to `count` messages at a time to `handle`, which must remove them.
+    /// Like [`Packet::decode`], but passes up to `count` messages at a time to `handle`, which must
+    /// remove them.
     ///
     /// # Errors
     /// See [`PacketError`]. The earlier parts have been handled.

@@ -43,9 +43,9 @@ impl<M: Message> Peer<M> {
 
     /// Waits for `response` until the deadline.
     ///
-    /// Fails early if the peer sends nothing for `SILENCE_TIMEOUT`. This method pings the peer while it
-    /// waits, so a healthy peer keeps sending data even if the request is slow or its workers are busy. Set `waits_for_deadline` to
-    /// disable the early failure.
+    /// Fails early if the peer sends nothing for `SILENCE_TIMEOUT`. This method pings the peer
+    /// while it waits, so a healthy peer keeps sending data even if the request is slow or its
+    /// workers are busy. Set `waits_for_deadline` to disable the early failure.
     pub(super) async fn wait_for<F: Future>(
         &self,
         response: F,
@@ -96,15 +96,16 @@ impl<M: Message> Peer<M> {
             .filter(|connection| connection.is_connected_to(target))
     }
 
-    /// Waits for the next [`Peer::abandon`], and returns the error for a request that has not been sent.
+    /// Waits for the next [`Peer::abandon`], and returns the error for a request that has not been
+    /// sent.
     pub(super) async fn until_abandoned(&self) -> LinkError {
         self.abandoned.notified().await;
         let reason = "connection attempt abandoned because requests to this peer now use a relay";
         LinkError::unreachable(self.address, reason)
     }
 
-    /// Fails all calls that are waiting for a connection or a reply. Does not close connections or cancel
-    /// connection attempts.
+    /// Fails all calls that are waiting for a connection or a reply. Does not close connections or
+    /// cancel connection attempts.
     pub(super) fn abandon(&self) {
         self.abandoned.notify_waiters();
         self.lanes

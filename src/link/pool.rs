@@ -1,5 +1,5 @@
-//! The client side of links: a pool with one connection per peer and lane, which are opened on first use and reopened
-//! after a failure.
+//! The client side of links: a pool with one connection per peer and lane, which are opened on
+//! first use and reopened after a failure.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -31,7 +31,8 @@ pub struct Pool<M: Message> {
     pub(super) metrics: Arc<Metrics>,
     pub(super) peers: RwLock<BTreeMap<SocketAddr, Arc<Peer<M>>>>,
     pub(super) relays: ArcSwap<Relays>,
-    /// Gives peers more time to respond while the cluster is overloaded; see [`Pool::set_timeout_multiplier`].
+    /// Gives peers more time to respond while the cluster is overloaded; see
+    /// [`Pool::set_timeout_multiplier`].
     timeout_multiplier: AtomicU32,
     /// Canceled when the node shuts down.
     stopped: CancellationToken,
@@ -57,12 +58,12 @@ impl<M: Message> Pool<M> {
         &self.config.threads
     }
 
-    /// Sends a request to `target` and waits for the reply until `deadline`. The target is either a specific
-    /// member or just an address.
+    /// Sends a request to `target` and waits for the reply until `deadline`. The target is either a
+    /// specific member or just an address.
     ///
-    /// If the peer stops responding, the call fails without waiting for `deadline`. A request can opt out of
-    /// this with [`Message::waits_for_deadline`]. If a relay is set for the member, the request is sent
-    /// through the relay.
+    /// If the peer stops responding, the call fails without waiting for `deadline`. A request can
+    /// opt out of this with [`Message::waits_for_deadline`]. If a relay is set for the member, the
+    /// request is sent through the relay.
     ///
     /// # Errors
     /// See [`LinkError`]. Each variant documents whether the request may have been executed.
@@ -103,8 +104,8 @@ impl<M: Message> Pool<M> {
         deadline: Instant,
     ) -> Result<M::Reply, LinkError> {
         if let Some(relay) = relay {
-            // Box the future, because `call_via_relay` calls this function recursively. Relaying is rare, so
-            // the allocation does not matter.
+            // Box the future, because `call_via_relay` calls this function recursively. Relaying is
+            // rare, so the allocation does not matter.
             return Box::pin(self.call_via_relay(&relay, target, request, deadline)).await;
         }
         let peer = self.peer(target.address);
@@ -127,8 +128,8 @@ impl<M: Message> Pool<M> {
             .await
     }
 
-    /// Keeps the request lane to `target` open and checks that it works, if the control lane is open. Call this on
-    /// every heartbeat.
+    /// Keeps the request lane to `target` open and checks that it works, if the control lane is
+    /// open. Call this on every heartbeat.
     pub fn maintain<'a>(&self, target: impl Into<Target<'a>>) {
         let target = target.into();
         let peer = self.peer(target.address);
@@ -141,16 +142,16 @@ impl<M: Message> Pool<M> {
         }
     }
 
-    /// Restarts the timeouts for the peer at `address`, as if the peer had just sent data. Call this when a
-    /// peer joins the cluster, for example.
+    /// Restarts the timeouts for the peer at `address`, as if the peer had just sent data. Call
+    /// this when a peer joins the cluster, for example.
     pub fn record_contact(&self, address: SocketAddr) {
         self.peer(address).liveness.record_contact(Lane::Requests);
     }
 
     /// Records that the peer at `address` responded to a request sent with [`Pool::send_one_way`].
     ///
-    /// The peer sends its response as a separate request, so this node cannot tell whether a relay forwarded
-    /// it. The response is assumed to be direct, unless one of these is true:
+    /// The peer sends its response as a separate request, so this node cannot tell whether a relay
+    /// forwarded it. The response is assumed to be direct, unless one of these is true:
     ///
     /// - This node uses a relay to reach the peer.
     /// - `may_be_relayed` is set, and the peer's recent responses were late or missing.
@@ -163,12 +164,12 @@ impl<M: Message> Pool<M> {
         }
     }
 
-    /// Keeps only the peers for which `wanted(address, has_call_in_flight)` returns `true`. Closes the
-    /// connections to all other peers.
+    /// Keeps only the peers for which `wanted(address, has_call_in_flight)` returns `true`. Closes
+    /// the connections to all other peers.
     pub fn retain(&self, wanted: impl Fn(&SocketAddr, bool) -> bool) {
         self.peers.write().retain(|address, peer| {
-            // Each in-flight call holds a clone of the `Arc`, so a count above 1 means that the peer is in
-            // use.
+            // Each in-flight call holds a clone of the `Arc`, so a count above 1 means that the
+            // peer is in use.
             let keep = wanted(address, Arc::strong_count(peer) > 1);
             if !keep {
                 peer.close();
@@ -177,11 +178,12 @@ impl<M: Message> Pool<M> {
         });
     }
 
-    /// Gracefully closes outdated connections whenever the cluster secrets or certificates change. New
-    /// connections use the current certificates and the current secret, which is the first one in the
-    /// keyring.
+    /// Gracefully closes outdated connections whenever the cluster secrets or certificates change.
+    /// New connections use the current certificates and the current secret, which is the first one
+    /// in the keyring.
     ///
-    /// Run this for the lifetime of the node. When it ends or is canceled, the pool counts as stopped.
+    /// Run this for the lifetime of the node. When it ends or is canceled, the pool counts as
+    /// stopped.
     pub async fn watch_credentials(&self) {
         let _stopped = self.stopped.clone().drop_guard();
         tokio::join!(self.watch_keyring(), self.watch_tls());
@@ -197,9 +199,9 @@ impl<M: Message> Pool<M> {
             .await;
     }
 
-    /// Replaces connections whenever any certificate changes, including this node's own. An existing
-    /// connection still uses the old certificate, and would break once the peer stops trusting that
-    /// certificate's CA.
+    /// Replaces connections whenever any certificate changes, including this node's own. An
+    /// existing connection still uses the old certificate, and would break once the peer stops
+    /// trusting that certificate's CA.
     async fn watch_tls(&self) {
         let Some(tls) = &self.config.tls else {
             return std::future::pending().await;
@@ -209,7 +211,8 @@ impl<M: Message> Pool<M> {
     }
 
     /// Gracefully closes outdated connections each time the `changes` channel receives an update.
-    /// Connections that are still in their handshake are skipped; `Connector::connect` checks those later.
+    /// Connections that are still in their handshake are skipped; `Connector::connect` checks those
+    /// later.
     async fn retire_on_change<T>(
         &self,
         mut changes: watch::Receiver<T>,
@@ -228,7 +231,8 @@ impl<M: Message> Pool<M> {
         }
     }
 
-    /// Resets the reconnect backoff for the node at `address`. Call this when the node is known to be up.
+    /// Resets the reconnect backoff for the node at `address`. Call this when the node is known to
+    /// be up.
     pub fn reset_backoff(&self, address: SocketAddr) {
         let Some(peer) = self.peers.read().get(&address).cloned() else {
             return;
@@ -243,8 +247,9 @@ impl<M: Message> Pool<M> {
         self.peer(address).liveness.record_relayed_contact();
     }
 
-    /// Lengthens the timeouts of [`Pool::has_contact_within`], [`Pool::silent_for`] and [`Pool::is_linked`], and the
-    /// interval between the probes of [`Pool::maintain`]. In an overloaded cluster, relays and ring changes would only add load.
+    /// Lengthens the timeouts of [`Pool::has_contact_within`], [`Pool::silent_for`] and
+    /// [`Pool::is_linked`], and the interval between the probes of [`Pool::maintain`]. In an
+    /// overloaded cluster, relays and ring changes would only add load.
     pub fn set_timeout_multiplier(&self, multiplier: u32) {
         self.timeout_multiplier
             .store(multiplier.max(1), Ordering::Relaxed);
@@ -256,31 +261,33 @@ impl<M: Message> Pool<M> {
     }
 
     /// Divides `silence`, the time since a peer last sent data, by the timeout multiplier (see
-    /// `set_timeout_multiplier`). For example, with a multiplier of 2, a silence of 2 s counts as 1 s.
+    /// `set_timeout_multiplier`). For example, with a multiplier of 2, a silence of 2 s counts as 1
+    /// s.
     pub fn scale_silence(&self, silence: Duration) -> Duration {
         silence / self.timeout_multiplier()
     }
 
-    /// Returns `true` if the node at `address` has sent data in the last `within`, directly or through a
-    /// relay. The limit is longer while the cluster is overloaded; see `set_timeout_multiplier`.
+    /// Returns `true` if the node at `address` has sent data in the last `within`, directly or
+    /// through a relay. The limit is longer while the cluster is overloaded; see
+    /// `set_timeout_multiplier`.
     ///
     /// If the node is not in the pool yet, this method adds it and counts that as contact.
     pub fn has_contact_within(&self, address: SocketAddr, within: Duration) -> bool {
         self.scale_silence(self.time_since_contact(address)) < within
     }
 
-    /// Returns the time since data was last received from the node at `address`, directly or through a relay.
-    /// Unlike `silent_for`, this method does not apply the timeout multiplier.
+    /// Returns the time since data was last received from the node at `address`, directly or
+    /// through a relay. Unlike `silent_for`, this method does not apply the timeout multiplier.
     pub fn time_since_contact(&self, address: SocketAddr) -> Duration {
         self.peer(address).liveness.last_contact().elapsed()
     }
 
-    /// Returns the time since data was last received directly from the node at `address`. If the node has
-    /// never sent data, the time is measured from when it was added to the pool. Data on the other lanes
-    /// stops counting once the request lane is stuck.
+    /// Returns the time since data was last received directly from the node at `address`. If the
+    /// node has never sent data, the time is measured from when it was added to the pool. Data on
+    /// the other lanes stops counting once the request lane is stuck.
     ///
-    /// The result is divided by the timeout multiplier, which gives the node more time to respond under
-    /// overload; see `set_timeout_multiplier`.
+    /// The result is divided by the timeout multiplier, which gives the node more time to respond
+    /// under overload; see `set_timeout_multiplier`.
     pub fn silent_for(&self, address: SocketAddr) -> Duration {
         self.scale_silence(self.peer(address).liveness.last_usable().elapsed())
     }
@@ -292,20 +299,21 @@ impl<M: Message> Pool<M> {
             .record_late_response(Instant::now());
     }
 
-    /// Reduces the duration that [`Pool::late_streak`] returns for `address` to at most `max`. Further late
-    /// responses increase the duration again.
+    /// Reduces the duration that [`Pool::late_streak`] returns for `address` to at most `max`.
+    /// Further late responses increase the duration again.
     pub fn cap_late_streak(&self, address: SocketAddr, max: Duration) {
         self.peer(address).liveness.cap_late_streak(max);
     }
 
-    /// Returns how long responses from the node at `address` have been late or missing. An occasional timely
-    /// response does not reset the duration. Returns `None` if all recent responses were on time.
+    /// Returns how long responses from the node at `address` have been late or missing. An
+    /// occasional timely response does not reset the duration. Returns `None` if all recent
+    /// responses were on time.
     pub fn late_streak(&self, address: SocketAddr) -> Option<Duration> {
         self.peer(address).liveness.late_streak()
     }
 
-    /// Returns `true` if the node at `address` has an open `Lane::Control` connection and has sent data
-    /// directly in the last `within`. The limit is longer while the cluster is overloaded; see
+    /// Returns `true` if the node at `address` has an open `Lane::Control` connection and has sent
+    /// data directly in the last `within`. The limit is longer while the cluster is overloaded; see
     /// `set_timeout_multiplier`.
     pub fn is_linked(&self, address: SocketAddr, within: Duration) -> bool {
         let Some(peer) = self.peers.read().get(&address).cloned() else {
@@ -315,8 +323,8 @@ impl<M: Message> Pool<M> {
             && self.scale_silence(peer.liveness.last_direct_contact().elapsed()) < within
     }
 
-    /// Returns the size of the largest value that the frames to `address` can carry, or `None` without a connection.
-    /// It is at least [`BATCH_BYTES_MAX`](crate::BATCH_BYTES_MAX).
+    /// Returns the size of the largest value that the frames to `address` can carry, or `None`
+    /// without a connection. It is at least [`BATCH_BYTES_MAX`](crate::BATCH_BYTES_MAX).
     pub fn value_bytes_max(&self, address: SocketAddr) -> Option<usize> {
         let connection = self.peer(address).lanes[Lane::Control as usize].open()?;
         Some(LinkConfig::value_bytes_within(
@@ -377,7 +385,8 @@ impl<M: Message> Pool<M> {
             .await?
     }
 
-    /// Connects in a separate task, so that the attempt continues for other callers if this one times out.
+    /// Connects in a separate task, so that the attempt continues for other callers if this one
+    /// times out.
     pub(super) fn connect(
         &self,
         peer: &Peer<M>,

@@ -1,13 +1,13 @@
 //! Sends requests through another member (a relay) if this node cannot reach the target directly.
 //!
-//! [`Pool::set_relays`] assigns relays to peers. A relay forwards the request unchanged, with the same
-//! deadline.
+//! [`Pool::set_relays`] assigns relays to peers. A relay forwards the request unchanged, with the
+//! same deadline.
 //!
 //! Invariants:
 //!
 //! - A request passes through at most one relay.
-//! - A relayed call never returns [`LinkError::Refused`]. If the relay refused the connection, that error
-//!   would wrongly tell the caller that the target process has exited.
+//! - A relayed call never returns [`LinkError::Refused`]. If the relay refused the connection, that
+//!   error would wrongly tell the caller that the target process has exited.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -27,11 +27,11 @@ use super::pool::Pool;
 pub(super) type Relays = BTreeMap<SocketAddr, (NodeId, SocketAddr)>;
 
 impl<M: Message> Pool<M> {
-    /// Replaces the relay table. Requests to the addresses in `relays` go through the assigned relay, and all
-    /// other requests are sent directly.
+    /// Replaces the relay table. Requests to the addresses in `relays` go through the assigned
+    /// relay, and all other requests are sent directly.
     ///
-    /// When a member is first assigned a relay, in-flight direct requests to that member fail immediately.
-    /// Callers can then retry through the relay instead of waiting for a timeout.
+    /// When a member is first assigned a relay, in-flight direct requests to that member fail
+    /// immediately. Callers can then retry through the relay instead of waiting for a timeout.
     pub fn set_relays(&self, relays: BTreeMap<SocketAddr, (NodeId, SocketAddr)>) {
         let previous = self.relays.load_full();
         if *previous != relays {
@@ -100,12 +100,14 @@ impl<M: Message> Pool<M> {
         Ok(request.relay(to, head, values))
     }
 
-    /// Forwards an encoded request to `target`, on behalf of a node that cannot reach `target` directly.
+    /// Forwards an encoded request to `target`, on behalf of a node that cannot reach `target`
+    /// directly.
     ///
-    /// `sent_at` is when that node sent the request. Times in the request are encoded relative to it, so the
-    /// target learns of delays on both hops.
+    /// `sent_at` is when that node sent the request. Times in the request are encoded relative to
+    /// it, so the target learns of delays on both hops.
     ///
-    /// A one-way request is queued on the first poll, which keeps such requests in order. It has no deadline.
+    /// A one-way request is queued on the first poll, which keeps such requests in order. It has no
+    /// deadline.
     pub async fn relay(
         &self,
         target: (&NodeId, SocketAddr),
@@ -135,7 +137,8 @@ impl<M: Message> Pool<M> {
     }
 }
 
-/// Converts an error of the link to a relay, so that it makes no claim about the process at `target`.
+/// Converts an error of the link to a relay, so that it makes no claim about the process at
+/// `target`.
 pub(super) fn relay_error(target: SocketAddr, error: LinkError) -> LinkError {
     match error {
         LinkError::Refused(_)

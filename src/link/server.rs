@@ -1,8 +1,8 @@
 //! The server side of a link.
 //!
-//! One task reads requests and dispatches them to the service. Replies to requests that were read together
-//! are sent in a single write. The task stops reading while a write is blocked. This applies backpressure to
-//! a peer that does not read its replies.
+//! One task reads requests and dispatches them to the service. Replies to requests that were read
+//! together are sent in a single write. The task stops reading while a write is blocked. This
+//! applies backpressure to a peer that does not read its replies.
 
 use std::fmt;
 use std::future::Future;
@@ -28,8 +28,8 @@ use super::handshake::Ciphers;
 use super::memory::{Flow, FrameMemory, Reservation, SmallWrite};
 use super::message::{Lane, LinkReply, Message};
 
-/// Maximum number of pending asynchronous replies per connection. Equals the peer's limit on in-flight
-/// requests per connection.
+/// Maximum number of pending asynchronous replies per connection. Equals the peer's limit on
+/// in-flight requests per connection.
 const DEFERRED_MAX: usize = OUTSTANDING_MAX;
 /// The connection is closed if writing replies blocks for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,18 +49,18 @@ type ReplyOf<S> = <<S as Service>::Request as Message>::Reply;
 pub enum ServiceReply<R> {
     /// The request was served synchronously.
     Ready(R),
-    /// The request is served by a future, concurrently with other requests on the connection. The server
-    /// polls the future once before it dispatches the next request, so requests start in arrival order. This
-    /// matters for writes to the same key.
+    /// The request is served by a future, concurrently with other requests on the connection. The
+    /// server polls the future once before it dispatches the next request, so requests start in
+    /// arrival order. This matters for writes to the same key.
     Deferred(Pin<Box<dyn Future<Output = R> + Send>>),
-    /// The request is served by the closure, which the server calls before it dispatches the next request. This
-    /// needs no task and no timer, so the service itself must drop the sender once the deadline has passed. If too
-    /// many requests are in flight, the closure is dropped instead.
+    /// The request is served by the closure, which the server calls before it dispatches the next
+    /// request. This needs no task and no timer, so the service itself must drop the sender once
+    /// the deadline has passed. If too many requests are in flight, the closure is dropped instead.
     Later(Box<dyn FnOnce(ReplySender<R>) + Send>),
 }
 
-/// Sends the reply to one request. The request counts as in flight until this is used or dropped. Dropping it
-/// sends no reply.
+/// Sends the reply to one request. The request counts as in flight until this is used or dropped.
+/// Dropping it sends no reply.
 pub struct ReplySender<R> {
     info: RequestInfo,
     /// `None` once the request has finished.
@@ -77,7 +77,8 @@ impl<R> ReplySender<R> {
 
     fn finish(&mut self, reply: Option<R>) {
         if let Some(finished) = self.finished.take() {
-            // The channel has room for every request in flight, so this fails only if the connection has closed.
+            // The channel has room for every request in flight, so this fails only if the
+            // connection has closed.
             let _ = finished.try_send((self.info, reply));
         }
     }
@@ -105,7 +106,8 @@ struct RequestInfo {
     is_idempotent: bool,
 }
 
-/// The result of a request that was served asynchronously. The reply is `None` if the request was abandoned.
+/// The result of a request that was served asynchronously. The reply is `None` if the request was
+/// abandoned.
 type Finished<R> = (RequestInfo, Option<R>);
 
 /// The reason a peer's connection was closed.
@@ -127,11 +129,12 @@ pub enum ServeError {
 
 /// Serves an upgraded, authenticated connection until it closes.
 ///
-/// `buffered` holds the bytes that were received with the upgrade request. `peer_frame_bytes_max` is the
-/// largest frame that the peer accepts. `ciphers` come from the handshake.
+/// `buffered` holds the bytes that were received with the upgrade request. `peer_frame_bytes_max`
+/// is the largest frame that the peer accepts. `ciphers` come from the handshake.
 ///
 /// # Errors
-/// Fails on a protocol violation, a disconnect in the middle of a frame, an I/O error or a write timeout.
+/// Fails on a protocol violation, a disconnect in the middle of a frame, an I/O error or a write
+/// timeout.
 pub async fn serve<S: Service>(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     buffered: &[u8],
@@ -187,15 +190,16 @@ pub async fn serve<S: Service>(
                 Ok(None) if !inbox.is_mid_frame(&buffer) => return Ok(()),
                 Ok(None) => return Err(ServeError::Truncated),
                 Ok(Some(bytes)) => metrics.link_received_bytes.inc_by(bytes as u64),
-                // The peer disconnected without a TLS `close_notify`. The buffer is empty, so no frame was
-                // cut short. Treat this as a normal close.
+                // The peer disconnected without a TLS `close_notify`. The buffer is empty, so no
+                // frame was cut short. Treat this as a normal close.
                 Err(error) if !inbox.is_mid_frame(&buffer) && error.kind() == ErrorKind::UnexpectedEof => {
                     return Ok(());
                 }
                 Err(error) => return Err(error.into()),
             },
             Some(completed) = finished.recv() => {
-                // Requests tend to finish together. Let the others do so, so that their replies share one write.
+                // Requests tend to finish together. Let the others do so, so that their replies
+                // share one write.
                 if connection.deferred_count > 1 {
                     tokio::task::yield_now().await;
                 }
@@ -220,8 +224,8 @@ struct ServerConnection<S: Service> {
 }
 
 impl<S: Service> ServerConnection<S> {
-    /// Serves the complete frames in `buffer`. Stops early and returns `true` if the reply buffer is full and
-    /// must be flushed.
+    /// Serves the complete frames in `buffer`. Stops early and returns `true` if the reply buffer
+    /// is full and must be flushed.
     fn serve_some(&mut self, buffer: &mut BytesMut, inbox: &mut Inbox) -> Result<bool, FrameError> {
         while let Some(request) = inbox.next::<S::Request>(buffer, self.now)? {
             self.serve_one(request, inbox.take_reservation());
@@ -242,8 +246,8 @@ impl<S: Service> ServerConnection<S> {
         }: Frame<S::Request>,
         mut memory: Option<Reservation>,
     ) {
-        // Drop the request if its deadline passed in transit, because the peer has stopped waiting for the
-        // reply.
+        // Drop the request if its deadline passed in transit, because the peer has stopped waiting
+        // for the reply.
         if tag.deadline_ms > 0 && delay_ms >= tag.deadline_ms {
             return;
         }
@@ -255,7 +259,8 @@ impl<S: Service> ServerConnection<S> {
         };
         let is_small_write =
             self.lane == Lane::Requests && !info.is_idempotent && tag.id != ONE_WAY_ID;
-        // After this long, the sender may have given up, and run the write on its own side of a partition.
+        // After this long, the sender may have given up, and run the write on its own side of a
+        // partition.
         let is_late = Duration::from_millis(delay_ms.into()) >= SILENCE_TIMEOUT
             && !is_injected("late-write-runs");
         let small_write =
@@ -263,7 +268,8 @@ impl<S: Service> ServerConnection<S> {
         if let Some(None) = small_write {
             return self.send_reply(info, &LinkReply::RetryOnBulk.into());
         }
-        // The ticket of a request to relay must time out, because two relays can wait for each other's windows.
+        // The ticket of a request to relay must time out, because two relays can wait for each
+        // other's windows.
         if let Some(ticket) = memory
             .as_mut()
             .and_then(Reservation::ticket)
@@ -293,8 +299,9 @@ impl<S: Service> ServerConnection<S> {
                 self.send_reply(info, &LinkReply::Overloaded.into());
             }
             ServiceReply::Deferred(mut reply) => {
-                // Poll the future once before spawning it, so that requests start in the order they arrived.
-                // Spawning alone could reorder them, because Tokio runs the most recently spawned task first.
+                // Poll the future once before spawning it, so that requests start in the order they
+                // arrived. Spawning alone could reorder them, because Tokio runs the most recently
+                // spawned task first.
                 if let Some(reply) = (&mut reply).now_or_never() {
                     return self.send_reply(info, &reply);
                 }

@@ -23,8 +23,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use self::message::{TestReply, TestRequest, get};
 use super::*;
 
-/// A service that replies to a [`TestRequest::Get`] with the request's own text. If the text starts with a
-/// number, the reply is delayed by that many milliseconds.
+/// A service that replies to a [`TestRequest::Get`] with the request's own text. If the text starts
+/// with a number, the reply is delayed by that many milliseconds.
 struct Echo;
 
 impl Service for Echo {
@@ -75,8 +75,8 @@ fn config() -> LinkConfig {
     }
 }
 
-/// Sends many concurrent requests and checks that each gets its own reply. Every third reply is delayed, so
-/// replies arrive out of order.
+/// Sends many concurrent requests and checks that each gets its own reply. Every third reply is
+/// delayed, so replies arrive out of order.
 async fn call_out_of_order(pool: &Arc<Pool<TestRequest>>, peer: SocketAddr) {
     let mut calls = tokio::task::JoinSet::new();
     for number in 0..500 {
@@ -100,8 +100,8 @@ async fn call_out_of_order(pool: &Arc<Pool<TestRequest>>, peer: SocketAddr) {
     }
 }
 
-/// Returns the bulk lane if `bulk` is set, or else the request lane. Also returns the maximum frame size of
-/// the test configuration.
+/// Returns the bulk lane if `bulk` is set, or else the request lane. Also returns the maximum frame
+/// size of the test configuration.
 fn lane(bulk: bool) -> (Lane, usize) {
     (
         if bulk { Lane::Bulk } else { Lane::Requests },
@@ -117,8 +117,8 @@ fn test_deadline() -> Instant {
     Instant::now() + Duration::from_secs(5)
 }
 
-/// Reads and accepts an upgrade request. Returns `true` if the request is for `Lane::Bulk`, the connection
-/// for large messages.
+/// Reads and accepts an upgrade request. Returns `true` if the request is for `Lane::Bulk`, the
+/// connection for large messages.
 async fn accept(stream: &mut TcpStream) -> bool {
     accept_lane(stream).await == Lane::Bulk
 }

@@ -1,17 +1,19 @@
 //! Estimates how long frames were delayed in transit.
 //!
-//! A stalled process or a network partition can delay a frame. The two nodes' clocks are not synchronized, so
-//! the absolute delay is unknown. As in LEDBAT (RFC 6817), delays are therefore measured against a baseline:
-//! the fastest frame on the connection. Invariant: a burst of delayed frames never changes the baseline.
+//! A stalled process or a network partition can delay a frame. The two nodes' clocks are not
+//! synchronized, so the absolute delay is unknown. As in LEDBAT (RFC 6817), delays are therefore
+//! measured against a baseline: the fastest frame on the connection. Invariant: a burst of delayed
+//! frames never changes the baseline.
 
 use shoal_types::UptimeMs;
 
-/// A transit delay that stays steady for this many milliseconds becomes the new baseline. Such a delay
-/// indicates a lasting change, such as higher network latency or a clock that was paused.
+/// A transit delay that stays steady for this many milliseconds becomes the new baseline. Such a
+/// delay indicates a lasting change, such as higher network latency or a clock that was paused.
 const STEADY_MS: u32 = 1000;
 /// The delay counts as steady while it varies by at most this many milliseconds.
 const STEADY_WITHIN_MS: u32 = 50;
-/// The assumed bound on clock drift: two machines' clocks diverge by less than 1 ms every `DRIFT` ms.
+/// The assumed bound on clock drift: two machines' clocks diverge by less than 1 ms every `DRIFT`
+/// ms.
 const DRIFT: u32 = 1024;
 
 /// The delay estimator for one connection.
@@ -20,16 +22,17 @@ pub(super) struct Transit {
     /// The current time on the local clock.
     pub(super) now: UptimeMs,
     // The remaining fields are in milliseconds, modulo 2^32.
-    /// The `(offset, arrival time)` of the fastest frame. A frame's offset is its local arrival time minus
-    /// the peer's send time. A frame's delay is its offset minus the fastest frame's offset.
+    /// The `(offset, arrival time)` of the fastest frame. A frame's offset is its local arrival
+    /// time minus the peer's send time. A frame's delay is its offset minus the fastest frame's
+    /// offset.
     fastest: Option<(u32, u32)>,
     /// The `(time, new delay)` of the last change in delay that exceeded `STEADY_WITHIN_MS`.
     steady: (u32, u32),
 }
 
 impl Transit {
-    /// Returns the transit delay, in milliseconds, of a frame that has just arrived. `sent_ms` is the frame's
-    /// send time on the peer's clock.
+    /// Returns the transit delay, in milliseconds, of a frame that has just arrived. `sent_ms` is
+    /// the frame's send time on the peer's clock.
     pub(super) fn delay_ms(&mut self, sent_ms: u32) -> u32 {
         let now_ms = self.now.0 as u32;
         let offset = now_ms.wrapping_sub(sent_ms);
@@ -58,7 +61,8 @@ impl Transit {
 mod tests {
     use super::*;
 
-    /// The initial clock readings of the sender and the receiver. The sender's clock is about to wrap around.
+    /// The initial clock readings of the sender and the receiver. The sender's clock is about to
+    /// wrap around.
     const START: (u32, u64) = (u32::MAX - 700, 5_000_000);
 
     fn delay(transit: &mut Transit, sent: u32, arrived: u32) -> u32 {
@@ -76,7 +80,8 @@ mod tests {
         );
         assert_eq!(delay(&mut transit, 100, 101), 0);
         assert_eq!(delay(&mut transit, 200, 230), 29);
-        // The network is partitioned for five seconds. The queued frames then arrive within two seconds.
+        // The network is partitioned for five seconds. The queued frames then arrive within two
+        // seconds.
         for sent in (1000..6000).step_by(100) {
             let arrived = 6000 + (sent - 1000) / 3;
             assert!(

@@ -1,8 +1,8 @@
-//! Opens an outgoing link: connects over TCP (with TLS if configured), sends the HTTP upgrade request, and
-//! performs the handshake.
+//! Opens an outgoing link: connects over TCP (with TLS if configured), sends the HTTP upgrade
+//! request, and performs the handshake.
 //!
-//! Redirects are not followed. Any response other than `101 Switching Protocols` is treated as a rejection,
-//! and the returned error includes the peer's reason.
+//! Redirects are not followed. Any response other than `101 Switching Protocols` is treated as a
+//! rejection, and the returned error includes the peer's reason.
 
 use std::io;
 use std::net::SocketAddr;
@@ -28,8 +28,8 @@ pub(super) struct Upgraded {
     pub(super) buffered: BytesMut,
     /// The underlying TLS session, if any.
     pub(super) session: Option<Session>,
-    /// The key ID of the cluster secret used in the handshake, and the peer's identity. `None` if the cluster
-    /// has no secret.
+    /// The key ID of the cluster secret used in the handshake, and the peer's identity. `None` if
+    /// the cluster has no secret.
     pub(super) authenticated: Option<(KeyId, PeerIdentity)>,
     pub(super) ciphers: Ciphers,
     /// The largest frame that the peer accepts.
@@ -73,8 +73,8 @@ pub(super) async fn upgrade(
                 is_member,
             });
         }
-        // If the response echoes this cluster's name, the peer is a node of the same cluster. Otherwise, it
-        // belongs to another cluster or is not a shoal node.
+        // If the response echoes this cluster's name, the peer is a node of the same cluster.
+        // Otherwise, it belongs to another cluster or is not a shoal node.
         return Err(match header(&head, CLUSTER_HEADER) {
             Some(name) if name == config.cluster => LinkError::rejected(address, reason),
             _ => LinkError::Foreign { address, reason },
@@ -127,8 +127,8 @@ async fn connect(
     Ok((stream, Some(session)))
 }
 
-/// Reads the status line and headers of the HTTP response. Also returns any bytes that were read past the
-/// headers.
+/// Reads the status line and headers of the HTTP response. Also returns any bytes that were read
+/// past the headers.
 async fn read_head(
     stream: &mut Stream,
     address: SocketAddr,
@@ -155,8 +155,8 @@ async fn read_head(
     }
 }
 
-/// Reads the body of an error response and returns its `message` field. Returns `None` if the body is not a
-/// JSON error from the HTTP API.
+/// Reads the body of an error response and returns its `message` field. Returns `None` if the body
+/// is not a JSON error from the HTTP API.
 async fn read_reason(stream: &mut Stream, mut body: BytesMut, head: &str) -> Option<String> {
     let bytes: usize = header(head, "content-length")?.parse().ok()?;
     while body.len() < bytes.min(RESPONSE_BYTES_MAX) {

@@ -1,8 +1,10 @@
 //! Flow control across connections: limits how many bytes of large frames a node receives at once.
 //!
-//! A connection is not read while its next frame waits for room in a window, so TCP holds back the sender.
+//! A connection is not read while its next frame waits for room in a window, so TCP holds back the
+//! sender.
 //!
-//! Invariant: frames are admitted in arrival order, and one that stops arriving leaves after [`STALL_TIMEOUT`].
+//! Invariant: frames are admitted in arrival order, and one that stops arriving leaves after
+//! [`STALL_TIMEOUT`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +16,8 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-/// An admitted frame makes way for the others if its next [`PROGRESS_BYTES`] take this long to arrive.
+/// An admitted frame makes way for the others if its next [`PROGRESS_BYTES`] take this long to
+/// arrive.
 const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 const PROGRESS_BYTES: usize = 1 << 20;
 /// A window is divided into this many permits, so that its size can change while they are held.
@@ -43,7 +46,8 @@ struct Queued {
 
 struct Admitted {
     permits: usize,
-    /// `None` after [`Ticket::keep`]. The queued frames enforce it, because this frame's connection may be blocked.
+    /// `None` after [`Ticket::keep`]. The queued frames enforce it, because this frame's connection
+    /// may be blocked.
     deadline: Option<Instant>,
 }
 
@@ -117,7 +121,8 @@ impl Frames {
         }
     }
 
-    /// Replaces the frames that are past their deadline. Returns the earliest time at which another can be.
+    /// Replaces the frames that are past their deadline. Returns the earliest time at which another
+    /// can be.
     fn expire(&mut self) -> Instant {
         let now = Instant::now();
         self.admitted

@@ -1,7 +1,8 @@
 //! The limits of a running script.
 //!
-//! Invariant: once a limit is exceeded, every check fails. The engine checks at each call, return and loop
-//! iteration, so a script that catches the error gets it again at once. Between those, a timer makes it check.
+//! Invariant: once a limit is exceeded, every check fails. The engine checks at each call, return
+//! and loop iteration, so a script that catches the error gets it again at once. Between those, a
+//! timer makes it check.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -12,7 +13,8 @@ use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use shoal_commands::Abort;
 
-/// The deepest nesting of tables in a reply or an encoded value. It bounds the recursion on the native stack.
+/// The deepest nesting of tables in a reply or an encoded value. It bounds the recursion on the
+/// native stack.
 pub(crate) const DEPTH_MAX: usize = 128;
 
 /// The CPU time for which scripts keep their thread although it [is wanted](TimeLimit::is_wanted).
@@ -31,7 +33,8 @@ pub struct TimeLimit {
     pub cpu: Duration,
     /// Their wall time, after which they end with [`Limit::Overload`].
     pub wall: Duration,
-    /// Whether others wait for the thread. If so, they end with [`Limit::Overload`] after 50 ms of CPU time.
+    /// Whether others wait for the thread. If so, they end with [`Limit::Overload`] after 50 ms of
+    /// CPU time.
     pub is_wanted: Arc<AtomicBool>,
 }
 
@@ -160,7 +163,8 @@ impl Budget {
         *self.exceeded.lock() = None;
     }
 
-    /// Returns the message of `error` without a traceback. A failed allocation counts as an exceeded limit.
+    /// Returns the message of `error` without a traceback. A failed allocation counts as an
+    /// exceeded limit.
     pub(crate) fn describe(&self, error: &mlua::Error) -> String {
         match error {
             mlua::Error::CallbackError { cause, .. } => self.describe(cause),
@@ -176,7 +180,8 @@ impl Budget {
     }
 }
 
-/// Returns the part of its [`TimeLimit`] that this thread has exceeded. A thread without one has no time.
+/// Returns the part of its [`TimeLimit`] that this thread has exceeded. A thread without one has no
+/// time.
 pub(crate) fn exceeded_time() -> Option<Limit> {
     STOPWATCH.with_borrow_mut(|stopwatch| {
         stopwatch

@@ -1,5 +1,5 @@
-//! `cjson`, as in the manual of Lua CJSON 2.1. Its strings are bytes and its numbers can be `nan`, so a
-//! conforming JSON library cannot take its place.
+//! `cjson`, as in the manual of Lua CJSON 2.1. Its strings are bytes and its numbers can be `nan`,
+//! so a conforming JSON library cannot take its place.
 
 use mlua::{Error, Lua, LuaString, Result, Table, Value};
 

@@ -19,7 +19,8 @@ pub(crate) fn pack(lua: &Lua, budget: &Budget, (values,): (Table,)) -> Result<Lu
     lua.create_string(out)
 }
 
-/// Decodes up to `limit` values from `offset` on. Returns them, their number, and the next offset or -1.
+/// Decodes up to `limit` values from `offset` on. Returns them, their number, and the next offset
+/// or -1.
 pub(crate) fn unpack(
     lua: &Lua,
     budget: &Budget,

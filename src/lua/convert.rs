@@ -1,7 +1,8 @@
 //! Conversions between replies and Lua values, by the rules of
 //! [Redis](https://redis.io/docs/latest/develop/programmability/lua-api/#data-type-conversion).
 //!
-//! Invariant: a conversion never calls a metamethod, and a status or an error never contains a line break.
+//! Invariant: a conversion never calls a metamethod, and a status or an error never contains a line
+//! break.
 
 use mlua::{Table, Value};
 use shoal_commands::{Error, Layout, Reply, format_double};

@@ -1,6 +1,7 @@
 //! One run of a script.
 //!
-//! Invariant: a [`Request`] for a data command or a message has been checked against the caller's rights.
+//! Invariant: a [`Request`] for a data command or a message has been checked against the caller's
+//! rights.
 
 use std::sync::Arc;
 
@@ -53,7 +54,8 @@ pub struct Execution {
     /// Whether the script has called `redis.setresp(3)`.
     is_resp3: bool,
     time_us: u64,
-    /// The total length of the commands since the last [`Execution::renew`], which the caller may still hold.
+    /// The total length of the commands since the last [`Execution::renew`], which the caller may
+    /// still hold.
     command_bytes: usize,
     /// The size of the heap after the last full collection.
     live_bytes: usize,
@@ -67,7 +69,8 @@ pub struct Execution {
 /// Why a script has stopped running.
 #[derive(Debug)]
 pub enum Step {
-    /// It has ended with this reply, which can be an error. As in Redis, an error does not undo its writes.
+    /// It has ended with this reply, which can be an error. As in Redis, an error does not undo its
+    /// writes.
     Done(Reply),
     /// It waits for the reply to a command.
     Request(Request),
@@ -121,16 +124,16 @@ impl Execution {
         }
     }
 
-    /// Starts a new period for the limit on the memory of commands. `time_us` is the Unix time that `TIME` returns, in
-    /// microseconds.
+    /// Starts a new period for the limit on the memory of commands. `time_us` is the Unix time that
+    /// `TIME` returns, in microseconds.
     pub fn renew(&mut self, time_us: u64) {
         self.collect_near_limit();
         self.time_us = time_us;
         self.command_bytes = 0;
     }
 
-    /// Runs the script until its next step. `reply` answers the previous step, and is ignored at the start. The
-    /// calling thread must have started a [`TimeLimit`](crate::TimeLimit).
+    /// Runs the script until its next step. `reply` answers the previous step, and is ignored at
+    /// the start. The calling thread must have started a [`TimeLimit`](crate::TimeLimit).
     ///
     /// # Errors
     /// Fails if the script exceeds a limit. It cannot go on then.
@@ -163,7 +166,8 @@ impl Execution {
         self.vm
     }
 
-    /// Luau lets garbage grow as large as the live data, and does not collect when an allocation fails.
+    /// Luau lets garbage grow as large as the live data, and does not collect when an allocation
+    /// fails.
     fn collect_near_limit(&mut self) {
         let Vm { lua, budget, .. } = &self.vm;
         let step = budget.bytes_max / 8;

@@ -1,4 +1,5 @@
-//! What the sandbox needs from Luau, but `mlua` does not offer. This is the crate's only unsafe code.
+//! What the sandbox needs from Luau, but `mlua` does not offer. This is the crate's only unsafe
+//! code.
 
 #![allow(
     unsafe_code,
@@ -33,8 +34,9 @@ static TIMER: Mutex<Timer> = Mutex::new(Timer {
 
 /// A state's hook for the next instruction, which is unset between two ticks.
 ///
-/// By itself, Luau checks the time only at calls and loops, although one operator on a long string takes milliseconds.
-/// A hook that is always set would make scripts three times slower, so a timer sets it.
+/// By itself, Luau checks the time only at calls and loops, although one operator on a long string
+/// takes milliseconds. A hook that is always set would make scripts three times slower, so a timer
+/// sets it.
 #[derive(Clone, Copy)]
 struct StepHook(*mut ffi::lua_Callbacks);
 
@@ -53,7 +55,8 @@ pub(crate) struct Timed {
     _lua: Lua,
 }
 
-/// Makes the coroutines that are created from now on look at their [`StepHook`] before each instruction.
+/// Makes the coroutines that are created from now on look at their [`StepHook`] before each
+/// instruction.
 pub(crate) fn enable_step_hook(lua: &Lua) -> mlua::Result<()> {
     // SAFETY: `state` is valid and locked during the closure, which leaves its stack unchanged.
     unsafe { lua.exec_raw((), |state| ffi::lua_singlestep(state, 1)) }
@@ -63,8 +66,9 @@ impl StepHook {
     /// # Safety
     /// The state must be alive. Only the thread that runs it may unset the hook.
     unsafe fn set(self, hook: *mut ()) {
-        // SAFETY: the field is an aligned, nullable function pointer. Luau reads it while another thread may write it,
-        // as it does with the interrupt, for which its documentation allows that.
+        // SAFETY: the field is an aligned, nullable function pointer. Luau reads it while another
+        // thread may write it, as it does with the interrupt, for which its documentation allows
+        // that.
         unsafe { AtomicPtr::from_ptr((&raw mut (*self.0).debugstep).cast()) }
             .store(hook, Ordering::Relaxed);
     }
@@ -115,10 +119,11 @@ fn tick() {
     }
 }
 
-/// Raises the error of the time limit if the script is overdue. Otherwise, it does not touch the coroutine.
+/// Raises the error of the time limit if the script is overdue. Otherwise, it does not touch the
+/// coroutine.
 unsafe extern "C-unwind" fn before_instruction(state: *mut ffi::lua_State, _: *mut ffi::lua_Debug) {
-    // SAFETY: Luau passes the running coroutine, and lets this hook raise an error as the interrupt does. A negative
-    // argument tells the interrupt that the garbage collector is not the caller.
+    // SAFETY: Luau passes the running coroutine, and lets this hook raise an error as the interrupt
+    // does. A negative argument tells the interrupt that the garbage collector is not the caller.
     unsafe {
         let callbacks = ffi::lua_callbacks(state);
         StepHook(callbacks).set(ptr::null_mut());
@@ -138,9 +143,10 @@ pub(crate) fn hide_addresses(lua: &Lua) -> mlua::Result<()> {
 
 /// Writes `number` as Lua 5.1 does, and returns the end of the text.
 ///
-/// This replaces `char* luai_num2str(char*, double)`, through which Luau converts every number to a string. That
-/// function is alone in its object file, so the linker takes this definition and never loads Luau's. If a version of
-/// Luau changes that, linking or the test `number_has_the_same_text_everywhere` fails.
+/// This replaces `char* luai_num2str(char*, double)`, through which Luau converts every number to a
+/// string. That function is alone in its object file, so the linker takes this definition and never
+/// loads Luau's. If a version of Luau changes that, linking or the test
+/// `number_has_the_same_text_everywhere` fails.
 #[unsafe(export_name = "_Z12luai_num2strPcd")]
 extern "C" fn write_number(
     buffer: &mut [MaybeUninit<u8>; NUMBER_BYTES_MAX],

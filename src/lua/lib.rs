@@ -1,10 +1,12 @@
-//! The sandbox for the scripts of `EVAL`. The engine is [Luau](https://luau.org/sandbox), a descendant of Lua 5.1
-//! that is built for untrusted code. `prelude.lua` gives scripts the environment that Redis 7 gives them.
+//! The sandbox for the scripts of `EVAL`. The engine is [Luau](https://luau.org/sandbox), a
+//! descendant of Lua 5.1 that is built for untrusted code. `prelude.lua` gives scripts the
+//! environment that Redis 7 gives them.
 //!
-//! This crate has no I/O. A script is a coroutine: [`Execution::resume`] runs it until it needs the reply to a
-//! command, and the caller decides where that command runs.
+//! This crate has no I/O. A script is a coroutine: [`Execution::resume`] runs it until it needs the
+//! reply to a command, and the caller decides where that command runs.
 //!
-//! Invariant: a script cannot catch an exceeded [`Limit`], and leaves nothing behind for the next script.
+//! Invariant: a script cannot catch an exceeded [`Limit`], and leaves nothing behind for the next
+//! script.
 
 mod budget;
 mod cjson;

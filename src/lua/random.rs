@@ -1,6 +1,6 @@
 //! `math.random` and `math.randomseed`. Like Redis, they use the generator of POSIX's
-//! [`lrand48`](https://pubs.opengroup.org/onlinepubs/9799919799/functions/drand48.html), so a seed gives the same
-//! numbers.
+//! [`lrand48`](https://pubs.opengroup.org/onlinepubs/9799919799/functions/drand48.html), so a seed
+//! gives the same numbers.
 
 use mlua::{Error, Lua, Result};
 

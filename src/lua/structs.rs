@@ -43,7 +43,8 @@ pub(crate) fn pack(
     lua.create_string(out)
 }
 
-/// Returns the values that start at `position`, which counts from 1, followed by the position after them.
+/// Returns the values that start at `position`, which counts from 1, followed by the position after
+/// them.
 pub(crate) fn unpack(
     lua: &Lua,
     budget: &Budget,

@@ -39,7 +39,8 @@ pub struct Vm {
     pub(crate) globals: Table,
     /// The function `run` of the prelude.
     pub(crate) run: Function,
-    /// The coroutine of the last script that has ended, because a new one costs more than a short script.
+    /// The coroutine of the last script that has ended, because a new one costs more than a short
+    /// script.
     pub(crate) spare: Option<Thread>,
     compiled: HashMap<Box<[u8]>, Script>,
     compiled_bytes: usize,
@@ -151,8 +152,8 @@ impl Vm {
         self.compiled.contains_key(source)
     }
 
-    /// Lowers the limits on the heap and on patterns for the next script, so that no step that cannot be interrupted
-    /// takes more than a few milliseconds.
+    /// Lowers the limits on the heap and on patterns for the next script, so that no step that
+    /// cannot be interrupted takes more than a few milliseconds.
     pub fn restrict(&mut self) {
         self.set_restricted(true);
     }
@@ -162,7 +163,8 @@ impl Vm {
         self.lua.remove_app_data().map(|Logged(message)| message)
     }
 
-    /// Prepares for another script, and frees garbage if necessary. Returns `false` if the state takes more than 1 MiB.
+    /// Prepares for another script, and frees garbage if necessary. Returns `false` if the state
+    /// takes more than 1 MiB.
     #[must_use]
     pub fn reset(&mut self) -> bool {
         self.budget.reset();
@@ -194,7 +196,8 @@ pub fn sha1(bytes: &[u8]) -> String {
         .collect()
 }
 
-/// Compiles `source` on a thread whose stack is large enough for it, and charges the time to this one.
+/// Compiles `source` on a thread whose stack is large enough for it, and charges the time to this
+/// one.
 fn to_bytecode(source: &[u8], budget: &Budget) -> mlua::Result<Vec<u8>> {
     let compile = || {
         (
@@ -214,8 +217,9 @@ fn to_bytecode(source: &[u8], budget: &Budget) -> mlua::Result<Vec<u8>> {
     })
 }
 
-/// Compiles without the optimizer, so that the length of `source` bounds the time and the memory. The compiler cannot
-/// be interrupted, and inlining or constant folding can multiply a script's size.
+/// Compiles without the optimizer, so that the length of `source` bounds the time and the memory.
+/// The compiler cannot be interrupted, and inlining or constant folding can multiply a script's
+/// size.
 ///
 /// A script could turn the optimizer on again in two ways, neither of which Lua 5.1 has.
 fn compile_unoptimized(source: &[u8]) -> mlua::Result<Vec<u8>> {
@@ -225,7 +229,8 @@ fn compile_unoptimized(source: &[u8]) -> mlua::Result<Vec<u8>> {
             .set_optimization_level(0)
             .compile([b"do end ", source].concat())
     };
-    // An attribute such as `@native` is the only use of `@` outside of strings and comments, and `$` has none.
+    // An attribute such as `@native` is the only use of `@` outside of strings and comments, and
+    // `$` has none.
     if source.contains(&b'@') {
         let replaced = Vec::from_iter(
             source
@@ -242,7 +247,8 @@ fn compile_unoptimized(source: &[u8]) -> mlua::Result<Vec<u8>> {
     compile(source)
 }
 
-/// Parses an optional first line `#!lua flags=…`. Returns whether it has `no-writes`, and the rest of the script.
+/// Parses an optional first line `#!lua flags=…`. Returns whether it has `no-writes`, and the rest
+/// of the script.
 fn shebang(source: &[u8]) -> Result<(bool, &[u8]), Error> {
     if !source.starts_with(b"#!") {
         return Ok((false, source));

@@ -33,8 +33,8 @@ pub struct MemberView {
     excluded: bool,
     /// The ring that the member last reported using, if any.
     ring: Option<Fingerprint>,
-    /// The readiness that the member last reported. `None` if the member is dead or has not reported its
-    /// readiness yet.
+    /// The readiness that the member last reported. `None` if the member is dead or has not
+    /// reported its readiness yet.
     readiness: Option<Readiness>,
     unreachable_from: BTreeSet<NodeId>,
 }
@@ -84,8 +84,8 @@ impl<M: Message> Membership<M> {
         } else {
             self.health.contact(&member.node_id)
         };
-        // `last_seen` is normally the time of the last direct contact. Use the time of the member's last
-        // status change instead in two cases:
+        // `last_seen` is normally the time of the last direct contact. Use the time of the member's
+        // last status change instead in two cases:
         // - There has been no direct contact.
         // - The member is healthy, and became healthy after the last direct contact.
         let use_gossip_time = member.status == Status::Healthy || contact.seen_at.is_none();
@@ -166,8 +166,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         Ok(())
     }
 
-    /// Tests TCP and UDP connectivity to every other member and returns the problems found. Takes up to the
-    /// request timeout.
+    /// Tests TCP and UDP connectivity to every other member and returns the problems found. Takes
+    /// up to the request timeout.
     pub async fn path_faults(&self) -> Vec<PathFault> {
         let (members, deadline) = (self.members(), self.deadline());
         let faults = join_all(
@@ -184,8 +184,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             node_id, address, ..
         } = member;
         let (here, cause) = (self.address, mtu_check::CAUSE);
-        // An MTU black hole also makes the link check fail. If both checks fail, report the MTU problem,
-        // because the link error would wrongly suggest a firewall problem.
+        // An MTU black hole also makes the link check fail. If both checks fail, report the MTU
+        // problem, because the link error would wrongly suggest a firewall problem.
         let reason = match tokio::join!(
             mtu_check::is_black_hole(*address),
             self.link_fault(member, deadline)

@@ -1,15 +1,15 @@
 //! Admission: decides when this node may start serving requests.
 //!
 //! A node is *admitted* in one of two ways:
-//! - It joins a cluster. The join is complete when an admitted member with the same ring answers its
-//!   heartbeat.
-//! - It *bootstraps*, that is, starts a new cluster. A node bootstraps only if it finds no existing cluster
-//!   and has enough peers to meet its quorum.
+//! - It joins a cluster. The join is complete when an admitted member with the same ring answers
+//!   its heartbeat.
+//! - It *bootstraps*, that is, starts a new cluster. A node bootstraps only if it finds no existing
+//!   cluster and has enough peers to meet its quorum.
 //!
 //! [`super::join`] contacts the seeds; this module only evaluates the results.
 //!
-//! Invariants: a node serves no key requests until it is admitted. Once admitted, it stays admitted, even if
-//! it loses all its peers.
+//! Invariants: a node serves no key requests until it is admitted. Once admitted, it stays
+//! admitted, even if it loses all its peers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,9 +26,9 @@ use super::{Membership, MembershipError};
 use crate::link::Message;
 use crate::types::is_injected;
 
-/// How long a node waits before it starts a new cluster, if it has no seeds or all of them are starting too. If they
-/// have just restarted, their former cluster should find them within this time, because a cluster contacts its dead
-/// members once a second.
+/// How long a node waits before it starts a new cluster, if it has no seeds or all of them are
+/// starting too. If they have just restarted, their former cluster should find them within this
+/// time, because a cluster contacts its dead members once a second.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node that is ready to start a new cluster waits for its peers to become ready too.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,11 +40,11 @@ const POLL_PERIOD: Duration = Duration::from_millis(20);
 pub(crate) struct Progress {
     /// Set once this node has joined or started a cluster.
     pub(super) admitted: SetOnce<()>,
-    /// The address of a node that sent gossip with incompatible ring settings. This node uses the address as
-    /// an extra seed.
+    /// The address of a node that sent gossip with incompatible ring settings. This node uses the
+    /// address as an extra seed.
     ///
-    /// If this node was restarted with new settings, the gossip may come from its former cluster. Contacting
-    /// the sender keeps this node from starting a second cluster.
+    /// If this node was restarted with new settings, the gossip may come from its former cluster.
+    /// Contacting the sender keeps this node from starting a second cluster.
     pub(super) incompatible: watch::Sender<Option<SocketAddr>>,
     state: Mutex<State>,
 }
@@ -58,16 +58,16 @@ struct State {
 /// The results of one round of join attempts across all seeds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct JoinRound {
-    /// Each resolved seed address, with the result of the join attempt. The result is `None` if no attempt
-    /// was needed, for example because the address is already a peer.
+    /// Each resolved seed address, with the result of the join attempt. The result is `None` if no
+    /// attempt was needed, for example because the address is already a peer.
     pub(crate) attempts: Vec<(SocketAddr, Option<JoinResult>)>,
     /// One error message for each seed that failed to resolve.
     pub(crate) unresolved: Vec<String>,
 }
 
 impl JoinRound {
-    /// Returns the reason that this join round failed, or `None` if it succeeded or there was no seed to
-    /// contact.
+    /// Returns the reason that this join round failed, or `None` if it succeeded or there was no
+    /// seed to contact.
     pub(crate) fn failure(&self) -> Option<&str> {
         let results = || {
             self.attempts
@@ -82,8 +82,8 @@ impl JoinRound {
         reason.or(self.unresolved.first().map(String::as_str))
     }
 
-    /// Returns one pair for each seed with incompatible ring settings: a description of the mismatch, and
-    /// whether the seed is already a cluster member.
+    /// Returns one pair for each seed with incompatible ring settings: a description of the
+    /// mismatch, and whether the seed is already a cluster member.
     fn incompatible(&self) -> impl Iterator<Item = (&String, bool)> {
         self.attempts.iter().filter_map(|(_, result)| match result {
             Some(JoinResult::Incompatible { reason, is_member }) => Some((reason, *is_member)),
@@ -112,9 +112,9 @@ struct Bootstrapper {
     member_seen_at: Instant,
     /// When this node became ready to start a new cluster.
     ready_at: Option<Instant>,
-    /// Why an existing cluster rejected this node's ring settings. After a rejection, this node never starts
-    /// a new cluster, even if the existing one stops responding. The two clusters could never merge, because
-    /// their settings would differ.
+    /// Why an existing cluster rejected this node's ring settings. After a rejection, this node
+    /// never starts a new cluster, even if the existing one stops responding. The two clusters
+    /// could never merge, because their settings would differ.
     rejected: Option<String>,
 }
 
@@ -207,7 +207,8 @@ impl Bootstrapper {
             !observation.is_peer(peer_address)
         });
         let all_are_peers = round.unresolved.is_empty() && missing.count() == 0;
-        // Ignore seeds that point to this node itself, because they cannot lead to an existing cluster.
+        // Ignore seeds that point to this node itself, because they cannot lead to an existing
+        // cluster.
         let has_other_seeds = self.has_seeds && others.count() > 0;
         let timeout = if all_are_peers {
             DISCOVERY_TIMEOUT
@@ -223,8 +224,8 @@ impl Bootstrapper {
             ));
         }
         let ready_at = *self.ready_at.get_or_insert(now);
-        // A node without seeds starts the cluster without waiting for its peers to be ready. The peers join
-        // afterward.
+        // A node without seeds starts the cluster without waiting for its peers to be ready. The
+        // peers join afterward.
         let all_agree = !has_other_seeds
             || observation
                 .peers
@@ -243,8 +244,8 @@ pub(super) fn waiting_for_quorum(members: usize, quorum: usize) -> String {
     format!("waiting for quorum: {members} of {quorum} members seen (--quorum)")
 }
 
-/// Looks for signs that a cluster already exists. Returns a message that says why this node has not joined
-/// that cluster yet, or `None` if there are no such signs.
+/// Looks for signs that a cluster already exists. Returns a message that says why this node has not
+/// joined that cluster yet, or `None` if there are no such signs.
 fn possible_member(observation: &Observation<'_>) -> Option<String> {
     let rejection = observation
         .round
@@ -276,8 +277,9 @@ fn possible_member(observation: &Observation<'_>) -> Option<String> {
             )),
             Some(Admission::Joining | Admission::Bootstrapping) => None,
         });
-    // Nodes that start at the same time with different ring settings must not form two clusters. This node
-    // therefore starts a cluster only if it and its peers outnumber the seeds with incompatible settings.
+    // Nodes that start at the same time with different ring settings must not form two clusters.
+    // This node therefore starts a cluster only if it and its peers outnumber the seeds with
+    // incompatible settings.
     let outnumbered = observation
         .round
         .and_then(|round| round.incompatible().nth(observation.peers.len()));
@@ -287,16 +289,16 @@ fn possible_member(observation: &Observation<'_>) -> Option<String> {
 }
 
 impl Progress {
-    /// Records the address of a node with incompatible ring settings, replacing any earlier address. If there
-    /// was no earlier address, also starts a new join round immediately.
+    /// Records the address of a node with incompatible ring settings, replacing any earlier
+    /// address. If there was no earlier address, also starts a new join round immediately.
     pub(super) fn record_incompatible(&self, address: SocketAddr) {
         let mut state = self.state.lock();
         if self
             .incompatible
             .send_if_modified(|known| known.replace(address).is_none())
         {
-            // Do not start a new cluster before trying this address. Clearing `round` makes the node wait for
-            // the next join round to finish.
+            // Do not start a new cluster before trying this address. Clearing `round` makes the
+            // node wait for the next join round to finish.
             state.round = None;
         }
     }
@@ -376,8 +378,8 @@ impl Lifecycle {
 impl<M: Message> Membership<M> {
     /// Returns an error if this node has not joined or started a cluster yet.
     ///
-    /// If this node has no seeds and already has a quorum, it is about to start its own cluster. In that
-    /// case, this method first waits for the cluster to start, but not past `deadline`.
+    /// If this node has no seeds and already has a quorum, it is about to start its own cluster. In
+    /// that case, this method first waits for the cluster to start, but not past `deadline`.
     pub(crate) async fn check_admitted(&self, deadline: Instant) -> Result<(), MembershipError> {
         if !self.lifecycle.is_admitted()
             && self.config.join.is_empty()
@@ -389,7 +391,8 @@ impl<M: Message> Membership<M> {
         self.lifecycle.check_admitted_now()
     }
 
-    /// Periodically decides whether to start a new cluster, until this node has joined or started one.
+    /// Periodically decides whether to start a new cluster, until this node has joined or started
+    /// one.
     pub(super) async fn admission_loop(&self) {
         let mut bootstrapper = Bootstrapper::new(
             !self.config.join.is_empty(),
@@ -398,7 +401,8 @@ impl<M: Message> Membership<M> {
         );
         let mut resumed_at = self.resumed_at();
         while !self.lifecycle.is_admitted() {
-            // A stalled process hears from no member, so the stall must not count toward the timeouts.
+            // A stalled process hears from no member, so the stall must not count toward the
+            // timeouts.
             if std::mem::replace(&mut resumed_at, self.resumed_at()) != resumed_at {
                 (bootstrapper.member_seen_at, bootstrapper.ready_at) = (Instant::now(), None);
             }

@@ -1,7 +1,8 @@
 //! Measures clock skew between this node and each member, and warns when it is large.
 //!
-//! Skew shifts absolute expiration times, and a large one causes encrypted datagrams and signed requests to be rejected.
-//! Timeouts and other durations are not affected, because they are measured with a monotonic clock.
+//! Skew shifts absolute expiration times, and a large one causes encrypted datagrams and signed
+//! requests to be rejected. Timeouts and other durations are not affected, because they are
+//! measured with a monotonic clock.
 //!
 //! Invariant: network delay is never mistaken for clock skew.
 
@@ -26,17 +27,17 @@ pub(crate) struct Offset {
 }
 
 impl Offset {
-    /// Updates the offset estimate from one round trip. `theirs` is the member's wall-clock time when it sent
-    /// the response. `ours` is this node's wall-clock time when the response arrived.
+    /// Updates the offset estimate from one round trip. `theirs` is the member's wall-clock time
+    /// when it sent the response. `ours` is this node's wall-clock time when the response arrived.
     pub(crate) fn measure(
         previous: Option<Offset>,
         theirs: UnixMs,
         ours: UnixMs,
         round_trip: Duration,
     ) -> Offset {
-        // The member may have responded at any point during the round trip, so one sample gives only a range
-        // for the true offset. Use the value in that range that is closest to the previous estimate. This
-        // keeps asymmetric network delay from being mistaken for skew.
+        // The member may have responded at any point during the round trip, so one sample gives
+        // only a range for the true offset. Use the value in that range that is closest to the
+        // previous estimate. This keeps asymmetric network delay from being mistaken for skew.
         let min_ms = (theirs.0 as i64).saturating_sub(ours.0 as i64);
         let previous = previous.unwrap_or_default();
         let ahead_ms = previous

@@ -2,8 +2,8 @@
 //!
 //! A slow subscriber never blocks the node. Instead, the subscriber loses the oldest events.
 //!
-//! Invariant: events are numbered consecutively and delivered in order, so a gap in the IDs means lost
-//! events.
+//! Invariant: events are numbered consecutively and delivered in order, so a gap in the IDs means
+//! lost events.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -17,17 +17,18 @@ use crate::link::Message;
 use crate::ring::Fingerprint;
 use crate::types::{NodeId, UnixMs};
 
-/// The capacity of the event channel. A subscriber that falls further behind loses the oldest events.
+/// The capacity of the event channel. A subscriber that falls further behind loses the oldest
+/// events.
 const CHANNEL_CAPACITY: usize = 1024;
-/// The maximum number of past events that a new subscriber receives. These events show the subscriber any
-/// failures that happened shortly before it connected.
+/// The maximum number of past events that a new subscriber receives. These events show the
+/// subscriber any failures that happened shortly before it connected.
 const RECENT_EVENTS_MAX: usize = 200;
 
 /// A cluster event with its ID and timestamp.
 #[derive(Clone, Debug, Serialize)]
 pub struct Event {
-    /// A sequence number that increases by one with each event in this process. A `snapshot` event does not
-    /// get a new number; it repeats the ID of the most recent event.
+    /// A sequence number that increases by one with each event in this process. A `snapshot` event
+    /// does not get a new number; it repeats the ID of the most recent event.
     pub id: u64,
     /// The event type that subscribers see, such as `member_up` or `ring_changed`.
     #[serde(skip)]
@@ -94,7 +95,8 @@ pub struct SyncReport {
     pub duration_ms: u64,
 }
 
-/// An entry in the `recent` list of a snapshot. Adds the event type, which `Event` does not serialize.
+/// An entry in the `recent` list of a snapshot. Adds the event type, which `Event` does not
+/// serialize.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct PastEvent {
     event: &'static str,
@@ -140,8 +142,8 @@ impl<M: Message> Membership<M> {
 /// The event stream of one node.
 #[derive(Debug)]
 pub(crate) struct EventLog {
-    /// The recent events and the last event ID. The lock is held while an event is sent, so that subscribers
-    /// receive events in ID order.
+    /// The recent events and the last event ID. The lock is held while an event is sent, so that
+    /// subscribers receive events in ID order.
     past: Mutex<Past>,
     sender: broadcast::Sender<Event>,
 }

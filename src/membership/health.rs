@@ -2,8 +2,8 @@
 //!
 //! `Health` does not track membership and performs no I/O.
 //!
-//! Invariant: former members do not accumulate here. A former member's entry is dropped once its heartbeats
-//! stop.
+//! Invariant: former members do not accumulate here. A former member's entry is dropped once its
+//! heartbeats stop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,8 +23,8 @@ use crate::types::{NodeId, UnixMs, UptimeMs};
 #[derive(Debug, Default)]
 pub(crate) struct Health {
     members: Mutex<BTreeMap<NodeId, Peer>>,
-    /// The members that are alive but own no slots, for example because they are too slow or unreachable over
-    /// TCP.
+    /// The members that are alive but own no slots, for example because they are too slow or
+    /// unreachable over TCP.
     pub(super) excluded: watch::Sender<Arc<BTreeSet<NodeId>>>,
     /// The last member that reported a ring different from this node's ring.
     pub(super) other_ring: watch::Sender<Option<NodeId>>,
@@ -40,13 +40,15 @@ struct Peer {
 /// The measurements and state recorded at the most recent contact with a member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Contact {
-    /// When the member was last seen, on this node's uptime clock. `None` if it has never been seen.
+    /// When the member was last seen, on this node's uptime clock. `None` if it has never been
+    /// seen.
     pub(crate) seen_at: Option<UptimeMs>,
     /// The most recent RTT.
     pub(crate) round_trip: Option<Duration>,
     /// The member's clock offset, or `None` until it has responded.
     pub(crate) offset: Option<Offset>,
-    /// The member's progress in joining the cluster, as last reported. `None` until it has responded.
+    /// The member's progress in joining the cluster, as last reported. `None` until it has
+    /// responded.
     pub(crate) admission: Option<Admission>,
     /// The fingerprint of the member's ring, as last reported by the member.
     pub(crate) ring: Option<Fingerprint>,
@@ -62,8 +64,8 @@ impl Health {
         update(self.members.lock().entry(member.clone()).or_default())
     }
 
-    /// Calls `inspect` on the entry for `member` and returns the result. Returns `T::default()` if the member
-    /// has no entry.
+    /// Calls `inspect` on the entry for `member` and returns the result. Returns `T::default()` if
+    /// the member has no entry.
     fn inspect<T: Default>(&self, member: &NodeId, inspect: impl FnOnce(&Peer) -> T) -> T {
         self.members
             .lock()
@@ -77,10 +79,11 @@ impl Health {
         self.members.lock().retain(|member, _| keep(member));
     }
 
-    /// Counts the slow members, as a measure of overload. A member is slow if its last RTT was at least
-    /// `SILENCE_TIMEOUT`, or if it has been known for as long without responding.
+    /// Counts the slow members, as a measure of overload. A member is slow if its last RTT was at
+    /// least `SILENCE_TIMEOUT`, or if it has been known for as long without responding.
     ///
-    /// A fast member that suddenly stops responding is not counted, because the likely cause is a partition.
+    /// A fast member that suddenly stops responding is not counted, because the likely cause is a
+    /// partition.
     pub(super) fn count_late(&self, now: UptimeMs, is_member: impl Fn(&NodeId) -> bool) -> usize {
         let is_late = |Peer { contact, .. }: &Peer| {
             let waited = contact
@@ -99,14 +102,15 @@ impl Health {
         self.inspect(member, |peer| peer.contact)
     }
 
-    /// The members that are alive but own no slots, for example because they are too slow or unreachable over
-    /// TCP.
+    /// The members that are alive but own no slots, for example because they are too slow or
+    /// unreachable over TCP.
     pub(crate) fn excluded(&self) -> Arc<BTreeSet<NodeId>> {
         self.excluded.borrow().clone()
     }
 
-    /// Records that gossip has discovered a new or restarted member. Also sets the member's last-seen time,
-    /// so that the admin API has a value to show even if the member dies before this node contacts it.
+    /// Records that gossip has discovered a new or restarted member. Also sets the member's
+    /// last-seen time, so that the admin API has a value to show even if the member dies before
+    /// this node contacts it.
     pub(super) fn record_up(&self, member: &NodeId, now: UptimeMs) {
         self.update(member, |Peer { contact, .. }| {
             (contact.seen_at, contact.admission, contact.readiness) = (Some(now), None, None);
@@ -160,10 +164,11 @@ impl Health {
         self.other_ring.send_replace(Some(member.clone()));
     }
 
-    /// Records a response from `member`. `clocks` is a pair of wall-clock times: the member's and this
-    /// node's.
+    /// Records a response from `member`. `clocks` is a pair of wall-clock times: the member's and
+    /// this node's.
     ///
-    /// Returns the new clock offset if the member's clock has just become skewed or has just recovered.
+    /// Returns the new clock offset if the member's clock has just become skewed or has just
+    /// recovered.
     pub(crate) fn record_response(
         &self,
         member: &NodeId,

@@ -1,8 +1,9 @@
-//! Heartbeats between members, over TCP. They measure reachability, round-trip times and clock offsets, spread each
-//! member's state, and admit a joining node. [`Schedule`] chooses which members get one.
+//! Heartbeats between members, over TCP. They measure reachability, round-trip times and clock
+//! offsets, spread each member's state, and admit a joining node. [`Schedule`] chooses which
+//! members get one.
 //!
-//! A heartbeat is a one-way message, which also echoes the last one from its receiver. Heartbeats are aligned to the
-//! wall clock, so that a node handles those of all members in one wake-up.
+//! A heartbeat is a one-way message, which also echoes the last one from its receiver. Heartbeats
+//! are aligned to the wall clock, so that a node handles those of all members in one wake-up.
 //!
 //! Invariant: a slow or unresponsive member never delays the exchange with other members.
 
@@ -76,7 +77,8 @@ pub struct Echo {
 /// The state of the exchange with all members.
 #[derive(Default)]
 pub(super) struct Exchange {
-    /// The echo that each member is owed, and the uptime at which its heartbeat arrived, in microseconds.
+    /// The echo that each member is owed, and the uptime at which its heartbeat arrived, in
+    /// microseconds.
     owed: BTreeMap<NodeId, (Echo, u64)>,
     /// When this node sent the last heartbeat that each member has echoed.
     echoed_us: BTreeMap<NodeId, u64>,
@@ -85,13 +87,15 @@ pub(super) struct Exchange {
     overload: Overload,
 }
 
-/// Returns a callback that tells gossip whether this node has recently heard from a member over TCP.
+/// Returns a callback that tells gossip whether this node has recently heard from a member over
+/// TCP.
 #[must_use]
 pub fn liveness_check<M: Message>(links: &Arc<Pool<M>>) -> LivenessCheck {
     let links = Arc::downgrade(links);
     let pool = links.clone();
     LivenessCheck::new(move |address| {
-        // A false death changes the ring twice, which an overloaded cluster can least afford. Failover does not wait for it.
+        // A false death changes the ring twice, which an overloaded cluster can least afford.
+        // Failover does not wait for it.
         links.upgrade().is_some_and(|links| {
             links.is_linked(address, SILENT_AFTER * links.timeout_multiplier().isqrt())
         })
@@ -108,7 +112,8 @@ impl<M: Message> Membership<M> {
         self.exchange.lock().overload.median
     }
 
-    /// Returns the time at which this process last resumed from a stall, or zero if it has never stalled.
+    /// Returns the time at which this process last resumed from a stall, or zero if it has never
+    /// stalled.
     pub(super) fn resumed_at(&self) -> UptimeMs {
         let now = self.clock.uptime_ms();
         let mut exchange = self.exchange.lock();

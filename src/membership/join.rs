@@ -1,10 +1,10 @@
 //! Joins the cluster and keeps the member list up to date.
 //!
-//! This node contacts the seeds (`--join`) until it has peers. It is normal for a seed to be unavailable at
-//! first. [`super::admission`] decides when to stop waiting and start a new cluster.
+//! This node contacts the seeds (`--join`) until it has peers. It is normal for a seed to be
+//! unavailable at first. [`super::admission`] decides when to stop waiting and start a new cluster.
 //!
-//! Gossip alone converges slowly, because each SWIM update describes only one member. This node therefore
-//! pulls a full member list from a peer when it joins, and periodically afterward.
+//! Gossip alone converges slowly, because each SWIM update describes only one member. This node
+//! therefore pulls a full member list from a peer when it joins, and periodically afterward.
 //!
 //! Invariants:
 //! - A seed accepts a join only if TCP and UDP work in both directions.
@@ -33,33 +33,33 @@ use crate::types::NodeId;
 
 /// The interval between join attempts, and between member list pulls, until this node has joined.
 ///
-/// A node that reuses a failed node's ID is rejected until the failed node is declared dead. The short
-/// interval lets it join soon afterward.
+/// A node that reuses a failed node's ID is rejected until the failed node is declared dead. The
+/// short interval lets it join soon afterward.
 const UNADMITTED_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval between join rounds while this node is serving without peers.
 const ALONE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between join rounds in two cases:
-/// - This node has joined and has peers. It still tries the other seeds, in case they have formed a separate
-///   cluster.
+/// - This node has joined and has peers. It still tries the other seeds, in case they have formed a
+///   separate cluster.
 /// - UDP is blocked, which makes each attempt expensive for the seed.
 const SLOW_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum interval between member list pulls.
 const PULL_INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// The minimum and maximum delay between detecting a ring mismatch and pulling a member list. Gossip usually
-/// resolves the mismatch within the minimum delay.
+/// The minimum and maximum delay between detecting a ring mismatch and pulling a member list.
+/// Gossip usually resolves the mismatch within the minimum delay.
 const MISMATCH_BACKOFF: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
-/// Once the node has run for this long, a failed join is logged as a warning. Earlier failures are expected,
-/// because the other nodes may still be starting.
+/// Once the node has run for this long, a failed join is logged as a warning. Earlier failures are
+/// expected, because the other nodes may still be starting.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 /// The timeout for fetching a peer's member list, and for a join request to a seed.
 const PULL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for a join attempt before also trying the seed's next address. An attempt can hang until
-/// its timeout if the address belongs to a machine that no longer exists.
+/// How long to wait for a join attempt before also trying the seed's next address. An attempt can
+/// hang until its timeout if the address belongs to a machine that no longer exists.
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(100);
 /// The maximum number of concurrent join attempts per seed.
 const CONCURRENT_ADDRESSES_MAX: usize = 8;
-/// The time reserved for a seed's response to reach the joining node. The seed stops probing the joining node
-/// this long before the join request times out.
+/// The time reserved for a seed's response to reach the joining node. The seed stops probing the
+/// joining node this long before the join request times out.
 const CALL_MARGIN: Duration = Duration::from_millis(500);
 
 impl<M: Carries<Request, Reply>> Membership<M> {
@@ -73,10 +73,11 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         tokio::join!(self.join_loop(), self.pull_loop(), self.admission_loop());
     }
 
-    /// Periodically pulls the member list from a peer. This keeps the membership up to date even on a node that
-    /// receives no gossip.
+    /// Periodically pulls the member list from a peer. This keeps the membership up to date even on
+    /// a node that receives no gossip.
     ///
-    /// A ring mismatch triggers an early pull, because writes are blocked until all members use the same ring.
+    /// A ring mismatch triggers an early pull, because writes are blocked until all members use the
+    /// same ring.
     async fn pull_loop(&self) {
         let mut random = StdRng::seed_from_u64(self.config.random_seed);
         let mut members = self.lifecycle.members.clone();
@@ -93,11 +94,11 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 continue;
             }
             peers.shuffle(&mut random);
-            // Pull first from the member that reported a different ring. The other peers may be as out of date as
-            // this node.
+            // Pull first from the member that reported a different ring. The other peers may be as
+            // out of date as this node.
             //
-            // Try that member even if gossip has declared it dead. If only UDP is blocked, the pull still works,
-            // because it uses TCP.
+            // Try that member even if gossip has declared it dead. If only UDP is blocked, the pull
+            // still works, because it uses TCP.
             if let Some(differing) = differing
                 .take()
                 .and_then(|member| self.members().get(&member).cloned())
@@ -119,8 +120,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             tokio::select! {
                 biased;
                 () = sleep(pause) => pause *= 2,
-                // If a member uses a different ring, pull a member list early. The mismatch may persist, so back
-                // off exponentially between these early pulls.
+                // If a member uses a different ring, pull a member list early. The mismatch may
+                // persist, so back off exponentially between these early pulls.
                 //
                 // `changed` cannot fail, because this node owns the sender.
                 _ = other_ring.changed() => {
@@ -152,7 +153,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 self.log_join_failure(reason);
             }
             let pause = match (is_alone, self.lifecycle.is_admitted()) {
-                // Retry slowly, because each attempt makes the seed spend half a second probing UDP.
+                // Retry slowly, because each attempt makes the seed spend half a second probing
+                // UDP.
                 (true, _) if round.is_udp_blocked() => SLOW_INTERVAL,
                 (_, false) => UNADMITTED_INTERVAL,
                 (true, true) => ALONE_INTERVAL,
@@ -185,8 +187,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         }
     }
 
-    /// Fetches and applies the member list of the node at `address`. Fails if the list maps this node's ID to
-    /// another address.
+    /// Fetches and applies the member list of the node at `address`. Fails if the list maps this
+    /// node's ID to another address.
     async fn pull(&self, address: SocketAddr) -> Result<(), JoinResult> {
         let missing = |reason: String| {
             JoinResult::Rejected(format!(
@@ -208,7 +210,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             .iter()
             .find(|id| id.node_id == self.id && id.address != self.address);
         if let Some(duplicate) = duplicate {
-            // If the other node is leaving, the ID will soon be free, so there is no need to stop this node.
+            // If the other node is leaving, the ID will soon be free, so there is no need to stop
+            // this node.
             if !duplicate.is_leaving {
                 self.check_duplicate_id(duplicate.address).await;
             }
@@ -245,8 +248,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         self.lifecycle.stop.send_replace(Some(Stop::Fatal(reason)));
     }
 
-    /// Tries to join through all seeds concurrently, skipping those that are already peers. `found` is an extra
-    /// seed that was discovered by gossip.
+    /// Tries to join through all seeds concurrently, skipping those that are already peers. `found`
+    /// is an extra seed that was discovered by gossip.
     async fn join_round(&self, found: Option<SocketAddr>, peers: &[SocketAddr]) -> JoinRound {
         let found = found.map(|address| address.to_string());
         let seeds = self.config.join.iter().chain(&found);
@@ -259,7 +262,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         all
     }
 
-    /// Resolves a seed's hostname, and tries to join through each address until one attempt succeeds.
+    /// Resolves a seed's hostname, and tries to join through each address until one attempt
+    /// succeeds.
     async fn try_seed(&self, seed: &str, peers: &[SocketAddr]) -> JoinRound {
         let unresolved = |reason: String| JoinRound {
             attempts: Vec::new(),
@@ -283,8 +287,9 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         }
     }
 
-    /// Tries to join the cluster through the seed at `address`. The seed first checks that it can reach this node
-    /// over both TCP and UDP. A member with only one working protocol would disrupt the whole cluster.
+    /// Tries to join the cluster through the seed at `address`. The seed first checks that it can
+    /// reach this node over both TCP and UDP. A member with only one working protocol would disrupt
+    /// the whole cluster.
     async fn try_join(&self, address: SocketAddr) -> JoinResult {
         let request = Request::CallBack {
             node_id: self.id.clone(),
@@ -319,8 +324,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         result
     }
 
-    /// Checks that a joining node is reachable at `address` over both TCP and UDP. The error messages refer to
-    /// the joining node as "this node", because they appear in its log.
+    /// Checks that a joining node is reachable at `address` over both TCP and UDP. The error
+    /// messages refer to the joining node as "this node", because they appear in its log.
     pub(super) async fn call_back(&self, node_id: &NodeId, address: SocketAddr) -> Reply {
         // The reply must arrive before the joining node's request times out.
         let (here, deadline) = (self.address, Instant::now() + PULL_TIMEOUT - CALL_MARGIN);
@@ -354,8 +359,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         address: SocketAddr,
         deadline: Instant,
     ) -> Result<(), String> {
-        // The joining node has just contacted this node, so it is running. Reset the backoff from earlier
-        // connection failures, so that the ping is sent immediately.
+        // The joining node has just contacted this node, so it is running. Reset the backoff from
+        // earlier connection failures, so that the ping is sent immediately.
         self.links.reset_backoff(address);
         match self
             .call((node_id, address).into(), Request::Ping, deadline)
@@ -371,7 +376,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
     }
 }
 
-/// Tries the addresses concurrently, with staggered start times, until one of them accepts this node.
+/// Tries the addresses concurrently, with staggered start times, until one of them accepts this
+/// node.
 async fn first_accepted<F: Future<Output = JoinResult>>(
     addresses: impl IntoIterator<Item = SocketAddr>,
     try_join: impl Fn(SocketAddr) -> F,
@@ -380,8 +386,8 @@ async fn first_accepted<F: Future<Output = JoinResult>>(
         .into_iter()
         .enumerate()
         .map(async |(index, address)| {
-            // Stagger only the first `CONCURRENT_ADDRESSES_MAX` attempts. The other attempts need no delay,
-            // because each starts only when an earlier attempt finishes.
+            // Stagger only the first `CONCURRENT_ADDRESSES_MAX` attempts. The other attempts need
+            // no delay, because each starts only when an earlier attempt finishes.
             if index < CONCURRENT_ADDRESSES_MAX {
                 sleep(NEXT_ADDRESS_AFTER * index as u32).await;
             }
@@ -408,8 +414,8 @@ impl From<LinkError> for JoinResult {
             LinkError::Incompatible { is_member, .. } => {
                 JoinResult::Incompatible { reason, is_member }
             }
-            // The peer rejected the connection. It may use a different cluster secret, or may not be a shoal
-            // node at all.
+            // The peer rejected the connection. It may use a different cluster secret, or may not
+            // be a shoal node at all.
             LinkError::Rejected { .. } => JoinResult::Isolated(reason),
             LinkError::Unreachable { .. }
             | LinkError::Foreign { .. }

@@ -1,4 +1,5 @@
-//! Tracks the node's lifecycle, from joining to leaving, and holds its view of the cluster membership.
+//! Tracks the node's lifecycle, from joining to leaving, and holds its view of the cluster
+//! membership.
 //!
 //! `Lifecycle` sends no requests to peers.
 //!
@@ -85,8 +86,8 @@ impl Lifecycle {
         *self.stop.borrow() == Some(Stop::Leave)
     }
 
-    /// Waits until this node is asked to leave the cluster or hits a fatal error. Returns the reason for the
-    /// shutdown.
+    /// Waits until this node is asked to leave the cluster or hits a fatal error. Returns the
+    /// reason for the shutdown.
     pub async fn stop_requested(&self) -> Stop {
         let mut stop = self.stop.subscribe();
         // `wait_for` fails only if the node has been dropped.
@@ -97,8 +98,8 @@ impl Lifecycle {
             .unwrap_or(Stop::Leave)
     }
 
-    /// Announces this node to the peer at `address`, and waits until the peer appears in the member list as
-    /// `node_id`.
+    /// Announces this node to the peer at `address`, and waits until the peer appears in the member
+    /// list as `node_id`.
     ///
     /// # Errors
     /// [`MembershipError::NodeNotFound`] if the peer does not become a member within 5 s.

@@ -71,11 +71,13 @@ pub enum Admission {
     Admitted,
 }
 
-/// A node's readiness, as reported to load balancers and clients. A node never returns to an earlier state.
+/// A node's readiness, as reported to load balancers and clients. A node never returns to an
+/// earlier state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Readiness {
-    /// The node has not joined a cluster yet, or the cluster has not reached `--quorum` members yet.
+    /// The node has not joined a cluster yet, or the cluster has not reached `--quorum` members
+    /// yet.
     #[default]
     Joining,
     /// The node serves clients.
@@ -84,8 +86,8 @@ pub enum Readiness {
     Stopping,
 }
 
-/// The host and port that a node advertises for each of its Redis listeners. Members exchange them so that
-/// any node can list the endpoints of the whole cluster.
+/// The host and port that a node advertises for each of its Redis listeners. Members exchange them
+/// so that any node can list the endpoints of the whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoints {
     /// The endpoint for standalone Redis clients.
@@ -99,8 +101,8 @@ pub struct Endpoints {
 /// The result of a join attempt at one address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinResult {
-    /// The seed accepted the join. Holds the seed's advertised address, which may differ from the address
-    /// that was contacted.
+    /// The seed accepted the join. Holds the seed's advertised address, which may differ from the
+    /// address that was contacted.
     Accepted(SocketAddr),
     /// A node responded at the address, but the join attempt failed. Holds the reason.
     Rejected(String),
@@ -110,13 +112,15 @@ pub enum JoinResult {
     /// - The seed rejected the connection.
     /// - The seed cannot reach this node, and has not joined a cluster itself.
     ///
-    /// If this node has no peers, it assumes that the fault is its own and does not start a new cluster.
+    /// If this node has no peers, it assumes that the fault is its own and does not start a new
+    /// cluster.
     Isolated(String),
     /// Nothing responds at the address, or the responder is not a node of this cluster.
     Absent(String),
     /// The address is one of this node's own addresses.
     Itself,
-    /// The other node has different ring settings, so the two nodes can never be in the same cluster.
+    /// The other node has different ring settings, so the two nodes can never be in the same
+    /// cluster.
     Incompatible {
         /// Describes the settings of both nodes.
         reason: String,

@@ -1,7 +1,8 @@
-//! Membership: joining and leaving a cluster, quorum, reachability, ring changes and cluster events.
+//! Membership: joining and leaving a cluster, quorum, reachability, ring changes and cluster
+//! events.
 //!
-//! Gossip says which members are alive, and heartbeats say which ones are reachable. [`Membership`] builds the
-//! ring from both, and publishes it in a `View`. It knows nothing about entries.
+//! Gossip says which members are alive, and heartbeats say which ones are reachable. [`Membership`]
+//! builds the ring from both, and publishes it in a `View`. It knows nothing about entries.
 //!
 //! Invariant: a view is published only after replication has been told about it.
 
@@ -65,15 +66,16 @@ pub(crate) const HEARTBEAT_PERIOD: Duration =
     Duration::from_millis(crate::replication::timing::HEARTBEAT_MS);
 /// A member is considered unresponsive if nothing has been received from it for this long.
 ///
-/// The timeout must exceed two heartbeat periods. A healthy member piggybacks each response on its next
-/// heartbeat, so two responses can be up to two periods apart.
+/// The timeout must exceed two heartbeat periods. A healthy member piggybacks each response on its
+/// next heartbeat, so two responses can be up to two periods apart.
 pub(crate) const SILENT_AFTER: Duration = HEARTBEAT_PERIOD
     .checked_mul(5)
     .expect("duration should not overflow")
     .checked_div(2)
     .expect("divisor should be nonzero");
 
-/// One node's membership in a cluster. `M` is the message type of the links, which other components share.
+/// One node's membership in a cluster. `M` is the message type of the links, which other components
+/// share.
 pub struct Membership<M: Message> {
     config: MembershipConfig,
     id: NodeId,
@@ -111,7 +113,8 @@ pub(crate) struct MembershipConfig {
 
 /// The components that depend on [`Membership`].
 pub(crate) trait Dependents {
-    /// Reports the known nodes, in the order of their IDs, the ring, and whether gossip suspects a member.
+    /// Reports the known nodes, in the order of their IDs, the ring, and whether gossip suspects a
+    /// member.
     fn change_view(&self, nodes: Vec<(Peer, Status)>, ring: &Ring, has_suspect: bool);
 
     /// Called on the control thread just before heartbeats are sent.
@@ -146,8 +149,9 @@ pub enum MembershipError {
 }
 
 impl<M: Message> Membership<M> {
-    /// Creates the membership of a node that is alone in its ring. The caller must run [`Membership::join`],
-    /// [`Membership::send_heartbeats`], [`Membership::watch_members`] and [`Membership::watch_events`].
+    /// Creates the membership of a node that is alone in its ring. The caller must run
+    /// [`Membership::join`], [`Membership::send_heartbeats`], [`Membership::watch_members`] and
+    /// [`Membership::watch_events`].
     pub(crate) fn new(
         config: MembershipConfig,
         gossip: Gossip,
@@ -215,8 +219,8 @@ impl<M: Message> Membership<M> {
             .any(|peer| peer.address.ip() == address)
     }
 
-    /// Returns how far the member's clock is ahead of this node's clock, in milliseconds, or `None` if the
-    /// member has not responded yet.
+    /// Returns how far the member's clock is ahead of this node's clock, in milliseconds, or `None`
+    /// if the member has not responded yet.
     #[must_use]
     pub fn clock_offset_ms(&self, node_id: &NodeId) -> Option<i64> {
         if *node_id == self.id {
@@ -228,8 +232,8 @@ impl<M: Message> Membership<M> {
             .map(|offset| offset.ahead_ms)
     }
 
-    /// Announces that this node is leaving, so that every node removes it from its ring. Gossip continues until
-    /// [`Membership::finish_leave`].
+    /// Announces that this node is leaving, so that every node removes it from its ring. Gossip
+    /// continues until [`Membership::finish_leave`].
     pub(crate) async fn begin_leave(&self) {
         self.lifecycle.mark_leaving();
         self.lifecycle.gossip.withdraw().await;
@@ -291,7 +295,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         }
     }
 
-    /// Sends a request to a node, which need not be a member. Returns `None` if the reply is not about membership.
+    /// Sends a request to a node, which need not be a member. Returns `None` if the reply is not
+    /// about membership.
     async fn call(
         &self,
         target: Target<'_>,

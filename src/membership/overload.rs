@@ -1,8 +1,9 @@
 //! Decides how far an overloaded cluster backs off.
 //!
-//! Heartbeats grow with the square of a cluster's size, and each missed timeout causes elections or suspicions, which
-//! delay further heartbeats. A node that finds most members late therefore votes for a [`Multiplier`]. The median of
-//! the votes lengthens the timeouts of all nodes, and slows their periodic work.
+//! Heartbeats grow with the square of a cluster's size, and each missed timeout causes elections or
+//! suspicions, which delay further heartbeats. A node that finds most members late therefore votes
+//! for a [`Multiplier`]. The median of the votes lengthens the timeouts of all nodes, and slows
+//! their periodic work.
 //!
 //! Invariant: a minority of slow nodes cannot delay a failover.
 
@@ -24,7 +25,8 @@ pub(super) struct Overload {
 }
 
 impl Overload {
-    /// Takes the number of late members and the votes of the other members. One that has not voted follows this node.
+    /// Takes the number of late members and the votes of the other members. One that has not voted
+    /// follows this node.
     pub(super) fn update(
         &mut self,
         now: UptimeMs,

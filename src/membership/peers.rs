@@ -1,4 +1,5 @@
-//! The part of membership that a component needs to exchange its own messages with the other members.
+//! The part of membership that a component needs to exchange its own messages with the other
+//! members.
 //!
 //! Invariant: nothing here changes the membership.
 
@@ -49,8 +50,8 @@ impl<M: Message> Peers<M> {
         self.0.check_admitted(deadline).await
     }
 
-    /// Sends a request to a member. Returns `None` if no reply of the expected kind arrives by `deadline`. The
-    /// request may still have been executed.
+    /// Sends a request to a member. Returns `None` if no reply of the expected kind arrives by
+    /// `deadline`. The request may still have been executed.
     pub(crate) async fn call<Request, Reply>(
         &self,
         member: &NodeId,

@@ -1,7 +1,8 @@
 //! Drives the [`Reachability`](super::reachability::Reachability) state machine.
 //!
-//! On each heartbeat, this module feeds the connection statistics to the state machine. The output says which
-//! members to ping, which ones to reach through a relay, and which ones to exclude from the ring.
+//! On each heartbeat, this module feeds the connection statistics to the state machine. The output
+//! says which members to ping, which ones to reach through a relay, and which ones to exclude from
+//! the ring.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use crate::runtime::{spawn, spawn_critical};
 use crate::types::{NodeId, UptimeMs};
 
 impl<M: Carries<Request, Reply>> Membership<M> {
-    /// Runs one tick of the reachability state machine, for a heartbeat to `contacted` members. `ring_since` is when
-    /// this node switched to the ring, or resumed using it after a stall.
+    /// Runs one tick of the reachability state machine, for a heartbeat to `contacted` members.
+    /// `ring_since` is when this node switched to the ring, or resumed using it after a stall.
     pub(super) fn check_reachability(
         self: &Arc<Self>,
         view: &View,
@@ -98,8 +99,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         loop {
             let sent_at = Instant::now();
             let deadline = sent_at + heartbeat::TIMEOUT;
-            // Ignore the result. The ping only needs to trigger a response, and the link itself records when
-            // a response arrives.
+            // Ignore the result. The ping only needs to trigger a response, and the link itself
+            // records when a response arrives.
             let _ = self
                 .links
                 .call_directly((&member, address), &M::embed(Request::Ping), deadline)

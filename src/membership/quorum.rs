@@ -1,12 +1,14 @@
 //! Split-brain protection: the minimum ring size for writes.
 //!
-//! The operator sets the quorum, because the observed cluster size is unreliable. For example, a node that
-//! restarts on the minority side of a network partition sees that side as the whole cluster.
+//! The operator sets the quorum, because the observed cluster size is unreliable. For example, a
+//! node that restarts on the minority side of a network partition sees that side as the whole
+//! cluster.
 //!
-//! A coordinator below the quorum fails a write at once. The rule itself is rule 11 of [`crate::replication`].
+//! A coordinator below the quorum fails a write at once. The rule itself is rule 11 of
+//! [`crate::replication`].
 //!
-//! Invariant: a node needs the quorum to become ready, but not to stay ready. If its ring shrinks below the
-//! quorum, the node still serves reads.
+//! Invariant: a node needs the quorum to become ready, but not to stay ready. If its ring shrinks
+//! below the quorum, the node still serves reads.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -24,7 +26,8 @@ pub struct Quorum {
     size: AtomicUsize,
     /// Set the first time the ring meets the quorum.
     pub(super) reached: SetOnce<()>,
-    /// Whether the ring was below the quorum at the last check. Used to log a message only when this changes.
+    /// Whether the ring was below the quorum at the last check. Used to log a message only when
+    /// this changes.
     is_below: AtomicBool,
 }
 
@@ -69,8 +72,8 @@ impl<M: Message> Membership<M> {
         self.observe_quorum();
     }
 
-    /// Records and logs whether the current ring meets the quorum. Called whenever the ring or the quorum
-    /// changes.
+    /// Records and logs whether the current ring meets the quorum. Called whenever the ring or the
+    /// quorum changes.
     pub(super) fn observe_quorum(&self) {
         let (state, members, quorum) = (
             &self.lifecycle.quorum,

@@ -1,19 +1,20 @@
-//! Decides which members are reachable over TCP, which ones need a relay, and which ones are excluded from
-//! the ring.
+//! Decides which members are reachable over TCP, which ones need a relay, and which ones are
+//! excluded from the ring.
 //!
-//! Gossip uses UDP, so it can work where TCP does not. If two nodes cannot connect to each other, they use a
-//! third member as a relay (see [`crate::link`]).
+//! Gossip uses UDP, so it can work where TCP does not. If two nodes cannot connect to each other,
+//! they use a third member as a relay (see [`crate::link`]).
 //!
-//! With each heartbeat, a node sends its *reachability report*: a list of the members that it cannot reach
-//! directly. A short outage only puts a member on the list. After [`REPORT_AFTER`] without a response, the
-//! node also sets `is_reported` on the entry. Only then does the link count as failed, and the member as
-//! *reported as unreachable*.
+//! With each heartbeat, a node sends its *reachability report*: a list of the members that it
+//! cannot reach directly. A short outage only puts a member on the list. After [`REPORT_AFTER`]
+//! without a response, the node also sets `is_reported` on the entry. Only then does the link count
+//! as failed, and the member as *reported as unreachable*.
 //!
-//! To dampen flapping, `is_reported` is cleared only after the member has stayed reachable for a while.
+//! To dampen flapping, `is_reported` is cleared only after the member has stayed reachable for a
+//! while.
 //!
-//! A member is excluded from the ring if its links to more than half of the other members have failed. It
-//! then hands off its slots like a leaving node. If the failed links partition the cluster, each side
-//! excludes the other.
+//! A member is excluded from the ring if its links to more than half of the other members have
+//! failed. It then hands off its slots like a leaving node. If the failed links partition the
+//! cluster, each side excludes the other.
 //!
 //! This is a state machine without I/O or a clock; [`super::probe`] drives it.
 //!
@@ -35,24 +36,27 @@ use crate::types::{NodeId, UptimeMs, splitmix};
 const RELAY_AFTER: Duration = SILENT_AFTER;
 /// How long a member must be unresponsive before this node reports it as unreachable.
 ///
-/// The value is chosen so that a failed member is excluded from the ring before a conditional write times out
-/// (2 s). With a heartbeat every 200 ms, exclusion takes up to 1.4 s:
+/// The value is chosen so that a failed member is excluded from the ring before a conditional write
+/// times out (2 s). With a heartbeat every 200 ms, exclusion takes up to 1.4 s:
 /// - The member's last response can arrive up to 200 ms after the failure.
-/// - This node reports the member 1 s later, on the first heartbeat after `REPORT_AFTER` has elapsed.
+/// - This node reports the member 1 s later, on the first heartbeat after `REPORT_AFTER` has
+///   elapsed.
 /// - The ring changes on the next heartbeat, another 200 ms later.
 const REPORT_AFTER: Duration = Duration::from_millis(900);
 /// If a member keeps responding late for this long, this node reports it as unreachable.
 pub(super) const SLOW_AFTER: Duration = Duration::from_millis(2500);
-/// The grace period after this process stalls, during which no member counts as unreachable. A stall suggests
-/// that this machine is overloaded, so missing responses do not prove that a peer has failed.
+/// The grace period after this process stalls, during which no member counts as unreachable. A
+/// stall suggests that this machine is overloaded, so missing responses do not prove that a peer
+/// has failed.
 const STALL_GRACE: Duration = Duration::from_secs(1);
-/// The initial hold-down time: how long a member must stay reachable before this node stops reporting it as
-/// unreachable.
+/// The initial hold-down time: how long a member must stay reachable before this node stops
+/// reporting it as unreachable.
 const HOLD_DOWN_MIN: Duration = Duration::from_secs(5);
-/// The upper limit for the hold-down time, which starts at `HOLD_DOWN_MIN` and doubles each time the same
-/// member is reported as unreachable again.
+/// The upper limit for the hold-down time, which starts at `HOLD_DOWN_MIN` and doubles each time
+/// the same member is reported as unreachable again.
 const HOLD_DOWN_MAX: Duration = Duration::from_secs(300);
-/// Once a member has stayed reachable for this long, its hold-down time goes back to `HOLD_DOWN_MIN`.
+/// Once a member has stayed reachable for this long, its hold-down time goes back to
+/// `HOLD_DOWN_MIN`.
 const HOLD_DOWN_RESET_AFTER: Duration = Duration::from_secs(3600);
 /// How long another member's reachability report stays valid.
 const REPORT_TTL: Duration = Duration::from_secs(1);
@@ -69,31 +73,32 @@ pub(crate) struct Reachability {
     reports: BTreeMap<NodeId, PeerReport>,
 }
 
-/// An entry in a reachability report. It identifies a member that the sender cannot reach directly, or was
-/// recently unable to reach.
+/// An entry in a reachability report. It identifies a member that the sender cannot reach directly,
+/// or was recently unable to reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unreachable {
-    /// The member's [`NodeId::hash64`]. Sending a hash instead of the ID keeps the report small, even when an
-    /// overloaded cluster has many unreachable members.
+    /// The member's [`NodeId::hash64`]. Sending a hash instead of the ID keeps the report small,
+    /// even when an overloaded cluster has many unreachable members.
     pub member: u64,
-    /// Whether the member has been unreachable for long enough that the link counts as failed. Only failed
-    /// links can cause a node to be excluded from the ring.
+    /// Whether the member has been unreachable for long enough that the link counts as failed. Only
+    /// failed links can cause a node to be excluded from the ring.
     pub is_reported: bool,
 }
 
 /// The liveness statistics that the link layer keeps for each peer address.
 pub(crate) trait LinkStats {
-    /// Returns the time since this node last received anything directly from the peer, adjusted for overload
-    /// by `Pool::scale_silence`.
+    /// Returns the time since this node last received anything directly from the peer, adjusted for
+    /// overload by `Pool::scale_silence`.
     fn silence(&self, address: SocketAddr) -> Duration;
-    /// Returns `true` if the last data from the peer, direct or relayed, arrived at most `within` ago.
+    /// Returns `true` if the last data from the peer, direct or relayed, arrived at most `within`
+    /// ago.
     fn is_alive(&self, address: SocketAddr, within: Duration) -> bool;
     /// How long the peer has been responding late, or `None` if it responds on time.
     fn lateness(&self, address: SocketAddr) -> Option<Duration>;
     /// Resets the time since last contact to zero, as if the peer had just sent data.
     fn reset_silence(&self, address: SocketAddr);
-    /// Stops counting late responses older than `age`, so that [`LinkStats::lateness`] drops to at most
-    /// `age`.
+    /// Stops counting late responses older than `age`, so that [`LinkStats::lateness`] drops to at
+    /// most `age`.
     fn truncate_lateness(&self, address: SocketAddr, age: Duration);
 }
 
@@ -121,20 +126,21 @@ pub(crate) struct Output {
     pub(crate) relays: Vec<(SocketAddr, (NodeId, SocketAddr))>,
     /// The members to exclude from the ring. This node can be one of them.
     pub(crate) excluded: BTreeSet<NodeId>,
-    /// The number of members that are listed in this node's reachability report or are suspected by gossip.
+    /// The number of members that are listed in this node's reachability report or are suspected by
+    /// gossip.
     pub(crate) unreachable_members: usize,
 }
 
 /// An action that the caller of `tick` must perform for one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Log that this node now reports the member as unreachable. `is_slow` is `true` if the member responds
-    /// late, and `false` if it does not respond at all.
+    /// Log that this node now reports the member as unreachable. `is_slow` is `true` if the member
+    /// responds late, and `false` if it does not respond at all.
     Reported { is_slow: bool },
     /// Log that the member is no longer reported as unreachable.
     Withdrawn,
-    /// Ping the member directly. If `is_continuous` is set, keep pinging for a whole [`PROBE_PERIOD`] to
-    /// detect short stalls.
+    /// Ping the member directly. If `is_continuous` is set, keep pinging for a whole
+    /// [`PROBE_PERIOD`] to detect short stalls.
     Probe { is_continuous: bool },
 }
 
@@ -173,9 +179,9 @@ impl Reachability {
 
     /// Returns the members to contact on every heartbeat because of a connectivity problem.
     ///
-    /// Usually, these are the members at both ends of each link that is down. But while this node reports any
-    /// member as unreachable, it contacts every member that it has heard from. They all need its report to
-    /// agree on which members to exclude from the ring.
+    /// Usually, these are the members at both ends of each link that is down. But while this node
+    /// reports any member as unreachable, it contacts every member that it has heard from. They all
+    /// need its report to agree on which members to exclude from the ring.
     pub(crate) fn disputed(&self, now: UptimeMs) -> BTreeSet<NodeId> {
         let is_reporting = self.unreachable.iter().any(|entry| entry.is_reported);
         let entries = self.valid_reports(now).flat_map(|(_, entries)| entries);
@@ -245,8 +251,8 @@ impl Reachability {
         });
     }
 
-    /// Picks a relay from the `reachable` members. The relay must have a working link to the destination,
-    /// `to`. Rendezvous hashing keeps the choice stable.
+    /// Picks a relay from the `reachable` members. The relay must have a working link to the
+    /// destination, `to`. Rendezvous hashing keeps the choice stable.
     fn relay(
         &self,
         to: &NodeId,
@@ -276,8 +282,8 @@ impl Reachability {
         if failed.is_empty() {
             return BTreeSet::new();
         }
-        // If this node is leaving, do not count it as a member, because the other members no longer count it
-        // either.
+        // If this node is leaving, do not count it as a member, because the other members no longer
+        // count it either.
         let live = tick
             .members
             .live()
@@ -293,13 +299,13 @@ impl Reachability {
                 .and_then(|member| tick.view.addresses.get(member));
             *member != me && address.is_none_or(|address| !links.is_alive(*address, REPORT_AFTER))
         };
-        // `excluded` now holds the members that have lost most of their links, if they are a minority.
-        // Suspect a network partition in two cases:
+        // `excluded` now holds the members that have lost most of their links, if they are a
+        // minority. Suspect a network partition in two cases:
         // - `excluded` is empty, for example because the cluster has split in half.
         // - `excluded` contains this node, and all members outside `excluded` are unresponsive.
         //
-        // In those cases, exclude the other side of the partition instead. A member is on the other side if
-        // it is unresponsive and no chain of working links leads to it.
+        // In those cases, exclude the other side of the partition instead. A member is on the other
+        // side if it is unresponsive and no chain of working links leads to it.
         if excluded.is_empty()
             || excluded.contains(&me) && members.difference(&excluded).all(is_silent)
         {
@@ -343,15 +349,17 @@ impl PeerReport {
     }
 }
 
-/// Signs that this node has stalled or that the cluster is overloaded. Each tick uses them to avoid reporting
-/// healthy members as unreachable.
+/// Signs that this node has stalled or that the cluster is overloaded. Each tick uses them to avoid
+/// reporting healthy members as unreachable.
 struct Conditions {
     now: UptimeMs,
-    /// The time since this process last stalled, minus `STALL_GRACE`. The time that a member has been
-    /// unresponsive is capped at this value, so that a local stall cannot make the member look unreachable.
+    /// The time since this process last stalled, minus `STALL_GRACE`. The time that a member has
+    /// been unresponsive is capped at this value, so that a local stall cannot make the member look
+    /// unreachable.
     running_for: Duration,
-    /// `false` if many members are responding late, which indicates a problem with this node or the network.
-    /// While this is `false`, this node does not start reporting any member as unreachable.
+    /// `false` if many members are responding late, which indicates a problem with this node or the
+    /// network. While this is `false`, this node does not start reporting any member as
+    /// unreachable.
     is_reliable: bool,
     /// Late responses older than this are ignored when deciding whether a member is slow.
     lateness_window: Duration,
@@ -373,12 +381,12 @@ impl Conditions {
             .filter(|(_, address)| is_late(*address))
             .count();
         let is_reliable = late <= (tick.contacted / 10).max(1);
-        // Ignore late responses from before the last ring change. A ring change triggers data transfers,
-        // which slow down even healthy members.
+        // Ignore late responses from before the last ring change. A ring change triggers data
+        // transfers, which slow down even healthy members.
         //
-        // If many members are late at once, the cause is probably this node or the network. In that case,
-        // also ignore late responses older than `SLOW_AFTER`. Once the other members recover, a member must
-        // still be responding late to be reported as unreachable.
+        // If many members are late at once, the cause is probably this node or the network. In that
+        // case, also ignore late responses older than `SLOW_AFTER`. Once the other members recover,
+        // a member must still be responding late to be reported as unreachable.
         let ring_age = elapsed(tick.ring_since, tick.now);
         Conditions {
             now: tick.now,
@@ -401,15 +409,15 @@ struct Path {
     /// When the member last became reachable, or `None` while it is unreachable.
     reachable_since: Option<UptimeMs>,
     is_reported: bool,
-    /// How many times the member has been reported as unreachable. The higher the count, the longer the
-    /// member must stay reachable before this node stops reporting it.
+    /// How many times the member has been reported as unreachable. The higher the count, the longer
+    /// the member must stay reachable before this node stops reporting it.
     reports: u32,
     probed_at: UptimeMs,
 }
 
 impl Path {
-    /// Updates the state of the path to a member, using the statistics of the member's link. `known` is the
-    /// member's gossip state, or `None` if the member has left.
+    /// Updates the state of the path to a member, using the statistics of the member's link.
+    /// `known` is the member's gossip state, or `None` if the member has left.
     fn measure(
         &mut self,
         known: Option<&Member>,
@@ -432,9 +440,9 @@ impl Path {
             links.silence(address)
         }
         .min(conditions.running_for);
-        // Report a member as unreachable only if gossip considers it healthy. Gossip already handles members
-        // that are suspect or have left, but needs time to notice. This check does not affect whether requests
-        // use a relay.
+        // Report a member as unreachable only if gossip considers it healthy. Gossip already
+        // handles members that are suspect or have left, but needs time to notice. This check does
+        // not affect whether requests use a relay.
         let may_report = conditions.is_reliable
             && silence >= conditions.detection_timeout
             && known.is_some_and(|known| known.status == Status::Healthy);
@@ -446,8 +454,8 @@ impl Path {
         })
     }
 
-    /// Decides whether to report the member as unreachable, and returns `true` if that decision has changed.
-    /// `silence` is how long the member has been unresponsive.
+    /// Decides whether to report the member as unreachable, and returns `true` if that decision has
+    /// changed. `silence` is how long the member has been unresponsive.
     fn update(&mut self, boot_id: u64, silence: Duration, may_report: bool, now: UptimeMs) -> bool {
         if self.boot_id != boot_id {
             *self = Path {
@@ -505,8 +513,8 @@ fn is_reported(report: &[Unreachable], member: &NodeId) -> bool {
         .any(|entry| entry.is_reported && entry.member == member.hash64())
 }
 
-/// Returns the failed links. A link has failed if either end reports the other as unreachable. The list is
-/// sorted and contains each link in both directions.
+/// Returns the failed links. A link has failed if either end reports the other as unreachable. The
+/// list is sorted and contains each link in both directions.
 fn failed_links<'a>(reports: impl Iterator<Item = (u64, &'a [Unreachable])>) -> Vec<(u64, u64)> {
     let reported = |(reporter, entries): (u64, &'a [Unreachable])| {
         entries
@@ -532,8 +540,8 @@ fn disconnected_from(me: u64, members: &BTreeSet<u64>, failed: &[(u64, u64)]) ->
     disconnected
 }
 
-/// Returns the isolated members if they are a minority, and an empty set otherwise. A member is isolated if
-/// more than half of its links, and at least two, have failed.
+/// Returns the isolated members if they are a minority, and an empty set otherwise. A member is
+/// isolated if more than half of its links, and at least two, have failed.
 fn isolated_minority(members: &BTreeSet<u64>, failed: &[(u64, u64)]) -> BTreeSet<u64> {
     let is_isolated = |links: &&[(u64, u64)]| {
         let count = links

@@ -1,7 +1,7 @@
 //! Readiness: whether clients should be routed to this node.
 //!
-//! Invariant: the health checks of all protocols are derived from [`Lifecycle::readiness`], so they never
-//! disagree.
+//! Invariant: the health checks of all protocols are derived from [`Lifecycle::readiness`], so they
+//! never disagree.
 
 use std::sync::atomic::Ordering;
 
@@ -30,7 +30,8 @@ impl Lifecycle {
         self.quorum.reached.wait().await;
     }
 
-    /// Sets the node's readiness to [`Readiness::Stopping`]. The node keeps serving requests until it leaves.
+    /// Sets the node's readiness to [`Readiness::Stopping`]. The node keeps serving requests until
+    /// it leaves.
     pub fn announce_stop(&self) {
         self.stopping.store(true, Ordering::Release);
     }

@@ -1,7 +1,7 @@
 //! Watches the member list, rebuilds the ring after each change, and publishes membership events.
 //!
-//! Gossip maintains the list, and this module only reads it. Invariant: a member that `reachability` has
-//! excluded from the ring is never assigned a slot.
+//! Gossip maintains the list, and this module only reads it. Invariant: a member that
+//! `reachability` has excluded from the ring is never assigned a slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,18 +20,18 @@ use crate::replication_driver::Peer;
 use crate::ring::Ring;
 use crate::types::{NodeId, Slot};
 
-/// The minimum delay between a membership change and the ring rebuild. The delay lets one rebuild cover a
-/// burst of changes, for example when a network partition heals.
+/// The minimum delay between a membership change and the ring rebuild. The delay lets one rebuild
+/// cover a burst of changes, for example when a network partition heals.
 const DEBOUNCE: Duration = Duration::from_millis(50);
-/// The minimum interval between ring rebuilds, as a multiple of the last rebuild's duration. Rebuilds take
-/// longer on an overloaded node, so an overloaded node rebuilds its ring less often.
+/// The minimum interval between ring rebuilds, as a multiple of the last rebuild's duration.
+/// Rebuilds take longer on an overloaded node, so an overloaded node rebuilds its ring less often.
 const DEBOUNCE_FACTOR: u32 = 10;
-/// Caps the interval computed from `DEBOUNCE_FACTOR`. Without the cap, a 5 s process pause during a rebuild
-/// would delay the next rebuild by 50 s.
+/// Caps the interval computed from `DEBOUNCE_FACTOR`. Without the cap, a 5 s process pause during a
+/// rebuild would delay the next rebuild by 50 s.
 const DEBOUNCE_MAX: Duration = Duration::from_secs(1);
 
-/// What [`Dependents::change_view`] last got. That call visits every slot, and an overloaded cluster has a stream of
-/// suspicions that change nothing for it.
+/// What [`Dependents::change_view`] last got. That call visits every slot, and an overloaded
+/// cluster has a stream of suspicions that change nothing for it.
 #[derive(Default, PartialEq)]
 struct Reported {
     nodes: Vec<(Peer, replication::Status)>,
@@ -60,8 +60,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             self.apply_members(&members, &dependents, &mut reported);
             self.update_member_metrics(&members);
             self.observe_quorum();
-            // The earliest time for the next rebuild. The interval counts from the end of this rebuild, so time
-            // spent waiting for the next membership change counts toward it.
+            // The earliest time for the next rebuild. The interval counts from the end of this
+            // rebuild, so time spent waiting for the next membership change counts toward it.
             let earliest = Instant::now() + (DEBOUNCE_FACTOR * started.elapsed()).min(DEBOUNCE_MAX);
             let is_open = tokio::select! {
                 biased;
@@ -185,8 +185,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         nodes.into_values().collect()
     }
 
-    /// Closes unused peer connections. A connection stays open if the peer is in the ring, is still handing off
-    /// slots, or is joining and has a call in flight.
+    /// Closes unused peer connections. A connection stays open if the peer is in the ring, is still
+    /// handing off slots, or is joining and has a call in flight.
     fn close_unused_links(&self, previous: &View) {
         let addresses_of = |view: &View| view.addresses.values().copied().collect::<BTreeSet<_>>();
         let (used, previous) = (addresses_of(&self.view()), addresses_of(previous));
@@ -223,7 +223,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         }
     }
 
-    /// Turns gossip events into cluster events and log lines. Subscribes before the future is first polled.
+    /// Turns gossip events into cluster events and log lines. Subscribes before the future is first
+    /// polled.
     pub(crate) fn watch_events(self: Arc<Self>) -> impl Future<Output = ()> {
         let events = self.lifecycle.gossip.events();
         self.event_loop(events)

@@ -1,8 +1,8 @@
 //! Checks that UDP works between this node and a joining node, and diagnoses failures.
 //!
-//! This node runs the check when a joining node contacts it over TCP. If the check fails, this node uses TCP
-//! to ask the joining node which datagrams arrived. Invariant: the error message names the failing protocol
-//! and the direction of the failure.
+//! This node runs the check when a joining node contacts it over TCP. If the check fails, this node
+//! uses TCP to ask the joining node which datagrams arrived. Invariant: the error message names the
+//! failing protocol and the direction of the failure.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -22,16 +22,16 @@ pub(crate) struct UdpFailure {
     there: SocketAddr,
     /// Whether the joining node echoed full-size datagrams, only small ones, or none.
     passage: PathStatus,
-    /// What the joining node reported over TCP, or `None` if it did not respond. The first value is the size
-    /// of the largest UDP payload that it received from this node. The second is the clock skew between the
-    /// two nodes, in milliseconds.
+    /// What the joining node reported over TCP, or `None` if it did not respond. The first value is
+    /// the size of the largest UDP payload that it received from this node. The second is the clock
+    /// skew between the two nodes, in milliseconds.
     received: Option<(usize, u64)>,
     is_encrypted: bool,
 }
 
 impl<M: Carries<Request, Reply>> Membership<M> {
-    /// Tests the UDP path to the node at `address` in both directions, with both small and maximum-size
-    /// datagrams.
+    /// Tests the UDP path to the node at `address` in both directions, with both small and
+    /// maximum-size datagrams.
     pub(super) async fn check_udp(
         &self,
         node_id: &NodeId,

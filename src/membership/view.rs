@@ -18,8 +18,8 @@ pub(crate) type Addresses = BTreeMap<NodeId, SocketAddr>;
 pub(crate) struct View {
     pub(crate) me: NodeId,
     pub(crate) ring: Arc<Ring>,
-    /// The addresses of all members, including this node, and of departed nodes that are still handing off
-    /// records.
+    /// The addresses of all members, including this node, and of departed nodes that are still
+    /// handing off records.
     pub(crate) addresses: Addresses,
 }
 

@@ -25,8 +25,8 @@ use crate::types::{Key, NodeId, splitmix};
 pub struct Location {
     /// The key's slot.
     pub slot: u16,
-    /// The key's owners, primary first. Each is paired with whether it has the key, or with `None` if it did
-    /// not respond.
+    /// The key's owners, primary first. Each is paired with whether it has the key, or with `None`
+    /// if it did not respond.
     pub owners: Vec<(NodeId, Option<bool>)>,
 }
 
@@ -59,8 +59,8 @@ impl Node {
         }
     }
 
-    /// Returns the Redis endpoints of the nodes that are serving clients, sorted by node ID. Omits members
-    /// that are unresponsive or shutting down, even if they are still in the ring.
+    /// Returns the Redis endpoints of the nodes that are serving clients, sorted by node ID. Omits
+    /// members that are unresponsive or shutting down, even if they are still in the ring.
     #[must_use]
     pub fn endpoints(&self) -> Vec<(NodeId, Arc<Endpoints>)> {
         let serving_endpoints = |(member, address): (NodeId, SocketAddr)| {
@@ -127,12 +127,12 @@ impl Node {
             .await
     }
 
-    /// Sends a GET request to another member's admin API and returns the HTTP status and body. `target` is
-    /// the URL path and query string.
+    /// Sends a GET request to another member's admin API and returns the HTTP status and body.
+    /// `target` is the URL path and query string.
     ///
     /// # Errors
-    /// Fails if the member is unknown, does not respond, or runs a shoal version that does not support the
-    /// request.
+    /// Fails if the member is unknown, does not respond, or runs a shoal version that does not
+    /// support the request.
     pub async fn admin_request(
         &self,
         member: &NodeId,
@@ -148,8 +148,8 @@ impl Node {
         }
     }
 
-    /// Returns the keys with the largest values in the local store, each with its value size in bytes. Scans
-    /// the whole store.
+    /// Returns the keys with the largest values in the local store, each with its value size in
+    /// bytes. Scans the whole store.
     #[must_use]
     pub fn largest_keys(&self, count: usize) -> Vec<(Key, usize)> {
         block_in_place(|| self.store().largest(count, self.clock.uptime_ms()))
@@ -157,8 +157,8 @@ impl Node {
 
     /// Returns the reasons why this node is not ready, or an empty list if it is ready.
     ///
-    /// Operators should wait until this node is ready before they stop another node. Until then, some keys
-    /// may have only one up-to-date replica, so stopping a node could lose data.
+    /// Operators should wait until this node is ready before they stop another node. Until then,
+    /// some keys may have only one up-to-date replica, so stopping a node could lose data.
     #[must_use]
     pub fn why_not_ready(&self) -> Vec<String> {
         if self.lifecycle().readiness() == Readiness::Stopping {
@@ -181,8 +181,8 @@ impl Node {
             .collect()
     }
 
-    /// Waits until both the gossip task and the store respond. Used as a liveness check: the call never
-    /// returns if either component hangs.
+    /// Waits until both the gossip task and the store respond. Used as a liveness check: the call
+    /// never returns if either component hangs.
     pub async fn ping_components(&self) {
         self.membership.ping_gossip().await;
         self.store().len();

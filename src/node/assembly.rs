@@ -53,14 +53,16 @@ pub struct NodeConfig {
     pub script_timeout: Duration,
     /// How long gossip tolerates an unresponsive member.
     pub detection_timeout: Duration,
-    /// The seed for the random number generator. It must be different on each node, but does not have to be
-    /// secret.
+    /// The seed for the random number generator. It must be different on each node, but does not
+    /// have to be secret.
     pub random_seed: u64,
-    /// The addresses of the seed nodes, as `host:port`. They are resolved again on every join attempt.
+    /// The addresses of the seed nodes, as `host:port`. They are resolved again on every join
+    /// attempt.
     pub join: Vec<String>,
     /// How long the node tries to reach a seed before it starts a new cluster.
     pub join_timeout: Duration,
-    /// The initial [`Quorum::size`](crate::membership::Quorum::size): the minimum number of members for writes, or 0 for no minimum.
+    /// The initial [`Quorum::size`](crate::membership::Quorum::size): the minimum number of members
+    /// for writes, or 0 for no minimum.
     pub quorum: usize,
     /// How long after the ring has shrunk repair uses only free memory.
     pub repair_delay: Duration,
@@ -129,8 +131,9 @@ struct LinkTransport(Arc<Links>);
 pub type PeerAdminRequest = (Box<str>, oneshot::Sender<Reply>);
 
 impl Node {
-    /// Starts the node and spawns its background tasks on the current runtime. The tasks stop when `tasks` is
-    /// dropped. The caller must receive and respond to the requests on the `admin_requests` channel.
+    /// Starts the node and spawns its background tasks on the current runtime. The tasks stop when
+    /// `tasks` is dropped. The caller must receive and respond to the requests on the
+    /// `admin_requests` channel.
     pub fn start(
         config: NodeConfig,
         gossip: Gossip,
@@ -277,10 +280,12 @@ impl Node {
         self.coordinator.read_locally(operation)
     }
 
-    /// Runs a batch, and returns the results in request order. Operations on the same key run sequentially.
+    /// Runs a batch, and returns the results in request order. Operations on the same key run
+    /// sequentially.
     ///
     /// # Errors
-    /// [`NodeError::Joining`] if this node has not joined the cluster yet. No operation was executed.
+    /// [`NodeError::Joining`] if this node has not joined the cluster yet. No operation was
+    /// executed.
     pub async fn perform_all(
         &self,
         operations: &[Operation],
@@ -298,8 +303,8 @@ impl Node {
         .await)
     }
 
-    /// Retries a program that failed with [`NodeError::NeedsMemory`] or [`NodeError::NeedsTurn`], after obtaining
-    /// what it needs from `budget`.
+    /// Retries a program that failed with [`NodeError::NeedsMemory`] or [`NodeError::NeedsTurn`],
+    /// after obtaining what it needs from `budget`.
     ///
     /// # Errors
     /// Returns any other `error` as it is. See also [`NodeError`].
@@ -319,8 +324,8 @@ impl Node {
         Transaction::new(self.coordinator.clone(), limits)
     }
 
-    /// Runs an operation of `/internal/cache`. At an owner of the key, a write is an ordinary one, and a read returns
-    /// what the store has. Any other node uses a table of its own.
+    /// Runs an operation of `/internal/cache`. At an owner of the key, a write is an ordinary one,
+    /// and a read returns what the store has. Any other node uses a table of its own.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -340,8 +345,8 @@ impl Node {
             .unwrap_or_else(|| first_page(peek())))
     }
 
-    /// Creates the read budget for one batch. Memory for the values that the batch reads is reserved from
-    /// `memory`, and its expensive programs wait for `turn`.
+    /// Creates the read budget for one batch. Memory for the values that the batch reads is
+    /// reserved from `memory`, and its expensive programs wait for `turn`.
     #[must_use]
     pub fn read_budget(&self, memory: Account, turn: Turn) -> ReadBudget {
         ReadBudget::new(memory, turn, self.batch_read_bytes_max())
@@ -364,8 +369,8 @@ impl Node {
         self.replicas.set_quorum(size);
     }
 
-    /// Sets the memory for large incoming frames and for the store's copies. Further frames wait, and the store
-    /// evicts entries for any excess.
+    /// Sets the memory for large incoming frames and for the store's copies. Further frames wait,
+    /// and the store evicts entries for any excess.
     pub(crate) fn limit_buffers(&self, limits: BufferLimits) {
         self.store().set_buffer_limits(limits);
         self.links.frame_memory().set_limit(limits.allowance_bytes);

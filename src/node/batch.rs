@@ -1,9 +1,10 @@
-//! Splits a client's batch into the operations that can run together, and those that must run one after the other.
+//! Splits a client's batch into the operations that can run together, and those that must run one
+//! after the other.
 //!
 //! Invariants:
 //! - Operations on the same key run sequentially, in request order.
-//! - The total size of the values that a batch reads is limited. Otherwise a small request could produce a
-//!   huge response.
+//! - The total size of the values that a batch reads is limited. Otherwise a small request could
+//!   produce a huge response.
 
 use std::collections::BTreeSet;
 
@@ -46,14 +47,16 @@ impl Batch<'_> {
         self.coordinator
             .replicas
             .prefetch(self.operations.iter().map(Operation::slot));
-        // Allocated with the first result, so that it takes no room in the CPU's cache while the batch waits.
+        // Allocated with the first result, so that it takes no room in the CPU's cache while the
+        // batch waits.
         let mut results = Vec::new();
         let mut together = Vec::with_capacity(self.operations.len());
         let (indexes, is_related) = by_key(self.operations);
         let mut deferred = SlotSet::empty();
         let mut chains = Vec::new();
         for related in indexes.chunk_by(|left, next| is_related(*left, *next)) {
-            // A write that returns data gets its own request, because a batch's reply might have no room for it.
+            // A write that returns data gets its own request, because a batch's reply might have no
+            // room for it.
             let runs_alone = |operation: &Operation| {
                 operation.is_write() && (related.len() > 1 || operation.returns_data())
             };
@@ -153,11 +156,12 @@ impl Batch<'_> {
     }
 }
 
-/// Returns the indexes of `operations`, and a function that says whether two operations must run in order. If
-/// the batch contains a write, the indexes are sorted so that such operations are adjacent and remain in
-/// request order.
+/// Returns the indexes of `operations`, and a function that says whether two operations must run in
+/// order. If the batch contains a write, the indexes are sorted so that such operations are
+/// adjacent and remain in request order.
 ///
-/// Operations must run in order if they have the same key, or share a slot with an operation on several keys.
+/// Operations must run in order if they have the same key, or share a slot with an operation on
+/// several keys.
 fn by_key(operations: &[Operation]) -> (Vec<usize>, impl Fn(usize, usize) -> bool) {
     let mut indexes: Vec<usize> = (0..operations.len()).collect();
     let has_writes = operations.iter().any(Operation::is_write);

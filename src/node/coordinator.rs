@@ -1,7 +1,9 @@
-//! Sends operations to the nodes that have their slots, and retries them until they have a result. A write goes to
-//! its slot's primary, and so does a script. Any other read goes to any member of the ISR.
+//! Sends operations to the nodes that have their slots, and retries them until they have a result.
+//! A write goes to its slot's primary, and so does a script. Any other read goes to any member of
+//! the ISR.
 //!
-//! Invariant: a write fails as ambiguous exactly if an attempt may be in a log, and its result has not come back.
+//! Invariant: a write fails as ambiguous exactly if an attempt may be in a log, and its result has
+//! not come back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -80,8 +82,8 @@ impl Coordinator {
             .expect("each operation should have a result")
     }
 
-    /// Runs operations in any order, and returns their results in the given one. The values that they read are
-    /// reserved from `budget`, if any.
+    /// Runs operations in any order, and returns their results in the given one. The values that
+    /// they read are reserved from `budget`, if any.
     pub(super) async fn run(
         &self,
         operations: &[&Operation],
@@ -98,7 +100,8 @@ impl Coordinator {
         results
     }
 
-    /// Like `run`, but an operation on a key that a transaction has locked fails with [`NodeError::Locked`].
+    /// Like `run`, but an operation on a key that a transaction has locked fails with
+    /// [`NodeError::Locked`].
     pub(super) async fn try_run(
         &self,
         operations: &[&Operation],
@@ -165,8 +168,8 @@ impl Coordinator {
         }
     }
 
-    /// Repeats the operations that have found a key locked, once they have its lock. They get new request numbers, so
-    /// their wait does not hold back the watermark.
+    /// Repeats the operations that have found a key locked, once they have its lock. They get new
+    /// request numbers, so their wait does not hold back the watermark.
     async fn run_locked(
         &self,
         operations: &[&Operation],
@@ -206,7 +209,8 @@ impl Coordinator {
         }
     }
 
-    /// Chooses the node for the next attempt of each unfinished operation, and passes both to `routed`.
+    /// Chooses the node for the next attempt of each unfinished operation, and passes both to
+    /// `routed`.
     fn route<'p, 'a>(
         &self,
         batch: &'p mut [Pending<'a>],
@@ -347,8 +351,8 @@ impl Coordinator {
         }
     }
 
-    /// Returns whether all members of `row` are cut off. One that is excluded from the ring counts as dead, but may still
-    /// hand off its slots.
+    /// Returns whether all members of `row` are cut off. One that is excluded from the ring counts
+    /// as dead, but may still hand off its slots.
     #[cold]
     fn is_cut_off(&self, row: &Row) -> bool {
         let mut members = row
@@ -374,7 +378,8 @@ impl Coordinator {
                 });
             }
             Ok(Err(refusal)) => {
-                // The members of that row would have passed on its result, unless they are all cut off.
+                // The members of that row would have passed on its result, unless they are all cut
+                // off.
                 pending.applied_in.take_if(|row| !self.is_cut_off(row));
                 pending.result = Err(Failure::Permanent(refusal.into()));
             }
@@ -383,7 +388,8 @@ impl Coordinator {
     }
 }
 
-/// Repeats the reads that follow a refused one in its slot. Its retry could otherwise see a later value than they did.
+/// Repeats the reads that follow a refused one in its slot. Its retry could otherwise see a later
+/// value than they did.
 fn keep_reads_in_order(frame: &mut [&mut Pending<'_>]) {
     let mut refused = BTreeSet::new();
     let rest = frame
@@ -462,8 +468,9 @@ impl<'a> Pending<'a> {
     }
 }
 
-/// The delays between the attempts of one request. The first retry is immediate, because another node may be able
-/// to serve it. Each later one waits for a quarter of the time so far, so a short election costs a short wait.
+/// The delays between the attempts of one request. The first retry is immediate, because another
+/// node may be able to serve it. Each later one waits for a quarter of the time so far, so a short
+/// election costs a short wait.
 pub(super) struct Backoff {
     first_retry: Option<Instant>,
     deadline: Instant,

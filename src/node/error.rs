@@ -23,8 +23,8 @@ pub enum NodeError {
     /// The precondition of a conditional write was not met. Nothing changed.
     #[error("{0}")]
     PreconditionFailed(String),
-    /// An owner of the key is out of memory, and its eviction policy does not let it evict enough entries.
-    /// Nothing changed.
+    /// An owner of the key is out of memory, and its eviction policy does not let it evict enough
+    /// entries. Nothing changed.
     #[error("{}", Refusal::OutOfMemory)]
     OutOfMemory,
     /// This node has not joined a cluster yet. Nothing changed.
@@ -33,10 +33,12 @@ pub enum NodeError {
     /// A bounded queue is full. Nothing changed.
     #[error("{0}")]
     Overloaded(String),
-    /// The replies of a write take this many bytes, for which no memory was reserved. Nothing changed.
+    /// The replies of a write take this many bytes, for which no memory was reserved. Nothing
+    /// changed.
     #[error("node overloaded: no memory for a reply of {0} bytes (--max-body-memory)")]
     NeedsMemory(usize),
-    /// The program is expensive, and must wait for its tenant's [`Turn`](super::Turn). Nothing changed.
+    /// The program is expensive, and must wait for its tenant's [`Turn`](super::Turn). Nothing
+    /// changed.
     #[error("node overloaded: the command is expensive and must wait for its turn")]
     NeedsTurn,
     /// A script used more than its slot. Nothing changed.
@@ -56,7 +58,8 @@ pub enum NodeError {
     /// The key has no owner, or the requested node is not a member. Nothing changed.
     #[error("{0}")]
     NodeNotFound(String),
-    /// The owner could not be reached in time. If the operation was a write, it may have been applied.
+    /// The owner could not be reached in time. If the operation was a write, it may have been
+    /// applied.
     #[error("{0}")]
     ForwardFailed(String),
     /// The owner's response was invalid. If the operation was a write, it may have been applied.
@@ -216,8 +219,8 @@ impl From<LinkError> for Failure {
     }
 }
 
-/// Builds the error for a response of the wrong type. The response may be large, so it is truncated in the
-/// error message.
+/// Builds the error for a response of the wrong type. The response may be large, so it is truncated
+/// in the error message.
 pub(crate) fn unexpected(node_id: &NodeId, reply: &Reply) -> NodeError {
     let truncated: String = format!("{reply:?}").chars().take(200).collect();
     NodeError::DecodeFailed(format!("unexpected response from {node_id}: {truncated}"))

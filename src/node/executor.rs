@@ -1,7 +1,7 @@
 //! Runs operations at a node that has their slot, and turns writes into effects.
 //!
-//! A write runs under its shard's lock. A script or an expensive program takes too long for that, so it *holds* its
-//! slot instead, and only that slot's writes wait.
+//! A write runs under its shard's lock. A script or an expensive program takes too long for that,
+//! so it *holds* its slot instead, and only that slot's writes wait.
 //!
 //! Invariant: a program holds a slot only while it runs. A short script does so on a worker.
 
@@ -31,7 +31,8 @@ use crate::types::{
     Condition, Entry, Key, Slot, UptimeMs, Version, is_injected, prefetch, splitmix,
 };
 
-/// An operation that has waited does not start this close to its deadline, so that its client learns that it has not run.
+/// An operation that has waited does not start this close to its deadline, so that its client
+/// learns that it has not run.
 const REPLY_TIME: Duration = Duration::from_millis(50);
 /// The number of writes that run without releasing their shard's lock.
 const WRITES_PER_LOCK: usize = 16;
@@ -67,7 +68,8 @@ struct Hold<'a> {
 }
 
 impl Executor {
-    /// Starts the operations of a request. `reply` gets their results, possibly under a shard's lock.
+    /// Starts the operations of a request. `reply` gets their results, possibly under a shard's
+    /// lock.
     pub(super) fn execute(
         self: &Arc<Self>,
         Execute { origin, items }: Execute,
@@ -168,8 +170,9 @@ impl Executor {
         )
     }
 
-    /// Returns how many of the first `items` are writes that can share one lock, and the size of the largest one's data.
-    /// A batch of writes is sorted by slot, so those of one shard are adjacent.
+    /// Returns how many of the first `items` are writes that can share one lock, and the size of
+    /// the largest one's data. A batch of writes is sorted by slot, so those of one shard are
+    /// adjacent.
     fn adjacent_writes(&self, items: &[Item]) -> (usize, usize) {
         let shard_of = |operation: &Operation| self.replicas.store().shard_of(operation.slot());
         let shard = shard_of(&items[0].operation);
@@ -320,7 +323,8 @@ impl Executor {
         let version = admitted
             .as_ref()
             .map_or(UNUSED_VERSION, |(_, version)| *version);
-        // After the check of the locks, so that the time is later than that of a transaction whose writes it sees.
+        // After the check of the locks, so that the time is later than that of a transaction whose
+        // writes it sees.
         let mut times = self.scripts.reserve_times(program.scripts().count());
         let run = |mut draft| {
             self.run(program, &mut draft, version, &mut |draft, script| {

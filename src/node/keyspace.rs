@@ -1,8 +1,8 @@
-//! Lists, counts and flushes the keys of many slots. Each primary does its slots, and says which ones it has done.
-//! The others are retried, so an election delays only its own slot.
+//! Lists, counts and flushes the keys of many slots. Each primary does its slots, and says which
+//! ones it has done. The others are retried, so an election delays only its own slot.
 //!
-//! A scan keeps no state in the cluster. Invariant: a key that exists throughout a scan is listed exactly once,
-//! even if its slot moves.
+//! A scan keeps no state in the cluster. Invariant: a key that exists throughout a scan is listed
+//! exactly once, even if its slot moves.
 
 use std::mem;
 use std::sync::Arc;
@@ -23,8 +23,9 @@ use crate::types::{Database, Filter, Listing, Position, Scope, Slot, SlotSet};
 
 /// The page size for counting keys by scanning, when the per-database counters cannot be used.
 const COUNTED_KEYS_PER_PAGE: usize = 20_000;
-/// The maximum number of entries that a node checks for expiration before it counts its keys. Checking this
-/// many takes about a millisecond. If the store has more entries, the count can include expired keys.
+/// The maximum number of entries that a node checks for expiration before it counts its keys.
+/// Checking this many takes about a millisecond. If the store has more entries, the count can
+/// include expired keys.
 const COUNT_VISITS_MAX: usize = 16_384;
 /// The limit on the prefix of a flush, which every slot's record repeats.
 const PREFIX_BYTES_MAX: usize = 256;
@@ -53,11 +54,12 @@ impl Keyspace {
         }
     }
 
-    /// Lists up to `keys_max` keys that match the filter, starting at the position `first`. A partial or
-    /// empty page does not mean that the scan is finished.
+    /// Lists up to `keys_max` keys that match the filter, starting at the position `first`. A
+    /// partial or empty page does not mean that the scan is finished.
     ///
     /// # Errors
-    /// [`NodeError::Joining`], or [`NodeError::ForwardFailed`] if no node serves one of the slots in time.
+    /// [`NodeError::Joining`], or [`NodeError::ForwardFailed`] if no node serves one of the slots
+    /// in time.
     pub async fn scan(
         &self,
         filter: &Filter,
@@ -82,8 +84,8 @@ impl Keyspace {
         Ok(page)
     }
 
-    /// Counts the keys in `slots` that belong to `scope`. Any scope but a whole database requires a scan. As in
-    /// Redis, the count of a database may include some expired keys.
+    /// Counts the keys in `slots` that belong to `scope`. Any scope but a whole database requires a
+    /// scan. As in Redis, the count of a database may include some expired keys.
     ///
     /// # Errors
     /// Same as [`Keyspace::scan`].
@@ -107,8 +109,8 @@ impl Keyspace {
         Ok(keys)
     }
 
-    /// Returns, for each database, its number of keys in `slots` and the number of those with a TTL. Returns `None`
-    /// if a primary does not know them, or does not respond quickly.
+    /// Returns, for each database, its number of keys in `slots` and the number of those with a
+    /// TTL. Returns `None` if a primary does not know them, or does not respond quickly.
     pub async fn totals(&self, slots: &SlotSet) -> Option<Vec<[u64; 2]>> {
         self.add_up(slots, Instant::now() + SILENCE_TIMEOUT)
             .await
@@ -118,7 +120,8 @@ impl Keyspace {
     /// Deletes all keys in these scopes. The time that it takes does not depend on their number.
     ///
     /// # Errors
-    /// - [`NodeError::Joining`], [`NodeError::TooLarge`], [`NodeError::Overloaded`], [`NodeError::NoQuorum`] or
+    /// - [`NodeError::Joining`], [`NodeError::TooLarge`], [`NodeError::Overloaded`],
+    ///   [`NodeError::NoQuorum`] or
     ///   [`NodeError::Undecided`]: nothing was flushed.
     /// - [`NodeError::ForwardFailed`]: some slots may have been flushed.
     pub async fn flush(&self, scopes: Vec<Scope>) -> Result<(), NodeError> {

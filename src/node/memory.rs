@@ -1,8 +1,8 @@
-//! Limits the total size of the values that one batch reads. Without this limit, a small request could
-//! produce a huge response.
+//! Limits the total size of the values that one batch reads. Without this limit, a small request
+//! could produce a huge response.
 //!
-//! Invariant: the values that a batch has read count against the memory budget until the batch's response is
-//! sent.
+//! Invariant: the values that a batch has read count against the memory budget until the batch's
+//! response is sent.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,27 +23,29 @@ use crate::store::StoreConfig;
 /// The concurrency limit, per batch, for reads that are executed as individual requests.
 const CONCURRENT_READS_MAX: usize = 16;
 
-/// The minimum value of [`ReadBudget::bytes_max`]. A batch may read this many bytes even if the store is
-/// small.
+/// The minimum value of [`ReadBudget::bytes_max`]. A batch may read this many bytes even if the
+/// store is small.
 const READ_BYTES_MIN: usize = 4 << 20;
 
-/// Tracks how many bytes one batch has read, and holds the memory reserved for those values. Dropping the
-/// budget releases the memory.
+/// Tracks how many bytes one batch has read, and holds the memory reserved for those values.
+/// Dropping the budget releases the memory.
 pub struct ReadBudget {
     memory: Account,
     turn: Turn,
-    /// Held while waiting for the turn, so that the operations of a batch do not time out behind each other.
+    /// Held while waiting for the turn, so that the operations of a batch do not time out behind
+    /// each other.
     queued: tokio::sync::Mutex<()>,
     held: Mutex<MemoryPermit>,
-    /// Held while waiting for memory, so that one part of a batch never waits for the overdraft of another.
+    /// Held while waiting for memory, so that one part of a batch never waits for the overdraft of
+    /// another.
     growing: tokio::sync::Mutex<()>,
     bytes_max: usize,
     /// The total size of the values read so far.
     bytes: AtomicUsize,
     /// How much of the reservation is set aside for the small replies of writes, and is not in use.
     spare: AtomicUsize,
-    /// Limits the number of concurrent reads. The size of a value is known only after it has been read, so
-    /// many concurrent reads could overshoot `bytes_max` by a large amount.
+    /// Limits the number of concurrent reads. The size of a value is known only after it has been
+    /// read, so many concurrent reads could overshoot `bytes_max` by a large amount.
     in_flight: Semaphore,
 }
 
@@ -79,8 +81,8 @@ impl ReadBudget {
         self.bytes_max
     }
 
-    /// Reserves an additional `bytes` bytes of memory. If not enough is available, waits briefly for other
-    /// requests to release memory.
+    /// Reserves an additional `bytes` bytes of memory. If not enough is available, waits briefly
+    /// for other requests to release memory.
     ///
     /// # Errors
     /// Returns an error if [`Account::reserve`] fails.
@@ -103,8 +105,8 @@ impl ReadBudget {
         Ok(())
     }
 
-    /// Reserves an additional `bytes` bytes of memory without waiting. Returns `false` if not enough is
-    /// available.
+    /// Reserves an additional `bytes` bytes of memory without waiting. Returns `false` if not
+    /// enough is available.
     pub(crate) fn try_hold(&self, bytes: usize) -> bool {
         if bytes <= SMALL_VALUE_BYTES {
             return true;
@@ -120,8 +122,9 @@ impl ReadBudget {
         std::mem::take(&mut *self.held.lock()).shrink_to(bytes)
     }
 
-    /// Reserves memory for the values that a read has `found`. If not enough is available, drops them, waits for
-    /// memory, and calls `read` to get them again. Keeping them during the wait would use memory that is not reserved.
+    /// Reserves memory for the values that a read has `found`. If not enough is available, drops
+    /// them, waits for memory, and calls `read` to get them again. Keeping them during the wait
+    /// would use memory that is not reserved.
     pub(crate) async fn hold_or_repeat<T, F: Future<Output = T>>(
         &self,
         found: T,
@@ -140,8 +143,9 @@ impl ReadBudget {
         Ok(found)
     }
 
-    /// Executes an operation and counts the size of its returned value toward `bytes_max`. Once the batch has
-    /// exceeded `bytes_max`, any operation that returns a value fails without being executed.
+    /// Executes an operation and counts the size of its returned value toward `bytes_max`. Once the
+    /// batch has exceeded `bytes_max`, any operation that returns a value fails without being
+    /// executed.
     pub(super) async fn bounded(
         &self,
         coordinator: &Coordinator,
@@ -151,13 +155,15 @@ impl ReadBudget {
         if !operation.returns_data() {
             return self.run(coordinator, operation, deadline).await;
         }
-        // Ignore the result: `acquire` fails only on a closed semaphore, and this one is never closed.
+        // Ignore the result: `acquire` fails only on a closed semaphore, and this one is never
+        // closed.
         let _permit = self.in_flight.acquire().await;
         if self.bytes.load(Ordering::Relaxed) > self.bytes_max {
             return Err(self.too_large());
         }
-        // A write must not fail once it is applied, so its memory is reserved first. This covers a small reply.
-        // The primary refuses a larger one until `retry_refused` has reserved that too.
+        // A write must not fail once it is applied, so its memory is reserved first. This covers a
+        // small reply. The primary refuses a larger one until `retry_refused` has reserved that
+        // too.
         let take_spare = |spare: usize| spare.checked_sub(SMALL_VALUE_BYTES);
         if operation.is_write()
             && self
@@ -193,8 +199,8 @@ impl ReadBudget {
         }
     }
 
-    /// Adds the size of the value in `done` to the batch's total. Returns an error if the total exceeds the
-    /// read limit.
+    /// Adds the size of the value in `done` to the batch's total. Returns an error if the total
+    /// exceeds the read limit.
     pub(crate) fn count(&self, done: Done) -> Result<Done, NodeError> {
         let bytes = done.outcome.memory_bytes();
         if bytes > 0 && self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > self.bytes_max {
@@ -221,7 +227,8 @@ impl ReadBudget {
         let Operation::Run(mut program) = operation.clone() else {
             return Err(error);
         };
-        // The value may grow in the meantime, so the later attempts reserve more than the last one needed.
+        // The value may grow in the meantime, so the later attempts reserve more than the last one
+        // needed.
         let mut factors = [1, 2, 4].into_iter();
         let mut waiting = None;
         let mut has_retried = false;

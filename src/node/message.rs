@@ -1,11 +1,12 @@
 //! The messages that nodes exchange.
 //!
-//! This module also defines which requests are idempotent, and which *lane* each request uses. A lane is one
-//! of the TCP connections to a peer; see [`Lane`].
+//! This module also defines which requests are idempotent, and which *lane* each request uses. A
+//! lane is one of the TCP connections to a peer; see [`Lane`].
 //!
-//! Each feature's module defines its own payload types and handlers. Values and slot sets are sent as raw
-//! bytes after the message; see [`wire`]. Invariant: the order of variants and fields defines the wire
-//! format, so any change to the order requires a new protocol version in `types/protocols.rs`.
+//! Each feature's module defines its own payload types and handlers. Values and slot sets are sent
+//! as raw bytes after the message; see [`wire`]. Invariant: the order of variants and fields
+//! defines the wire format, so any change to the order requires a new protocol version in
+//! `types/protocols.rs`.
 
 use std::sync::Arc;
 
@@ -44,13 +45,15 @@ pub enum Request {
     Relay {
         /// The final destination, and how to send this request to the relay node.
         route: RelayRoute,
-        /// The encoded inner request. Its byte strings are sent separately, in `values`. The request stays
-        /// encoded so that deeply nested relays cannot cause unbounded recursion in the decoder.
+        /// The encoded inner request. Its byte strings are sent separately, in `values`. The
+        /// request stays encoded so that deeply nested relays cannot cause unbounded recursion in
+        /// the decoder.
         request: Vec<u8>,
         /// The raw values that follow the inner request.
         #[serde(with = "wire::value")]
         values: Bytes,
-        /// When the request was sent. The sender uses [`UptimeMs::NEVER`], which is encoded as an age of zero.
+        /// When the request was sent. The sender uses [`UptimeMs::NEVER`], which is encoded as an
+        /// age of zero.
         #[serde(with = "wire::age")]
         sent_at: UptimeMs,
     },
@@ -78,7 +81,8 @@ pub enum Reply {
     Slots(SlotsReply),
     /// Reply to `Request::Holds`.
     Holds(bool),
-    /// Reply to `Request::Membership`. Its `Leaving` also rejects other requests while the responder shuts down.
+    /// Reply to `Request::Membership`. Its `Leaving` also rejects other requests while the
+    /// responder shuts down.
     Membership(membership::Reply),
     /// Reply to a request that returns nothing.
     Ack,
@@ -240,8 +244,8 @@ impl Message for Request {
     fn waits_for_deadline(&self) -> bool {
         match self {
             Request::Relay { route, .. } => route.waits_for_deadline,
-            // Control requests test whether the peer is reachable, so they must not fail fast even if the peer
-            // has been unresponsive.
+            // Control requests test whether the peer is reachable, so they must not fail fast even
+            // if the peer has been unresponsive.
             _ => self.lane() != Lane::Requests,
         }
     }
@@ -365,8 +369,8 @@ impl Carries<ScriptRequest, Vec<Script>> for Request {
 
 /// The final destination of a relayed request, and how to send the request to the relay node.
 ///
-/// The flags are copied from the inner request's [`Message`] methods. `Request::Relay` thus inherits the
-/// inner request's connection type, timeout behavior and idempotency.
+/// The flags are copied from the inner request's [`Message`] methods. `Request::Relay` thus
+/// inherits the inner request's connection type, timeout behavior and idempotency.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RelayRoute {
     /// The destination member.

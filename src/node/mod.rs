@@ -1,7 +1,8 @@
 //! Runs clients' requests on the cluster. Client protocols reach it only through [`Node`].
 //!
-//! No rule of replication lives here; see [`crate::replication`] for those, and [`crate::replication_driver`] for their driver.
-//! Invariant: every attempt of a write has the same request ID, so the write is applied at most once.
+//! No rule of replication lives here; see [`crate::replication`] for those, and
+//! [`crate::replication_driver`] for their driver. Invariant: every attempt of a write has the same
+//! request ID, so the write is applied at most once.
 //!
 //! | module | responsibility |
 //! | --- | --- |

@@ -1,4 +1,5 @@
-//! Watches slots move to where the ring wants them: for the sync events, for a rebalance, and for a node that leaves.
+//! Watches slots move to where the ring wants them: for the sync events, for a rebalance, and for a
+//! node that leaves.
 //!
 //! Invariant: nothing here moves a slot. The protocol does that by itself.
 
@@ -18,11 +19,13 @@ use crate::telemetry::{LogLimiter, Metrics};
 use crate::types::UptimeMs;
 
 const POLL_PERIOD: Duration = Duration::from_millis(50);
-/// Each check visits every slot and holds up the elections meanwhile, and no request waits for an event.
+/// Each check visits every slot and holds up the elections meanwhile, and no request waits for an
+/// event.
 const ANNOUNCE_PERIOD: Duration = Duration::from_millis(200);
 /// A rebalance fails after this long without progress.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
-/// A leaving node stops waiting for replacements after this long without progress. They lack the free memory.
+/// A leaving node stops waiting for replacements after this long without progress. They lack the
+/// free memory.
 const RESIGN_AFTER: Duration = Duration::from_secs(2);
 /// The part of the drain timeout that is left for resigning.
 const RESIGN_TIME: Duration = Duration::from_millis(500);
@@ -69,7 +72,8 @@ impl Moves {
         *self.last.lock()
     }
 
-    /// Ends the repair delay at all nodes, and waits until this node's slots are where the ring wants them.
+    /// Ends the repair delay at all nodes, and waits until this node's slots are where the ring
+    /// wants them.
     ///
     /// # Errors
     /// Fails if the node is shutting down, or if the slots stop moving.
@@ -95,7 +99,8 @@ impl Moves {
         }
     }
 
-    /// Leaves the cluster: announces the departure, and serves until the slots have moved, or for `timeout`.
+    /// Leaves the cluster: announces the departure, and serves until the slots have moved, or for
+    /// `timeout`.
     pub async fn leave(&self, timeout: Duration) {
         let entries = self.replicas.store().len();
         self.membership.begin_leave().await;
@@ -144,7 +149,8 @@ impl Moves {
         }
     }
 
-    /// A rebalance can see the end before [`Moves::announce`] does, and its caller expects current statistics.
+    /// A rebalance can see the end before [`Moves::announce`] does, and its caller expects current
+    /// statistics.
     fn record_end(&self) {
         if let Some(since) = self.moving_since.lock().take() {
             *self.last.lock() = Some((self.clock.uptime_ms(), since.elapsed()));

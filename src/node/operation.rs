@@ -1,5 +1,5 @@
-//! Operations on keys, and their outcomes. The same types are used for client requests and for requests
-//! between nodes.
+//! Operations on keys, and their outcomes. The same types are used for client requests and for
+//! requests between nodes.
 //!
 //! Invariant: an operation received from another node always has a valid key and content type.
 
@@ -20,7 +20,8 @@ pub(super) const FIELDS_BYTES: usize = 64;
 pub enum Operation {
     /// Reads the key.
     Get(Key),
-    /// Stores a value if the condition holds. Boxed, because a batch moves each operation several times.
+    /// Stores a value if the condition holds. Boxed, because a batch moves each operation several
+    /// times.
     Put(Key, Box<NewValue>, Condition),
     /// Removes the key if the condition holds.
     Delete(Key, Condition),
@@ -119,7 +120,8 @@ impl Operation {
         self.program().is_some_and(Program::has_script)
     }
 
-    /// Whether the operation needs a thread of its own: a script, or a program that has waited for its turn.
+    /// Whether the operation needs a thread of its own: a script, or a program that has waited for
+    /// its turn.
     pub(super) fn is_slow(&self) -> bool {
         self.has_script() || self.program().is_some_and(|program| program.turn.is_some())
     }
@@ -133,7 +135,8 @@ impl Operation {
         }
     }
 
-    /// Whether the outcome contains stored data, and can therefore be much larger than the operation.
+    /// Whether the outcome contains stored data, and can therefore be much larger than the
+    /// operation.
     pub(crate) fn returns_data(&self) -> bool {
         matches!(self, Operation::Get(_))
             || self

@@ -13,16 +13,18 @@ use crate::runtime::{NodeClock, block_in_place};
 use crate::store::Store;
 use crate::types::{Filter, Listing, Position, Slot, SlotSet};
 
-/// The maximum time that a node spends scanning its store for one page. When the time runs out, the node
-/// returns a partial page.
+/// The maximum time that a node spends scanning its store for one page. When the time runs out, the
+/// node returns a partial page.
 const PAGE_TIME_MAX: Duration = Duration::from_millis(50);
-/// A store with at most this many entries is scanned without a time limit. Redis lists a small database in one
-/// page, and tests of applications rely on that, even when the process is preempted.
+/// A store with at most this many entries is scanned without a time limit. Redis lists a small
+/// database in one page, and tests of applications rely on that, even when the process is
+/// preempted.
 const UNTIMED_ENTRIES_MAX: usize = 64;
-/// How long a scan runs before it yields to other tasks. The scan holds no store lock while it yields.
+/// How long a scan runs before it yields to other tasks. The scan holds no store lock while it
+/// yields.
 const TIME_SLICE: Duration = Duration::from_millis(1);
-/// The maximum number of keys in a reply that can be merged directly on the async task. A larger reply is
-/// merged in `block_in_place`, so that it does not stall other tasks.
+/// The maximum number of keys in a reply that can be merged directly on the async task. A larger
+/// reply is merged in `block_in_place`, so that it does not stall other tasks.
 const INLINE_KEYS_MAX: usize = 2048;
 
 pub(super) struct Scanner {
@@ -47,9 +49,11 @@ impl Scanner {
         page: Listing,
         primaries: usize,
     ) -> Listing {
-        // Until its first yield, a request runs on the task of its link, where it would delay the others.
+        // Until its first yield, a request runs on the task of its link, where it would delay the
+        // others.
         tokio::task::yield_now().await;
-        // Excess keys must be read again for the next page, so aim for a little less than an equal share.
+        // Excess keys must be read again for the next page, so aim for a little less than an equal
+        // share.
         let wanted = (page.keys_max() - page.keys_max() / 8)
             .div_ceil(primaries.max(1))
             .max(1);
@@ -98,21 +102,22 @@ struct Scan<'a> {
     filter: &'a Filter,
     /// The target number of keys for the page.
     wanted: usize,
-    /// The minimum number of records in the next range of slots that the scan reads. Doubles after each
-    /// range, to speed up scans in which few keys match.
+    /// The minimum number of records in the next range of slots that the scan reads. Doubles after
+    /// each range, to speed up scans in which few keys match.
     span: usize,
     /// The next position to read, or `None` at the end of the store.
     at: Option<Position>,
     /// The end of the current range, or `None` if the range extends to the end of the store.
     until: Option<Position>,
-    /// The keys that were read but not yet matched against the pattern, in descending order of position.
+    /// The keys that were read but not yet matched against the pattern, in descending order of
+    /// position.
     candidates: Vec<(Position, Box<[u8]>)>,
     page: Listing,
 }
 
 impl Scan<'_> {
-    /// Matches one candidate key against the pattern. If no candidate is left, reads more keys from the store
-    /// instead. Returns `false` once the page is complete.
+    /// Matches one candidate key against the pattern. If no candidate is left, reads more keys from
+    /// the store instead. Returns `false` once the page is complete.
     fn step(&mut self, started: Instant) -> bool {
         if let Some((position, key)) = self.candidates.pop() {
             if self.filter.matches_pattern(&key) {

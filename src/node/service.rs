@@ -1,7 +1,8 @@
 //! Dispatches requests from peers.
 //!
-//! This module does not route requests to owners: the node either serves a request itself or refuses it.
-//! Invariant: only a [`Request::Relay`] is forwarded to another node, and it is forwarded at most once.
+//! This module does not route requests to owners: the node either serves a request itself or
+//! refuses it. Invariant: only a [`Request::Relay`] is forwarded to another node, and it is
+//! forwarded at most once.
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -117,7 +118,8 @@ impl Node {
     }
 }
 
-/// Refuses those reads of a batch that would make the reply exceed a frame, or its values `bytes_max`.
+/// Refuses those reads of a batch that would make the reply exceed a frame, or its values
+/// `bytes_max`.
 pub(super) fn fit_in_frame(
     attempts: impl ExactSizeIterator<Item = Attempt>,
     bytes_max: usize,

@@ -1,4 +1,5 @@
-//! Checks that every batch that the client APIs accept can be sent between nodes, within the limits of a real link.
+//! Checks that every batch that the client APIs accept can be sent between nodes, within the limits
+//! of a real link.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -149,8 +150,9 @@ fn oversized_messages_are_not_sent() {
         )
         .is_none()
     );
-    // Each zero is encoded as one byte, so this message fits in a frame. It still exceeds the decoder's size
-    // limit, because the decoder counts the bytes that the integers occupy in memory.
+    // Each zero is encoded as one byte, so this message fits in a frame. It still exceeds the
+    // decoder's size limit, because the decoder counts the bytes that the integers occupy in
+    // memory.
     let counts = Reply::PubSub(crate::pubsub::Reply::Delivered(vec![0; 1 << 20]));
     assert!(round_trip(&counts, FRAME_BYTES_MIN).is_none());
 }

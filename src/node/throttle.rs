@@ -1,9 +1,10 @@
-//! Limits the work that a request's size does not bound. A few bytes of `SETRANGE` or `HSCAN` can cost an owner
-//! many milliseconds, on the same task that serves the requests of all other clients.
+//! Limits the work that a request's size does not bound. A few bytes of `SETRANGE` or `HSCAN` can
+//! cost an owner many milliseconds, on the same task that serves the requests of all other clients.
 //!
-//! An owner runs a program at once only while it stays within an allowance. It refuses a more *expensive* one
-//! with [`Refusal::NeedsTurn`]. The coordinator then waits for its tenant's [`Turn`] and sends the program
-//! again. The backlog therefore forms at the coordinator, where it holds no slot and delays no other tenant.
+//! An owner runs a program at once only while it stays within an allowance. It refuses a more
+//! *expensive* one with [`Refusal::NeedsTurn`]. The coordinator then waits for its tenant's
+//! [`Turn`] and sends the program again. The backlog therefore forms at the coordinator, where it
+//! holds no slot and delays no other tenant.
 //!
 //! Invariants:
 //! - A tenant has at most one expensive program in flight from each coordinator.
@@ -24,15 +25,16 @@ use crate::types::{Elapsed, Version, splitmix};
 
 /// The CPU time that a program or a script may take without having waited for its turn.
 pub(crate) const SHORT_TIME: Duration = Duration::from_millis(2);
-/// The work that any program may do, and how much more for each call, in bytes; see [`Draft::work_bytes`]. It
-/// costs about as much as handling the request does.
+/// The work that any program may do, and how much more for each call, in bytes; see
+/// [`Draft::work_bytes`]. It costs about as much as handling the request does.
 const FREE_BYTES: usize = 32 << 10;
 const FREE_BYTES_PER_CALL: usize = 1 << 10;
 /// The additional allowance while the node has capacity. It saves a round trip.
 const SPARE_BYTES: usize = 4 << 20;
 /// The period over which the time of the programs that use the additional allowance is averaged.
 const SPARE_PERIOD: Duration = Duration::from_millis(20);
-/// An expensive program that takes less than this is not charged for the time that others have waited.
+/// An expensive program that takes less than this is not charged for the time that others have
+/// waited.
 const UNCHARGED_TIME: Duration = Duration::from_millis(100);
 
 /// The owner's side: decides how much work a program may do.
@@ -55,7 +57,8 @@ pub struct Turn {
 
 impl Throttle {
     pub(crate) fn new(clock: NodeClock, request_timeout: Duration) -> Throttle {
-        // On a machine that is short of CPU, the others that wait for the slot must not time out either.
+        // On a machine that is short of CPU, the others that wait for the slot must not time out
+        // either.
         let time_max = Elapsed {
             cpu: request_timeout / 4,
             wall: request_timeout / 2,
@@ -68,8 +71,9 @@ impl Throttle {
         }
     }
 
-    /// Notes that `program` has kept others waiting for `time`. If it is expensive, its tenant's further ones are
-    /// refused for as long. The others thus get half of the time, however many nodes send such programs.
+    /// Notes that `program` has kept others waiting for `time`. If it is expensive, its tenant's
+    /// further ones are refused for as long. The others thus get half of the time, however many
+    /// nodes send such programs.
     pub(super) fn charge(&self, program: &Program, time: Duration) {
         if let Some(tenant) = program.turn.filter(|_| time > UNCHARGED_TIME) {
             self.suspended.lock().insert(tenant, Instant::now() + time);
@@ -104,7 +108,8 @@ impl Throttle {
         })
     }
 
-    /// Gives `run` the allowance of that many `calls` that have not waited for their turn. It also returns its work.
+    /// Gives `run` the allowance of that many `calls` that have not waited for their turn. It also
+    /// returns its work.
     pub(super) fn cheap<T>(
         &self,
         calls: usize,

@@ -1,12 +1,14 @@
 //! Delivers messages to the subscribers on this node.
 //!
-//! The subscribers of one tenant share its memory for messages, in which a message counts once. When that runs out, the
-//! one with the longest backlog is closed. Subscriptions have memory of their own.
+//! The subscribers of one tenant share its memory for messages, in which a message counts once.
+//! When that runs out, the one with the longest backlog is closed. Subscriptions have memory of
+//! their own.
 //!
-//! While a tenant's [`Patterns`] have used up their quota, its messages wait in a backlog, in the same memory. Only that
-//! tenant's subscribers are delayed.
+//! While a tenant's [`Patterns`] have used up their quota, its messages wait in a backlog, in the
+//! same memory. Only that tenant's subscribers are delayed.
 //!
-//! Invariant: a subscriber gets every matching message in order, until it is closed. A delivery never waits.
+//! Invariant: a subscriber gets every matching message in order, until it is closed. A delivery
+//! never waits.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -32,7 +34,8 @@ const PATTERNS_MAX: usize = 4096;
 const CENSUS_STEPS_MAX: usize = 4 << 20;
 /// What listing a name costs besides its length, in steps.
 const LISTING_STEPS: usize = 16;
-/// The memory of one subscription besides its name: its places in two B-trees, whose nodes are about half full.
+/// The memory of one subscription besides its name: its places in two B-trees, whose nodes are
+/// about half full.
 const SUBSCRIPTION_BYTES: usize = 2 * size_of::<(Name, Ids, Name)>();
 /// The reference counts of an `Arc`.
 const ARC_BYTES: usize = 2 * size_of::<usize>();
@@ -195,8 +198,8 @@ impl Broker {
         }
     }
 
-    /// Queues a message for each matching subscription, and returns their number. The patterns of a tenant that have yet
-    /// to be matched count as one.
+    /// Queues a message for each matching subscription, and returns their number. The patterns of a
+    /// tenant that have yet to be matched count as one.
     pub(crate) fn deliver(&self, message: &Message) -> usize {
         self.deliver_locked(&mut self.0.lock(), message)
     }
@@ -250,8 +253,8 @@ impl Broker {
         Reply::Delivered(messages.iter().map(deliver).collect())
     }
 
-    /// Learns from a heartbeat that another node sends no more messages below `number`. The control thread must
-    /// not wait for a delivery, so this leaves a busy broker to the next heartbeat.
+    /// Learns from a heartbeat that another node sends no more messages below `number`. The control
+    /// thread must not wait for a delivery, so this leaves a busy broker to the next heartbeat.
     pub(crate) fn observe(&self, node_id: &NodeId, boot_id: u64, number: u64) {
         if number > 0
             && let Some(mut state) = self.0.try_lock()
@@ -270,7 +273,8 @@ impl Broker {
         self.0.lock().census(census).unwrap_or_else(refusal)
     }
 
-    /// The number of names that have subscribers, counted once for each tenant, or only for `tenant`.
+    /// The number of names that have subscribers, counted once for each tenant, or only for
+    /// `tenant`.
     pub(crate) fn len(&self, namespace: Namespace, tenant: Option<&str>) -> usize {
         let state = self.0.lock();
         let audiences = state
@@ -299,7 +303,8 @@ impl State {
         self.is_catching_up
     }
 
-    /// Closes all subscribers if a message below `number` is missing. Returns the number that is expected now.
+    /// Closes all subscribers if a message below `number` is missing. Returns the number that is
+    /// expected now.
     fn advance(&mut self, publisher: (NodeId, u64), number: u64) -> &mut u64 {
         if self.expected.len() > PUBLISHERS_MAX {
             self.expected.pop_lru();
@@ -318,8 +323,8 @@ impl State {
         expected
     }
 
-    /// Returns `None` if the census takes too many steps. It never visits a name that the client may not see, so that
-    /// not even this failure depends on one.
+    /// Returns `None` if the census takes too many steps. It never visits a name that the client
+    /// may not see, so that not even this failure depends on one.
     fn census(
         &self,
         Census {
@@ -362,7 +367,8 @@ impl State {
     }
 }
 
-/// Returns disjoint prefixes for the names that start both with `start` and with one of `allowed`, if there are any.
+/// Returns disjoint prefixes for the names that start both with `start` and with one of `allowed`,
+/// if there are any.
 fn visible_within<'a>(start: &'a [u8], allowed: &'a [String]) -> Vec<&'a [u8]> {
     let allowed = allowed.iter().map(String::as_bytes);
     if allowed.len() == 0 || allowed.clone().any(|prefix| start.starts_with(prefix)) {
@@ -408,7 +414,8 @@ impl Audience {
         self.deliver(message, &[], last_id, metrics)
     }
 
-    /// Delivers the first message of the backlog. Returns `false` if there is none, or if it has to wait longer.
+    /// Delivers the first message of the backlog. Returns `false` if there is none, or if it has to
+    /// wait longer.
     fn deliver_deferred(&mut self, clock: &NodeClock, metrics: &Metrics) -> bool {
         let Some(first) = self.backlog.pop_front() else {
             self.backlog.shrink_to_fit();
@@ -428,7 +435,8 @@ impl Audience {
         true
     }
 
-    /// Returns the patterns that match `message`, or `None` if that has to wait; see [`Patterns::matching`].
+    /// Returns the patterns that match `message`, or `None` if that has to wait; see
+    /// [`Patterns::matching`].
     fn matching(
         &mut self,
         message: &Message,
@@ -457,7 +465,8 @@ impl Audience {
         }
     }
 
-    /// The subscriptions to the message's channel and to `patterns`, of the subscribers up to `last_id`.
+    /// The subscriptions to the message's channel and to `patterns`, of the subscribers up to
+    /// `last_id`.
     fn subscriptions<'a>(
         &'a self,
         message: &Message,

@@ -1,11 +1,13 @@
-//! Publish and subscribe. A message goes from the publisher's node to every member, as in Redis Cluster, so it
-//! needs no owner and no shared table of subscriptions.
+//! Publish and subscribe. A message goes from the publisher's node to every member, as in Redis
+//! Cluster, so it needs no owner and no shared table of subscriptions.
 //!
-//! Each node numbers the messages that it publishes. `outbox` sends them to each member in order, and repeats
-//! them within a bound. The member's `Broker` drops duplicates, and closes all of its subscribers if a number
-//! is missing. Heartbeats carry the next number, so they reveal a lost tail.
+//! Each node numbers the messages that it publishes. `outbox` sends them to each member in order,
+//! and repeats them within a bound. The member's `Broker` drops duplicates, and closes all of its
+//! subscribers if a number is missing. Heartbeats carry the next number, so they reveal a lost
+//! tail.
 //!
-//! Invariant: a subscriber never receives a message after it has missed an earlier one from the same node.
+//! Invariant: a subscriber never receives a message after it has missed an earlier one from the
+//! same node.
 
 mod broker;
 mod outbox;
@@ -59,8 +61,8 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
         }
     }
 
-    /// Returns the number of subscribers for each name in `census` that has any, on all members that respond, or only
-    /// on this one if `is_local` is set.
+    /// Returns the number of subscribers for each name in `census` that has any, on all members
+    /// that respond, or only on this one if `is_local` is set.
     ///
     /// # Errors
     /// [`Refusal::TooLarge`] if a member has too many names to match or to list.

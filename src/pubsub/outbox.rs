@@ -1,5 +1,6 @@
-//! Sends this node's messages to the other members. Each member has at most one batch in flight, so messages
-//! stay in order on any lane or relay, and those that arrive meanwhile share the next frame.
+//! Sends this node's messages to the other members. Each member has at most one batch in flight, so
+//! messages stay in order on any lane or relay, and those that arrive meanwhile share the next
+//! frame.
 //!
 //! Invariant: a publisher waits until each member has its messages, or has failed to respond.
 
@@ -19,8 +20,8 @@ use crate::types::NodeId;
 
 /// The memory for messages whose publishers are waiting. Further publishers wait for it.
 const IN_FLIGHT_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + BULK_BYTES;
-/// The part of that which one tenant may fill. The members receive all messages in one order, so this bounds how long
-/// the other tenants wait behind it.
+/// The part of that which one tenant may fill. The members receive all messages in one order, so
+/// this bounds how long the other tenants wait behind it.
 const WINDOW_BYTES: usize = 256 << 10;
 /// The backlog beyond which a member misses messages. The members share the payloads.
 const BACKLOG_BYTES_MAX: usize = 2 * IN_FLIGHT_BYTES_MAX;
@@ -102,8 +103,8 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
             .map_or(state.next_number, |first| first.number)
     }
 
-    /// Publishes messages in order. Returns for each how often it was delivered on the members that responded, or
-    /// why it was not published. After a failure, the later messages fail too.
+    /// Publishes messages in order. Returns for each how often it was delivered on the members that
+    /// responded, or why it was not published. After a failure, the later messages fail too.
     pub(crate) async fn publish(
         self: &Arc<Self>,
         window: &Window,
@@ -230,7 +231,8 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
         }
     }
 
-    /// Returns the first messages for `member`. Removes its outbox instead if that is empty, or if either node is gone.
+    /// Returns the first messages for `member`. Removes its outbox instead if that is empty, or if
+    /// either node is gone.
     fn next_batch(&self, member: &NodeId) -> Option<Vec<(u64, Message)>> {
         let mut state = self.outboxes.state.lock();
         let queue = &state.outboxes.get(member)?.queue;

@@ -1,9 +1,11 @@
 //! Finds the patterns of one tenant that match a channel, at that tenant's expense.
 //!
-//! Anybody's message is matched against everybody's patterns, on the tasks that serve all clients. Patterns are therefore
-//! indexed by their literal prefix, and the remaining work has a quota. A *step* reads about one byte of a pattern.
+//! Anybody's message is matched against everybody's patterns, on the tasks that serve all clients.
+//! Patterns are therefore indexed by their literal prefix, and the remaining work has a quota. A
+//! *step* reads about one byte of a pattern.
 //!
-//! Invariant: beyond a few free steps for each message, a tenant's patterns take a quarter of the time at most.
+//! Invariant: beyond a few free steps for each message, a tenant's patterns take a quarter of the
+//! time at most.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,8 +15,8 @@ use bytes::Bytes;
 use crate::runtime::{NodeClock, TimeQuota};
 use crate::types::glob;
 
-/// The steps that any message may take, and how many more for each byte of its channel's name. They cost about as much
-/// as publishing it does.
+/// The steps that any message may take, and how many more for each byte of its channel's name. They
+/// cost about as much as publishing it does.
 const FREE_STEPS: usize = 2048;
 const FREE_STEPS_PER_BYTE: usize = 8;
 /// The most steps that one message may take.
@@ -58,7 +60,8 @@ impl Patterns {
         self.index.remove(&with_prefix(pattern));
     }
 
-    /// Returns the patterns that match `channel`. Without `may_charge`, that must take only the free steps.
+    /// Returns the patterns that match `channel`. Without `may_charge`, that must take only the
+    /// free steps.
     pub(super) fn matching(
         &self,
         channel: &Bytes,
@@ -96,7 +99,8 @@ impl Patterns {
                     found.push(pattern.clone());
                 }
             }
-            // Any shorter prefix of the channel in the index is also a prefix of the previous entry.
+            // Any shorter prefix of the channel in the index is also a prefix of the previous
+            // entry.
             let Some((previous, _)) = self.index.range(..&first).next_back() else {
                 return Some(found);
             };

@@ -1,7 +1,7 @@
 //! What the control thread and the workers share.
 //!
-//! Invariant: no thread runs a client's command while it holds one of these locks, so the control thread never waits
-//! for one.
+//! Invariant: no thread runs a client's command while it holds one of these locks, so the control
+//! thread never waits for one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,7 +61,8 @@ pub(crate) struct Groups {
 pub(crate) enum ToShards {
     Command(Slot, Command),
     Notice(Notice),
-    /// The earlier commands have stopped every transfer that must not run in this state of the memory.
+    /// The earlier commands have stopped every transfer that must not run in this state of the
+    /// memory.
     Considered(Memory),
 }
 

@@ -1,6 +1,7 @@
 //! Runs [`Control`] on the control thread.
 //!
-//! Invariant: this module takes no shard's lock. Its commands reach the shards through one queue, in order.
+//! Invariant: this module takes no shard's lock. Its commands reach the shards through one queue,
+//! in order.
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ use crate::payload::ControlMessage;
 
 /// The number of events after which gossip and the links get their turn on the control thread.
 const INPUTS_PER_TURN: usize = 256;
-/// How long an idle node delays a tick, because [`ControlPlane::heartbeat`] is about to make it unnecessary.
+/// How long an idle node delays a tick, because [`ControlPlane::heartbeat`] is about to make it
+/// unnecessary.
 const IDLE_SLACK_MS: u64 = 5;
 
 pub(crate) struct ControlPlane {

@@ -1,8 +1,10 @@
-//! A node's replicas: the store, joined to the state machines of [`shoal_replication`] and to the other nodes.
+//! A node's replicas: the store, joined to the state machines of [`shoal_replication`] and to the
+//! other nodes.
 //!
-//! This crate is the protocol's *driver*. It carries messages, applies records and keeps time, but it decides
-//! nothing about who may read or write. Invariant: an entry changes only under its [`LockedShard`]'s lock, by a record, a
-//! chunk, or an eviction that the state machine is told about before it can affect a read or a write.
+//! This crate is the protocol's *driver*. It carries messages, applies records and keeps time, but
+//! it decides nothing about who may read or write. Invariant: an entry changes only under its
+//! [`LockedShard`]'s lock, by a record, a chunk, or an eviction that the state machine is told
+//! about before it can affect a read or a write.
 //!
 //! | module | responsibility |
 //! | --- | --- |
@@ -78,7 +80,8 @@ pub struct ReplicasConfig {
     pub copies: NonZeroU8,
     /// `--repair-delay`.
     pub repair_delay: Duration,
-    /// The rate at which this node sends entries to learners, measured by the memory that they take.
+    /// The rate at which this node sends entries to learners, measured by the memory that they
+    /// take.
     pub transfer_bytes_per_second: usize,
     /// The store's limits.
     pub store: StoreConfig,
@@ -111,8 +114,8 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    /// Creates empty replicas, and spawns their tasks. The node takes no part in the protocol before
-    /// [`Replicas::join`].
+    /// Creates empty replicas, and spawns their tasks. The node takes no part in the protocol
+    /// before [`Replicas::join`].
     pub fn start(
         ReplicasConfig {
             me,
@@ -191,13 +194,14 @@ impl Replicas {
         }
     }
 
-    /// Starts to vote and to hold slots. The last view must have the nodes of the cluster that has admitted this one.
+    /// Starts to vote and to hold slots. The last view must have the nodes of the cluster that has
+    /// admitted this one.
     pub fn join(&self) {
         self.control.start();
     }
 
-    /// Reports the known nodes, in the order of their IDs, the ring, which must be among them, and whether gossip
-    /// suspects any.
+    /// Reports the known nodes, in the order of their IDs, the ring, which must be among them, and
+    /// whether gossip suspects any.
     pub fn set_view(&self, nodes: Vec<(Peer, Status)>, ring: &Ring, has_suspect: bool) {
         let instances: BTreeMap<&NodeId, _> = nodes
             .iter()
@@ -236,7 +240,8 @@ impl Replicas {
         self.context.tell(Input::Quorum(quorum));
     }
 
-    /// Renews the leases now, so that they share a write with another heartbeat. Call this on the control thread.
+    /// Renews the leases now, so that they share a write with another heartbeat. Call this on the
+    /// control thread.
     pub fn heartbeat(&self, multiplier: Multiplier) {
         *self.context.multiplier.lock() = multiplier;
         self.control.heartbeat();
@@ -255,7 +260,8 @@ impl Replicas {
         self.context.tell(Input::Resign);
     }
 
-    /// Handles a packet from another node. One of the control lane must be handled on the control thread.
+    /// Handles a packet from another node. One of the control lane must be handled on the control
+    /// thread.
     pub fn receive(
         &self,
         Envelope {
@@ -287,7 +293,8 @@ impl Replicas {
         self.shards.lock_for(slot, bytes)
     }
 
-    /// Runs `job` once no program [holds](LockedShard::hold) the slot, on this thread or on that of the program.
+    /// Runs `job` once no program [holds](LockedShard::hold) the slot, on this thread or on that of
+    /// the program.
     pub fn when_free(
         self: &Arc<Self>,
         slot: Slot,
@@ -302,8 +309,8 @@ impl Replicas {
         }
     }
 
-    /// Like [`LockedShard::validate`] for each of `slots`, but a slot succeeds only once all replicas have its present
-    /// state. The results go to `sink`, indexed by slot.
+    /// Like [`LockedShard::validate`] for each of `slots`, but a slot succeeds only once all
+    /// replicas have its present state. The results go to `sink`, indexed by slot.
     pub fn barrier(self: &Arc<Self>, slots: &SlotSet, since: u64, sink: &Arc<dyn Sink>) {
         for slot in slots.iter() {
             let answer = Answer::new(sink.clone(), slot.index());
@@ -311,13 +318,14 @@ impl Replicas {
         }
     }
 
-    /// Begins an attempt of a transaction that this node coordinates. Its locks end after a few heartbeats, unless it
-    /// `is_renewed`.
+    /// Begins an attempt of a transaction that this node coordinates. Its locks end after a few
+    /// heartbeats, unless it `is_renewed`.
     pub fn open_transaction(&self, began_us: u64, is_renewed: bool) -> OpenTransaction {
         self.context.open.open(self.me(), began_us, is_renewed)
     }
 
-    /// Tells a slot's `primary` to release the locks of a transaction. If the message is lost, they expire.
+    /// Tells a slot's `primary` to release the locks of a transaction. If the message is lost, they
+    /// expire.
     pub fn unlock(&self, primary: Instance, slot: Slot, id: TransactionId) {
         if primary == self.me() {
             self.shards
@@ -329,14 +337,15 @@ impl Replicas {
         }
     }
 
-    /// Waits for transactions whose coordinators are silent, and returns the slots at this primary that have their
-    /// intents. Only one task may use this.
+    /// Waits for transactions whose coordinators are silent, and returns the slots at this primary
+    /// that have their intents. Only one task may use this.
     pub async fn orphans(&self) -> BTreeMap<CommitId, Vec<Slot>> {
         self.context.has_orphans.notified().await;
         std::mem::take(&mut self.context.orphans.lock())
     }
 
-    /// Returns whether any node has just said that it runs a bulk script, which holds its locks for long.
+    /// Returns whether any node has just said that it runs a bulk script, which holds its locks for
+    /// long.
     pub fn has_bulk_script(&self) -> bool {
         self.context.clock.uptime_ms().0 < self.shards.bulk_until_ms.load(Relaxed)
     }
@@ -366,7 +375,8 @@ impl Replicas {
         self.context.config.me
     }
 
-    /// The store, for its statistics and limits. Its entries are current only as a [`LockedShard`] says.
+    /// The store, for its statistics and limits. Its entries are current only as a [`LockedShard`]
+    /// says.
     pub fn store(&self) -> &Store {
         &self.context.store
     }
@@ -397,8 +407,9 @@ impl Replicas {
         slots.for_each(|slot| routes.prefetch(slot));
     }
 
-    /// Returns the place in `row` of the member to read from first: this node, its successor, or else the primary.
-    /// Reads that go to the same node share their frames, and each node has another successor.
+    /// Returns the place in `row` of the member to read from first: this node, its successor, or
+    /// else the primary. Reads that go to the same node share their frames, and each node has
+    /// another successor.
     pub fn first_reader(&self, row: &Row) -> usize {
         let preferred = [self.me(), Instance(self.successor.load(Relaxed))];
         preferred
@@ -438,7 +449,8 @@ impl Replicas {
         })
     }
 
-    /// Returns those of `slots` whose primary is this node, and in which it has every acknowledged write.
+    /// Returns those of `slots` whose primary is this node, and in which it has every acknowledged
+    /// write.
     pub fn current(&self, slots: &SlotSet) -> SlotSet {
         let now = self.context.clock.uptime_ms();
         self.context.with_groups(|routes, groups| {
@@ -463,7 +475,8 @@ impl Replicas {
         self.shards.activations.load(Relaxed)
     }
 
-    /// Waits until [`Replicas::placement`] may have changed since the last call. Only one task may use this.
+    /// Waits until [`Replicas::placement`] may have changed since the last call. Only one task may
+    /// use this.
     pub async fn changed(&self) {
         self.context.changed.notified().await;
     }

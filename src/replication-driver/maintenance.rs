@@ -1,6 +1,8 @@
-//! The periodic work of the shards: ticks, expiration, freeing flushed entries, and changes of the memory budget.
+//! The periodic work of the shards: ticks, expiration, freeing flushed entries, and changes of the
+//! memory budget.
 //!
-//! Invariant: no read depends on this work, because expired and flushed entries are hidden until they are freed.
+//! Invariant: no read depends on this work, because expired and flushed entries are hidden until
+//! they are freed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,7 +85,8 @@ fn maintain_transactions(shards: &Shards) {
     }
 }
 
-/// Deletes expired entries in one shard after the other. Returns `true` if it has stopped at `visits_max`.
+/// Deletes expired entries in one shard after the other. Returns `true` if it has stopped at
+/// `visits_max`.
 pub(crate) fn sweep(
     shards: &Shards,
     next_shard: &mut usize,
@@ -104,15 +107,16 @@ pub(crate) fn sweep(
     false
 }
 
-/// Runs `step` until it returns `None`, for at most half of the time until `end`. After `Some(n)`, it sleeps `n`
-/// times as long as the step took.
+/// Runs `step` until it returns `None`, for at most half of the time until `end`. After `Some(n)`,
+/// it sleeps `n` times as long as the step took.
 async fn repeat(end: Instant, mut step: impl FnMut() -> Option<u32>) {
     let mut started = Instant::now();
     let end = started + end.saturating_duration_since(started) / 2;
     let mut owed = Duration::ZERO;
     while let Some(factor) = step() {
         owed += started.elapsed() * factor;
-        // Timers have a resolution of 1 ms, so a shorter sleep would last much longer than requested.
+        // Timers have a resolution of 1 ms, so a shorter sleep would last much longer than
+        // requested.
         if owed >= Duration::from_millis(2) {
             sleep(std::mem::take(&mut owed).min(PERIOD / 2)).await;
         }

@@ -1,6 +1,7 @@
 //! The numbers of a coordinator's requests, and its watermark (rule 3).
 //!
-//! Invariant: the watermark never decreases, and is at most the number of any request that may be retried.
+//! Invariant: the watermark never decreases, and is at most the number of any request that may be
+//! retried.
 
 use std::collections::BTreeSet;
 
@@ -51,7 +52,8 @@ impl Reservation<'_> {
         self.first + index as u64
     }
 
-    /// Declares the requests before `index` finished. A primary may have no room for the others until then.
+    /// Declares the requests before `index` finished. A primary may have no room for the others
+    /// until then.
     pub fn finish_before(&mut self, index: usize) {
         let mut state = self.numbers.0.lock();
         state.open.remove(&self.unfinished);

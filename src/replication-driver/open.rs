@@ -87,7 +87,8 @@ impl OpenTransactions {
 }
 
 impl OpenTransaction {
-    /// Announces that the transaction is a bulk script; see [`Replicas::has_bulk_script`](crate::Replicas::has_bulk_script).
+    /// Announces that the transaction is a bulk script; see
+    /// [`Replicas::has_bulk_script`](crate::Replicas::has_bulk_script).
     pub fn set_bulk(&self) {
         self.all
             .0

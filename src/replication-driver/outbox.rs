@@ -1,8 +1,8 @@
-//! The streams to other nodes, one for each peer and lane. A message is appended to its stream's open packet, which
-//! is sent once the other tasks have had their turn.
+//! The streams to other nodes, one for each peer and lane. A message is appended to its stream's
+//! open packet, which is sent once the other tasks have had their turn.
 //!
-//! Invariant: sending never waits. A stream keeps its order, and drops what it cannot deliver, because the protocol
-//! sends that again.
+//! Invariant: sending never waits. A stream keeps its order, and drops what it cannot deliver,
+//! because the protocol sends that again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -135,7 +135,8 @@ impl Outbox {
         Some(self.streams.load().get(&instance)?[0].to.clone())
     }
 
-    /// Returns whether a value of `bytes` bytes would block the stream to a node with a lower `--max-value-size`.
+    /// Returns whether a value of `bytes` bytes would block the stream to a node with a lower
+    /// `--max-value-size`.
     pub(crate) fn is_too_large(&self, to: Instance, bytes: usize) -> bool {
         let limit = || self.transport.value_bytes_max(&self.peer(to)?);
         bytes > BATCH_BYTES_MAX && to != self.me && limit().is_some_and(|limit| bytes > limit)

@@ -1,7 +1,7 @@
 //! The results of operations, which replicas record, and their way back to the coordinator.
 //!
-//! Invariant: an [`Outcome`] or a [`Refusal`] of a write is final, so every attempt gets the same one. A [`Retry`]
-//! speaks only of one attempt.
+//! Invariant: an [`Outcome`] or a [`Refusal`] of a write is final, so every attempt gets the same
+//! one. A [`Retry`] speaks only of one attempt.
 
 use std::sync::Arc;
 
@@ -129,7 +129,8 @@ pub enum Refusal {
         "out of memory: --eviction-policy volatile-lru found no key with a TTL to evict; delete keys, set TTLs or raise --max-memory"
     )]
     OutOfMemory,
-    /// The replies of a write would take this many bytes, which is more than its coordinator has reserved.
+    /// The replies of a write would take this many bytes, which is more than its coordinator has
+    /// reserved.
     #[error("the coordinator has not reserved memory for a reply of {0} bytes")]
     NeedsMemory(usize),
     /// The program needs more work than this node allows one that has not waited for its turn.
@@ -190,7 +191,8 @@ pub trait Sink: Send + Sync {
     fn set(&self, index: usize, result: Attempt);
 }
 
-/// Where the result of one operation goes. If it is dropped unused, the operation was [`Retry::Interrupted`].
+/// Where the result of one operation goes. If it is dropped unused, the operation was
+/// [`Retry::Interrupted`].
 pub struct Answer {
     sink: Arc<dyn Sink>,
     index: usize,
@@ -207,7 +209,8 @@ impl Answer {
         self.sink.set(self.index, Err(retry));
     }
 
-    /// Returns an answer for a [barrier](crate::LockedShard::barrier), which delivers `result` if that is passed.
+    /// Returns an answer for a [barrier](crate::LockedShard::barrier), which delivers `result` if
+    /// that is passed.
     #[must_use]
     pub fn holding(self, result: Result<Outcome, Refusal>) -> Answer {
         Answer::new(Arc::new(Held(Mutex::new(Some((self, result))))), 0)

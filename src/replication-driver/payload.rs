@@ -133,8 +133,8 @@ pub struct Digest {
 /// What the primary has in a range.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Entries {
-    /// The sorted [`fingerprint`]s of the entries that the learner has too, each with the milliseconds since its
-    /// last use.
+    /// The sorted [`fingerprint`]s of the entries that the learner has too, each with the
+    /// milliseconds since its last use.
     pub(crate) kept: Vec<(u64, u64)>,
     /// The others, likewise.
     pub(crate) new: Vec<(Key, Entry, u64)>,
@@ -224,7 +224,8 @@ impl Effect {
         size_of::<Effect>() + self.key.as_bytes().len() + value + delta + self.copied_bytes()
     }
 
-    /// A short delta to a long string makes a follower copy the string, so it counts as a large record.
+    /// A short delta to a long string makes a follower copy the string, so it counts as a large
+    /// record.
     fn copied_bytes(&self) -> usize {
         let is_string = self
             .entry
@@ -258,7 +259,8 @@ impl From<KeyUpdate> for Effect {
     }
 }
 
-/// A request has reserved the memory of its large values. Counted in full again, one would fill a shard's backlog.
+/// A request has reserved the memory of its large values. Counted in full again, one would fill a
+/// shard's backlog.
 fn discounted(bytes: usize) -> usize {
     bytes.min(BULK_BYTES) + bytes.saturating_sub(BULK_BYTES) / LARGE_DISCOUNT
 }

@@ -1,8 +1,10 @@
-//! Transfers a large collection in pieces, while clients change it. The learner keeps a *prefix* of its elements, and
-//! applies the deltas to that. Its digest says how long the prefix is, so the primary keeps no state.
+//! Transfers a large collection in pieces, while clients change it. The learner keeps a *prefix* of
+//! its elements, and applies the deltas to that. Its digest says how long the prefix is, so the
+//! primary keeps no state.
 //!
-//! Invariant: a prefix has the first elements of the value that its version identifies. Only a whole value is
-//! stored, as an entry of a chunk, so a lost, late or repeated piece costs only time.
+//! Invariant: a prefix has the first elements of the value that its version identifies. Only a
+//! whole value is stored, as an entry of a chunk, so a lost, late or repeated piece costs only
+//! time.
 
 use std::collections::BTreeMap;
 use std::mem::replace;
@@ -11,9 +13,11 @@ use serde::{Deserialize, Serialize};
 use shoal_store::cost_of;
 use shoal_types::{Delta, Entry, Key, Sequence, Slot, Version, packed};
 
-/// Clients can shorten a prefix while its digest is on its way, so a piece repeats `1 / OVERLAP_SHARE` of its size.
+/// Clients can shorten a prefix while its digest is on its way, so a piece repeats
+/// `1 / OVERLAP_SHARE` of its size.
 const OVERLAP_SHARE: usize = 4;
-/// The range of a piece's size without that overlap. It doubles while clients undo most of the progress, as in a busy queue.
+/// The range of a piece's size without that overlap. It doubles while clients undo most of the
+/// progress, as in a busy queue.
 pub(crate) const PIECE_BYTES: [usize; 2] = [256 << 10, 16 << 20];
 
 /// Consecutive elements of a collection.

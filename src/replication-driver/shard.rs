@@ -1,7 +1,8 @@
-//! One shard of the store together with its [`Logs`]: reads, writes, and what the state machine asks for.
+//! One shard of the store together with its [`Logs`]: reads, writes, and what the state machine
+//! asks for.
 //!
-//! Invariant: between two calls on a [`LockedShard`], the store has every record. `Logs` knows of an eviction before a
-//! request, a scan or a learner finds the key missing.
+//! Invariant: between two calls on a [`LockedShard`], the store has every record. `Logs` knows of
+//! an eviction before a request, a scan or a learner finds the key missing.
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
@@ -45,7 +46,8 @@ const MESSAGES_PER_PART: usize = 32;
 const SPARE_OUTPUTS: usize = 32;
 /// The capacity that a busy shard keeps for answers.
 const SPARE_ANSWERS: usize = 256;
-/// An intent has a delta only to an entry that lives this much longer, so that the entry outlasts a failover.
+/// An intent has a delta only to an entry that lives this much longer, so that the entry outlasts a
+/// failover.
 const DELTA_BASE_TTL_MS: u64 = 2000;
 
 /// All shards of a node.
@@ -77,7 +79,8 @@ struct State {
     /// The latest [`Version::time`] of any slot.
     version_time: u64,
     last_barrier: u64,
-    /// The latest [`LockedShard::now`]. An entry that has expired for one holder of the lock must not be live for the next.
+    /// The latest [`LockedShard::now`]. An entry that has expired for one holder of the lock must
+    /// not be live for the next.
     now: UptimeMs,
 }
 
@@ -87,9 +90,11 @@ pub struct LockedShard<'a> {
     now: UptimeMs,
     /// The wall clock at the first write.
     wall: Option<UnixMs>,
-    /// The values that the deltas of the next record yield, if this node has computed them, last first.
+    /// The values that the deltas of the next record yield, if this node has computed them, last
+    /// first.
     computed: Vec<Value>,
-    /// Whether this turn only continues an eviction, so that its messages are not worth a packet of their own.
+    /// Whether this turn only continues an eviction, so that its messages are not worth a packet of
+    /// their own.
     is_eviction: bool,
     // The fields are dropped in this order, so slow work happens after both locks are released.
     state: MutexGuard<'a, State>,
@@ -97,7 +102,8 @@ pub struct LockedShard<'a> {
     finish: FinishWrites<'a>,
 }
 
-/// Calls [`Store::finish_writes`](shoal_store::Store::finish_writes) when it is dropped, unless it is empty.
+/// Calls [`Store::finish_writes`](shoal_store::Store::finish_writes) when it is dropped, unless it
+/// is empty.
 struct FinishWrites<'a>(Option<(&'a Shards, UptimeMs)>);
 
 /// What running a write has produced. The store has not changed yet.
@@ -186,8 +192,8 @@ impl Shards {
         (0..self.states.len()).map(|number| self.lock(number))
     }
 
-    /// Handles a packet in parts, so that the decoded messages stay in the CPU's cache. An invalid one counts as the loss
-    /// of the rest.
+    /// Handles a packet in parts, so that the decoded messages stay in the CPU's cache. An invalid
+    /// one counts as the loss of the rest.
     pub(crate) fn receive_packet(&self, from: Instance, packet: Packet) -> Result<(), PacketError> {
         let Context { store, clock, .. } = &*self.context;
         drop(store.reserve_copy(packet.len(), clock.uptime_ms()));
@@ -312,8 +318,8 @@ impl LockedShard<'_> {
             .prefetch(&SmallVec::<[_; MESSAGES_PER_LOCK]>::from_iter(keys));
     }
 
-    /// Returns whether the writes so far are too small to need the evictions that follow the release of the lock,
-    /// and [`LockedShard::now`] is still current.
+    /// Returns whether the writes so far are too small to need the evictions that follow the
+    /// release of the lock, and [`LockedShard::now`] is still current.
     pub fn may_stay_locked(&self) -> bool {
         self.store.grown_bytes() <= SMALL_VALUE_BYTES
             && self.shards.context.clock.uptime_ms() <= self.now
@@ -338,8 +344,9 @@ impl LockedShard<'_> {
         version
     }
 
-    /// Checks that this node may run a write, and returns the version for its entries. [`LockedShard::peek`] is current
-    /// from then on, provided that [`LockedShard::commit`] accepts the permit.
+    /// Checks that this node may run a write, and returns the version for its entries.
+    /// [`LockedShard::peek`] is current from then on, provided that [`LockedShard::commit`] accepts
+    /// the permit.
     ///
     /// # Errors
     /// Any [`Retry`] but `Interrupted`.
@@ -435,8 +442,9 @@ impl LockedShard<'_> {
         }
     }
 
-    /// Checks that this node has been the slot's primary since [`Replicas::activations`](crate::Replicas::activations)
-    /// returned `since`, and that it has the leases. What it has read in the meantime was then current.
+    /// Checks that this node has been the slot's primary since
+    /// [`Replicas::activations`](crate::Replicas::activations) returned `since`, and that it has
+    /// the leases. What it has read in the meantime was then current.
     ///
     /// # Errors
     /// [`Retry::NotServing`].
@@ -451,7 +459,8 @@ impl LockedShard<'_> {
         }
     }
 
-    /// Like [`LockedShard::validate`], but answers only once all replicas have the slot's present state.
+    /// Like [`LockedShard::validate`], but answers only once all replicas have the slot's present
+    /// state.
     pub fn barrier(&mut self, slot: Slot, since: u64, answer: Answer) {
         if let Err(retry) = self.validate(slot, since) {
             return answer.send(Err(retry));
@@ -484,7 +493,8 @@ impl LockedShard<'_> {
         self.settle();
     }
 
-    /// Returns whether a program runs in the slot without the lock. Other writes must [wait](LockedShard::wait) for it.
+    /// Returns whether a program runs in the slot without the lock. Other writes must
+    /// [wait](LockedShard::wait) for it.
     pub fn is_held(&self, slot: Slot) -> bool {
         self.state.held.contains_key(&slot)
     }
@@ -537,7 +547,8 @@ impl LockedShard<'_> {
         Some(entry)
     }
 
-    /// Checks that the entries fit in the store and in the frames to each member. Returns whether they add data.
+    /// Checks that the entries fit in the store and in the frames to each member. Returns whether
+    /// they add data.
     fn check(&mut self, slot: Slot, writes: &[KeyUpdate]) -> Result<bool, Refusal> {
         let entries = writes
             .iter()
@@ -556,7 +567,8 @@ impl LockedShard<'_> {
         Ok(adds_data)
     }
 
-    /// Returns whether a record with `bytes` bytes of values fits in the frames to each member, and to a learner.
+    /// Returns whether a record with `bytes` bytes of values fits in the frames to each member, and
+    /// to a learner.
     fn can_send(&self, slot: Slot, bytes: usize) -> bool {
         if bytes <= BATCH_BYTES_MAX {
             return true;
@@ -650,7 +662,8 @@ impl LockedShard<'_> {
         }
     }
 
-    /// Locks at least one key, all in one slot. If the locks are granted, appends the keys' `snapshots`.
+    /// Locks at least one key, all in one slot. If the locks are granted, appends the keys'
+    /// `snapshots`.
     ///
     /// # Errors
     /// [`Retry::NotServing`].
@@ -871,8 +884,8 @@ impl LockedShard<'_> {
 
 /// The inputs and outputs of the state machine.
 impl LockedShard<'_> {
-    /// Deletes the expired entries of one LRU list. Returns how many entries it has visited, or `None` if there is
-    /// nothing to do now.
+    /// Deletes the expired entries of one LRU list. Returns how many entries it has visited, or
+    /// `None` if there is nothing to do now.
     pub(crate) fn sweep(&mut self, sweep: Sweep) -> Option<usize> {
         if !self.has_room_for_deletes() {
             return None;
@@ -882,8 +895,8 @@ impl LockedShard<'_> {
         visited
     }
 
-    /// Also frees the slots that have moved away. An owner keeps its entries to shorten its next transfer, unless
-    /// it is short of memory that it cannot evict.
+    /// Also frees the slots that have moved away. An owner keeps its entries to shorten its next
+    /// transfer, unless it is short of memory that it cannot evict.
     pub(crate) fn tick(&mut self) {
         // A backlog that clients keep long must not defer evictions forever.
         self.store.recall_some();
@@ -1019,7 +1032,8 @@ impl LockedShard<'_> {
         state.logs.step(input, &mut state.outputs);
     }
 
-    /// Carries out the outputs, and reports the evictions that they cause, until there are no more of either.
+    /// Carries out the outputs, and reports the evictions that they cause, until there are no more
+    /// of either.
     fn settle(&mut self) {
         loop {
             while !self.state.outputs.is_empty() {
@@ -1152,7 +1166,8 @@ impl LockedShard<'_> {
         }
     }
 
-    /// Replicas report their reads to each other, so they differ much only about a use that was still on its way.
+    /// Replicas report their reads to each other, so they differ much only about a use that was
+    /// still on its way.
     fn consider_eviction(&mut self, slot: Slot, victim: Victim) {
         let is_in_use = self.store.idle_ms(&victim.key, self.now).is_some_and(|ms| {
             ms < victim.idle_ms / 2

@@ -1,6 +1,8 @@
-//! The contents of transfers (rule 8), their rate limit, and the state of the memory that they depend on (rule 9).
+//! The contents of transfers (rule 8), their rate limit, and the state of the memory that they
+//! depend on (rule 9).
 //!
-//! Invariant: a chunk evicts nothing before `Control` knows that memory is short, and has kept its transfer.
+//! Invariant: a chunk evicts nothing before `Control` knows that memory is short, and has kept its
+//! transfer.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,8 +29,8 @@ const CHUNK_BYTES: usize = PIECE_BYTES[0];
 const MISSED_USE_MS: u64 = 250;
 /// How far a sender may be ahead of its rate limit, and how long it waits for a congested stream.
 const PAUSE: Duration = Duration::from_millis(2);
-/// The last `1 / RESERVED_SHARE` of the budget does not count as free. If repair took it, the next writes would evict,
-/// or fail under `volatile-lru`.
+/// The last `1 / RESERVED_SHARE` of the budget does not count as free. If repair took it, the next
+/// writes would evict, or fail under `volatile-lru`.
 const RESERVED_SHARE: usize = 8;
 /// A store has no free memory for this long after a chunk has not fit.
 const SHORTAGE_MS: u64 = 5000;
@@ -163,8 +165,8 @@ pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> 
     }
 }
 
-/// Replaces the pieces of a chunk with their entries. If one is incomplete, the chunk ends before it instead. Those of
-/// an entry larger than `bytes_max` remain.
+/// Replaces the pieces of a chunk with their entries. If one is incomplete, the chunk ends before
+/// it instead. Those of an entry larger than `bytes_max` remain.
 pub(crate) fn assemble(
     store: &mut ShardGuard<'_>,
     prefixes: &mut Prefixes,
@@ -176,7 +178,8 @@ pub(crate) fn assemble(
         .pieces
         .extract_if(.., |piece| piece.cost <= bytes_max)
     {
-        // A record may have brought the whole value. One that is replaced often would otherwise never arrive.
+        // A record may have brought the whole value. One that is replaced often would otherwise
+        // never arrive.
         let stored = store
             .base(&piece.key)
             .filter(|stored| stored.version == piece.entry.version);
@@ -283,7 +286,8 @@ impl MemoryState {
         }
     }
 
-    /// Returns whether a shard may install a chunk. If not, it must ignore the chunk, which is then fetched again.
+    /// Returns whether a shard may install a chunk. If not, it must ignore the chunk, which is then
+    /// fetched again.
     pub(crate) fn admits(
         &self,
         chunk: &Chunk<Cache>,

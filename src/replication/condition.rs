@@ -1,10 +1,12 @@
 //! The switches of the protocol's conditions.
 //!
-//! Invariant: each has a schedule in `tests/replication/counterexamples` that fails if it is switched off.
+//! Invariant: each has a schedule in `tests/replication/counterexamples` that fails if it is
+//! switched off.
 
 macro_rules! conditions {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// A condition of the protocol, which the model checker can switch off. In a release, all are on.
+        /// A condition of the protocol, which the model checker can switch off. In a release, all
+        /// are on.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Condition {
             $($(#[$doc])* $name,)*
@@ -38,7 +40,8 @@ conditions! {
     SilenceIsMutual,
     /// Rule 2: a node shortens its timeouts only once its longer leases have ended.
     TimeoutsOutlastLeases,
-    /// Rule 2: a node's lease to itself is longer than usual only as far as those from most other nodes are.
+    /// Rule 2: a node's lease to itself is longer than usual only as far as those from most other
+    /// nodes are.
     OwnLeaseFromMajority,
     /// Rule 3: a retry gets the recorded result.
     Results,
@@ -68,7 +71,8 @@ conditions! {
     SkipNeedsServing,
     /// Rule 5: a reported row that is in no member's history empties the slot.
     GapEmpties,
-    /// Rule 5: a row that is not in the proposer's history is replaced only if its members promise or are gone.
+    /// Rule 5: a row that is not in the proposer's history is replaced only if its members promise
+    /// or are gone.
     ForeignRowWaits,
     /// Rule 6: only the holder of the best replica completes an election.
     BestReplica,
@@ -116,7 +120,8 @@ conditions! {
     WriteWaits,
     /// Transactions, rule 2: a transaction that waits wounds the younger holders.
     OlderWounds,
-    /// Transactions, rule 3: without its token, a transaction prepares only if its keys are unchanged.
+    /// Transactions, rule 3: without its token, a transaction prepares only if its keys are
+    /// unchanged.
     PrepareValidates,
     /// Transactions, rule 3: it prepares only if no other has locked its keys.
     PrepareLocks,

@@ -1,5 +1,5 @@
-//! The settings and bounds of one node. [`Control`](crate::Control), [`Routes`](crate::Routes) and every
-//! [`Logs`](crate::Logs) of a node get the same ones.
+//! The settings and bounds of one node. [`Control`](crate::Control), [`Routes`](crate::Routes) and
+//! every [`Logs`](crate::Logs) of a node get the same ones.
 
 use std::num::NonZeroU8;
 
@@ -14,23 +14,26 @@ pub struct Config {
     pub me: Instance,
     /// The size of a full ISR: `--copies`.
     pub copies: NonZeroU8,
-    /// The number of nodes that must have committed an epoch before it accepts client writes: `--quorum`.
+    /// The number of nodes that must have committed an epoch before it accepts client writes:
+    /// `--quorum`.
     pub quorum: usize,
     /// The number of slots, from 1 to [`Slot::COUNT`]. Only tests use fewer.
     pub slots: usize,
     /// The number of epochs in a history, from 2 to [`History::EPOCHS_MAX`]. Only tests use fewer.
     pub history_epochs: usize,
-    /// The memory of one shard for backlogs and keys pending eviction. Results get as much again. At either
-    /// bound, writes wait.
+    /// The memory of one shard for backlogs and keys pending eviction. Results get as much again.
+    /// At either bound, writes wait.
     pub backlog_bytes_max: usize,
-    /// How many of a coordinator's oldest requests may use twice that memory. A batch must fit, or the results of later
-    /// batches would leave it one request for each round trip.
+    /// How many of a coordinator's oldest requests may use twice that memory. A batch must fit, or
+    /// the results of later batches would leave it one request for each round trip.
     pub batch_requests: u64,
-    /// How many slots a node learns at a time, and how many it stops at a time for elections that can wait.
+    /// How many slots a node learns at a time, and how many it stops at a time for elections that
+    /// can wait.
     pub batch_slots: usize,
     /// How long after the ring has shrunk a learner uses only free memory.
     pub repair_delay_ms: u64,
-    /// [`timing::LAG_MS`]. The checker raises it in scenarios where a slow message is not to count as a fault.
+    /// [`timing::LAG_MS`]. The checker raises it in scenarios where a slow message is not to count
+    /// as a fault.
     pub lag_ms: u64,
     /// The condition that is switched off.
     #[cfg(feature = "testing")]

@@ -18,7 +18,8 @@ impl Instance {
     }
 }
 
-/// One attempt to elect a slot's ISR: a ballot in Paxos, or a term in Raft. The default precedes all others.
+/// One attempt to elect a slot's ISR: a ballot in Paxos, or a term in Raft. The default precedes
+/// all others.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Epoch(u64);
 

@@ -1,7 +1,8 @@
-//! Rule 10: what a replica remembers about its past, so that diverged replicas can merge without a stale value.
+//! Rule 10: what a replica remembers about its past, so that diverged replicas can merge without a
+//! stale value.
 //!
-//! A replica *accounts for* a write if it has that write, a later one, or no entry for the key. Invariant: a
-//! replica accounts for every acknowledged write of every epoch in its history.
+//! A replica *accounts for* a write if it has that write, a later one, or no entry for the key.
+//! Invariant: a replica accounts for every acknowledged write of every epoch in its history.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,15 +16,17 @@ use crate::{Condition, Config, Epoch};
 #[derive(Clone, Debug, Default, Hash, Serialize, Deserialize)]
 pub(crate) struct Lineage {
     history: History,
-    /// The *tail*: the epochs since the last client write, including the one that made it. Bit `i` stands for
-    /// the `i`th epoch of the history.
+    /// The *tail*: the epochs since the last client write, including the one that made it. Bit `i`
+    /// stands for the `i`th epoch of the history.
     tail: u32,
-    /// The keys of all writes that this replica accounts for, except those that the `bases` account for.
+    /// The keys of all writes that this replica accounts for, except those that the `bases` account
+    /// for.
     written: WriteSet,
     bases: SmallVec<[Epoch; 2]>,
     /// The last gap for which the slot was emptied.
     emptied_for: Option<Epoch>,
-    /// The last epoch that has started without some earlier writes, and therefore without their results.
+    /// The last epoch that has started without some earlier writes, and therefore without their
+    /// results.
     whole_since: Epoch,
 }
 
@@ -70,8 +73,9 @@ impl Lineage {
         self.cost(others, config).bits_set()
     }
 
-    /// Starts an empty write set, so that a merge with a replica that leaves now costs only the later writes.
-    /// Any epoch of the tail is a valid base, but that replica may never hear of one that is not `committed`.
+    /// Starts an empty write set, so that a merge with a replica that leaves now costs only the
+    /// later writes. Any epoch of the tail is a valid base, but that replica may never hear of one
+    /// that is not `committed`.
     pub(crate) fn rebase(&mut self, committed: &[Epoch]) {
         if !self.written.is_empty() {
             self.written = WriteSet::default();
@@ -83,7 +87,8 @@ impl Lineage {
         }
     }
 
-    /// Returns the lineage of `epoch`, in which this replica has replaced `others` and has paid their cost.
+    /// Returns the lineage of `epoch`, in which this replica has replaced `others` and has paid
+    /// their cost.
     pub(crate) fn succeed(
         mut self,
         epoch: Epoch,
@@ -151,7 +156,8 @@ impl Lineage {
     }
 }
 
-/// The epochs whose writes a replica accounts for, its own first. An epoch that has dropped out is unknown.
+/// The epochs whose writes a replica accounts for, its own first. An epoch that has dropped out is
+/// unknown.
 #[derive(Clone, Debug, Default, Hash, Serialize, Deserialize)]
 pub struct History(Arc<[Epoch]>);
 
@@ -167,7 +173,8 @@ impl History {
         History(self.0[..count.min(self.0.len())].into())
     }
 
-    /// Takes from each history in turn, because the rows of other nodes name the newest epochs of every branch.
+    /// Takes from each history in turn, because the rows of other nodes name the newest epochs of
+    /// every branch.
     fn merge(&self, epoch: Epoch, others: &[&Lineage], length: usize) -> History {
         let histories = || {
             [self]
@@ -193,7 +200,8 @@ impl History {
 /// The keys that a client write could have changed, whether or not it did.
 #[derive(Debug, Hash, Serialize, Deserialize)]
 pub enum Keys {
-    /// The keys with these hashes. All nodes use one hash function, which is independent of the slot.
+    /// The keys with these hashes. All nodes use one hash function, which is independent of the
+    /// slot.
     Hashes(SmallVec<[u16; 8]>),
     /// Any key of the slot, as in a flush.
     All,

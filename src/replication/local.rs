@@ -1,7 +1,7 @@
 //! The messages between the [`Control`](crate::Control) of a node and its [`Logs`](crate::Logs).
 //!
-//! The driver only carries them. Invariant: between `Control` and one shard, they may be late, but they are never
-//! lost or reordered.
+//! The driver only carries them. Invariant: between `Control` and one shard, they may be late, but
+//! they are never lost or reordered.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use crate::{Epoch, Instance, Position, Row, WriteSet};
 /// From `Control` to the shard of one slot.
 #[derive(Clone, Debug, Hash)]
 pub enum Command {
-    /// Take no part in epochs before this one. If a proposer is given, answer with [`Event::Fenced`].
+    /// Take no part in epochs before this one. If a proposer is given, answer with
+    /// [`Event::Fenced`].
     Fence(Epoch, Option<Instance>),
     /// Send a plan to a node of its ISR, with the records after that node's position.
     Start(Arc<Plan>, Instance, Position),

@@ -1,5 +1,5 @@
-//! What the request path needs from [`Control`](crate::Control): where each slot is, and whether this node may
-//! serve it (rules 2 and 11).
+//! What the request path needs from [`Control`](crate::Control): where each slot is, and whether
+//! this node may serve it (rules 2 and 11).
 //!
 //! Invariant: updates take effect in the order of `Control`'s outputs, and before any later output.
 
@@ -29,8 +29,8 @@ pub enum Access {
 /// A change of the [`Routes`].
 #[derive(Clone, Debug, Hash)]
 pub enum Update {
-    /// A slot has a new row. Its primary serves a round trip later, and does not announce that, so a
-    /// coordinator also needs a timer for its retries.
+    /// A slot has a new row. Its primary serves a round trip later, and does not announce that, so
+    /// a coordinator also needs a timer for its retries.
     Row(Slot, Row),
     /// This node starts or stops serving a slot.
     Access(Slot, Access),
@@ -88,7 +88,8 @@ impl Routes {
         }
     }
 
-    /// Returns the last row that this node has committed. Writes go to its primary, and reads to any member.
+    /// Returns the last row that this node has committed. Writes go to its primary, and reads to
+    /// any member.
     pub fn row(&self, slot: Slot) -> Option<&Row> {
         self.slots[slot.index()].0.as_ref()
     }
@@ -99,7 +100,8 @@ impl Routes {
         prefetch(&self.slots[slot.index()]);
     }
 
-    /// Returns whether this node is a member of the slot's active epoch, with or without the leases.
+    /// Returns whether this node is a member of the slot's active epoch, with or without the
+    /// leases.
     pub fn is_serving(&self, slot: Slot) -> bool {
         self.slots[slot.index()].1 != Access::None
     }
@@ -119,12 +121,14 @@ impl Routes {
         grantors.iter().all(|node| self.has_lease(now, *node))
     }
 
-    /// Returns whether this node's lease to itself has ended, so that it is about to fence all of its slots.
+    /// Returns whether this node's lease to itself has ended, so that it is about to fence all of
+    /// its slots.
     pub fn has_stalled(&self, now: UptimeMs) -> bool {
         !self.has_lease(now, self.config.me)
     }
 
-    /// A write also reads, and a later epoch can return its result without the acknowledgments of this one.
+    /// A write also reads, and a later epoch can return its result without the acknowledgments of
+    /// this one.
     pub(crate) fn check_write(&self, now: UptimeMs, slot: Slot) -> Result<(), Refusal> {
         let may_run = if self.config.has(Condition::WriteNeedsLeases) {
             self.is_current(now, slot)

@@ -32,8 +32,8 @@ pub struct View {
 }
 
 impl View {
-    /// Creates a view from the known nodes, in the order of their node IDs, and `width` owners for each slot,
-    /// preferred primary first.
+    /// Creates a view from the known nodes, in the order of their node IDs, and `width` owners for
+    /// each slot, preferred primary first.
     pub fn new(mut nodes: Vec<(Instance, Status)>, owners: Vec<Instance>, width: usize) -> View {
         let tiebreaker = nodes.first().map(|(node, _)| *node);
         nodes.sort_unstable_by_key(|(node, _)| *node);
@@ -54,7 +54,8 @@ impl View {
         }
     }
 
-    /// Like [`View::new`], with the owners of `ring`. `instance` returns the current instance of a ring member.
+    /// Like [`View::new`], with the owners of `ring`. `instance` returns the current instance of a
+    /// ring member.
     pub fn of_ring(
         nodes: Vec<(Instance, Status)>,
         ring: &Ring,
@@ -69,8 +70,9 @@ impl View {
         View::new(nodes, owners, width)
     }
 
-    /// States that gossip suspects no node. Neither of two healthy nodes is then a majority: if only TCP fails, and only
-    /// toward the first, the second declares it dead, and both would serve.
+    /// States that gossip suspects no node. Neither of two healthy nodes is then a majority: if
+    /// only TCP fails, and only toward the first, the second declares it dead, and both would
+    /// serve.
     #[must_use]
     pub fn without_suspects(mut self) -> View {
         if matches!(self.nodes[..], [(_, Status::Alive), (_, Status::Alive)]) {
@@ -132,7 +134,8 @@ impl View {
         self.fingerprint
     }
 
-    /// Returns the votes of a node. The lowest node ID has an extra one, so that one of two halves is a majority.
+    /// Returns the votes of a node. The lowest node ID has an extra one, so that one of two halves
+    /// is a majority.
     pub(crate) fn votes(&self, node: Instance) -> usize {
         self.status(node)
             .map_or(0, |_| 2 + usize::from(self.tiebreaker == Some(node)))

@@ -1,7 +1,8 @@
-//! The operations of several commands, executed together. Operations can be merged into one program, which
-//! takes one round trip and one commit.
+//! The operations of several commands, executed together. Operations can be merged into one
+//! program, which takes one round trip and one commit.
 //!
-//! Invariant: each command gets the replies that it would get if its operations ran alone, in the same order.
+//! Invariant: each command gets the replies that it would get if its operations ran alone, in the
+//! same order.
 
 use std::mem::replace;
 use std::ops::Range;
@@ -28,7 +29,8 @@ pub(super) struct PipelineBatch {
     pub(super) operations: Vec<Operation>,
     /// Where each pushed operation went. A command has a range of these.
     places: Vec<Place>,
-    /// A Bloom filter of the slots of `operations`, which spares most commands a search for their key.
+    /// A Bloom filter of the slots of `operations`, which spares most commands a search for their
+    /// key.
     slots: [u64; FILTER_WORDS],
 }
 
@@ -41,8 +43,8 @@ struct Place {
 /// The result of each operation, in request order.
 pub(super) struct Executed {
     pub(super) results: SmallVec<[Result<Replies, NodeError>; 1]>,
-    /// The memory reservation shared by the values in `results`. `None` for a single operation, whose values
-    /// carry their own reservation.
+    /// The memory reservation shared by the values in `results`. `None` for a single operation,
+    /// whose values carry their own reservation.
     pub(super) memory: Option<Box<ReadBudget>>,
 }
 
@@ -82,7 +84,8 @@ impl PipelineBatch {
         }
     }
 
-    /// Appends `operation` to the one at `index`, which must be in the same slot. `wall` is the current time.
+    /// Appends `operation` to the one at `index`, which must be in the same slot. `wall` is the
+    /// current time.
     pub(super) fn merge(&mut self, index: usize, operation: Operation, wall: UnixMs) {
         let program = self.program_mut(index, wall);
         let first = program.calls().len();
@@ -94,7 +97,8 @@ impl PipelineBatch {
         });
     }
 
-    /// Replaces the plain `Put` at `index` with a later one of the same key. Both get the later one's reply.
+    /// Replaces the plain `Put` at `index` with a later one of the same key. Both get the later
+    /// one's reply.
     pub(super) fn supersede(&mut self, index: usize, operation: Operation) {
         self.operations[index] = operation;
         self.places.push(Place {
@@ -130,7 +134,8 @@ impl PipelineBatch {
         self.places[places].iter().map(operation).collect()
     }
 
-    /// Builds a command's reply from `results`, which has one element for each of the batch's operations.
+    /// Builds a command's reply from `results`, which has one element for each of the batch's
+    /// operations.
     pub(super) fn reply(
         &self,
         edge: &Edge,
@@ -286,8 +291,8 @@ impl Executed {
         }
     }
 
-    /// Tries to reserve memory for the small values in the results; large values already have a reservation.
-    /// Returns whether all of the values fit in the memory budget.
+    /// Tries to reserve memory for the small values in the results; large values already have a
+    /// reservation. Returns whether all of the values fit in the memory budget.
     pub(super) fn fits_in_memory(&self) -> bool {
         let is_too_large =
             |result: &Result<Replies, _>| matches!(result, Err(NodeError::TooLarge(_)));
@@ -305,8 +310,8 @@ impl Executed {
     }
 }
 
-/// Checks the results of a command's operations. If any operation failed, returns the error to send to the
-/// client.
+/// Checks the results of a command's operations. If any operation failed, returns the error to send
+/// to the client.
 pub(super) fn check_results<'a>(
     edge: &Edge,
     mut results: impl Iterator<Item = (&'a Operation, &'a Result<Replies, NodeError>)> + Clone,
@@ -340,7 +345,8 @@ fn count_if_degraded(tenant: &Tenant, outcome: &Outcome) {
     }
 }
 
-/// Converts the outcome of a `Get`, `Put` or `Delete` to the reply of `GET`, `SET` or `DEL`, and records a program's tally.
+/// Converts the outcome of a `Get`, `Put` or `Delete` to the reply of `GET`, `SET` or `DEL`, and
+/// records a program's tally.
 fn replies(
     edge: &Edge,
     tenant: &Tenant,

@@ -1,6 +1,7 @@
 //! The node's Redis connections, as `CLIENT LIST` shows them.
 //!
-//! Invariant: a connection updates its entry before it sends replies, and before it starts a long command.
+//! Invariant: a connection updates its entry before it sends replies, and before it starts a long
+//! command.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,7 +49,8 @@ pub(super) struct Activity {
     pub(super) commands: usize,
     pub(super) database: Database,
     pub(super) resp_version: RespVersion,
-    /// The number of channels, patterns and sharded channels, and the messages that wait to be sent.
+    /// The number of channels, patterns and sharded channels, and the messages that wait to be
+    /// sent.
     pub(super) subscriptions: Option<([usize; 3], Backlog)>,
     /// The number of commands in the open transaction.
     pub(super) queued: Option<usize>,
@@ -117,7 +119,8 @@ impl Client {
             .unwrap_or_default()
     }
 
-    /// Returns the connection's line in `CLIENT LIST`: the fields of Redis 7.2, and `tot-cmds` of later versions.
+    /// Returns the connection's line in `CLIENT LIST`: the fields of Redis 7.2, and `tot-cmds` of
+    /// later versions.
     pub(super) fn describe(&self, now: UptimeMs) -> String {
         let state = self.state.lock();
         let ClientState {

@@ -1,8 +1,9 @@
-//! The table of all commands, and the helpers shared by command handlers. The data commands come from
-//! [`crate::commands`]; the others need a session or the whole cluster.
+//! The table of all commands, and the helpers shared by command handlers. The data commands come
+//! from [`crate::commands`]; the others need a session or the whole cluster.
 //!
-//! A handler takes a [`Call`] and returns a [`Plan`]. The handler may update the session directly, but does
-//! no I/O. Invariant: a plan is returned only if the client is authorized for every operation in it.
+//! A handler takes a [`Call`] and returns a [`Plan`]. The handler may update the session directly,
+//! but does no I/O. Invariant: a plan is returned only if the client is authorized for every
+//! operation in it.
 
 mod client;
 pub(super) mod cluster;
@@ -121,9 +122,9 @@ impl<'a> Call<'a, '_> {
         self.session.shared.edge.node.lifecycle().readiness()
     }
 
-    /// Returns the replication role to report to clients. Health checks and Sentinel clients expect `master`.
-    /// A node that is not serving reports `joining` or `stopping`. It never reports `slave`, because some
-    /// clients cache that role and would keep treating the node as read-only.
+    /// Returns the replication role to report to clients. Health checks and Sentinel clients expect
+    /// `master`. A node that is not serving reports `joining` or `stopping`. It never reports
+    /// `slave`, because some clients cache that role and would keep treating the node as read-only.
     fn role(&self) -> &'static str {
         match self.readiness() {
             Readiness::Joining => "joining",
@@ -345,7 +346,8 @@ const UNSUPPORTED: [(&str, &str); 7] = [
     ),
 ];
 
-/// Returns the memory that planning and executing `command` takes, in bytes. `spec` is its row in the table.
+/// Returns the memory that planning and executing `command` takes, in bytes. `spec` is its row in
+/// the table.
 pub(super) fn execution_bytes(
     session: &Session<'_>,
     spec: Option<&Spec>,
@@ -399,8 +401,9 @@ pub(super) fn validate(
     command: &Command,
 ) -> Result<&'static Spec, Error> {
     let Some(spec) = spec.filter(|spec| spec.is_available_on(session.port)) else {
-        // Close the connection if the input looks like an HTTP request. This prevents cross-protocol
-        // scripting, in which a web page makes a browser send a request whose body contains Redis commands.
+        // Close the connection if the input looks like an HTTP request. This prevents
+        // cross-protocol scripting, in which a web page makes a browser send a request whose body
+        // contains Redis commands.
         session.is_closing |= ["post", "host:"]
             .iter()
             .any(|word| command.get(0).eq_ignore_ascii_case(word.as_bytes()));
@@ -429,8 +432,9 @@ pub(super) fn validate(
     }
     if spec.class != Class::NoAuth {
         let requester = session.requester()?;
-        // Inside a transaction, check permissions before queuing the command, so that a denial aborts the
-        // whole transaction. If the check ran only at `EXEC`, the other commands would still execute.
+        // Inside a transaction, check permissions before queuing the command, so that a denial
+        // aborts the whole transaction. If the check ran only at `EXEC`, the other commands would
+        // still execute.
         if session.transaction.is_open() && spec.keys != KeyPositions::NONE {
             let right = if spec.class == Class::Write {
                 Right::Write
@@ -510,7 +514,8 @@ impl Spec {
         }
     }
 
-    /// The index of the first argument of `command` that is a key, or one of the `KEYS` of a script.
+    /// The index of the first argument of `command` that is a key, or one of the `KEYS` of a
+    /// script.
     pub(super) fn first_key(&self, command: &Command) -> Option<usize> {
         match self.keys.fixed {
             [1, ..] => Some(1),
@@ -543,8 +548,8 @@ impl Spec {
         self.class == Class::Write
     }
 
-    /// Returns whether the command is available on `port`. `SENTINEL` works only on the Sentinel port,
-    /// because some clients use that command to detect whether a server is a sentinel.
+    /// Returns whether the command is available on `port`. `SENTINEL` works only on the Sentinel
+    /// port, because some clients use that command to detect whether a server is a sentinel.
     fn is_available_on(&self, port: Port) -> bool {
         match port {
             Port::Sentinel => matches!(self.class, Class::Server | Class::NoAuth),

@@ -1,8 +1,8 @@
-//! The per-connection loop: read input, execute all complete commands, send their replies together, and
-//! repeat.
+//! The per-connection loop: read input, execute all complete commands, send their replies together,
+//! and repeat.
 //!
-//! Invariant: a partially received command has a deadline and counts against the memory limit. An idle
-//! connection has no deadline and reserves no memory.
+//! Invariant: a partially received command has a deadline and counts against the memory limit. An
+//! idle connection has no deadline and reserves no memory.
 
 use std::io;
 use std::pin::pin;
@@ -136,8 +136,8 @@ impl<'a> Connection<'a> {
         }
         (self.wire.tenant, self.wire.limits) =
             (self.session.tenant().clone(), self.session.command_limits());
-        // Redis clients keep pooled connections for hours, and many of them return an error instead of
-        // reconnecting when a pooled connection has been closed.
+        // Redis clients keep pooled connections for hours, and many of them return an error instead
+        // of reconnecting when a pooled connection has been closed.
         self.state.allow_idling(
             self.session
                 .requester
@@ -186,8 +186,9 @@ impl<'a> Connection<'a> {
         self.session.shared.edge.node.clock.now()
     }
 
-    /// Executes the commands in the input buffer and sends their replies. If the client is partway through a
-    /// command or a large transaction, waits for the rest. Returns when the connection is idle or closing.
+    /// Executes the commands in the input buffer and sends their replies. If the client is partway
+    /// through a command or a large transaction, waits for the rest. Returns when the connection is
+    /// idle or closing.
     async fn serve_input(&mut self) -> io::Result<()> {
         let (mut deadline, mut last_processed) = (None, self.processed);
         loop {
@@ -222,15 +223,16 @@ impl<'a> Connection<'a> {
             {
                 deadline = None;
             }
-            // `flush` may have read more commands while it waited to write. If so, process them without
-            // waiting for more input.
+            // `flush` may have read more commands while it waited to write. If so, process them
+            // without waiting for more input.
             if !has_more {
                 Box::pin(self.read_more(&mut deadline)).await?;
             }
         }
     }
 
-    /// Waits for the client to send the rest of a command or transaction. Closes the connection on timeout.
+    /// Waits for the client to send the rest of a command or transaction. Closes the connection on
+    /// timeout.
     async fn read_more(&mut self, deadline: &mut Option<Instant>) -> io::Result<()> {
         let edge = &self.session.shared.edge;
         let (timeout, limit) = match self.session.requester {
@@ -364,8 +366,9 @@ impl<'a> Connection<'a> {
         Ok(())
     }
 
-    /// The fast path for `GET`. It skips building an execution plan, which would cost more than the read
-    /// itself. Returns the key if the command is a `GET` that is allowed, and for which the pipeline has room.
+    /// The fast path for `GET`. It skips building an execution plan, which would cost more than the
+    /// read itself. Returns the key if the command is a `GET` that is allowed, and for which the
+    /// pipeline has room.
     fn plain_get(&mut self, command: &Command) -> Option<Key> {
         let is_get = command.len() == 2 && command.get(0).eq_ignore_ascii_case(b"get");
         if !is_get || !self.session.is_plain() || self.wire.is_disconnected {
@@ -384,7 +387,8 @@ impl<'a> Connection<'a> {
             .then_some(key)
     }
 
-    /// Returns `None` if an earlier command is pending, or if the read needs another node or would have to wait.
+    /// Returns `None` if an earlier command is pending, or if the read needs another node or would
+    /// have to wait.
     fn get_locally(&self, key: &Key, name: &[u8]) -> Option<Reply> {
         let started = self.pipeline.is_empty().then(|| self.now())?;
         let value = self.session.shared.edge.try_get_local(key.clone())?;
@@ -474,7 +478,8 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Plans a command, or queues it in the open transaction. Also returns what to record with its reply.
+    /// Plans a command, or queues it in the open transaction. Also returns what to record with its
+    /// reply.
     fn plan(
         &mut self,
         spec: Option<&'static Spec>,
@@ -520,7 +525,8 @@ impl<'a> Connection<'a> {
         self.reply(result.map(|()| Reply::OK), mode).await
     }
 
-    /// Sends a reply that can be large although it has no stored data, such as that of `CLIENT LIST`.
+    /// Sends a reply that can be large although it has no stored data, such as that of
+    /// `CLIENT LIST`.
     async fn send_listing(&mut self, reply: Reply, mode: ReplyMode) -> io::Result<()> {
         let bytes = reply.size().memory_bytes();
         let permit = self.wire.tenant.responses.try_reserve(bytes);
@@ -565,8 +571,8 @@ impl<'a> Connection<'a> {
         self.reply(reply, mode).await
     }
 
-    /// Adds a command's execution plan to the current batch. If the plan cannot join that batch, executes the
-    /// batch first.
+    /// Adds a command's execution plan to the current batch. If the plan cannot join that batch,
+    /// executes the batch first.
     async fn dispatch(&mut self, plan: Result<Plan, Error>, mut mode: ReplyMode) -> io::Result<()> {
         match plan {
             Ok(Plan::Keys(operations, _))
@@ -607,9 +613,9 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Sends `reply` after the replies to all earlier commands. If commands are still pending, a small reply
-    /// is queued behind them. If the reply is large or the queue is full, the pending commands are executed
-    /// first.
+    /// Sends `reply` after the replies to all earlier commands. If commands are still pending, a
+    /// small reply is queued behind them. If the reply is large or the queue is full, the pending
+    /// commands are executed first.
     async fn reply(&mut self, reply: CommandResult, mode: ReplyMode) -> io::Result<()> {
         let is_small = !matches!(reply, Ok(Reply::Array(_) | Reply::Map(_) | Reply::Text(_)));
         if is_small && !self.pipeline.is_empty() && self.pipeline.can_batch(&[], false) {
@@ -725,9 +731,9 @@ impl<'a> Connection<'a> {
     }
 }
 
-/// Whether the first line of a connection belongs to another protocol. A client of that protocol could be made
-/// to send Redis commands in its later lines (cross-protocol scripting). For example, `curl dict://` starts with
-/// `CLIENT libcurl`, and a web page can send `DEL /page HTTP/1.1`.
+/// Whether the first line of a connection belongs to another protocol. A client of that protocol
+/// could be made to send Redis commands in its later lines (cross-protocol scripting). For example,
+/// `curl dict://` starts with `CLIENT libcurl`, and a web page can send `DEL /page HTTP/1.1`.
 fn is_other_protocol(line: &Command) -> bool {
     let is_dict =
         line.get(0).eq_ignore_ascii_case(b"client") && line.get(1).starts_with(b"libcurl");

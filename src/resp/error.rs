@@ -1,7 +1,8 @@
 //! Converts the errors of other layers to Redis error replies.
 //!
-//! Invariant: a write that may have been applied fails with `AMBIGUOUS`. Clients retry automatically after
-//! `TRYAGAIN`, which could apply an increment twice, and phpredis hides `ERR` from the application.
+//! Invariant: a write that may have been applied fails with `AMBIGUOUS`. Clients retry
+//! automatically after `TRYAGAIN`, which could apply an increment twice, and phpredis hides `ERR`
+//! from the application.
 
 use super::parser::ParseError;
 use crate::commands::{Error, Reply};
@@ -21,12 +22,12 @@ pub(super) const TRY_AGAIN: &str = "TRYAGAIN";
 
 /// Controls whether clients retry after an error.
 pub(super) trait ErrorExt {
-    /// Converts the `NodeError` of a failed read to an error reply. Reads are always safe to retry, so the
-    /// reply is `TRYAGAIN` if the outcome is unknown.
+    /// Converts the `NodeError` of a failed read to an error reply. Reads are always safe to retry,
+    /// so the reply is `TRYAGAIN` if the outcome is unknown.
     fn for_read(error: NodeError) -> Error;
 
-    /// Makes the error non-retryable. Used when part of the command or transaction may already have been
-    /// applied.
+    /// Makes the error non-retryable. Used when part of the command or transaction may already have
+    /// been applied.
     fn non_retryable(self) -> Error;
 }
 

@@ -1,8 +1,8 @@
-//! Finds where a Lua script runs. One that stays in a slot runs at that slot's primary, and any other as a
-//! [transaction](super::exec).
+//! Finds where a Lua script runs. One that stays in a slot runs at that slot's primary, and any
+//! other as a [transaction](super::exec).
 //!
-//! The slot is that of the declared keys, or else that of the script's first command. A script that leaves it has
-//! written nothing, and its next call skips that attempt.
+//! The slot is that of the declared keys, or else that of the script's first command. A script that
+//! leaves it has written nothing, and its next call skips that attempt.
 
 use std::sync::Arc;
 
@@ -36,7 +36,8 @@ pub(super) struct Eval {
 pub(super) enum Route {
     /// It touches no key, and has ended with this reply.
     Done(Reply),
-    /// It starts in one slot. A program with this call fails with [`NodeError::CrossSlot`] if it does not stay there.
+    /// It starts in one slot. A program with this call fails with [`NodeError::CrossSlot`] if it
+    /// does not stay there.
     Slot(Call),
     Transaction,
 }

@@ -1,8 +1,8 @@
-//! Executes commands atomically: those of `MULTI`, a script, or one command on several slots. If they stay in one slot,
-//! they are a program at its primary. Otherwise, they are a [`Transaction`].
+//! Executes commands atomically: those of `MULTI`, a script, or one command on several slots. If
+//! they stay in one slot, they are a program at its primary. Otherwise, they are a [`Transaction`].
 //!
-//! Invariant: the commands can run any number of times, and only the last run has an effect. The exceptions are flushes
-//! and the deletes of a bulk script.
+//! Invariant: the commands can run any number of times, and only the last run has an effect. The
+//! exceptions are flushes and the deletes of a bulk script.
 
 use std::mem;
 use std::ops::Range;
@@ -59,7 +59,8 @@ enum Item {
     Calls(Range<usize>),
     Script(Box<Eval>),
     Publish(Box<Message>),
-    /// A command on the whole keyspace. It is planned in each run, because it must see the earlier writes.
+    /// A command on the whole keyspace. It is planned in each run, because it must see the earlier
+    /// writes.
     Keyspace(Box<(Detached, Database, Command)>),
     /// A command that does not use keys. It runs once.
     Job(Job),
@@ -84,7 +85,8 @@ struct Run<'a> {
     mode: Mode,
     gone: &'a CancellationToken,
     replies: Vec<Reply>,
-    /// What waits for the commit, each with the place of its reply unless a script has published it.
+    /// What waits for the commit, each with the place of its reply unless a script has published
+    /// it.
     messages: Vec<(Message, Option<usize>)>,
     /// For a script without keys, which publishes at once, the replies to its messages so far.
     published: Option<Vec<Reply>>,
@@ -163,7 +165,8 @@ impl Exec {
         self.reserve(bytes)
     }
 
-    /// Returns how to execute the commands of `MULTI`. Data commands of one slot can join a pipeline.
+    /// Returns how to execute the commands of `MULTI`. Data commands of one slot can join a
+    /// pipeline.
     pub(super) fn into_plan(self) -> Result<Plan, Error> {
         if !matches!(self.items[..], [Item::Calls(_)])
             || !self.watched.is_empty()
@@ -260,7 +263,8 @@ impl Exec {
         Some(Ok(Some(replies)))
     }
 
-    /// Returns the calls of a program, if all commands start in one slot. Caches the new scripts in any case.
+    /// Returns the calls of a program, if all commands start in one slot. Caches the new scripts in
+    /// any case.
     async fn route(&mut self) -> Option<Vec<Call>> {
         let is_simple =
             |item: &Item| matches!(item, Item::Calls(_) | Item::Script(_) | Item::Ready(_));
@@ -332,8 +336,8 @@ impl Exec {
         }
     }
 
-    /// Runs the commands of several clients in order, as one transaction. Returns nothing if each must run alone,
-    /// because the error of one would fail the others.
+    /// Runs the commands of several clients in order, as one transaction. Returns nothing if each
+    /// must run alone, because the error of one would fail the others.
     pub(super) async fn run_group(members: &mut [Exec]) -> Vec<Finished> {
         let gone = CancellationToken::new();
         let mut run = Run::new(members, &gone);
@@ -468,7 +472,8 @@ impl<'a> Run<'a> {
                 }
             }
             let workspace = &mut self.transaction.workspace;
-            // Without keys, there is no commit to wait for, so the script can learn the number of receivers.
+            // Without keys, there is no commit to wait for, so the script can learn the number of
+            // receivers.
             if matches!(members[0].items[..], [Item::Script(_)])
                 && workspace.keys().next().is_none()
                 && !self.messages.is_empty()
@@ -624,7 +629,8 @@ impl<'a> Run<'a> {
         Ok(reply)
     }
 
-    /// Runs a command without keys as if the client had sent it. If the cluster fails it, the transaction fails.
+    /// Runs a command without keys as if the client had sent it. If the cluster fails it, the
+    /// transaction fails.
     async fn run_keyspace(
         &mut self,
         client: &Detached,
@@ -700,7 +706,8 @@ fn as_reply(result: CommandResult) -> Reply {
     result.unwrap_or_else(|error| Reply::Error(error.non_retryable()))
 }
 
-/// Returns the message of a script's `PUBLISH`, which has been authorized, if it is within the limits.
+/// Returns the message of a script's `PUBLISH`, which has been authorized, if it is within the
+/// limits.
 fn message_of(
     Detached { requester, .. }: &Detached,
     Request { arguments, .. }: &Request,

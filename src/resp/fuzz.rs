@@ -5,8 +5,8 @@ use bytes::BytesMut;
 use super::parser::{Command, CommandLimits, ParseError, Parser};
 use crate::types::glob;
 
-/// Checks that the parser returns the same commands and the same error whether the input arrives all at once,
-/// byte by byte, or in larger chunks.
+/// Checks that the parser returns the same commands and the same error whether the input arrives
+/// all at once, byte by byte, or in larger chunks.
 pub(crate) fn resp(bytes: &[u8]) {
     for limits in [CommandLimits::UNAUTHENTICATED, CommandLimits::new(1, 0)] {
         let expected = parse([bytes], limits);

@@ -1,6 +1,7 @@
-//! Group commit for busy keys (DeWitt et al. 1984). A lock passes from one transaction to the next in about five round
-//! trips. Transactions that need a key which another of their node is writing therefore wait at the node, and then run
-//! in order as one. Those that cannot write stay out, because a group can fail or get stuck where a read must not.
+//! Group commit for busy keys (DeWitt et al. 1984). A lock passes from one transaction to the next
+//! in about five round trips. Transactions that need a key which another of their node is writing
+//! therefore wait at the node, and then run in order as one. Those that cannot write stay out,
+//! because a group can fail or get stuck where a read must not.
 //!
 //! Invariant: a transaction that waits here holds no lock, and a group never mixes API keys.
 
@@ -35,7 +36,8 @@ pub(super) struct Busy {
 }
 
 impl Groups {
-    /// Marks the keys that `claims` write as busy. If any of their keys is busy already, returns the busiest instead.
+    /// Marks the keys that `claims` write as busy. If any of their keys is busy already, returns
+    /// the busiest instead.
     pub(super) fn enter(&self, tenant: Option<&Arc<str>>, claims: &[Claim]) -> Result<Busy, Name> {
         let name = |claim: &Claim| (claim.key.clone(), tenant.cloned());
         let mut queues = self.0.lock();

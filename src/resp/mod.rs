@@ -1,19 +1,21 @@
-//! The Redis protocol (RESP2 and RESP3): translates commands into key operations, and their outcomes into
-//! replies.
+//! The Redis protocol (RESP2 and RESP3): translates commands into key operations, and their
+//! outcomes into replies.
 //!
 //! - [`crate::edge`] handles connections, limits and credentials.
-//! - `parser` and `reply` are the codec, and `wire` does the socket I/O. `shed` refuses a pipeline that
-//!   does not fit in memory.
+//! - `parser` and `reply` are the codec, and `wire` does the socket I/O. `shed` refuses a pipeline
+//!   that does not fit in memory.
 //! - `connection` processes commands in order.
-//! - `commands` turns each command into a *plan* that describes what to execute. This step does no I/O.
+//! - `commands` turns each command into a *plan* that describes what to execute. This step does no
+//!   I/O.
 //! - `pipeline` collects the operations of pipelined commands in a `batch`.
-//! - `exec` runs commands atomically, `groups` joins those on a busy key, and `eval` finds the slot of a Lua script.
+//! - `exec` runs commands atomically, `groups` joins those on a busy key, and `eval` finds the slot
+//!   of a Lua script.
 //! - `subscriptions` sends published messages.
 //! - `requester` checks permissions.
 //! - `record` counts and logs each command, and `clients` lists the connections.
 //!
-//! Invariant: replies are sent in the order in which the commands arrived. Commands on the same key also
-//! execute in arrival order.
+//! Invariant: replies are sent in the order in which the commands arrived. Commands on the same key
+//! also execute in arrival order.
 
 mod batch;
 mod clients;
@@ -49,9 +51,10 @@ use crate::edge::{
 use crate::membership::Endpoints;
 use crate::telemetry::LogLimiter;
 
-/// The Redis mode that a port emulates: standalone, Sentinel or Cluster. Each mode needs its own port,
-/// because the reply to a command can depend on the mode. For example, `DBSIZE` counts the whole cluster in
-/// standalone mode, but Redis Cluster clients call it on every node and add up the replies.
+/// The Redis mode that a port emulates: standalone, Sentinel or Cluster. Each mode needs its own
+/// port, because the reply to a command can depend on the mode. For example, `DBSIZE` counts the
+/// whole cluster in standalone mode, but Redis Cluster clients call it on every node and add up the
+/// replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Port {
     Plain,

@@ -1,9 +1,9 @@
-//! An incremental command parser. A command is an array of bulk strings, or a single line of words (an
-//! *inline* command).
+//! An incremental command parser. A command is an array of bulk strings, or a single line of words
+//! (an *inline* command).
 //!
-//! Commands are never nested, so the parser is not recursive. It never preallocates memory based on a length
-//! sent by the client, and it runs in linear time. Invariant: the parser returns the same commands and errors
-//! regardless of how the input is split into chunks.
+//! Commands are never nested, so the parser is not recursive. It never preallocates memory based on
+//! a length sent by the client, and it runs in linear time. Invariant: the parser returns the same
+//! commands and errors regardless of how the input is split into chunks.
 //!
 //! The parser follows the RESP specification, and its error messages match those of Redis 7.
 
@@ -23,8 +23,8 @@ const LENGTH_BYTES_MAX: usize = 23;
 pub(super) const ARGUMENT_OVERHEAD_BYTES: usize = 32;
 /// The size of the shortest argument, `$0\r\n\r\n`.
 const ARGUMENT_BYTES_MIN: usize = 6;
-/// A command that announces more than this is taken for a corrupt stream, and is not skipped. Redis closes the
-/// connection at the same size (`client-query-buffer-limit`).
+/// A command that announces more than this is taken for a corrupt stream, and is not skipped. Redis
+/// closes the connection at the same size (`client-query-buffer-limit`).
 const SKIPPED_BYTES_MAX: usize = 1 << 30;
 
 /// The size limits for a command.
@@ -46,9 +46,10 @@ impl CommandLimits {
         is_authenticated: false,
     };
 
-    /// Returns the limits for an authenticated client. The maximum argument size is at least 64 KiB, so that
-    /// scripts and patterns fit even if `value_bytes_max` is small. The store enforces the value size limit
-    /// separately. A command may take `memory_bytes`, or enough for two values if that is more.
+    /// Returns the limits for an authenticated client. The maximum argument size is at least 64
+    /// KiB, so that scripts and patterns fit even if `value_bytes_max` is small. The store enforces
+    /// the value size limit separately. A command may take `memory_bytes`, or enough for two values
+    /// if that is more.
     pub(super) fn new(value_bytes_max: usize, memory_bytes: usize) -> CommandLimits {
         let argument_bytes = value_bytes_max.max(INLINE_BYTES_MAX);
         let command_bytes =
@@ -63,8 +64,8 @@ impl CommandLimits {
     }
 }
 
-/// The reason that the input is not an acceptable command. Unless it [is a limit](ParseError::is_limit), the
-/// connection must be closed.
+/// The reason that the input is not an acceptable command. Unless it [is a
+/// limit](ParseError::is_limit), the connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ParseError {
     #[error("argument too large: limit is {0} bytes (--max-value-size)")]
@@ -128,7 +129,8 @@ impl Command {
         self.arguments.len()
     }
 
-    /// The argument at `index`, where 0 is the command name. Returns an empty slice if out of range.
+    /// The argument at `index`, where 0 is the command name. Returns an empty slice if out of
+    /// range.
     pub(super) fn get(&self, index: usize) -> &[u8] {
         self.arguments.get(index).map_or(&[], |range| {
             &self.bytes[range.start as usize..range.end as usize]
@@ -158,8 +160,8 @@ impl Command {
         self.bytes.len() + self.len() * ARGUMENT_OVERHEAD_BYTES
     }
 
-    /// Copies the command into its own buffer, so that it does not pin the input buffer while queued in a
-    /// transaction.
+    /// Copies the command into its own buffer, so that it does not pin the input buffer while
+    /// queued in a transaction.
     pub(super) fn detached(self) -> Command {
         Command {
             bytes: Bytes::copy_from_slice(&self.bytes),
@@ -183,8 +185,8 @@ pub(super) struct Parser {
 }
 
 impl Parser {
-    /// Parses the next command and removes it from `input`. Returns `None` if the command is incomplete; call
-    /// again after appending more bytes to `input`.
+    /// Parses the next command and removes it from `input`. Returns `None` if the command is
+    /// incomplete; call again after appending more bytes to `input`.
     pub(super) fn next(
         &mut self,
         input: &mut BytesMut,
@@ -228,7 +230,8 @@ impl Parser {
             let Some(range) = range else { return Ok(None) };
             (self.read, self.remaining) = (range.end + 2, self.remaining - 1);
             self.arguments.push(range.start as u32..range.end as u32);
-            // Checked after the first argument, so that the error can be attributed to the command's name.
+            // Checked after the first argument, so that the error can be attributed to the
+            // command's name.
             if self.arguments.len() + self.remaining > limits.arguments {
                 return Err(ParseError::CommandLength(limits.command_bytes));
             }
@@ -246,7 +249,8 @@ impl Parser {
         }))
     }
 
-    /// Whether the next argument is the value of a `SET`. Its options still matter if the value is refused.
+    /// Whether the next argument is the value of a `SET`. Its options still matter if the value is
+    /// refused.
     fn is_at_value(&self, input: &[u8]) -> bool {
         let is_next = |(name, index): (&str, _)| {
             index == self.arguments.len() && self.name(input).eq_ignore_ascii_case(name.as_bytes())
@@ -256,7 +260,8 @@ impl Parser {
             .any(is_next)
     }
 
-    /// Discards the payload of the next argument as it arrives. Returns an empty range once it is complete.
+    /// Discards the payload of the next argument as it arrives. Returns an empty range once it is
+    /// complete.
     fn truncate(&mut self, input: &mut BytesMut) -> Result<Option<Range<usize>>, ParseError> {
         let Some(Range { start, end }) = payload(input, self.read)? else {
             return Ok(None);
@@ -270,8 +275,9 @@ impl Parser {
         Ok(self.is_truncated.then_some(start..start))
     }
 
-    /// Abandons the command that is being received. [`Parser::next`] then discards its bytes as they arrive.
-    /// Returns `false`, and changes nothing, if it is an inline command or its length has not arrived.
+    /// Abandons the command that is being received. [`Parser::next`] then discards its bytes as
+    /// they arrive. Returns `false`, and changes nothing, if it is an inline command or its length
+    /// has not arrived.
     pub(super) fn skip(&mut self) -> bool {
         if self.remaining > 0 {
             (self.arguments, self.is_skipping, self.is_truncated) = (Ranges::new(), true, false);
@@ -339,8 +345,8 @@ impl Parser {
     }
 }
 
-/// Parses a length prefix such as `$12`. Returns its value and the number of bytes consumed, or `None` if the
-/// prefix is incomplete.
+/// Parses a length prefix such as `$12`. Returns its value and the number of bytes consumed, or
+/// `None` if the prefix is incomplete.
 fn length(input: &[u8], error: ParseError) -> Result<Option<(i64, usize)>, ParseError> {
     // Most lengths are below 100.
     let digit = |byte: u8| i64::from(byte - b'0');
@@ -366,8 +372,8 @@ fn length(input: &[u8], error: ParseError) -> Result<Option<(i64, usize)>, Parse
     Ok(Some((number.ok_or(error)?, end + 1)))
 }
 
-/// Parses the length prefix of the bulk string at offset `at`. Returns the byte range that its payload will
-/// have, or `None` if the prefix is incomplete.
+/// Parses the length prefix of the bulk string at offset `at`. Returns the byte range that its
+/// payload will have, or `None` if the prefix is incomplete.
 fn payload(input: &[u8], at: usize) -> Result<Option<Range<usize>>, ParseError> {
     match input.get(at) {
         None => return Ok(None),
@@ -385,8 +391,8 @@ fn payload(input: &[u8], at: usize) -> Result<Option<Range<usize>>, ParseError> 
     Ok(Some(at + line..at + line + bytes))
 }
 
-/// Parses the bulk string at offset `at`. Returns the byte range of its payload, or `None` if the string is
-/// incomplete.
+/// Parses the bulk string at offset `at`. Returns the byte range of its payload, or `None` if the
+/// string is incomplete.
 fn bulk(
     input: &[u8],
     at: usize,
@@ -411,8 +417,8 @@ fn bulk(
     }
 }
 
-/// Splits an inline command into arguments at whitespace. A quoted argument may contain whitespace, and a
-/// double-quoted argument may also contain escapes such as `\n` and `\x1f`.
+/// Splits an inline command into arguments at whitespace. A quoted argument may contain whitespace,
+/// and a double-quoted argument may also contain escapes such as `\n` and `\x1f`.
 fn words(mut line: &[u8]) -> Result<Command, ParseError> {
     let (mut bytes, mut arguments) = (Vec::new(), Ranges::new());
     loop {
@@ -439,8 +445,9 @@ fn words(mut line: &[u8]) -> Result<Command, ParseError> {
     }
 }
 
-/// Parses a quoted string, appends its unescaped contents to `bytes`, and returns the rest of the line.
-/// Returns `None` if the closing quote is missing or is followed by a non-whitespace character.
+/// Parses a quoted string, appends its unescaped contents to `bytes`, and returns the rest of the
+/// line. Returns `None` if the closing quote is missing or is followed by a non-whitespace
+/// character.
 fn quoted<'a>(mut line: &'a [u8], quote: u8, bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
     let digit = |digit: &u8| char::from(*digit).to_digit(16).map(|digit| digit as u8);
     loop {

@@ -1,15 +1,18 @@
-//! Batches pipelined commands, executes their operations concurrently, and sends the replies in order.
+//! Batches pipelined commands, executes their operations concurrently, and sends the replies in
+//! order.
 //!
-//! Commands on one key are merged where possible. Commands on different keys are not ordered, except that a
-//! delete waits for the earlier writes, so that a lock is not released before the data that it protects is
-//! written. Only the last command of a pipeline also waits for earlier deletes, so that bulk deletes stay fast.
-//! Messages are published after the writes of their batch, so that a subscriber finds what it is told about.
+//! Commands on one key are merged where possible. Commands on different keys are not ordered,
+//! except that a delete waits for the earlier writes, so that a lock is not released before the
+//! data that it protects is written. Only the last command of a pipeline also waits for earlier
+//! deletes, so that bulk deletes stay fast. Messages are published after the writes of their batch,
+//! so that a subscriber finds what it is told about.
 //!
-//! If the values that a batch reads do not fit in the memory budget, they are discarded. The reads are then
-//! retried one command at a time, as the client consumes the replies.
+//! If the values that a batch reads do not fit in the memory budget, they are discarded. The reads
+//! are then retried one command at a time, as the client consumes the replies.
 //!
-//! Invariant: a write never joins a batch that already reads data from the same key. Suppose that `GET k` and
-//! a later `SET k v` shared a batch. A retry of the `GET` would run after the `SET` and wrongly return `v`.
+//! Invariant: a write never joins a batch that already reads data from the same key. Suppose that
+//! `GET k` and a later `SET k v` shared a batch. A retry of the `GET` would run after the `SET` and
+//! wrongly return `v`.
 
 use std::io;
 use std::ops::Range;
@@ -30,11 +33,13 @@ use crate::pubsub::Message;
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::types::{Condition, Key, prefetch};
 
-/// Maximum capacity, in commands, of a batch buffer that is kept for the next batch. Reuse saves time: the
-/// allocator returns freed pages to the OS immediately, which makes allocating them again slow.
+/// Maximum capacity, in commands, of a batch buffer that is kept for the next batch. Reuse saves
+/// time: the allocator returns freed pages to the OS immediately, which makes allocating them again
+/// slow.
 const RETAINED_CAPACITY: usize = 16;
 
-/// How to send a command's reply. The settings are copied from the connection when the command arrives.
+/// How to send a command's reply. The settings are copied from the connection when the command
+/// arrives.
 #[derive(Debug, Default)]
 pub(super) struct ReplyMode {
     pub(super) resp_version: RespVersion,
@@ -87,8 +92,8 @@ pub(super) struct Pipeline {
 enum PendingReply {
     /// The reply is ready, but must wait until the replies to earlier commands are sent.
     Ready(CommandResult),
-    /// The reply will be built from the results of the command's operations, which have this range of places
-    /// in the batch.
+    /// The reply will be built from the results of the command's operations, which have this range
+    /// of places in the batch.
     Keys(Range<usize>, Finish),
     /// The reply to the next of the messages.
     Message,
@@ -99,8 +104,9 @@ impl Pipeline {
         self.pending.is_empty()
     }
 
-    /// Accounts for one more command, which takes `bytes`. Returns `false` if there is no memory for it. The
-    /// caller must then execute the batch first, so a pipeline goes on with smaller batches.
+    /// Accounts for one more command, which takes `bytes`. Returns `false` if there is no memory
+    /// for it. The caller must then execute the batch first, so a pipeline goes on with smaller
+    /// batches.
     pub(super) fn try_reserve(&mut self, tenant: &Tenant, bytes: usize) -> bool {
         // The connection has accounted for the first command by itself.
         self.bytes = if self.is_empty() {
@@ -115,8 +121,8 @@ impl Pipeline {
             )
     }
 
-    /// Whether a command with these operations can join the current batch. `is_last` tells whether it is
-    /// the last command that has arrived.
+    /// Whether a command with these operations can join the current batch. `is_last` tells whether
+    /// it is the last command that has arrived.
     pub(super) fn can_batch(&self, new: &[Operation], is_last: bool) -> bool {
         let earlier = &self.batch.operations;
         let was_read = |write: &Operation| {
@@ -127,8 +133,9 @@ impl Pipeline {
                     .iter()
                     .any(|read| may_overlap(read, write) && is_data_read(read))
         };
-        // A batch that runs out of memory discards the values it has read, and reads them again later. A
-        // write that returns data, such as `GETDEL`, cannot be repeated, so it runs in a batch by itself.
+        // A batch that runs out of memory discards the values it has read, and reads them again
+        // later. A write that returns data, such as `GETDEL`, cannot be repeated, so it runs in a
+        // batch by itself.
         let needs_own_batch = |operations: &[Operation]| {
             operations
                 .first()

@@ -1,7 +1,8 @@
 //! Describes Redis commands and their replies to [`Edge::record`].
 //!
-//! Commands count as in Redis: those of a transaction when `EXEC` runs them, and those of a script beside the script.
-//! Commands that run together, in a pipeline or a transaction, all take as long as the slowest.
+//! Commands count as in Redis: those of a transaction when `EXEC` runs them, and those of a script
+//! beside the script. Commands that run together, in a pipeline or a transaction, all take as long
+//! as the slowest.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -94,7 +95,8 @@ impl Received {
         }
     }
 
-    /// Records the command. `tenant` is the one that has sent it, which a later `AUTH` does not change.
+    /// Records the command. `tenant` is the one that has sent it, which a later `AUTH` does not
+    /// change.
     pub(super) fn record(&self, session: &Session<'_>, tenant: &Tenant, reply: &Reply) {
         if let Reply::Array(replies) = reply {
             for (queued, reply) in self.queued.iter().zip(replies) {
@@ -226,7 +228,8 @@ fn classify(code: &str) -> (&'static str, Option<Cause>) {
         .unwrap_or(("OTHER", None))
 }
 
-/// Returns the status of a successful command in the access log. A read that returns nothing is a miss there.
+/// Returns the status of a successful command in the access log. A read that returns nothing is a
+/// miss there.
 fn status(command: &CommandName, lookups: Lookups, reply: &Reply) -> &'static str {
     let is_null = |reply: &Reply| matches!(reply, Reply::Null | Reply::NullArray);
     match (command.access, reply) {

@@ -1,7 +1,7 @@
 //! The RESP2 and RESP3 encodings of replies.
 //!
-//! Invariant: a large value is never copied. It is sent straight from the store or, if it came from another
-//! node, from the receive buffer.
+//! Invariant: a large value is never copied. It is sent straight from the store or, if it came from
+//! another node, from the receive buffer.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -24,8 +24,8 @@ pub(super) enum RespVersion {
 /// Encoded replies waiting to be sent.
 #[derive(Debug, Default)]
 pub(super) struct Output {
-    /// The chunks to send, in order. Each large value is a separate chunk, so that it is never copied.
-    /// Everything else, such as headers and small values, is copied into shared chunks.
+    /// The chunks to send, in order. Each large value is a separate chunk, so that it is never
+    /// copied. Everything else, such as headers and small values, is copied into shared chunks.
     parts: VecDeque<Bytes>,
     /// The most recently encoded bytes, which are sent after `parts`.
     tail: BytesMut,
@@ -80,7 +80,8 @@ impl Output {
         }
     }
 
-    /// Encodes a reply. For an array or map, encodes only the header and returns the elements for `resume`.
+    /// Encodes a reply. For an array or map, encodes only the header and returns the elements for
+    /// `resume`.
     pub(super) fn begin<'a>(
         &mut self,
         reply: &'a Reply,
@@ -88,8 +89,8 @@ impl Output {
     ) -> Option<Elements<'a>> {
         match (reply, resp_version) {
             (Reply::Status(status), _) => self.line(b'+', status.as_bytes()),
-            // Replace line breaks with spaces. An error may quote client input, and a line break would end
-            // the reply early.
+            // Replace line breaks with spaces. An error may quote client input, and a line break
+            // would end the reply early.
             (Reply::Error(error), _) => {
                 self.line(
                     b'-',
@@ -187,7 +188,8 @@ impl Output {
         self.tail.extend_from_slice(b"\r\n");
     }
 
-    /// The number of bytes that have been copied into the buffer, or `None` if it holds a large value.
+    /// The number of bytes that have been copied into the buffer, or `None` if it holds a large
+    /// value.
     pub(super) fn copied_bytes(&self) -> Option<usize> {
         self.parts.is_empty().then_some(self.tail.len())
     }

@@ -42,8 +42,8 @@ impl Requester {
         }
     }
 
-    /// A read-modify-write needs `read` as well as `write` permission, because its reply can reveal the key's
-    /// value. A blind write, such as `SET XX`, needs only `write`.
+    /// A read-modify-write needs `read` as well as `write` permission, because its reply can reveal
+    /// the key's value. A blind write, such as `SET XX`, needs only `write`.
     pub(super) fn check_call(&self, call: &Call) -> Result<(), Error> {
         let (flags, rights) = (
             call.flags(),
@@ -69,8 +69,8 @@ impl Requester {
         denial.into()
     }
 
-    /// Checks the client's permissions for `operations`, then executes them and returns their replies. Fails if
-    /// any operation fails.
+    /// Checks the client's permissions for `operations`, then executes them and returns their
+    /// replies. Fails if any operation fails.
     pub(super) async fn execute(&self, operations: Vec<Operation>) -> Result<Vec<Reply>, Error> {
         operations
             .iter()

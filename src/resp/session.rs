@@ -1,4 +1,5 @@
-//! Per-connection state: the client's identity, selected database, protocol version and transaction.
+//! Per-connection state: the client's identity, selected database, protocol version and
+//! transaction.
 //!
 //! Invariant: changes to the API key file also apply to clients that have already authenticated.
 
@@ -149,8 +150,8 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Authenticates the connection with an API key. `name` is the Redis username. It must be `default`, or
-    /// the client name listed for this key in the API keys file.
+    /// Authenticates the connection with an API key. `name` is the Redis username. It must be
+    /// `default`, or the client name listed for this key in the API keys file.
     pub(super) fn authenticate(&mut self, name: &[u8], api_key: &[u8]) -> Result<(), Error> {
         let api_key = String::from_utf8_lossy(api_key);
         let name_matches = |requester: &Requester| {
@@ -168,8 +169,8 @@ impl<'a> Session<'a> {
                 ))
             }
             Ok(requester) if name_matches(&requester) => {
-                // If no API keys are configured, `AUTH` accepts any string. Do not store such a string,
-                // because a client could waste memory by sending a very large one.
+                // If no API keys are configured, `AUTH` accepts any string. Do not store such a
+                // string, because a client could waste memory by sending a very large one.
                 self.api_key =
                     matches!(requester.principal, Principal::Client(_)).then(|| api_key.into());
                 self.requester = Ok(requester);
@@ -190,7 +191,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Re-authenticates the client if a reload of the API key file changed its permissions. Returns whether it did.
+    /// Re-authenticates the client if a reload of the API key file changed its permissions. Returns
+    /// whether it did.
     pub(super) fn refresh_auth(&mut self) -> bool {
         let authorizer = &self.shared.edge.authorizer;
         let is_outdated = self
@@ -203,7 +205,8 @@ impl<'a> Session<'a> {
         is_outdated
     }
 
-    /// Returns whether the client is an operator, that is, whether it may use the `/admin` HTTP API.
+    /// Returns whether the client is an operator, that is, whether it may use the `/admin` HTTP
+    /// API.
     pub(super) fn is_operator(&self) -> bool {
         let is_local = || is_local(self.caller);
         self.shared
@@ -262,8 +265,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Returns whether the next command can take the fast path or be redirected: the port serves keys, no
-    /// transaction is open, and replies are enabled.
+    /// Returns whether the next command can take the fast path or be redirected: the port serves
+    /// keys, no transaction is open, and replies are enabled.
     pub(super) fn is_plain(&self) -> bool {
         self.port != Port::Sentinel
             && !self.transaction.is_open()
@@ -271,12 +274,14 @@ impl<'a> Session<'a> {
             && !self.is_listening()
     }
 
-    /// Whether the client could not tell a reply from a message, and may therefore send only a few commands.
+    /// Whether the client could not tell a reply from a message, and may therefore send only a few
+    /// commands.
     pub(super) fn is_listening(&self) -> bool {
         self.subscriptions.is_some() && self.resp_version == RespVersion::Resp2
     }
 
-    /// Returns the reply mode for the current command, and advances the `CLIENT REPLY SKIP` counter.
+    /// Returns the reply mode for the current command, and advances the `CLIENT REPLY SKIP`
+    /// counter.
     pub(super) fn next_reply_mode(&mut self, received: Option<Received>) -> ReplyMode {
         let is_muted = !matches!(self.replies, Replies::All | Replies::Skip(0));
         if let Replies::Skip(left) = self.replies {

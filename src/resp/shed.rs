@@ -1,10 +1,11 @@
 //! Load shedding for a pipeline that does not fit in memory.
 //!
-//! A client that writes its whole pipeline before it reads would wait forever if the node stopped reading. The
-//! node therefore discards the commands that it has not started, and only counts them. Each gets an error.
+//! A client that writes its whole pipeline before it reads would wait forever if the node stopped
+//! reading. The node therefore discards the commands that it has not started, and only counts them.
+//! Each gets an error.
 //!
-//! Invariant: the commands after a shed one never run in another state than the client expects. They belong to
-//! the same transaction, database and API key, or the connection is closed.
+//! Invariant: the commands after a shed one never run in another state than the client expects.
+//! They belong to the same transaction, database and API key, or the connection is closed.
 
 use bytes::BytesMut;
 

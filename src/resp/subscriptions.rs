@@ -1,7 +1,7 @@
 //! The subscriptions of one connection.
 //!
-//! Invariant: the messages of a subscription come after the reply to its `SUBSCRIBE` and before that to its
-//! `UNSUBSCRIBE`, and never in the middle of another reply.
+//! Invariant: the messages of a subscription come after the reply to its `SUBSCRIBE` and before
+//! that to its `UNSUBSCRIBE`, and never in the middle of another reply.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -219,7 +219,8 @@ impl Subscriptions {
         Ok(Ok(()))
     }
 
-    /// The number of channels, patterns and sharded channels, and the messages that wait to be sent.
+    /// The number of channels, patterns and sharded channels, and the messages that wait to be
+    /// sent.
     pub(super) fn describe(&self) -> ([usize; 3], Backlog) {
         let namespaces = [Namespace::Channel, Namespace::Pattern, Namespace::Sharded];
         (

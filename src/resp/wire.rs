@@ -1,7 +1,7 @@
 //! Buffered I/O for one connection, with memory accounting.
 //!
-//! Invariant: a full output buffer is flushed before more replies are added to it. This applies backpressure
-//! to clients that do not read their replies.
+//! Invariant: a full output buffer is flushed before more replies are added to it. This applies
+//! backpressure to clients that do not read their replies.
 
 use std::future::{pending, poll_fn};
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset};
@@ -32,10 +32,11 @@ use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 const READ_BYTES_MAX: usize = 256 << 10;
 /// The size at which buffered replies are sent.
 const OUTPUT_BYTES_MAX: usize = 2 * SMALL_VALUE_BYTES;
-/// How long a client may read nothing, while its pipeline exceeds the memory, before the pipeline is refused.
+/// How long a client may read nothing, while its pipeline exceeds the memory, before the pipeline
+/// is refused.
 const SHED_AFTER: Duration = Duration::from_secs(1);
-/// How long reads run before EOF cancels them. Tools such as `nc` shut down their side of the connection right
-/// after the last command, and still expect the replies.
+/// How long reads run before EOF cancels them. Tools such as `nc` shut down their side of the
+/// connection right after the last command, and still expect the replies.
 const CANCEL_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) struct Wire {
@@ -50,13 +51,15 @@ pub(super) struct Wire {
     /// The memory reservation for `input`. A small input buffer does not need a reservation.
     permit: Option<BodyPermit>,
     output_permit: MemoryPermit,
-    /// Whether the last read returned as many bytes as requested. If so, more data may be available.
+    /// Whether the last read returned as many bytes as requested. If so, more data may be
+    /// available.
     is_filled: bool,
     /// Whether input has arrived since this flag was last cleared.
     pub(super) has_new_input: bool,
     /// The commands that were discarded, and are still owed their errors.
     pub(super) shed: Option<Shed>,
-    /// From when EOF cancels reads. `None` until a read runs, and again once the connection is idle.
+    /// From when EOF cancels reads. `None` until a read runs, and again once the connection is
+    /// idle.
     pub(super) cancel_at: Option<Instant>,
     /// Whether a read was canceled because the input has ended.
     has_canceled: bool,
@@ -124,8 +127,8 @@ impl Wire {
         Ok(bytes > 0)
     }
 
-    /// Reads any pipelined input that has already arrived, without blocking. Does nothing if no memory can be
-    /// reserved for the input.
+    /// Reads any pipelined input that has already arrived, without blocking. Does nothing if no
+    /// memory can be reserved for the input.
     pub(super) fn read_rest(&mut self) -> io::Result<()> {
         if self.is_filled
             && self.input.len() < BUFFER_BYTES_MAX
@@ -146,7 +149,8 @@ impl Wire {
                 .try_count(self.permit.get_or_insert_default(), bytes)
     }
 
-    /// Reserves memory for the input buffer, plus `taken` bytes for commands that are already parsed.
+    /// Reserves memory for the input buffer, plus `taken` bytes for commands that are already
+    /// parsed.
     ///
     /// # Errors
     /// Fails if the shared memory budget for large requests is exhausted.
@@ -161,8 +165,8 @@ impl Wire {
         Ok(())
     }
 
-    /// Releases the memory of the commands that have completed. `taken` is the size of the connection's
-    /// transaction in bytes. Returns whether there was any.
+    /// Releases the memory of the commands that have completed. `taken` is the size of the
+    /// connection's transaction in bytes. Returns whether there was any.
     pub(super) fn shrink(&mut self, taken: usize) -> bool {
         let Some(permit) = &mut self.permit else {
             return false;
@@ -210,8 +214,8 @@ impl Wire {
             .await
     }
 
-    /// Flushes between elements, so that a large reply is never buffered in full. For example, `MGET k k k ...`
-    /// can produce a huge reply from a single stored value.
+    /// Flushes between elements, so that a large reply is never buffered in full. For example,
+    /// `MGET k k k ...` can produce a huge reply from a single stored value.
     async fn send_elements(
         &mut self,
         mut remainder: Remainder<'_>,
@@ -227,7 +231,8 @@ impl Wire {
         Ok(())
     }
 
-    /// Whether the output must be flushed before more replies are added. Without memory, it stays small.
+    /// Whether the output must be flushed before more replies are added. Without memory, it stays
+    /// small.
     fn is_output_full(&mut self) -> bool {
         match self.output.copied_bytes() {
             Some(..=UNCOUNTED_BYTES) => false,
@@ -242,7 +247,8 @@ impl Wire {
 
     /// Sends all buffered replies.
     ///
-    /// It is not an error if the client has gone, because the writes that it has sent must still run.
+    /// It is not an error if the client has gone, because the writes that it has sent must still
+    /// run.
     pub(super) async fn flush(&mut self) -> io::Result<()> {
         while !self.output.is_empty() && !self.is_disconnected {
             let written = match poll_fn(|cx| Poll::Ready(self.poll_write(cx))).await {
@@ -287,8 +293,9 @@ impl Wire {
         })
     }
 
-    /// Waits until some output has been written. Keeps reading meanwhile, to avoid a deadlock: many clients
-    /// write a whole pipeline before they read any replies. If it does not fit in memory, it is shed.
+    /// Waits until some output has been written. Keeps reading meanwhile, to avoid a deadlock: many
+    /// clients write a whole pipeline before they read any replies. If it does not fit in memory,
+    /// it is shed.
     async fn write_blocked(&mut self) -> io::Result<()> {
         let (mut stalled, mut expects_input) =
             (pin!(sleep(SHED_AFTER)), self.limits.is_authenticated);
@@ -327,7 +334,8 @@ impl Wire {
         }
     }
 
-    /// Waits until the client has gone. Never returns if there is no memory to read its remaining input.
+    /// Waits until the client has gone. Never returns if there is no memory to read its remaining
+    /// input.
     pub(super) async fn until_gone(&mut self) {
         if !self.is_disconnected && !self.has_canceled {
             sleep_until(
@@ -347,8 +355,8 @@ impl Wire {
         }
     }
 
-    /// Sends all buffered replies and closes the connection, lingering briefly so that the client can read
-    /// them.
+    /// Sends all buffered replies and closes the connection, lingering briefly so that the client
+    /// can read them.
     pub(super) async fn close(&mut self) -> io::Result<()> {
         self.limits = CommandLimits::UNAUTHENTICATED;
         self.flush().await?;

@@ -1,12 +1,13 @@
-//! Schedules membership heartbeats: selects the members that a node polls for their health and reachability.
+//! Schedules membership heartbeats: selects the members that a node polls for their health and
+//! reachability.
 //!
-//! A node replicates to its *co-owners* (the members that share a slot with it), so it polls them on every
-//! heartbeat. Even in a large cluster, a node has a limited number of co-owners, because it owns few slots.
-//! With a replication factor of 2, the maximum is about 115.
+//! A node replicates to its *co-owners* (the members that share a slot with it), so it polls them
+//! on every heartbeat. Even in a large cluster, a node has a limited number of co-owners, because
+//! it owns few slots. With a replication factor of 2, the maximum is about 115.
 //!
-//! The other members are polled in round-robin order, and also on demand: for example, while a member is
-//! suspect or unreachable, or has another ring. Invariant: an unanswered poll is repeated on every
-//! heartbeat until the member responds.
+//! The other members are polled in round-robin order, and also on demand: for example, while a
+//! member is suspect or unreachable, or has another ring. Invariant: an unanswered poll is repeated
+//! on every heartbeat until the member responds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,20 +15,24 @@ use shoal_types::NodeId;
 
 use crate::Ring;
 
-/// The minimum number of heartbeats between two round-robin polls of the same member (three seconds).
+/// The minimum number of heartbeats between two round-robin polls of the same member (three
+/// seconds).
 const ROUND_HEARTBEATS_MIN: usize = 15;
 
-/// Decides which members a node polls on each heartbeat. Create a new one whenever the ring changes.
+/// Decides which members a node polls on each heartbeat. Create a new one whenever the ring
+/// changes.
 #[derive(Debug)]
 pub struct Heartbeat {
-    /// The members that share no slot with this node, each with the time at which it was last due for a poll
-    /// (uptime in microseconds). A member is polled until it answers a poll sent at or after that time.
+    /// The members that share no slot with this node, each with the time at which it was last due
+    /// for a poll (uptime in microseconds). A member is polled until it answers a poll sent at or
+    /// after that time.
     non_co_owners: BTreeMap<NodeId, u64>,
     turn: usize,
 }
 
 impl Heartbeat {
-    /// Creates the polling state for node `me`. In two cases, the node polls every member on every heartbeat:
+    /// Creates the polling state for node `me`. In two cases, the node polls every member on every
+    /// heartbeat:
     ///
     /// - The replication factor is 1, so the node has no co-owners.
     /// - The node is not in the ring, so it may have to hand off its slots to any member.
@@ -50,8 +55,8 @@ impl Heartbeat {
         }
     }
 
-    /// Returns whether this node and `member` poll each other on every heartbeat. If so, `member` can save a
-    /// message by answering this node's poll together with its own next poll.
+    /// Returns whether this node and `member` poll each other on every heartbeat. If so, `member`
+    /// can save a message by answering this node's poll together with its own next poll.
     pub fn is_mutual(&self, member: &NodeId) -> bool {
         !self.non_co_owners.contains_key(member)
     }

@@ -1,10 +1,12 @@
 //! The ring, which maps each slot to an ordered list of owners.
 //!
-//! A ring is immutable and holds no information about liveness or stored records. Invariant: a ring is a pure
-//! function of the members, their zones and the replication factor. Nodes with the same members therefore agree
-//! on the owners of every slot, regardless of the order in which they discovered the members.
+//! A ring is immutable and holds no information about liveness or stored records. Invariant: a ring
+//! is a pure function of the members, their zones and the replication factor. Nodes with the same
+//! members therefore agree on the owners of every slot, regardless of the order in which they
+//! discovered the members.
 //!
-//! The `matching` module has the algorithm. Changing its result breaks compatibility between releases.
+//! The `matching` module has the algorithm. Changing its result breaks compatibility between
+//! releases.
 
 #![forbid(unsafe_code)]
 
@@ -31,8 +33,8 @@ pub struct Ring {
     /// The zone of each member; see `number_zones`.
     zones: Box<[u16]>,
     copies: NonZeroU8,
-    /// The owners of each slot, as indices into `members`. Each slot has `width` consecutive entries, primary
-    /// first.
+    /// The owners of each slot, as indices into `members`. Each slot has `width` consecutive
+    /// entries, primary first.
     owners: Box<[u16]>,
     width: usize,
     fingerprint: Fingerprint,
@@ -64,9 +66,9 @@ impl Ring {
         )
     }
 
-    /// Builds a ring from the zone of each member. It only matters which members share a zone, not what the zones
-    /// are called. An empty ring has no owners. Only the first 65535 members are used, because indices are 16 bits
-    /// wide.
+    /// Builds a ring from the zone of each member. It only matters which members share a zone, not
+    /// what the zones are called. An empty ring has no owners. Only the first 65535 members are
+    /// used, because indices are 16 bits wide.
     ///
     /// This takes several milliseconds for 100 members, so keep it off the request path.
     pub fn with_zones(members: &BTreeMap<NodeId, impl Ord>, copies: NonZeroU8) -> Ring {
@@ -75,8 +77,8 @@ impl Ring {
             .unzip();
         let width = members.len().min(usize::from(copies.get()));
         let mut owners = matching::assign(&members, &zones, width).into_boxed_slice();
-        // For tests only: assign each slot to consecutive members. Some members of a small simulated cluster
-        // then share no slots, which normally happens only in large clusters.
+        // For tests only: assign each slot to consecutive members. Some members of a small
+        // simulated cluster then share no slots, which normally happens only in large clusters.
         if shoal_types::is_injected("few-co-owners") {
             for at in (0..owners.len()).filter(|at| at % width > 0) {
                 owners[at] = (owners[at - 1] + 1) % members.len() as u16;
@@ -93,7 +95,8 @@ impl Ring {
         }
     }
 
-    /// Returns whether the ring has exactly these members, and groups them into zones in the same way.
+    /// Returns whether the ring has exactly these members, and groups them into zones in the same
+    /// way.
     pub fn is_built_from(&self, members: &BTreeMap<NodeId, impl Ord>) -> bool {
         number_zones(members).eq(self.members.iter().zip(self.zones.iter().copied()))
     }
@@ -106,7 +109,8 @@ impl Ring {
             .map_or(0, |last| usize::from(*last) + 1)
     }
 
-    /// Returns the number of slots whose owners are all in one zone, and that the loss of that zone would empty.
+    /// Returns the number of slots whose owners are all in one zone, and that the loss of that zone
+    /// would empty.
     pub fn single_zone_slot_count(&self) -> usize {
         let zone = |owner: &u16| self.zones[usize::from(*owner)];
         let is_single =
@@ -123,21 +127,22 @@ impl Ring {
         &self.members
     }
 
-    /// Returns the replication factor, which is the number of owners per slot if the ring has enough members.
+    /// Returns the replication factor, which is the number of owners per slot if the ring has
+    /// enough members.
     pub fn copies(&self) -> NonZeroU8 {
         self.copies
     }
 
-    /// Returns the distinct owners of a slot, primary first. A slot has `copies` owners, or fewer if the ring
-    /// does not have that many members.
+    /// Returns the distinct owners of a slot, primary first. A slot has `copies` owners, or fewer
+    /// if the ring does not have that many members.
     pub fn owners(&self, slot: Slot) -> impl ExactSizeIterator<Item = &NodeId> + '_ {
         self.owner_indices(slot)
             .iter()
             .map(|member| &self.members[usize::from(*member)])
     }
 
-    /// Returns the slot's primary, or `None` if the ring is empty. The primary is the first owner, and it
-    /// orders the slot's writes.
+    /// Returns the slot's primary, or `None` if the ring is empty. The primary is the first owner,
+    /// and it orders the slot's writes.
     pub fn primary(&self, slot: Slot) -> Option<&NodeId> {
         self.owners(slot).next()
     }
@@ -185,7 +190,8 @@ impl Ring {
             .count()
     }
 
-    /// Returns the ring's fingerprint. Nodes compare fingerprints to check that they use the same ring.
+    /// Returns the ring's fingerprint. Nodes compare fingerprints to check that they use the same
+    /// ring.
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
@@ -208,8 +214,8 @@ fn number_zones(members: &BTreeMap<NodeId, impl Ord>) -> impl Iterator<Item = (&
         })
 }
 
-/// The settings that determine how a ring is built from its members. Nodes with different settings can never
-/// agree on a ring.
+/// The settings that determine how a ring is built from its members. Nodes with different settings
+/// can never agree on a ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingSettings {
     copies: NonZeroU8,
@@ -229,15 +235,16 @@ impl Default for RingSettings {
     }
 }
 
-/// Formats the settings in human-readable form. This string is also part of the protocol: two nodes compare
-/// it when they connect.
+/// Formats the settings in human-readable form. This string is also part of the protocol: two nodes
+/// compare it when they connect.
 impl fmt::Display for RingSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "--copies {}", self.copies)
     }
 }
 
-/// A 64-bit identifier for a ring: a hash of the sorted members, their zones and the replication factor.
+/// A 64-bit identifier for a ring: a hash of the sorted members, their zones and the replication
+/// factor.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Fingerprint(u64);
 
@@ -286,8 +293,8 @@ impl FromStr for Fingerprint {
     }
 }
 
-/// Serializes as hex in human-readable formats. Binary formats use the raw integer to save space, because
-/// every forwarded request carries a fingerprint.
+/// Serializes as hex in human-readable formats. Binary formats use the raw integer to save space,
+/// because every forwarded request carries a fingerprint.
 impl Serialize for Fingerprint {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() {

@@ -1,17 +1,18 @@
 //! Assigns the owners of each slot.
 //!
-//! The slots are divided into blocks of [`BLOCK_SLOTS`]. Each block is a circle, on which every node has one
-//! pseudorandom token. A slot prefers the nodes whose tokens are nearest (consistent hashing; Karger et al. 1997).
-//! A node therefore gets about one run of neighboring slots per block, which keeps `CLUSTER SLOTS` short.
+//! The slots are divided into blocks of [`BLOCK_SLOTS`]. Each block is a circle, on which every
+//! node has one pseudorandom token. A slot prefers the nodes whose tokens are nearest (consistent
+//! hashing; Karger et al. 1997). A node therefore gets about one run of neighboring slots per
+//! block, which keeps `CLUSTER SLOTS` short.
 //!
-//! Owners are assigned in rounds: first the primary of every slot, then its second owner, and so on. Each round
-//! is a stable matching (Gale and Shapley 1962): a slot tries the nodes in order of distance, and a full node
-//! keeps its nearest slots. The limit on a node's slots thus shortens its runs instead of splitting them (Hoffman,
-//! Holroyd and Peres 2006). Slots that every eligible node rejects are matched again under weaker constraints;
-//! see [`assign`].
+//! Owners are assigned in rounds: first the primary of every slot, then its second owner, and so
+//! on. Each round is a stable matching (Gale and Shapley 1962): a slot tries the nodes in order of
+//! distance, and a full node keeps its nearest slots. The limit on a node's slots thus shortens its
+//! runs instead of splitting them (Hoffman, Holroyd and Peres 2006). Slots that every eligible node
+//! rejects are matched again under weaker constraints; see [`assign`].
 //!
-//! Invariant: the result does not depend on the order in which slots are processed. Slots and nodes rank each
-//! other by the same score, so only one stable matching exists.
+//! Invariant: the result does not depend on the order in which slots are processed. Slots and nodes
+//! rank each other by the same score, so only one stable matching exists.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -20,24 +21,26 @@ use shoal_types::{NodeId, Slot, is_injected, splitmix};
 
 use crate::SLOTS;
 
-/// Larger blocks make the slot table shorter. They also make the nodes' natural shares less even, so that more
-/// slots move when the members change.
+/// Larger blocks make the slot table shorter. They also make the nodes' natural shares less even,
+/// so that more slots move when the members change.
 const BLOCK_SLOTS: usize = 128;
-/// The number of top scores cached per slot. If a slot needs more, all of its scores are recomputed.
+/// The number of top scores cached per slot. If a slot needs more, all of its scores are
+/// recomputed.
 const CACHED_SCORES: usize = 4;
 
-/// Returns `width` distinct owners for each slot, primary first, as indices into `members`. `zones` has the zone
-/// number of each member, and `width` is at most the number of members.
+/// Returns `width` distinct owners for each slot, primary first, as indices into `members`. `zones`
+/// has the zone number of each member, and `width` is at most the number of members.
 ///
 /// In order of preference, a slot's next owner is:
 ///
 /// 1. in a new zone, and has at most 1.05 times the mean number of slots;
-/// 2. in a new zone, and has at most its share of primaries plus twice its share of the other replicas;
+/// 2. in a new zone, and has at most its share of primaries plus twice its share of the other
+///    replicas;
 /// 3. in any zone, and has at most 1.05 times the mean;
 /// 4. any other node. This happens only if the cluster size is close to the replication factor.
 ///
-/// Without the bound in 2, the first node to return to a zone could be given a replica of every slot, and would
-/// evict entries that the other nodes have room for.
+/// Without the bound in 2, the first node to return to a zone could be given a replica of every
+/// slot, and would evict entries that the other nodes have room for.
 pub(crate) fn assign(members: &[NodeId], zones: &[u16], width: usize) -> Vec<u16> {
     let mut matching = Matching::new(members, width);
     let nodes: Vec<u16> = (0..members.len() as u16).collect();
@@ -99,8 +102,9 @@ impl Matching {
         }
     }
 
-    /// Assigns the owner at position `rank` (0 is the primary) to as many of `slots` as possible, and returns the
-    /// others. No node exceeds `slots_max`, and no slot gets a node whose entry in `domains` it already has.
+    /// Assigns the owner at position `rank` (0 is the primary) to as many of `slots` as possible,
+    /// and returns the others. No node exceeds `slots_max`, and no slot gets a node whose entry in
+    /// `domains` it already has.
     fn fill(
         &mut self,
         slots: Vec<Slot>,
@@ -156,8 +160,9 @@ impl Matching {
     }
 }
 
-/// How much a slot and a node prefer each other. The upper 48 bits grow as their distance shrinks. The lower 16
-/// bits are the bitwise complement of the node's index, and serve to break ties and to identify the node.
+/// How much a slot and a node prefer each other. The upper 48 bits grow as their distance shrinks.
+/// The lower 16 bits are the bitwise complement of the node's index, and serve to break ties and to
+/// identify the node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Score(u64);
 

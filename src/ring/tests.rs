@@ -117,8 +117,8 @@ fn only_the_grouping_of_zones_matters() {
 
 #[test]
 fn membership_change_moves_near_minimum_of_slots() {
-    // `bound` limits how many slots may move, as a multiple of the theoretical minimum. With 100 nodes, about
-    // 1.17 times the minimum is normal, so that case has a higher bound.
+    // `bound` limits how many slots may move, as a multiple of the theoretical minimum. With 100
+    // nodes, about 1.17 times the minimum is normal, so that case has a higher bound.
     for (count, bound) in [
         (2, 1.10),
         (3, 1.10),
@@ -203,8 +203,9 @@ fn print_rebuild_time_for_100_nodes_and_3_replicas() {
     );
 }
 
-/// The maximum number of slots whose owners may all be replaced when one member joins or fails. This is an
-/// empirical bound for clusters of up to 21 members. Such slots come in runs, and most changes have none.
+/// The maximum number of slots whose owners may all be replaced when one member joins or fails.
+/// This is an empirical bound for clusters of up to 21 members. Such slots come in runs, and most
+/// changes have none.
 const LOST_MAX: usize = 64;
 
 /// Counts the slots that keep none of their owners when the ring changes from `before` to `after`.
@@ -296,10 +297,11 @@ proptest! {
         prop_assert!(Slot::all().all(|slot| one.owners(slot).eq(other.owners(slot))));
     }
 
-    /// Checks that nearly every slot keeps at least one of its owners when a member joins or fails. A few
-    /// slots may get entirely new owners, because the limit on slots per node changes too.
+    /// Checks that nearly every slot keeps at least one of its owners when a member joins or fails.
+    /// A few slots may get entirely new owners, because the limit on slots per node changes too.
     ///
-    /// Such a slot is still safe, because its replicas serve it until the new owners have copied it.
+    /// Such a slot is still safe, because its replicas serve it until the new owners have copied
+    /// it.
     #[test]
     fn single_member_change_keeps_an_owner_for_nearly_every_slot(
         names in prop::collection::btree_set(any::<u32>(), 4..=21),
@@ -322,8 +324,8 @@ proptest! {
         let more: Vec<NodeId> = names.iter().map(|name| NodeId::parse(&format!("n{name}")).unwrap()).collect();
         let mut fewer = more.clone();
         fewer.remove(changed.index(more.len()));
-        // Set the replication factor to more than half the number of nodes, so that each slot's old and new
-        // owners must overlap.
+        // Set the replication factor to more than half the number of nodes, so that each slot's old
+        // and new owners must overlap.
         let copies = more.len() as u8 / 2 + 1;
         let (more, fewer) = (ring(&more, copies), ring(&fewer, copies));
         prop_assert_eq!(without_an_old_owner(&fewer, &more) + without_an_old_owner(&more, &fewer), 0);

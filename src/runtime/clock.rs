@@ -7,8 +7,8 @@ use rustix::time::{ClockId, clock_gettime};
 use shoal_types::{Elapsed, UnixMs, UptimeMs};
 use tokio::time::Instant;
 
-/// The wall clock, used for record versions and for timestamps shown to operators. It can jump, so measure
-/// durations with [`NodeClock::now`] instead.
+/// The wall clock, used for record versions and for timestamps shown to operators. It can jump, so
+/// measure durations with [`NodeClock::now`] instead.
 #[derive(Clone)]
 pub struct WallClock(Arc<dyn Fn() -> Duration + Send + Sync>);
 
@@ -71,8 +71,8 @@ pub(crate) fn read(clock: ClockId) -> Duration {
     Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
 }
 
-/// A reading of the node's monotonic clock. Each request reads the clock once when it starts, and reuses that
-/// reading.
+/// A reading of the node's monotonic clock. Each request reads the clock once when it starts, and
+/// reuses that reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Now(Duration);
 
@@ -112,8 +112,8 @@ impl NodeClock {
         }
     }
 
-    /// Creates a `NodeClock` for a simulated node. Uptime is measured from this call on tokio's clock, which
-    /// the simulation advances.
+    /// Creates a `NodeClock` for a simulated node. Uptime is measured from this call on tokio's
+    /// clock, which the simulation advances.
     #[must_use]
     pub fn simulated(wall: WallClock) -> NodeClock {
         NodeClock {
@@ -143,8 +143,8 @@ impl NodeClock {
         })
     }
 
-    /// Milliseconds since the process started. This clock is monotonic, so it is used for expiry times such
-    /// as TTLs.
+    /// Milliseconds since the process started. This clock is monotonic, so it is used for expiry
+    /// times such as TTLs.
     #[must_use]
     pub fn uptime_ms(&self) -> UptimeMs {
         self.now().ms()
@@ -156,12 +156,12 @@ impl NodeClock {
         self.uptime().as_micros() as u64
     }
 
-    /// Converts `uptime`, a time on the [`NodeClock::uptime_ms`] clock, to an `Instant`. Returns the current
-    /// instant if `uptime` is in the past.
+    /// Converts `uptime`, a time on the [`NodeClock::uptime_ms`] clock, to an `Instant`. Returns
+    /// the current instant if `uptime` is in the past.
     #[must_use]
     pub fn instant_at(&self, uptime: UptimeMs) -> Instant {
-        // Read the uptime first. A stall between the two readings then makes the result late instead of early,
-        // so a wait for a lease never ends before the lease does.
+        // Read the uptime first. A stall between the two readings then makes the result late
+        // instead of early, so a wait for a lease never ends before the lease does.
         let remaining = Duration::from_millis(uptime.0).saturating_sub(self.uptime());
         Instant::now() + remaining
     }
@@ -172,7 +172,8 @@ impl NodeClock {
         self.now().uptime()
     }
 
-    /// Returns a function that reads the clocks of the calling thread. In a simulation, work takes no time.
+    /// Returns a function that reads the clocks of the calling thread. In a simulation, work takes
+    /// no time.
     #[must_use]
     pub fn work_clock(&self) -> fn() -> Elapsed {
         match self.started {

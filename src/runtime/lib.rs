@@ -1,9 +1,9 @@
 //! The node's interface to the operating system: sockets, clocks and task spawning.
 //!
-//! Other modules get their sockets from here, read the time from an injected [`NodeClock`], and start tasks
-//! with [`spawn`] or [`task`]. This lets an unmodified node run on a simulated network and clock, where it
-//! can be paused or killed like a process. With the `testing` feature, the network is selected at run time:
-//! simulated sockets inside a simulation, and real ones otherwise.
+//! Other modules get their sockets from here, read the time from an injected [`NodeClock`], and
+//! start tasks with [`spawn`] or [`task`]. This lets an unmodified node run on a simulated network
+//! and clock, where it can be paused or killed like a process. With the `testing` feature, the
+//! network is selected at run time: simulated sockets inside a simulation, and real ones otherwise.
 
 #![forbid(unsafe_code)]
 
@@ -56,8 +56,8 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Exit code used when a critical task panics or returns. It matches Rust's exit code for a panic.
 const PANIC_EXIT_CODE: i32 = 101;
 
-/// Spawns a task, like `tokio::spawn`. In a simulation, the task is paused and killed together with the node
-/// that spawned it.
+/// Spawns a task, like `tokio::spawn`. In a simulation, the task is paused and killed together with
+/// the node that spawned it.
 pub fn spawn<F>(future: F) -> tokio::task::JoinHandle<F::Output>
 where
     F: Future<Output: Send> + Send + 'static,
@@ -65,8 +65,9 @@ where
     tokio::spawn(task(future))
 }
 
-/// Runs `future` on the current task, but moves it to a task of its own if the caller stops waiting. The work
-/// therefore completes as if it had been spawned, without the cost of spawning in the common case.
+/// Runs `future` on the current task, but moves it to a task of its own if the caller stops
+/// waiting. The work therefore completes as if it had been spawned, without the cost of spawning in
+/// the common case.
 pub fn run_to_completion<F>(future: F) -> impl Future<Output = F::Output> + Send
 where
     F: Future<Output: Send> + Send + 'static,
@@ -102,8 +103,8 @@ where
     Unfinished(Some(Box::pin(task(future))))
 }
 
-/// Runs CPU-bound work that may take several milliseconds. On a multi-threaded runtime, the current worker's
-/// other tasks are moved to another thread so that they are not blocked.
+/// Runs CPU-bound work that may take several milliseconds. On a multi-threaded runtime, the current
+/// worker's other tasks are moved to another thread so that they are not blocked.
 pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
@@ -119,8 +120,8 @@ where
     spawn(critical(what, future))
 }
 
-/// Runs a critical task. If the task panics, the process logs the panic and exits, so that a broken node does
-/// not keep running and look healthy to its peers.
+/// Runs a critical task. If the task panics, the process logs the panic and exits, so that a broken
+/// node does not keep running and look healthy to its peers.
 pub async fn critical<F: Future>(what: &'static str, future: F) -> F::Output {
     let result = AssertUnwindSafe(future).catch_unwind().await;
     result.unwrap_or_else(|panic| {
@@ -149,22 +150,23 @@ fn exit_process(reason: &str, panic: Option<Box<dyn Any + Send>>) -> ! {
     std::process::exit(PANIC_EXIT_CODE)
 }
 
-/// Makes the kernel close the connection if the peer is unreachable for longer than `within`, using TCP
-/// keepalive and `TCP_USER_TIMEOUT`. Without these options, the kernel keeps retransmitting for about 15
-/// minutes, at intervals of up to two minutes. See tcp(7).
+/// Makes the kernel close the connection if the peer is unreachable for longer than `within`, using
+/// TCP keepalive and `TCP_USER_TIMEOUT`. Without these options, the kernel keeps retransmitting for
+/// about 15 minutes, at intervals of up to two minutes. See tcp(7).
 ///
 /// # Errors
 /// Fails if the connection is already closed.
 pub fn set_dead_peer_timeout(stream: &TcpStream, within: Duration) -> io::Result<()> {
     use rustix::net::sockopt;
-    // Skip simulated connections. They have no retransmission backoff, so they recover as soon as a partition
-    // heals and do not need to be closed.
+    // Skip simulated connections. They have no retransmission backoff, so they recover as soon as a
+    // partition heals and do not need to be closed.
     #[cfg(feature = "testing")]
     let Some(stream) = stream.as_real() else {
         return Ok(());
     };
     sockopt::set_socket_keepalive(stream, true)?;
-    // Start keepalive probes halfway through the timeout, so that several can be sent before it expires.
+    // Start keepalive probes halfway through the timeout, so that several can be sent before it
+    // expires.
     sockopt::set_tcp_keepidle(stream, within / 2)?;
     sockopt::set_tcp_keepintvl(stream, (within / 8).max(Duration::from_secs(1)))?;
     #[cfg(target_os = "linux")]
@@ -172,7 +174,8 @@ pub fn set_dead_peer_timeout(stream: &TcpStream, within: Duration) -> io::Result
     Ok(())
 }
 
-/// Returns the local address and the file descriptor of a connection, or `None` if it is simulated or closed.
+/// Returns the local address and the file descriptor of a connection, or `None` if it is simulated
+/// or closed.
 #[must_use]
 pub fn local_socket(stream: &TcpStream) -> Option<(SocketAddr, i32)> {
     #[cfg(feature = "testing")]
@@ -197,7 +200,8 @@ pub fn set_receive_buffer(stream: &TcpStream, bytes: usize) -> io::Result<()> {
     )?)
 }
 
-/// Sets how many connections may wait to be accepted. The kernel caps `backlog` at `net.core.somaxconn`.
+/// Sets how many connections may wait to be accepted. The kernel caps `backlog` at
+/// `net.core.somaxconn`.
 ///
 /// # Errors
 /// Returns the error of listen(2).
@@ -212,8 +216,8 @@ pub fn set_backlog(listener: &TcpListener, backlog: usize) -> io::Result<()> {
     )?)
 }
 
-/// Peeks at the first byte without consuming it. Returns `None` if the peer closes the connection without
-/// sending any data.
+/// Peeks at the first byte without consuming it. Returns `None` if the peer closes the connection
+/// without sending any data.
 ///
 /// # Errors
 /// Fails on a connection error.
@@ -231,8 +235,8 @@ pub fn random_bytes<const N: usize>() -> [u8; N] {
 /// Resolves `host:port` to all of the host's addresses.
 ///
 /// # Errors
-/// Fails if the name does not resolve, or if the lookup times out after five seconds. A timeout can mean that
-/// the resolver is unresponsive or that the lookup thread could not be spawned.
+/// Fails if the name does not resolve, or if the lookup times out after five seconds. A timeout can
+/// mean that the resolver is unresponsive or that the lookup thread could not be spawned.
 pub async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
     let lookup = timeout(RESOLVE_TIMEOUT, lookup_host(name)).await;
     let timed_out = || {
@@ -244,16 +248,16 @@ pub async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
     Ok(lookup.map_err(|_| timed_out())??.collect())
 }
 
-/// Returns the key used to track per-address limits for `address`. Public IPv6 addresses are grouped by /64
-/// prefix, because an ISP usually assigns a whole /64 to one customer. Private addresses are not grouped,
-/// because many machines on a private network share a /64.
+/// Returns the key used to track per-address limits for `address`. Public IPv6 addresses are
+/// grouped by /64 prefix, because an ISP usually assigns a whole /64 to one customer. Private
+/// addresses are not grouped, because many machines on a private network share a /64.
 #[must_use]
 pub fn limit_key(address: IpAddr) -> IpAddr {
     prefix(address, 4)
 }
 
-/// Returns the network prefix of a public IPv6 address. `segments` is the prefix length in 16-bit groups, and
-/// the remaining groups are set to zero. Other addresses are not truncated.
+/// Returns the network prefix of a public IPv6 address. `segments` is the prefix length in 16-bit
+/// groups, and the remaining groups are set to zero. Other addresses are not truncated.
 #[must_use]
 pub fn prefix(address: IpAddr, segments: usize) -> IpAddr {
     match address.to_canonical() {
@@ -268,8 +272,9 @@ pub fn prefix(address: IpAddr, segments: usize) -> IpAddr {
     }
 }
 
-/// Lets the watchdog see the progress of `future`, and lets a simulation pause and kill it together with its node.
-/// Call it on every future that is spawned on a `JoinSet`; [`spawn`] calls it automatically.
+/// Lets the watchdog see the progress of `future`, and lets a simulation pause and kill it together
+/// with its node. Call it on every future that is spawned on a `JoinSet`; [`spawn`] calls it
+/// automatically.
 pub fn task<F: Future>(future: F) -> impl Future<Output = F::Output> {
     #[cfg(feature = "testing")]
     let future = simulated::attach(future);
@@ -310,8 +315,8 @@ mod tests {
         });
     }
 
-    /// Builds a command that runs the named test in a child process, where it can exit without terminating
-    /// the test runner.
+    /// Builds a command that runs the named test in a child process, where it can exit without
+    /// terminating the test runner.
     fn child(test: &str, mode: &str) -> Command {
         let mut command =
             Command::new(std::env::current_exe().expect("test binary path should be available"));

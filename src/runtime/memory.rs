@@ -1,13 +1,15 @@
 //! A memory budget for requests and responses in flight. Values in the store are not counted.
 //!
-//! The budget only accounts for bytes; it does not allocate them. Users reserve memory through an [`Account`].
-//! An account may hold at most as much as it leaves free (dynamic thresholds; Choudhury and Hahne 1998). One
-//! account can therefore take half of the budget, a second one half of the rest, and so on. The accounts that are
-//! opened through one [`MemoryBudget::for_holder`] may together hold three times as much as they leave free.
+//! The budget only accounts for bytes; it does not allocate them. Users reserve memory through an
+//! [`Account`]. An account may hold at most as much as it leaves free (dynamic thresholds;
+//! Choudhury and Hahne 1998). One account can therefore take half of the budget, a second one half
+//! of the rest, and so on. The accounts that are opened through one [`MemoryBudget::for_holder`]
+//! may together hold three times as much as they leave free.
 //!
 //! Invariants:
 //! - A value counts against the budget until the last reference to it is dropped.
-//! - The waiters of an account are served in arrival order, and never delay those of another account.
+//! - The waiters of an account are served in arrival order, and never delay those of another
+//!   account.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,15 +22,16 @@ use shoal_telemetry::{Limit, Metrics};
 use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
-/// Values up to this size do not count against the budget, unless the caller uses `charge` or `try_charge`.
-/// They are part of the fixed allowance for each connection.
+/// Values up to this size do not count against the budget, unless the caller uses `charge` or
+/// `try_charge`. They are part of the fixed allowance for each connection.
 pub const SMALL_VALUE_BYTES: usize = 16 << 10;
 /// Reservations are rounded up to a multiple of this, so that most small increases cost nothing.
 const GRANULARITY_BYTES: usize = 1 << 10;
-/// The accounts of one holder may take this many times what they leave free, so three quarters at most.
+/// The accounts of one holder may take this many times what they leave free, so three quarters at
+/// most.
 const HOLDER_FACTOR: usize = 3;
-/// Maximum time to wait for capacity when the budget is exhausted. Most reservations are released within a
-/// few milliseconds, but a slow client can hold one for longer.
+/// Maximum time to wait for capacity when the budget is exhausted. Most reservations are released
+/// within a few milliseconds, but a slow client can hold one for longer.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A limit on the total size of all reservations. Clones share the state.
@@ -74,9 +77,9 @@ pub struct AccountRules {
     pub limit: Limit,
 }
 
-/// Lets one reservation at a time be of any size, outside the budget. This allows a value larger than the
-/// budget to be transferred. It also prevents a deadlock in which several transfers each hold part of an
-/// account and wait for more. Clones share the state.
+/// Lets one reservation at a time be of any size, outside the budget. This allows a value larger
+/// than the budget to be transferred. It also prevents a deadlock in which several transfers each
+/// hold part of an account and wait for more. Clones share the state.
 #[derive(Clone)]
 pub struct Overdraft(Arc<Semaphore>);
 
@@ -147,8 +150,8 @@ impl MemoryBudget {
         }))
     }
 
-    /// The size of the largest reservation that needs no overdraft. It is less than an account can hold, so
-    /// that one connection cannot lock out the others that share its account.
+    /// The size of the largest reservation that needs no overdraft. It is less than an account can
+    /// hold, so that one connection cannot lock out the others that share its account.
     #[must_use]
     pub fn permit_bytes_max(&self) -> usize {
         (self.totals.bytes_max.load(SeqCst) / 3) / GRANULARITY_BYTES * GRANULARITY_BYTES
@@ -168,8 +171,8 @@ impl Account {
         self.0.waiting.load(SeqCst) > 0
     }
 
-    /// Reserves `bytes` until the returned permit is dropped, waiting briefly if the budget is exhausted. A
-    /// small value gets an empty reservation.
+    /// Reserves `bytes` until the returned permit is dropped, waiting briefly if the budget is
+    /// exhausted. A small value gets an empty reservation.
     ///
     /// # Errors
     /// Returns [`BudgetExhausted`] if the wait times out.
@@ -186,7 +189,8 @@ impl Account {
         (bytes <= SMALL_VALUE_BYTES || self.try_charge(&mut permit, bytes)).then_some(permit)
     }
 
-    /// Grows `permit` to at least `bytes`. Does nothing if `bytes` is at most [`SMALL_VALUE_BYTES`].
+    /// Grows `permit` to at least `bytes`. Does nothing if `bytes` is at most
+    /// [`SMALL_VALUE_BYTES`].
     ///
     /// # Errors
     /// Same as [`Account::reserve`].
@@ -351,8 +355,8 @@ impl MemoryPermit {
         self
     }
 
-    /// Attaches the reservation to the buffer `bytes`. The reservation is released when the last reference to
-    /// the buffer is dropped.
+    /// Attaches the reservation to the buffer `bytes`. The reservation is released when the last
+    /// reference to the buffer is dropped.
     #[must_use]
     pub fn attach_to(self, bytes: Bytes) -> Bytes {
         if self.bytes == 0 && self.overdraft.is_none() {
@@ -426,7 +430,8 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// Returns accounts that share a budget of 16 MiB and, if `has_overdraft` is set, one overdraft.
+    /// Returns accounts that share a budget of 16 MiB and, if `has_overdraft` is set, one
+    /// overdraft.
     fn accounts<const N: usize>(has_overdraft: bool) -> [Account; N] {
         let budget = MemoryBudget::new(16 * MIB, Metrics::new(&NodeId::parse("test").unwrap()));
         let overdraft = has_overdraft.then(Overdraft::default);

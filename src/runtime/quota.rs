@@ -1,5 +1,6 @@
-//! Limits one kind of work to a quarter of the time, with a leaky bucket. The time is measured, because an estimate can
-//! be many times too low. It is wall time, so the limit also holds on a machine that is short of CPU.
+//! Limits one kind of work to a quarter of the time, with a leaky bucket. The time is measured,
+//! because an estimate can be many times too low. It is wall time, so the limit also holds on a
+//! machine that is short of CPU.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -23,15 +23,15 @@ pub struct AvailableMemory {
 }
 
 impl AvailableMemory {
-    /// Reads the cgroup memory limits and the machine's total memory. Assumes that there is no limit if the
-    /// cgroup files cannot be read.
+    /// Reads the cgroup memory limits and the machine's total memory. Assumes that there is no
+    /// limit if the cgroup files cannot be read.
     #[must_use]
     pub fn read() -> AvailableMemory {
         AvailableMemory::try_read().unwrap_or_else(|| AvailableMemory::with_limit(None))
     }
 
-    /// Like [`AvailableMemory::read`], but returns `None` if a file exists and cannot be read, for example because
-    /// the process is out of file descriptors.
+    /// Like [`AvailableMemory::read`], but returns `None` if a file exists and cannot be read, for
+    /// example because the process is out of file descriptors.
     #[must_use]
     pub fn try_read() -> Option<AvailableMemory> {
         let groups = read_if_present(Path::new("/proc/self/cgroup")).ok()?;
@@ -72,17 +72,18 @@ fn machine_bytes() -> usize {
     (system.totalram as usize).saturating_mul(system.mem_unit as usize)
 }
 
-/// Without a cgroup, the result only serves to reject a `--max-memory` that cannot fit. Assume 1 TiB.
+/// Without a cgroup, the result only serves to reject a `--max-memory` that cannot fit. Assume 1
+/// TiB.
 #[cfg(not(target_os = "linux"))]
 fn machine_bytes() -> usize {
     1 << 40
 }
 
-/// Returns the lowest memory limit among a process's cgroups. `groups` is the content of `/proc/PID/cgroup`,
-/// and `mount_point` is where the cgroup filesystem is mounted.
+/// Returns the lowest memory limit among a process's cgroups. `groups` is the content of
+/// `/proc/PID/cgroup`, and `mount_point` is where the cgroup filesystem is mounted.
 ///
-/// Inside a container, `groups` may list host paths that do not exist under `mount_point`. In that case, the
-/// container's limit is read from the root cgroup.
+/// Inside a container, `groups` may list host paths that do not exist under `mount_point`. In that
+/// case, the container's limit is read from the root cgroup.
 fn cgroup_limit(groups: &str, mount_point: &Path) -> io::Result<Option<usize>> {
     let files = groups.lines().filter_map(|line| {
         let (_, rest) = line.split_once(':')?;
@@ -97,8 +98,8 @@ fn cgroup_limit(groups: &str, mount_point: &Path) -> io::Result<Option<usize>> {
         groups
             .map(move |group| read_if_present(&mount_point.join(hierarchy).join(group).join(file)))
     });
-    // An unlimited cgroup needs no special case. cgroup v2 reports `max`, which is skipped because it is not a
-    // number. cgroup v1 reports a number larger than any machine's memory.
+    // An unlimited cgroup needs no special case. cgroup v2 reports `max`, which is skipped because
+    // it is not a number. cgroup v1 reports a number larger than any machine's memory.
     Ok(texts
         .collect::<io::Result<Vec<_>>>()?
         .iter()

@@ -1,9 +1,10 @@
-//! The simulated runtime: turmoil sockets, processes that can be paused and killed, and datagram fault
-//! injection. Outside a simulation, everything here delegates to the operating system.
+//! The simulated runtime: turmoil sockets, processes that can be paused and killed, and datagram
+//! fault injection. Outside a simulation, everything here delegates to the operating system.
 //!
-//! turmoil simulates hosts, links and clocks, but not processes, so this module adds them. Each of a node's
-//! tasks belongs to a [`Process`], and a spawned task inherits the process of its parent. The test controls
-//! partitions, latency and time. Invariant: a task is polled only while its process is running.
+//! turmoil simulates hosts, links and clocks, but not processes, so this module adds them. Each of
+//! a node's tasks belongs to a [`Process`], and a spawned task inherits the process of its parent.
+//! The test controls partitions, latency and time. Invariant: a task is polled only while its
+//! process is running.
 
 mod tcp;
 
@@ -64,7 +65,8 @@ pub struct DatagramFaults {
 }
 
 impl Process {
-    /// Creates a running process with no tasks. `seed` determines which datagrams are affected by faults.
+    /// Creates a running process with no tasks. `seed` determines which datagrams are affected by
+    /// faults.
     #[must_use]
     pub fn new(seed: u64) -> Process {
         Process(Arc::new(Mutex::new(State {
@@ -101,8 +103,8 @@ impl Process {
         self.set_run_state(RunState::Running);
     }
 
-    /// Kills the process by dropping its tasks, which closes its sockets. This takes effect the next time the
-    /// simulation runs the process's host.
+    /// Kills the process by dropping its tasks, which closes its sockets. This takes effect the
+    /// next time the simulation runs the process's host.
     pub fn kill(&self) {
         self.set_run_state(RunState::Killed);
     }
@@ -112,11 +114,11 @@ impl Process {
         self.0.lock().datagrams = faults;
     }
 
-    /// Sets the hosts that reject connections from this process. This simulates a firewall that answers with
-    /// a TCP reset while the server behind it is still running.
+    /// Sets the hosts that reject connections from this process. This simulates a firewall that
+    /// answers with a TCP reset while the server behind it is still running.
     pub fn set_refusing(&self, refusing: BTreeSet<IpAddr>) {
-        // Wake tasks only if `refusing` has changed. Extra wakeups reorder tasks, which stops saved random
-        // seeds from reproducing their simulation runs.
+        // Wake tasks only if `refusing` has changed. Extra wakeups reorder tasks, which stops saved
+        // random seeds from reproducing their simulation runs.
         if self.0.lock().refusing != refusing {
             self.change(|state| state.refusing = refusing);
         }
@@ -157,7 +159,8 @@ impl Process {
         state.run
     }
 
-    /// Applies the configured faults to `datagram` and returns the datagrams that should actually be sent.
+    /// Applies the configured faults to `datagram` and returns the datagrams that should actually
+    /// be sent.
     fn inject_faults(&self, datagram: &[u8], to: IpAddr) -> Vec<Vec<u8>> {
         let mut state = self.0.lock();
         let DatagramFaults {
@@ -195,8 +198,8 @@ impl Drop for Registration {
     }
 }
 
-/// A future that is polled only while its simulated process is running. If the process is killed, the future
-/// never completes.
+/// A future that is polled only while its simulated process is running. If the process is killed,
+/// the future never completes.
 pub struct Task<F> {
     registration: Option<Registration>,
     future: Option<Pin<Box<F>>>,
@@ -237,8 +240,9 @@ impl<F: Future> Future for Task<F> {
     }
 }
 
-/// In a simulation, panics so that the test can catch the fatal error. All simulated nodes share one OS
-/// process, so a failing node must not exit. Outside a simulation, returns `panic` unchanged.
+/// In a simulation, panics so that the test can catch the fatal error. All simulated nodes share
+/// one OS process, so a failing node must not exit. Outside a simulation, returns `panic`
+/// unchanged.
 pub(super) fn unwind(
     reason: &str,
     panic: Option<Box<dyn Any + Send>>,
@@ -260,7 +264,8 @@ pub(super) async fn lookup_host(name: &str) -> io::Result<impl Iterator<Item = S
     Ok(found.into_iter())
 }
 
-/// A UDP socket. In a simulation, outgoing datagrams are subject to the process's [`DatagramFaults`].
+/// A UDP socket. In a simulation, outgoing datagrams are subject to the process's
+/// [`DatagramFaults`].
 pub struct UdpSocket(Either<tokio::net::UdpSocket, turmoil::net::UdpSocket>);
 
 impl UdpSocket {

@@ -1,8 +1,8 @@
-//! Detects process stalls (pauses or CPU starvation). During a stall, other nodes may take over this node's
-//! slots.
+//! Detects process stalls (pauses or CPU starvation). During a stall, other nodes may take over
+//! this node's slots.
 //!
-//! The caller supplies the current time. Invariant: after a stall, `tick` reports it to every calling thread.
-//! This holds because `tick` records the stall before it updates `last_tick_ms`.
+//! The caller supplies the current time. Invariant: after a stall, `tick` reports it to every
+//! calling thread. This holds because `tick` records the stall before it updates `last_tick_ms`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,8 +10,8 @@ use std::time::Duration;
 use shoal_types::UptimeMs;
 use tokio::time::Instant;
 
-/// Returns the length of a stall, measured as how far `now` is past `due`. Returns `None` if the delay is at
-/// most `tolerance`.
+/// Returns the length of a stall, measured as how far `now` is past `due`. Returns `None` if the
+/// delay is at most `tolerance`.
 #[must_use]
 pub fn stalled_for(due: Instant, now: Instant, tolerance: Duration) -> Option<Duration> {
     Some(now.saturating_duration_since(due)).filter(|lateness| *lateness > tolerance)
@@ -26,8 +26,8 @@ pub struct StallDetector {
 }
 
 impl StallDetector {
-    /// Creates a detector for a newly started process. A gap of `threshold_ms` or more between ticks counts
-    /// as a stall.
+    /// Creates a detector for a newly started process. A gap of `threshold_ms` or more between
+    /// ticks counts as a stall.
     #[must_use]
     pub fn new(threshold_ms: u64) -> StallDetector {
         StallDetector {
@@ -37,21 +37,21 @@ impl StallDetector {
         }
     }
 
-    /// Records that the process resumed from a stall at `now`. Also called when this node rejoins after its
-    /// peers declared it dead. In both cases, the node may have missed writes.
+    /// Records that the process resumed from a stall at `now`. Also called when this node rejoins
+    /// after its peers declared it dead. In both cases, the node may have missed writes.
     pub fn mark_resumed(&self, now: UptimeMs) {
         self.resumed_ms.fetch_max(now.0, Ordering::AcqRel);
     }
 
-    /// Records that the process is running. Returns the time at which it last resumed from a stall, or zero
-    /// if it has never stalled.
+    /// Records that the process is running. Returns the time at which it last resumed from a stall,
+    /// or zero if it has never stalled.
     pub fn tick(&self, now: UptimeMs) -> UptimeMs {
         let last = UptimeMs(self.last_tick_ms.load(Ordering::Acquire));
         if now.since(last) >= self.threshold_ms {
             self.mark_resumed(now);
         }
-        // This method runs on every request, on all threads. Skip the write if the timestamp has not
-        // advanced, to limit cache line contention.
+        // This method runs on every request, on all threads. Skip the write if the timestamp has
+        // not advanced, to limit cache line contention.
         if now > last {
             self.last_tick_ms.fetch_max(now.0, Ordering::AcqRel);
         }

@@ -1,10 +1,12 @@
 //! Keeps a load that one worker can carry on one worker.
 //!
-//! tokio wakes an idle worker whenever two tasks are ready. Under a moderate load, that moves tasks between CPUs and
-//! splits the batches that go to other nodes, and gains nothing. It wakes none while another is still looking for
-//! work, so one worker that *stands by* instead of parking lets all idle ones sleep.
+//! tokio wakes an idle worker whenever two tasks are ready. Under a moderate load, that moves tasks
+//! between CPUs and splits the batches that go to other nodes, and gains nothing. It wakes none
+//! while another is still looking for work, so one worker that *stands by* instead of parking lets
+//! all idle ones sleep.
 //!
-//! Invariant: a worker stands by only without tasks, and only if another one is left to poll the sockets.
+//! Invariant: a worker stands by only without tasks, and only if another one is left to poll the
+//! sockets.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,18 +21,23 @@ use tokio::runtime::{Builder, Handle};
 
 use crate::clock;
 
-/// The load, in CPUs, at which a worker stands by. Below it, the checks would cost more than they save. It ends
-/// above one CPU, because several workers need more CPU time than one for the same requests.
+/// The load, in CPUs, at which a worker stands by. Below it, the checks would cost more than they
+/// save. It ends above one CPU, because several workers need more CPU time than one for the same
+/// requests.
 const MODERATE_LOAD: Range<f64> = 0.1..1.25;
-/// From this load on, one worker may not be enough. A *trial*, which is one period with all workers, shows that.
+/// From this load on, one worker may not be enough. A *trial*, which is one period with all
+/// workers, shows that.
 const SATURATED_LOAD: f64 = 0.85;
 /// The shortest time between two trials.
 const TRIAL_INTERVAL: Duration = Duration::from_millis(200);
-/// The period over which the load is measured. Other tasks wait about two periods behind a long one.
+/// The period over which the load is measured. Other tasks wait about two periods behind a long
+/// one.
 const PERIOD: Duration = Duration::from_millis(20);
-/// How often to look for a task that another thread has woken. An idle runtime overlooks one for up to twice this long.
+/// How often to look for a task that another thread has woken. An idle runtime overlooks one for up
+/// to twice this long.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// The same for [`ALERT_TIME`] after it has overlooked one. Always checking this often costs a few percent of the CPU time.
+/// The same for [`ALERT_TIME`] after it has overlooked one. Always checking this often costs a few
+/// percent of the CPU time.
 const ALERT_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 const ALERT_TIME: Duration = Duration::from_millis(500);
 
@@ -82,7 +89,8 @@ impl Standby {
             });
             let is_waiting = self.running.load(SeqCst) == 0
                 && Handle::current().metrics().global_queue_depth() > 0;
-            // Scripts and elections wake many tasks from outside. A heartbeat wakes one, which can wait for the next request.
+            // Scripts and elections wake many tasks from outside. A heartbeat wakes one, which can
+            // wait for the next request.
             let is_repeated = std::mem::replace(&mut was_waiting, is_waiting);
             if is_waiting && (is_alert || is_repeated) {
                 load.is_moderate = false;
@@ -148,7 +156,8 @@ impl Load {
 mod tests {
     use super::*;
 
-    /// Returns the state of two workers, under a moderate load that is not measured again for a minute.
+    /// Returns the state of two workers, under a moderate load that is not measured again for a
+    /// minute.
     fn moderate(running: usize) -> Standby {
         let measured_at = Instant::now() + Duration::from_secs(60);
         let load = Load {
@@ -182,7 +191,8 @@ mod tests {
         assert!(started.elapsed() < Duration::from_secs(30));
     }
 
-    /// Returns in how many of 22 periods a worker stands by, given the load while it does and while it does not.
+    /// Returns in how many of 22 periods a worker stands by, given the load while it does and while
+    /// it does not.
     fn periods_on_standby(alone: f64, together: f64, finished: Duration) -> usize {
         let mut load = Load::new();
         let stands_by = |_: &u8| {

@@ -1,8 +1,8 @@
-//! The node's two runtimes. The *workers* serve clients and move data. The *control thread* runs gossip, leases
-//! and liveness pings, so that client load never delays them.
+//! The node's two runtimes. The *workers* serve clients and move data. The *control thread* runs
+//! gossip, leases and liveness pings, so that client load never delays them.
 //!
-//! Invariant: the control thread stops while the workers are stuck, and not while they are busy. A deadlocked node
-//! therefore looks like a stopped process to its peers, and is removed like one.
+//! Invariant: the control thread stops while the workers are stuck, and not while they are busy. A
+//! deadlocked node therefore looks like a stopped process to its peers, and is removed like one.
 
 use std::cell::Cell;
 use std::io;
@@ -21,7 +21,8 @@ use tokio::runtime::{Builder, Handle};
 
 use crate::{TcpStream, UdpSocket, clock, task};
 
-/// How often the control thread checks that the workers run, and how long they may take to show progress.
+/// How often the control thread checks that the workers run, and how long they may take to show
+/// progress.
 const WATCHDOG_PERIOD: Duration = Duration::from_millis(150);
 /// Workers that finish no poll are still busy if the process uses this much CPU time in a period.
 const BUSY_CPU_MIN: Duration = Duration::from_millis(5);
@@ -35,7 +36,8 @@ thread_local! {
     static IS_CONTROL_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Handles to the runtimes. By default, everything runs on the caller's runtime, as in a simulation.
+/// Handles to the runtimes. By default, everything runs on the caller's runtime, as in a
+/// simulation.
 #[derive(Clone, Debug, Default)]
 pub struct Threads {
     workers: Option<Handle>,
@@ -84,7 +86,8 @@ impl Threads {
         self.workers.is_none()
     }
 
-    /// Runs `work` on a thread of its own, or at once if [`Threads::is_inline`]. It may spawn tasks.
+    /// Runs `work` on a thread of its own, or at once if [`Threads::is_inline`]. It may spawn
+    /// tasks.
     pub fn spawn_blocking(&self, work: impl FnOnce() + Send + 'static) {
         match &self.workers {
             Some(workers) => drop(workers.spawn_blocking(work)),
@@ -92,7 +95,8 @@ impl Threads {
         }
     }
 
-    /// Makes the control thread poll `stream`. A socket is otherwise polled by the runtime that created it.
+    /// Makes the control thread poll `stream`. A socket is otherwise polled by the runtime that
+    /// created it.
     ///
     /// # Errors
     /// Fails if the process is out of file descriptors. The stream is unchanged in that case.
@@ -123,7 +127,8 @@ impl Threads {
 }
 
 pin_project_lite::pin_project! {
-    /// A task whose polls the watchdog sees. tokio's own counters advance only after 61 polls, which can take seconds.
+    /// A task whose polls the watchdog sees. tokio's own counters advance only after 61 polls,
+    /// which can take seconds.
     pub(crate) struct Watched<F> {
         #[pin]
         pub(crate) future: F,
@@ -179,8 +184,8 @@ impl Watchdog {
         self.workers.spawn(task(async {}));
     }
 
-    /// Whether the workers have run since the last check. Unlike the latency of a task, this does not depend on the
-    /// length of their queues.
+    /// Whether the workers have run since the last check. Unlike the latency of a task, this does
+    /// not depend on the length of their queues.
     fn has_progressed(&mut self) -> bool {
         if HAS_POLLED.swap(false, Relaxed) {
             self.polled_at = Instant::now();
@@ -220,7 +225,8 @@ mod tests {
                 }
             })
         });
-        // Runs `polls` polls of `work`, and returns the longest pause of the control thread meanwhile.
+        // Runs `polls` polls of `work`, and returns the longest pause of the control thread
+        // meanwhile.
         let longest_pause = |polls: usize, work: fn()| {
             let tasks =
                 Vec::from_iter((0..polls).map(|_| workers.spawn(task(async move { work() }))));

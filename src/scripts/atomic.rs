@@ -1,5 +1,6 @@
-//! Runs the scripts of one program at the primary, while the program holds their slot. Replicas receive only the
-//! effects. A key that a script has not declared is read when the script first uses it.
+//! Runs the scripts of one program at the primary, while the program holds their slot. Replicas
+//! receive only the effects. A key that a script has not declared is read when the script first
+//! uses it.
 //!
 //! Invariant: a script that leaves its slot, or calls a command without keys, is aborted.
 
@@ -25,7 +26,8 @@ pub(crate) struct AtomicRun<'a> {
 }
 
 impl AtomicRun<'_> {
-    /// Runs one script, for which `TIME` starts at `time_us`. Call this on a script thread, unless there is an `inline_vm`.
+    /// Runs one script, for which `TIME` starts at `time_us`. Call this on a script thread, unless
+    /// there is an `inline_vm`.
     pub(crate) fn run(
         &mut self,
         draft: &mut Draft,
@@ -70,7 +72,8 @@ impl AtomicRun<'_> {
         draft.tally.append(std::mem::take(&mut execution.tally));
         engine.release(tenant, execution.into_vm());
         match result {
-            // It may be invalidating a large tag. In a transaction, it holds no slot, and may take longer.
+            // It may be invalidating a large tag. In a transaction, it holds no slot, and may take
+            // longer.
             Err(Abort::TooLarge(_)) if deletes > BULK_DELETES || has_large_reply => {
                 Err(Abort::CrossSlot)
             }

@@ -1,11 +1,11 @@
 //! The texts of scripts, by tenant and SHA-1, for `EVALSHA`.
 //!
-//! A client may send `SCRIPT LOAD` to one node and `EVALSHA` to another. A loaded script therefore goes to all
-//! members, a joining node copies the loaded scripts, and a node asks the others before it replies `NOSCRIPT`.
-//! A hash determines its text, so there is nothing to keep consistent.
+//! A client may send `SCRIPT LOAD` to one node and `EVALSHA` to another. A loaded script therefore
+//! goes to all members, a joining node copies the loaded scripts, and a node asks the others before
+//! it replies `NOSCRIPT`. A hash determines its text, so there is nothing to keep consistent.
 //!
-//! Invariant: eviction takes from the largest partition. Neither another tenant nor scripts that are built
-//! at run time can push out a few loaded scripts.
+//! Invariant: eviction takes from the largest partition. Neither another tenant nor scripts that
+//! are built at run time can push out a few loaded scripts.
 
 use std::collections::BTreeMap;
 

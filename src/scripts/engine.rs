@@ -1,11 +1,12 @@
 //! The threads and the Lua states on which scripts run.
 //!
 //! Invariants:
-//! - A worker runs only scripts that are compiled, each for a few milliseconds, and all for a quarter of the time.
+//! - A worker runs only scripts that are compiled, each for a few milliseconds, and all for a
+//!   quarter of the time.
 //! - A long script never keeps another tenant from getting a thread.
 //! - A tenant uses one thread at a time, and never gets a state that another tenant has used.
-//! - A job never outlives the wait of its caller, which holds the memory reserved for it, unless the caller is canceled
-//!   while the job runs.
+//! - A job never outlives the wait of its caller, which holds the memory reserved for it, unless
+//!   the caller is canceled while the job runs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -71,7 +72,8 @@ pub(crate) enum JobError {
 
 #[derive(Default)]
 struct Queues {
-    /// For each tenant that has a job waiting or running, the waiting ones by their number in arrival order.
+    /// For each tenant that has a job waiting or running, the waiting ones by their number in
+    /// arrival order.
     jobs: BTreeMap<String, BTreeMap<u64, Job>>,
     last_number: u64,
     /// The tenants that wait for a thread.
@@ -88,7 +90,8 @@ struct Place<'a> {
     number: u64,
 }
 
-/// Returns the memory that running and cached scripts may take on a node whose store has `store_bytes`.
+/// Returns the memory that running and cached scripts may take on a node whose store has
+/// `store_bytes`.
 #[must_use]
 pub fn script_memory_bytes(store_bytes: usize) -> usize {
     THREADS_MAX * heap_bytes_max(store_bytes) + (IDLE_VMS_MAX << 20) + cache::BYTES_MAX
@@ -167,8 +170,8 @@ impl Engine {
         found.map_or_else(|| Vm::new(self.heap_bytes_max), |(_, vm)| vm)
     }
 
-    /// Returns a restricted state if `program` may run on a worker at the uptime `now`. Changing threads costs more than
-    /// most scripts do.
+    /// Returns a restricted state if `program` may run on a worker at the uptime `now`. Changing
+    /// threads costs more than most scripts do.
     pub(crate) fn inline_vm(&self, program: &Program, now: Duration) -> Option<Vm> {
         let mut scripts = program.scripts();
         let script = scripts.next()?;
@@ -215,8 +218,8 @@ impl Engine {
         }
     }
 
-    /// The time of the scripts of a program, which may hold its slot for `wall`. A simulation must not depend on how
-    /// fast the machine is, so it has only the highest limit.
+    /// The time of the scripts of a program, which may hold its slot for `wall`. A simulation must
+    /// not depend on how fast the machine is, so it has only the highest limit.
     pub(super) fn time_limit_of(&self, program: &Program, wall: Duration) -> TimeLimit {
         if self.threads.is_inline() {
             return self.time_limit();
@@ -274,7 +277,8 @@ impl Queues {
         }
     }
 
-    /// Queues a job, and returns its number. If it can [start](Queues::start) at once, the caller must start a thread.
+    /// Queues a job, and returns its number. If it can [start](Queues::start) at once, the caller
+    /// must start a thread.
     fn push(&mut self, tenant: &str, job: Job) -> u64 {
         self.threads += usize::from(self.start(tenant) == Start::AtOnce);
         self.last_number += 1;
@@ -289,7 +293,8 @@ impl Queues {
         self.last_number
     }
 
-    /// Returns the next job for a thread that has finished one of `previous`. The thread ends after `None`.
+    /// Returns the next job for a thread that has finished one of `previous`. The thread ends after
+    /// `None`.
     fn next(&mut self, previous: Option<String>) -> Option<(String, Job)> {
         self.ready.extend(previous);
         while let Some(tenant) = self.ready.pop_front() {

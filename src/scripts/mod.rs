@@ -1,8 +1,8 @@
-//! Lua scripts: the threads that run them, their atomic run at the primary, and the cache of their texts.
-//! [`crate::lua`] is the sandbox.
+//! Lua scripts: the threads that run them, their atomic run at the primary, and the cache of their
+//! texts. [`crate::lua`] is the sandbox.
 //!
-//! Invariant: this module never writes to the store. A script's effects go into a transaction, which the caller
-//! commits.
+//! Invariant: this module never writes to the store. A script's effects go into a transaction,
+//! which the caller commits.
 
 mod atomic;
 mod cache;
@@ -68,7 +68,8 @@ impl<M: Carries<ScriptRequest, Vec<Script>>> Scripts<M> {
         self.cache.handle(request)
     }
 
-    /// Prepares to run the scripts of `program` within the time `wall`. `read` returns the entry of any key in its slot.
+    /// Prepares to run the scripts of `program` within the time `wall`. `read` returns the entry of
+    /// any key in its slot.
     pub(crate) fn begin<'a>(
         &'a self,
         program: &'a Program,
@@ -113,7 +114,8 @@ impl<M: Carries<ScriptRequest, Vec<Script>>> Scripts<M> {
         local()
     }
 
-    /// Copies the loaded scripts, so that they outlast a rolling restart. Call this once the node has joined.
+    /// Copies the loaded scripts, so that they outlast a rolling restart. Call this once the node
+    /// has joined.
     pub(crate) async fn copy_after_join(&self) {
         self.ask(SOURCES, ScriptRequest::Loaded).await;
     }

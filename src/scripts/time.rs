@@ -1,12 +1,12 @@
-//! The replies to `TIME` in scripts. Redis runs one script at a time, so no two see the same microsecond, and
-//! sliding-window limiters use the time as an ID.
+//! The replies to `TIME` in scripts. Redis runs one script at a time, so no two see the same
+//! microsecond, and sliding-window limiters use the time as an ID.
 //!
-//! The clock follows the median of the members' clocks, so one wrong clock does not matter. What skew remains is hidden
-//! as in a hybrid logical clock (Kulkarni et al. 2014): a script's time is later than that of the scripts whose locks it
-//! has taken over.
+//! The clock follows the median of the members' clocks, so one wrong clock does not matter. What
+//! skew remains is hidden as in a hybrid logical clock (Kulkarni et al. 2014): a script's time is
+//! later than that of the scripts whose locks it has taken over.
 //!
-//! Invariant: a node never gives out a time twice, unless its clock is set back. The members of a ring of up to
-//! [`STEP_US_MAX`] nodes use different microseconds.
+//! Invariant: a node never gives out a time twice, unless its clock is set back. The members of a
+//! ring of up to [`STEP_US_MAX`] nodes use different microseconds.
 
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,7 +16,8 @@ use parking_lot::Mutex;
 use crate::runtime::NodeClock;
 use crate::types::{UnixMs, is_injected};
 
-/// Each time takes this many microseconds at most, so that the times of a busy node do not run ahead of its clock.
+/// Each time takes this many microseconds at most, so that the times of a busy node do not run
+/// ahead of its clock.
 const STEP_US_MAX: usize = 16;
 /// If the clock is further behind the last time than this, it has been set back.
 const AHEAD_US_MAX: u64 = 1_000_000;

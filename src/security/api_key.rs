@@ -1,9 +1,10 @@
-//! API keys. Each one authenticates a client and determines which cache entries the client may access.
+//! API keys. Each one authenticates a client and determines which cache entries the client may
+//! access.
 //!
-//! An API key can be any unguessable string; `shoal key` generates one from the client name and 32 random
-//! bytes. The API keys file stores only the SHA-256 hash of each API key. Unlike a password, a 256-bit random
-//! key needs no salt or slow hash function. Invariant: a plaintext API key is never stored in the file or in
-//! this module's types.
+//! An API key can be any unguessable string; `shoal key` generates one from the client name and 32
+//! random bytes. The API keys file stores only the SHA-256 hash of each API key. Unlike a password,
+//! a 256-bit random key needs no salt or slow hash function. Invariant: a plaintext API key is
+//! never stored in the file or in this module's types.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -26,8 +27,8 @@ pub enum ApiKeyError {
     /// The client name is invalid. For simplicity, client names follow the same rules as node IDs.
     #[error("invalid client name {0:?}: expected 1-64 letters, digits, '.', '_' or '-'")]
     Name(String),
-    /// The hash field is malformed. The error message omits the field, because it might contain a plaintext
-    /// API key.
+    /// The hash field is malformed. The error message omits the field, because it might contain a
+    /// plaintext API key.
     #[error(
         "invalid hash: expected the key's SHA-256 as 64 hex digits, as printed by `shoal key NAME`"
     )]
@@ -95,25 +96,26 @@ impl FromStr for Right {
     }
 }
 
-/// A client's rights and the cache key prefixes that they apply to. The `Display` output is one line of the
-/// API keys file.
+/// A client's rights and the cache key prefixes that they apply to. The `Display` output is one
+/// line of the API keys file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant {
     /// The client's name.
     pub name: String,
     rights: BTreeSet<Right>,
-    /// The client may read and write only cache keys that start with one of these prefixes. An empty list
-    /// means no restriction.
+    /// The client may read and write only cache keys that start with one of these prefixes. An
+    /// empty list means no restriction.
     prefixes: Vec<String>,
     /// The hash of the API key.
     pub(super) hash: Hash,
-    /// When the token expires that the client has presented. [`UptimeMs::NEVER`] for the API key itself.
+    /// When the token expires that the client has presented. [`UptimeMs::NEVER`] for the API key
+    /// itself.
     pub expires_at: UptimeMs,
 }
 
 impl Grant {
-    /// Generates a new API key. Returns the plaintext key for the client, and the `Grant` to add to the API
-    /// keys file.
+    /// Generates a new API key. Returns the plaintext key for the client, and the `Grant` to add to
+    /// the API keys file.
     ///
     /// # Errors
     /// Fails if the name or a prefix contains characters that the file format does not allow.
@@ -151,8 +153,8 @@ impl Grant {
         self.has(right) && (self.prefixes.is_empty() || self.prefixes.iter().any(matches_prefix))
     }
 
-    /// Returns the cache key prefixes that the client may access. An empty list means that it may access all
-    /// keys.
+    /// Returns the cache key prefixes that the client may access. An empty list means that it may
+    /// access all keys.
     #[must_use]
     pub fn prefixes(&self) -> &[String] {
         &self.prefixes
@@ -216,8 +218,8 @@ impl FromStr for Grant {
     }
 }
 
-/// Returns whether `text` looks like an API key. A user may pass a key by mistake where a file path is
-/// expected, and the error message must not reveal that key.
+/// Returns whether `text` looks like an API key. A user may pass a key by mistake where a file path
+/// is expected, and the error message must not reveal that key.
 #[must_use]
 pub fn looks_like_api_key(text: &str) -> bool {
     let is_base64url = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
@@ -242,14 +244,14 @@ fn check_name(name: &str) -> Result<(), ApiKeyError> {
         .map_err(|_| ApiKeyError::Name(name.into()))
 }
 
-/// All API keys, indexed by hash. Lookups need not be constant-time, because their timing reveals information
-/// only about a key's hash, not about the key itself.
+/// All API keys, indexed by hash. Lookups need not be constant-time, because their timing reveals
+/// information only about a key's hash, not about the key itself.
 #[derive(Debug, Default)]
 pub struct ApiKeys(BTreeMap<Hash, Arc<Grant>>);
 
 impl ApiKeys {
-    /// Parses an API keys file, which has one key per line: `NAME HASH RIGHTS [PREFIX]…`. A client can have
-    /// several keys, so that it can rotate them.
+    /// Parses an API keys file, which has one key per line: `NAME HASH RIGHTS [PREFIX]…`. A client
+    /// can have several keys, so that it can rotate them.
     ///
     /// # Errors
     /// Returns an error for the first invalid line.
@@ -313,8 +315,8 @@ impl ApiKeys {
         self.0.contains_key(&grant.hash)
     }
 
-    /// Returns a short hash of all API keys and their permissions, regardless of their order in the file.
-    /// Used to check whether two sets of API keys are identical.
+    /// Returns a short hash of all API keys and their permissions, regardless of their order in the
+    /// file. Used to check whether two sets of API keys are identical.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         let mut lines: Vec<String> = self.0.values().map(ToString::to_string).collect();

@@ -1,7 +1,8 @@
 //! Extracts the expiry time of an X.509 certificate.
 //!
-//! rustls checks the expiry but does not expose it, so this module reads the `notAfter` field directly,
-//! relying on the fixed field order (RFC 5280, section 4.1). It does not validate the certificate.
+//! rustls checks the expiry but does not expose it, so this module reads the `notAfter` field
+//! directly, relying on the fixed field order (RFC 5280, section 4.1). It does not validate the
+//! certificate.
 
 use jiff::Timestamp;
 use shoal_types::UnixMs;

@@ -1,14 +1,15 @@
 //! Reads secrets, keys and certificates, refusing files that other users could have tampered with.
 //!
-//! A user can tamper with a file if they own it, can write to it, or can rename a directory on its path. The
-//! checks follow sshd's `StrictModes` (`safe_path` in OpenSSH's misc.c), with three exceptions:
+//! A user can tamper with a file if they own it, can write to it, or can rename a directory on its
+//! path. The checks follow sshd's `StrictModes` (`safe_path` in OpenSSH's misc.c), with three
+//! exceptions:
 //!
 //! - Directories with the sticky bit are accepted.
-//! - Files may also be accessible to the process's groups, because Kubernetes grants a pod access to its
-//!   secrets through a group (`fsGroup`).
-//! - Read-only mounts are checked less strictly, because a container cannot change their owners or modes.
-//!   Files there may have any owner and be world-readable, like Docker secrets. Directories there are not
-//!   checked, because Kubernetes creates ConfigMap volumes with mode 2777.
+//! - Files may also be accessible to the process's groups, because Kubernetes grants a pod access
+//!   to its secrets through a group (`fsGroup`).
+//! - Read-only mounts are checked less strictly, because a container cannot change their owners or
+//!   modes. Files there may have any owner and be world-readable, like Docker secrets. Directories
+//!   there are not checked, because Kubernetes creates ConfigMap volumes with mode 2777.
 //!
 //! Invariant: errors name the path and the problem, but never include file contents.
 
@@ -25,12 +26,13 @@ const BYTES_MAX: u64 = 1 << 20;
 /// Read and write permission bits.
 const READ: u32 = 0o444;
 const WRITE: u32 = 0o222;
-/// The sticky bit. In a directory with this bit set, only a file's owner may rename or remove the file.
+/// The sticky bit. In a directory with this bit set, only a file's owner may rename or remove the
+/// file.
 const STICKY: u32 = 0o1000;
 /// Maximum number of symbolic links to follow in a path, as in Linux.
 const SYMLINKS_MAX: usize = 40;
-/// The path check does not follow symlinks under this directory, because they point to open files, such as
-/// pipes, rather than to real paths.
+/// The path check does not follow symlinks under this directory, because they point to open files,
+/// such as pipes, rather than to real paths.
 const PROC_DIR: &str = "/proc";
 
 /// An error reading a secret, key, certificate or configuration file.
@@ -130,15 +132,15 @@ impl User {
         self.groups.contains(&metadata.gid())
     }
 
-    /// Returns the permission bits that apply to untrusted users. Only root, this process's user and this
-    /// process's groups are trusted.
+    /// Returns the permission bits that apply to untrusted users. Only root, this process's user
+    /// and this process's groups are trusted.
     fn untrusted_bits(&self, metadata: &Metadata) -> u32 {
         let is_trusted_group = metadata.gid() == 0 || self.is_in_group_of(metadata);
         metadata.mode() & if is_trusted_group { 0o007 } else { 0o077 }
     }
 
-    /// Returns a shell command that revokes other users' access to the file but keeps it readable by this
-    /// process.
+    /// Returns a shell command that revokes other users' access to the file but keeps it readable
+    /// by this process.
     fn remedy(&self, path: &Path, metadata: &Metadata) -> String {
         let path = path.display();
         if metadata.uid() == self.id {
@@ -252,8 +254,8 @@ fn check_path(path: &Path, user: &User) -> Result<(), FileError> {
         if current.starts_with(PROC_DIR) {
             return Ok(());
         }
-        // Check the symlink's owner too. A world-writable directory such as `/tmp` passes the check above if
-        // it has the sticky bit, so any user could have created the symlink.
+        // Check the symlink's owner too. A world-writable directory such as `/tmp` passes the check
+        // above if it has the sticky bit, so any user could have created the symlink.
         if is_writable {
             check_owner(&next, &metadata, user)?;
         }

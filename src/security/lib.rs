@@ -1,8 +1,8 @@
 //! Access control: cluster secrets, TLS and client API keys.
 //!
-//! This module loads, reloads and verifies credentials. It is independent of the transport: `gossip` uses it
-//! for datagrams, `link` for connections between nodes, and `edge` for client requests. Invariant: a reload
-//! is atomic, so if any file fails to load, nothing changes.
+//! This module loads, reloads and verifies credentials. It is independent of the transport:
+//! `gossip` uses it for datagrams, `link` for connections between nodes, and `edge` for client
+//! requests. Invariant: a reload is atomic, so if any file fails to load, nothing changes.
 
 #![forbid(unsafe_code)]
 
@@ -40,8 +40,8 @@ pub use self::stream::Stream;
 pub use self::tls::{FIRST_BYTE, RENEWAL_DAYS, Tls, TlsConfig, TlsFailure};
 pub use self::token::TokenIssuer;
 
-/// A watch channel with the current cluster secrets. `None` if the node was started without a secret; such a
-/// node must be restarted to use one.
+/// A watch channel with the current cluster secrets. `None` if the node was started without a
+/// secret; such a node must be restarted to use one.
 pub type SharedKeyring = Option<watch::Receiver<Arc<Keyring>>>;
 
 /// Minimum length of an API key. Shorter keys could be guessed.
@@ -52,8 +52,8 @@ const KEY_CHARS_MIN: usize = 20;
 pub enum SecretSource {
     /// A file that other users must not be able to access.
     File(PathBuf),
-    /// A credential file provided by a service manager such as systemd. Its permission bits are not checked,
-    /// because the service manager controls access.
+    /// A credential file provided by a service manager such as systemd. Its permission bits are not
+    /// checked, because the service manager controls access.
     Credential(PathBuf),
     /// Secrets read from an environment variable. They cannot be reloaded.
     Environment(Arc<Keyring>),
@@ -62,11 +62,12 @@ pub enum SecretSource {
 /// Specifies which clients may connect without an API key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OpenTo {
-    /// If no API keys are configured, only clients on the same machine have access. Otherwise, every client
-    /// needs an API key.
+    /// If no API keys are configured, only clients on the same machine have access. Otherwise,
+    /// every client needs an API key.
     #[default]
     OwnMachine,
-    /// Cache clients need no API key. Operators still need an API key if they connect from another machine.
+    /// Cache clients need no API key. Operators still need an API key if they connect from another
+    /// machine.
     Clients,
     /// Neither cache clients nor operators need an API key.
     Everyone,
@@ -145,7 +146,8 @@ impl Security {
     /// Reloads all credentials. They take effect immediately.
     ///
     /// # Errors
-    /// Fails if a file is unreadable, insecure or malformed. The current credentials then stay in effect.
+    /// Fails if a file is unreadable, insecure or malformed. The current credentials then stay in
+    /// effect.
     pub fn reload(&self) -> Result<(), FileError> {
         let new_keyring = self.config.secret.as_ref().map(keyring).transpose()?;
         let new_keys = self.config.api_keys.as_deref().map(api_keys).transpose()?;
@@ -215,7 +217,8 @@ pub fn keyring(source: &SecretSource) -> Result<Arc<Keyring>, FileError> {
 }
 
 fn api_keys(path: &Path) -> Result<ApiKeys, FileError> {
-    // Skip the file permission check for a systemd credential, because systemd controls access to it.
+    // Skip the file permission check for a systemd credential, because systemd controls access to
+    // it.
     let is_systemd_credential =
         std::env::var_os("CREDENTIALS_DIRECTORY").is_some_and(|dir| path.starts_with(dir));
     let text = files::read(
@@ -229,7 +232,8 @@ fn api_keys(path: &Path) -> Result<ApiKeys, FileError> {
     ApiKeys::parse(&text).map_err(|reason| FileError::contents(path, reason))
 }
 
-/// Reads a file that other users may read but not modify, such as a certificate or configuration file.
+/// Reads a file that other users may read but not modify, such as a certificate or configuration
+/// file.
 ///
 /// # Errors
 /// Fails if the file is unreadable or other users could modify it.

@@ -1,10 +1,10 @@
-//! Authentication and encryption for links, with the Noise Protocol Framework (Perrin 2018) as implemented by
-//! `snow`.
+//! Authentication and encryption for links, with the Noise Protocol Framework (Perrin 2018) as
+//! implemented by `snow`.
 //!
-//! In the `NNpsk0` pattern, each end sends one message with an ephemeral X25519 key, and both prove that they
-//! have the cluster secret. The ephemeral keys give forward secrecy: a leaked secret does not reveal recorded
-//! traffic. The first message can be replayed, so the responder must not trust the initiator until it has
-//! decrypted a transport message.
+//! In the `NNpsk0` pattern, each end sends one message with an ephemeral X25519 key, and both prove
+//! that they have the cluster secret. The ephemeral keys give forward secrecy: a leaked secret does
+//! not reveal recorded traffic. The first message can be replayed, so the responder must not trust
+//! the initiator until it has decrypted a transport message.
 //!
 //! Invariant: each direction of a link has exactly one [`Encryptor`], so no nonce is used twice.
 
@@ -19,12 +19,15 @@ use super::secret::Keys;
 const PROTOCOL: &str = "Noise_NNpsk0_25519_AESGCM_SHA256";
 const PUBLIC_KEY_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;
-/// Noise leaves framing to the application. Each transport message follows its length, a little-endian `u16`.
+/// Noise leaves framing to the application. Each transport message follows its length, a
+/// little-endian `u16`.
 const LENGTH_BYTES: usize = size_of::<u16>();
-/// The limit for one AES-GCM key in section 14 of the specification. The link then closes, and is reopened.
+/// The limit for one AES-GCM key in section 14 of the specification. The link then closes, and is
+/// reopened.
 const KEY_BYTES_MAX: u64 = 1 << 56;
 
-/// A message was not produced by the other end of this link, or is out of sequence. The link must be closed.
+/// A message was not produced by the other end of this link, or is out of sequence. The link must
+/// be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("decryption failed: link data is corrupted, forged or out of sequence")]
 pub struct NoiseError;
@@ -52,7 +55,8 @@ impl Handshake {
         start().expect("ephemeral key should be generated")
     }
 
-    /// Responds to the `first` message. Returns the second message, which carries `payload`, and the ciphers.
+    /// Responds to the `first` message. Returns the second message, which carries `payload`, and
+    /// the ciphers.
     ///
     /// # Errors
     /// Fails if the initiator has a different secret or prologue.
@@ -122,7 +126,8 @@ impl Encryptor {
     /// Returns the next transport message, with its length prefix.
     ///
     /// # Errors
-    /// Fails if `plaintext` exceeds [`Encryptor::PLAINTEXT_BYTES_MAX`], or after 2^56 bytes in total.
+    /// Fails if `plaintext` exceeds [`Encryptor::PLAINTEXT_BYTES_MAX`], or after 2^56 bytes in
+    /// total.
     pub fn encrypt(&mut self, plaintext: &[u8]) -> Result<&[u8], NoiseError> {
         let length = u16::try_from(plaintext.len() + TAG_BYTES).ok();
         let length = length
@@ -145,8 +150,8 @@ pub struct Decryptor {
 }
 
 impl Decryptor {
-    /// Removes the first transport message from `received`, and appends its contents to `plaintext`. If the message
-    /// is incomplete, reserves space for the rest and returns `false`.
+    /// Removes the first transport message from `received`, and appends its contents to
+    /// `plaintext`. If the message is incomplete, reserves space for the rest and returns `false`.
     ///
     /// # Errors
     /// See [`NoiseError`]. Nothing is appended.
@@ -163,8 +168,8 @@ impl Decryptor {
             received.reserve(end - received.len());
             return Ok(false);
         };
-        // Without room for the tag, snow decrypts into a temporary buffer. That is still cheaper than growing the
-        // buffer of a large frame at its last message.
+        // Without room for the tag, snow decrypts into a temporary buffer. That is still cheaper
+        // than growing the buffer of a large frame at its last message.
         let (start, spare) = (plaintext.len(), plaintext.capacity() - plaintext.len());
         plaintext.resize(
             start + spare.clamp(message.len().saturating_sub(TAG_BYTES), message.len()),

@@ -1,19 +1,19 @@
-//! Replay protection for encrypted datagrams and signed requests. A message is accepted only if its timestamp
-//! is within a time window and its nonce has not been seen before.
+//! Replay protection for encrypted datagrams and signed requests. A message is accepted only if its
+//! timestamp is within a time window and its nonce has not been seen before.
 //!
-//! The caller supplies the current time. Invariant: a nonce is never accepted twice. Old nonces are evicted
-//! from the history, so replays of those messages cannot be recognized. A message is therefore accepted only
-//! if it is newer than all evicted messages.
+//! The caller supplies the current time. Invariant: a nonce is never accepted twice. Old nonces are
+//! evicted from the history, so replays of those messages cannot be recognized. A message is
+//! therefore accepted only if it is newer than all evicted messages.
 
 use std::collections::BTreeSet;
 
 use shoal_types::UnixMs;
 
-/// Maximum difference between a message's timestamp and the receiver's clock. Allows for clock skew and
-/// network delay.
+/// Maximum difference between a message's timestamp and the receiver's clock. Allows for clock skew
+/// and network delay.
 pub const WINDOW_MS: u64 = 30_000;
-/// Maximum number of stored nonces. This is far more than normal traffic needs: a node in a 100-node cluster
-/// receives about 1000 datagrams in `WINDOW_MS`.
+/// Maximum number of stored nonces. This is far more than normal traffic needs: a node in a
+/// 100-node cluster receives about 1000 datagrams in `WINDOW_MS`.
 const NONCES_MAX: usize = 1 << 16;
 
 /// The reason a message failed the replay check.
@@ -27,8 +27,8 @@ pub enum ReplayError {
     /// The nonce has already been seen.
     #[error("replay detected: nonce already used")]
     Replayed,
-    /// The message is too old to check for replay, because its nonce may already have been evicted from the
-    /// history.
+    /// The message is too old to check for replay, because its nonce may already have been evicted
+    /// from the history.
     #[error(
         "message timestamp is outside the replay protection window; restart this node if its clock was set back"
     )]
@@ -39,14 +39,15 @@ pub enum ReplayError {
 #[derive(Debug, Default)]
 pub struct ReplayGuard {
     seen: BTreeSet<(UnixMs, u128)>,
-    /// The newest timestamp that has been evicted from `seen`. Messages at or before this time are rejected,
-    /// because they could be replays of evicted messages.
+    /// The newest timestamp that has been evicted from `seen`. Messages at or before this time are
+    /// rejected, because they could be replays of evicted messages.
     evicted_until: UnixMs,
 }
 
 impl ReplayGuard {
-    /// Accepts a message if its timestamp `at` is within the window and its `nonce` is new. The caller must
-    /// authenticate the message first, so that untrusted senders cannot fill the nonce history.
+    /// Accepts a message if its timestamp `at` is within the window and its `nonce` is new. The
+    /// caller must authenticate the message first, so that untrusted senders cannot fill the nonce
+    /// history.
     ///
     /// # Errors
     /// See [`ReplayError`].
@@ -112,7 +113,8 @@ mod tests {
     }
 
     proptest! {
-        /// Checks that no nonce is accepted twice, even if the clock jumps and messages arrive out of order.
+        /// Checks that no nonce is accepted twice, even if the clock jumps and messages arrive out
+        /// of order.
         #[test]
         fn no_nonce_is_accepted_twice(steps in proptest::collection::vec((0..90_000_u64, 0..60_000_u64, 0..3_u128), 1..200)) {
             let (mut guard, mut admitted) = (ReplayGuard::default(), BTreeSet::new());

@@ -1,8 +1,8 @@
 //! Cluster secrets and the keys derived from them.
 //!
-//! A secret is 32 random bytes, encoded as text. It is never used directly: a separate key is derived for
-//! each purpose with HKDF-SHA256 (RFC 5869). Invariant: secrets and keys never appear in `Debug` output or
-//! errors. A [`KeyId`] is safe to log.
+//! A secret is 32 random bytes, encoded as text. It is never used directly: a separate key is
+//! derived for each purpose with HKDF-SHA256 (RFC 5869). Invariant: secrets and keys never appear
+//! in `Debug` output or errors. A [`KeyId`] is safe to log.
 
 use std::fmt;
 
@@ -18,8 +18,8 @@ const SECRET_BYTES: usize = 32;
 /// Prefix of every secret, so that operators and secret scanners can recognize it.
 const PREFIX: &str = "shoal-secret-";
 const SALT: &[u8] = b"shoal cluster secret 1";
-/// Maximum number of secrets in a keyring. Rotation needs only two, and each additional secret increases the
-/// risk of a leak.
+/// Maximum number of secrets in a keyring. Rotation needs only two, and each additional secret
+/// increases the risk of a leak.
 const SECRETS_MAX: usize = 8;
 
 /// A cluster secret.
@@ -29,8 +29,8 @@ pub struct Secret([u8; SECRET_BYTES]);
 /// An error parsing a list of cluster secrets.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SecretError {
-    /// The given line is not a valid secret. The error message omits the line's text, because it might be a
-    /// real secret with a typo.
+    /// The given line is not a valid secret. The error message omits the line's text, because it
+    /// might be a real secret with a typo.
     #[error("line {0} is not a valid cluster secret; generate one with `shoal secret`")]
     InvalidLine(usize),
     /// The input contains only blank lines and comments.
@@ -119,8 +119,8 @@ impl fmt::Debug for Keys {
     }
 }
 
-/// The keys of all active secrets. The first secret is used to encrypt and sign, and all secrets are accepted
-/// for decryption and verification. A keyring is never empty.
+/// The keys of all active secrets. The first secret is used to encrypt and sign, and all secrets
+/// are accepted for decryption and verification. A keyring is never empty.
 #[derive(Debug)]
 pub struct Keyring(Vec<Keys>);
 
@@ -149,7 +149,8 @@ impl Keyring {
         &self.0[0]
     }
 
-    /// Returns the keys derived from the secret `id`, or `None` if the keyring does not contain that secret.
+    /// Returns the keys derived from the secret `id`, or `None` if the keyring does not contain
+    /// that secret.
     #[must_use]
     pub fn get(&self, id: KeyId) -> Option<&Keys> {
         self.0.iter().find(|keys| keys.id == id)
@@ -187,8 +188,8 @@ mod tests {
         assert!(keyring.get(Keys::derive(&secret(3)).id).is_none());
     }
 
-    /// Key derivation must not change, because nodes running different releases communicate during a rolling
-    /// upgrade.
+    /// Key derivation must not change, because nodes running different releases communicate during
+    /// a rolling upgrade.
     #[test]
     fn derived_keys_are_stable_across_releases() {
         let keys = Keys::derive(&Secret([7; 32]));

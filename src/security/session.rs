@@ -8,8 +8,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::signature::Hash;
 
-/// The details of a TLS connection. Used after a certificate reload to check whether the connection is still
-/// trusted.
+/// The details of a TLS connection. Used after a certificate reload to check whether the connection
+/// is still trusted.
 #[derive(Debug)]
 pub struct Session {
     channel: Hash,
@@ -23,7 +23,8 @@ pub struct Session {
 pub(super) struct PeerCertificate {
     /// The leaf certificate, followed by any intermediates.
     pub(super) chain: Vec<CertificateDer<'static>>,
-    /// The server name that the certificate was verified against. `None` if the remote end is the TLS client.
+    /// The server name that the certificate was verified against. `None` if the remote end is the
+    /// TLS client.
     pub(super) name: Option<ServerName<'static>>,
     pub(super) verified_at: UnixTime,
 }
@@ -61,8 +62,8 @@ impl Session {
         self.peer.is_some()
     }
 
-    /// Returns the TLS channel binding, a value that only the two ends of this connection can compute.
-    /// Including it in a signature makes the signature valid only on this connection.
+    /// Returns the TLS channel binding, a value that only the two ends of this connection can
+    /// compute. Including it in a signature makes the signature valid only on this connection.
     #[must_use]
     pub fn channel_binding(&self) -> &Hash {
         &self.channel

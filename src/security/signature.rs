@@ -1,8 +1,8 @@
-//! Signs and verifies HTTP requests with the cluster secret. This module also contains shared hashing
-//! helpers.
+//! Signs and verifies HTTP requests with the cluster secret. This module also contains shared
+//! hashing helpers.
 //!
-//! Signatures are HMAC-SHA256 (RFC 2104) and are verified in constant time. A signature covers the cluster
-//! name, target node, method, path, body and timestamp, and is accepted only once.
+//! Signatures are HMAC-SHA256 (RFC 2104) and are verified in constant time. A signature covers the
+//! cluster name, target node, method, path, body and timestamp, and is accepted only once.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -28,8 +28,8 @@ pub type Hash = [u8; HASH_BYTES];
 pub struct SignedRequest<'a> {
     /// The name of the target cluster.
     pub cluster: &'a str,
-    /// The target node. It is included in the signature so that an attacker cannot replay a captured request
-    /// against another node.
+    /// The target node. It is included in the signature so that an attacker cannot replay a
+    /// captured request against another node.
     pub node: &'a NodeId,
     /// The HTTP method.
     pub method: &'a str,
@@ -55,15 +55,15 @@ pub enum SignatureError {
         "invalid signature: check that the request was signed for this node and cluster, with the same method, path and body"
     )]
     Mismatch,
-    /// The request failed the replay check: its timestamp is out of range, or its nonce may have been used
-    /// before.
+    /// The request failed the replay check: its timestamp is out of range, or its nonce may have
+    /// been used before.
     #[error("{0}")]
     Stale(#[from] ReplayError),
 }
 
 impl SignedRequest<'_> {
-    /// Signs this request and `body`, and returns the value of the signature header. `now` is the current
-    /// Unix time. `nonce` must be unique.
+    /// Signs this request and `body`, and returns the value of the signature header. `now` is the
+    /// current Unix time. `nonce` must be unique.
     #[must_use]
     pub fn sign(self, keyring: &Keyring, body: &[u8], now: UnixMs, nonce: u128) -> String {
         let keys = keyring.first();
@@ -78,8 +78,8 @@ impl SignedRequest<'_> {
         )
     }
 
-    /// Verifies the signature header without reading the request body. Returns the hash that the body must
-    /// have. The caller must check the body against this hash.
+    /// Verifies the signature header without reading the request body. Returns the hash that the
+    /// body must have. The caller must check the body against this hash.
     ///
     /// # Errors
     /// See [`SignatureError`].

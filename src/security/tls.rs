@@ -1,9 +1,9 @@
 //! TLS with rustls: certificate loading, and the server and client handshakes.
 //!
-//! A node presents the same certificate to clients and peers. Invariant: a node connects only to peers whose
-//! certificate was issued by a trusted certificate authority (CA). A reload that removes a CA does not close
-//! existing connections. Callers must recheck each [`Session`] with [`Tls::accepts`] and close the connection
-//! if the check fails.
+//! A node presents the same certificate to clients and peers. Invariant: a node connects only to
+//! peers whose certificate was issued by a trusted certificate authority (CA). A reload that
+//! removes a CA does not close existing connections. Callers must recheck each [`Session`] with
+//! [`Tls::accepts`] and close the connection if the check fails.
 
 use std::io;
 use std::mem::{Discriminant, discriminant};
@@ -44,14 +44,15 @@ pub struct TlsConfig {
     pub key: PathBuf,
     /// PEM file with the CA certificates used to verify peers.
     pub ca: PathBuf,
-    /// PEM file with the CA certificates used to verify clients. If `None`, clients need no certificate.
+    /// PEM file with the CA certificates used to verify clients. If `None`, clients need no
+    /// certificate.
     pub client_ca: Option<PathBuf>,
     /// The name expected in every peer's certificate. Defaults to the peer's IP address.
     pub server_name: Option<ServerName<'static>>,
 }
 
-/// The category of a TLS handshake failure. Logging is rate-limited per category. The set of categories is
-/// small and fixed, so a remote host cannot make the rate limiter grow without bound.
+/// The category of a TLS handshake failure. Logging is rate-limited per category. The set of
+/// categories is small and fixed, so a remote host cannot make the rate limiter grow without bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct TlsFailure {
     kind: Option<Discriminant<rustls::Error>>,
@@ -115,11 +116,12 @@ impl Tls {
         })
     }
 
-    /// Reloads the certificates and returns a closure that activates them. This lets the caller postpone
-    /// activation until all of its other files have loaded successfully.
+    /// Reloads the certificates and returns a closure that activates them. This lets the caller
+    /// postpone activation until all of its other files have loaded successfully.
     ///
     /// # Errors
-    /// Fails if a file is unreadable, insecure or malformed. The current certificates then stay in effect.
+    /// Fails if a file is unreadable, insecure or malformed. The current certificates then stay in
+    /// effect.
     pub fn reload(&self) -> Result<impl FnOnce() + '_, FileError> {
         let state = TlsState::load(&self.config)?;
         Ok(move || {
@@ -159,8 +161,8 @@ impl Tls {
         Ok((Stream::Tls(Box::new(stream.into())), session))
     }
 
-    /// Returns whether the remote end's certificate is still trusted, based on the current CA certificates.
-    /// Returns `true` if the remote end presented no certificate.
+    /// Returns whether the remote end's certificate is still trusted, based on the current CA
+    /// certificates. Returns `true` if the remote end presented no certificate.
     #[must_use]
     pub fn accepts(&self, session: &Session) -> bool {
         let state = self.state.load();
@@ -170,8 +172,8 @@ impl Tls {
         let Some((certificate, intermediates)) = peer.chain.split_first() else {
             return false;
         };
-        // Verify the certificate as of the time of the original handshake. This check is only about whether
-        // the CA is still trusted, so a certificate that has since expired is accepted.
+        // Verify the certificate as of the time of the original handshake. This check is only about
+        // whether the CA is still trusted, so a certificate that has since expired is accepted.
         match (&peer.name, &state.clients) {
             (Some(name), _) => state
                 .peers
@@ -184,16 +186,16 @@ impl Tls {
         }
     }
 
-    /// Returns whether a session is still valid after a reload: this node's certificate has not changed since
-    /// the handshake, and the remote end's certificate is still trusted.
+    /// Returns whether a session is still valid after a reload: this node's certificate has not
+    /// changed since the handshake, and the remote end's certificate is still trusted.
     #[must_use]
     pub fn is_current(&self, session: &Session) -> bool {
         session.local_chain == self.state.load().chain && self.accepts(session)
     }
 
-    /// Returns the earliest expiry time of the node's certificate, its intermediates and the CA certificate.
-    /// If the CA file has several certificates, only the one that expires last counts. The others may be left
-    /// over from a CA rotation.
+    /// Returns the earliest expiry time of the node's certificate, its intermediates and the CA
+    /// certificate. If the CA file has several certificates, only the one that expires last counts.
+    /// The others may be left over from a CA rotation.
     #[must_use]
     pub fn expiry(&self) -> Option<UnixMs> {
         self.state.load().expiry
@@ -205,16 +207,16 @@ impl Tls {
         self.reloads.subscribe()
     }
 
-    /// Waits until the CA that issued the remote end's certificate is no longer trusted. Never completes if
-    /// the remote end presented no certificate.
+    /// Waits until the CA that issued the remote end's certificate is no longer trusted. Never
+    /// completes if the remote end presented no certificate.
     pub async fn until_untrusted(&self, session: &Session) {
         if session.peer.is_none() {
             return std::future::pending().await;
         }
         let mut reloads = self.reloads();
         while self.accepts(session) {
-            // `changed` fails only at shutdown, when the sender is dropped. The session is still trusted in
-            // that case, so never return.
+            // `changed` fails only at shutdown, when the sender is dropped. The session is still
+            // trusted in that case, so never return.
             if reloads.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -315,8 +317,9 @@ fn peer_verifier(path: &Path) -> Result<Arc<WebPkiServerVerifier>, FileError> {
 /// Builds a verifier for client certificates from the CA file at `path`.
 fn client_verifier(path: &Path) -> Result<Arc<dyn ClientCertVerifier>, FileError> {
     let roots = Arc::new(load_root_store(path)?);
-    // Allow the handshake to complete without a client certificate, because health probes do not present one.
-    // If a client has no certificate, any request other than a health probe is rejected later.
+    // Allow the handshake to complete without a client certificate, because health probes do not
+    // present one. If a client has no certificate, any request other than a health probe is
+    // rejected later.
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
         .allow_unauthenticated()
         .build();

@@ -1,9 +1,10 @@
 //! Access tokens: substitutes for an API key that only the issuing process accepts.
 //!
-//! A browser repeats a request on a new connection if the node dies, and another process may have taken the port by
-//! then. A token is useless to that process.
+//! A browser repeats a request on a new connection if the node dies, and another process may have
+//! taken the port by then. A token is useless to that process.
 //!
-//! Invariant: a token has the current rights of its API key, and none once it expires or that key is removed.
+//! Invariant: a token has the current rights of its API key, and none once it expires or that key
+//! is removed.
 
 use std::sync::{Arc, OnceLock};
 
@@ -16,19 +17,20 @@ use shoal_types::UptimeMs;
 use super::api_key::{ApiKeys, Grant};
 use super::signature::Hash;
 
-/// A token is this much of its API key's hash, its expiration time, and the HMAC-SHA256 of the whole hash and
-/// that time, in base64url.
+/// A token is this much of its API key's hash, its expiration time, and the HMAC-SHA256 of the
+/// whole hash and that time, in base64url.
 const PREFIX_BYTES: usize = 8;
 /// A working day, because the console has to ask the operator before it gets a new token.
 const LIFETIME_MS: u64 = 8 * 3_600_000;
 
-/// Issues and verifies access tokens. Its key is created with the first token, and never leaves the process.
+/// Issues and verifies access tokens. Its key is created with the first token, and never leaves the
+/// process.
 #[derive(Default)]
 pub struct TokenIssuer(OnceLock<hmac::Key>);
 
 impl TokenIssuer {
-    /// Returns a token for the API key of `grant`. If `grant` is that of a token, the new one expires with
-    /// it.
+    /// Returns a token for the API key of `grant`. If `grant` is that of a token, the new one
+    /// expires with it.
     pub fn issue(&self, grant: &Grant, now: UptimeMs, rng: &mut impl CryptoRng) -> String {
         let key = self.0.get_or_init(|| {
             let mut secret = Hash::default();
@@ -40,8 +42,8 @@ impl TokenIssuer {
         URL_SAFE_NO_PAD.encode([&grant.hash[..PREFIX_BYTES], &expires_at, tag.as_ref()].concat())
     }
 
-    /// Returns the permissions of `token`, or `None` unless it was issued here for one of `keys` and has not
-    /// expired.
+    /// Returns the permissions of `token`, or `None` unless it was issued here for one of `keys`
+    /// and has not expired.
     #[must_use]
     pub fn verify(&self, token: &str, keys: &ApiKeys, now: UptimeMs) -> Option<Arc<Grant>> {
         let token = URL_SAFE_NO_PAD.decode(token).ok()?;

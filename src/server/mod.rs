@@ -1,7 +1,7 @@
 //! Assembles a node from its components, and starts and stops it.
 //!
-//! This module creates no runtime or threads, and the caller supplies the clock and the random number
-//! generator. This allows tests to run several nodes in one process on a simulated network.
+//! This module creates no runtime or threads, and the caller supplies the clock and the random
+//! number generator. This allows tests to run several nodes in one process on a simulated network.
 
 mod example;
 mod port;
@@ -42,8 +42,8 @@ use crate::types::Protocols;
 #[doc(hidden)]
 pub use self::example::example;
 
-/// Number of ephemeral ports to try when the configured port is 0. Several attempts may be needed, because
-/// the port must be free for both TCP and UDP.
+/// Number of ephemeral ports to try when the configured port is 0. Several attempts may be needed,
+/// because the port must be free for both TCP and UDP.
 const PORT_ATTEMPTS: usize = 32;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -90,8 +90,8 @@ pub enum StartError {
     },
 }
 
-/// Binds TCP and UDP sockets to the node's address, and a TCP listener to each additional Redis port. If a
-/// port is 0, a free port is chosen. The node will run on `threads`.
+/// Binds TCP and UDP sockets to the node's address, and a TCP listener to each additional Redis
+/// port. If a port is 0, a free port is chosen. The node will run on `threads`.
 ///
 /// # Errors
 /// Fails if a port is in use or an address is not local to this machine.
@@ -394,13 +394,14 @@ impl Server {
         self.edge.set_access_log(enabled);
     }
 
-    /// Waits until the node needs to stop, because it was asked to leave the cluster or hit a fatal error.
+    /// Waits until the node needs to stop, because it was asked to leave the cluster or hit a fatal
+    /// error.
     pub async fn stop_requested(&self) -> Stop {
         self.edge.node.lifecycle().stop_requested().await
     }
 
-    /// Shuts down gracefully. The node keeps serving for `--stop-delay`. It then leaves the cluster,
-    /// transfers its entries to their new owners, and finishes in-flight requests.
+    /// Shuts down gracefully. The node keeps serving for `--stop-delay`. It then leaves the
+    /// cluster, transfers its entries to their new owners, and finishes in-flight requests.
     pub async fn shutdown(mut self) {
         self.edge.node.lifecycle().announce_stop();
         if !self.stop_delay.is_zero() {
@@ -419,8 +420,8 @@ impl Server {
         info!("stopped");
     }
 
-    /// Stops the node immediately, without leaving the cluster. Aborts all of the node's tasks, so that none
-    /// of them logs anything after the caller has logged the exit reason.
+    /// Stops the node immediately, without leaving the cluster. Aborts all of the node's tasks, so
+    /// that none of them logs anything after the caller has logged the exit reason.
     pub async fn abort(mut self) {
         self.serving.abort();
         self.tasks.shutdown().await;

@@ -1,8 +1,8 @@
-//! Serves HTTP and Redis on one port, by detecting the protocol from a connection's first line. This works
-//! because the client sends first in both protocols.
+//! Serves HTTP and Redis on one port, by detecting the protocol from a connection's first line.
+//! This works because the client sends first in both protocols.
 //!
-//! Invariant: anything that a browser can send is classified as HTTP, so a malicious web page cannot run
-//! Redis commands.
+//! Invariant: anything that a browser can send is classified as HTTP, so a malicious web page
+//! cannot run Redis commands.
 
 use std::io;
 
@@ -15,8 +15,8 @@ use crate::resp::Resp;
 use crate::runtime::SMALL_VALUE_BYTES;
 use crate::security;
 
-/// The size of the first read, which matches hyper's initial read size. With a smaller read, hyper would
-/// allocate a second buffer for the rest of the request.
+/// The size of the first read, which matches hyper's initial read size. With a smaller read, hyper
+/// would allocate a second buffer for the rest of the request.
 const READ_BYTES: usize = 8 << 10;
 
 /// Dispatches each connection to the HTTP or the Redis handler.
@@ -54,7 +54,8 @@ impl Protocol for SharedPort {
         if is_http {
             return self.http.serve(stream, caller, state).await;
         }
-        // Box the Redis handler's future so that HTTP connections do not have to allocate space for it.
+        // Box the Redis handler's future so that HTTP connections do not have to allocate space for
+        // it.
         Box::pin(self.resp.serve(stream, caller, state)).await
     }
 
@@ -67,13 +68,14 @@ impl Protocol for SharedPort {
     }
 }
 
-/// Returns whether a connection is HTTP, based on the bytes received so far (`first`). Returns `None` if more
-/// bytes are needed. `searched` is the number of leading bytes that are already known to contain no newline.
+/// Returns whether a connection is HTTP, based on the bytes received so far (`first`). Returns
+/// `None` if more bytes are needed. `searched` is the number of leading bytes that are already
+/// known to contain no newline.
 fn is_http(first: &[u8], searched: usize) -> Option<bool> {
     match *first.first()? {
         b'*' => return Some(false),
-        // The client is starting a TLS handshake on a plaintext port. Do not wait for a newline, which may
-        // never arrive. The HTTP handler rejects the connection immediately.
+        // The client is starting a TLS handshake on a plaintext port. Do not wait for a newline,
+        // which may never arrive. The HTTP handler rejects the connection immediately.
         security::FIRST_BYTE => return Some(true),
         _ => {}
     }
@@ -83,8 +85,9 @@ fn is_http(first: &[u8], searched: usize) -> Option<bool> {
                 .windows(6)
                 .any(|part| part == b" HTTP/"),
         ),
-        // The first line is too long to be valid, so stop waiting for a newline. If the second word looks
-        // like a URL path, treat the connection as HTTP so that the client gets a more useful error.
+        // The first line is too long to be valid, so stop waiting for a newline. If the second word
+        // looks like a URL path, treat the connection as HTTP so that the client gets a more useful
+        // error.
         None if first.len() > SMALL_VALUE_BYTES => Some(
             first
                 .split(|byte| *byte == b' ')

@@ -1,4 +1,5 @@
-//! Tests of a running node that hold one of its resources, which no client can do for a chosen time.
+//! Tests of a running node that hold one of its resources, which no client can do for a chosen
+//! time.
 
 use std::pin::pin;
 use std::sync::{Arc, mpsc};

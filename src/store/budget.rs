@@ -1,8 +1,8 @@
 //! The memory that all shards share, and the choice of the shard that evicts.
 //!
-//! A shard that needs room evicts its own oldest entry if that is about as old as the oldest of the store. Otherwise it
-//! exceeds the budget, and the writer evicts from the other shards once it has released its lock. Many expired entries in any
-//! shard go first.
+//! A shard that needs room evicts its own oldest entry if that is about as old as the oldest of the
+//! store. Otherwise it exceeds the budget, and the writer evicts from the other shards once it has
+//! released its lock. Many expired entries in any shard go first.
 //!
 //! Invariant: no thread holds the locks of two shards.
 
@@ -27,7 +27,8 @@ pub(super) struct Budget {
     pub(super) reads: Reads,
     /// Indexed by [`Usage`]. A shard adds its changes when it is unlocked.
     totals: [AtomicUsize; Usage::ALL.len()],
-    /// For each shard, a lower bound on the last use of its evictable entries, as [`Moment::as_ms`].
+    /// For each shard, a lower bound on the last use of its evictable entries, as
+    /// [`Moment::as_ms`].
     oldest: Box<[AtomicI64]>,
     /// For each shard, the uptime from which a sweep may be worthwhile.
     pub(super) sweep_at: Box<[AtomicU64]>,
@@ -82,7 +83,8 @@ impl Budget {
         }
     }
 
-    /// Notes a new evictable entry, and when to sweep its list. The caller must have locked the shard.
+    /// Notes a new evictable entry, and when to sweep its list. The caller must have locked the
+    /// shard.
     pub(super) fn note_use(&self, shard: usize, used_at: Moment, sweep_at: UptimeMs) {
         if sweep_at.0 < self.sweep_at[shard].load(Relaxed) {
             self.sweep_at[shard].store(sweep_at.0, Relaxed);
@@ -92,7 +94,8 @@ impl Budget {
         }
     }
 
-    /// Notes the last use of the entry that a shard would evict next. The caller must have locked the shard.
+    /// Notes the last use of the entry that a shard would evict next. The caller must have locked
+    /// the shard.
     pub(super) fn set_oldest(&self, shard: usize, used_at: Option<Moment>) {
         self.oldest[shard].store(used_at.map_or(NEVER, Moment::as_ms), Relaxed);
     }
@@ -129,8 +132,9 @@ impl Budget {
 }
 
 impl Store {
-    /// Does the evictions and the defragmentation that recent writes have left undone. Calls `evicted` with each shard
-    /// that may have [dropped](super::Shard::take_dropped) entries. The caller must not hold a shard's lock.
+    /// Does the evictions and the defragmentation that recent writes have left undone. Calls
+    /// `evicted` with each shard that may have [dropped](super::Shard::take_dropped) entries. The
+    /// caller must not hold a shard's lock.
     #[inline]
     pub fn finish_writes(&self, now: UptimeMs, evicted: impl Fn(usize)) {
         if self.budget.is_exceeded.load(Relaxed) {

@@ -1,12 +1,14 @@
-//! Makes room for large buffers outside the store: frames from other nodes, and values that are being copied in.
+//! Makes room for large buffers outside the store: frames from other nodes, and values that are
+//! being copied in.
 //!
-//! A node must be able to hold a few values of the maximum size at once, or two nodes that wait for each other's
-//! replication would deadlock. A small container cannot set that much aside. Whatever exceeds a fixed allowance
-//! therefore counts against the store's budget, as client buffers count against Redis' `maxmemory`.
+//! A node must be able to hold a few values of the maximum size at once, or two nodes that wait for
+//! each other's replication would deadlock. A small container cannot set that much aside. Whatever
+//! exceeds a fixed allowance therefore counts against the store's budget, as client buffers count
+//! against Redis' `maxmemory`.
 //!
-//! Some memory has no counter, such as a command's intermediate results, or an overwritten value that is still being
-//! sent. In a container, the store therefore also checks the resident memory, at each tick and before a large value
-//! is processed.
+//! Some memory has no counter, such as a command's intermediate results, or an overwritten value
+//! that is still being sent. In a container, the store therefore also checks the resident memory,
+//! at each tick and before a large value is processed.
 //!
 //! Invariant: buffers evict nothing while they fit in the allowance and the container.
 
@@ -23,9 +25,11 @@ const UNCOUNTED_COPY_BYTES: usize = 64 << 10;
 const KEPT_SHARE: usize = 4;
 /// Smaller values are processed without a check of the resident memory, which takes system calls.
 pub const MEASURED_BYTES_MIN: usize = 1 << 20;
-/// How many copies of a value may appear before the next check: two for a command, and one for a concurrent request.
+/// How many copies of a value may appear before the next check: two for a command, and one for a
+/// concurrent request.
 const COPIES_MAX: usize = 3;
-/// `1 / MARGIN_SHARE` of a container, up to a maximum, stays free for what is allocated between two checks.
+/// `1 / MARGIN_SHARE` of a container, up to a maximum, stays free for what is allocated between two
+/// checks.
 const MARGIN_SHARE: usize = 10;
 const MARGIN_BYTES_MAX: usize = 32 << 20;
 /// An allowance for the page tables and other kernel memory that count against a container's limit.
@@ -36,7 +40,8 @@ const KERNEL_BYTES: usize = 4 << 20;
 pub struct BufferLimits {
     /// How many bytes of buffers do not count against the budget.
     pub allowance_bytes: usize,
-    /// How many bytes of the budget are not available to non-evictable entries, so that buffers can displace them.
+    /// How many bytes of the budget are not available to non-evictable entries, so that buffers can
+    /// displace them.
     pub evictable_bytes: usize,
     /// The memory limit of the process, if it has one.
     pub container_bytes: Option<usize>,
@@ -100,8 +105,9 @@ impl Store {
         self.budget.buffers.shortage_bytes.store(0, Relaxed);
     }
 
-    /// Records that a buffer changes its size from `old_bytes` to `new_bytes`, and evicts the entries that no
-    /// longer fit. Call this before filling the buffer, and with a `new_bytes` of 0 after freeing it.
+    /// Records that a buffer changes its size from `old_bytes` to `new_bytes`, and evicts the
+    /// entries that no longer fit. Call this before filling the buffer, and with a `new_bytes` of 0
+    /// after freeing it.
     pub fn resize_buffer(&self, old_bytes: usize, new_bytes: usize, now: UptimeMs) {
         if new_bytes <= old_bytes {
             self.budget
@@ -125,7 +131,8 @@ impl Store {
         }
     }
 
-    /// Adjusts the budget so that `bytes` bytes of the container are free, or its margin if that is more.
+    /// Adjusts the budget so that `bytes` bytes of the container are free, or its margin if that is
+    /// more.
     pub(super) fn free_container(&self, bytes: usize, now: UptimeMs) {
         let container_bytes = self.budget.buffers.container_bytes.load(Relaxed);
         if container_bytes > 0
@@ -140,7 +147,8 @@ impl Store {
             let shortage = (self.bytes_max() + others + bytes).saturating_sub(container_bytes);
             let before = self.budget.buffers.shortage_bytes.swap(shortage, Relaxed);
             self.displace_entries(shortage.saturating_sub(before), now);
-            // Small entries return their memory only once it is defragmented, which can take a second.
+            // Small entries return their memory only once it is defragmented, which can take a
+            // second.
             let is_short = |resident| resident + KERNEL_BYTES + bytes > container_bytes;
             let can_help = || {
                 heap.resident_bytes().is_some_and(is_short)
@@ -161,8 +169,9 @@ impl Store {
         }
     }
 
-    /// Makes room for a copy of `bytes` bytes. Drop the result after locking the shard that will store the copy,
-    /// so that other threads always find it counted. The caller must not hold a shard's lock.
+    /// Makes room for a copy of `bytes` bytes. Drop the result after locking the shard that will
+    /// store the copy, so that other threads always find it counted. The caller must not hold a
+    /// shard's lock.
     pub fn reserve_copy(&self, bytes: usize, now: UptimeMs) -> Option<impl Drop> {
         (bytes > UNCOUNTED_COPY_BYTES).then(|| {
             self.resize_buffer(0, bytes, now);

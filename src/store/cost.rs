@@ -1,13 +1,15 @@
 //! Estimates the real memory cost of allocations and hash tables.
 //!
-//! The estimates follow the sizing rules of jemalloc and hashbrown. `benches/memory.rs` compares the
-//! estimates with measured resident memory. Invariant: an estimate is never lower than the actual cost.
+//! The estimates follow the sizing rules of jemalloc and hashbrown. `benches/memory.rs` compares
+//! the estimates with measured resident memory. Invariant: an estimate is never lower than the
+//! actual cost.
 
-/// Returns the memory that jemalloc 5.3, the global allocator, uses for an allocation of `len` bytes.
+/// Returns the memory that jemalloc 5.3, the global allocator, uses for an allocation of `len`
+/// bytes.
 ///
-/// Size classes are 16 bytes apart up to 128 bytes. Above that, there are four classes for each doubling in
-/// size. Allocations of 16 KiB or more get dedicated pages, which become resident only when written. Source:
-/// "size classes" in jemalloc(3).
+/// Size classes are 16 bytes apart up to 128 bytes. Above that, there are four classes for each
+/// doubling in size. Allocations of 16 KiB or more get dedicated pages, which become resident only
+/// when written. Source: "size classes" in jemalloc(3).
 pub const fn allocated(len: usize) -> usize {
     match len {
         0 => 0,
@@ -22,8 +24,8 @@ pub(super) const LARGE: usize = (14 << 10) + 1;
 
 /// Returns the number of buckets in a `hashbrown` table sized for `len` entries.
 ///
-/// hashbrown keeps one eighth of the buckets empty. In very small tables, it keeps one bucket empty. Source:
-/// `capacity_to_buckets` in `src/raw.rs` of hashbrown 0.17.
+/// hashbrown keeps one eighth of the buckets empty. In very small tables, it keeps one bucket
+/// empty. Source: `capacity_to_buckets` in `src/raw.rs` of hashbrown 0.17.
 pub(super) const fn buckets_for(len: usize) -> usize {
     match len {
         0 => 0,
@@ -44,8 +46,8 @@ pub(super) const fn capacity(buckets: usize) -> usize {
     }
 }
 
-/// Returns the size of a hash table in bytes. Each bucket needs two pointers and a control byte, and the
-/// table has 16 extra control bytes.
+/// Returns the size of a hash table in bytes. Each bucket needs two pointers and a control byte,
+/// and the table has 16 extra control bytes.
 pub(super) const fn table(buckets: usize) -> usize {
     match buckets {
         0 => 0,

@@ -1,10 +1,12 @@
 //! Defragments the heap by moving items to new allocations, like Redis' active defragmentation.
 //!
-//! The allocator keeps small allocations of one size in slabs, and one live allocation keeps a whole slab resident.
-//! When values of another size replace most entries, eviction alone therefore returns no memory.
+//! The allocator keeps small allocations of one size in slabs, and one live allocation keeps a
+//! whole slab resident. When values of another size replace most entries, eviction alone therefore
+//! returns no memory.
 //!
-//! A background task could not keep up with fast writers. As with the assists of Go's garbage collector, a thread
-//! that allocates while the heap is too large moves items in proportion to what it has allocated.
+//! A background task could not keep up with fast writers. As with the assists of Go's garbage
+//! collector, a thread that allocates while the heap is too large moves items in proportion to what
+//! it has allocated.
 //!
 //! Invariant: moving an item changes neither its entry nor its last-use time.
 
@@ -17,12 +19,14 @@ use shoal_types::Position;
 use super::shard::TABLES;
 use super::{Heap, Store};
 
-/// Fragmentation may take the unused part of the budget, and another `1 / TOLERATED_SHARE` of the budget.
+/// Fragmentation may take the unused part of the budget, and another `1 / TOLERATED_SHARE` of the
+/// budget.
 const TOLERATED_SHARE: usize = 32;
 /// Connections and requests leave about this much unused, which moving items cannot recover.
 const TOLERATED_BYTES_MIN: usize = 2 << 20;
-/// How many bytes are moved for each byte that is allocated. Most slabs become empty only at the end of a pass over
-/// all items, so the heap can grow by `1 / MOVES_PER_BYTE` of the budget until then.
+/// How many bytes are moved for each byte that is allocated. Most slabs become empty only at the
+/// end of a pass over all items, so the heap can grow by `1 / MOVES_PER_BYTE` of the budget until
+/// then.
 const MOVES_PER_BYTE: usize = 16;
 /// How much is allocated between two measurements of a fragmented heap.
 const CHECK_BYTES: usize = 64 << 10;
@@ -68,12 +72,14 @@ impl Defrag {
 }
 
 impl Store {
-    /// Enables defragmentation and [`Store::make_room`]. `heap` must describe the global allocator. Further calls have no effect.
+    /// Enables defragmentation and [`Store::make_room`]. `heap` must describe the global allocator.
+    /// Further calls have no effect.
     pub fn set_heap(&self, heap: &'static dyn Heap) {
         self.heap.get_or_init(|| heap);
     }
 
-    /// Does any defragmentation that is due for recent writes. The caller must not hold a shard's lock.
+    /// Does any defragmentation that is due for recent writes. The caller must not hold a shard's
+    /// lock.
     pub(super) fn defragment(&self) {
         let defrag = &*self.defrag;
         let Some(heap) = self.heap.get().filter(|_| defrag.is_due()) else {
@@ -86,7 +92,8 @@ impl Store {
         }
     }
 
-    /// Moves up to `due` bytes of items. Stops after the first step at which `is_needed` returns `false`.
+    /// Moves up to `due` bytes of items. Stops after the first step at which `is_needed` returns
+    /// `false`.
     pub(super) fn move_while(&self, heap: &dyn Heap, mut due: usize, is_needed: impl Fn() -> bool) {
         heap.pack(due, &mut || {
             loop {
@@ -114,7 +121,8 @@ impl Store {
         fragmented.saturating_sub(tolerated)
     }
 
-    /// Takes one step, unless the last one has moved more than was due. Returns how much of `due` is done.
+    /// Takes one step, unless the last one has moved more than was due. Returns how much of `due`
+    /// is done.
     fn move_items(&self, due: usize) -> usize {
         let mut cursor = self.defrag.cursor.lock();
         if cursor.ahead_bytes == 0 {

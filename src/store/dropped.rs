@@ -1,8 +1,9 @@
 //! The entries that a shard has dropped by itself. The caller replicates them as deletes.
 //!
-//! One large value can displace 100,000 small entries, and their deletes would take several times the memory that they
-//! free. Most of such a burst is therefore *deferred*: packed until the caller has room for it, or looks for the key.
-//! To the other replicas, that is the same as a later eviction.
+//! One large value can displace 100,000 small entries, and their deletes would take several times
+//! the memory that they free. Most of such a burst is therefore *deferred*: packed until the caller
+//! has room for it, or looks for the key. To the other replicas, that is the same as a later
+//! eviction.
 //!
 //! Invariant: a key is not reported if it has been put since it was dropped.
 
@@ -27,7 +28,8 @@ pub struct Dropped {
     pub key: Key,
     /// The entry's version.
     pub version: Version,
-    /// The time since its last use, in milliseconds: `u64::MAX` if it had expired, and 0 if it was too large.
+    /// The time since its last use, in milliseconds: `u64::MAX` if it had expired, and 0 if it was
+    /// too large.
     pub idle_ms: u64,
 }
 

@@ -1,6 +1,8 @@
-//! Flushes (prefix deletes), which hide a slot's entries at once and are forgotten when those have been freed.
+//! Flushes (prefix deletes), which hide a slot's entries at once and are forgotten when those have
+//! been freed.
 //!
-//! Invariant: a flush hides only entries that were stored before it, and they never become visible again.
+//! Invariant: a flush hides only entries that were stored before it, and they never become visible
+//! again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,9 +20,11 @@ const PENDING_MAX: usize = 16;
 #[derive(Default)]
 pub(super) struct Flushes {
     slots: BTreeMap<Slot, Pending>,
-    /// The scopes of the last flush. A client's flush reaches every slot, and they share one allocation.
+    /// The scopes of the last flush. A client's flush reaches every slot, and they share one
+    /// allocation.
     last_scopes: Arc<[Scope]>,
-    /// The slot that was last worked on. Slots take turns, so that frequent flushes starve none of them.
+    /// The slot that was last worked on. Slots take turns, so that frequent flushes starve none of
+    /// them.
     cursor: Option<Slot>,
 }
 
@@ -36,8 +40,8 @@ struct Flush {
 }
 
 impl Store {
-    /// Frees some flushed entries, which takes at most about a millisecond. Returns their number, or `None` if
-    /// no flush is pending.
+    /// Frees some flushed entries, which takes at most about a millisecond. Returns their number,
+    /// or `None` if no flush is pending.
     pub fn free_flushed(&self) -> Option<usize> {
         let first = self.flush_cursor.fetch_add(1, Relaxed) % self.shards();
         (first..self.shards()).chain(0..first).find_map(|number| {
@@ -50,7 +54,8 @@ impl Store {
 
 impl Shard {
     /// Hides the entries of `slot` that are in one of `scopes` and have a version below `version`.
-    /// [`Store::free_flushed`] frees them, unless so many flushes are pending that this call has to.
+    /// [`Store::free_flushed`] frees them, unless so many flushes are pending that this call has
+    /// to.
     pub fn flush(&mut self, slot: Slot, scopes: &Arc<[Scope]>, version: Version) {
         if self.slots.len(slot.index()) > 0 && self.flushes.add(slot, scopes, version) > PENDING_MAX
         {
@@ -126,7 +131,8 @@ impl Flushes {
         Some(pending.freed_until)
     }
 
-    /// Records that no flushed entry is left between `from` and `end`, or else the end of the shard.
+    /// Records that no flushed entry is left between `from` and `end`, or else the end of the
+    /// shard.
     fn record_freed(&mut self, from: Position, end: Option<Position>) {
         self.slots.retain(|slot, pending| {
             if pending.freed_until < from {

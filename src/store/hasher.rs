@@ -1,10 +1,10 @@
 //! The hash function for a shard's hash tables.
 //!
-//! It is optimized for short keys and uses one multiplication per 8 bytes. The initial state and the
-//! multiplier are secret, to prevent hash flooding by untrusted clients.
+//! It is optimized for short keys and uses one multiplication per 8 bytes. The initial state and
+//! the multiplier are secret, to prevent hash flooding by untrusted clients.
 //!
-//! The hasher also counts the keys it hashes. A rehash hashes every key in the table again, so callers can
-//! detect it by a jump in the count.
+//! The hasher also counts the keys it hashes. A rehash hashes every key in the table again, so
+//! callers can detect it by a jump in the count.
 //!
 //! Invariant: a key's hash depends only on the key and the seed.
 
@@ -57,8 +57,8 @@ pub(super) struct KeyHasher {
 }
 
 impl KeyHasher {
-    /// Mixes `word` into the state with a 128-bit multiplication, as in wyhash (Wang Yi 2019). XORing the two
-    /// halves of the product makes every input bit affect every state bit.
+    /// Mixes `word` into the state with a 128-bit multiplication, as in wyhash (Wang Yi 2019).
+    /// XORing the two halves of the product makes every input bit affect every state bit.
     #[inline]
     fn fold(&mut self, word: u64) {
         let product = u128::from(self.state ^ word) * u128::from(self.factor);
@@ -78,8 +78,8 @@ impl Hasher for KeyHasher {
         }
     }
 
-    /// Mixes a slice's length into the state. The `Hash` implementation for slices calls this method before
-    /// it writes the bytes.
+    /// Mixes a slice's length into the state. The `Hash` implementation for slices calls this
+    /// method before it writes the bytes.
     #[inline]
     fn write_usize(&mut self, length: usize) {
         self.state = self.state.wrapping_add(length as u64);
@@ -93,8 +93,9 @@ impl Hasher for KeyHasher {
 
     #[inline]
     fn finish(&self) -> u64 {
-        // Mix once more, because both the low and the high bits must be well distributed. The hash table
-        // selects the bucket from the low bits and stores the top seven bits in its control byte.
+        // Mix once more, because both the low and the high bits must be well distributed. The hash
+        // table selects the bucket from the low bits and stores the top seven bits in its control
+        // byte.
         self.state ^ self.state.rotate_right(23).wrapping_mul(self.factor)
     }
 }

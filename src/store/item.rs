@@ -1,8 +1,8 @@
 //! The compact in-memory layout of a key and its entry.
 //!
-//! An item is stored in its LRU list node, together with the fields that scans need: the slot, the expiration
-//! time and the time of the last use. A scan can therefore skip an item without reading more than its list
-//! node.
+//! An item is stored in its LRU list node, together with the fields that scans need: the slot, the
+//! expiration time and the time of the last use. A scan can therefore skip an item without reading
+//! more than its list node.
 //!
 //! The rest of a small item is a single allocation that contains the following fields, in order:
 //!
@@ -28,18 +28,19 @@ use shoal_types::{
 
 use super::cost;
 
-/// The maximum size of a value that is copied on read, in bytes. Larger values are reference-counted, so a
-/// read never copies much data while it holds the shard's lock.
+/// The maximum size of a value that is copied on read, in bytes. Larger values are
+/// reference-counted, so a read never copies much data while it holds the shard's lock.
 const SMALL_VALUE_BYTES_MAX: usize = 4096;
 
 /// A key and its entry.
 pub(super) struct Item {
     data: Data,
-    /// The expiration time, in milliseconds since this node started. [`UptimeMs::NEVER`] if the item has no
-    /// TTL.
+    /// The expiration time, in milliseconds since this node started. [`UptimeMs::NEVER`] if the
+    /// item has no TTL.
     expires_at: UptimeMs,
-    /// Three packed fields, from the highest bit to the lowest: `used_at`, `slot` and `reported_in`. This is
-    /// a `Cell` because items are the keys of an `LruCache`, which gives no mutable access to its keys.
+    /// Three packed fields, from the highest bit to the lowest: `used_at`, `slot` and
+    /// `reported_in`. This is a `Cell` because items are the keys of an `LruCache`, which gives no
+    /// mutable access to its keys.
     usage: Cell<i64>,
 }
 
@@ -58,8 +59,8 @@ const SLOT_SHIFT: u32 = u8::BITS;
 
 const _: () = assert!(1 << (USED_AT_SHIFT - SLOT_SHIFT) == Slot::COUNT);
 
-/// An entry that is too large for the packed layout. The value has its own allocation, which is shared with
-/// readers instead of being copied.
+/// An entry that is too large for the packed layout. The value has its own allocation, which is
+/// shared with readers instead of being copied.
 #[derive(Clone)]
 struct Large {
     key: Box<[u8]>,
@@ -93,8 +94,9 @@ const KIND_SHIFT: u32 = 13;
 const _: () = assert!(Key::STORED_BYTES_MAX <= KEY_LENGTH as usize);
 
 impl Item {
-    /// Creates an item. The key and value are copied, so that a slice of a network buffer does not keep the
-    /// whole buffer alive. A large value is kept without a copy if it `is_unshared`: its buffer holds nothing else.
+    /// Creates an item. The key and value are copied, so that a slice of a network buffer does not
+    /// keep the whole buffer alive. A large value is kept without a copy if it `is_unshared`: its
+    /// buffer holds nothing else.
     pub(super) fn new(key: &Key, entry: &Entry, is_unshared: bool, used_at: Moment) -> Item {
         let large = |value| {
             let entry = Entry {
@@ -162,8 +164,8 @@ impl Item {
         }
     }
 
-    /// Estimates how many bytes were allocated for this item, which replaces `older`. Two versions of a large
-    /// collection share most of their memory.
+    /// Estimates how many bytes were allocated for this item, which replaces `older`. Two versions
+    /// of a large collection share most of their memory.
     pub(super) fn allocated_beside(&self, older: Option<&Item>) -> usize {
         match older.filter(|older| older.tree().is_some() && self.tree().is_some()) {
             Some(older) => self.cost().saturating_sub(older.cost()) + Sequence::LEAF_BYTES_MAX,
@@ -171,10 +173,11 @@ impl Item {
         }
     }
 
-    /// Returns whether `entry`, which has that `cost`, may replace this one even in a full shard, as a counter update does.
+    /// Returns whether `entry`, which has that `cost`, may replace this one even in a full shard,
+    /// as a counter update does.
     ///
-    /// Removing a TTL adds to the memory that eviction cannot free. Adding one takes a few bytes, but makes the
-    /// entry evictable.
+    /// Removing a TTL adds to the memory that eviction cannot free. Adding one takes a few bytes,
+    /// but makes the entry evictable.
     pub(super) fn has_room_for(&self, entry: &Entry, cost: usize) -> bool {
         match (self.has_ttl(), entry.expiry.is_some()) {
             (true, false) => false,
@@ -208,7 +211,8 @@ impl Item {
         Slot::new(number).expect("a remainder should be less than its divisor")
     }
 
-    /// Computes the key's position in scan order from its slot and hash. This hashes the key on every call.
+    /// Computes the key's position in scan order from its slot and hash. This hashes the key on
+    /// every call.
     pub(super) fn position(&self) -> Position {
         Position::of(self.slot(), self.key())
     }
@@ -223,8 +227,8 @@ impl Item {
         self.usage.set(used_at.as_ms() << USED_AT_SHIFT | others);
     }
 
-    /// Returns the number of the last period in which the other owners were told that this item was used. To
-    /// limit traffic, they are told at most once per period; see [`super::reads`].
+    /// Returns the number of the last period in which the other owners were told that this item was
+    /// used. To limit traffic, they are told at most once per period; see [`super::reads`].
     pub(super) fn reported_in(&self) -> u8 {
         self.usage.get() as u8
     }
@@ -335,7 +339,8 @@ impl Large {
         Large::overhead(&self.key, &self.entry) + value
     }
 
-    /// Returns the cost of everything but the value. A Content-Type has two words of reference counts.
+    /// Returns the cost of everything but the value. A Content-Type has two words of reference
+    /// counts.
     fn overhead(key: &[u8], entry: &Entry) -> usize {
         let content_type = entry
             .content_type

@@ -1,16 +1,19 @@
 //! The node's in-memory store of entries, with a memory budget and LRU eviction.
 //!
-//! The store is sharded by slot. A caller [locks](Store::lock) a [`Shard`], and can then run several operations
-//! atomically. The store takes the current time as an argument, and applies writes in the order of the calls.
+//! The store is sharded by slot. A caller [locks](Store::lock) a [`Shard`], and can then run
+//! several operations atomically. The store takes the current time as an argument, and applies
+//! writes in the order of the calls.
 //!
 //! Invariants:
 //!
-//! - [`Store::bytes`] exceeds the budget only until [`Store::finish_writes`], or if non-evictable entries leave no room.
-//! - Every entry that the store drops by itself is reported by [`Shard::take_dropped`], so that the caller can
-//!   delete it at the other replicas.
+//! - [`Store::bytes`] exceeds the budget only until [`Store::finish_writes`], or if non-evictable
+//!   entries leave no room.
+//! - Every entry that the store drops by itself is reported by [`Shard::take_dropped`], so that the
+//!   caller can delete it at the other replicas.
 //!
-//! Memory accounting includes allocator overhead, so that resident memory stays close to the budget; see
-//! `store/cost.rs` and `store/defrag.rs`. Large buffers can displace entries; see `store/buffers.rs`.
+//! Memory accounting includes allocator overhead, so that resident memory stays close to the
+//! budget; see `store/cost.rs` and `store/defrag.rs`. Large buffers can displace entries; see
+//! `store/buffers.rs`.
 
 #![forbid(unsafe_code)]
 
@@ -56,7 +59,8 @@ pub use self::scan::Listed;
 pub use self::shard::Shard;
 pub use self::table::Sweep;
 
-/// Which entries a full store evicts. The names and meanings are those of Redis' `maxmemory-policy`.
+/// Which entries a full store evicts. The names and meanings are those of Redis'
+/// `maxmemory-policy`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EvictionPolicy {
     /// Evicts the least recently used entries.
@@ -89,13 +93,13 @@ impl FromStr for EvictionPolicy {
 /// The configuration of a [`Store`].
 #[derive(Clone, Copy, Debug)]
 pub struct StoreConfig {
-    /// The memory budget in bytes. It covers keys, values, hash tables and allocator overhead, but not the
-    /// rest of the process.
+    /// The memory budget in bytes. It covers keys, values, hash tables and allocator overhead, but
+    /// not the rest of the process.
     pub memory_bytes_max: usize,
     /// The maximum size of a string in bytes. A higher limit results in fewer shards.
     pub value_bytes_max: usize,
-    /// The random seed for the hash tables. It is secret, so that untrusted clients cannot choose keys that
-    /// collide. Each process uses a new seed.
+    /// The random seed for the hash tables. It is secret, so that untrusted clients cannot choose
+    /// keys that collide. Each process uses a new seed.
     pub hash_seed: u64,
     /// Which entries the store evicts when it is full.
     pub policy: EvictionPolicy,
@@ -104,9 +108,9 @@ pub struct StoreConfig {
 impl StoreConfig {
     /// Returns a configuration that keeps the store's *resident* memory near `resident_bytes_max`.
     ///
-    /// The store's budget is 15/16 of `resident_bytes_max`. The rest allows for heap fragmentation caused by
-    /// short-lived request buffers. The ratio was measured with `benches/memory.rs`, which fills real nodes
-    /// over HTTP.
+    /// The store's budget is 15/16 of `resident_bytes_max`. The rest allows for heap fragmentation
+    /// caused by short-lived request buffers. The ratio was measured with `benches/memory.rs`,
+    /// which fills real nodes over HTTP.
     #[must_use]
     pub fn for_resident(
         resident_bytes_max: usize,
@@ -138,12 +142,12 @@ pub struct Store {
     flush_cursor: AtomicUsize,
 }
 
-/// The store limits the number of shards so that it holds this many entries of the maximum size for each. All
-/// shards can be copying one at the same time.
+/// The store limits the number of shards so that it holds this many entries of the maximum size for
+/// each. All shards can be copying one at the same time.
 const ENTRIES_PER_SHARD_MIN: usize = 5;
 
-/// The maximum number of shards. More shards would barely reduce lock contention, and each shard adds a hash
-/// table that may be half empty.
+/// The maximum number of shards. More shards would barely reduce lock contention, and each shard
+/// adds a hash table that may be half empty.
 const SHARDS_MAX: usize = 36;
 /// How much the budget shrinks in one step. Evicting this much takes about a millisecond.
 const SHRINK_STEP_BYTES: usize = 128 << 10;
@@ -206,8 +210,8 @@ impl Store {
         slots_of(shard, self.shards())
     }
 
-    /// Locks a shard. Most other methods of the store lock shards too, so drop the guard before calling them.
-    /// After a [`Shard::put`], then call [`Store::finish_writes`].
+    /// Locks a shard. Most other methods of the store lock shards too, so drop the guard before
+    /// calling them. After a [`Shard::put`], then call [`Store::finish_writes`].
     pub fn lock(&self, shard: usize) -> ShardGuard<'_> {
         self.shards[shard].lock()
     }
@@ -237,13 +241,15 @@ impl Store {
         self.policy
     }
 
-    /// Returns the number of entries, including expired and flushed ones that have not been freed yet.
+    /// Returns the number of entries, including expired and flushed ones that have not been freed
+    /// yet.
     pub fn len(&self) -> usize {
         self.shards.iter().map(|shard| shard.lock().len()).sum()
     }
 
-    /// Returns the size to which clients may grow a collection: an eighth of the resident memory, or that of a string. The
-    /// store takes a larger one, because another replica can have more memory.
+    /// Returns the size to which clients may grow a collection: an eighth of the resident memory,
+    /// or that of a string. The store takes a larger one, because another replica can have more
+    /// memory.
     pub fn collection_bytes_max(&self) -> usize {
         self.value_bytes_max.max(self.bytes_max() / 15 * 2)
     }
@@ -268,14 +274,16 @@ impl Store {
         self.bytes_max.load(Ordering::Relaxed)
     }
 
-    /// Changes the memory budget; see [`StoreConfig::memory_bytes_max`]. Call [`Store::resize`] to apply it.
+    /// Changes the memory budget; see [`StoreConfig::memory_bytes_max`]. Call [`Store::resize`] to
+    /// apply it.
     pub fn set_bytes_max(&self, bytes_max: usize) {
         self.bytes_max
             .store(bytes_max.max(self.bytes_min), Ordering::Relaxed);
         self.defrag.reset_headroom();
     }
 
-    /// Takes one step toward a new memory budget, and evicts what no longer fits. Returns `false` if none is left.
+    /// Takes one step toward a new memory budget, and evicts what no longer fits. Returns `false`
+    /// if none is left.
     pub fn resize(&self, now: UptimeMs) -> bool {
         self.defragment();
         let old = self.budget.bytes_max();
@@ -290,7 +298,8 @@ impl Store {
     }
 }
 
-/// Returns the memory that an entry takes in a store, in bytes, with a generous share of a hash table.
+/// Returns the memory that an entry takes in a store, in bytes, with a generous share of a hash
+/// table.
 pub fn cost_of(key: &Key, entry: &Entry) -> usize {
     Item::cost_of(key, entry) + cost::TABLE_BYTES_PER_ITEM
 }

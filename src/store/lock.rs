@@ -1,6 +1,7 @@
 //! The lock of a shard.
 //!
-//! Invariant: a large collection, which has thousands of allocations, is never freed while its shard is locked.
+//! Invariant: a large collection, which has thousands of allocations, is never freed while its
+//! shard is locked.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;

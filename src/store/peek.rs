@@ -1,9 +1,9 @@
 //! Reads an item without changing the LRU order.
 //!
-//! Items are stored as the keys of the `LruCache`, and the `lru` crate cannot return a stored key without
-//! marking it as most recently used. As a workaround, this module calls `contains`, which leaves the order
-//! unchanged, with a [`Reader`] as the lookup key. The reader's `eq` method receives the stored item and
-//! reads it.
+//! Items are stored as the keys of the `LruCache`, and the `lru` crate cannot return a stored key
+//! without marking it as most recently used. As a workaround, this module calls `contains`, which
+//! leaves the order unchanged, with a [`Reader`] as the lookup key. The reader's `eq` method
+//! receives the stored item and reads it.
 //!
 //! Invariant: a reader compares equal only to the item that has the same key.
 
@@ -33,8 +33,8 @@ pub(super) fn peek<R>(
     reader.result.into_inner()
 }
 
-/// A lookup key that only loads its item into the CPU's cache. It is hashed beforehand and equal to no item, which
-/// makes the lookup so short that the CPU runs several at once.
+/// A lookup key that only loads its item into the CPU's cache. It is hashed beforehand and equal to
+/// no item, which makes the lookup so short that the CPU runs several at once.
 #[derive(Eq)]
 pub(super) struct Hint(u64);
 

@@ -1,9 +1,11 @@
 //! Estimates how much memory each key prefix takes.
 //!
-//! Entries are sampled systematically, with a probability in proportion to their size (Madow 1949, "On the Theory of
-//! Systematic Sampling, II"), so a few large values are found as surely as many small ones.
+//! Entries are sampled systematically, with a probability in proportion to their size (Madow 1949,
+//! "On the Theory of Systematic Sampling, II"), so a few large values are found as surely as many
+//! small ones.
 //!
-//! Invariant: the time and the memory of an estimate are bounded, however many entries the store has.
+//! Invariant: the time and the memory of an estimate are bounded, however many entries the store
+//! has.
 
 use std::collections::BTreeMap;
 
@@ -32,8 +34,8 @@ pub struct PrefixUsage {
 }
 
 impl Store {
-    /// Groups the keys that start with `parent`, in any database, by their next part. Those that have no further
-    /// separator are listed under `parent` itself.
+    /// Groups the keys that start with `parent`, in any database, by their next part. Those that
+    /// have no further separator are listed under `parent` itself.
     pub fn usage_by_prefix(&self, parent: &[u8], now: UptimeMs) -> BTreeMap<Vec<u8>, PrefixUsage> {
         self.usage_by(|key| prefix(key, parent), now)
     }
@@ -74,10 +76,12 @@ impl Store {
     }
 }
 
-/// Returns `key` up to the end of the part after `parent`, or `None` if it does not start with `parent`.
+/// Returns `key` up to the end of the part after `parent`, or `None` if it does not start with
+/// `parent`.
 fn prefix<'a>(key: &'a [u8], parent: &[u8]) -> Option<&'a [u8]> {
     let rest = key.strip_prefix(parent)?;
-    // Django's keys start with `:1:`, which says nothing about them. After a name, a number is an ID.
+    // Django's keys start with `:1:`, which says nothing about them. After a name, a number is an
+    // ID.
     let is_filler = |byte: &&u8| parent.is_empty() && !byte.is_ascii_alphabetic();
     let skipped = rest
         .iter()

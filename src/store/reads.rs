@@ -1,11 +1,12 @@
-//! Decides which reads the node reports to a key's other replicas, so that all of them keep a similar LRU order.
+//! Decides which reads the node reports to a key's other replicas, so that all of them keep a
+//! similar LRU order.
 //!
-//! To limit traffic, time is divided into *reporting periods*, and a key is reported at most once per period.
-//! The key's last-use time on other owners therefore lags by at most one period.
+//! To limit traffic, time is divided into *reporting periods*, and a key is reported at most once
+//! per period. The key's last-use time on other owners therefore lags by at most one period.
 //!
-//! A period ends once the bytes written add up to an eighth of the store's capacity. An unused key is evicted
-//! when new writes have filled the whole store, which takes about eight periods. A lag of one period
-//! therefore has little effect on eviction.
+//! A period ends once the bytes written add up to an eighth of the store's capacity. An unused key
+//! is evicted when new writes have filled the whole store, which takes about eight periods. A lag
+//! of one period therefore has little effect on eviction.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize};
@@ -15,11 +16,11 @@ use shoal_types::{UptimeMs, is_injected};
 use super::item::Item;
 
 const PERIODS_PER_TURNOVER: usize = 8;
-/// The maximum length of a reporting period. Without this limit, a period would never end under a read-only
-/// workload, and each key would be reported only once.
+/// The maximum length of a reporting period. Without this limit, a period would never end under a
+/// read-only workload, and each key would be reported only once.
 ///
-/// LRU order matters even without writes: if a node fails, the other nodes take over its keys and may have to
-/// evict entries to make room.
+/// LRU order matters even without writes: if a node fails, the other nodes take over its keys and
+/// may have to evict entries to make room.
 const PERIOD_MS_MAX: u64 = 60_000;
 
 #[derive(Default)]
@@ -37,8 +38,8 @@ impl Reads {
         is_due && !is_injected("unshared-reads")
     }
 
-    /// Stops reporting reads of `item` until the next reporting period. Called when the other owners already
-    /// know that the key is in use, or are about to be told.
+    /// Stops reporting reads of `item` until the next reporting period. Called when the other
+    /// owners already know that the key is in use, or are about to be told.
     pub(super) fn record_shared(&self, item: &Item) {
         item.set_reported_in(self.period.load(Relaxed));
     }
@@ -48,11 +49,12 @@ impl Reads {
         item.set_reported_in(self.period.load(Relaxed).wrapping_sub(1));
     }
 
-    /// Adds `bytes` to the bytes written in this reporting period, and starts a new period if enough bytes
-    /// were written or enough time has passed. `capacity` is the store's memory for evictable entries, in
-    /// bytes.
+    /// Adds `bytes` to the bytes written in this reporting period, and starts a new period if
+    /// enough bytes were written or enough time has passed. `capacity` is the store's memory for
+    /// evictable entries, in bytes.
     pub(super) fn advance(&self, bytes: usize, capacity: usize, now: UptimeMs) {
-        // A race only moves the end of a period, and an atomic addition would wait for the cache misses of the write.
+        // A race only moves the end of a period, and an atomic addition would wait for the cache
+        // misses of the write.
         let written_bytes = self.written_bytes.load(Relaxed) + bytes;
         self.written_bytes.store(written_bytes, Relaxed);
         if written_bytes > capacity / PERIODS_PER_TURNOVER

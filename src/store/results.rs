@@ -7,7 +7,8 @@ use super::item::Item;
 /// What a store has done over some time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
-    /// The live entries that were evicted, by this store or by [`Shard::evict`](super::Shard::evict).
+    /// The live entries that were evicted, by this store or by
+    /// [`Shard::evict`](super::Shard::evict).
     pub evicted: Evicted,
     /// The number of expired entries that were dropped or removed.
     pub expirations: usize,
@@ -63,7 +64,8 @@ pub enum StoreError {
     /// The value exceeds the size limit, or the entry would not fit in an empty shard.
     #[error("entry too large: {bytes} bytes (limit {bytes_max})")]
     TooLarge {
-        /// The size that exceeded the limit, in bytes: either the value's length or the entry's total size.
+        /// The size that exceeded the limit, in bytes: either the value's length or the entry's
+        /// total size.
         bytes: usize,
         /// The limit that was exceeded, in bytes.
         bytes_max: usize,

@@ -1,7 +1,8 @@
 //! Scans the store by slot, to list and count keys and to copy entries to other nodes.
 //!
-//! A scan is not a snapshot: it releases the shard's lock after each LRU list, to keep lock hold times under
-//! a millisecond. Invariant: a key that has a value throughout a scan is visited exactly once.
+//! A scan is not a snapshot: it releases the shard's lock after each LRU list, to keep lock hold
+//! times under a millisecond. Invariant: a key that has a value throughout a scan is visited
+//! exactly once.
 
 use shoal_types::{Database, Filter, Key, Position, Slot, SlotSet, UptimeMs, Version};
 
@@ -21,10 +22,11 @@ pub struct Listed {
 }
 
 impl Store {
-    /// Returns, for each database, its number of entries in `slots` and the number of those with a TTL, without
-    /// scanning. The counts include expired entries that have not been freed.
+    /// Returns, for each database, its number of entries in `slots` and the number of those with a
+    /// TTL, without scanning. The counts include expired entries that have not been freed.
     ///
-    /// Returns `None` while flushed entries of `slots` wait to be freed, because the counts still include them.
+    /// Returns `None` while flushed entries of `slots` wait to be freed, because the counts still
+    /// include them.
     pub fn totals(&self, slots: &SlotSet) -> Option<[[u64; 2]; Database::COUNT as usize]> {
         let mut totals = [[0; 2]; Database::COUNT as usize];
         for shard in &self.shards {
@@ -37,8 +39,8 @@ impl Store {
         Some(totals)
     }
 
-    /// Calls `read` for each slot and yields the results. The iterator keeps a shard locked until it moves on
-    /// to another shard or is dropped.
+    /// Calls `read` for each slot and yields the results. The iterator keeps a shard locked until
+    /// it moves on to another shard or is dropped.
     fn map_slots<T>(
         &self,
         slots: impl Iterator<Item = Slot>,
@@ -57,9 +59,9 @@ impl Store {
         })
     }
 
-    /// Returns the end position for a scan of `slots` from `first`, chosen so that the scan covers at least
-    /// `entries` entries. Only whole slots are counted, so the result is always the start of a slot. Returns
-    /// `None` if the scan would reach the end of the keyspace.
+    /// Returns the end position for a scan of `slots` from `first`, chosen so that the scan covers
+    /// at least `entries` entries. Only whole slots are counted, so the result is always the start
+    /// of a slot. Returns `None` if the scan would reach the end of the keyspace.
     pub fn position_after(
         &self,
         first: Position,
@@ -75,12 +77,12 @@ impl Store {
         Position::first_of(last.index() + 1)
     }
 
-    /// Runs one step of a key scan, from `first` up to at most `end`, and returns the position for the next
-    /// step. Each step scans one LRU list.
+    /// Runs one step of a key scan, from `first` up to at most `end`, and returns the position for
+    /// the next step. Each step scans one LRU list.
     ///
-    /// Calls `visitor` with the position and key of each live entry that matches `filter`, ignoring the
-    /// filter's glob pattern. The caller must match the pattern afterwards, because pattern matching is too
-    /// slow to run under the shard's lock.
+    /// Calls `visitor` with the position and key of each live entry that matches `filter`, ignoring
+    /// the filter's glob pattern. The caller must match the pattern afterwards, because pattern
+    /// matching is too slow to run under the shard's lock.
     pub fn keys_at(
         &self,
         (first, end): (Position, Option<Position>),
@@ -99,7 +101,8 @@ impl Store {
         })
     }
 
-    /// Calls `visitor` on the entries of one in `stride` LRU lists, including those that have expired.
+    /// Calls `visitor` on the entries of one in `stride` LRU lists, including those that have
+    /// expired.
     pub(super) fn visit_lists(&self, stride: usize, mut visitor: impl FnMut(&Item)) {
         let slots = &Slot::all().collect();
         let mut at = Some(Position::START);
@@ -117,8 +120,8 @@ impl Store {
         }
     }
 
-    /// Runs one step of a scan: calls `visitor` on the items of `slots` in one LRU list per table, skipping
-    /// flushed items. Returns the position for the next step.
+    /// Runs one step of a scan: calls `visitor` on the items of `slots` in one LRU list per table,
+    /// skipping flushed items. Returns the position for the next step.
     fn visit(
         &self,
         slots: &SlotSet,
@@ -138,8 +141,8 @@ impl Store {
         end?.next_in(slots)
     }
 
-    /// Returns the `count` keys with the largest values, and their value lengths. This scans every shard in
-    /// turn.
+    /// Returns the `count` keys with the largest values, and their value lengths. This scans every
+    /// shard in turn.
     pub fn largest(&self, count: usize, now: UptimeMs) -> Vec<(Key, usize)> {
         let mut largest: Vec<(usize, Box<[u8]>)> = Vec::new();
         for shard in &self.shards {
@@ -162,8 +165,8 @@ impl Store {
 }
 
 impl Shard {
-    /// Lists the live entries of one slot, from `from` to the end of its LRU lists, sorted by position. Also returns
-    /// the position at which the slot continues, if it does.
+    /// Lists the live entries of one slot, from `from` to the end of its LRU lists, sorted by
+    /// position. Also returns the position at which the slot continues, if it does.
     pub fn page(&self, from: Position, now: UptimeMs) -> (Vec<Listed>, Option<Position>) {
         if self.slots.len(from.slot()) == 0 {
             return (Vec::new(), None);
@@ -182,8 +185,8 @@ impl Shard {
         (page, next)
     }
 
-    /// Removes the entries of one slot, live or expired, that `keep` rejects, from `from` up to but excluding `end`.
-    /// `None` stands for the end of the slot. They are not reported as dropped.
+    /// Removes the entries of one slot, live or expired, that `keep` rejects, from `from` up to but
+    /// excluding `end`. `None` stands for the end of the slot. They are not reported as dropped.
     pub fn retain(
         &mut self,
         from: Position,
@@ -210,7 +213,8 @@ impl Shard {
             .filter(|next| next.slot() == position.slot())
     }
 
-    /// Returns the unflushed items of the wanted slots from `first` to `end`, in the LRU lists that cover `first`.
+    /// Returns the unflushed items of the wanted slots from `first` to `end`, in the LRU lists that
+    /// cover `first`.
     fn items(
         &self,
         first: Position,
@@ -227,8 +231,8 @@ impl Shard {
     }
 }
 
-/// Returns whether an item is at or after `first`, and before `end`. Computing its position requires hashing its
-/// key, so that is done only in the first and last slots of the range.
+/// Returns whether an item is at or after `first`, and before `end`. Computing its position
+/// requires hashing its key, so that is done only in the first and last slots of the range.
 fn is_between(item: &Item, first: Position, end: Option<Position>) -> bool {
     let slot = item.slot().index();
     let last_slot = end.map_or(usize::MAX, Position::slot);

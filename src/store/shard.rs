@@ -4,7 +4,8 @@
 //!
 //! - A key has at most one entry.
 //! - Lookups hide expired and flushed entries, whether or not their memory has been freed.
-//! - Every entry that the shard drops by itself is reported by [`Shard::take_dropped`], unless it was flushed.
+//! - Every entry that the shard drops by itself is reported by [`Shard::take_dropped`], unless it
+//!   was flushed.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,12 +24,13 @@ use super::slots::Slots;
 use super::table::{Sweep, Table};
 use super::{Dropped, EvictionPolicy, Statistics, StoreConfig, StoreError};
 
-/// The store reserves `1 / HEADROOM_SHARE` of its budget as headroom, which clients cannot fill with
-/// non-evictable entries. Primaries keep replicating writes until they learn that the store is overfull, and
-/// the headroom leaves space for those writes.
+/// The store reserves `1 / HEADROOM_SHARE` of its budget as headroom, which clients cannot fill
+/// with non-evictable entries. Primaries keep replicating writes until they learn that the store is
+/// overfull, and the headroom leaves space for those writes.
 const HEADROOM_SHARE: usize = 16;
-/// A last use that is at most this many milliseconds ago is rounded up to now. Transfers always arrive slightly
-/// late, so their exact times would put the LRU lists out of order and force frequent sorting.
+/// A last use that is at most this many milliseconds ago is rounded up to now. Transfers always
+/// arrive slightly late, so their exact times would put the LRU lists out of order and force
+/// frequent sorting.
 const RECENT_MS: u64 = 250;
 /// How long an expired entry waits for its primary's delete before a sweep drops it.
 const EXPIRY_GRACE_MS: u64 = 2000;
@@ -39,8 +41,8 @@ const EVICTABLE: usize = 0;
 const PROTECTED: usize = 1;
 pub(super) const TABLES: usize = 2;
 
-/// The entries of a range of slots; see [`Store::lock`](super::Store::lock). Every key, slot and position that is
-/// passed to a shard must be in that range.
+/// The entries of a range of slots; see [`Store::lock`](super::Store::lock). Every key, slot and
+/// position that is passed to a shard must be in that range.
 pub struct Shard {
     pub(super) tables: [Table; TABLES],
     pub(super) slots: Slots,
@@ -95,14 +97,15 @@ impl Shard {
 
     /// Sets whether this node is the primary of `slot`, which at first it is not.
     ///
-    /// In a primary slot, lookups and sweeps drop the expired entries that they find. Elsewhere, those wait for the
-    /// primary's delete, and only a sweep that finds one two seconds after its expiration drops it.
+    /// In a primary slot, lookups and sweeps drop the expired entries that they find. Elsewhere,
+    /// those wait for the primary's delete, and only a sweep that finds one two seconds after its
+    /// expiration drops it.
     pub fn set_primary(&mut self, slot: Slot, is_primary: bool) {
         self.slots.set_primary(slot, is_primary);
     }
 
-    /// Looks up a live entry for a client, and marks it as most recently used. Also returns whether to report
-    /// this use to the other replicas; see `store/reads.rs`.
+    /// Looks up a live entry for a client, and marks it as most recently used. Also returns whether
+    /// to report this use to the other replicas; see `store/reads.rs`.
     pub fn get(&mut self, key: &Key, now: UptimeMs) -> Option<(Entry, bool)> {
         let found = self.tables.iter_mut().find_map(|table| table.get(key, now));
         let item = found.filter(|item| !self.flushes.hides(item))?;
@@ -118,14 +121,15 @@ impl Shard {
         self.read_live(key, now, Item::to_entry)
     }
 
-    /// Loads the entries and counters of a few keys into the CPU's cache, so that their misses overlap.
+    /// Loads the entries and counters of a few keys into the CPU's cache, so that their misses
+    /// overlap.
     pub fn prefetch(&self, keys: &[&Key]) {
         keys.iter().for_each(|key| self.slots.prefetch(key));
         self.tables.iter().for_each(|table| table.prefetch(keys));
     }
 
-    /// Returns how many bytes were put since the shard was locked. [`Store::finish_writes`](super::Store::finish_writes)
-    /// may still have to make room for them.
+    /// Returns how many bytes were put since the shard was locked.
+    /// [`Store::finish_writes`](super::Store::finish_writes) may still have to make room for them.
     #[inline]
     pub fn grown_bytes(&self) -> usize {
         self.grown_bytes
@@ -161,15 +165,17 @@ impl Shard {
         self.reserved_bytes = bytes;
     }
 
-    /// Sets the memory of the entries that have arrived only in part. They displace others like whole ones.
+    /// Sets the memory of the entries that have arrived only in part. They displace others like
+    /// whole ones.
     pub fn set_partial(&mut self, bytes: usize) {
         let grown_bytes = bytes.saturating_sub(std::mem::replace(&mut self.partial_bytes, bytes));
         self.grown_bytes += grown_bytes;
         self.needs_others |= grown_bytes > 0;
     }
 
-    /// Checks the writes of one client request before the primary orders them. Returns whether they add data.
-    /// Under `allkeys-lru`, every write does. Otherwise, one that fits in place of the key's entry does not.
+    /// Checks the writes of one client request before the primary orders them. Returns whether they
+    /// add data. Under `allkeys-lru`, every write does. Otherwise, one that fits in place of the
+    /// key's entry does not.
     ///
     /// # Errors
     /// - [`StoreError::TooLarge`] if an entry exceeds a size limit.
@@ -202,13 +208,14 @@ impl Shard {
         }
     }
 
-    /// Replaces the key's entry, whatever its version, and evicts others as needed. If nothing is left to evict,
-    /// the store exceeds its budget.
+    /// Replaces the key's entry, whatever its version, and evicts others as needed. If nothing is
+    /// left to evict, the store exceeds its budget.
     ///
-    /// `is_unshared` says that the value's buffer holds nothing else, so that it can be kept without a copy.
-    /// `used_at` is `now`, except for a transferred entry.
+    /// `is_unshared` says that the value's buffer holds nothing else, so that it can be kept
+    /// without a copy. `used_at` is `now`, except for a transferred entry.
     ///
-    /// An entry that is too large, or a transferred one that would be the next to be evicted, is dropped at once.
+    /// An entry that is too large, or a transferred one that would be the next to be evicted, is
+    /// dropped at once.
     pub fn put(
         &mut self,
         key: &Key,
@@ -257,7 +264,8 @@ impl Shard {
         }
     }
 
-    /// Like [`Shard::remove`], but a live entry counts as an eviction, and a deferred report of the key is withdrawn.
+    /// Like [`Shard::remove`], but a live entry counts as an eviction, and a deferred report of the
+    /// key is withdrawn.
     pub fn evict(&mut self, key: &Key, now: UptimeMs) {
         match self.take(key) {
             Some(item) if self.flushes.hides(&item) => {}
@@ -266,10 +274,12 @@ impl Shard {
         }
     }
 
-    /// Appends the entries that the shard has dropped by itself since the last call, except those whose key has
-    /// been put again. Buffers and resizing drop entries too, so call this regularly even for an idle shard.
+    /// Appends the entries that the shard has dropped by itself since the last call, except those
+    /// whose key has been put again. Buffers and resizing drop entries too, so call this regularly
+    /// even for an idle shard.
     ///
-    /// Most of a burst is *deferred*, until it is recalled, or [`Shard::peek`] or [`Shard::version`] misses its key.
+    /// Most of a burst is *deferred*, until it is recalled, or [`Shard::peek`] or
+    /// [`Shard::version`] misses its key.
     #[inline]
     pub fn take_dropped(&mut self, out: &mut Vec<Dropped>) {
         self.dropped.drain_into(out);
@@ -291,8 +301,8 @@ impl Shard {
         self.dropped.recall_slot(slot);
     }
 
-    /// Drops the expired entries of one LRU list; see [`Shard::set_primary`]. Returns the number of entries visited,
-    /// or `None` if no list needs a scan. `sweep` determines which lists need one.
+    /// Drops the expired entries of one LRU list; see [`Shard::set_primary`]. Returns the number of
+    /// entries visited, or `None` if no list needs a scan. `sweep` determines which lists need one.
     pub fn sweep(&mut self, sweep: Sweep, now: UptimeMs) -> Option<usize> {
         let due_at = |item: &Item| {
             let is_waiting = item.is_expired(now) && !self.slots.is_primary(item.slot());
@@ -317,18 +327,21 @@ impl Shard {
             .saturating_sub(self.total(Usage::Entries))
     }
 
-    /// Returns whether non-evictable entries exceed the clients' limit by more than a quarter of the headroom.
+    /// Returns whether non-evictable entries exceed the clients' limit by more than a quarter of
+    /// the headroom.
     pub fn is_overfull(&self) -> bool {
         self.protected_room().is_none()
     }
 
-    /// Returns how many bytes of non-evictable entries fit before the store is overfull, or `None` if it is.
+    /// Returns how many bytes of non-evictable entries fit before the store is overfull, or `None`
+    /// if it is.
     pub fn protected_room(&self) -> Option<usize> {
         (self.client_bytes_max() + self.headroom_bytes() / 4)
             .checked_sub(self.total(Usage::Protected))
     }
 
-    /// Runs when the lock is released. Any earlier, a small request on another thread would defragment for a large one.
+    /// Runs when the lock is released. Any earlier, a small request on another thread would
+    /// defragment for a large one.
     pub(super) fn publish(&mut self) {
         for usage in Usage::ALL {
             let bytes = self.own(usage);
@@ -356,7 +369,8 @@ impl Shard {
         while self.total(Usage::Entries) > self.budget.entry_bytes_max() && self.make_space(now) {}
     }
 
-    /// Removes the flushed and the matching entries of the LRU lists that cover `position`. Returns their number.
+    /// Removes the flushed and the matching entries of the LRU lists that cover `position`. Returns
+    /// their number.
     pub(super) fn remove_where(
         &mut self,
         position: Position,
@@ -475,8 +489,9 @@ impl Shard {
         if is_evictable {
             self.budget.note_use(self.number, used_at, sweep_at);
         }
-        // Check the budget again, because a hash table may have grown unexpectedly. hashbrown marks the
-        // buckets of removed items as deleted, and these markers can force a table to grow before it is full.
+        // Check the budget again, because a hash table may have grown unexpectedly. hashbrown marks
+        // the buckets of removed items as deleted, and these markers can force a table to grow
+        // before it is full.
         while !self.needs_others && self.total(Usage::Entries) > self.budget.bytes_max() {
             let is_alone = is_evictable && self.tables[EVICTABLE].len() == 1;
             if is_alone || !self.make_space(now) {
@@ -496,8 +511,8 @@ impl Shard {
         self.dropped.push(key.clone(), item.version(), idle_ms);
     }
 
-    /// Sweeps an LRU list if that is worthwhile, and otherwise evicts one entry. Returns `false` if this shard has
-    /// none of the oldest.
+    /// Sweeps an LRU list if that is worthwhile, and otherwise evicts one entry. Returns `false` if
+    /// this shard has none of the oldest.
     fn make_space(&mut self, now: UptimeMs) -> bool {
         if self.budget.sweep_at[self.number].load(Relaxed) <= now.0 {
             if self.sweep(Sweep::Dense, now).is_some() {

@@ -1,4 +1,5 @@
-//! A shard's state for each of its slots. The counters follow every change, so keys can be counted without a scan.
+//! A shard's state for each of its slots. The counters follow every change, so keys can be counted
+//! without a scan.
 
 use std::ops::Range;
 
@@ -10,8 +11,8 @@ pub(super) struct Slots {
     /// The number of the shard's first slot.
     first: usize,
     states: Box<[SlotState]>,
-    /// For each database, the number of entries in each slot. The vector is empty if the database was never
-    /// used.
+    /// For each database, the number of entries in each slot. The vector is empty if the database
+    /// was never used.
     entries: [Vec<Entries>; Database::COUNT as usize],
 }
 
@@ -39,7 +40,8 @@ impl Slots {
         }
     }
 
-    /// Returns the number of entries in the slot with this number, including expired and flushed ones.
+    /// Returns the number of entries in the slot with this number, including expired and flushed
+    /// ones.
     pub(super) fn len(&self, slot: usize) -> usize {
         self.states[slot - self.first].len as usize
     }
@@ -67,8 +69,8 @@ impl Slots {
         }
     }
 
-    /// Loads the statistics that a write of `key` will update. Called before the key is looked up, so that the
-    /// CPU overlaps the cache misses of both.
+    /// Loads the statistics that a write of `key` will update. Called before the key is looked up,
+    /// so that the CPU overlaps the cache misses of both.
     pub(super) fn prefetch(&self, key: &Key) {
         let index = key.slot().index() - self.first;
         let row = &self.entries[Database::of(key.as_bytes()).index()];

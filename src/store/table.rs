@@ -1,15 +1,15 @@
 //! A set of items in LRU order, kept in several LRU lists that each have their own hash table.
 //!
-//! A key's slot and hash determine its [`Position`], and each list covers a range of positions. A list is
-//! split when it grows too long. Short lists keep scans, sorts and table resizes fast, and make it possible
-//! to scan a few slots without visiting the others.
+//! A key's slot and hash determine its [`Position`], and each list covers a range of positions. A
+//! list is split when it grows too long. Short lists keep scans, sorts and table resizes fast, and
+//! make it possible to scan a few slots without visiting the others.
 //!
-//! Items are ordered by last-use time. An item copied from another node may belong in the middle of a list,
-//! but a list only supports insertion at its ends. Such an item is inserted at the front, and the list is
-//! sorted before its next eviction.
+//! Items are ordered by last-use time. An item copied from another node may belong in the middle of
+//! a list, but a list only supports insertion at its ends. Such an item is inserted at the front,
+//! and the list is sorted before its next eviction.
 //!
-//! There is no index of expiration times. Instead, each list tracks its earliest few expiration times and
-//! uses them to decide when a scan for expired items is worthwhile.
+//! There is no index of expiration times. Instead, each list tracks its earliest few expiration
+//! times and uses them to decide when a scan for expired items is worthwhile.
 //!
 //! This module does not enforce a budget. Invariant: any two adjacent lists hold more
 //! than [`MERGED_MAX`] items in total.
@@ -27,16 +27,17 @@ use super::hasher::{Seeded, hashed_keys};
 use super::item::Item;
 use super::peek::{Hint, peek};
 
-/// The length at which an LRU list is split, equal to the capacity of a 2048-bucket hash table. Sorting a
-/// list of this length takes under half a millisecond. If a split fails, it is retried at the next multiple
-/// of this length.
+/// The length at which an LRU list is split, equal to the capacity of a 2048-bucket hash table.
+/// Sorting a list of this length takes under half a millisecond. If a split fails, it is retried at
+/// the next multiple of this length.
 const SPLIT_AT: usize = capacity(2048);
 /// Adjacent LRU lists are merged when their combined length is at most this value.
 const MERGED_MAX: usize = SPLIT_AT / 8;
-/// Eviction checks every list to find the one with the oldest item. To amortize that search, it then evicts a
-/// batch of items from that list: up to `1 / EVICTED_SHARE` of the list's length.
+/// Eviction checks every list to find the one with the oldest item. To amortize that search, it
+/// then evicts a batch of items from that list: up to `1 / EVICTED_SHARE` of the list's length.
 const EVICTED_SHARE: usize = 64;
-/// A list still counts as sorted if its last-use times are out of order by at most this many milliseconds.
+/// A list still counts as sorted if its last-use times are out of order by at most this many
+/// milliseconds.
 const JITTER_MS: u64 = 20;
 /// Each list tracks only its earliest expiration times, up to this many.
 const TRACKED_EXPIRIES: usize = 64;
@@ -44,19 +45,21 @@ const TRACKED_EXPIRIES: usize = 64;
 const VISITS_PER_EXPIRY: usize = 2 * SPLIT_AT / TRACKED_EXPIRIES;
 
 pub(super) struct Table {
-    /// The LRU lists, sorted by start position. Each covers one range of key positions. There is always at
-    /// least one list.
+    /// The LRU lists, sorted by start position. Each covers one range of key positions. There is
+    /// always at least one list.
     lists: Vec<List>,
-    /// The first position of each list. Stored apart from `lists`, so that the binary search in `list_at`
-    /// reads few cache lines.
+    /// The first position of each list. Stored apart from `lists`, so that the binary search in
+    /// `list_at` reads few cache lines.
     starts: Vec<Position>,
     /// The last result of `list_at`, which one write needs several times.
     last_list: Cell<usize>,
     hash_seed: u64,
-    /// The eviction cursor: the index of the current list, and the number of items still to evict from it.
+    /// The eviction cursor: the index of the current list, and the number of items still to evict
+    /// from it.
     evicting: (usize, usize),
-    /// The cutoff for the current batch of evictions: items used after this time are not evicted. A batch
-    /// comes from a single list, so without a cutoff it could run out of cold keys and evict hot ones.
+    /// The cutoff for the current batch of evictions: items used after this time are not evicted. A
+    /// batch comes from a single list, so without a cutoff it could run out of cold keys and evict
+    /// hot ones.
     evicting_until: Moment,
     len: usize,
     /// The size of the items and the hash tables in bytes.
@@ -75,15 +78,18 @@ pub enum Sweep {
 /// An LRU list and its hash table, covering one range of key positions.
 struct List {
     lru: LruCache<Item, (), Seeded>,
-    /// The number of buckets in the hash table. It is tracked here because the `lru` crate does not expose
-    /// it.
+    /// The number of buckets in the hash table. It is tracked here because the `lru` crate does not
+    /// expose it.
     buckets: usize,
-    /// The earliest last-use time among the items. If the list is not sorted, this is only a lower bound.
+    /// The earliest last-use time among the items. If the list is not sorted, this is only a lower
+    /// bound.
     oldest: Option<Moment>,
-    /// The last-use time of the item that was last moved to the front. Reading the item would miss the CPU cache.
+    /// The last-use time of the item that was last moved to the front. Reading the item would miss
+    /// the CPU cache.
     newest: Moment,
     is_sorted: bool,
-    /// The earliest expiration times in the list. Removing an item leaves its time here until the next scan.
+    /// The earliest expiration times in the list. Removing an item leaves its time here until the
+    /// next scan.
     expiries: BinaryHeap<UptimeMs>,
     first_expiry: UptimeMs,
 }
@@ -103,8 +109,8 @@ impl Table {
         }
     }
 
-    /// Returns the size in bytes of the largest item that fits in `budget`, including the item's overhead.
-    /// This leaves space for an 8-bucket hash table, which is enough for one item.
+    /// Returns the size in bytes of the largest item that fits in `budget`, including the item's
+    /// overhead. This leaves space for an 8-bucket hash table, which is enough for one item.
     pub(super) fn item_bytes_max(budget: usize) -> usize {
         budget.saturating_sub(cost::table(8))
     }
@@ -117,7 +123,8 @@ impl Table {
         self.bytes
     }
 
-    /// Returns the bytes by which the hash tables would grow if an item were inserted at `position`.
+    /// Returns the bytes by which the hash tables would grow if an item were inserted at
+    /// `position`.
     pub(super) fn growth_at(&self, position: Position) -> usize {
         let list = &self.lists[self.list_at(position)];
         if list.lru.len() < capacity(list.buckets) {
@@ -187,8 +194,8 @@ impl Table {
         self.lists.iter().flat_map(List::iter)
     }
 
-    /// Returns the items in the list that covers `position`, in no particular order. Walking from both ends overlaps
-    /// their cache misses.
+    /// Returns the items in the list that covers `position`, in no particular order. Walking from
+    /// both ends overlaps their cache misses.
     pub(super) fn iter_at(&self, position: Position) -> impl Iterator<Item = &Item> {
         let mut items = self.lists[self.list_at(position)].iter();
         std::iter::from_fn(move || {
@@ -205,7 +212,8 @@ impl Table {
         self.starts.get(self.list_at(position) + 1).copied()
     }
 
-    /// Inserts an item. The key must not already be present. Returns [`Table::dense_at`] for its list.
+    /// Inserts an item. The key must not already be present. Returns [`Table::dense_at`] for its
+    /// list.
     pub(super) fn insert(&mut self, position: Position, item: Item) -> UptimeMs {
         self.bytes += item.cost();
         self.len += 1;
@@ -255,8 +263,8 @@ impl Table {
         self.change(self.list_at(position), List::shrink_table);
     }
 
-    /// Moves the items from `start` on to new allocations, up to about `bytes_max` bytes or the end of their list.
-    /// Returns the bytes moved and the position at which to continue, if any.
+    /// Moves the items from `start` on to new allocations, up to about `bytes_max` bytes or the end
+    /// of their list. Returns the bytes moved and the position at which to continue, if any.
     pub(super) fn reallocate(
         &mut self,
         start: Position,
@@ -298,8 +306,8 @@ impl Table {
         if left > 0 && next().is_some_and(|(item, ())| item.used_at() <= self.evicting_until) {
             return Some(last);
         }
-        // Start the search just after the previously chosen list, so that ties are broken in round-robin
-        // order.
+        // Start the search just after the previously chosen list, so that ties are broken in
+        // round-robin order.
         let (count, lists) = (self.lists.len(), &self.lists);
         let turns = (last + 1..count).chain(0..count.min(last + 1));
         let (list, _) = turns
@@ -319,10 +327,11 @@ impl Table {
         Some(list)
     }
 
-    /// Scans one list and removes its expired items. Returns those items and the number of items visited, or
-    /// `None` if no list needs a scan. `sweep` determines which lists need one.
+    /// Scans one list and removes its expired items. Returns those items and the number of items
+    /// visited, or `None` if no list needs a scan. `sweep` determines which lists need one.
     ///
-    /// `due_at` returns an item's expiration time, or a later time to keep it, and not scan for it, until then.
+    /// `due_at` returns an item's expiration time, or a later time to keep it, and not scan for it,
+    /// until then.
     pub(super) fn take_expired(
         &mut self,
         sweep: Sweep,
@@ -353,7 +362,8 @@ impl Table {
         taken
     }
 
-    /// Updates the counters after `items` have been removed from a list, and releases unused memory.
+    /// Updates the counters after `items` have been removed from a list, and releases unused
+    /// memory.
     fn account_removal(&mut self, list: usize, items: &[Item]) {
         self.bytes -= items.iter().map(Item::cost).sum::<usize>();
         self.len -= items.len();
@@ -466,11 +476,11 @@ impl List {
         keys.iter().filter_map(|key| self.take(key)).collect()
     }
 
-    /// Updates `oldest` after an item was removed or moved to the front. `moved` is the item's previous
-    /// last-use time.
+    /// Updates `oldest` after an item was removed or moved to the front. `moved` is the item's
+    /// previous last-use time.
     ///
-    /// Reading the list's tail is likely to miss the CPU cache, so the read is skipped if the item was
-    /// clearly not the oldest.
+    /// Reading the list's tail is likely to miss the CPU cache, so the read is skipped if the item
+    /// was clearly not the oldest.
     fn update_oldest(&mut self, moved: Moment) {
         if self.is_sorted && Some(moved - JITTER_MS) <= self.oldest || self.lru.is_empty() {
             self.oldest = self.lru.peek_lru().map(|(item, ())| item.used_at());
@@ -492,8 +502,8 @@ impl List {
 
     fn push(&mut self, item: Item) {
         let used_at = item.used_at();
-        // Threads read the clock before taking the shard's lock, so last-use times can arrive slightly out of
-        // order. Such small differences do not justify sorting the list.
+        // Threads read the clock before taking the shard's lock, so last-use times can arrive
+        // slightly out of order. Such small differences do not justify sorting the list.
         self.is_sorted &= self.lru.is_empty() || self.newest - JITTER_MS <= used_at;
         self.newest = used_at;
         self.oldest = Some(self.oldest.map_or(used_at, |oldest| oldest.min(used_at)));
@@ -504,27 +514,28 @@ impl List {
         );
         let hashed = hashed_keys();
         self.lru.put(item, ());
-        // Detect a rehash by counting hash computations. A normal `put` computes only two hashes: one for the
-        // lookup and one for the insertion.
+        // Detect a rehash by counting hash computations. A normal `put` computes only two hashes:
+        // one for the lookup and one for the insertion.
         let rebuilt = hashed_keys().wrapping_sub(hashed) > 2;
         let len = self.lru.len();
         if self.buckets == 0 {
             self.buckets = buckets_for(len);
         } else if rebuilt && len > capacity(self.buckets) / 2 {
             // hashbrown rehashes in place only if a table is at most half full (see its
-            // `reserve_rehash_inner`). This table was more than half full, so the rehash has grown it.
+            // `reserve_rehash_inner`). This table was more than half full, so the rehash has grown
+            // it.
             self.buckets = buckets_for(len.max(capacity(self.buckets) + 1));
-            // Removed items leave deletion markers in their buckets, so a table can grow while it still has
-            // room. Undo the growth if the items fit in 75% of the old capacity. Above 75%, shrinking is
-            // wasted work, because the table would soon have to grow again.
+            // Removed items leave deletion markers in their buckets, so a table can grow while it
+            // still has room. Undo the growth if the items fit in 75% of the old capacity. Above
+            // 75%, shrinking is wasted work, because the table would soon have to grow again.
             if len <= capacity(self.buckets / 2) / 4 * 3 {
                 self.shrink_table();
             }
         }
     }
 
-    /// Shrinks the hash table if it is less than 1/8 full. The threshold is low so that the table does not
-    /// repeatedly shrink and grow.
+    /// Shrinks the hash table if it is less than 1/8 full. The threshold is low so that the table
+    /// does not repeatedly shrink and grow.
     fn shrink(&mut self) {
         if self.lru.len() < self.buckets / 8 || self.lru.is_empty() {
             self.shrink_table();
@@ -532,8 +543,9 @@ impl List {
     }
 
     fn shrink_table(&mut self) {
-        // The `lru` crate shrinks its hash table only when `resize` changes the capacity. To force a shrink
-        // without evicting anything, alternate between two effectively unlimited capacities.
+        // The `lru` crate shrinks its hash table only when `resize` changes the capacity. To force
+        // a shrink without evicting anything, alternate between two effectively unlimited
+        // capacities.
         let unbounded = NonZeroUsize::MAX;
         let other = NonZeroUsize::MIN.saturating_add(usize::MAX - 2);
         self.lru.resize(if self.lru.cap() == unbounded {
@@ -544,12 +556,12 @@ impl List {
         self.buckets = self.buckets.min(buckets_for(self.lru.len()));
     }
 
-    /// Splits the list in two. Returns the upper part and its first position, or `None` if too many items
-    /// have the same position.
+    /// Splits the list in two. Returns the upper part and its first position, or `None` if too many
+    /// items have the same position.
     ///
-    /// The split is uneven (30/70), so that the lists' hash tables grow at different times. A table is half
-    /// empty just after it grows, so memory use would spike if all tables grew at once. Staggering the growth
-    /// lowers peak table memory from 41 to 30 bytes per item.
+    /// The split is uneven (30/70), so that the lists' hash tables grow at different times. A table
+    /// is half empty just after it grows, so memory use would spike if all tables grew at once.
+    /// Staggering the growth lowers peak table memory from 41 to 30 bytes per item.
     fn split(&mut self, hash_seed: u64) -> Option<(Position, List)> {
         let mut positions: Vec<Position> = self.iter().map(Item::position).collect();
         let (lower, middle, _) = positions.select_nth_unstable(self.lru.len() * 3 / 10);
@@ -563,8 +575,8 @@ impl List {
     }
 }
 
-/// Adds the expiration time `at` to `expiries`, keeping only the earliest `TRACKED_EXPIRIES` times. Also
-/// lowers `first` to `at` if `at` is earlier.
+/// Adds the expiration time `at` to `expiries`, keeping only the earliest `TRACKED_EXPIRIES` times.
+/// Also lowers `first` to `at` if `at` is earlier.
 fn track(expiries: &mut BinaryHeap<UptimeMs>, first: &mut UptimeMs, at: UptimeMs) {
     if at == UptimeMs::NEVER {
         return;
@@ -605,9 +617,9 @@ mod tests {
         assert_eq!(table.take_oldest().unwrap().to_key(), key(201));
     }
 
-    /// Checks `List::buckets` against the capacity of a standard `HashMap`, which grows by the same rules.
-    /// The `HashMap` may report a lower capacity, because it does not count buckets that hold deletion
-    /// markers.
+    /// Checks `List::buckets` against the capacity of a standard `HashMap`, which grows by the same
+    /// rules. The `HashMap` may report a lower capacity, because it does not count buckets that
+    /// hold deletion markers.
     #[test]
     fn tracked_table_size_matches_hash_map() {
         let mut list = List::new(7);

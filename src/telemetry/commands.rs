@@ -1,9 +1,10 @@
 //! Calls, time, errors, hits and misses by command: the one source of `/metrics` and `INFO`.
 //!
-//! These are plain atomics and not `prometheus` types, so that a call costs two additions, and so that a command has
-//! time series only once it is used.
+//! These are plain atomics and not `prometheus` types, so that a call costs two additions, and so
+//! that a command has time series only once it is used.
 //!
-//! Invariant: command names and error codes are `'static`, so clients cannot create any number of time series.
+//! Invariant: command names and error codes are `'static`, so clients cannot create any number of
+//! time series.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
@@ -17,7 +18,8 @@ use shoal_types::NodeId;
 
 use super::{Access, Protocol};
 
-/// The upper bounds of the latency buckets, in microseconds: from a local hit to a request that times out.
+/// The upper bounds of the latency buckets, in microseconds: from a local hit to a request that
+/// times out.
 const BOUNDS_US: [u64; 17] = [
     10, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
     750_000, 1_000_000, 2_500_000,
@@ -158,7 +160,8 @@ impl CommandStats {
         add(&self.misses, misses.into());
     }
 
-    /// Counts `count` errors. As in Redis, a command that `is_rejected` before it runs is not a call.
+    /// Counts `count` errors. As in Redis, a command that `is_rejected` before it runs is not a
+    /// call.
     pub fn add_errors(&self, code: &'static str, count: u64, is_rejected: bool) {
         *self.errors.lock().entry(code).or_default() += count;
         add(&self.rejected, if is_rejected { count } else { 0 });
@@ -184,7 +187,8 @@ impl CommandStats {
         self.errors.lock().clone()
     }
 
-    /// The cumulative histogram of the calls: each bucket's upper bound in seconds, and the calls up to it.
+    /// The cumulative histogram of the calls: each bucket's upper bound in seconds, and the calls
+    /// up to it.
     pub fn histogram(&self) -> Vec<(f64, f64)> {
         let bounds = BOUNDS_US
             .iter()
@@ -283,9 +287,9 @@ fn add(counter: &AtomicU64, amount: u64) {
     }
 }
 
-/// Estimates a quantile of a [cumulative histogram](CommandStats::histogram) by linear interpolation within its
-/// bucket, as Prometheus' `histogram_quantile` does. `fraction` is above 0 and at most 1. Returns `None` if the
-/// histogram is empty.
+/// Estimates a quantile of a [cumulative histogram](CommandStats::histogram) by linear
+/// interpolation within its bucket, as Prometheus' `histogram_quantile` does. `fraction` is above 0
+/// and at most 1. Returns `None` if the histogram is empty.
 #[must_use]
 pub fn quantile(histogram: &[(f64, f64)], fraction: f64) -> Option<f64> {
     let rank = fraction * histogram.last().filter(|(_, count)| *count > 0.0)?.1;

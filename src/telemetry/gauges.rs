@@ -16,8 +16,8 @@ macro_rules! gauges {
             $(#[doc = $help] pub $field: usize,)*
             /// The fingerprint of the current ring.
             pub ring: Option<Fingerprint>,
-            /// Measurements for each peer: its clock offset, the round-trip time, and the time since its last
-            /// response.
+            /// Measurements for each peer: its clock offset, the round-trip time, and the time
+            /// since its last response.
             pub peers: Vec<PeerSnapshot>,
         }
 
@@ -82,8 +82,8 @@ gauges! {
 pub struct PeerSnapshot {
     /// The member's node ID.
     pub member: NodeId,
-    /// The offset of the member's clock from this node's clock, in milliseconds. Positive if the member is
-    /// ahead, and `None` until the member has responded.
+    /// The offset of the member's clock from this node's clock, in milliseconds. Positive if the
+    /// member is ahead, and `None` until the member has responded.
     pub clock_offset_ms: Option<i64>,
     /// The most recent round-trip time.
     pub round_trip: Option<Duration>,
@@ -92,8 +92,8 @@ pub struct PeerSnapshot {
 }
 
 impl Gauges {
-    /// Rebuilds the labeled gauges from `snapshot`. This removes stale time series, such as those of members
-    /// that have left.
+    /// Rebuilds the labeled gauges from `snapshot`. This removes stale time series, such as those
+    /// of members that have left.
     fn set_families(&self, snapshot: &NodeSnapshot) {
         for family in [
             &self.ring,

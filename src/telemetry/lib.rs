@@ -1,8 +1,8 @@
 //! Per-node Prometheus metrics. Process-wide logging is in `logs`, and tracing is in `traces`.
 //!
-//! Each node creates its own [`Metrics`] registry at startup, so nodes that share a process (as in tests)
-//! have separate metrics. The request path uses cached metric handles, so incrementing a counter costs a
-//! single atomic add. Invariant: label values never come from client input.
+//! Each node creates its own [`Metrics`] registry at startup, so nodes that share a process (as in
+//! tests) have separate metrics. The request path uses cached metric handles, so incrementing a
+//! counter costs a single atomic add. Invariant: label values never come from client input.
 
 #![forbid(unsafe_code)]
 
@@ -164,8 +164,8 @@ impl Metrics {
     /// Creates a registry in which every metric has the label `node="<node_id>"`.
     ///
     /// # Panics
-    /// Panics if a metric name is invalid or duplicated. The tests in this module verify that this cannot
-    /// happen.
+    /// Panics if a metric name is invalid or duplicated. The tests in this module verify that this
+    /// cannot happen.
     #[must_use]
     pub fn new(node_id: &NodeId) -> Arc<Metrics> {
         let labels = [("node".to_string(), node_id.to_string())].into();
@@ -268,16 +268,16 @@ impl Metrics {
         self.refused[limit as usize].get()
     }
 
-    /// Initializes the rejection counters for `reasons` to zero, so that `rate()` does not miss the first
-    /// rejection.
+    /// Initializes the rejection counters for `reasons` to zero, so that `rate()` does not miss the
+    /// first rejection.
     pub fn init_rejection_counters(&self, reasons: &[&str]) {
         reasons
             .iter()
             .for_each(|reason| drop(self.gossip_rejected.with_label_values(&[reason])));
     }
 
-    /// Counts a rejected datagram. Keep the cardinality of `reason` low, because each value creates a time
-    /// series.
+    /// Counts a rejected datagram. Keep the cardinality of `reason` low, because each value creates
+    /// a time series.
     pub fn reject_datagram(&self, reason: &str) {
         self.gossip_rejected.with_label_values(&[reason]).inc();
     }

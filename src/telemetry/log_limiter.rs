@@ -7,8 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Allows one log message per minute for each message kind `K`, so that untrusted input cannot flood the log.
-/// Keep the number of kinds small: each kind stays in the map forever.
+/// Allows one log message per minute for each message kind `K`, so that untrusted input cannot
+/// flood the log. Keep the number of kinds small: each kind stays in the map forever.
 #[derive(Debug)]
 pub struct LogLimiter<K>(Mutex<HashMap<K, Instant>>);
 
@@ -22,8 +22,8 @@ impl<K> Default for LogLimiter<K> {
 }
 
 impl<K: Eq + Hash> LogLimiter<K> {
-    /// Returns `true` if a message of this kind may be logged now. Further messages of the same kind are then
-    /// suppressed for one minute.
+    /// Returns `true` if a message of this kind may be logged now. Further messages of the same
+    /// kind are then suppressed for one minute.
     pub fn should_log(&self, kind: K) -> bool {
         let mut last_logged = self.0.lock();
         let due = last_logged

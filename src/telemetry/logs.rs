@@ -1,8 +1,8 @@
 //! Non-blocking logging to stderr through a dedicated writer thread.
 //!
-//! This module starts the thread, installs the `tracing` subscriber, and logs panics and fatal errors.
-//! Invariant: logging blocks the caller only when the process is exiting, and never for longer than
-//! [`FLUSH_TIMEOUT`].
+//! This module starts the thread, installs the `tracing` subscriber, and logs panics and fatal
+//! errors. Invariant: logging blocks the caller only when the process is exiting, and never for
+//! longer than [`FLUSH_TIMEOUT`].
 
 mod format;
 mod queue;
@@ -29,7 +29,8 @@ use self::format::{JsonLines, LineFormatter};
 use self::queue::{LogClass, Queue};
 use super::Counter;
 
-/// The `tracing` target for the access log. Lines with this target have a separate quota in the log queue.
+/// The `tracing` target for the access log. Lines with this target have a separate quota in the log
+/// queue.
 pub const ACCESS_LOG: &str = "shoal::http::access";
 /// How long an exiting process waits for the log to be flushed.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -66,8 +67,8 @@ impl Logs {
     /// # Errors
     /// Fails if the thread cannot be spawned or the stderr file descriptor cannot be duplicated.
     pub fn start() -> io::Result<Logs> {
-        // Duplicate the file descriptor to avoid the global lock in `io::stderr()`. If stderr is a pipe that
-        // is never read, a blocked write would hold that lock forever.
+        // Duplicate the file descriptor to avoid the global lock in `io::stderr()`. If stderr is a
+        // pipe that is never read, a blocked write would hold that lock forever.
         let out = File::from(io::stderr().as_fd().try_clone_to_owned()?);
         let format_drop_notice = |lines: u64, reason: &str| {
             let fields = [("lines", lines.into()), ("reason", reason.into())];
@@ -161,8 +162,8 @@ impl From<LogFilter> for Targets {
 impl FromStr for LogFilter {
     type Err = LogFilterError;
 
-    /// Parses a filter. The `Targets` parser is not used because it is too lenient: it accepts any text as a
-    /// module name, and an empty string as a level.
+    /// Parses a filter. The `Targets` parser is not used because it is too lenient: it accepts any
+    /// text as a module name, and an empty string as a level.
     fn from_str(text: &str) -> Result<LogFilter, LogFilterError> {
         let level = |text: &str| {
             text.parse::<LevelFilter>()
@@ -190,8 +191,8 @@ impl FromStr for LogFilter {
     }
 }
 
-/// Sets the log level for `module`. A name such as `shoal::x` also matches the crate `shoal_x`, so that users
-/// do not need to know which modules are separate crates.
+/// Sets the log level for `module`. A name such as `shoal::x` also matches the crate `shoal_x`, so
+/// that users do not need to know which modules are separate crates.
 fn with_module_level(filter: Targets, module: &str, level: LevelFilter) -> Targets {
     let Some(part) = module.strip_prefix("shoal::") else {
         return filter.with_target(module, level);
@@ -229,13 +230,14 @@ fn log_error(message: &str, fields: &[(&str, Value)]) {
     let line = format_line(Level::ERROR, message, fields);
     match QUEUE.get() {
         Some(queue) => queue.push(LogClass::Node, line.as_bytes()),
-        // There is no writer thread, so write to stderr directly. A failure here cannot be reported anywhere.
+        // There is no writer thread, so write to stderr directly. A failure here cannot be reported
+        // anywhere.
         None => drop(io::stderr().write_all(line.as_bytes())),
     }
 }
 
-/// Formats a line in the configured log format. If logging is not initialized yet, formats it as a CLI error
-/// (`shoal: <message>`).
+/// Formats a line in the configured log format. If logging is not initialized yet, formats it as a
+/// CLI error (`shoal: <message>`).
 fn format_line(level: Level, message: &str, fields: &[(&str, Value)]) -> String {
     match FORMATTER.get() {
         Some(formatter) => formatter.line(level, message, fields),

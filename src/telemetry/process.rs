@@ -91,14 +91,15 @@ impl ProcessUsage {
 fn start_time() -> i64 {
     use rustix::time::{ClockId, clock_gettime};
 
-    // Compute the boot time from the system clocks instead of reading `/proc/stat`, which systemd hides when
-    // the service runs with `ProcSubset=pid`.
+    // Compute the boot time from the system clocks instead of reading `/proc/stat`, which systemd
+    // hides when the service runs with `ProcSubset=pid`.
     let [now, since_boot] =
         [ClockId::Realtime, ClockId::Boottime].map(|clock| clock_gettime(clock).tv_sec);
     now - since_boot + (field(&stat(), 22) / clock_ticks_per_second()) as i64
 }
 
-/// Returns the current time in Unix seconds, which is close to the start time when the metrics are registered.
+/// Returns the current time in Unix seconds, which is close to the start time when the metrics are
+/// registered.
 #[cfg(not(target_os = "linux"))]
 fn start_time() -> i64 {
     std::time::UNIX_EPOCH
@@ -108,8 +109,8 @@ fn start_time() -> i64 {
 
 fn open_files() -> u64 {
     let dir = "/proc/self/fd";
-    // Since Linux 6.2, the size of `/proc/self/fd` is the number of open files. Older kernels report a size
-    // of 0, so fall back to counting the directory entries.
+    // Since Linux 6.2, the size of `/proc/self/fd` is the number of open files. Older kernels
+    // report a size of 0, so fall back to counting the directory entries.
     match fs::metadata(dir).map_or(0, |dir| dir.len()) {
         0 => fs::read_dir(dir).map_or(0, |files| files.count() as u64),
         count => count,
@@ -122,7 +123,8 @@ fn stat() -> String {
 
 /// Returns a field of `/proc/self/stat`, numbered as in proc_pid_stat(5).
 fn field(stat: &str, number: usize) -> u64 {
-    // The second field is the program name in parentheses, and may itself contain spaces and parentheses.
+    // The second field is the program name in parentheses, and may itself contain spaces and
+    // parentheses.
     let fields = stat.rsplit_once(") ").map_or("", |(_, third)| third);
     fields
         .split(' ')

@@ -1,9 +1,9 @@
-//! Exports request traces to an OpenTelemetry collector. Until [`Traces::init`] is called, tracing is
-//! disabled and costs only a flag check per request.
+//! Exports request traces to an OpenTelemetry collector. Until [`Traces::init`] is called, tracing
+//! is disabled and costs only a flag check per request.
 //!
-//! A request has one span on each node that handles it. Each peer request carries the [`TraceContext`] to the
-//! next node. Within a node, the span is stored in `opentelemetry`'s current context instead of being passed
-//! as an argument.
+//! A request has one span on each node that handles it. Each peer request carries the
+//! [`TraceContext`] to the next node. Within a node, the span is stored in `opentelemetry`'s
+//! current context instead of being passed as an argument.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -27,8 +27,8 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 
-// Use tokio's `TcpStream`, because this crate cannot depend on shoal's `runtime` wrapper. This bypasses the
-// simulated network, which is safe: nodes in simulation tests do not export traces.
+// Use tokio's `TcpStream`, because this crate cannot depend on shoal's `runtime` wrapper. This
+// bypasses the simulated network, which is safe: nodes in simulation tests do not export traces.
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -53,9 +53,9 @@ static TRACER: OnceLock<SdkTracer> = OnceLock::new();
 pub struct Traces(SdkTracerProvider);
 
 impl Traces {
-    /// Starts exporting request spans to the collector at `endpoint`, using OTLP over HTTP. The standard
-    /// variables `OTEL_TRACES_SAMPLER` and `OTEL_TRACES_SAMPLER_ARG` control sampling. Must be called from
-    /// the node's runtime.
+    /// Starts exporting request spans to the collector at `endpoint`, using OTLP over HTTP. The
+    /// standard variables `OTEL_TRACES_SAMPLER` and `OTEL_TRACES_SAMPLER_ARG` control sampling.
+    /// Must be called from the node's runtime.
     ///
     /// # Errors
     /// Fails if the exporter cannot be built for `endpoint`.
@@ -95,8 +95,9 @@ impl Drop for Traces {
     }
 }
 
-/// A minimal HTTP client for the exporter. It avoids the HTTP/2 dependency that the `opentelemetry-http`
-/// client would add. Batches are sent only every few seconds, so it opens a new connection for each batch.
+/// A minimal HTTP client for the exporter. It avoids the HTTP/2 dependency that the
+/// `opentelemetry-http` client would add. Batches are sent only every few seconds, so it opens a
+/// new connection for each batch.
 #[derive(Debug)]
 struct CollectorClient {
     runtime: Handle,
@@ -106,8 +107,8 @@ struct CollectorClient {
 #[async_trait::async_trait]
 impl HttpClient for CollectorClient {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        // Spawn the request on the tokio runtime, because the exporter calls this method from a non-tokio
-        // thread.
+        // Spawn the request on the tokio runtime, because the exporter calls this method from a
+        // non-tokio thread.
         let sending = self
             .runtime
             .spawn(async { timeout(COLLECTOR_TIMEOUT, send(request)).await });
@@ -151,8 +152,8 @@ async fn send(request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
             .to_bytes();
         Ok(Response::from_parts(head, body))
     };
-    // Drive the connection alongside the request. The connection closes when `exchange` finishes and drops
-    // `sender`.
+    // Drive the connection alongside the request. The connection closes when `exchange` finishes
+    // and drops `sender`.
     let (response, _) = tokio::join!(exchange, connection);
     response
 }
@@ -224,7 +225,8 @@ pub fn is_enabled() -> bool {
     TRACER.get().is_some()
 }
 
-/// Starts the span for a client request, if tracing is enabled. `route` is the matched path pattern.
+/// Starts the span for a client request, if tracing is enabled. `route` is the matched path
+/// pattern.
 pub fn client_request_span(
     method: &Method,
     route: &'static str,
@@ -233,8 +235,9 @@ pub fn client_request_span(
     let tracer = TRACER.get()?;
     let extracted = TraceContextPropagator::new()
         .extract_with_context(&Context::new(), &HeaderExtractor(headers));
-    // Keep only the IDs and flags from the client's trace context, and drop `tracestate`. Spans stay in
-    // memory until they are exported, so a client could waste memory by sending a large `tracestate`.
+    // Keep only the IDs and flags from the client's trace context, and drop `tracestate`. Spans
+    // stay in memory until they are exported, so a client could waste memory by sending a large
+    // `tracestate`.
     let parent = TraceContext::of(extracted.span().span_context()).span();
     let parent = parent.map_or_else(Context::new, |parent| {
         Context::new().with_remote_span_context(parent)

@@ -2,11 +2,11 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-/// Normalizes an address to `host:port`, the format that resolvers and the `Host` header expect. Returns
-/// `None` if the address is invalid.
+/// Normalizes an address to `host:port`, the format that resolvers and the `Host` header expect.
+/// Returns `None` if the address is invalid.
 ///
-/// The host is a DNS name (with an optional trailing dot), an IPv4 address, or an IPv6 address in brackets.
-/// Two Kubernetes formats are also accepted:
+/// The host is a DNS name (with an optional trailing dot), an IPv4 address, or an IPv6 address in
+/// brackets. Two Kubernetes formats are also accepted:
 ///
 /// - `tcp://host:port`, as found in a Service's environment variable.
 /// - An IPv4 address in brackets, which results from `[$(POD_IP)]:8001` on an IPv4 cluster.

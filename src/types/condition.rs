@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::version::Version;
 
-/// The precondition of a write. The key's primary checks it and applies the write in one atomic step.
+/// The precondition of a write. The key's primary checks it and applies the write in one atomic
+/// step.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
     /// The write is unconditional.
@@ -21,7 +22,8 @@ pub enum Condition {
 }
 
 impl Condition {
-    /// Evaluates the condition. `live` is the key's current version, or `None` if the key does not exist.
+    /// Evaluates the condition. `live` is the key's current version, or `None` if the key does not
+    /// exist.
     pub fn holds(&self, live: Option<Version>) -> bool {
         match (self, live) {
             (Condition::Always, _) | (Condition::Absent, None) | (Condition::Present, Some(_)) => {

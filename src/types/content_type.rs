@@ -1,7 +1,7 @@
 //! The Content-Type of a value that was uploaded over HTTP as raw bytes.
 //!
-//! The string is not parsed, and is returned exactly as the client sent it. Invariant: its length is limited,
-//! so a value's metadata cannot grow without bound.
+//! The string is not parsed, and is returned exactly as the client sent it. Invariant: its length
+//! is limited, so a value's metadata cannot grow without bound.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 pub struct ContentType(Arc<str>);
 
 impl ContentType {
-    /// The maximum length in bytes, including any parameters. This is enough for the longest type and subtype
-    /// that RFC 6838 (section 4.2) allows, which are 127 bytes each.
+    /// The maximum length in bytes, including any parameters. This is enough for the longest type
+    /// and subtype that RFC 6838 (section 4.2) allows, which are 127 bytes each.
     pub const BYTES_MAX: usize = 256;
 
     /// The default Content-Type for raw values.

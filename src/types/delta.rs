@@ -1,7 +1,7 @@
 //! Changes to a value, so that a replica does not have to receive the whole value again.
 //!
-//! A version identifies the bytes of a value. Invariant: a delta is applied only to its base version, so it
-//! yields the same bytes on every node.
+//! A version identifies the bytes of a value. Invariant: a delta is applied only to its base
+//! version, so it yields the same bytes on every node.
 
 use std::ops::Range;
 
@@ -13,14 +13,15 @@ use crate::{Kind, Sequence, Value, Version, wire};
 /// The changes that turn one version of a value into the next.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Delta {
-    /// The version of the value that is changed, or `None` if the changes start from an empty value.
+    /// The version of the value that is changed, or `None` if the changes start from an empty
+    /// value.
     pub base: Option<Version>,
     /// The changes, each relative to the result of those before it. Empty if only the TTL changed.
     pub splices: Vec<Splice>,
 }
 
-/// Replaces a range of a string's bytes, or of a collection's elements with a packed list. A range that starts
-/// beyond a string's end first pads it with zeros.
+/// Replaces a range of a string's bytes, or of a collection's elements with a packed list. A range
+/// that starts beyond a string's end first pads it with zeros.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Splice {
     start: usize,
@@ -35,7 +36,8 @@ impl Delta {
         self.splices.iter().map(Splice::value_bytes).sum()
     }
 
-    /// Returns the value that the delta makes of `base`, or `None` if a string would exceed `bytes_max`.
+    /// Returns the value that the delta makes of `base`, or `None` if a string would exceed
+    /// `bytes_max`.
     pub fn apply(&self, kind: Kind, base: Value, bytes_max: usize) -> Option<Value> {
         if kind != Kind::String {
             let mut sequence = base.to_sequence();
@@ -59,7 +61,8 @@ impl Delta {
             .map(Value::Flat)
     }
 
-    /// Turns the first elements of the base, which is a collection, into the first elements of the result.
+    /// Turns the first elements of the base, which is a collection, into the first elements of the
+    /// result.
     pub fn apply_to_prefix(&self, prefix: &mut Sequence) {
         for Splice {
             start,
@@ -95,7 +98,8 @@ impl Splice {
             .saturating_add(length.saturating_sub(self.start.saturating_add(self.removed)))
     }
 
-    /// Applies the splice to a string, in place if that is not shared. The result's buffer has no spare capacity.
+    /// Applies the splice to a string, in place if that is not shared. The result's buffer has no
+    /// spare capacity.
     pub fn apply(&self, string: Bytes) -> Bytes {
         let length = self.length_after(string.len());
         let own = string

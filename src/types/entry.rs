@@ -1,8 +1,8 @@
 //! The entry stored for a key. The store defines its memory layout.
 //!
-//! An entry is written atomically and carries the version of that write. Expiration times are based on the
-//! local node's uptime, so changes to the wall clock do not affect them. When an entry is sent to another
-//! node, its expiration time is converted to a remaining TTL.
+//! An entry is written atomically and carries the version of that write. Expiration times are based
+//! on the local node's uptime, so changes to the wall clock do not affect them. When an entry is
+//! sent to another node, its expiration time is converted to a remaining TTL.
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ pub struct Entry {
     pub value: Value,
     /// The data type, which determines how `value` is encoded.
     pub kind: Kind,
-    /// The Content-Type of a value that was uploaded as raw bytes. `None` for strings written through the
-    /// JSON API or the Redis protocol.
+    /// The Content-Type of a value that was uploaded as raw bytes. `None` for strings written
+    /// through the JSON API or the Redis protocol.
     pub content_type: Option<ContentType>,
     /// The version of the write that created this entry.
     pub version: Version,
@@ -66,8 +66,8 @@ pub struct Expiry {
     /// The expiration time, in milliseconds since this node started.
     #[serde(with = "wire::time_left")]
     pub at: UptimeMs,
-    /// The absolute expiration time, if the client specified one instead of a TTL. It is stored only so that
-    /// it can be returned to clients; `at` determines when the entry expires.
+    /// The absolute expiration time, if the client specified one instead of a TTL. It is stored
+    /// only so that it can be returned to clients; `at` determines when the entry expires.
     pub unix_time: Option<UnixMs>,
 }
 

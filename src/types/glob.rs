@@ -1,7 +1,8 @@
-//! Glob patterns for `KEYS` and `SCAN`: `*`, `?`, character classes such as `[^a-c]`, and backslash escapes.
+//! Glob patterns for `KEYS` and `SCAN`: `*`, `?`, character classes such as `[^a-c]`, and backslash
+//! escapes.
 //!
-//! Invariant: matching takes O(pattern length × key length) time, because it only backtracks to the most
-//! recent `*`.
+//! Invariant: matching takes O(pattern length × key length) time, because it only backtracks to the
+//! most recent `*`.
 
 /// Maximum pattern length: enough for the longest key with every byte escaped.
 pub const BYTES_MAX: usize = 2 * crate::Key::BYTES_MAX;
@@ -19,11 +20,11 @@ pub fn matches(pattern: &[u8], key: &[u8]) -> bool {
     matches_within(pattern, key, &mut { usize::MAX }) == Some(true)
 }
 
-/// Like [`matches()`], but subtracts about one of `steps` for each byte of the pattern that it reads. Returns `None`
-/// if they run out.
+/// Like [`matches()`], but subtracts about one of `steps` for each byte of the pattern that it
+/// reads. Returns `None` if they run out.
 pub fn matches_within(mut pattern: &[u8], mut key: &[u8], steps: &mut usize) -> Option<bool> {
-    // The backtracking point: the rest of the pattern after the last `*`, and the rest of the key. After a
-    // mismatch, the `*` consumes one more byte of the key and matching resumes from here.
+    // The backtracking point: the rest of the pattern after the last `*`, and the rest of the key.
+    // After a mismatch, the `*` consumes one more byte of the key and matching resumes from here.
     let mut star = None;
     loop {
         // A class can reach to the end of the pattern.
@@ -67,8 +68,8 @@ fn step(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     }
 }
 
-/// Matches `byte` against a character class. Returns whether it matched, and the rest of the pattern after
-/// the class.
+/// Matches `byte` against a character class. Returns whether it matched, and the rest of the
+/// pattern after the class.
 fn in_class(mut class: &[u8], byte: u8) -> (bool, &[u8]) {
     let mut is_in = false;
     loop {

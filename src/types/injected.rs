@@ -1,13 +1,14 @@
-//! Injects deliberate bugs to verify that the simulation tests catch them (`make prove`). Each bug disables
-//! one protocol rule.
+//! Injects deliberate bugs to verify that the simulation tests catch them (`make prove`). Each bug
+//! disables one protocol rule.
 //!
-//! The `INJECTED_BUG` environment variable selects the bug. Three values select a test scenario instead, in which
-//! the tests must still pass. With `few-co-owners`, some pairs of nodes share no slots, as in a large cluster.
-//! With `next-protocol`, the node supports one more protocol version, as a later release would.
-//! With `full-request-lane`, every forwarded write is sent again on the write lane, as under overload.
+//! The `INJECTED_BUG` environment variable selects the bug. Three values select a test scenario
+//! instead, in which the tests must still pass. With `few-co-owners`, some pairs of nodes share no
+//! slots, as in a large cluster. With `next-protocol`, the node supports one more protocol version,
+//! as a later release would. With `full-request-lane`, every forwarded write is sent again on the
+//! write lane, as under overload.
 
-/// Returns `true` if the `INJECTED_BUG` environment variable is set to `bug`. The variable is read only in
-/// builds with the `testing` feature.
+/// Returns `true` if the `INJECTED_BUG` environment variable is set to `bug`. The variable is read
+/// only in builds with the `testing` feature.
 #[cfg(feature = "testing")]
 #[must_use]
 pub fn is_injected(bug: &str) -> bool {

@@ -1,7 +1,7 @@
 //! Validated identifiers: keys, slots and node IDs.
 //!
-//! Invariants: these types are validated on construction, so other code does not need to validate them again.
-//! A key maps to the same slot as in Redis Cluster.
+//! Invariants: these types are validated on construction, so other code does not need to validate
+//! them again. A key maps to the same slot as in Redis Cluster.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,8 +16,8 @@ use crate::{Database, Position, splitmix};
 /// The CRC implementation. It uses an 8 KiB lookup table to process 16 bytes per step.
 static CRC: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
-/// One of the 16384 hash slots of the keyspace. Slots are the unit in which data is assigned to nodes and
-/// synchronized.
+/// One of the 16384 hash slots of the keyspace. Slots are the unit in which data is assigned to
+/// nodes and synchronized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u16", into = "u16")]
 pub struct Slot(u16);
@@ -33,11 +33,11 @@ impl Slot {
     /// The number of slots, a power of two.
     pub const COUNT: u16 = 16384;
 
-    /// Returns a key's slot: the CRC-16/XMODEM of its `{tag}`, modulo 16384. If the tag is missing or empty,
-    /// the whole key is hashed.
+    /// Returns a key's slot: the CRC-16/XMODEM of its `{tag}`, modulo 16384. If the tag is missing
+    /// or empty, the whole key is hashed.
     ///
-    /// This follows the hash tag rule of the Redis Cluster specification exactly, so Redis Cluster clients
-    /// compute the same slot for every key.
+    /// This follows the hash tag rule of the Redis Cluster specification exactly, so Redis Cluster
+    /// clients compute the same slot for every key.
     ///
     /// ```
     /// use shoal_types::Slot;
@@ -59,7 +59,8 @@ impl Slot {
         Slot::COUNT.into()
     }
 
-    /// Makes this thread use only the first `count` slots, so that a simulated cluster has fewer elections.
+    /// Makes this thread use only the first `count` slots, so that a simulated cluster has fewer
+    /// elections.
     #[cfg(feature = "testing")]
     pub fn set_used(count: usize) {
         USED_SLOTS.set(count);
@@ -81,8 +82,8 @@ impl Slot {
     }
 }
 
-/// Returns the part of the key that determines its slot. This is the hash tag (the bytes between the first
-/// `{` and the next `}`), or the whole key if the tag is missing or empty.
+/// Returns the part of the key that determines its slot. This is the hash tag (the bytes between
+/// the first `{` and the next `}`), or the whole key if the tag is missing or empty.
 pub fn hash_tag(key: &[u8]) -> &[u8] {
     let Some(open) = memchr(b'{', key) else {
         return key;
@@ -114,7 +115,8 @@ impl TryFrom<u16> for Slot {
     }
 }
 
-/// A key of 1 to 1024 arbitrary bytes. It caches its position in the `SCAN` order, which includes its slot.
+/// A key of 1 to 1024 arbitrary bytes. It caches its position in the `SCAN` order, which includes
+/// its slot.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Key {
     bytes: KeyBytes,
@@ -169,10 +171,11 @@ impl Key {
     }
 }
 
-/// The bytes of a key. Short keys are stored inline, because a batch parses and clones each of its keys
-/// several times.
+/// The bytes of a key. Short keys are stored inline, because a batch parses and clones each of its
+/// keys several times.
 ///
-/// Invariant: the length determines the variant, and unused bytes are zero. The derived traits rely on this.
+/// Invariant: the length determines the variant, and unused bytes are zero. The derived traits rely
+/// on this.
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum KeyBytes {
     Inline {
@@ -226,7 +229,8 @@ impl<'de> Deserialize<'de> for Key {
     }
 }
 
-/// Deserializes a key as one byte slice. By default serde would read it as a sequence, byte by byte.
+/// Deserializes a key as one byte slice. By default serde would read it as a sequence, byte by
+/// byte.
 struct KeyVisitor;
 
 impl de::Visitor<'_> for KeyVisitor {
@@ -321,7 +325,8 @@ impl NodeId {
         &self.0
     }
 
-    /// Returns a 64-bit hash for use as a compact form of the ID. Two IDs collide with probability 2^-64.
+    /// Returns a 64-bit hash for use as a compact form of the ID. Two IDs collide with probability
+    /// 2^-64.
     pub fn hash64(&self) -> u64 {
         splitmix::hash(0, self.0.as_bytes())
     }

@@ -1,8 +1,8 @@
 //! The data types shared by all shoal crates: keys, slots, node IDs, versions and entries.
 //!
-//! This crate performs no I/O, reads no clock and generates no random numbers. Callers pass the time and
-//! seeds as arguments. Invariant: all functions are deterministic, except [`is_injected`], which reads an
-//! environment variable in test builds.
+//! This crate performs no I/O, reads no clock and generates no random numbers. Callers pass the
+//! time and seeds as arguments. Invariant: all functions are deterministic, except [`is_injected`],
+//! which reads an environment variable in test builds.
 
 #![forbid(unsafe_code)]
 

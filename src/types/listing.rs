@@ -1,8 +1,8 @@
 //! Defines the order in which keys are listed, and splits a listing into pages.
 //!
-//! Keys are ordered by [`Position`]: first by slot, then by a hash of the key. A position serves as a
-//! stateless cursor, so a page can end in the middle of a large slot. The store groups keys by position, so
-//! it can read a range of positions without scanning all keys.
+//! Keys are ordered by [`Position`]: first by slot, then by a hash of the key. A position serves as
+//! a stateless cursor, so a page can end in the middle of a large slot. The store groups keys by
+//! position, so it can read a range of positions without scanning all keys.
 //!
 //! Invariant: a key's position never changes.
 
@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Database, Kind, Scope, Slot, SlotSet, glob, splitmix};
 
-/// The number of key hash bits in a [`Position`]. With the 14-bit slot number, a position has 52 bits, so
-/// JavaScript clients can store a cursor in a number without losing precision.
+/// The number of key hash bits in a [`Position`]. With the 14-bit slot number, a position has 52
+/// bits, so JavaScript clients can store a cursor in a number without losing precision.
 const HASH_BITS: u32 = 38;
 
 /// A key's position in the listing order.
@@ -49,7 +49,8 @@ impl Position {
         }
     }
 
-    /// Returns the first position in the slot with this number, or `None` if the number is out of range.
+    /// Returns the first position in the slot with this number, or `None` if the number is out of
+    /// range.
     pub fn first_of(slot: usize) -> Option<Position> {
         Position::new((slot as u64) << HASH_BITS)
     }
@@ -59,8 +60,8 @@ impl Position {
         (self.0 >> HASH_BITS) as usize
     }
 
-    /// Locates this position in a store that has `shards` shards (lock stripes). Returns the index of its
-    /// shard and the first position of the next shard.
+    /// Locates this position in a store that has `shards` shards (lock stripes). Returns the index
+    /// of its shard and the first position of the next shard.
     pub fn shard(self, shards: usize) -> (usize, Option<Position>) {
         let shard = shard_of(self.slot(), shards);
         let next = Position::first_of(((shard + 1) * Slot::used()).div_ceil(shards));
@@ -76,8 +77,8 @@ impl From<Position> for u64 {
 
 const SLOTS: usize = Slot::COUNT as usize;
 
-/// Returns the index of the store shard (lock stripe) that contains `slot`. The store has `shards` shards,
-/// and each holds a contiguous range of slots.
+/// Returns the index of the store shard (lock stripe) that contains `slot`. The store has `shards`
+/// shards, and each holds a contiguous range of slots.
 pub fn shard_of(slot: usize, shards: usize) -> usize {
     (slot * shards / Slot::used()).min(shards - 1)
 }
@@ -104,8 +105,8 @@ impl Filter {
             && self.matches_pattern(key.as_bytes())
     }
 
-    /// Returns whether a stored key matches the pattern. A malicious pattern can take milliseconds per key,
-    /// so do not call this while holding a lock.
+    /// Returns whether a stored key matches the pattern. A malicious pattern can take milliseconds
+    /// per key, so do not call this while holding a lock.
     pub fn matches_pattern(&self, key: &[u8]) -> bool {
         self.pattern
             .as_ref()
@@ -179,16 +180,16 @@ impl Listing {
                 break;
             };
             self.bytes -= key.len();
-            // A cursor cannot point between keys with the same position (a hash collision), so leave all keys
-            // at `last` for the next page. If the page has no other keys, keep those that fit and skip the
-            // rest.
+            // A cursor cannot point between keys with the same position (a hash collision), so
+            // leave all keys at `last` for the next page. If the page has no other keys, keep those
+            // that fit and skip the rest.
             let is_first = self.keys.first().is_none_or(|(first, _)| *first == last);
             self.end_at(if is_first { Position(last.0 + 1) } else { last });
         }
     }
 
-    /// Ends the page at `end`, removing all keys at or after that position. Does nothing if the page already
-    /// ends earlier.
+    /// Ends the page at `end`, removing all keys at or after that position. Does nothing if the
+    /// page already ends earlier.
     pub fn end_at(&mut self, end: Position) {
         if self.end.is_some_and(|earlier| earlier <= end) {
             return;

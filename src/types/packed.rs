@@ -1,4 +1,5 @@
-//! A list of byte strings in one buffer. Each string is preceded by its length as an unsigned LEB128 number.
+//! A list of byte strings in one buffer. Each string is preceded by its length as an unsigned
+//! LEB128 number.
 //!
 //! Invariant: the concatenation of two packed lists is a packed list.
 

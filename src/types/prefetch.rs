@@ -1,4 +1,5 @@
-//! Software prefetching. A write spends much of its time on cache misses, and most of them can overlap.
+//! Software prefetching. A write spends much of its time on cache misses, and most of them can
+//! overlap.
 //!
 //! Source: Chen et al. 2004, "Improving Hash Join Performance through Prefetching".
 

@@ -1,9 +1,9 @@
-//! The protocol version. One number covers everything that nodes must agree on: gossip datagrams, the link
-//! handshake, link messages and the ring algorithm.
+//! The protocol version. One number covers everything that nodes must agree on: gossip datagrams,
+//! the link handshake, link messages and the ring algorithm.
 //!
-//! A build supports a range of versions, and sends that range in each datagram and link handshake. A link uses
-//! the newest version that both ends support. Datagrams and the ring are not negotiated, so they must be the same
-//! in all versions of a range.
+//! A build supports a range of versions, and sends that range in each datagram and link handshake.
+//! A link uses the newest version that both ends support. Datagrams and the ring are not
+//! negotiated, so they must be the same in all versions of a range.
 //!
 //! Invariant: two nodes communicate exactly if their ranges overlap.
 
@@ -22,8 +22,9 @@ pub struct Protocols {
 }
 
 impl Protocols {
-    /// Increment `newest` when a release sends messages that the previous release cannot parse. Leave `oldest`
-    /// unchanged in that release, so that a rolling upgrade works. See `docs/release.md`.
+    /// Increment `newest` when a release sends messages that the previous release cannot parse.
+    /// Leave `oldest` unchanged in that release, so that a rolling upgrade works. See
+    /// `docs/release.md`.
     const RELEASED: Protocols = Protocols {
         oldest: 1,
         newest: 1,

@@ -1,7 +1,7 @@
 //! Key prefixes and Redis databases, which select the keys to list or flush.
 //!
-//! A database is implemented as a reserved key prefix, so other modules need no special handling for
-//! databases. Every key belongs to exactly one database.
+//! A database is implemented as a reserved key prefix, so other modules need no special handling
+//! for databases. Every key belongs to exactly one database.
 
 use std::fmt;
 
@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Key, KeyError};
 
-/// One of the 16 databases available through `SELECT`. Keys in databases 1 to 15 are stored with a prefix:
-/// the database number between two NUL bytes. Keys in database 0 have no prefix.
+/// One of the 16 databases available through `SELECT`. Keys in databases 1 to 15 are stored with a
+/// prefix: the database number between two NUL bytes. Keys in database 0 have no prefix.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "u8")]
 pub struct Database(u8);
@@ -117,8 +117,8 @@ impl fmt::Display for Database {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Scope {
     prefix: Box<[u8]>,
-    /// Restricts the scope to database 0. Set only for prefixes that also match keys in other databases, such
-    /// as the empty prefix.
+    /// Restricts the scope to database 0. Set only for prefixes that also match keys in other
+    /// databases, such as the empty prefix.
     is_database_0_only: bool,
 }
 

@@ -1,8 +1,9 @@
 //! A persistent sequence of byte strings, which every collection type is built on.
 //!
-//! It is a B+ tree with [`packed`] leaves, whose nodes count their elements (an order statistic tree). A change
-//! copies only the path to its leaf (Driscoll et al., "Making Data Structures Persistent", 1989), so a clone is a
-//! free snapshot. Nodes are merged only where they fit in one, so the height follows the largest size so far.
+//! It is a B+ tree with [`packed`] leaves, whose nodes count their elements (an order statistic
+//! tree). A change copies only the path to its leaf (Driscoll et al., "Making Data Structures
+//! Persistent", 1989), so a clone is a free snapshot. Nodes are merged only where they fit in one,
+//! so the height follows the largest size so far.
 //!
 //! Invariant: all leaves have the same depth, only the root can be empty, and a leaf that exceeds
 //! [`Sequence::LEAF_BYTES_MAX`] has one element.
@@ -16,11 +17,12 @@ use smallvec::{SmallVec, smallvec};
 use crate::packed;
 
 const CHILDREN_MAX: usize = 16;
-/// An upper bound on the memory of a node besides its elements: its place in a half-empty parent, its reference
-/// count, and the alignment of a small leaf.
+/// An upper bound on the memory of a node besides its elements: its place in a half-empty parent,
+/// its reference count, and the alignment of a small leaf.
 const NODE_BYTES: usize = 2 * size_of::<Sequence>() + 64;
 
-/// A list of byte strings with access, search, insertion and removal in O(log n), and cloning in O(1).
+/// A list of byte strings with access, search, insertion and removal in O(log n), and cloning in
+/// O(1).
 #[derive(Clone, Debug)]
 pub struct Sequence {
     node: Node,
@@ -67,7 +69,8 @@ impl Sequence {
         self.packed_bytes
     }
 
-    /// An upper bound on the heap memory, in bytes, with an allocator that rounds sizes up by at most a quarter.
+    /// An upper bound on the heap memory, in bytes, with an allocator that rounds sizes up by at
+    /// most a quarter.
     pub fn memory_bytes(&self) -> usize {
         memory_bytes(self.packed_bytes, self.nodes)
     }
@@ -127,8 +130,8 @@ impl Sequence {
             .take(end.saturating_sub(range.start))
     }
 
-    /// Returns the first index in `range` whose element is not `is_before`, or the end of `range`. As for
-    /// [`slice::partition_point`], the elements in `range` must be partitioned.
+    /// Returns the first index in `range` whose element is not `is_before`, or the end of `range`.
+    /// As for [`slice::partition_point`], the elements in `range` must be partitioned.
     pub fn partition_point(&self, range: Range<usize>, is_before: impl Fn(&[u8]) -> bool) -> usize {
         let is_before =
             |index, element| index < range.start || index < range.end && is_before(element);
@@ -147,14 +150,16 @@ impl Sequence {
                 .count()
     }
 
-    /// Replaces the elements in `range`, which is cut off at the end of the sequence, with a packed list.
+    /// Replaces the elements in `range`, which is cut off at the end of the sequence, with a packed
+    /// list.
     pub fn splice(&mut self, range: Range<usize>, inserted: &[u8]) {
         let range = range.start.min(self.len)..range.end.max(range.start).min(self.len);
         *self = root(std::mem::take(self).spliced(range, inserted));
     }
 
-    /// Moves the nodes to new allocations, one at a time. `copy` must return a leaf with the same contents. Branches
-    /// that are shared with a snapshot are skipped, because copying them would free nothing.
+    /// Moves the nodes to new allocations, one at a time. `copy` must return a leaf with the same
+    /// contents. Branches that are shared with a snapshot are skipped, because copying them would
+    /// free nothing.
     pub fn reallocate(&mut self, copy: &impl Fn(&Bytes) -> Bytes) {
         match &mut self.node {
             Node::Leaf(packed) => *packed = copy(packed),
@@ -282,7 +287,8 @@ fn with_starts(children: &[Sequence], start: usize) -> impl Iterator<Item = (usi
     })
 }
 
-/// Returns the position and the first index of the child that has `index`, or else of the last child.
+/// Returns the position and the first index of the child that has `index`, or else of the last
+/// child.
 fn child_at(children: &[Sequence], index: usize) -> (usize, usize) {
     let starts = with_starts(children, 0).map(|(start, _)| start);
     starts
@@ -292,7 +298,8 @@ fn child_at(children: &[Sequence], index: usize) -> (usize, usize) {
         .unwrap_or_default()
 }
 
-/// Returns the number and the size of the first elements that fit in `bytes_max`, but at least of one.
+/// Returns the number and the size of the first elements that fit in `bytes_max`, but at least of
+/// one.
 fn measure(packed: &[u8], bytes_max: usize) -> (usize, usize) {
     let (mut len, mut rest) = (0, packed);
     while let Some((_, after)) = packed::split_first(rest)

@@ -16,8 +16,8 @@ static NO_WORDS: Words = [0; WORDS];
 
 /// A set of slots.
 ///
-/// An empty set does not allocate. This matters because even an idle cluster creates, sends and compares many
-/// empty sets.
+/// An empty set does not allocate. This matters because even an idle cluster creates, sends and
+/// compares many empty sets.
 #[derive(Clone, Default)]
 pub struct SlotSet(Option<Box<Words>>);
 
@@ -110,8 +110,8 @@ impl SlotSet {
         self.0.as_ref().is_none_or(|words| **words == NO_WORDS)
     }
 
-    /// Iterates over the slots in ascending order. Most sets are sparse, so the iterator skips bitmap words
-    /// that are zero.
+    /// Iterates over the slots in ascending order. Most sets are sparse, so the iterator skips
+    /// bitmap words that are zero.
     pub fn iter(&self) -> impl Iterator<Item = Slot> + '_ {
         self.within(0..Slot::COUNT.into())
     }
@@ -154,8 +154,8 @@ impl SlotSet {
 
     /// Encodes the set in its wire format.
     pub fn to_bytes(&self) -> Vec<u8> {
-        // Encode the bitmap one `u64` at a time, which is ten times faster than byte by byte. Speed matters
-        // here, because a node sends a slot set to every member when the ring changes.
+        // Encode the bitmap one `u64` at a time, which is ten times faster than byte by byte. Speed
+        // matters here, because a node sends a slot set to every member when the ring changes.
         let words = self.0.as_deref().filter(|words| **words != NO_WORDS);
         words
             .map(|words| words.map(u64::to_le_bytes).as_flattened().to_vec())
@@ -185,7 +185,8 @@ impl PartialEq for SlotSet {
 
 impl Eq for SlotSet {}
 
-/// The bitmap is sent after the peer message, and the message holds only its length; see `wire::value`.
+/// The bitmap is sent after the peer message, and the message holds only its length; see
+/// `wire::value`.
 impl Serialize for SlotSet {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         wire::value::serialize(&self.to_bytes().into(), serializer)

@@ -1,22 +1,23 @@
 //! The 64-bit mixing function used by the ring, versions and the store's hash tables.
 //!
-//! The function is not cryptographic, so hash tables that hold untrusted keys use a secret seed. Its output
-//! must never change, because nodes that run different releases must compute the same ring.
+//! The function is not cryptographic, so hash tables that hold untrusted keys use a secret seed.
+//! Its output must never change, because nodes that run different releases must compute the same
+//! ring.
 
 /// The splitmix64 increment: 2^64 divided by the golden ratio.
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The splitmix64 finalizer: a bijection in which each input bit flips about half of the output bits. Source:
-/// Steele, Lea and Flood 2014, "Fast Splittable Pseudorandom Number Generators", with the constants of
-/// Stafford's variant 13.
+/// The splitmix64 finalizer: a bijection in which each input bit flips about half of the output
+/// bits. Source: Steele, Lea and Flood 2014, "Fast Splittable Pseudorandom Number Generators", with
+/// the constants of Stafford's variant 13.
 pub const fn mix(word: u64) -> u64 {
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     word ^ (word >> 31)
 }
 
-/// Hashes `bytes` with `seed`. Input is read as little-endian 8-byte words on every platform. The length is
-/// mixed in last, so trailing zero bytes change the hash.
+/// Hashes `bytes` with `seed`. Input is read as little-endian 8-byte words on every platform. The
+/// length is mixed in last, so trailing zero bytes change the hash.
 pub fn hash(seed: u64, bytes: &[u8]) -> u64 {
     let mut state = mix(seed.wrapping_add(GOLDEN));
     let (words, rest) = bytes.as_chunks::<8>();
@@ -27,8 +28,8 @@ pub fn hash(seed: u64, bytes: &[u8]) -> u64 {
     mix(state ^ bytes.len() as u64)
 }
 
-/// Reads up to 8 bytes as a little-endian word, padded with zeros. Copying them into a buffer instead would
-/// call `memcpy`, which costs more than the hash.
+/// Reads up to 8 bytes as a little-endian word, padded with zeros. Copying them into a buffer
+/// instead would call `memcpy`, which costs more than the hash.
 #[inline]
 pub fn partial_word(bytes: &[u8]) -> u64 {
     bytes

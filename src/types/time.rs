@@ -1,22 +1,23 @@
-//! Timestamp types for the monotonic clock and the wall clock. The types are distinct so that they cannot be
-//! mixed up.
+//! Timestamp types for the monotonic clock and the wall clock. The types are distinct so that they
+//! cannot be mixed up.
 //!
-//! Arithmetic on timestamps saturates instead of overflowing. The `runtime` module reads the clocks.
+//! Arithmetic on timestamps saturates instead of overflowing. The `runtime` module reads the
+//! clocks.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A monotonic timestamp in milliseconds since process start. Timestamps from different processes are not
-/// comparable.
+/// A monotonic timestamp in milliseconds since process start. Timestamps from different processes
+/// are not comparable.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct UptimeMs(pub u64);
 
-/// A wall-clock timestamp in Unix milliseconds. The wall clock can be adjusted, so do not use it to measure
-/// durations.
+/// A wall-clock timestamp in Unix milliseconds. The wall clock can be adjusted, so do not use it to
+/// measure durations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct UnixMs(pub u64);
 
@@ -26,7 +27,8 @@ macro_rules! timestamp {
             /// A timestamp later than any other.
             pub const NEVER: $name = $name(u64::MAX);
 
-            /// Returns the milliseconds elapsed since `earlier`, or zero if `earlier` is later than `self`.
+            /// Returns the milliseconds elapsed since `earlier`, or zero if `earlier` is later than
+            /// `self`.
             #[must_use]
             pub const fn since(self, earlier: $name) -> u64 {
                 self.0.saturating_sub(earlier.0)
@@ -54,33 +56,34 @@ macro_rules! timestamp {
 timestamp!(UptimeMs);
 timestamp!(UnixMs);
 
-/// Like [`UptimeMs`], but signed, so it can represent a time before this process started. For example, an
-/// entry copied from another node may have been last used before this node started.
+/// Like [`UptimeMs`], but signed, so it can represent a time before this process started. For
+/// example, an entry copied from another node may have been last used before this node started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Moment(i64);
 
 impl Moment {
-    /// The number of bits needed to store a `Moment`, including the sign bit. This covers 69 years before and
-    /// after process start.
+    /// The number of bits needed to store a `Moment`, including the sign bit. This covers 69 years
+    /// before and after process start.
     pub const BITS: u32 = 42;
     /// The earliest representable `Moment`. Subtraction saturates at this value.
     pub const EARLIEST: Moment = Moment(-1 << (Moment::BITS - 1));
 
-    /// Returns the moment `ms` milliseconds after process start, clamped to the representable range.
+    /// Returns the moment `ms` milliseconds after process start, clamped to the representable
+    /// range.
     #[must_use]
     pub fn from_ms(ms: i64) -> Moment {
         Moment(ms.clamp(Moment::EARLIEST.0, !Moment::EARLIEST.0))
     }
 
-    /// Returns the milliseconds since process start, or a negative number if the moment is before process
-    /// start.
+    /// Returns the milliseconds since process start, or a negative number if the moment is before
+    /// process start.
     #[must_use]
     pub fn as_ms(self) -> i64 {
         self.0
     }
 
-    /// Returns the milliseconds from `self` to `now`, or zero if `self` is later than `now`. Nodes do not
-    /// share a clock, so they send each other this age instead of a `Moment`.
+    /// Returns the milliseconds from `self` to `now`, or zero if `self` is later than `now`. Nodes
+    /// do not share a clock, so they send each other this age instead of a `Moment`.
     #[must_use]
     pub fn age_ms(self, now: UptimeMs) -> u64 {
         Moment::from(now)

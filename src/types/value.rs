@@ -1,6 +1,8 @@
-//! The contents of an entry: the bytes of a string, or the elements of a collection as a [`packed`](crate::packed) list.
+//! The contents of an entry: the bytes of a string, or the elements of a collection as a
+//! [`packed`](crate::packed) list.
 //!
-//! Invariant: a tree is only a faster form of its packed list. The two are equal, and are the same on the wire.
+//! Invariant: a tree is only a faster form of its packed list. The two are equal, and are the same
+//! on the wire.
 
 use std::sync::Arc;
 

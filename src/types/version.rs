@@ -1,6 +1,7 @@
 //! Versions, which identify the writes of a key.
 //!
-//! A slot's primary assigns them. Replicas apply writes in the primary's order, so versions resolve no conflicts.
+//! A slot's primary assigns them. Replicas apply writes in the primary's order, so versions resolve
+//! no conflicts.
 //!
 //! Invariant: a version has exactly one string form, and those strings sort like the versions.
 
@@ -12,8 +13,9 @@ use serde::{Deserialize, Serialize};
 use super::splitmix;
 use super::time::UnixMs;
 
-/// The version of a write: the primary's clock, raised above the slot's earlier versions, and a hash of the
-/// primary's epoch. It is formatted as `<time>-<tiebreaker>` in hex, and that string is used as the `ETag`.
+/// The version of a write: the primary's clock, raised above the slot's earlier versions, and a
+/// hash of the primary's epoch. It is formatted as `<time>-<tiebreaker>` in hex, and that string is
+/// used as the `ETag`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version {
     // Versions are compared by `time` first, then by `tiebreaker`.
@@ -38,7 +40,8 @@ impl Version {
         }
     }
 
-    /// Returns the timestamp, which consists of Unix milliseconds (high 48 bits) and a counter (low 16 bits).
+    /// Returns the timestamp, which consists of Unix milliseconds (high 48 bits) and a counter (low
+    /// 16 bits).
     pub fn time(self) -> u64 {
         self.time
     }
@@ -48,14 +51,15 @@ impl Version {
         UnixMs(self.time >> COUNTER_BITS)
     }
 
-    /// Returns the part that tells apart equal timestamps: those of different epochs, and those of the keys that
-    /// one request writes.
+    /// Returns the part that tells apart equal timestamps: those of different epochs, and those of
+    /// the keys that one request writes.
     pub fn tiebreaker(self) -> u32 {
         self.tiebreaker
     }
 
-    /// Formats the version without allocating. This is a hot path, because nearly every response includes a
-    /// version. With `format!`, this function accounted for 1/8 of the instructions in a local GET.
+    /// Formats the version without allocating. This is a hot path, because nearly every response
+    /// includes a version. With `format!`, this function accounted for 1/8 of the instructions in a
+    /// local GET.
     pub fn to_ascii(self) -> [u8; Version::TEXT_BYTES] {
         let mut text = [b'-'; Version::TEXT_BYTES];
         write_hex(self.time, &mut text[..TIME_DIGITS]);
@@ -91,8 +95,8 @@ impl FromStr for Version {
 
     fn from_str(text: &str) -> Result<Version, VersionError> {
         let (time, tiebreaker) = text.split_once('-').ok_or(VersionError)?;
-        // `from_str_radix` accepts a sign and any number of digits. Validate the format first, so that each
-        // version has exactly one string form.
+        // `from_str_radix` accepts a sign and any number of digits. Validate the format first, so
+        // that each version has exactly one string form.
         let exact = |part: &str, digits: usize| {
             part.len() == digits
                 && part

@@ -2,11 +2,13 @@
 //!
 //! The state holds two things:
 //!
-//! - The message's byte strings, called *values* here. To avoid copying, they are sent out of band: the
-//!   message contains only their lengths, and their bytes follow the message.
-//! - The current time. Nodes do not share a clock, so an expiration time is sent as the time remaining.
+//! - The message's byte strings, called *values* here. To avoid copying, they are sent out of band:
+//!   the message contains only their lengths, and their bytes follow the message.
+//! - The current time. Nodes do not share a clock, so an expiration time is sent as the time
+//!   remaining.
 //!
-//! Fields that use this state must be serialized inside [`write()`] and deserialized inside [`read`].
+//! Fields that use this state must be serialized inside [`write()`] and deserialized inside
+//! [`read`].
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -21,10 +23,11 @@ use crate::Moment;
 pub type Values = SmallVec<[Bytes; 1]>;
 
 struct Message {
-    /// The uptime at which the message is encoded. Negative if that was before this process started.
+    /// The uptime at which the message is encoded. Negative if that was before this process
+    /// started.
     now_ms: Cell<i64>,
-    /// The total size of the out-of-band values: bytes queued so far when encoding, or bytes left to read
-    /// when decoding.
+    /// The total size of the out-of-band values: bytes queued so far when encoding, or bytes left
+    /// to read when decoding.
     bytes: Cell<usize>,
     values: RefCell<Values>,
 }
@@ -35,12 +38,12 @@ thread_local! {
     };
 }
 
-/// A sentinel for `Message::bytes` that makes every value decode as empty, whatever its declared length.
-/// `read` sets it when `values` is `None`.
+/// A sentinel for `Message::bytes` that makes every value decode as empty, whatever its declared
+/// length. `read` sets it when `values` is `None`.
 const ANY: usize = usize::MAX;
 
-/// Calls the `write` closure to encode a message at local time `now`. Returns the closure's result and the
-/// out-of-band values to send after the message.
+/// Calls the `write` closure to encode a message at local time `now`. Returns the closure's result
+/// and the out-of-band values to send after the message.
 pub fn write<T>(now: impl Into<Moment>, write: impl FnOnce() -> T) -> (T, Values) {
     MESSAGE.with(|message| {
         message.now_ms.set(now.into().as_ms());
@@ -58,12 +61,12 @@ pub fn write<T>(now: impl Into<Moment>, write: impl FnOnce() -> T) -> (T, Values
     })
 }
 
-/// Calls the `read` closure to decode a message. Returns the closure's result and the number of bytes left
-/// unread in `values`.
+/// Calls the `read` closure to decode a message. Returns the closure's result and the number of
+/// bytes left unread in `values`.
 ///
-/// The argument `then` is the time at which the sender encoded the message, converted to this node's clock.
-/// `values` holds the bytes that follow the message. If it is `None`, only the message itself is validated,
-/// and every value decodes as empty.
+/// The argument `then` is the time at which the sender encoded the message, converted to this
+/// node's clock. `values` holds the bytes that follow the message. If it is `None`, only the
+/// message itself is validated, and every value decodes as empty.
 pub fn read<T>(
     then: impl Into<Moment>,
     values: Option<Bytes>,
@@ -118,8 +121,8 @@ pub mod value {
         }
     }
 
-    /// Reads a value's length from the message, then takes that many bytes from the data that follows the
-    /// message.
+    /// Reads a value's length from the message, then takes that many bytes from the data that
+    /// follows the message.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
         let bytes = u32::deserialize(deserializer)? as usize;
         MESSAGE.with(|message| {
@@ -186,7 +189,8 @@ pub mod age {
     }
 }
 
-/// Like [`age`], for a time that can be before the receiver started, or after the message's own time.
+/// Like [`age`], for a time that can be before the receiver started, or after the message's own
+/// time.
 pub mod moment {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

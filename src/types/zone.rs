@@ -1,4 +1,5 @@
-//! Failure domains. Invariant: a zone name is short printable ASCII, so it is safe in datagrams and logs.
+//! Failure domains. Invariant: a zone name is short printable ASCII, so it is safe in datagrams and
+//! logs.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,7 +8,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// The name of a group of nodes that can fail together, such as a machine, a rack or an availability zone.
+/// The name of a group of nodes that can fail together, such as a machine, a rack or an
+/// availability zone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Zone(Arc<str>);

@@ -1,4 +1,5 @@
-//! Tests for clock skew and clock jumps. TTLs must be unaffected, and the members must detect the skew.
+//! Tests for clock skew and clock jumps. TTLs must be unaffected, and the members must detect the
+//! skew.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -12,8 +13,8 @@ use shoal_kit::process::{WAIT_TIMEOUT, run};
 const SKEWED_NODE: usize = 3;
 /// The number of keys that each call to `put_with_ttl` writes.
 const KEYS: usize = 30;
-/// How long to wait for a clock change to take effect. The fake clock reloads its setting only once per
-/// second.
+/// How long to wait for a clock change to take effect. The fake clock reloads its setting only once
+/// per second.
 const CLOCK_CHANGE_DELAY: Duration = Duration::from_millis(1500);
 
 /// A key that was written with a TTL.
@@ -25,8 +26,8 @@ struct ExpiringKey {
 }
 
 impl ExpiringKey {
-    /// Reads the key from a node. Returns a description of the problem if the response is inconsistent with
-    /// the TTL.
+    /// Reads the key from a node. Returns a description of the problem if the response is
+    /// inconsistent with the TTL.
     fn check(&self, net: &Net, node: usize) -> Option<String> {
         let started = Instant::now();
         let response = net.cluster[node].read(&self.key);
@@ -166,8 +167,8 @@ fn clock_jump_does_not_affect_ttls() {
     if !is_in_private_network("clocks::clock_jump_does_not_affect_ttls") {
         return;
     }
-    // Run without a cluster secret. A secret enables timestamp checks on messages, and those checks would
-    // fail after the clock jumps.
+    // Run without a cluster secret. A secret enables timestamp checks on messages, and those checks
+    // would fail after the clock jumps.
     let net = Net::start(
         3,
         NetOptions {

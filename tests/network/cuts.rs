@@ -17,7 +17,8 @@ const IDLE_KEYS: usize = 30_000;
 /// How many of each writer's keys have an old value.
 const OLD_KEYS: usize = 3000;
 const WRITE_SET_BITS: f64 = 1024.0;
-/// How long the clients write after the cut. TCP retransmissions can prolong a short cut by as much again.
+/// How long the clients write after the cut. TCP retransmissions can prolong a short cut by as much
+/// again.
 const AFTERMATH: Duration = Duration::from_millis(1500);
 
 #[test]
@@ -29,7 +30,8 @@ fn short_cut_loses_no_key() {
     assert_eq!(losses.idle + losses.written, 0, "{losses:?}");
 }
 
-/// In each slot, the side with the smaller write set loses, so the victim's writes bound the cost of the merge.
+/// In each slot, the side with the smaller write set loses, so the victim's writes bound the cost
+/// of the merge.
 #[test]
 fn long_cut_loses_no_more_keys_than_the_write_sets_predict() {
     if !is_in_private_network("cuts::long_cut_loses_no_more_keys_than_the_write_sets_predict") {
@@ -59,7 +61,8 @@ struct Losses {
     victim_writes: usize,
 }
 
-/// Cuts off the victim for `duration`. Asserts that no write fails at another node, and that no key ends up stale.
+/// Cuts off the victim for `duration`. Asserts that no write fails at another node, and that no key
+/// ends up stale.
 fn cut_off(duration: Duration) -> Losses {
     let net = Net::start(
         5,

@@ -1,5 +1,5 @@
-//! Defines the faults to inject. Each fault specifies which packets are dropped, which nodes are affected,
-//! and whether those nodes can still reach a majority.
+//! Defines the faults to inject. Each fault specifies which packets are dropped, which nodes are
+//! affected, and whether those nodes can still reach a majority.
 
 use std::net::TcpStream;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -18,30 +18,32 @@ pub(crate) struct Fault {
     pub(crate) nodes: usize,
     /// The nodes that the fault affects directly.
     pub(crate) affected: &'static [usize],
-    /// Whether each affected node can still communicate with a majority of the cluster, counting itself.
-    /// That takes connections in both directions.
+    /// Whether each affected node can still communicate with a majority of the cluster, counting
+    /// itself. That takes connections in both directions.
     pub(crate) reaches_majority: bool,
     pub(crate) steps: &'static [Step],
 }
 
-/// One step of a fault, applied to one node. The first field of each variant is the node's number, and a
-/// `&[usize]` field lists the affected peers. Packets to and from clients are never filtered.
+/// One step of a fault, applied to one node. The first field of each variant is the node's number,
+/// and a `&[usize]` field lists the affected peers. Packets to and from clients are never filtered.
 #[derive(Clone, Copy)]
 pub(crate) enum Step {
     /// Drops packets of the given kind and direction between the node and these peers.
     DropPackets(usize, Direction, Packets, &'static [usize]),
-    /// Rejects inbound connections from these peers with a TCP RST, including connections that are already
-    /// established.
+    /// Rejects inbound connections from these peers with a TCP RST, including connections that are
+    /// already established.
     Refuse(usize, &'static [usize]),
     /// Resets the existing connections to these peers. The nodes can reconnect afterwards.
     Reset(usize, &'static [usize]),
     /// Moves the wall clock forward by this many seconds.
     Clock(usize, i32),
-    /// Pauses the process once per second. The second field is the length of each pause, in milliseconds.
+    /// Pauses the process once per second. The second field is the length of each pause, in
+    /// milliseconds.
     Stall(usize, u64),
     /// Exhausts file descriptors, so that no file or socket can be opened.
     ExhaustFds(usize),
-    /// Fills the node's listen backlog with idle connections. The second field is the backlog length.
+    /// Fills the node's listen backlog with idle connections. The second field is the backlog
+    /// length.
     FullBacklog(usize, usize),
 }
 
@@ -175,8 +177,8 @@ impl Fault {
     pub(crate) fn options(&self) -> NetOptions {
         let mut options = NetOptions::default();
         if !self.reaches_majority && self.affected.len() > 1 {
-            // Use three replicas. With two, the fault would affect both owners of some keys, and the healthy
-            // nodes could not read those keys.
+            // Use three replicas. With two, the fault would affect both owners of some keys, and
+            // the healthy nodes could not read those keys.
             options.flags = &["--copies", "3"];
         }
         for step in self.steps {
@@ -189,7 +191,8 @@ impl Fault {
         options
     }
 
-    /// Returns whether the affected nodes can end up serving slots on their own, so that a merge follows.
+    /// Returns whether the affected nodes can end up serving slots on their own, so that a merge
+    /// follows.
     pub(crate) fn is_partition(&self) -> bool {
         !self.reaches_majority && !matches!(self.steps, [Stall(..)])
     }
@@ -235,8 +238,8 @@ impl Step {
             Refuse(node, peers) => peers.iter().for_each(|peer| net.refuse(node, *peer)),
             Reset(node, peers) => {
                 peers.iter().for_each(|peer| net.reset(node, *peer));
-                // An iptables rule resets a connection only when the connection sends a packet. Wait for
-                // several heartbeats, so that every connection sends one.
+                // An iptables rule resets a connection only when the connection sends a packet.
+                // Wait for several heartbeats, so that every connection sends one.
                 sleep(Duration::from_millis(500));
                 net.clear_rules();
             }
@@ -269,7 +272,8 @@ impl Step {
                 active.files = Some((pid, previous));
             }
             FullBacklog(node, length) => {
-                // Open `length + 1` connections. The kernel queues that many before it starts to drop SYNs.
+                // Open `length + 1` connections. The kernel queues that many before it starts to
+                // drop SYNs.
                 let to = net.address(node);
                 for _ in 0..=length {
                     active
@@ -286,8 +290,8 @@ fn pid(net: &Net, node: usize) -> Pid {
 }
 
 impl Packets {
-    /// Returns the iptables arguments that match these packets. The same arguments work in both the INPUT and
-    /// OUTPUT chains, because all nodes listen on the same port.
+    /// Returns the iptables arguments that match these packets. The same arguments work in both the
+    /// INPUT and OUTPUT chains, because all nodes listen on the same port.
     fn iptables_args(self) -> &'static [&'static str] {
         match self {
             All => &[],
@@ -296,7 +300,8 @@ impl Packets {
             ToListener => INBOUND_TCP,
             FromListener => &["-p", "tcp", "--sport", PORT],
             Udp => &["-p", "udp"],
-            // 1229 bytes is a 1201-byte payload plus the IP header (20 bytes) and the UDP header (8 bytes).
+            // 1229 bytes is a 1201-byte payload plus the IP header (20 bytes) and the UDP header (8
+            // bytes).
             LargeUdp => &["-p", "udp", "-m", "length", "--length", "1229:65535"],
         }
     }

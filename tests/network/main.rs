@@ -1,9 +1,9 @@
-//! Tests for partial failures on a real network. Each node runs in its own network namespace, attached to a
-//! shared bridge. A fault can be limited to one node, one direction or one protocol.
+//! Tests for partial failures on a real network. Each node runs in its own network namespace,
+//! attached to a shared bridge. A fault can be limited to one node, one direction or one protocol.
 //!
-//! [`fault`] defines the faults, and [`table`] runs a workload under each of them. [`schedules`] has
-//! regression tests for faults that violated a guarantee in the past. The tests require root; run them with
-//! `make test-net`.
+//! [`fault`] defines the faults, and [`table`] runs a workload under each of them. [`schedules`]
+//! has regression tests for faults that violated a guarantee in the past. The tests require root;
+//! run them with `make test-net`.
 
 mod clocks;
 mod cuts;

@@ -1,5 +1,5 @@
-//! Runs nodes under a cgroup memory limit, as in a container. The kernel kills any node that exceeds the
-//! limit.
+//! Runs nodes under a cgroup memory limit, as in a container. The kernel kills any node that
+//! exceeds the limit.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -24,8 +24,8 @@ const LARGE_VALUES: &str = "--max-value-size=8MiB";
 const OVERHEAD_BYTES: usize = 100;
 /// Maximum number of operations in a batch.
 const BATCH: usize = 1000;
-/// How many writes a single client sends at the end, for each node. They refill the memory that the store gave up for the frames of
-/// the concurrent writes.
+/// How many writes a single client sends at the end, for each node. They refill the memory that the
+/// store gave up for the frames of the concurrent writes.
 const REFILL_REQUESTS: usize = 8;
 
 /// A cgroup. It is removed on drop if all of its processes have exited.
@@ -84,22 +84,22 @@ impl Cgroup {
 
 impl Drop for Cgroup {
     fn drop(&mut self) {
-        // Ignore the error: removal fails if the cgroup still contains a process, for example after a failed
-        // test.
+        // Ignore the error: removal fails if the cgroup still contains a process, for example after
+        // a failed test.
         let _ = fs::remove_dir(&self.dir);
     }
 }
 
-/// A workload that writes more data than the cluster can hold, and reads each value back from a different
-/// node.
+/// A workload that writes more data than the cluster can hold, and reads each value back from a
+/// different node.
 struct Workload<'a> {
     nodes: usize,
     /// The memory limit of each node's cgroup.
     limit_mib: Option<usize>,
     flags: &'a [&'a str],
     value_bytes: usize,
-    /// The target size of one request. Values smaller than this are batched until the request reaches this
-    /// size.
+    /// The target size of one request. Values smaller than this are batched until the request
+    /// reaches this size.
     request_bytes: usize,
     writers: usize,
     /// The total amount of data written to the cluster.
@@ -113,8 +113,8 @@ struct Workload<'a> {
 struct Outcome {
     /// The highest peak memory usage of any node, as reported by its cgroup.
     peak_mib: usize,
-    /// The total size of the values, without per-entry overhead. The mean of the nodes: with few values,
-    /// chance leaves one node well below its limit while the other owners evict.
+    /// The total size of the values, without per-entry overhead. The mean of the nodes: with few
+    /// values, chance leaves one node well below its limit while the other owners evict.
     held_bytes: usize,
     /// The reported store size, including per-entry overhead. The mean of the nodes.
     counted_mib: usize,
@@ -188,7 +188,8 @@ impl Workload<'_> {
         outcome
     }
 
-    /// Writes more data than the cluster can hold. Returns the number of requests rejected with 503.
+    /// Writes more data than the cluster can hold. Returns the number of requests rejected
+    /// with 503.
     fn fill(&self, nodes: &[SocketAddr]) -> usize {
         let value = "v".repeat(self.value_bytes);
         let batch_size = (self.request_bytes / (self.value_bytes + OVERHEAD_BYTES)).clamp(1, BATCH);
@@ -275,11 +276,11 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
     const LIMIT_MIB: usize = 128;
     /// The store must fill at least this percentage of the memory limit.
     const MIN_USED_PERCENT: usize = 54;
-    /// The maximum number of rejected requests. The run with three nodes and one-byte values sends about ten
-    /// times this many.
+    /// The maximum number of rejected requests. The run with three nodes and one-byte values sends
+    /// about ten times this many.
     ///
-    /// This limit guards against a past bug. Full nodes spent all their time syncing a few missed writes,
-    /// became overloaded, and rejected client requests.
+    /// This limit guards against a past bug. Full nodes spent all their time syncing a few missed
+    /// writes, became overloaded, and rejected client requests.
     const MAX_REFUSED: usize = 600;
     print_header();
     let mut failures = Vec::new();
@@ -291,8 +292,8 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
             (MIB, MIB),
             (7 * MIB, MIB),
         ] {
-            // Write enough to overfill the cluster. Three nodes hold only 1.5 times as much as one node,
-            // because each value is stored twice.
+            // Write enough to overfill the cluster. Three nodes hold only 1.5 times as much as one
+            // node, because each value is stored twice.
             let sent_mib = if nodes == 1 { 160 } else { 280 };
             let limit_mib = Some(LIMIT_MIB);
             let workload = Workload {
@@ -316,10 +317,11 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
                 refused,
                 ..
             } = run(&workload);
-            // Check that the store makes good use of the memory limit. Tiny entries are mostly overhead, so
-            // use the store size that the node reports. For larger entries, sum the value sizes, and add one
-            // value because a full store can have almost that much space left. In a cluster, an eviction at
-            // either owner frees a value at both, in each of the two shards.
+            // Check that the store makes good use of the memory limit. Tiny entries are mostly
+            // overhead, so use the store size that the node reports. For larger entries, sum the
+            // value sizes, and add one value because a full store can have almost that much space
+            // left. In a cluster, an eviction at either owner frees a value at both, in each of the
+            // two shards.
             let free_values = if nodes == 1 { 1 } else { 4 };
             let used = if value_bytes < OVERHEAD_BYTES {
                 counted_mib * MIB
@@ -340,7 +342,8 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
     );
 }
 
-/// Each peer has its own budget for requests, so what the owners of a hot key are sent at once grows with the cluster.
+/// Each peer has its own budget for requests, so what the owners of a hot key are sent at once
+/// grows with the cluster.
 #[test]
 fn full_node_survives_large_writes_from_all_peers_in_a_container() {
     print_header();
@@ -386,8 +389,8 @@ fn full_node_survives_connection_flood_in_a_container() {
         hot_from: None,
     };
     full.fill(&[node.address]);
-    // Send a large header to maximize memory usage. The HTTP parser keeps its buffer until the connection
-    // closes.
+    // Send a large header to maximize memory usage. The HTTP parser keeps its buffer until the
+    // connection closes.
     let request = format!(
         "GET /livez HTTP/1.1\r\nhost: localhost\r\nx: {}\r\n\r\n",
         "x".repeat(15_000)
@@ -395,8 +398,8 @@ fn full_node_survives_connection_flood_in_a_container() {
     let connections: Vec<_> = (0..CONNECTIONS)
         .map_while(|_| {
             let mut stream = http::connect(node.address).ok()?;
-            // Ignore I/O errors. They are expected, because the node closes any connection that exceeds its
-            // connection limit.
+            // Ignore I/O errors. They are expected, because the node closes any connection that
+            // exceeds its connection limit.
             let _ = stream
                 .write_all(request.as_bytes())
                 .and_then(|()| stream.read(&mut [0; 1000]));

@@ -1,6 +1,6 @@
-//! Sustained client load against three full nodes. No load may kill a node, change the ring, cause an election,
-//! or fail a request of a client that has its own API key. `LOAD_SECONDS=60` sets how long each load runs, and
-//! `LOADS="scans padding"` selects loads.
+//! Sustained client load against three full nodes. No load may kill a node, change the ring, cause
+//! an election, or fail a request of a client that has its own API key. `LOAD_SECONDS=60` sets how
+//! long each load runs, and `LOADS="scans padding"` selects loads.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -52,7 +52,8 @@ fn command(words: &[&str]) -> String {
 }
 
 impl Load {
-    /// Returns the groups of loads. Each load runs alone, and then together with the others of its group.
+    /// Returns the groups of loads. Each load runs alone, and then together with the others of its
+    /// group.
     fn groups(api_keys: &ApiKeys) -> [Vec<Load>; 2] {
         let mut groups = [Load::floods(api_keys), Load::attacks(api_keys)];
         if let Ok(names) = std::env::var("LOADS") {
@@ -64,7 +65,8 @@ impl Load {
         groups
     }
 
-    /// Loads on all nodes that try to escape a limit, some of them in the slots of the well-behaved client.
+    /// Loads on all nodes that try to escape a limit, some of them in the slots of the well-behaved
+    /// client.
     fn attacks(api_keys: &ApiKeys) -> Vec<Load> {
         let load = |name: &'static str, senders| Load {
             name,
@@ -339,7 +341,8 @@ fn apply(loads: &[&'static Load], nodes: &[SocketAddr]) {
     runtime.block_on(async { tokio::time::sleep(duration()).await });
 }
 
-/// Sends a mix of requests until `is_done`. Returns their response times in milliseconds, and the errors.
+/// Sends a mix of requests until `is_done`. Returns their response times in milliseconds, and the
+/// errors.
 fn behave(client: &mut Client, is_done: impl Fn() -> bool) -> (Measurements, Vec<Reply>) {
     let (mut took_ms, mut errors, value) =
         (Measurements::default(), Vec::new(), "v".repeat(20_000));
@@ -534,8 +537,8 @@ fn ring_stays_while_one_client_fills_nodes_on_a_busy_machine() {
     assert!(after_ms <= 50.0_f64.max(2.0 * before_ms));
 }
 
-/// A node that keeps stalling while the others do not is excluded from the ring after a few seconds, and its slots
-/// move. The fault `stalls` of [`crate::table`] covers that.
+/// A node that keeps stalling while the others do not is excluded from the ring after a few
+/// seconds, and its slots move. The fault `stalls` of [`crate::table`] covers that.
 #[test]
 fn stalls_shorter_than_a_lease_cause_no_election() {
     const STALL: Duration = Duration::from_millis(300);

@@ -1,8 +1,8 @@
-//! Regression tests that run on real nodes. Each test injects a single fault that once caused the nodes to
-//! violate a guarantee.
+//! Regression tests that run on real nodes. Each test injects a single fault that once caused the
+//! nodes to violate a guarantee.
 //!
-//! Some bugs can be triggered only once per slot, so each test uses many keys, spread over many slots. A
-//! failing test reports how many keys had a violation.
+//! Some bugs can be triggered only once per slot, so each test uses many keys, spread over many
+//! slots. A failing test reports how many keys had a violation.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -145,8 +145,9 @@ fn key_is_created_once_while_its_primary_drops_inbound_connections() {
     let cluster = &net.cluster;
     let mut attempts = 0;
     let is_created_twice = |key: &&String| {
-        // The race depends on when a lease expires, and leases are renewed by a heartbeat every 200 ms. Vary
-        // the delay, so that each attempt starts at a different point between two heartbeats.
+        // The race depends on when a lease expires, and leases are renewed by a heartbeat every 200
+        // ms. Vary the delay, so that each attempt starts at a different point between two
+        // heartbeats.
         attempts += 1;
         sleep(Duration::from_millis(37 * attempts % 200));
         std::thread::scope(|scope| {
@@ -297,8 +298,8 @@ fn quorum_protects_counters_and_locks_during_a_partition() {
     }
     inject(&mut net, DropPackets(1, Both, All, &[2, 3]));
     let (cluster, until) = (&net.cluster, Instant::now() + Duration::from_secs(4));
-    // Runs a client that increments `counter` and tries to acquire `lock`. Returns the highest acknowledged
-    // count, and whether the client acquired the lock.
+    // Runs a client that increments `counter` and tries to acquire `lock`. Returns the highest
+    // acknowledged count, and whether the client acquired the lock.
     let contend = |node: &Node, counter: &str, lock: &str| {
         let (mut count, mut is_granted) = (1000, false);
         while Instant::now() < until {
@@ -440,12 +441,14 @@ fn member_recovers_quickly_after_a_long_partition() {
     }
     let mut net = Net::start(3, NetOptions::default());
     inject(&mut net, DropPackets(1, Both, Tcp, &[2, 3]));
-    // End the fault in a long gap between TCP retransmissions, so that the nodes must recover without one. A
-    // segment sent at the start of the fault is resent at 25 s, and then not until 51 s.
+    // End the fault in a long gap between TCP retransmissions, so that the nodes must recover
+    // without one. A segment sent at the start of the fault is resent at 25 s, and then not until
+    // 51 s.
     sleep(Duration::from_secs(28));
     net.clear_rules();
     let healed = Instant::now();
-    // A member must stay reachable for 5 s before it owns slots again. The timeout allows for that delay.
+    // A member must stay reachable for 5 s before it owns slots again. The timeout allows for that
+    // delay.
     let has_recovered = poll(Duration::from_secs(12), || net.cluster.is_converged());
     println!("recovered after {:?}", healed.elapsed());
     assert!(has_recovered, "{}", net.cluster[1].log().tail(10));

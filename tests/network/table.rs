@@ -1,12 +1,13 @@
-//! Measures the client-visible impact of each fault and prints the results as a table. The test fails if the
-//! SLO is violated.
+//! Measures the client-visible impact of each fault and prints the results as a table. The test
+//! fails if the SLO is violated.
 //!
 //! The SLO applies to nodes that can reach a majority:
 //!
 //! - No request fails.
-//! - No read is stale. However, until the fault ends, reads may miss writes that were acknowledged by a node
-//!   cut off from the majority.
-//! - No key is lost, except by the merge after a partition, in a slot that a cut-off node was asked to write.
+//! - No read is stale. However, until the fault ends, reads may miss writes that were acknowledged
+//!   by a node cut off from the majority.
+//! - No key is lost, except by the merge after a partition, in a slot that a cut-off node was asked
+//!   to write.
 //! - After the first five seconds of the fault, the p99 latency is at most 50 ms.
 
 use std::collections::HashSet;
@@ -32,8 +33,8 @@ const FAULT_DURATION: Duration = Duration::from_secs(17);
 /// Maximum time to wait for recovery after the fault ends.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const P99_MS_MAX: f64 = 50.0;
-/// Number of faults to test concurrently. Each fault is tested in a separate network and needs about one CPU
-/// core.
+/// Number of faults to test concurrently. Each fault is tested in a separate network and needs
+/// about one CPU core.
 const CONCURRENCY: usize = 2;
 
 const HEADER: &str = "\
@@ -189,7 +190,8 @@ impl Measurement {
         ]
     }
 
-    /// Returns the samples of the requests that were sent to `group` and scheduled in `from..until`.
+    /// Returns the samples of the requests that were sent to `group` and scheduled in
+    /// `from..until`.
     fn samples_in(
         &self,
         group: &Group,

@@ -1,4 +1,5 @@
-//! In the steady state, a write allocates only its record, on the primary and the replicas together.
+//! In the steady state, a write allocates only its record, on the primary and the replicas
+//! together.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU8;

@@ -1,4 +1,5 @@
-//! Shows that the simulation can fail: `make prove`. The rules of replication have their switches in the model checker.
+//! Shows that the simulation can fail: `make prove`. The rules of replication have their switches
+//! in the model checker.
 //!
 //! A process reads `INJECTED_BUG` once, so each case runs this test binary again.
 
@@ -6,7 +7,8 @@ use std::process::{Command, Output};
 
 const RANDOM_TEST: &str = "promises_hold_under_random_faults";
 
-/// The bugs that random faults must find, with the first seed and the step that select a kind of schedule.
+/// The bugs that random faults must find, with the first seed and the step that select a kind of
+/// schedule.
 const BUGS: [(&str, u64, u64); 8] = [
     ("merge-keeps-keys", 5, 16),
     ("hasty-bootstrap", 0, 4),
@@ -31,7 +33,8 @@ const SCRIPTED_BUGS: [(&str, &str); 9] = [
     ("silent-is-dead", "lost_datagrams"),
 ];
 
-/// States of large or busy clusters, in which the guarantees must hold. The columns are those of [`BUGS`].
+/// States of large or busy clusters, in which the guarantees must hold. The columns are those of
+/// [`BUGS`].
 const RARE_STATES: [(&str, u64, u64); 3] = [
     ("few-co-owners", 0, 1),
     ("full-request-lane", 0, 1),

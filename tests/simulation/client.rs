@@ -1,7 +1,7 @@
 //! HTTP and Redis clients for the simulated network.
 //!
-//! The HTTP client keeps one connection per node. It connects on first use and reconnects if the connection
-//! is lost.
+//! The HTTP client keeps one connection per node. It connects on first use and reconnects if the
+//! connection is lost.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -52,8 +52,8 @@ pub(crate) struct Client {
 impl Client {
     /// Creates a client with no open connections.
     pub(crate) fn new(access: Access) -> Client {
-        // Give each client its own range of nonces, so that no request is rejected as a replay of another
-        // client's request.
+        // Give each client its own range of nonces, so that no request is rejected as a replay of
+        // another client's request.
         static CLIENTS: AtomicU64 = AtomicU64::new(0);
         let nonce = u128::from(CLIENTS.fetch_add(1, Ordering::Relaxed)) << 64;
         Client {
@@ -160,7 +160,8 @@ impl Client {
         headers: &[(HeaderName, String)],
         body: &str,
     ) -> Result<HttpResponse, Failure> {
-        // Take the connection out of the map so that it is not reused if the response never arrives.
+        // Take the connection out of the map so that it is not reused if the response never
+        // arrives.
         let connection = self
             .connections
             .remove(&node)
@@ -225,8 +226,8 @@ impl Client {
     }
 }
 
-/// Sends a Redis command on a new connection. Returns the content of a bulk string reply, or the first line
-/// of any other reply.
+/// Sends a Redis command on a new connection. Returns the content of a bulk string reply, or the
+/// first line of any other reply.
 pub(crate) async fn redis(node: SocketAddr, command: &str) -> Result<String, Failure> {
     Ok(redis_pipeline(node, &[command.into()])
         .await?
@@ -234,8 +235,9 @@ pub(crate) async fn redis(node: SocketAddr, command: &str) -> Result<String, Fai
         .concat())
 }
 
-/// Sends Redis commands in one pipeline on a new connection. Each command is split into arguments at spaces.
-/// Returns the elements of each reply, in the format of [`redis`]. Nested arrays are flattened.
+/// Sends Redis commands in one pipeline on a new connection. Each command is split into arguments
+/// at spaces. Returns the elements of each reply, in the format of [`redis`]. Nested arrays are
+/// flattened.
 pub(crate) async fn redis_pipeline(
     node: SocketAddr,
     commands: &[String],
@@ -317,8 +319,8 @@ fn to_outcome(action: &Action, response: HttpResponse, access: &Access) -> Outco
         (Action::Delete, 200) => Outcome::Deleted,
         (_, 412) => Outcome::ConditionFailed,
         (_, status) => {
-            // Keep only the error code and message. The timestamp in the body comes from the real clock, so
-            // it is not deterministic.
+            // Keep only the error code and message. The timestamp in the body comes from the real
+            // clock, so it is not deterministic.
             let error: serde_json::Value =
                 serde_json::from_slice(&response.body).unwrap_or_default();
             if error["error"] == "joining" {

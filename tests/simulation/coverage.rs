@@ -1,8 +1,8 @@
-//! Verifies that the consistency checker is not too lenient. A checker that allowed every anomaly would
-//! accept every history.
+//! Verifies that the consistency checker is not too lenient. A checker that allowed every anomaly
+//! would accept every history.
 //!
-//! A *strict read* is a read that must return a specific write or a newer one to pass the checker. *Coverage*
-//! is the fraction of reads that are strict reads.
+//! A *strict read* is a read that must return a specific write or a newer one to pass the checker.
+//! *Coverage* is the fraction of reads that are strict reads.
 //!
 //! Invariant: each kind of schedule must reach a minimum coverage.
 
@@ -27,8 +27,8 @@ pub(crate) enum ScheduleKind {
     Basic,
 }
 
-/// The minimum number of reads needed to check the coverage of a schedule kind. About ten schedules produce
-/// this many.
+/// The minimum number of reads needed to check the coverage of a schedule kind. About ten schedules
+/// produce this many.
 ///
 /// Coverage varies widely between schedules, so a smaller sample could fail the check by chance.
 const READS_MIN: usize = 20_000;
@@ -69,7 +69,8 @@ impl Coverage {
         *self.0.entry(kind).or_default() += count;
     }
 
-    /// Returns the schedule kinds whose coverage (the fraction of strict reads) is below the minimum.
+    /// Returns the schedule kinds whose coverage (the fraction of strict reads) is below the
+    /// minimum.
     pub(crate) fn below_minimum(&self) -> Vec<ScheduleKind> {
         let sampled = self.0.iter().filter(|(_, count)| count.reads >= READS_MIN);
         sampled

@@ -1,7 +1,8 @@
 //! The history of client operations, and the checker that finds consistency violations in it.
 //!
-//! All clients run on one host, so a single counter gives their events a total order. An operation precedes
-//! another if it ended before the other started. The `order` module checks the operations on each key.
+//! All clients run on one host, so a single counter gives their events a total order. An operation
+//! precedes another if it ended before the other started. The `order` module checks the operations
+//! on each key.
 //!
 //! Invariant: the checker never inspects the state of the cluster.
 
@@ -19,7 +20,8 @@ use crate::schedule::{AllowedAnomalies, AnomalyCounts, Schedule, Verdict};
 /// Maximum response time: the node's request deadline plus a margin for the network.
 pub(crate) const RESPONSE_MS_MAX: u64 = 2_500;
 
-/// A write that started this many milliseconds ago is assumed to be in transit from coordinator to owner.
+/// A write that started this many milliseconds ago is assumed to be in transit from coordinator to
+/// owner.
 const FORWARDED_MS: std::ops::RangeInclusive<u64> = 2..=5;
 /// How many of the most recent operations `is_forwarded` searches.
 const FORWARDED_MAX: usize = 32;
@@ -55,7 +57,8 @@ impl AddAssign for OpCounts {
 #[derive(Debug, Default)]
 pub(crate) struct History {
     pub(crate) operations: Vec<Operation>,
-    /// The running total of bytes written. Includes filler writes, which are not recorded in `operations`.
+    /// The running total of bytes written. Includes filler writes, which are not recorded in
+    /// `operations`.
     pub(crate) written: WrittenBytes,
     /// Each flush is also in `operations`, as a delete of every key that it covers.
     pub(crate) flushes: Vec<OpContext>,

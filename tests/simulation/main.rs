@@ -1,10 +1,11 @@
-//! Deterministic simulation tests. Each run simulates a whole cluster, including its network and clocks. A
-//! run is generated from a single seed, so failures can be reproduced. A few failures take several attempts
-//! to reproduce, probably because tokio's `watch` wakes its waiters in random order.
+//! Deterministic simulation tests. Each run simulates a whole cluster, including its network and
+//! clocks. A run is generated from a single seed, so failures can be reproduced. A few failures
+//! take several attempts to reproduce, probably because tokio's `watch` wakes its waiters in random
+//! order.
 //!
-//! `SEEDS=5000 make simulate` runs 5000 new seeds. `SEED=17 make simulate` replays one seed with logging.
-//! `FIRST=3 STEP=4 make simulate` runs seeds 3, 7, 11 and so on, which all test a full cache.
-//! [`schedule::Schedule::generate`] lists which seeds test which faults.
+//! `SEEDS=5000 make simulate` runs 5000 new seeds. `SEED=17 make simulate` replays one seed with
+//! logging. `FIRST=3 STEP=4 make simulate` runs seeds 3, 7, 11 and so on, which all test a full
+//! cache. [`schedule::Schedule::generate`] lists which seeds test which faults.
 
 mod bugs;
 mod client;
@@ -36,8 +37,8 @@ const FAILURES_SHOWN: usize = 3;
 const SEEDS_SHOWN: usize = 12;
 
 thread_local! {
-    /// Panics recorded on this thread. The simulation catches task panics and continues, so they would
-    /// otherwise go unnoticed.
+    /// Panics recorded on this thread. The simulation catches task panics and continues, so they
+    /// would otherwise go unnoticed.
     static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -49,8 +50,8 @@ fn env_u64(name: &str) -> Option<u64> {
     )
 }
 
-/// Runs one seed. Returns its operation counts, the allowed anomalies that occurred, and its failures, if
-/// any.
+/// Runs one seed. Returns its operation counts, the allowed anomalies that occurred, and its
+/// failures, if any.
 fn run_seed(
     seed: u64,
 ) -> (
@@ -95,8 +96,8 @@ struct FailedSeed {
 }
 
 impl FailedSeed {
-    /// Returns the distinct failure categories. A category is the part of a failure message before the first
-    /// colon or newline.
+    /// Returns the distinct failure categories. A category is the part of a failure message before
+    /// the first colon or newline.
     fn kinds(&self) -> BTreeSet<&str> {
         self.failures
             .iter()
@@ -231,16 +232,17 @@ fn summarize(results: &Results, elapsed: Duration) {
 
 #[test]
 fn same_seed_produces_same_history() {
-    // The default seed is a hard case for determinism: it repeatedly pauses and resumes a node, so many tasks
-    // become ready at the same time.
+    // The default seed is a hard case for determinism: it repeatedly pauses and resumes a node, so
+    // many tasks become ready at the same time.
     let is_hard = |schedule: Schedule| schedule.targets_writes() && schedule.events.len() > 10;
     let seed = env_u64("SEED")
         .or_else(|| (0..).find(|seed| is_hard(Schedule::generate(*seed, WORKLOAD_MS))));
     let seed = seed.expect("some seed should pause a node repeatedly");
     let runs = [(); 2].map(|()| std::thread::spawn(move || run::run(seed).history));
     let [first, second] = runs.map(|run| run.join().unwrap());
-    // tokio's `watch` wakes its waiters in random order, so events in the same millisecond may be ordered
-    // differently in each run. Compare the operations as strings, which omit the event order.
+    // tokio's `watch` wakes its waiters in random order, so events in the same millisecond may be
+    // ordered differently in each run. Compare the operations as strings, which omit the event
+    // order.
     let [first, second] = [first, second].map(|history| {
         history
             .operations

@@ -6,7 +6,8 @@ use shoal::types::{Key, Slot};
 
 use crate::world::SLOTS;
 
-/// Returns the slot of the key with this number. Like a new world, it limits this thread to [`SLOTS`] slots.
+/// Returns the slot of the key with this number. Like a new world, it limits this thread to
+/// [`SLOTS`] slots.
 pub(crate) fn slot_of(key: usize) -> Slot {
     Slot::set_used(SLOTS);
     Key::parse(format!("k{key}"))
@@ -14,8 +15,8 @@ pub(crate) fn slot_of(key: usize) -> Slot {
         .slot()
 }
 
-/// When an event happened. `order` is the event's sequence number among all events, and `ms` is the time in
-/// milliseconds since the workload started.
+/// When an event happened. `order` is the event's sequence number among all events, and `ms` is the
+/// time in milliseconds since the workload started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct EventTime {
     pub(crate) order: u64,
@@ -31,7 +32,8 @@ pub(crate) enum Action {
     PutWithTtl(String, u64),
     /// A PUT that succeeds only if the key does not exist.
     Create(String),
-    /// A PUT that succeeds only if the key has the given version. The fields are the value and that version.
+    /// A PUT that succeeds only if the key has the given version. The fields are the value and that
+    /// version.
     Replace(String, String),
     Delete,
 }
@@ -66,7 +68,8 @@ pub(crate) enum Outcome {
     NotSent,
     /// The node has not joined the cluster yet. The write was not applied.
     Joining,
-    /// An error or a timeout. The write is applied at most once, possibly after the client has given up.
+    /// An error or a timeout. The write is applied at most once, possibly after the client has
+    /// given up.
     Unknown(String),
 }
 
@@ -112,7 +115,8 @@ impl Operation {
         }
     }
 
-    /// Returns the time at which the write was acknowledged. `None` for reads and unacknowledged writes.
+    /// Returns the time at which the write was acknowledged. `None` for reads and unacknowledged
+    /// writes.
     pub(crate) fn acknowledged(&self) -> Option<EventTime> {
         match &self.end {
             Some((at, Outcome::Stored { .. } | Outcome::Deleted)) => Some(*at),
@@ -139,15 +143,15 @@ impl Operation {
         matches!(self.outcome(), Some(Outcome::Unknown(text)) if text.contains("has lost its outcome"))
     }
 
-    /// Whether every node must order this write before `other`. This is the case if it was acknowledged before
-    /// `other` started, or if they are concurrent and it has the lower version.
+    /// Whether every node must order this write before `other`. This is the case if it was
+    /// acknowledged before `other` started, or if they are concurrent and it has the lower version.
     pub(crate) fn is_before(&self, other: &Operation) -> bool {
         let by_version = || Some(self.written_version()? < other.written_version()?);
         self.precedes(other) || !other.precedes(self) && by_version().unwrap_or(false)
     }
 
-    /// Whether this write was acknowledged before `other` started. A write with an unknown outcome never
-    /// qualifies, because it may still be applied later.
+    /// Whether this write was acknowledged before `other` started. A write with an unknown outcome
+    /// never qualifies, because it may still be applied later.
     pub(crate) fn precedes(&self, other: &Operation) -> bool {
         self.acknowledged().is_some_and(|at| at < other.start)
     }
@@ -157,7 +161,8 @@ impl Operation {
         matches!(self.action, Action::PutWithTtl(_, ttl) if ms >= self.start.ms + ttl * 1000)
     }
 
-    /// Returns `true` if the written value has definitely expired by time `ms`, assuming no clock skew.
+    /// Returns `true` if the written value has definitely expired by time `ms`, assuming no clock
+    /// skew.
     pub(crate) fn must_be_expired_at(&self, ms: u64) -> bool {
         let expired = |ttl| {
             self.acknowledged()

@@ -1,5 +1,5 @@
-//! A single simulation run: forms a cluster, runs the workload while injecting faults, waits for recovery,
-//! and checks the result.
+//! A single simulation run: forms a cluster, runs the workload while injecting faults, waits for
+//! recovery, and checks the result.
 
 mod convergence;
 mod counters;
@@ -34,19 +34,19 @@ pub(crate) const FORM_MS: u64 = 4_000;
 pub(crate) const WORKLOAD_MS: u64 = 22_000;
 /// The time after the workload in which its requests end and its TTLs elapse.
 const QUIET_MS: u64 = 4_000;
-/// CPU time limit for one run. A run normally takes a few seconds. CPU time is used because, unlike wall
-/// time, it is unaffected by other load on the machine.
+/// CPU time limit for one run. A run normally takes a few seconds. CPU time is used because, unlike
+/// wall time, it is unaffected by other load on the machine.
 const CPU_SECONDS_MAX: i64 = 60;
 const CLIENTS: usize = 6;
-/// The number of regular clients in a full-cache run. It is lower than `CLIENTS` to leave CPU time for the
-/// full-cache workload.
+/// The number of regular clients in a full-cache run. It is lower than `CLIENTS` to leave CPU time
+/// for the full-cache workload.
 const CLIENTS_FULL_CACHE: usize = 3;
-/// Number of keys. Half of all operations use the first [`HOT_KEYS`] keys, to create contention. The other
-/// keys are written only every few seconds, so that reads can detect a lost or stale value before it is
-/// overwritten.
+/// Number of keys. Half of all operations use the first [`HOT_KEYS`] keys, to create contention.
+/// The other keys are written only every few seconds, so that reads can detect a lost or stale
+/// value before it is overwritten.
 const KEYS: usize = 40;
-/// Number of keys in schedules with a short `--drain-timeout`. With this many keys, each one is rarely
-/// overwritten, so a stale replica lasts long enough for a read to find it.
+/// Number of keys in schedules with a short `--drain-timeout`. With this many keys, each one is
+/// rarely overwritten, so a stale replica lasts long enough for a read to find it.
 const KEYS_SHORT_DRAIN: usize = 400;
 const HOT_KEYS: usize = 4;
 /// A client's think time between two operations.
@@ -55,8 +55,8 @@ const THINK_MS: std::ops::Range<u64> = 5..60;
 const SHORT_THINK_MS: std::ops::Range<u64> = 3..25;
 /// Fraction of PUTs that are conditional.
 const CONDITIONAL: f64 = 0.3;
-/// The fraction of operations that use the schedule's target key, if it has one. `CONDITIONAL_TARGETED` is
-/// the fraction of PUTs to that key that are conditional.
+/// The fraction of operations that use the schedule's target key, if it has one.
+/// `CONDITIONAL_TARGETED` is the fraction of PUTs to that key that are conditional.
 const TARGETED: f64 = 0.6;
 const CONDITIONAL_TARGETED: f64 = 0.8;
 /// Fraction of unconditional PUTs that have a TTL.
@@ -90,8 +90,8 @@ pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> RunResult {
     if schedule.load == Load::SlowTransfers {
         world.slow_down_transfers();
     }
-    // Half of the runs of each kind use a cluster secret. Runs with clock skew never do, because a node
-    // rejects encrypted messages whose timestamp is too far from its own clock.
+    // Half of the runs of each kind use a cluster secret. Runs with clock skew never do, because a
+    // node rejects encrypted messages whose timestamp is too far from its own clock.
     let access = Access::new(seed, seed / 16 % 2 == 1 && !schedule.has_skew());
     world.set_secret(&access);
     let healed_ms = schedule
@@ -256,7 +256,8 @@ struct Workload {
     access: Access,
     log: rmw::Log,
     schedule: Schedule,
-    /// The schedule with the actual times of its faults. A pause can start later than planned, so checks use this one.
+    /// The schedule with the actual times of its faults. A pause can start later than planned, so
+    /// checks use this one.
     injected: RefCell<Schedule>,
     history: RefCell<History>,
     failures: RefCell<Vec<String>>,
@@ -487,8 +488,8 @@ impl Workload {
         }
     }
 
-    /// Whether `node` is serving requests now and will still be serving shortly. The workload prefers such
-    /// nodes, because a client that waits for a paused node generates no load.
+    /// Whether `node` is serving requests now and will still be serving shortly. The workload
+    /// prefers such nodes, because a client that waits for a paused node generates no load.
     fn is_serving(&self, node: usize) -> bool {
         const LOOKAHEAD_MS: u64 = 30;
         let now_ms = now_ms();

@@ -48,7 +48,8 @@ fn write_is_visible_after_clock_rollback_restart_and_eviction() {
     }
 }
 
-/// All other scenarios use few slots. With all of them, elections and transfers run in several batches.
+/// All other scenarios use few slots. With all of them, elections and transfers run in several
+/// batches.
 #[test]
 fn keys_survive_a_join_and_a_crash_with_all_slots_in_use() {
     let mut cluster = Cluster::new(1, 3);
@@ -208,8 +209,9 @@ fn key_deleted_during_an_eleven_minute_pause_stays_deleted() {
     cluster.assert_value(0..3, None);
 }
 
-/// A node is paused and declared dead, so its peers close their connections to it. When it resumes, its first
-/// requests to those peers fail. The node must not assume that the peers are down and serve stale local data.
+/// A node is paused and declared dead, so its peers close their connections to it. When it resumes,
+/// its first requests to those peers fail. The node must not assume that the peers are down and
+/// serve stale local data.
 #[test]
 fn resumed_node_serves_no_stale_value_before_it_reconnects() {
     for seed in seeds() {
@@ -236,7 +238,8 @@ fn resumed_node_serves_no_stale_value_before_it_reconnects() {
 #[test]
 fn slow_node_stops_delaying_other_nodes_after_five_seconds() {
     const SLOW: usize = 3;
-    // A round trip takes 120 ms. The coordinator waits only 100 ms before it retries on another owner.
+    // A round trip takes 120 ms. The coordinator waits only 100 ms before it retries on another
+    // owner.
     let late = vec![(Fault::Slow { node: SLOW, ms: 60 }, 1_000..WORKLOAD_MS)];
     let stall = |start_ms| (Fault::Pause { node: SLOW }, start_ms..start_ms + 200);
     let stalling = (1_000..WORKLOAD_MS).step_by(1_000).map(stall).collect();
@@ -274,8 +277,8 @@ fn last_member_to_recover_from_overload_is_not_reported_unreachable() {
         cluster.world.set_latency(NODES - 1, 60);
         cluster.wait(1_000);
         cluster.world.set_latency(NODES - 1, 1);
-        // Keep this wait short. Reports of an unreachable node expire, so a later check would miss a false
-        // report.
+        // Keep this wait short. Reports of an unreachable node expire, so a later check would miss
+        // a false report.
         cluster.wait(3_000);
         cluster.assert_none_reported_unreachable();
     }
@@ -354,8 +357,9 @@ fn excluded_node_serves_immediately_after_restart_at_new_address() {
         cluster.world.set_network_faults(NetworkFaults::default());
         cluster.world.relocate(MOVING);
         cluster.world.start(MOVING, 2);
-        // The write fails if a node is still waiting for a response from the old address. That wait times out
-        // 5 s after `block_tcp`, so write before then, as soon as the old process is declared dead.
+        // The write fails if a node is still waiting for a response from the old address. That wait
+        // times out 5 s after `block_tcp`, so write before then, as soon as the old process is
+        // declared dead.
         cluster.wait(2_700);
         cluster.put(MOVING, KEYS, "moved");
     }
@@ -459,8 +463,9 @@ fn a_degraded_write_is_visible_after_its_only_holder_has_left() {
         let (mut cluster, [leaving, lagging, successor]) = (Cluster::new(seed, 3), nodes_by_role());
         cluster.start(0..3);
         cluster.put(successor, 0..1, "old");
-        // Make `lagging` miss the write: block its links to `leaving` and to `successor`, which could relay
-        // the write. The link to `successor` is restored soon, so that `lagging` stays in the ring.
+        // Make `lagging` miss the write: block its links to `leaving` and to `successor`, which
+        // could relay the write. The link to `successor` is restored soon, so that `lagging` stays
+        // in the ring.
         let blocked = |nodes: &[usize]| NetworkFaults {
             tcp: nodes
                 .iter()
@@ -518,8 +523,8 @@ fn node_that_misses_an_acknowledged_flush_returns_no_stale_value() {
         let mut cluster = Cluster::new(seed, 3);
         cluster.start(0..3);
         cluster.put(0, KEYS, "old");
-        // Break only the link between `LATE` and node 0, which coordinates the flush. Node 1 can still reach
-        // `LATE`, and keeps renewing the leases that let `LATE` serve reads locally.
+        // Break only the link between `LATE` and node 0, which coordinates the flush. Node 1 can
+        // still reach `LATE`, and keeps renewing the leases that let `LATE` serve reads locally.
         cluster.block_link(0, LATE);
         cluster.flush(0);
         cluster.assert_value(LATE..LATE + 1, None);
@@ -533,9 +538,9 @@ fn read_modify_write_carries_no_old_value_past_a_flush() {
         cluster.start(0..3);
         cluster.world.set_latency(third, 5);
         let addresses = cluster.world.addresses();
-        // An append that races with the flush must not preserve the old value. To provoke the race, clients
-        // keep appending on the primary, which receives the flush last. In the final round, the link between
-        // the flush's coordinator and the primary is also broken.
+        // An append that races with the flush must not preserve the old value. To provoke the race,
+        // clients keep appending on the primary, which receives the flush last. In the final round,
+        // the link between the flush's coordinator and the primary is also broken.
         for (round, coordinator) in [other, third].repeat(3).into_iter().enumerate() {
             let call = async move |address, command| {
                 redis(address, command).await.expect("node should respond")
@@ -603,7 +608,8 @@ fn distant_increment_is_not_starved_on_a_hot_counter() {
     }
 }
 
-/// Returns the nodes of a three-node cluster by their role for key 0: primary, second owner, non-owner.
+/// Returns the nodes of a three-node cluster by their role for key 0: primary, second owner,
+/// non-owner.
 fn nodes_by_role() -> [usize; 3] {
     let ranked = Schedule {
         nodes: 3,
@@ -729,8 +735,8 @@ impl Cluster {
         );
     }
 
-    /// Creates the keys from eight concurrent clients with no think time, so that some creates are always in
-    /// flight.
+    /// Creates the keys from eight concurrent clients with no think time, so that some creates are
+    /// always in flight.
     fn create_concurrently(&mut self, node: usize, keys: Range<usize>) {
         const CLIENTS: usize = 8;
         let (address, seed) = (self.world.addresses()[node], self.seed);

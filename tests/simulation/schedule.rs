@@ -1,5 +1,5 @@
-//! Fault schedules. A schedule lists faults with their start and end times, and is either generated from a
-//! seed or written by hand.
+//! Fault schedules. A schedule lists faults with their start and end times, and is either generated
+//! from a seed or written by hand.
 //!
 //! The `anomalies` module defines which anomalies a schedule allows.
 //!
@@ -28,11 +28,12 @@ pub(crate) const RECOVERY_MS: u64 = 10_000;
 const SYNC_MS: u64 = 5_000;
 /// Maximum time for the two ends of a broken link to switch to a relay.
 const RELAY_MS: u64 = 1_000;
-/// How long a starting node may reject requests in an otherwise healthy cluster. It has to wait until the
-/// other nodes have added it to the ring and have stopped serving reads under the old ring.
+/// How long a starting node may reject requests in an otherwise healthy cluster. It has to wait
+/// until the other nodes have added it to the ring and have stopped serving reads under the old
+/// ring.
 pub(crate) const ADMISSION_MS: u64 = 1_500;
-/// Like [`ADMISSION_MS`], but for a node that restarts at a new address. This takes longer, because the
-/// cluster rejects the node ID until all members have declared the old process dead.
+/// Like [`ADMISSION_MS`], but for a node that restarts at a new address. This takes longer, because
+/// the cluster rejects the node ID until all members have declared the old process dead.
 const MOVE_ADMISSION_MS: u64 = 4_000;
 /// Maximum time for a node to leave gracefully.
 pub(crate) const LEAVE_MS: u64 = 5_000;
@@ -44,7 +45,8 @@ const MOVE_FRACTION: f64 = 0.25;
 pub(crate) enum Fault {
     /// The process is killed. It restarts with no data when the fault ends.
     Crash { node: usize },
-    /// The process is killed. It restarts with the same node ID at a different address when the fault ends.
+    /// The process is killed. It restarts with the same node ID at a different address when the
+    /// fault ends.
     Move { node: usize },
     /// The machine loses power without closing its connections. It restarts when the fault ends.
     PowerLoss { node: usize },
@@ -75,7 +77,8 @@ pub(crate) enum Fault {
     },
     /// Inbound connections to this node are reset. Its outbound connections work.
     Refuse { node: usize },
-    /// Inbound connections to this node are silently dropped. Outbound connections and UDP still work.
+    /// Inbound connections to this node are silently dropped. Outbound connections and UDP still
+    /// work.
     Unreachable { node: usize },
     /// Every message to or from this node has a latency of `ms` milliseconds.
     Slow { node: usize, ms: u64 },
@@ -125,8 +128,8 @@ pub(crate) enum Memory {
     Ample,
     /// The workload fills the cache at the start, and writes little afterwards.
     Full,
-    /// The workload fills the cache and keeps writing, so that new entries replace the old ones every few
-    /// seconds.
+    /// The workload fills the cache and keeps writing, so that new entries replace the old ones
+    /// every few seconds.
     TurningOver,
 }
 
@@ -148,23 +151,24 @@ pub(crate) enum Load {
 pub(crate) struct Schedule {
     /// The initial number of nodes.
     pub(crate) nodes: usize,
-    /// The number of zones, to which the nodes belong in turn. If it is 0, each node is a zone of its own.
+    /// The number of zones, to which the nodes belong in turn. If it is 0, each node is a zone of
+    /// its own.
     pub(crate) zones: usize,
     /// The replication factor (`--copies`).
     pub(crate) copies: u8,
     /// The `--quorum` setting of every node: either a majority of the nodes, or 0 for no quorum.
     pub(crate) quorum: usize,
     pub(crate) events: Vec<Event>,
-    /// An optional hot key that receives most operations. If set, each pause is delayed until a write to this
-    /// key is in transit to the node that will be paused.
+    /// An optional hot key that receives most operations. If set, each pause is delayed until a
+    /// write to this key is in transit to the node that will be paused.
     pub(crate) target_key: Option<usize>,
     pub(crate) memory: Memory,
     pub(crate) load: Load,
-    /// The node that receives the requests for the hot keys of the full-cache workload. `None` spreads the
-    /// reads over all nodes.
+    /// The node that receives the requests for the hot keys of the full-cache workload. `None`
+    /// spreads the reads over all nodes.
     pub(crate) hot_reader: Option<usize>,
-    /// Whether the nodes run with a `--drain-timeout` of one second. A leaving node may then exit before its
-    /// handoff to an unreachable member completes.
+    /// Whether the nodes run with a `--drain-timeout` of one second. A leaving node may then exit
+    /// before its handoff to an unreachable member completes.
     pub(crate) has_short_drain: bool,
 }
 
@@ -174,7 +178,8 @@ impl Fault {
         matches!(self, Fault::Join { .. } | Fault::Leave { .. })
     }
 
-    /// Returns the directed links on which the fault drops all traffic, in a cluster of `nodes` nodes.
+    /// Returns the directed links on which the fault drops all traffic, in a cluster of `nodes`
+    /// nodes.
     pub(crate) fn blocked_links(&self, nodes: usize) -> Vec<(usize, usize)> {
         match self {
             Fault::OneWayPartition { from, to } => vec![(*from, *to)],
@@ -239,8 +244,8 @@ impl Fault {
 impl Schedule {
     /// Generates a schedule from `seed`, with faults in the time range `0..end_ms`.
     ///
-    /// `seed % 16` determines the kind of schedule. `make simulate` runs the seeds `FIRST`, `FIRST + STEP`
-    /// and so on, so these two environment variables can select a kind:
+    /// `seed % 16` determines the kind of schedule. `make simulate` runs the seeds `FIRST`,
+    /// `FIRST + STEP` and so on, so these two environment variables can select a kind:
     ///
     /// | `STEP` | `FIRST` | schedules |
     /// | --- | --- | --- |
@@ -285,14 +290,14 @@ impl Schedule {
         self.memory != Memory::Ample
     }
 
-    /// Returns the capacity in bytes of a cluster of `members` small-memory nodes. Each entry counts once,
-    /// regardless of its number of replicas.
+    /// Returns the capacity in bytes of a cluster of `members` small-memory nodes. Each entry
+    /// counts once, regardless of its number of replicas.
     pub(crate) fn capacity_bytes(&self, members: usize) -> usize {
         SMALL_NODE_BYTES * members / members.min(self.copies.into())
     }
 
-    /// Returns the cluster's capacity at the point in the run when the fewest nodes are up, or `None` if the
-    /// nodes never evict.
+    /// Returns the cluster's capacity at the point in the run when the fewest nodes are up, or
+    /// `None` if the nodes never evict.
     pub(crate) fn smallest_capacity_bytes(&self) -> Option<usize> {
         let down_at = |ms| {
             (0..self.nodes)
@@ -326,8 +331,8 @@ impl Schedule {
         });
     }
 
-    /// Adds consecutive faults. `next_fault` returns a fault, its duration, and the delay before the next
-    /// fault.
+    /// Adds consecutive faults. `next_fault` returns a fault, its duration, and the delay before
+    /// the next fault.
     fn repeat(
         &mut self,
         start_ms: u64,
@@ -342,8 +347,8 @@ impl Schedule {
         }
     }
 
-    /// Adds a rolling restart that lasts until `end_ms`. The next node shuts down as soon as the previous one
-    /// accepts requests again, without waiting for it to receive all of its replicas.
+    /// Adds a rolling restart that lasts until `end_ms`. The next node shuts down as soon as the
+    /// previous one accepts requests again, without waiting for it to receive all of its replicas.
     fn add_rolling_restart(&mut self, random: &mut StdRng, start_ms: u64, end_ms: u64) {
         let (nodes, mut node) = (self.nodes, random.random_range(0..self.nodes));
         self.repeat(start_ms, end_ms - LEAVE_MS, || {

@@ -1,7 +1,8 @@
 //! Selects the seeds for a test run.
 //!
-//! There is no list of regression seeds, because a seed produces different faults after any change to the
-//! fault generators. When a seed exposes a bug, reproduce the bug as a test in the `scenarios` module.
+//! There is no list of regression seeds, because a seed produces different faults after any change
+//! to the fault generators. When a seed exposes a bug, reproduce the bug as a test in the
+//! `scenarios` module.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -12,8 +13,8 @@ const DEFAULT_SEEDS: u64 = 60;
 ///
 /// - `first`: the first seed. Defaults to a value derived from the current time.
 /// - `seeds`: the number of seeds.
-/// - `step`: the increment between seeds. `seed % 16` selects the kind of faults, so a step of 16 tests a
-///   single kind. See [`crate::schedule::Schedule::generate`].
+/// - `step`: the increment between seeds. `seed % 16` selects the kind of faults, so a step of 16
+///   tests a single kind. See [`crate::schedule::Schedule::generate`].
 pub(crate) fn choose(first: Option<u64>, seeds: Option<u64>, step: usize) -> Vec<u64> {
     let first = first.unwrap_or_else(|| {
         let since_epoch = SystemTime::now()

@@ -33,10 +33,11 @@ pub(crate) use self::access::Access;
 pub(crate) use self::network::NetworkFaults;
 
 const PORT: u16 = 8001;
-/// The number of slots in use. Each slot has its own elections, so the cost of a run grows with this number.
+/// The number of slots in use. Each slot has its own elections, so the cost of a run grows with
+/// this number.
 pub(crate) const SLOTS: usize = 64;
-/// The bytes available for entries on each node after [`World::shrink_memory`]. The rest of the 1 MiB limit
-/// is reserved for fragmentation.
+/// The bytes available for entries on each node after [`World::shrink_memory`]. The rest of the 1
+/// MiB limit is reserved for fragmentation.
 pub(crate) const SMALL_NODE_BYTES: usize = (1 << 20) / 16 * 15;
 /// The rate limit of transfers after [`World::slow_down_transfers`].
 pub(crate) const SLOW_TRANSFER_BYTES_PER_SECOND: usize = 128 << 10;
@@ -151,8 +152,8 @@ impl World {
         self.security.secret = access.keyring.clone().map(SecretSource::Environment);
     }
 
-    /// Reduces `--drain-timeout`, the time limit for a leaving node's handoff, to one second. Applies to
-    /// nodes started after this call.
+    /// Reduces `--drain-timeout`, the time limit for a leaving node's handoff, to one second.
+    /// Applies to nodes started after this call.
     pub(crate) fn shorten_drain(&mut self) {
         self.drain = "1s";
     }
@@ -162,8 +163,8 @@ impl World {
         self.memory = ["1MiB", "64KiB"];
     }
 
-    /// Lowers the rate limit of transfers, so that a megabyte stands for the data of a large node. Applies to nodes
-    /// started after this call.
+    /// Lowers the rate limit of transfers, so that a megabyte stands for the data of a large node.
+    /// Applies to nodes started after this call.
     pub(crate) fn slow_down_transfers(&mut self) {
         self.has_slow_transfers = true;
     }
@@ -307,8 +308,8 @@ impl Host {
     fn new(sim: &mut Sim<'static>, name: &str) -> Host {
         let address = SocketAddr::new(sim.lookup(name), PORT);
         let (launches, inbox) = mpsc::unbounded_channel();
-        // The closure can take the receiver because it runs only once: turmoil calls it each time the host
-        // starts, and this simulation never restarts a host, only the node process on it.
+        // The closure can take the receiver because it runs only once: turmoil calls it each time
+        // the host starts, and this simulation never restarts a host, only the node process on it.
         let inbox = RefCell::new(Some(inbox));
         sim.host(name, move || supervise(inbox.borrow_mut().take()));
         Host {
@@ -327,8 +328,8 @@ async fn supervise(launches: Option<mpsc::UnboundedReceiver<Launch>>) -> turmoil
     let mut launches = launches.ok_or("host was started twice")?;
     let mut previous: Option<JoinHandle<_>> = None;
     while let Some(launch) = launches.recv().await {
-        // A killed process does not release its port until its tasks are polled again, so wait one tick
-        // before an immediate restart.
+        // A killed process does not release its port until its tasks are polled again, so wait one
+        // tick before an immediate restart.
         if launch.is_immediate_restart && previous.is_some_and(|previous| !previous.is_finished()) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -412,7 +413,8 @@ fn config(
     }
     let args = Flags::parse_from(flags).node;
     let mut config = Config::try_from(&args).expect("flags should be valid");
-    // By default, the config takes its RNG seeds from the OS. Override them to keep the run deterministic.
+    // By default, the config takes its RNG seeds from the OS. Override them to keep the run
+    // deterministic.
     config.node.random_seed = random.random();
     config.node.store.hash_seed = random.random();
     config.gossip.seed = random.random();

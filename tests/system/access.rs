@@ -240,8 +240,8 @@ fn sighup_reloads_api_keys_unless_file_is_invalid() {
     );
 }
 
-/// Runs `shoal init` in `dir`. Returns `(flags, keys)`. The flags make a node use the generated files. The
-/// keys are the admin API key and the metrics API key.
+/// Runs `shoal init` in `dir`. Returns `(flags, keys)`. The flags make a node use the generated
+/// files. The keys are the admin API key and the metrics API key.
 fn init(dir: &TempDir) -> ([String; 4], [String; 2]) {
     let access = dir.path("access");
     let path = |name: &str| access.join(name).display().to_string();
@@ -327,8 +327,8 @@ fn init_is_idempotent_and_creates_scoped_keys() {
         result.stderr
     );
 
-    // Simulate an interrupted `shoal init` by deleting one of its files. Rerunning the command should create
-    // the missing file and keep the others.
+    // Simulate an interrupted `shoal init` by deleting one of its files. Rerunning the command
+    // should create the missing file and keep the others.
     let read = |name: &str| {
         fs::read_to_string(dir.path("access").join(name)).expect("file should be readable")
     };
@@ -372,12 +372,13 @@ fn token_is_not_constant_and_is_no_redis_password() {
 
 #[test]
 fn node_without_api_keys_serves_only_local_clients() {
-    // The test host may have only a loopback address, so run in a network namespace with two non-loopback
-    // addresses.
+    // The test host may have only a loopback address, so run in a network namespace with two
+    // non-loopback addresses.
     let setup = "ip link set lo up && ip addr add 192.0.2.1/32 dev lo && ip addr add 192.0.2.2/32 dev lo && exec \"$@\"";
     let name = "access::node_without_api_keys_serves_only_local_clients";
-    // This test must run as root. Otherwise, `/` appears to belong to `nobody` inside the namespace, and the
-    // node rejects a secret file if another user owns one of its parent directories.
+    // This test must run as root. Otherwise, `/` appears to belong to `nobody` inside the
+    // namespace, and the node rejects a secret file if another user owns one of its parent
+    // directories.
     if skip_if_missing(&[Root, Tool("ip")])
         || !is_inside_of(name, &["--map-root-user", "--net"], setup)
     {
@@ -428,7 +429,8 @@ fn node_without_api_keys_serves_only_local_clients() {
             message.contains("shoal key NAME") && message.contains("--api-keys-file"),
             "{message}"
         );
-        // A local request with a proxy header is rejected, because it may have come from a remote client.
+        // A local request with a proxy header is rejected, because it may have come from a remote
+        // client.
         for header in ["forwarded", "via", "x-forwarded-for", "x-real-ip"] {
             let proxied = http::request(local, method, path, &[(header, "198.51.100.7")], b"");
             proxied
@@ -437,8 +439,9 @@ fn node_without_api_keys_serves_only_local_clients() {
         }
     }
     assert_eq!(cluster[1].get("/livez").status, 200);
-    // The CLI connects to the local node, which forwards requests to the remote node. The CLI can therefore
-    // access keys on both nodes, even though the remote node would reject a direct request.
+    // The CLI connects to the local node, which forwards requests to the remote node. The CLI can
+    // therefore access keys on both nodes, even though the remote node would reject a direct
+    // request.
     for key in ["a", "b", "c", "d", "e", "f"] {
         let result = run(&["put", key, "value"]);
         assert_eq!(
@@ -491,7 +494,8 @@ fn node_without_api_keys_serves_only_local_clients() {
         );
     }
     assert!(clients.log().wait_for("--anonymous-clients") && insecure.log().wait_for("--insecure"));
-    // Health probes are unauthenticated, so responses to remote probes must not reveal cluster addresses.
+    // Health probes are unauthenticated, so responses to remote probes must not reveal cluster
+    // addresses.
     let unjoined = start(1, 8006, &["--insecure", "--join", "192.0.2.9:1"]);
     for path in ["/readyz", "/api/v1/health"] {
         let response = unjoined.get(path);
@@ -659,8 +663,8 @@ fn cross_site_requests_are_rejected_unless_authenticated() {
             .status,
         200
     );
-    // A cross-origin request is allowed if it has a valid API key, because a malicious web page does not know
-    // the API key.
+    // A cross-origin request is allowed if it has a valid API key, because a malicious web page
+    // does not know the API key.
     let (flags, [admin, _]) = init(&dir);
     let secured = Node::start("n2", &flags.each_ref().map(String::as_str));
     let headers = [
@@ -714,7 +718,8 @@ fn dns_rebinding_is_rejected_on_unauthenticated_nodes() {
                 "{host}: {message}"
             );
         }
-        // If the request target is an absolute URI, its host takes precedence over the `Host` header.
+        // If the request target is an absolute URI, its host takes precedence over the `Host`
+        // header.
         let absolute = format!("http://{evil}{path}");
         send(to, method, &absolute, "localhost", "").expect_error(403, "forbidden");
     }
@@ -760,7 +765,8 @@ fn dns_rebinding_is_rejected_on_unauthenticated_nodes() {
         200
     );
 
-    // Authenticated requests may use any `Host`, and the node's advertised host name is always allowed.
+    // Authenticated requests may use any `Host`, and the node's advertised host name is always
+    // allowed.
     let dir = TempDir::new();
     let (flags, [admin, _]) = init(&dir);
     let secured = Node::start("n2", &flags.each_ref().map(String::as_str));

@@ -1,5 +1,5 @@
-//! Node startup with `--join`: the node serves no requests until it has joined a cluster or started a new
-//! one.
+//! Node startup with `--join`: the node serves no requests until it has joined a cluster or started
+//! a new one.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -23,8 +23,9 @@ fn lock(address: SocketAddr, key: &str) -> u16 {
         .status
 }
 
-/// Kills n2 and immediately starts a replacement with the same ID at another address. Then sends the
-/// replacement a lock request and a GET for each key in `locks`. Returns both HTTP statuses for each key.
+/// Kills n2 and immediately starts a replacement with the same ID at another address. Then sends
+/// the replacement a lock request and a GET for each key in `locks`. Returns both HTTP statuses for
+/// each key.
 fn replace_immediately(cluster: &mut Cluster, locks: &[String]) -> Vec<(u16, u16)> {
     let seeds = [
         cluster[1].address.to_string(),
@@ -205,8 +206,8 @@ fn nodes_with_the_same_seed_list_form_a_cluster_quickly() {
     });
 }
 
-/// Asserts that `outsider` is rejected with an error that names the mismatched setting, and that it stays
-/// unready past its join timeout.
+/// Asserts that `outsider` is rejected with an error that names the mismatched setting, and that it
+/// stays unready past its join timeout.
 #[track_caller]
 fn assert_rejected(cluster: &Cluster, outsider: &Node) {
     let rejected = outsider.log().only("join rejected");
@@ -251,8 +252,8 @@ fn node_with_different_ring_settings_is_rejected() {
         "the rejected node should not appear in the membership"
     );
 
-    // Restart n1 with the wrong `--copies` and without `--join`. This time, the other members make first
-    // contact, because they still know n1's address. n1 must still be rejected.
+    // Restart n1 with the wrong `--copies` and without `--join`. This time, the other members make
+    // first contact, because they still know n1's address. n1 must still be rejected.
     cluster.kill(1);
     assert_rejected(
         &cluster,

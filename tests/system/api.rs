@@ -12,8 +12,8 @@ use crate::node::Node;
 use crate::ports::unused_address;
 use crate::process::{WAIT_TIMEOUT, run};
 
-/// Asserts that the JSON object `value` has every field in `fields`, a list of `(name, type)` pairs. The type
-/// is `text`, `count`, `time`, `list` or `object`. Extra fields are allowed.
+/// Asserts that the JSON object `value` has every field in `fields`, a list of `(name, type)`
+/// pairs. The type is `text`, `count`, `time`, `list` or `object`. Extra fields are allowed.
 #[track_caller]
 fn assert_fields(value: &Value, fields: &[(&str, &str)]) {
     for (name, kind) in fields {
@@ -565,8 +565,8 @@ fn openapi_paths_match_the_routes() {
         .skip(1)
         .step_by(2)
         .filter(|text| text.starts_with('/'));
-    // In the Rust source, a path that ends with a slash is a prefix to which a key is appended. The OpenAPI
-    // document writes such a path with a trailing `{key}`, so append `{key}` here too.
+    // In the Rust source, a path that ends with a slash is a prefix to which a key is appended. The
+    // OpenAPI document writes such a path with a trailing `{key}`, so append `{key}` here too.
     let to_template = |path: &str| {
         path.replace("{*key}", "{key}") + if path.ends_with('/') { "{key}" } else { "" }
     };

@@ -1,4 +1,5 @@
-//! What clients see of planned changes and of single faults in a full and expiring cache: nothing but latency.
+//! What clients see of planned changes and of single faults in a full and expiring cache: nothing
+//! but latency.
 //!
 //! `make test-release` runs these tests at small sizes, and `make soak-availability` at full size.
 
@@ -276,7 +277,8 @@ fn transfers_across_slots_keep_their_sum_through_kills_joins_and_leaves() {
     assert!(slowest < Duration::from_secs(2));
 }
 
-/// Moves amounts between ten keys, and checks that their sum stays 0. Returns the time of the slowest request.
+/// Moves amounts between ten keys, and checks that their sum stays 0. Returns the time of the
+/// slowest request.
 fn transfer(address: SocketAddr, goes_on: impl Fn() -> bool) -> Duration {
     const SUM: &str = "local sum = 0 for i = 0, 9 do sum = sum + (redis.call('get', 'account' .. i) or 0) end return sum";
     let mut client = Client::connect(address);
@@ -330,7 +332,8 @@ fn wait_until_ready(cluster: &Cluster) {
     });
 }
 
-/// Starts a node that has exited, with a seed. Without one, the first node would start a new cluster.
+/// Starts a node that has exited, with a seed. Without one, the first node would start a new
+/// cluster.
 fn rejoin(cluster: &mut Cluster, number: usize, node_mib: usize) {
     let seed = format!("--join={}", cluster.addresses()[0]);
     let node = Node::start_at(

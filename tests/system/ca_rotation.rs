@@ -137,7 +137,8 @@ fn removing_a_ca_closes_its_client_connections() {
     );
 }
 
-/// Returns the local addresses of the established connections to `to`, in the hex format of `/proc/net/tcp`.
+/// Returns the local addresses of the established connections to `to`, in the hex format of
+/// `/proc/net/tcp`.
 fn local_addresses_connected_to(to: SocketAddr) -> BTreeSet<String> {
     let table = std::fs::read_to_string("/proc/net/tcp").expect("/proc/net/tcp should be readable");
     let to = format!("0100007F:{:04X}", to.port());
@@ -175,8 +176,8 @@ fn removing_a_ca_closes_its_peer_links() {
         "{}",
         nodes[1].log().tail(5)
     );
-    // n1 switches to trusting only the new CA. n2 plays an attacker with a stolen private key, and keeps
-    // using its certificate from the old CA.
+    // n1 switches to trusting only the new CA. n2 plays an attacker with a stolen private key, and
+    // keeps using its certificate from the old CA.
     let before = local_addresses_connected_to(nodes[1].address);
     assert!(!before.is_empty(), "n1 should have links to n2");
     configure_tls(&new, &dirs[0], &[&new]);
@@ -242,8 +243,8 @@ fn mutual_tls_rotation_under_load_fails_no_request() {
     dir.write("cert", &cert);
     dir.write("key", &key);
     reload(&mut nodes);
-    // Wait for the connections between nodes to switch to the new certificates. Each connection switches once
-    // it has no requests in flight.
+    // Wait for the connections between nodes to switch to the new certificates. Each connection
+    // switches once it has no requests in flight.
     sleep(Duration::from_millis(1500));
     trust(&[&new]);
     reload(&mut nodes);

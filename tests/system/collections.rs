@@ -1,4 +1,5 @@
-//! Large collections on real nodes. `tests/compat/redis` compares the replies of their commands with Redis.
+//! Large collections on real nodes. `tests/compat/redis` compares the replies of their commands
+//! with Redis.
 
 use std::thread;
 

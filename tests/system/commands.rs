@@ -1,4 +1,5 @@
-//! Commands on real nodes: what they send between nodes, how they work across slots, and what tools read.
+//! Commands on real nodes: what they send between nodes, how they work across slots, and what tools
+//! read.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

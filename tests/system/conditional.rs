@@ -1,5 +1,5 @@
-//! Conditional requests, whether sent directly to an owner, forwarded by another node, or included in a
-//! batch.
+//! Conditional requests, whether sent directly to an owner, forwarded by another node, or included
+//! in a batch.
 
 use std::thread;
 

@@ -353,7 +353,8 @@ fn digest(server: &Server) -> String {
     server.client().query("DEBUG DIGEST").text().into()
 }
 
-/// Runs `shoal copy`, checks its exit code and that it prints `text`, and returns all that it prints.
+/// Runs `shoal copy`, checks its exit code and that it prints `text`, and returns all that it
+/// prints.
 #[track_caller]
 fn copy(arguments: &[&str], code: i32, text: &str) -> String {
     let result = run(&[&["copy"], arguments].concat());

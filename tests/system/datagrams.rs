@@ -58,8 +58,9 @@ fn proxied(flags: &[&str], cluster: &mut Cluster) -> [Proxy; 2] {
     proxies
 }
 
-/// Sends datagrams to a node, and waits until its `counter` has grown by their number. [`RECEIVED`] also counts
-/// the gossip of peers, so only [`REJECTED`] shows that the node has processed the last one.
+/// Sends datagrams to a node, and waits until its `counter` has grown by their number. [`RECEIVED`]
+/// also counts the gossip of peers, so only [`REJECTED`] shows that the node has processed the last
+/// one.
 fn send_all(cluster: &Cluster, number: usize, datagrams: &[Vec<u8>], counter: &str) {
     let node = &cluster[number];
     let socket = UdpSocket::bind("127.0.0.1:0").expect("bind should succeed");
@@ -82,8 +83,8 @@ fn send_all(cluster: &Cluster, number: usize, datagrams: &[Vec<u8>], counter: &s
 #[test]
 fn forged_datagrams_change_nothing() {
     let dir = TempDir::new();
-    // Capture real join and leave messages from two other clusters: one with no secret and one with a
-    // different secret. These are the most realistic forgeries that an attacker can produce.
+    // Capture real join and leave messages from two other clusters: one with no secret and one with
+    // a different secret. These are the most realistic forgeries that an attacker can produce.
     let mut forged = Vec::new();
     let other = dir.write("other", &secret());
     for flags in [&[][..], &["--cluster-secret-file", &other]] {
@@ -143,8 +144,8 @@ fn replayed_datagrams_are_rejected() {
     let file = dir.write("secret", &secret());
     let mut cluster = Cluster::default();
     let proxies = proxied(&["--cluster-secret-file", &file], &mut cluster);
-    // Stop n2 gracefully, so that the proxy captures its leave notice. The test replays the notice after n2
-    // has rejoined.
+    // Stop n2 gracefully, so that the proxy captures its leave notice. The test replays the notice
+    // after n2 has rejoined.
     cluster.terminate(2);
     cluster.wait_until("n2 leaves", WAIT_TIMEOUT, || {
         cluster[1]
@@ -156,7 +157,8 @@ fn replayed_datagrams_are_rejected() {
     cluster.restart(2);
     cluster.wait_until("the node rejoins", WAIT_TIMEOUT, || cluster.is_converged());
     send_all(&cluster, 1, &captured, REJECTED);
-    // The captured datagrams were addressed to n1. Now send them to n2, where they must also have no effect.
+    // The captured datagrams were addressed to n1. Now send them to n2, where they must also have
+    // no effect.
     send_all(&cluster, 2, &captured, RECEIVED);
     for _ in 0..10 {
         assert!(cluster.is_converged());

@@ -1,4 +1,5 @@
-//! Runs the examples in the README and `docs/`, and checks that each command prints the documented output.
+//! Runs the examples in the README and `docs/`, and checks that each command prints the documented
+//! output.
 //!
 //! In documented output, `…` matches any text.
 
@@ -16,8 +17,8 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const DOCUMENTED_PORT: u16 = 8001;
 const NODES: u16 = 3;
 
-/// A working directory for the example commands, and the actual ports to use in place of the ports in the
-/// docs.
+/// A working directory for the example commands, and the actual ports to use in place of the ports
+/// in the docs.
 struct Terminal {
     dir: PathBuf,
     first_port: u16,
@@ -25,8 +26,9 @@ struct Terminal {
 
 impl Terminal {
     fn open() -> Terminal {
-        // Use ports below the ephemeral range, so that the kernel does not assign them to other tests. Use
-        // four-digit ports, as the docs do, so that printed tables have the same width as in the docs.
+        // Use ports below the ephemeral range, so that the kernel does not assign them to other
+        // tests. Use four-digit ports, as the docs do, so that printed tables have the same width
+        // as in the docs.
         let mut ports = (8100..8990)
             .step_by(10)
             .map(|port| port + (std::process::id() % 7) as u16);
@@ -56,7 +58,8 @@ impl Terminal {
         with_ports(text, self.first_port, DOCUMENTED_PORT)
     }
 
-    /// Runs a program and returns its stdout, with the actual ports replaced by the ports in the docs.
+    /// Runs a program and returns its stdout, with the actual ports replaced by the ports in the
+    /// docs.
     fn run(&self, program: &str, arguments: &[&str]) -> String {
         let shoal = binary();
         let binaries = Path::new(&shoal)

@@ -26,8 +26,8 @@ pub(crate) fn finds(node: SocketAddr, problem: &str, remedy: &str) -> bool {
 
 #[test]
 fn doctor_finds_nothing_in_a_healthy_cluster() {
-    // Skip the test if the open file limit is low, because `shoal doctor` would report that limit as a
-    // problem.
+    // Skip the test if the open file limit is low, because `shoal doctor` would report that limit
+    // as a problem.
     if skip_if_missing(&[OpenFiles(8704)]) {
         return;
     }
@@ -154,7 +154,8 @@ fn doctor_does_not_blame_a_firewall_for_a_rejected_certificate() {
     n3_dir.write("cert", &cert);
     n3_dir.write("key", &key);
     tls::reload(&mut nodes[2..]);
-    // Existing connections keep using n3's old certificate, so restart n2 to force a new handshake with n3.
+    // Existing connections keep using n3's old certificate, so restart n2 to force a new handshake
+    // with n3.
     nodes[1].restart();
     let (node, ca) = (nodes[1].address.to_string(), dir.path("ca"));
     let doctor = [

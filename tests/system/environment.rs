@@ -1,5 +1,5 @@
-//! Configuration that comes from an orchestrator's environment: environment variables, addresses and host
-//! names.
+//! Configuration that comes from an orchestrator's environment: environment variables, addresses
+//! and host names.
 
 use crate::http;
 use crate::namespace::is_inside_of;
@@ -71,7 +71,8 @@ fn unknown_or_invalid_variable_is_rejected_with_a_hint() {
             "unknown environment variable SHOAL_MAX_MEMRY; did you mean SHOAL_MAX_MEMORY?",
         ),
         (("SHOAL_INSECURE", "perhaps"), "perhaps"),
-        // An empty value must be an error, because ignoring it would silently disable authentication.
+        // An empty value must be an error, because ignoring it would silently disable
+        // authentication.
         (("SHOAL_API_KEYS_FILE", ""), "--api-keys-file"),
     ] {
         let mut process = Process::spawn_with(&[variable], ANY_PORT_ARGS);
@@ -84,9 +85,9 @@ fn unknown_or_invalid_variable_is_rejected_with_a_hint() {
     }
 }
 
-/// A shell script that emulates a container on an internal dual-stack network, with one IPv4 address, one
-/// IPv6 address and no default route. The machine's host name and the alias `both` each resolve to these two
-/// addresses.
+/// A shell script that emulates a container on an internal dual-stack network, with one IPv4
+/// address, one IPv6 address and no default route. The machine's host name and the alias `both`
+/// each resolve to these two addresses.
 const DUAL_STACK: &str = "ip link set lo up && ip link add eth0 type veth peer name eth1 && ip link set eth1 up && \
      ip addr add 10.77.0.5/24 dev eth0 && ip -6 addr add fd00:77::5/64 dev eth0 nodad && ip link set eth0 up && \
      mount -t tmpfs tmpfs /mnt && printf \"fd00:77::5 both $(hostname)\\n10.77.0.5 both $(hostname)\\n127.0.0.1 localhost\\n\" >/mnt/hosts && \

@@ -50,8 +50,8 @@ impl Stream {
         self.0.lock().clone()
     }
 
-    /// Returns `true` if an event of this kind was received. If `node_id` is given, only events about that
-    /// node count.
+    /// Returns `true` if an event of this kind was received. If `node_id` is given, only events
+    /// about that node count.
     fn has(&self, kind: &str, node_id: Option<&str>) -> bool {
         let about = |data: &Value| node_id.is_none_or(|id| data["node_id"] == id);
         self.all()

@@ -1,5 +1,5 @@
-//! Nodes that crash, pause, leave and rejoin. Failure detection is checked against the documented time
-//! bounds.
+//! Nodes that crash, pause, leave and rejoin. Failure detection is checked against the documented
+//! time bounds.
 
 use std::time::Duration;
 

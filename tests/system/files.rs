@@ -32,8 +32,8 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
     fs::create_dir_all(dir.path("open/inner")).expect("mkdir should succeed");
     fs::create_dir_all(dir.path("away/inner")).expect("mkdir should succeed");
     let assert_rejected = |file: &str, words: &[&str]| {
-        // The node checks the config file's permissions too, because that file holds the paths of the secret
-        // files.
+        // The node checks the config file's permissions too, because that file holds the paths of
+        // the secret files.
         for flag in ["--cluster-secret-file", "--api-keys-file", "--config"] {
             let result = start(flag, file, &cluster_secret);
             let named = words.iter().all(|word| result.stderr.contains(word));
@@ -84,8 +84,8 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
             &["open has insecure permissions "],
         );
     }
-    // Rejected: the symlink is owned by another user. That user could replace the symlink, even in a sticky
-    // directory.
+    // Rejected: the symlink is owned by another user. That user could replace the symlink, even in
+    // a sticky directory.
     dir.set_mode("open", 0o1777);
     let foreign_link = dir.path("open/lent");
     symlink(&safe, &foreign_link).expect("symlink should succeed");
@@ -101,8 +101,9 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
 fn secrets_mounted_by_orchestrators_are_accepted() {
     let dir = TempDir::new();
     let (text, own) = (secret(), dir.write("own", &secret()));
-    // Recreate the layout of a Kubernetes secret volume. The mount is a sticky directory. The secret is a
-    // symlink into `..data`, which is itself a symlink to the directory that holds the current version.
+    // Recreate the layout of a Kubernetes secret volume. The mount is a sticky directory. The
+    // secret is a symlink into `..data`, which is itself a symlink to the directory that holds the
+    // current version.
     fs::create_dir_all(dir.path("mount/..2026_11_25")).expect("mkdir should succeed");
     dir.write("mount/..2026_11_25/secret", &text);
     dir.set_mode("mount", 0o3777);
@@ -181,8 +182,9 @@ fn secret_checks_consider_permissions_and_mount_options() {
             },
             Some("has insecure permissions 2777"),
         ),
-        // On a read-only mount, the node accepts a file owned by another user. This is common with Docker:
-        // the file keeps its owner from the host, and only root could `chown` it to the node's user.
+        // On a read-only mount, the node accepts a file owned by another user. This is common with
+        // Docker: the file keeps its owner from the host, and only root could `chown` it to the
+        // node's user.
         (
             &SecretMount {
                 owner: 1_000,
@@ -257,7 +259,8 @@ fn secret_checks_consider_permissions_and_mount_options() {
     }
 }
 
-/// Mounts a secret with the given owner and permissions, and loads it as a non-root user in the pod's group.
+/// Mounts a secret with the given owner and permissions, and loads it as a non-root user in the
+/// pod's group.
 fn start_as_pod(mounted: &SecretMount) -> CommandOutput {
     let mount_point = PathBuf::from("/mnt/secrets");
     fs::create_dir_all(&mount_point).expect("mkdir should succeed");
@@ -334,8 +337,8 @@ fn paths_owned_by_root_or_the_node_user_are_accepted() {
     let shoal = PathBuf::from(&own).with_file_name("shoal");
     fs::copy(binary(), &shoal).expect("binary should be copied");
     let shoal = shoal.to_str().expect("path should be UTF-8");
-    // Run shoal as a non-root user. It should accept a file that this user owns, even though root owns the
-    // parent directories.
+    // Run shoal as a non-root user. It should accept a file that this user owns, even though root
+    // owns the parent directories.
     let sign = |file: &str| {
         let id = NOBODY.to_string();
         let result = std::process::Command::new("setpriv")

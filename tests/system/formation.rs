@@ -14,7 +14,8 @@ use crate::proxy::Proxy;
 /// A node starts a new cluster if none of its seeds responds within this time.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Every slot has two elections among all forty nodes, which is five million messages on one machine.
+/// Every slot has two elections among all forty nodes, which is five million messages on one
+/// machine.
 #[test]
 #[ignore = "timing requires a release build; run make test-release"]
 fn forty_concurrent_joins_finish_within_a_minute() {
@@ -25,8 +26,8 @@ fn forty_concurrent_joins_finish_within_a_minute() {
     let started = Instant::now();
     let joining: Vec<_> = (2..=40)
         .map(|number| {
-            // Get the cluster name before spawning a thread. The harness derives it from the thread name, and
-            // spawned threads are unnamed.
+            // Get the cluster name before spawning a thread. The harness derives it from the thread
+            // name, and spawned threads are unnamed.
             let (seed, name) = (seed.clone(), cluster_name());
             std::thread::spawn(move || {
                 Node::start(
@@ -76,7 +77,8 @@ fn node_starts_alone_and_merges_when_its_seed_comes_up() {
 
 #[test]
 fn bad_seed_addresses_do_not_block_bootstrap() {
-    // Three bad seeds: a web server, a node of another cluster, and a node that is unreachable over TCP.
+    // Three bad seeds: a web server, a node of another cluster, and a node that is unreachable over
+    // TCP.
     let web = TcpListener::bind("127.0.0.1:0").expect("bind should succeed");
     let web_address = web.local_addr().expect("listener should have an address");
     std::thread::spawn(move || {
@@ -123,8 +125,8 @@ fn bootstrap_tolerates_address_aliases_and_a_seed_with_another_secret() {
     let outsider = Node::start("x1", &["--cluster-secret-file", &other]);
     let ports = [(); 2].map(|()| unused_address().port());
     let at = |ip: &str| ports.map(|port| format!("{ip}:{port}"));
-    // Use seed addresses that differ from the advertised addresses. The nodes advertise 127.0.0.1, but are
-    // also reachable at the loopback address 127.0.0.2.
+    // Use seed addresses that differ from the advertised addresses. The nodes advertise 127.0.0.1,
+    // but are also reachable at the loopback address 127.0.0.2.
     let join = [&at("127.0.0.2")[..], &[outsider.address.to_string()]]
         .concat()
         .join(",");

@@ -88,8 +88,9 @@ fn rolling_restart_of_a_full_cluster_keeps_fresh_locks_and_counters() {
     assert_eq!(count(redis.pipeline(&take), Reply::Text("OK".into())), 300);
     assert_eq!(count(redis.pipeline(&increment), Reply::Integer(1)), 300);
 
-    // Each restart moves data between nodes, which causes evictions. The nodes must keep the locks and
-    // counters, which are the newest entries. Restart each node twice, to expose even a gradual loss.
+    // Each restart moves data between nodes, which causes evictions. The nodes must keep the locks
+    // and counters, which are the newest entries. Restart each node twice, to expose even a gradual
+    // loss.
     for number in [1, 2, 3, 1, 2, 3] {
         cluster.terminate(number);
         cluster.restart(number);
@@ -111,8 +112,9 @@ fn hot_keys_survive_the_crash_of_the_node_that_served_them() {
     let _exclusive = run_exclusively();
     let mut cluster = Cluster::start_with(3, &[SMALL, &["--repair-delay=0s"]].concat());
     let (hot, _) = read_hot_keys_amid_evictions(&cluster);
-    // Only one owner serves a read, and reports the access to the other owner later. Eviction is so fast here
-    // that the other owner may drop a hot key first. Wait until each hot key has two replicas again.
+    // Only one owner serves a read, and reports the access to the other owner later. Eviction is so
+    // fast here that the other owner may drop a hot key first. Wait until each hot key has two
+    // replicas again.
     process::poll(WAIT_TIMEOUT, || {
         hot.iter().all(|key| replicas(&cluster, key) == 2)
     });
@@ -296,8 +298,8 @@ fn volatile_lru_rejects_writes_until_a_delete_makes_room() {
     assert_replicated(&cluster, &stored);
 
     redis.retrying(stored.iter().step_by(2).map(|key| format!("DEL {key}")));
-    // Retry the write until it succeeds. The owners learn from each other's next heartbeat that memory is
-    // free again, and may reject the write until then.
+    // Retry the write until it succeeds. The owners learn from each other's next heartbeat that
+    // memory is free again, and may reject the write until then.
     let write = format!("SET {} {}", rejected[0], before.text());
     cluster.wait_until("a write succeeds", WAIT_TIMEOUT, || {
         redis.query(&write) == Reply::Text("OK".into())
@@ -463,8 +465,8 @@ fn found_at_any_node(cluster: &Cluster, keys: &[String]) -> BTreeSet<String> {
         .collect()
 }
 
-/// Reads the hot keys through node 1 repeatedly, while writing enough cold keys to fill the cluster twice.
-/// Returns the hot keys and the cold keys.
+/// Reads the hot keys through node 1 repeatedly, while writing enough cold keys to fill the cluster
+/// twice. Returns the hot keys and the cold keys.
 fn read_hot_keys_amid_evictions(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
     let (hot, cold) = (
         keys("hot", 0..200),
@@ -483,8 +485,8 @@ fn read_hot_keys_amid_evictions(cluster: &Cluster) -> (Vec<String>, Vec<String>)
     (hot, cold)
 }
 
-/// Writes keys without a TTL, about twice as many as the cluster can hold. Returns the keys that were stored
-/// and the keys that were rejected with `OOM`.
+/// Writes keys without a TTL, about twice as many as the cluster can hold. Returns the keys that
+/// were stored and the keys that were rejected with `OOM`.
 fn fill_without_ttl(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
     let (all, value) = (
         keys("key", 0..full::capacity(cluster) / 2),

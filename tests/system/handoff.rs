@@ -45,7 +45,8 @@ impl Reader {
         Reader { stop, thread }
     }
 
-    /// Stops the reader. Returns the number of reads, and a list of all errors and unexpected results.
+    /// Stops the reader. Returns the number of reads, and a list of all errors and unexpected
+    /// results.
     pub(crate) fn finish(self) -> (usize, Vec<String>) {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("reader should not panic")
@@ -240,8 +241,8 @@ fn node_joining_during_a_handoff_misses_no_key() {
     for path in &paths {
         assert_eq!(cluster[1].request("PUT", path, &[], &value).status, 204);
     }
-    // n2 holds about half of the keys, so its handoff takes a second or two. The new node joins during that
-    // time.
+    // n2 holds about half of the keys, so its handoff takes a second or two. The new node joins
+    // during that time.
     cluster.request_shutdown(2);
     let newcomer = cluster.add(&flags);
     cluster.wait_until("the new node is ready", WAIT_TIMEOUT, || {

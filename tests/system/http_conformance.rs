@@ -14,8 +14,8 @@ use crate::node::{Node, key_path};
 const JSON: &str = "content-type: application/json";
 const BODY: &str = r#"{"value":"v"}"#;
 
-/// Sends a raw request. `fields` holds header lines separated by `|`. `Host` and `Content-Length` are added
-/// automatically.
+/// Sends a raw request. `fields` holds header lines separated by `|`. `Host` and `Content-Length`
+/// are added automatically.
 #[track_caller]
 fn send(node: &Node, line: &str, fields: &str, body: &str) -> Response {
     let mut head = format!("{line} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n");
@@ -50,8 +50,8 @@ fn code(status: u16) -> &'static str {
 
 #[test]
 fn request_fields_are_honored_or_rejected_with_the_right_status() {
-    // The node treats a request with a proxy header, such as `Via` below, as remote. Allow anonymous clients
-    // so that such a request needs no API key.
+    // The node treats a request with a proxy header, such as `Via` below, as remote. Allow
+    // anonymous clients so that such a request needs no API key.
     let cluster = Cluster::start_with(1, &["--anonymous-clients"]);
     let node = &cluster[1];
     let stored = node.request(
@@ -245,8 +245,8 @@ fn request_fields_are_honored_or_rejected_with_the_right_status() {
         (batch, "if-match: *", gets, 400),
         ("GET /admin/nodes", "if-none-match: \"x\"", "", 400),
         (leave, "if-none-match: *", r#"{"node_id":"nobody"}"#, 400),
-        // The node does not store modification dates, so it must ignore date preconditions. HTTP also allows
-        // it to ignore `Range`.
+        // The node does not store modification dates, so it must ignore date preconditions. HTTP
+        // also allows it to ignore `Range`.
         (
             get,
             "if-modified-since: Wed, 25 Nov 2026 00:00:00 GMT",
@@ -723,8 +723,8 @@ fn every_response_has_browser_security_headers() {
     );
 }
 
-/// A shared HTTP cache must not serve one client's response to another client. In addition, no HTTP cache may
-/// serve a stale response after the key is overwritten.
+/// A shared HTTP cache must not serve one client's response to another client. In addition, no HTTP
+/// cache may serve a stale response after the key is overwritten.
 #[test]
 fn http_caches_cannot_serve_responses_without_revalidation() {
     let cluster = Cluster::start(1);

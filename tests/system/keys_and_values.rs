@@ -1,5 +1,5 @@
-//! Tests for the limits on keys and values. Every node must return a value unchanged, whether or not it owns
-//! the key.
+//! Tests for the limits on keys and values. Every node must return a value unchanged, whether or
+//! not it owns the key.
 
 use std::process::Command;
 use std::time::Duration;
@@ -18,8 +18,9 @@ const MIB: usize = 1 << 20;
 const VALUE_BYTES_MAX: usize = 8 * MIB;
 const OCTETS: &[(&str, &str)] = &[("accept", "application/octet-stream")];
 
-/// Starts two nodes and returns two keys: one owned only by n1, and one owned only by n2. Tests send all
-/// requests to n1, which serves the first key locally and forwards requests for the second.
+/// Starts two nodes and returns two keys: one owned only by n1, and one owned only by n2. Tests
+/// send all requests to n1, which serves the first key locally and forwards requests for the
+/// second.
 fn local_and_forwarded() -> (Cluster, [String; 2]) {
     let cluster = Cluster::start_with(2, &["--copies", "1"]);
     let keys = [1, 2].map(|number| cluster.key_owned_by(number));
@@ -129,8 +130,8 @@ fn batch_results_keep_request_order_across_owners() {
             200
         };
         assert_eq!(result["status"], status, "{result}");
-        // Accept a response from any owner. Right after nodes join, the primary may not have received its
-        // keys yet, so another owner may respond instead.
+        // Accept a response from any owner. Right after nodes join, the primary may not have
+        // received its keys yet, so another owner may respond instead.
         let owners = cluster.owners_of(operation["key"].as_str().expect("key should be a string"));
         assert!(
             owners.iter().any(|owner| result["node_id"] == *owner),

@@ -36,8 +36,8 @@ fn oversized_headers_and_paths_are_rejected() {
     exchange(cluster[1].address, many.as_bytes())
         .expect("node should respond")
         .expect_error(431, "too_large");
-    // Send requests that never end. As soon as a request exceeds the size limit, the node must return an
-    // error or close the connection.
+    // Send requests that never end. As soon as a request exceeds the size limit, the node must
+    // return an error or close the connection.
     for (endless, expected_prefixes) in [
         (
             format!("GET /{}", "a".repeat(100 << 10)).into_bytes(),
@@ -107,7 +107,8 @@ fn slow_clients_are_timed_out() {
     let is_timeout = |response: &str| {
         response.starts_with("HTTP/1.1 408 ") && response.contains(r#""error":"timeout""#)
     };
-    // This client requests more data than the socket buffers can hold, and never reads the response.
+    // This client requests more data than the socket buffers can hold, and never reads the
+    // response.
     let value = vec![b'x'; 7 << 20];
     assert_eq!(
         cluster[1]
@@ -351,8 +352,8 @@ fn slow_clients_use_bounded_memory_and_do_not_block_small_requests() {
         "RSS grew by {} MiB",
         (during - before) >> 20
     );
-    // Small requests still succeed, because slow uploads do not count toward `--max-requests`. Large
-    // responses are also unaffected, because they have a separate memory budget.
+    // Small requests still succeed, because slow uploads do not count toward `--max-requests`.
+    // Large responses are also unaffected, because they have a separate memory budget.
     cluster[1].put("short", "value");
     assert_eq!(cluster[1].value("short").as_deref(), Some("value"));
     assert_eq!(cluster[1].read("long").status, 200);
@@ -401,9 +402,9 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
         &vec![b'y'; 16_000],
     ]
     .concat();
-    // Request heads (the request line and headers) and bodies have separate memory budgets. Count the
-    // rejections for both, because body bytes that arrive together with the head are charged to the head
-    // budget.
+    // Request heads (the request line and headers) and bodies have separate memory budgets. Count
+    // the rejections for both, because body bytes that arrive together with the head are charged to
+    // the head budget.
     let memory_rejections =
         |node: &Node| refused(node, "head_memory") + refused(node, "body_memory");
     for (bytes, what, memory, kept_at_least) in [
@@ -435,8 +436,8 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
             peak >> 20
         );
         assert!(count <= 1000 - kept_at_least, "{count} {what} rejected");
-        // While the partial requests hold the memory, the node still serves requests that are small or that
-        // arrive in one piece.
+        // While the partial requests hold the memory, the node still serves requests that are small
+        // or that arrive in one piece.
         cluster[1].put("short", "value");
         assert_eq!(cluster[1].value("key").as_deref(), Some("value"));
         let long_key = "%61".repeat(1024);
@@ -463,8 +464,9 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
 #[test]
 fn requests_waiting_for_an_owner_do_not_use_header_memory() {
     const CLIENTS: usize = 300;
-    // `--max-body-memory 32MiB` gives the node a 1 MiB budget for reading headers, enough for only 128 of
-    // these requests. Each of the 300 must release its header memory before it waits for the paused owner.
+    // `--max-body-memory 32MiB` gives the node a 1 MiB budget for reading headers, enough for only
+    // 128 of these requests. Each of the 300 must release its header memory before it waits for the
+    // paused owner.
     let mut cluster = Cluster::start_with(2, &["--max-body-memory", "32MiB"]);
     cluster.stop(2);
     let (node, value) = (&cluster[1], vec![b'x'; 20 << 10]);
@@ -628,8 +630,8 @@ fn memory_stays_within_the_estimate_when_clients_never_read() {
                      {length}{extra_headers}\r\n{body}"
                 )
             };
-            // Send two kinds of load: many pipelined requests, and one request whose headers are near the
-            // size limit.
+            // Send two kinds of load: many pipelined requests, and one request whose headers are
+            // near the size limit.
             let (many, long) = (
                 request("").repeat(20),
                 request(&format!("x: {}\r\n", "y".repeat(60_000))),
@@ -723,8 +725,9 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
                     .expect("connect should succeed"),
             );
         }
-        // The node is now at its connection limit, and `greedy` has the most connections. The node makes room
-        // for a new client by closing one of those, and rejects new connections from `greedy`.
+        // The node is now at its connection limit, and `greedy` has the most connections. The node
+        // makes room for a new client by closing one of those, and rejects new connections from
+        // `greedy`.
         let mut another = connect_from([127, 0, 0, 4], to)
             .await
             .expect("connect should succeed");
@@ -764,8 +767,8 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
             "{closed} idle connections were closed"
         );
         for mut stream in others {
-            // Expect a timeout or data, but not EOF or an error. Data is possible because one connection
-            // still has part of a response unread.
+            // Expect a timeout or data, but not EOF or an error. Data is possible because one
+            // connection still has part of a response unread.
             let mut rest = [0; 10_000];
             let read = tokio::time::timeout(Duration::from_millis(1), stream.read(&mut rest)).await;
             assert!(
@@ -778,7 +781,8 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
     assert!(cluster.is_converged());
 }
 
-/// Checks the TCP keepalive timer with `ss`, because waiting for the timer to fire would take too long.
+/// Checks the TCP keepalive timer with `ss`, because waiting for the timer to fire would take too
+/// long.
 #[test]
 fn tcp_keepalive_detects_a_dead_client_within_a_minute() {
     if skip_if_missing(&[Tool("ss")]) {
@@ -895,12 +899,12 @@ fn slowloris_attack_does_not_affect_other_clients() {
         }
         sleep(Duration::from_millis(2));
     }
-    // Some clients may not receive the 408 response. A client that sends more data after the timeout gets a
-    // TCP reset instead.
+    // Some clients may not receive the 408 response. A client that sends more data after the
+    // timeout gets a TCP reset instead.
     let timed_out: usize = slowloris.join().expect("thread should not panic");
     latencies.sort_unstable();
-    // The latency bound is loose because other tests run concurrently. The benchmark measures latency
-    // precisely.
+    // The latency bound is loose because other tests run concurrently. The benchmark measures
+    // latency precisely.
     let p99 = latencies[latencies.len() * 99 / 100];
     println!(
         "{} rounds, p99 {p99:?}, {timed_out} of 500 received a 408",

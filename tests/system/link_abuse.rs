@@ -70,7 +70,8 @@ fn expect_closed(cluster: &Cluster, bytes: &[u8], reason: &str) {
     assert_eq!(cluster[2].value("key").as_deref(), Some("value"));
 }
 
-/// Encodes a frame header: frame length, request ID, sender uptime (ms), deadline (ms) and head length.
+/// Encodes a frame header: frame length, request ID, sender uptime (ms), deadline (ms) and head
+/// length.
 fn header(bytes: u32, head: u32) -> Vec<u8> {
     [bytes, 1, 0, 1000, head]
         .iter()
@@ -136,8 +137,8 @@ pub(crate) fn execute(operation: Operation) -> Request {
     })
 }
 
-/// Encodes a frame that puts an empty value. The types of a node cannot hold an invalid `content_type`, so it
-/// replaces a valid one after encoding.
+/// Encodes a frame that puts an empty value. The types of a node cannot hold an invalid
+/// `content_type`, so it replaces a valid one after encoding.
 fn put_frame(content_type: &str) -> Vec<u8> {
     fn encode(value: impl Serialize) -> Vec<u8> {
         bincode::serde::encode_to_vec(value, bincode::config::standard())

@@ -1,5 +1,5 @@
-//! Tests that logging failures (a full disk, a closed pipe or a stalled reader) do not affect normal
-//! operation.
+//! Tests that logging failures (a full disk, a closed pipe or a stalled reader) do not affect
+//! normal operation.
 
 use std::fs::File;
 use std::io::{PipeReader, PipeWriter, Read, Write, pipe};
@@ -31,8 +31,8 @@ enum LogFault {
     ReaderStalled,
 }
 
-/// Returns a stderr handle on which writes fail or block, depending on `fault`. For `ReaderStalled`, also
-/// returns the read end of the pipe, which the caller must keep open.
+/// Returns a stderr handle on which writes fail or block, depending on `fault`. For
+/// `ReaderStalled`, also returns the read end of the pipe, which the caller must keep open.
 fn faulty_stderr(fault: LogFault) -> (Stdio, Option<PipeReader>) {
     match fault {
         LogFault::FullDisk => (
@@ -60,8 +60,8 @@ fn faulty_stderr(fault: LogFault) -> (Stdio, Option<PipeReader>) {
 fn fill(pipe: &PipeWriter) {
     let mut pipe = pipe.try_clone().expect("pipe should be cloned");
     std::thread::spawn(move || while pipe.write_all(&[b'\n'; 4096]).is_ok() {});
-    // Give the thread time to fill the pipe. A fixed sleep is enough, because the tests also work with a
-    // nearly full pipe.
+    // Give the thread time to fill the pipe. A fixed sleep is enough, because the tests also work
+    // with a nearly full pipe.
     std::thread::sleep(Duration::from_millis(50));
 }
 
@@ -168,8 +168,8 @@ fn dropped_log_lines_are_reported_when_the_reader_resumes() {
         requests += 100;
         cluster[1].metric(DROPPED_LINES) > 0
     });
-    // Add a node, so that n1 has something to log besides requests. n1 must write those log lines even while
-    // it is dropping access log lines.
+    // Add a node, so that n1 has something to log besides requests. n1 must write those log lines
+    // even while it is dropping access log lines.
     let other = cluster.add(&[]);
     cluster.wait_until("the new node joins", WAIT_TIMEOUT, || {
         cluster.is_converged()
@@ -277,8 +277,9 @@ fn fatal_error_uses_the_log_format() {
     );
 }
 
-/// Starts a node with `RLIMIT_NPROC` (processes and threads per user) set to `limit`. If the test runs as
-/// root, the node runs under an unused UID, so that no other process counts toward the limit.
+/// Starts a node with `RLIMIT_NPROC` (processes and threads per user) set to `limit`. If the test
+/// runs as root, the node runs under an unused UID, so that no other process counts toward the
+/// limit.
 fn spawn_with_nproc_limit(limit: usize, dir: &TempDir) -> Process {
     let shoal = dir.path("shoal");
     let mut command = Command::new("prlimit");

@@ -2,7 +2,8 @@
 //!
 //! Every wait has a deadline. Tests sleep only where elapsed time is part of the scenario.
 //!
-//! Nodes have 512 slots unless a test calls [`run_with_all_slots`]. `TEST_SLOTS=16384` runs every test with all of them.
+//! Nodes have 512 slots unless a test calls [`run_with_all_slots`]. `TEST_SLOTS=16384` runs every
+//! test with all of them.
 
 mod access;
 mod admission;
@@ -61,14 +62,15 @@ use parking_lot::{Mutex, MutexGuard};
 // Imported here so that test modules can use `crate::` paths.
 use shoal_kit::{cluster, http, namespace, needs, node, ports, process};
 
-/// Serializes tests that are timing-sensitive or start many processes, so that they do not interfere with
-/// each other.
+/// Serializes tests that are timing-sensitive or start many processes, so that they do not
+/// interfere with each other.
 fn run_exclusively() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     LOCK.lock()
 }
 
-/// Like [`run_exclusively`], and gives the test's nodes all 16384 slots, whose elections keep a CPU busy.
+/// Like [`run_exclusively`], and gives the test's nodes all 16384 slots, whose elections keep a CPU
+/// busy.
 fn run_with_all_slots() -> MutexGuard<'static, ()> {
     process::use_all_slots();
     run_exclusively()

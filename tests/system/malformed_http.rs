@@ -1,5 +1,5 @@
-//! Handling of malformed or ambiguous HTTP requests from untrusted clients. Also checks which parts of a
-//! request are forwarded to peers.
+//! Handling of malformed or ambiguous HTTP requests from untrusted clients. Also checks which parts
+//! of a request are forwarded to peers.
 
 use std::io::{Read, Write};
 
@@ -123,8 +123,8 @@ fn crlf_and_nul_in_a_key_are_treated_as_data() {
             .expect("node should respond")
             .expect_error(400, "invalid_request");
     }
-    // The node must reject an invalid content type, because it would later send that content type in a
-    // response header.
+    // The node must reject an invalid content type, because it would later send that content type
+    // in a response header.
     let types = [("content-type", "text/plain; x=\u{e9}")];
     cluster[1]
         .request("PUT", &key_path("typed"), &types, b"v")

@@ -1,4 +1,5 @@
-//! Resident memory of a node whose store is full. `make bench NAME=memory` covers more value size distributions.
+//! Resident memory of a node whose store is full. `make bench NAME=memory` covers more value size
+//! distributions.
 
 use serde_json::json;
 
@@ -46,7 +47,8 @@ fn memory_stays_bounded_as_large_values_replace_small_ones() {
             ratio <= ratio_max,
             "{value_bytes}-byte values use {ratio:.3} times --max-memory"
         );
-        // These keys outlive their neighbors, so they would keep the allocator from freeing any pages.
+        // These keys outlive their neighbors, so they would keep the allocator from freeing any
+        // pages.
         hot_keys.extend(
             (entries * 3 / 5..entries)
                 .step_by(10)

@@ -1,8 +1,8 @@
 //! Man-in-the-middle attacks on the handshake between two nodes.
 //!
-//! The attacker does not have the cluster secret, and sees only the connections made to its own address. It
-//! gets one member to connect to that address, and forwards the handshake to a second member. Once the two
-//! members have authenticated each other, the attacker injects forged frames.
+//! The attacker does not have the cluster secret, and sees only the connections made to its own
+//! address. It gets one member to connect to that address, and forwards the handshake to a second
+//! member. Once the two members have authenticated each other, the attacker injects forged frames.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -29,15 +29,15 @@ use crate::tls::{TestCa, strs};
 
 /// How long to wait for a node to respond to a frame.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the attacker accepts connections on the killed node's address. This is longer than the other
-/// members keep trying to reconnect to that address.
+/// How long the attacker accepts connections on the killed node's address. This is longer than the
+/// other members keep trying to reconnect to that address.
 const ATTACK_DURATION: Duration = Duration::from_secs(4);
 
 /// A rewrite that the attacker applies to the link upgrade request before relaying it.
 type Rewrite = fn(&str, SocketAddr) -> String;
 
-/// The attacker tries three versions of the upgrade request: unchanged, with the `Shoal-To` header set to the
-/// node under attack, and without that header.
+/// The attacker tries three versions of the upgrade request: unchanged, with the `Shoal-To` header
+/// set to the node under attack, and without that header.
 const REWRITES: [Rewrite; 3] = [
     |head, _| head.to_string(),
     |head, to| replace_field(head, "shoal-to", Some(&to.to_string())),
@@ -149,8 +149,9 @@ fn send_forged_requests(stream: &mut TcpStream) -> Vec<Reply> {
         .collect()
 }
 
-/// Asserts that an attacker without the cluster secret cannot forge requests by relaying a handshake. The
-/// attacker listens on the address of a killed node and relays incoming connections to node `to`.
+/// Asserts that an attacker without the cluster secret cannot forge requests by relaying a
+/// handshake. The attacker listens on the address of a killed node and relays incoming connections
+/// to node `to`.
 #[track_caller]
 fn assert_relay_attack_fails(nodes: usize, to: usize) {
     let dir = TempDir::new();
@@ -184,8 +185,8 @@ fn assert_relay_attack_fails(nodes: usize, to: usize) {
         if relayed.is_err() {
             continue;
         }
-        // Close `initiator` only after the handshake has finished. Closing it earlier would abort the
-        // handshake.
+        // Close `initiator` only after the handshake has finished. Closing it earlier would abort
+        // the handshake.
         drop(initiator);
         let responses = send_forged_requests(&mut responder);
         assert!(
@@ -260,8 +261,8 @@ fn authenticated_link_rejects_forged_and_replayed_frames() {
     for round in 0..3 {
         let (mut initiator, _) = listener.accept().expect("node should open a link");
         let (before, mut responder) = (rejected(), connect(cluster[1].address));
-        // Relay the handshake from n2 to n1. A joining node does not know its seed's node ID, so n2 cannot
-        // tell that the handshake was redirected.
+        // Relay the handshake from n2 to n1. A joining node does not know its seed's node ID, so n2
+        // cannot tell that the handshake was redirected.
         relay(&mut initiator, &mut responder, str::to_string).expect("handshake should succeed");
         let mut sent = [0; 1024];
         let length = initiator.read(&mut sent).expect("node should send a frame");
@@ -273,8 +274,8 @@ fn authenticated_link_rejects_forged_and_replayed_frames() {
                     .write_all(&sent[..length])
                     .expect("write should succeed");
             }
-            // Send a valid frame twice. The node responds to the first one and rejects the second as a
-            // replay.
+            // Send a valid frame twice. The node responds to the first one and rejects the second
+            // as a replay.
             _ => responder
                 .write_all(&sent[..length].repeat(2))
                 .expect("write should succeed"),

@@ -15,7 +15,8 @@ use crate::node::Node;
 use crate::ports::unused_address;
 use crate::process::{Process, WAIT_TIMEOUT, poll, run};
 
-/// Locations that forward to the upstream `localhost`, which is a name that every node accepts as its `Host`.
+/// Locations that forward to the upstream `localhost`, which is a name that every node accepts as
+/// its `Host`.
 const DEFAULT: &str = "location / { proxy_pass http://localhost; }";
 const TUNED: &str = "location / {
     proxy_pass http://localhost/;

@@ -1,4 +1,5 @@
-//! Clients that ask for too much: each is served, slowed down or refused alone, and the others are not affected.
+//! Clients that ask for too much: each is served, slowed down or refused alone, and the others are
+//! not affected.
 //!
 //! `tests/network/overload.rs` runs sustained loads against full nodes in containers.
 
@@ -177,7 +178,8 @@ fn pipeline_that_does_not_fit_is_refused_instead_of_hanging() {
     .concat();
     // The pipeline ends in the middle of a transaction.
     client.send(&[transaction.repeat(TRANSACTIONS), encode(&["MULTI"])].concat());
-    // The kernel can buffer most of it, and what the node reads after the client has caught up is not refused.
+    // The kernel can buffer most of it, and what the node reads after the client has caught up is
+    // not refused.
     assert!(poll(WAIT_TIMEOUT, || has_read_everything(node.address)));
     let replies: Vec<Reply> = (0..=4 * TRANSACTIONS).map(|_| client.reply()).collect();
     assert_error(&replies[4 * TRANSACTIONS], "TOOLARGE", "--max-body-memory");
@@ -496,7 +498,8 @@ fn listen_queue_holds_a_burst_of_connections() {
     }
 }
 
-/// Takes the commands from the node, so that it covers new ones by itself. `limits.rs` does the same for HTTP.
+/// Takes the commands from the node, so that it covers new ones by itself. `limits.rs` does the
+/// same for HTTP.
 #[test]
 #[ignore = "requires a release build, whose allocator returns freed memory; run make test-release"]
 fn memory_stays_within_the_estimate_for_every_command() {
@@ -584,8 +587,8 @@ fn memory_stays_within_the_estimate_for_every_command() {
     }
 }
 
-/// Returns commands that restore a large value, and then run the command `name` on it. Searches for the type
-/// and the arguments that give the longest reply.
+/// Returns commands that restore a large value, and then run the command `name` on it. Searches for
+/// the type and the arguments that give the longest reply.
 fn accepted_commands(address: SocketAddr, tag: &str, name: &str) -> [Vec<u8>; 2] {
     let arguments = [
         "",

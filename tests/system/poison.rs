@@ -217,7 +217,8 @@ fn batch_read_of_long_content_types_causes_no_reconnect() {
     poison(&cluster[1], 300);
     let _exclusive = crate::run_exclusively();
     let keys: Vec<String> = poisoned(300).collect();
-    // Warm up the link between the nodes first, because it opens its two TCP connections on first use.
+    // Warm up the link between the nodes first, because it opens its two TCP connections on first
+    // use.
     assert_eq!(lost(&cluster[coordinator], &keys), 0);
     let metrics = |name| [1, 2].map(|number| cluster[number].metric(name));
     let (before, received) = (

@@ -1,7 +1,8 @@
 //! A TCP and UDP proxy in front of a node, used to inject network faults.
 //!
-//! The node advertises the proxy's address, so all inbound peer traffic passes through the proxy. UDP replies
-//! bypass the proxy: each gossip message contains its sender's address, and the node replies there directly.
+//! The node advertises the proxy's address, so all inbound peer traffic passes through the proxy.
+//! UDP replies bypass the proxy: each gossip message contains its sender's address, and the node
+//! replies there directly.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -40,8 +41,8 @@ impl Proxy {
             captured: Mutex::default(),
             tcp_bytes: Mutex::default(),
         });
-        // These threads run until the test process exits, because a thread cannot be interrupted while it is
-        // blocked on a socket.
+        // These threads run until the test process exits, because a thread cannot be interrupted
+        // while it is blocked on a socket.
         let (for_tcp, for_udp) = (Arc::clone(&shared), Arc::clone(&shared));
         thread::spawn(move || for_tcp.forward_streams(&tcp));
         thread::spawn(move || for_udp.forward_datagrams(&udp));
@@ -66,7 +67,8 @@ impl Proxy {
         }
     }
 
-    /// Accepts TCP connections but forwards no data, like a firewall that drops TCP. Datagrams still pass.
+    /// Accepts TCP connections but forwards no data, like a firewall that drops TCP. Datagrams
+    /// still pass.
     pub(crate) fn blackhole_tcp(&self) {
         self.shared.tcp_blackholed.store(true, Ordering::SeqCst);
     }
@@ -112,7 +114,8 @@ impl Shared {
         while let Ok((length, _)) = socket.recv_from(&mut datagram) {
             if !self.is_partitioned() {
                 self.captured.lock().push(datagram[..length].to_vec());
-                // Ignore send errors. If the node is down, the datagram is lost, which is normal for UDP.
+                // Ignore send errors. If the node is down, the datagram is lost, which is normal
+                // for UDP.
                 let _ = socket.send_to(&datagram[..length], self.to);
             }
         }

@@ -1,4 +1,5 @@
-//! Pub/sub on real nodes. The simulation checks order and gaps under faults, and `tests/compat/redis` the replies.
+//! Pub/sub on real nodes. The simulation checks order and gaps under faults, and
+//! `tests/compat/redis` the replies.
 
 use std::io::{Read, Write};
 

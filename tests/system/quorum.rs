@@ -1,4 +1,5 @@
-//! `--quorum` from an operator's point of view. The simulation and `tests/network` cover network partitions.
+//! `--quorum` from an operator's point of view. The simulation and `tests/network` cover network
+//! partitions.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use crate::redis::Redis;
 fn node_is_not_ready_until_it_sees_a_quorum() {
     let mut cluster = Cluster::default();
     cluster.add(&["--quorum", "2"]);
-    // The node must stay unready. Without `--quorum`, it would start its own cluster after one second.
+    // The node must stay unready. Without `--quorum`, it would start its own cluster after one
+    // second.
     assert!(!poll(Duration::from_secs(2), || cluster[1].is_healthy()));
     let reason = cluster[1].read("key").expect_error(503, "joining");
     assert!(
@@ -23,8 +25,8 @@ fn node_is_not_ready_until_it_sees_a_quorum() {
         "{reason}"
     );
 
-    // The second node has `--quorum 3`. It joins and serves reads, but its health check fails until the
-    // cluster has three members.
+    // The second node has `--quorum 3`. It joins and serves reads, but its health check fails until
+    // the cluster has three members.
     cluster.add(&["--quorum", "3"]);
     cluster.wait_until("the first node is ready", WAIT_TIMEOUT, || {
         cluster[1].is_healthy()

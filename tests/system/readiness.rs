@@ -1,5 +1,5 @@
-//! Tests the health checks that load balancers and scripts use. All of a node's health checks must report the
-//! same state.
+//! Tests the health checks that load balancers and scripts use. All of a node's health checks must
+//! report the same state.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -23,7 +23,8 @@ const REDIS_PORTS: [&str; 4] = [
     "127.0.0.1:0",
 ];
 
-/// Asserts that all of the node's health checks pass if `role` is `master`, and that they all fail otherwise.
+/// Asserts that all of the node's health checks pass if `role` is `master`, and that they all fail
+/// otherwise.
 #[track_caller]
 fn assert_all_checks_report(node: &Node, role: &str) {
     let serves = role == "master";
@@ -209,8 +210,8 @@ fn haproxy_example_routes_only_to_ready_nodes() {
         haproxy.log().text()
     );
     assert_served_by(&["n1", "n2"]);
-    // The CLI asks for the node's ID, then sends the API key encrypted for that node. Check that both
-    // requests reach the same node through the load balancer.
+    // The CLI asks for the node's ID, then sends the API key encrypted for that node. Check that
+    // both requests reach the same node through the load balancer.
     let key_file = files.write("web-key", &password);
     let get = |node: SocketAddr| {
         run(&[

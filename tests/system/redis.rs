@@ -1,5 +1,5 @@
-//! The Redis protocol on real nodes: shoal-specific behavior that the public suites in `tests/compat/redis`
-//! do not cover. Every reply is decoded by a third-party parser.
+//! The Redis protocol on real nodes: shoal-specific behavior that the public suites in
+//! `tests/compat/redis` do not cover. Every reply is decoded by a third-party parser.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -84,7 +84,8 @@ impl<S: Read + Write> Redis<S> {
         }
     }
 
-    /// Runs each command and asserts its reply. An expected reply that ends with `…` matches as a prefix.
+    /// Runs each command and asserts its reply. An expected reply that ends with `…` matches as a
+    /// prefix.
     #[track_caller]
     pub(crate) fn expect(&mut self, script: &[(&str, &str)]) {
         for (command, expected) in script {
@@ -582,8 +583,8 @@ fn oversized_commands_and_excess_connections_are_rejected() {
         assert_eq!(redis.reply(), "PONG");
         assert!(redis.reply().starts_with(reason) && redis.reply() == "closed");
     }
-    // The limit is 8 connections, but the node may still be counting the three that were closed above. It
-    // therefore accepts between 5 and 8 new clients.
+    // The limit is 8 connections, but the node may still be counting the three that were closed
+    // above. It therefore accepts between 5 and 8 new clients.
     let connect = |_| Redis::connect(node.address);
     let open: Vec<_> = (0..12)
         .map(connect)

@@ -1,4 +1,5 @@
-//! Replication with two replicas: what clients see while an owner crashes, stalls, or restarts empty.
+//! Replication with two replicas: what clients see while an owner crashes, stalls, or restarts
+//! empty.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -95,7 +96,8 @@ fn owner_crash_fails_no_request_and_loses_no_value() {
                         if stop.load(Ordering::Relaxed) {
                             return (turn, written);
                         }
-                        // Each client uses a disjoint set of keys, so every read has a single expected value.
+                        // Each client uses a disjoint set of keys, so every read has a single
+                        // expected value.
                         let number = (turn * 3 + client) % KEYS;
                         let sent_at = Instant::now();
                         if turn % 4 == 0 {
@@ -169,14 +171,14 @@ fn owner_crash_delays_writes_by_one_lease_at_most() {
             sent_at.elapsed()
         })
         .collect();
-    // n2's read lease outlives the crash by up to 600 ms, and writes wait for the lease to expire. The rest
-    // of the time limit is slack for a busy machine.
+    // n2's read lease outlives the crash by up to 600 ms, and writes wait for the lease to expire.
+    // The rest of the time limit is slack for a busy machine.
     assert!(
         killed.elapsed() < Duration::from_millis(1500),
         "all writes took {latencies:?}"
     );
-    // The lease expires only once, so at most one write should be slow. Ignore delays of up to 300 ms,
-    // because a busy machine can cause those.
+    // The lease expires only once, so at most one write should be slow. Ignore delays of up to 300
+    // ms, because a busy machine can cause those.
     let waited = latencies
         .iter()
         .filter(|time| **time > Duration::from_millis(300))

@@ -1,4 +1,5 @@
-//! The CPU time spent on a request must be proportional to the request's size, regardless of its contents.
+//! The CPU time spent on a request must be proportional to the request's size, regardless of its
+//! contents.
 
 use std::io::{Read, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,8 +14,8 @@ use crate::http::{connect, exchange};
 use crate::node::{Node, batch};
 use crate::process::cpu_seconds;
 
-/// The number of headers in a test request. With `FIELD_BYTES` bytes per header, the request is just under
-/// the default limits of 100 headers and 64 KiB.
+/// The number of headers in a test request. With `FIELD_BYTES` bytes per header, the request is
+/// just under the default limits of 100 headers and 64 KiB.
 const FIELDS: usize = 95;
 const FIELD_BYTES: usize = 600;
 /// Every header that the node reads, plus one that it ignores.
@@ -40,11 +41,12 @@ const HEADER_NAMES: &[&str] = &[
     "x-forwarded-for",
     "x-nothing",
 ];
-/// Fragments to repeat in header values: list separators, q-values, entity tags, and a character that must be
-/// escaped in error messages.
+/// Fragments to repeat in header values: list separators, q-values, entity tags, and a character
+/// that must be escaped in error messages.
 const ELEMENTS: &[&str] = &[",", "a;q=0.1,", "\"a\",", "\u{80}"];
 
-/// Returns the node's mean CPU time per request in seconds, and the size of the largest error body in bytes.
+/// Returns the node's mean CPU time per request in seconds, and the size of the largest error body
+/// in bytes.
 fn cost(node: &Node, requests: &[Vec<u8>]) -> (f64, usize) {
     let before = cpu_seconds(&[node.pid()]);
     let responses = requests
@@ -133,7 +135,8 @@ fn pathological_requests_use_bounded_cpu_time() {
     for (kind, requests) in kinds {
         let (seconds, longest) = cost(node, &requests);
         eprintln!("{:5.1} ms, {longest} bytes: {kind}", seconds * 1e3);
-        // This time limit allows for an unoptimized test build. A release build is at least ten times faster.
+        // This time limit allows for an unoptimized test build. A release build is at least ten
+        // times faster.
         assert!(seconds < 0.05, "{kind}: {seconds:.3} s");
         assert!(longest < 1500, "{kind}: error body is {longest} bytes");
     }

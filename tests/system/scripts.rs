@@ -1,4 +1,5 @@
-//! Lua scripts on real nodes. `tests/compat/redis` compares their replies with Redis, and `src/lua` tests the sandbox.
+//! Lua scripts on real nodes. `tests/compat/redis` compares their replies with Redis, and `src/lua`
+//! tests the sandbox.
 
 use std::sync::mpsc::{self, TryRecvError};
 use std::thread;

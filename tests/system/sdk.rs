@@ -1,5 +1,5 @@
-//! Tests the Rust SDK against real clusters. The SDK must send requests directly to owners and hide node
-//! failures from callers.
+//! Tests the Rust SDK against real clusters. The SDK must send requests directly to owners and hide
+//! node failures from callers.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -205,7 +205,8 @@ fn client_hides_crashes_pauses_restarts_and_joins() {
             })
         })
         .collect();
-    // Each change must meet calls, however fast the cluster converges. A caller that has failed is reported below.
+    // Each change must meet calls, however fast the cluster converges. A caller that has failed is
+    // reported below.
     let settle = |cluster: &Cluster, what: &str, is_settled: &dyn Fn(&Cluster) -> bool| {
         cluster.wait_until(what, WAIT_TIMEOUT, || is_settled(cluster));
         let wanted = calls.load(Ordering::Relaxed) + 200;

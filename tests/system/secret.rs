@@ -140,8 +140,8 @@ fn secret_can_come_from_environment_or_systemd_credential() {
     let dir = TempDir::new();
     let text = secret();
     let file = dir.write("shoal-cluster-secret", &text);
-    // Use mode 0440, as systemd does. The node accepts this mode for a systemd credential, because systemd
-    // controls who can read the file.
+    // Use mode 0440, as systemd does. The node accepts this mode for a systemd credential, because
+    // systemd controls who can read the file.
     dir.set_mode("shoal-cluster-secret", 0o440);
     let credentials = dir.path("").display().to_string();
     // Create an invalid systemd credential: a directory in place of the secret file.
@@ -439,8 +439,8 @@ fn unauthenticated_link_is_closed_before_any_frame_is_read() {
         http::exchange(cluster[1].address, unknown.as_bytes()).expect("node should respond");
     refused.expect_error(401, "unauthorized");
     let names = "shoal-from: 127.0.0.1:9 x1 0000000000000007\r\nshoal-to: 127.0.0.1:8\r\n";
-    // Assume that the attacker knows the key ID. The node omits the ID from its error responses, but the ID
-    // is not secret.
+    // Assume that the attacker knows the key ID. The node omits the ID from its error responses,
+    // but the ID is not secret.
     let (_, header) = signature_header(&["GET", "/", "--cluster-secret-file", &file]);
     let key = header
         .split(' ')
@@ -461,8 +461,8 @@ fn unauthenticated_link_is_closed_before_any_frame_is_read() {
     assert_eq!(cluster[2].value("key").as_deref(), Some("value"));
 }
 
-/// Starts a node with `--copies 3`, whose seed is a process without the secret that claims to be a member
-/// with other ring settings, and then exits. Returns the node, and the head of its request.
+/// Starts a node with `--copies 3`, whose seed is a process without the secret that claims to be a
+/// member with other ring settings, and then exits. Returns the node, and the head of its request.
 fn start_with_impostor_as_seed(file: &str) -> (Node, String) {
     let (impostor, _udp, seed) = bind_unused();
     let flags = [

@@ -1,5 +1,5 @@
-//! Tests for the config file: precedence among flags, environment variables and the file, how each setting's
-//! source is reported, and how the file is reloaded.
+//! Tests for the config file: precedence among flags, environment variables and the file, how each
+//! setting's source is reported, and how the file is reloaded.
 
 use crate::files::{TempDir, secret};
 use crate::node::Node;
@@ -72,7 +72,8 @@ fn a_secret_is_never_printed() {
 #[test]
 fn example_config_is_valid_without_its_secret_file() {
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/shoal.toml");
-    // The example listens on all interfaces, and a host without a network has no address to advertise.
+    // The example listens on all interfaces, and a host without a network has no address to
+    // advertise.
     let advertise = [("SHOAL_ADVERTISE", "192.0.2.1:8001")];
     assert!(config(&advertise, &["--check", example]).contains("is valid"));
 }

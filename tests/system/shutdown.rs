@@ -21,8 +21,8 @@ fn fill(cluster: &Cluster, count: usize) -> Vec<String> {
     names
 }
 
-/// Sends SIGTERM to the nodes at intervals of `pause`, and waits for all of them to exit. Returns the total
-/// time.
+/// Sends SIGTERM to the nodes at intervals of `pause`, and waits for all of them to exit. Returns
+/// the total time.
 fn stop(cluster: &mut Cluster, numbers: &[usize], pause: Duration) -> Duration {
     let sent_at = Instant::now();
     for number in numbers {
@@ -45,8 +45,8 @@ fn whole_cluster_shuts_down_within_three_seconds() {
     if !namespace::is_inside("shutdown::whole_cluster_shuts_down_within_three_seconds") {
         return;
     }
-    // The nodes receive SIGTERM one after another. The last node has no peer to hand off to, so it exits
-    // immediately.
+    // The nodes receive SIGTERM one after another. The last node has no peer to hand off to, so it
+    // exits immediately.
     for (nodes, pause_ms) in [(2, 0), (3, 0), (3, 5), (3, 40), (3, 200), (5, 20)] {
         let mut cluster = Cluster::start(nodes);
         fill(&cluster, 2000);
@@ -60,8 +60,9 @@ fn whole_cluster_shuts_down_within_three_seconds() {
         let outcomes: Vec<_> = (1..=nodes)
             .map(|node| (log(node, NO_MEMBER_LEFT), log(node, "handoff complete")))
             .collect();
-        // Each node logs exactly one of the two messages, depending on timing. A node waits one second after
-        // its handoff, and logs `NO_MEMBER_LEFT` if all other members have left by then.
+        // Each node logs exactly one of the two messages, depending on timing. A node waits one
+        // second after its handoff, and logs `NO_MEMBER_LEFT` if all other members have left by
+        // then.
         assert!(
             outcomes.iter().all(|(lost, kept)| lost + kept == 1),
             "{outcomes:?}"

@@ -1,4 +1,5 @@
-//! An operator can see which commands run, which are slow, who sends them, and what takes the memory.
+//! An operator can see which commands run, which are slow, who sends them, and what takes the
+//! memory.
 
 use std::collections::BTreeMap;
 use std::io::Read;

@@ -43,7 +43,8 @@ impl TestCa {
         }
     }
 
-    /// Issues a one-year certificate for `names`. Returns the certificate and its private key as PEM.
+    /// Issues a one-year certificate for `names`. Returns the certificate and its private key as
+    /// PEM.
     pub(crate) fn issue(&self, names: &[&str]) -> (String, String) {
         self.issue_for(names, 365 * DAY)
     }
@@ -65,8 +66,8 @@ impl TestCa {
         (pem, key.serialize_pem())
     }
 
-    /// Writes three files to `dir`: a node certificate for the loopback address, its private key, and the CA
-    /// certificate. Returns the flags that make a node use these files.
+    /// Writes three files to `dir`: a node certificate for the loopback address, its private key,
+    /// and the CA certificate. Returns the flags that make a node use these files.
     pub(crate) fn write_node_files(&self, dir: &TempDir) -> Vec<String> {
         let (cert, key) = self.issue(&["127.0.0.1", "localhost"]);
         let files = [
@@ -172,8 +173,8 @@ pub(crate) fn request(
     ))
 }
 
-/// Starts nodes that use TLS for both peers and clients, and waits until they form a cluster. `Cluster`
-/// cannot be used here, because it polls over plain HTTP.
+/// Starts nodes that use TLS for both peers and clients, and waits until they form a cluster.
+/// `Cluster` cannot be used here, because it polls over plain HTTP.
 pub(crate) fn start(nodes: usize, flags: &[String], config: &Arc<ClientConfig>) -> Vec<Node> {
     let mut started: Vec<Node> = Vec::new();
     for number in 1..=nodes {
@@ -357,7 +358,8 @@ fn node_with_an_untrusted_certificate_cannot_join() {
         "{}",
         nodes[0].log().tail(5)
     );
-    // The untrusted node has the cluster secret and can gossip over UDP, but its TLS connections must fail.
+    // The untrusted node has the cluster secret and can gossip over UDP, but its TLS connections
+    // must fail.
     sleep(Duration::from_secs(3));
     assert_eq!(members(&nodes[0], &ours.client(None)), Some(2));
     assert_eq!(members(&untrusted, &theirs.client(None)), Some(1));
@@ -379,7 +381,8 @@ fn client_ca_makes_client_certificates_mandatory() {
         200
     );
     let anonymous = ca.client(None);
-    // Health endpoints do not require a client certificate, because orchestrator probes do not have one.
+    // Health endpoints do not require a client certificate, because orchestrator probes do not have
+    // one.
     for (path, status) in [
         ("/livez", 200),
         ("/api/v1/health", 200),
@@ -395,8 +398,8 @@ fn client_ca_makes_client_certificates_mandatory() {
     let foreign = ca.client(Some(other.issue(&["client"])));
     request(&foreign, nodes[0].address, "GET", "/api/v1/stats", b"")
         .expect_err("node should reject the untrusted client certificate");
-    // Fail a second handshake for a different reason. The node must log both failures, because each reason
-    // has its own log rate limit.
+    // Fail a second handshake for a different reason. The node must log both failures, because each
+    // reason has its own log rate limit.
     let junk = TcpStream::connect(nodes[0].address)
         .and_then(|mut stream| stream.write_all(b"\x16junk\r\n\r\n"));
     junk.expect("write should succeed");
@@ -629,12 +632,12 @@ fn secret_and_certificate_rotation_under_load_fails_no_request() {
     ] {
         dir.write("secret", &secrets);
         reload(&mut nodes);
-        // Wait for the connections between nodes to switch to the new secret. Each connection switches once
-        // it has no requests in flight.
+        // Wait for the connections between nodes to switch to the new secret. Each connection
+        // switches once it has no requests in flight.
         sleep(Duration::from_millis(1500));
     }
-    // Rotate the CA in three steps: trust both CAs, switch to a certificate from the new CA, then remove the
-    // old CA.
+    // Rotate the CA in three steps: trust both CAs, switch to a certificate from the new CA, then
+    // remove the old CA.
     dir.write("ca", &format!("{}{}", old_ca.pem, new_ca.pem));
     reload(&mut nodes);
     let (cert, key) = new_ca.issue(&["127.0.0.1", "localhost"]);

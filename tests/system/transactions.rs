@@ -1,5 +1,5 @@
-//! Transactions and pipelines on real nodes, with concurrent clients. The simulation covers failures, and
-//! `tests/compat/redis/differential.py` compares single replies with Redis.
+//! Transactions and pipelines on real nodes, with concurrent clients. The simulation covers
+//! failures, and `tests/compat/redis/differential.py` compares single replies with Redis.
 
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -285,8 +285,8 @@ fn last_write_and_pipelined_delete_become_visible_after_earlier_writes() {
     }
 }
 
-/// A second attempt would find the keys gone. An expensive command asks for one, and so does a reader whose locks the
-/// flush has revoked.
+/// A second attempt would find the keys gone. An expensive command asks for one, and so does a
+/// reader whose locks the flush has revoked.
 #[test]
 fn commands_before_a_flush_see_the_old_keys() {
     let cluster = Cluster::start_with(2, &["--max-memory", "256MiB", "--max-value-size", "8MiB"]);

@@ -1,7 +1,7 @@
 //! A rolling upgrade from the binary in `OLD_BINARY`, such as the previous release, to this build.
 //!
-//! The new nodes support one more protocol version than their source says, so the ranges differ even if both
-//! binaries come from the same commit.
+//! The new nodes support one more protocol version than their source says, so the ranges differ
+//! even if both binaries come from the same commit.
 
 use shoal::types::Protocols;
 use shoal_kit::full::{fill, wait_until_replicated};

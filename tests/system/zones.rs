@@ -1,4 +1,5 @@
-//! Zones: what clients see when nodes fail together, and what operators see when the zones are uneven.
+//! Zones: what clients see when nodes fail together, and what operators see when the zones are
+//! uneven.
 
 use std::net::SocketAddr;
 
@@ -21,7 +22,8 @@ fn assert_survives_loss_of_last_zone(mut cluster: Cluster) {
         [3, 0]
     );
     fill(&cluster);
-    // These keys are the most recently used, and take a fifth of the survivors' memory, so none may be evicted.
+    // These keys are the most recently used, and take a fifth of the survivors' memory, so none may
+    // be evicted.
     let keys = Keys::store(6000, cluster[1].address);
     wait_until_replicated(&cluster);
     let survivors = &cluster.addresses()[..4];
@@ -89,7 +91,8 @@ fn uneven_zones_are_reported_until_a_node_restarts_in_the_smaller_one() {
         "{doctor}"
     );
 
-    // The restart is faster than failure detection, so the ring changes although its members do not.
+    // The restart is faster than failure detection, so the ring changes although its members do
+    // not.
     wait_until_replicated(&cluster);
     cluster.kill(3);
     cluster.replace(

@@ -1,8 +1,8 @@
 //! Fails if the wire format changes by accident.
 //!
-//! Each line of a sample file has a message in base64, and the names of the enum variants in it. Never change a
-//! released message. `docs/release.md` says how to change the protocol. The ring, the keys and the handshake have
-//! such tests in their own crates.
+//! Each line of a sample file has a message in base64, and the names of the enum variants in it.
+//! Never change a released message. `docs/release.md` says how to change the protocol. The ring,
+//! the keys and the handshake have such tests in their own crates.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -81,8 +81,8 @@ fn check_packets<T: Serialize + DeserializeOwned + Debug>(samples: &str) {
     });
 }
 
-/// Asserts that the samples name each variant of an enum within `T`. `path` is a `T` in JSON with `"?"` in the
-/// place of that enum, which makes serde list the variants that it expects.
+/// Asserts that the samples name each variant of an enum within `T`. `path` is a `T` in JSON with
+/// `"?"` in the place of that enum, which makes serde list the variants that it expects.
 fn assert_variants_are_sampled<T: DeserializeOwned + Debug>(samples: &str, path: &str) {
     let error = serde_json::from_str::<T>(path)
         .expect_err("path should be invalid")

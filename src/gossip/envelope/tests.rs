@@ -13,8 +13,8 @@ fn secret(seed: u64) -> String {
     Secret::generate(&mut StdRng::seed_from_u64(seed)).to_text()
 }
 
-/// Creates an envelope that encrypts with the given secrets. Also returns a `watch::Sender` that updates the
-/// envelope's keyring.
+/// Creates an envelope that encrypts with the given secrets. Also returns a `watch::Sender` that
+/// updates the envelope's keyring.
 fn encrypted(cluster: &str, secrets: &[u64], seed: u8) -> (Envelope, watch::Sender<Arc<Keyring>>) {
     let text: Vec<String> = secrets.iter().map(|seed| secret(*seed)).collect();
     let (sender, keyring) = watch::channel(Arc::new(Keyring::parse(&text.join("\n")).unwrap()));

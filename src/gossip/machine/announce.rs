@@ -1,5 +1,5 @@
-//! Announcements, which are foca's join requests. A node sends them to discover members at startup and to
-//! reconnect to members after losing contact.
+//! Announcements, which are foca's join requests. A node sends them to discover members at startup
+//! and to reconnect to members after losing contact.
 
 use std::net::SocketAddr;
 
@@ -21,14 +21,16 @@ impl Machine {
 
     /// If foca is idle (not probing or gossiping), sends join requests to seeds and former members.
     ///
-    /// Foca stays idle until it hears from a peer, so without these requests it could wait forever. For
-    /// example:
-    /// - Two nodes lose contact and have no other peers. Neither sends anything, so they never reconnect.
-    /// - All members are declared dead at once and take new identities. No member knows the others' new
-    ///   identities, and foca drops datagrams that are addressed to an old one.
+    /// Foca stays idle until it hears from a peer, so without these requests it could wait forever.
+    /// For example:
+    /// - Two nodes lose contact and have no other peers. Neither sends anything, so they never
+    ///   reconnect.
+    /// - All members are declared dead at once and take new identities. No member knows the others'
+    ///   new identities, and foca drops datagrams that are addressed to an old one.
     ///
-    /// Foca also stays idle if all members die just as this node takes a new identity. They would then be listed as
-    /// alive forever, and their IDs could not be reused. So probing resumes if a request has gone unanswered.
+    /// Foca also stays idle if all members die just as this node takes a new identity. They would
+    /// then be listed as alive forever, and their IDs could not be reused. So probing resumes if a
+    /// request has gone unanswered.
     pub(super) fn announce_if_idle(&mut self, now: ClockReading) {
         let has_announced = std::mem::replace(&mut self.has_announced, !self.is_active);
         if self.has_left || self.is_active {
@@ -54,7 +56,8 @@ impl Machine {
         }
     }
 
-    /// Reactivates foca, which goes idle after an identity change. Does nothing if there is no other member.
+    /// Reactivates foca, which goes idle after an identity change. Does nothing if there is no
+    /// other member.
     pub(super) fn resume_probing(&mut self, now: ClockReading) {
         let result = self
             .foca
@@ -62,11 +65,11 @@ impl Machine {
         self.collect_output("resume probing", result, now);
     }
 
-    /// If foca is idle and a peer still addresses this node by an old identity, sends that peer a join
-    /// request.
+    /// If foca is idle and a peer still addresses this node by an old identity, sends that peer a
+    /// join request.
     ///
-    /// The peer's reply is addressed to this node's current identity, which makes foca resume probing.
-    /// Datagrams for an old identity cannot do that, because foca drops them.
+    /// The peer's reply is addressed to this node's current identity, which makes foca resume
+    /// probing. Datagrams for an old identity cannot do that, because foca drops them.
     pub(super) fn announce_if_misaddressed(
         &mut self,
         header: &foca::Header<Identity>,
@@ -85,8 +88,8 @@ impl Machine {
     }
 
     pub(super) fn announce_to(&mut self, address: SocketAddr, now: ClockReading) {
-        // An announcement only needs the destination's address, so use a placeholder identity. The response
-        // carries the destination's real identity.
+        // An announcement only needs the destination's address, so use a placeholder identity. The
+        // response carries the destination's real identity.
         let destination = Identity {
             address,
             epoch: 0,

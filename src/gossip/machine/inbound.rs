@@ -1,8 +1,9 @@
-//! Inbound datagram handling. A non-member must echo a nonce (path validation) before its datagrams are
-//! processed.
+//! Inbound datagram handling. A non-member must echo a nonce (path validation) before its datagrams
+//! are processed.
 //!
-//! Foca treats any datagram as evidence that its sender is alive. Without path validation, a node that can
-//! send but not receive would flap: it would join, be declared dead for missing pings, and join again.
+//! Foca treats any datagram as evidence that its sender is alive. Without path validation, a node
+//! that can send but not receive would flap: it would join, be declared dead for missing pings, and
+//! join again.
 //!
 //! Invariant: a datagram from another node reaches foca only if both of these hold:
 //! - The sender has the same replication factor as this node.
@@ -16,8 +17,8 @@ use super::{ClockReading, Machine};
 
 impl Machine {
     pub(super) fn handle_payload(&mut self, payload: &[u8], now: ClockReading) {
-        // Ignore all datagrams after leaving. Peers now report this node as down, and foca would react to
-        // such a report by rejoining the cluster with a new identity.
+        // Ignore all datagrams after leaving. Peers now report this node as down, and foca would
+        // react to such a report by rejoining the cluster with a new identity.
         if self.has_left {
             return;
         }
@@ -61,7 +62,8 @@ impl Machine {
         self.collect_output("datagram", result, now);
     }
 
-    /// Returns the sender's address if the sender has to echo a nonce before its datagrams are processed.
+    /// Returns the sender's address if the sender has to echo a nonce before its datagrams are
+    /// processed.
     fn unvalidated_sender(&self, src: &Identity, now: ClockReading) -> Option<SocketAddr> {
         let is_self = src.address == self.foca.identity().address;
         let is_validated = is_self
@@ -86,8 +88,8 @@ impl Machine {
         }
     }
 
-    /// Sends a challenge, which asks the node at `address` to echo a nonce. If `bytes` is set, the challenge
-    /// is padded to that size.
+    /// Sends a challenge, which asks the node at `address` to echo a nonce. If `bytes` is set, the
+    /// challenge is padded to that size.
     pub(in super::super) fn challenge(
         &mut self,
         address: SocketAddr,
@@ -100,8 +102,8 @@ impl Machine {
         }
     }
 
-    /// Returns the size in bytes of the largest challenge (echo request) recently received from `address`, or
-    /// zero if there was none.
+    /// Returns the size in bytes of the largest challenge (echo request) recently received from
+    /// `address`, or zero if there was none.
     pub(in super::super) fn largest_challenge_from(
         &self,
         address: SocketAddr,

@@ -1,16 +1,16 @@
-//! Local health awareness, as in Lifeguard (Dadgar, Phillips and Currey 2018). If a node receives no acks, it
-//! checks its own connectivity before it marks any member as suspect.
+//! Local health awareness, as in Lifeguard (Dadgar, Phillips and Currey 2018). If a node receives
+//! no acks, it checks its own connectivity before it marks any member as suspect.
 //!
-//! A missed ack means that either the probed member or this node's own network has failed. To tell which,
-//! this node checks whether other nodes respond over UDP, and whether the member responds over TCP (the
-//! [`LivenessCheck`]).
+//! A missed ack means that either the probed member or this node's own network has failed. To tell
+//! which, this node checks whether other nodes respond over UDP, and whether the member responds
+//! over TCP (the [`LivenessCheck`]).
 //!
-//! Invariant: a missed ack never makes this node declare a member dead while that member responds over TCP.
-//! If all UDP responses have stopped, the member is not even marked as suspect.
+//! Invariant: a missed ack never makes this node declare a member dead while that member responds
+//! over TCP. If all UDP responses have stopped, the member is not even marked as suspect.
 //!
-//! Reports of a death can be false: a node that is cut off from the network may declare healthy members dead,
-//! and gossip these deaths after it reconnects. A member that is reported dead therefore gets a grace period
-//! to refute the report.
+//! Reports of a death can be false: a node that is cut off from the network may declare healthy
+//! members dead, and gossip these deaths after it reconnects. A member that is reported dead
+//! therefore gets a grace period to refute the report.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,16 +26,16 @@ use super::super::{GossipEvent, Identity, codec};
 use super::{ClockReading, Machine};
 use crate::{Member, Status};
 
-/// After a missed ack, this node tests its own connectivity by asking this many other members to echo a nonce
-/// over UDP.
+/// After a missed ack, this node tests its own connectivity by asking this many other members to
+/// echo a nonce over UDP.
 const CHALLENGE_FANOUT: usize = 3;
-/// Number of consecutive probes with no response from any node before a UDP outage is reported. Five probes
-/// take about one second.
+/// Number of consecutive probes with no response from any node before a UDP outage is reported.
+/// Five probes take about one second.
 const OUTAGE_AFTER_PROBES: u32 = 5;
 
-/// How long to wait before accepting a report that a member is dead. The delay applies only if the member was
-/// healthy and still responds over TCP (the [`LivenessCheck`]). A live member refutes a false report within
-/// one or two probe periods.
+/// How long to wait before accepting a report that a member is dead. The delay applies only if the
+/// member was healthy and still responds over TCP (the [`LivenessCheck`]). A live member refutes a
+/// false report within one or two probe periods.
 const DEATH_GRACE_PERIOD: Duration = Duration::from_millis(600);
 
 /// Checks whether the member at an address is alive, using a signal other than gossip.
@@ -54,8 +54,8 @@ impl LivenessCheck {
         }
     }
 
-    /// Keeps a member that passes the check from becoming a suspect while `condition` holds. Each suspicion costs CPU
-    /// time at every member, so those of a starved cluster cause further ones.
+    /// Keeps a member that passes the check from becoming a suspect while `condition` holds. Each
+    /// suspicion costs CPU time at every member, so those of a starved cluster cause further ones.
     #[must_use]
     pub fn sufficient_while(
         self,
@@ -113,13 +113,14 @@ impl LocalHealth {
         std::mem::take(&mut self.silent_probes) >= OUTAGE_AFTER_PROBES
     }
 
-    /// Returns whether UDP responses from all nodes have stopped for at least one full probe period.
+    /// Returns whether UDP responses from all nodes have stopped for at least one full probe
+    /// period.
     pub(super) fn is_isolated(&self) -> bool {
         self.silent_probes > 0
     }
 
-    /// Returns whether the [`LivenessCheck`] reports that the member at `address` is still responding over
-    /// TCP.
+    /// Returns whether the [`LivenessCheck`] reports that the member at `address` is still
+    /// responding over TCP.
     pub(super) fn is_alive(&self, address: SocketAddr) -> bool {
         self.liveness.is_alive(address)
     }
@@ -137,8 +138,8 @@ impl LocalHealth {
     }
 }
 
-/// Members that were reported dead, but still have time (`DEATH_GRACE_PERIOD`) to refute the report. Maps
-/// each node ID to the time of the first report.
+/// Members that were reported dead, but still have time (`DEATH_GRACE_PERIOD`) to refute the
+/// report. Maps each node ID to the time of the first report.
 #[derive(Debug, Default)]
 pub(super) struct UnconfirmedDeaths(BTreeMap<NodeId, Instant>);
 
@@ -147,8 +148,8 @@ impl UnconfirmedDeaths {
         self.0.is_empty()
     }
 
-    /// Returns a closure that decides whether a member's death is still unconfirmed. Call the closure once
-    /// for each member that foca considers dead, to rebuild this map.
+    /// Returns a closure that decides whether a member's death is still unconfirmed. Call the
+    /// closure once for each member that foca considers dead, to rebuild this map.
     ///
     /// A death is unconfirmed if all of these hold:
     /// - This node's membership view still shows the member as `Healthy`.
@@ -176,9 +177,9 @@ impl UnconfirmedDeaths {
 impl Machine {
     /// Ends the current probe.
     ///
-    /// If no node responded over UDP but the probed member responds over TCP, this node's own network is
-    /// probably at fault. Foca cannot cancel a probe, so this function fakes an ack to keep the member from
-    /// becoming a suspect. See also [`LivenessCheck::sufficient_while`].
+    /// If no node responded over UDP but the probed member responds over TCP, this node's own
+    /// network is probably at fault. Foca cannot cancel a probe, so this function fakes an ack to
+    /// keep the member from becoming a suspect. See also [`LivenessCheck::sufficient_while`].
     pub(super) fn finish_probe(&mut self, now: ClockReading) {
         let Some(Ping { target, number, .. }) = self.health.finish_probe() else {
             return;
@@ -210,9 +211,10 @@ impl Machine {
 
     /// If `payload` is an outgoing ping, records it as the current probe.
     ///
-    /// If the ping's target is a suspect, also tells the target that it is suspected (the "buddy system" from
-    /// the Lifeguard paper). Gossip spreads a suspicion only briefly, so an unreachable target could miss it.
-    /// A reminder with every ping lets the target refute the suspicion once the network recovers.
+    /// If the ping's target is a suspect, also tells the target that it is suspected (the "buddy
+    /// system" from the Lifeguard paper). Gossip spreads a suspicion only briefly, so an
+    /// unreachable target could miss it. A reminder with every ping lets the target refute the
+    /// suspicion once the network recovers.
     pub(super) fn record_ping(&mut self, payload: &[u8], now: ClockReading) {
         let Ok(header) = codec::decode_item::<foca::Header<Identity>>(payload) else {
             return;
@@ -240,8 +242,8 @@ impl Machine {
         }
     }
 
-    /// Tests this node's own connectivity after a missed ack, by asking a few other members to echo a nonce
-    /// over UDP. Skips the test if any node has responded during the current probe.
+    /// Tests this node's own connectivity after a missed ack, by asking a few other members to echo
+    /// a nonce over UDP. Skips the test if any node has responded during the current probe.
     pub(super) fn challenge_other_members(&mut self, now: ClockReading) {
         let Some(ping) = self
             .health

@@ -1,5 +1,6 @@
-//! Builds the node's membership view from foca's state. Foca has a single "down" state, which this module
-//! splits into three cases: the member left, it died, or it was reported dead but still responds over TCP.
+//! Builds the node's membership view from foca's state. Foca has a single "down" state, which this
+//! module splits into three cases: the member left, it died, or it was reported dead but still
+//! responds over TCP.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -13,8 +14,9 @@ impl Machine {
     pub(crate) fn refresh(&mut self, now: ClockReading) -> bool {
         // Rebuild the view only when `view_hash` changes. The hash covers the live members.
         //
-        // A dead member must be removed from the view when its entry expires or its leave notice arrives. So
-        // while there are dead members, `extra` changes the hash every second and with each new notice.
+        // A dead member must be removed from the view when its entry expires or its leave notice
+        // arrives. So while there are dead members, `extra` changes the hash every second and with
+        // each new notice.
         let has_dead = self.members.counts().unhealthy > 0;
         let extra = if has_dead {
             now.uptime.0 / 1000 + self.leave_notices.count() as u64
@@ -58,8 +60,8 @@ impl Machine {
         }
         let after = (self.members.counts(), self.members.leaving());
         let changed = !changes.is_empty() || (before.0, &before.1) != after;
-        // Gossip the changes now, without waiting for the next round. A membership change alters the hash
-        // ring, and writes are delayed until all members agree on the new ring.
+        // Gossip the changes now, without waiting for the next round. A membership change alters
+        // the hash ring, and writes are delayed until all members agree on the new ring.
         if changes
             .iter()
             .any(|(change, _)| !matches!(change, Change::Suspected | Change::Recovered))
@@ -76,8 +78,8 @@ impl Machine {
         changed
     }
 
-    /// Returns an order-independent hash of foca's active members. It covers only the fields that affect the
-    /// view.
+    /// Returns an order-independent hash of foca's active members. It covers only the fields that
+    /// affect the view.
     fn hash_members(&self) -> u64 {
         let hash_member = |member: &foca::Member<Identity>| {
             let mut hasher = DefaultHasher::new();

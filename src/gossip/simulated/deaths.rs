@@ -78,8 +78,8 @@ fn resumed_node_detects_deaths_during_its_pause() {
 fn simultaneous_pause_causes_no_suspicions() {
     let mut world = World::formed(4, 1);
     for step in 0..420 {
-        // Wait 0.5 ms longer in each iteration, so that the pause starts at different points in the probe
-        // period.
+        // Wait 0.5 ms longer in each iteration, so that the pause starts at different points in the
+        // probe period.
         world.run(Duration::from_micros(500 * step));
         for port in 1..=4 {
             world.pause(port);
@@ -235,8 +235,8 @@ fn slower_profile_detects_later_and_tolerates_longer_pauses() {
         fast < Duration::from_millis(700) && fast < lan && lan < relaxed,
         "{fast:?} {lan:?} {relaxed:?}"
     );
-    // A pause as long as the profile's suspicion timeout must not get a node declared dead, because the
-    // timeout starts only after the node misses a probe.
+    // A pause as long as the profile's suspicion timeout must not get a node declared dead, because
+    // the timeout starts only after the node misses a probe.
     for (detection, pause) in [
         (Detection::Fast, 300),
         (Detection::Lan, 600),

@@ -1,12 +1,12 @@
-//! Large-cluster tests that measure gossip and heartbeat traffic. A node's [`Heartbeat`] decides which members
-//! it polls.
+//! Large-cluster tests that measure gossip and heartbeat traffic. A node's [`Heartbeat`] decides
+//! which members it polls.
 //!
 //! Heartbeats are counted but not sent. The tests assume that a running member responds immediately
-//! if both nodes have the same hash ring. Data transfers between replicas are not counted, because they
-//! depend on the stored data.
+//! if both nodes have the same hash ring. Data transfers between replicas are not counted, because
+//! they depend on the stored data.
 //!
-//! A node that misses a gossip update ends up with a different ring from its peers. Like a real node, it then
-//! catches up by fetching a peer's member list.
+//! A node that misses a gossip update ends up with a different ring from its peers. Like a real
+//! node, it then catches up by fetching a peer's member list.
 
 use std::num::NonZeroU8;
 
@@ -29,8 +29,9 @@ fn thousand_nodes_agree_on_deaths_with_bounded_traffic() {
     agree_on_deaths(1000, 250);
 }
 
-/// Starts `count` nodes, kills one, and then kills 10% of the nodes simultaneously. Checks that the average
-/// node sends at most `messages_max` messages per second, both before and after each failure.
+/// Starts `count` nodes, kills one, and then kills 10% of the nodes simultaneously. Checks that the
+/// average node sends at most `messages_max` messages per second, both before and after each
+/// failure.
 fn agree_on_deaths(count: u16, messages_max: u64) {
     let mut cluster = Cluster {
         world: World::formed(count, 1),
@@ -64,8 +65,8 @@ fn agree_on_deaths(count: u16, messages_max: u64) {
         cluster
             .world
             .run(killed_at + Duration::from_secs(5) - cluster.world.now);
-        // Check the datagrams per node per second. Allow more when many nodes were killed, because every
-        // survivor immediately gossips each death to three peers.
+        // Check the datagrams per node per second. Allow more when many nodes were killed, because
+        // every survivor immediately gossips each death to three peers.
         let datagrams = (cluster.world.sent - datagrams) / u64::from(count) / 5;
         assert!(
             datagrams <= dead.len().max(50) as u64,
@@ -88,16 +89,17 @@ struct Exchange {
     /// Hash of the members in this node's ring.
     ring: u64,
     responded_us: BTreeMap<NodeId, u64>,
-    /// The earliest time at which this node may pull another member list, and the current backoff between
-    /// pulls.
+    /// The earliest time at which this node may pull another member list, and the current backoff
+    /// between pulls.
     pull: (Duration, Duration),
 }
 
 impl Cluster {
-    /// Builds the hash ring of the running nodes, and prepares each node's `Heartbeat` for that ring.
+    /// Builds the hash ring of the running nodes, and prepares each node's `Heartbeat` for that
+    /// ring.
     ///
-    /// A real node also builds intermediate rings as it learns of each death. A simulated node skips them,
-    /// and polls all members until its member list is up to date.
+    /// A real node also builds intermediate rings as it learns of each death. A simulated node
+    /// skips them, and polls all members until its member list is up to date.
     fn expect_ring(&mut self) {
         let ring = Ring::build(
             self.world.hosts.keys().copied().map(name),
@@ -120,8 +122,8 @@ impl Cluster {
         }
     }
 
-    /// Advances the simulation by one heartbeat interval. Returns `true` if the cluster has converged: on
-    /// every node, the set of live members equals the set of running nodes.
+    /// Advances the simulation by one heartbeat interval. Returns `true` if the cluster has
+    /// converged: on every node, the set of live members equals the set of running nodes.
     fn run_heartbeat(&mut self) -> bool {
         self.world.run(HEARTBEAT_INTERVAL);
         let (hosts, now_us) = (&self.world.hosts, self.world.now.as_micros() as u64);

@@ -102,7 +102,8 @@ fn node_without_inbound_udp_stays_member_and_suspects_no_peer() {
         world.drop_inbound(4, 1..=3);
         for _ in 0..30 {
             world.run(Duration::from_secs(1));
-            // Simulate a member list that node 4 receives over TCP. The list shows node 4 as a suspect.
+            // Simulate a member list that node 4 receives over TCP. The list shows node 4 as a
+            // suspect.
             let list = world.hosts[&1].machine.list();
             world.with(4, |machine, now| machine.apply(&list, now));
         }
@@ -193,8 +194,8 @@ fn udp_only_partition_declares_no_member_dead() {
             later < initial * 3 / 2,
             "seed {seed}: traffic grew from {initial} to {later} datagrams per 10 s"
         );
-        // Add node 6, with UDP blocked to and from nodes 3 to 5. Simulate an exchange of member lists over
-        // TCP, so that all nodes still discover each other.
+        // Add node 6, with UDP blocked to and from nodes 3 to 5. Simulate an exchange of member
+        // lists over TCP, so that all nodes still discover each other.
         world.start_node(6, 0);
         (3..=5).for_each(|port| world.drop_inbound(port, [6]));
         world.drop_inbound(6, 3..=5);
@@ -260,7 +261,8 @@ fn node_without_inbound_udp_learns_joins_and_leaves_from_lists() {
         world.run(Duration::from_secs(1));
         let list = world.hosts[&1].machine.list();
         world.with(4, |machine, now| machine.apply(&list, now));
-        // Node 1's member list shows node 3 as down. Node 4 first gives node 3 time to refute this, so wait.
+        // Node 1's member list shows node 3 as down. Node 4 first gives node 3 time to refute this,
+        // so wait.
         world.run(Duration::from_secs(1));
         let healthy_at_node_4 =
             [2, 3, 5].map(|port| world.status_at(4, port) == Some(Status::Healthy));

@@ -56,8 +56,8 @@ fn restarted_node_without_seeds_rejoins_when_probed() {
     for seed in 0..10 {
         let mut world = World::formed(4, seed * 100);
         world.start_node(1, 0);
-        // Wait until the other three nodes have probed the restarted node. A node probes all of its peers
-        // within 600 ms.
+        // Wait until the other three nodes have probed the restarted node. A node probes all of its
+        // peers within 600 ms.
         world.run(Duration::from_millis(650));
         assert_eq!(world.healthy_at(1), 4, "seed {seed}");
     }

@@ -1,5 +1,5 @@
-//! Admin endpoints that report cluster status, locate a key's owners, and run the leave, reload and rebalance
-//! actions.
+//! Admin endpoints that report cluster status, locate a key's owners, and run the leave, reload and
+//! rebalance actions.
 
 use std::sync::Arc;
 
@@ -73,8 +73,8 @@ pub(crate) async fn metrics(State(edge): State<HttpEdge>) -> Json<Value> {
     Json(body)
 }
 
-/// `POST /admin/cluster/leave`: tells a node to leave the cluster and exit. `?node=` selects the node, and
-/// defaults to this node.
+/// `POST /admin/cluster/leave`: tells a node to leave the cluster and exit. `?node=` selects the
+/// node, and defaults to this node.
 pub(crate) async fn leave(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
     let target = proxy::node_param(&uri)?.unwrap_or_else(|| edge.node.id().clone());
     edge.node

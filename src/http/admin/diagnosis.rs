@@ -1,5 +1,5 @@
-//! `GET /admin/diagnosis`: returns this node's diagnostic state. `shoal doctor` compares the responses of all
-//! nodes.
+//! `GET /admin/diagnosis`: returns this node's diagnostic state. `shoal doctor` compares the
+//! responses of all nodes.
 
 use std::collections::BTreeMap;
 

@@ -19,7 +19,8 @@ use crate::http::shared::state::HttpEdge;
 use crate::membership::Event;
 use crate::telemetry::Limit;
 
-/// Maximum interval between SSE keep-alive comments. Clients time out after three intervals without data.
+/// Maximum interval between SSE keep-alive comments. Clients time out after three intervals without
+/// data.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 pub(crate) async fn serve(
@@ -59,8 +60,8 @@ async fn next(
     loop {
         match receiver.recv().await {
             Ok(event) => return Some((event, receiver)),
-            // Skip the events that a slow client missed. The client can detect the loss from the gap in event
-            // IDs.
+            // Skip the events that a slow client missed. The client can detect the loss from the
+            // gap in event IDs.
             Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => return None,
         }

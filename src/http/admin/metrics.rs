@@ -15,8 +15,8 @@ use crate::http::shared::state::HttpEdge;
 /// The content type of the Prometheus text format.
 pub(crate) const TEXT: &str = "text/plain; version=0.0.4";
 
-/// The query parameters of `/metrics`. Unknown parameters are ignored, because Prometheus can be configured
-/// to send extra ones.
+/// The query parameters of `/metrics`. Unknown parameters are ignored, because Prometheus can be
+/// configured to send extra ones.
 #[derive(Deserialize)]
 struct Params {
     #[serde(default)]
@@ -34,7 +34,8 @@ pub(crate) async fn serve(
     let local = edge.node.metrics.render(&edge.readings());
     let mut texts = vec![String::from_utf8_lossy(&local).into_owned()];
     if cluster {
-        // Fetch the metrics of all other members. A member that does not respond is left out of the output.
+        // Fetch the metrics of all other members. A member that does not respond is left out of the
+        // output.
         let members = edge.node.members();
         let requests = members.peers().map(async |member| {
             let response = edge
@@ -56,8 +57,9 @@ pub(crate) async fn serve(
     Ok(([(CONTENT_TYPE, TEXT)], text))
 }
 
-/// Merges the Prometheus output of several nodes. The text format requires all samples of a metric to be
-/// grouped under one `HELP` and `TYPE` header. Each sample has a label that identifies its node.
+/// Merges the Prometheus output of several nodes. The text format requires all samples of a metric
+/// to be grouped under one `HELP` and `TYPE` header. Each sample has a label that identifies its
+/// node.
 fn merge(texts: &[String]) -> String {
     let mut metrics: BTreeMap<&str, (String, String)> = BTreeMap::new();
     for text in texts {

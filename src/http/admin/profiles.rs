@@ -1,7 +1,8 @@
-//! Caches each member's profile for `/admin/nodes`. A profile holds the member's shoal version, replication
-//! factor and memory limit.
+//! Caches each member's profile for `/admin/nodes`. A profile holds the member's shoal version,
+//! replication factor and memory limit.
 //!
-//! Invariant: a profile cannot change at runtime, so it is refetched only after the member restarts.
+//! Invariant: a profile cannot change at runtime, so it is refetched only after the member
+//! restarts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,8 +30,8 @@ pub(crate) struct Profile {
     max_memory: usize,
 }
 
-/// The cached `Profile` of each member, with the member's boot ID. A restart changes the boot ID and so
-/// invalidates the cached profile.
+/// The cached `Profile` of each member, with the member's boot ID. A restart changes the boot ID
+/// and so invalidates the cached profile.
 #[derive(Default)]
 pub(crate) struct Profiles(Mutex<BTreeMap<NodeId, (u64, Profile)>>);
 
@@ -52,8 +53,8 @@ impl Profile {
 }
 
 impl Profiles {
-    /// Returns the profiles of all members, fetching those that are not cached. Members that have never
-    /// responded are omitted.
+    /// Returns the profiles of all members, fetching those that are not cached. Members that have
+    /// never responded are omitted.
     pub(crate) async fn fetch_all(
         &self,
         node: &Node,

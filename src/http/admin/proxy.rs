@@ -1,8 +1,9 @@
-//! Proxies admin requests to other members (`GET /admin/…?node=ID` and `GET /metrics?node=ID`), so that an
-//! operator can inspect the whole cluster through one address.
+//! Proxies admin requests to other members (`GET /admin/…?node=ID` and `GET /metrics?node=ID`), so
+//! that an operator can inspect the whole cluster through one address.
 //!
-//! The node that receives the request checks the operator's credential, then forwards the request over its
-//! link to the target member. Invariant: the target member never proxies the request to a third node.
+//! The node that receives the request checks the operator's credential, then forwards the request
+//! over its link to the target member. Invariant: the target member never proxies the request to a
+//! third node.
 
 use axum::Router;
 use axum::body::Body;
@@ -26,7 +27,8 @@ use crate::types::NodeId;
 
 /// The query parameter that selects the target member.
 const NODE_PARAM: &str = "node=";
-/// Maximum size of a proxied response. For comparison, a large cluster produces a few hundred KiB of metrics.
+/// Maximum size of a proxied response. For comparison, a large cluster produces a few hundred KiB
+/// of metrics.
 const BYTES_MAX: usize = 4 << 20;
 
 /// Returns the member to proxy the request to, or `None` if this node should handle the request.

@@ -1,4 +1,5 @@
-//! The hottest and the largest keys, the largest prefixes and the slowest commands, for this node or the whole cluster.
+//! The hottest and the largest keys, the largest prefixes and the slowest commands, for this node
+//! or the whole cluster.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -49,8 +50,8 @@ struct Ranked {
     #[serde(skip_serializing_if = "Option::is_none")]
     rate: Option<f64>,
     bytes: usize,
-    /// For hot keys, the node that received the most requests for the key. For largest keys, a node that
-    /// stores the key.
+    /// For hot keys, the node that received the most requests for the key. For largest keys, a node
+    /// that stores the key.
     node_id: String,
 }
 
@@ -97,7 +98,8 @@ pub(crate) async fn largest(
         .largest_keys(KEYS_MAX)
         .into_iter()
         .map(|(key, bytes)| Ranked::new(key.as_bytes(), bytes, &edge.node));
-    // Do not hold the lock while asking the other members, which may be waiting for this node in turn.
+    // Do not hold the lock while asking the other members, which may be waiting for this node in
+    // turn.
     drop(scanning);
     let keys = rank(&edge.node, uri.path(), &params, local.collect(), |key| {
         key.bytes as f64
@@ -168,7 +170,8 @@ pub(crate) async fn slow(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<
     ))
 }
 
-/// With `cluster=true`, returns the items in `field` of the other members' rankings. Skips members that do not respond.
+/// With `cluster=true`, returns the items in `field` of the other members' rankings. Skips members
+/// that do not respond.
 async fn from_peers<T: DeserializeOwned>(
     node: &Node,
     path: &str,
@@ -215,8 +218,8 @@ fn parse_params(uri: &Uri, takes_prefix: bool) -> Result<Params, ApiError> {
     }
 }
 
-/// Returns the top keys by size or request rate. A cluster-wide ranking adds up the rates that the members
-/// report for each key. Members that do not respond are skipped.
+/// Returns the top keys by size or request rate. A cluster-wide ranking adds up the rates that the
+/// members report for each key. Members that do not respond are skipped.
 async fn rank(
     node: &Node,
     path: &str,

@@ -24,8 +24,8 @@ use crate::security::Right;
 use crate::telemetry::Limit;
 use crate::types::Condition;
 
-/// Maximum size of a batch request body. It leaves room for values totaling half of `BATCH_BYTES_MAX`, even
-/// if JSON escaping doubles their size.
+/// Maximum size of a batch request body. It leaves room for values totaling half of
+/// `BATCH_BYTES_MAX`, even if JSON escaping doubles their size.
 pub(crate) const BODY_BYTES_MAX: usize = request::json_bytes_max(BATCH_BYTES_MAX / 2);
 
 /// Minimum size of one operation in a JSON request body, in bytes.
@@ -39,8 +39,8 @@ struct Batch {
     operations: Items,
 }
 
-/// The first `BATCH_OPERATIONS_MAX` operations of a batch, and the total number of operations. To bound
-/// memory use, further operations are counted but not stored.
+/// The first `BATCH_OPERATIONS_MAX` operations of a batch, and the total number of operations. To
+/// bound memory use, further operations are counted but not stored.
 struct Items {
     first: Vec<Item>,
     count: usize,
@@ -90,8 +90,8 @@ struct Item {
     value: Option<String>,
     ttl: Option<JsonTtl>,
     encoding: Option<String>,
-    /// The name of the first unrecognized field, if any. An unrecognized field fails only this operation, not
-    /// the whole batch.
+    /// The name of the first unrecognized field, if any. An unrecognized field fails only this
+    /// operation, not the whole batch.
     unknown: Option<String>,
 }
 
@@ -102,8 +102,8 @@ enum Op {
     Get,
     Put,
     Delete,
-    /// Any other operation name: either a read-modify-write such as `increment`, or an invalid name. An
-    /// invalid name fails only this operation, not the whole batch.
+    /// Any other operation name: either a read-modify-write such as `increment`, or an invalid
+    /// name. An invalid name fails only this operation, not the whole batch.
     Other(String),
 }
 
@@ -153,8 +153,8 @@ impl<'de> Deserialize<'de> for Item {
                         Field::Ttl => read_field_once(&mut ttl, &mut fields, "ttl")?,
                         Field::Encoding => read_field_once(&mut encoding, &mut fields, "encoding")?,
                         Field::Other(name) => {
-                            // Skip the unknown field's value without buffering it, since the value may be
-                            // large.
+                            // Skip the unknown field's value without buffering it, since the value
+                            // may be large.
                             fields.next_value::<IgnoredAny>()?;
                             unknown.get_or_insert_with(|| excerpt(&name));
                         }
@@ -219,8 +219,8 @@ pub(crate) async fn serve(
             "batch too large: {count} operations, limit is {limit} (--max-batch-size)"
         )));
     }
-    // Execute only the valid operations. `positions` has one element per requested operation: `Ok` or a parse
-    // error. It is used later to put results and errors back in request order.
+    // Execute only the valid operations. `positions` has one element per requested operation: `Ok`
+    // or a parse error. It is used later to put results and errors back in request order.
     let (mut operations, mut positions) = (
         Vec::with_capacity(parsed.len()),
         Vec::with_capacity(parsed.len()),
@@ -287,9 +287,9 @@ async fn response_body(
     results: Vec<Result<Served<'_>, ApiError>>,
     budget: &ReadBudget,
 ) -> Result<Bytes, ApiError> {
-    // If there is no memory for the response, fail with `overloaded`, which clients retry. However, the
-    // operations have already run, so a retry would apply a read-modify-write twice. If the batch contains
-    // one, fail with `forward_failed` ("may have been applied") instead.
+    // If there is no memory for the response, fail with `overloaded`, which clients retry. However,
+    // the operations have already run, so a retry would apply a read-modify-write twice. If the
+    // batch contains one, fail with `forward_failed` ("may have been applied") instead.
     let has_rmw = results
         .iter()
         .flatten()
@@ -364,8 +364,8 @@ async fn response_body(
     Ok(budget.keep(out.len()).attach_to(out.into()))
 }
 
-/// Parses a batch body. Returns one result per operation, and the total operation count. Operations beyond
-/// `BATCH_OPERATIONS_MAX` are only counted.
+/// Parses a batch body. Returns one result per operation, and the total operation count. Operations
+/// beyond `BATCH_OPERATIONS_MAX` are only counted.
 pub(crate) fn parse_body(
     body: &[u8],
     bytes_max: usize,

@@ -1,14 +1,15 @@
-//! Conditional requests: `If-Match` and `If-None-Match` in headers and batch operations (RFC 9110, section
-//! 13).
+//! Conditional requests: `If-Match` and `If-None-Match` in headers and batch operations (RFC 9110,
+//! section 13).
 //!
-//! This module parses all preconditions, but evaluates them only for reads. For a write, the key's primary
-//! evaluates them.
+//! This module parses all preconditions, but evaluates them only for reads. For a write, the key's
+//! primary evaluates them.
 //!
-//! Tags are always compared weakly, although RFC 9110 asks for a strong comparison in `If-Match`. A node
-//! sends only strong tags, but a proxy that compresses a response adds `W/`. Such a tag still names one exact
-//! version.
+//! Tags are always compared weakly, although RFC 9110 asks for a strong comparison in `If-Match`. A
+//! node sends only strong tags, but a proxy that compresses a response adds `W/`. Such a tag still
+//! names one exact version.
 //!
-//! Invariant: an entity tag that is not a shoal version, such as `"abc"`, is accepted but never matches.
+//! Invariant: an entity tag that is not a shoal version, such as `"abc"`, is accepted but never
+//! matches.
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
@@ -21,7 +22,8 @@ use crate::types::{Condition, Version};
 enum Tags {
     /// The wildcard `*`, which matches any version.
     Any,
-    /// The text between the quotes of each tag. A client can send any text here, not just an entry version.
+    /// The text between the quotes of each tag. A client can send any text here, not just an entry
+    /// version.
     Listed(Vec<Box<str>>),
 }
 
@@ -79,15 +81,16 @@ impl ReadConditions {
     }
 }
 
-/// Returns `true` if the request has `If-Match` or `If-None-Match`. Scanning the header names is cheaper than
-/// two hash lookups.
+/// Returns `true` if the request has `If-Match` or `If-None-Match`. Scanning the header names is
+/// cheaper than two hash lookups.
 fn has_any(headers: &HeaderMap) -> bool {
     headers
         .keys()
         .any(|name| matches!(*name, IF_MATCH | IF_NONE_MATCH))
 }
 
-/// Returns `true` if `If-None-Match` matches `version`, which means that the client already has that version.
+/// Returns `true` if `If-None-Match` matches `version`, which means that the client already has
+/// that version.
 pub(crate) fn is_not_modified(headers: &HeaderMap, version: &str) -> Result<bool, ApiError> {
     Ok(tags(headers, &IF_NONE_MATCH)?.is_some_and(|tags| tags.matches(version)))
 }
@@ -124,8 +127,8 @@ pub(crate) fn for_delete(headers: &HeaderMap) -> Result<Condition, ApiError> {
     Ok(tags(headers, &IF_MATCH)?.map_or(Condition::Always, Tags::into_condition))
 }
 
-/// Parses the precondition of a batch operation. Quotes around an entity tag are optional here, although HTTP
-/// headers require them.
+/// Parses the precondition of a batch operation. Quotes around an entity tag are optional here,
+/// although HTTP headers require them.
 pub(crate) fn for_batch_item(
     if_match: Option<&str>,
     if_none_match: Option<&str>,

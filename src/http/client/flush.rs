@@ -27,8 +27,8 @@ pub(crate) async fn serve(
     ))
 }
 
-/// Parses the `prefix` query parameter, which may contain arbitrary bytes. The parameter is required, so that
-/// a client cannot flush every key by accidentally omitting it.
+/// Parses the `prefix` query parameter, which may contain arbitrary bytes. The parameter is
+/// required, so that a client cannot flush every key by accidentally omitting it.
 fn prefix(query: &str) -> Result<Vec<u8>, ApiError> {
     match query
         .strip_prefix("prefix=")

@@ -1,8 +1,8 @@
-//! Serializes JSON responses for key operations directly into one buffer. Large values are streamed as the
-//! client reads them.
+//! Serializes JSON responses for key operations directly into one buffer. Large values are streamed
+//! as the client reads them.
 //!
-//! Invariant: a response uses about as much memory as the raw value, even if escaping makes the JSON much
-//! larger.
+//! Invariant: a response uses about as much memory as the raw value, even if escaping makes the
+//! JSON much larger.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -35,14 +35,14 @@ pub(crate) fn is_large(value: &[u8]) -> bool {
     !fits(value, SMALL_VALUE_BYTES)
 }
 
-/// Returns `true` if the JSON encoding of `value` is at most `bytes` long. Escaping expands a value at most
-/// sixfold, so short values do not need to be scanned.
+/// Returns `true` if the JSON encoding of `value` is at most `bytes` long. Escaping expands a value
+/// at most sixfold, so short values do not need to be scanned.
 pub(crate) fn fits(value: &[u8], bytes: usize) -> bool {
     value.len() <= bytes && (6 * value.len() <= bytes || json_bytes(value) <= bytes)
 }
 
-/// Returns the length of `value` as a JSON string, excluding the quotes. If `value` is not UTF-8, returns its
-/// length in base64.
+/// Returns the length of `value` as a JSON string, excluding the quotes. If `value` is not UTF-8,
+/// returns its length in base64.
 pub(crate) fn json_bytes(value: &[u8]) -> usize {
     let escaped_len = |byte: &u8| match byte {
         b'"' | b'\\' | b'\n' | b'\r' | b'\t' | 0x08 | 0x0c => 2,
@@ -59,8 +59,8 @@ pub(crate) fn json_bytes(value: &[u8]) -> usize {
 ///
 /// For a batch response, pass `status`. The JSON then also includes the status and the ETag.
 ///
-/// To stream the value separately, pass `gap`. The value is then left out, and `gap` is set to the offset in
-/// `out` where the value belongs.
+/// To stream the value separately, pass `gap`. The value is then left out, and `gap` is set to the
+/// offset in `out` where the value belongs.
 pub(crate) fn write_body(
     out: &mut Vec<u8>,
     operation: &Operation,
@@ -124,10 +124,12 @@ pub(crate) fn write_body(
     object.close();
 }
 
-/// Appends a page of a collection to `out`: an object for a hash, an array of `[member, score]` for a sorted set,
-/// and otherwise an array. Returns `true` if all strings but the scores were base64-encoded.
+/// Appends a page of a collection to `out`: an object for a hash, an array of `[member, score]` for
+/// a sorted set, and otherwise an array. Returns `true` if all strings but the scores were
+/// base64-encoded.
 ///
-/// Base64 is used if any string is not UTF-8, or if JSON escaping would more than double the page's size.
+/// Base64 is used if any string is not UTF-8, or if JSON escaping would more than double the page's
+/// size.
 pub(crate) fn write_page(out: &mut Vec<u8>, kind: Kind, page: Page<'_>) -> bool {
     let strings = || packed::iter(page.strings);
     let is_text = strings().all(|string| str::from_utf8(string).is_ok())
@@ -154,13 +156,14 @@ pub(crate) fn write_page(out: &mut Vec<u8>, kind: Kind, page: Page<'_>) -> bool 
     !is_text
 }
 
-/// An upper bound on what [`write_page`] appends for the page in `entry`. Punctuation matters only in a small one.
+/// An upper bound on what [`write_page`] appends for the page in `entry`. Punctuation matters only
+/// in a small one.
 pub(crate) fn page_bytes_max(entry: &Entry) -> usize {
     2 * entry.value.len() + SMALL_VALUE_BYTES.min(2 * entry.value.len())
 }
 
-/// Estimates the size of the response body, for preallocating its buffer. The estimate may be too low if the
-/// value needs escaping.
+/// Estimates the size of the response body, for preallocating its buffer. The estimate may be too
+/// low if the value needs escaping.
 pub(crate) fn body_bytes(operation: &Operation, done: &Done) -> usize {
     let value = match &done.outcome {
         Outcome::Hit(entry) if entry.kind != Kind::String => page_bytes_max(entry),
@@ -270,8 +273,8 @@ impl<'a> Object<'a> {
         self.plain("node_id", node_id.as_str().as_bytes());
     }
 
-    /// Writes a field name. Inlining makes the length of `name` a compile-time constant, which avoids a call
-    /// to `memcpy`.
+    /// Writes a field name. Inlining makes the length of `name` a compile-time constant, which
+    /// avoids a call to `memcpy`.
     #[inline(always)]
     fn name(&mut self, name: &str) {
         self.out.extend_from_slice(&[self.separator, b'"']);
@@ -290,8 +293,8 @@ fn needs_escapes(text: &str) -> bool {
     has_any(text.as_bytes(), is_escaped)
 }
 
-/// Returns `true` if `bytes` is ASCII and needs no escaping. This is the fast path for most keys and values,
-/// because it avoids UTF-8 validation.
+/// Returns `true` if `bytes` is ASCII and needs no escaping. This is the fast path for most keys
+/// and values, because it avoids UTF-8 validation.
 fn is_plain(bytes: &[u8]) -> bool {
     !has_any(bytes, |byte| !byte.is_ascii() | is_escaped(byte))
 }
@@ -300,20 +303,20 @@ fn is_escaped(byte: u8) -> bool {
     byte < 0x20 || matches!(byte, b'"' | b'\\')
 }
 
-/// Whether any byte satisfies `predicate`. The inner loop has no early exit, so that the compiler can
-/// vectorize it.
+/// Whether any byte satisfies `predicate`. The inner loop has no early exit, so that the compiler
+/// can vectorize it.
 fn has_any(bytes: &[u8], predicate: impl Fn(u8) -> bool) -> bool {
     bytes
         .chunks(256)
         .any(|chunk| chunk.iter().fold(false, |any, byte| any | predicate(*byte)))
 }
 
-/// The chunk size for streaming a value. A multiple of three, so that base64 chunks concatenate without
-/// padding.
+/// The chunk size for streaming a value. A multiple of three, so that base64 chunks concatenate
+/// without padding.
 const CHUNK_BYTES: usize = 12 << 10;
 
-/// A JSON response body that encodes a large value chunk by chunk. Encoding the whole value up front could
-/// require six times its size in memory.
+/// A JSON response body that encodes a large value chunk by chunk. Encoding the whole value up
+/// front could require six times its size in memory.
 pub(crate) struct StreamingJson {
     before: Bytes,
     value: Bytes,
@@ -324,8 +327,9 @@ pub(crate) struct StreamingJson {
 }
 
 impl StreamingJson {
-    /// Creates a streaming response. `body` is the complete JSON, except that the value is empty (`""`).
-    /// `gap` is the byte offset between those two quotes, where the encoded `value` is inserted.
+    /// Creates a streaming response. `body` is the complete JSON, except that the value is empty
+    /// (`""`). `gap` is the byte offset between those two quotes, where the encoded `value` is
+    /// inserted.
     pub(crate) fn new(body: &Bytes, gap: usize, value: Bytes) -> StreamingJson {
         let is_text = std::str::from_utf8(&value).is_ok();
         let remaining = body.len() + json_bytes(&value);
@@ -341,7 +345,8 @@ impl StreamingJson {
     /// Consumes and encodes the next chunk of the value.
     fn next_chunk(&mut self) -> Bytes {
         let mut bytes = self.value.len().min(CHUNK_BYTES);
-        // Back up over UTF-8 continuation bytes (RFC 3629), so that the chunk ends on a character boundary.
+        // Back up over UTF-8 continuation bytes (RFC 3629), so that the chunk ends on a character
+        // boundary.
         while self.is_text
             && self
                 .value

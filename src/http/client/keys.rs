@@ -1,5 +1,5 @@
-//! Handles GET, HEAD, PUT, PATCH and DELETE for a single key. A request is either routed to the key's owners
-//! or served from this node's local store.
+//! Handles GET, HEAD, PUT, PATCH and DELETE for a single key. A request is either routed to the
+//! key's owners or served from this node's local store.
 
 use bytes::Bytes;
 use http_body_util::Either;
@@ -30,8 +30,8 @@ const TYPE: HeaderName = HeaderName::from_static("shoal-type");
 const ENCODING: HeaderName = HeaderName::from_static("shoal-encoding");
 const NEXT_CURSOR: HeaderName = HeaderName::from_static("shoal-next-cursor");
 
-/// Serves a request for a single key. The path must start with [`PREFIX`] if `reach` is `Routing::Cluster`,
-/// and with [`INTERNAL_PREFIX`] otherwise.
+/// Serves a request for a single key. The path must start with [`PREFIX`] if `reach` is
+/// `Routing::Cluster`, and with [`INTERNAL_PREFIX`] otherwise.
 pub(crate) async fn serve<B>(
     edge: &HttpEdge,
     requester: Requester<'_>,
@@ -136,8 +136,8 @@ where
                 Choice::Json => reply::to_response(&operation, done, is_degraded, now),
                 Choice::Raw => reply::mark_degraded(reply::raw(entry, now), is_degraded)
                     .map(response::buffered),
-                // The client accepts neither JSON nor the value's content type. Send JSON anyway: this PATCH
-                // has already been applied, and a 406 would suggest that it failed.
+                // The client accepts neither JSON nor the value's content type. Send JSON anyway:
+                // this PATCH has already been applied, and a 406 would suggest that it failed.
                 Choice::Neither if operation.is_write() => {
                     reply::to_response(&operation, done, is_degraded, now)
                 }
@@ -197,8 +197,8 @@ async fn page_response(
     Ok(response.map(response::buffered))
 }
 
-/// Evaluates a read's preconditions. Returns `None` if they pass, or a 304 response if the client already has
-/// this version. Fails with 412 if `If-Match` does not match.
+/// Evaluates a read's preconditions. Returns `None` if they pass, or a 304 response if the client
+/// already has this version. Fails with 412 if `If-Match` does not match.
 fn check_preconditions(
     done: &Done,
     conditions: Option<&ReadConditions>,
@@ -239,13 +239,13 @@ enum ResponseFormat {
     Json,
     /// An empty body. Used to respond to a PUT of raw bytes.
     Raw,
-    /// JSON or raw bytes, depending on the request's `Accept` header and the stored content type. Holds the
-    /// value of the `Accept` header.
+    /// JSON or raw bytes, depending on the request's `Accept` header and the stored content type.
+    /// Holds the value of the `Accept` header.
     Negotiated(Option<Box<str>>),
 }
 
-/// Parses a request into an operation. Takes the request by value in order to drop it early, which lets hyper
-/// reuse the connection's read buffer.
+/// Parses a request into an operation. Takes the request by value in order to drop it early, which
+/// lets hyper reuse the connection's read buffer.
 async fn parse_request<B>(
     edge: &HttpEdge,
     tenant: &Tenant,
@@ -278,8 +278,8 @@ where
         Method::PUT => {
             let format = request::format(&head.headers)?;
             let (bytes_max, bodies) = (edge.value_bytes_max, &tenant.bodies);
-            // Box the `new_value` future. Otherwise it would make this function's future larger for every
-            // request, including GETs.
+            // Box the `new_value` future. Otherwise it would make this function's future larger for
+            // every request, including GETs.
             let query = head.uri.query();
             let new = Box::pin(value::new_value(
                 &key,
@@ -375,8 +375,8 @@ fn read(key: Key, query: Option<&str>) -> Result<Operation, ApiError> {
         .into())
 }
 
-/// Rejects the `ttl` query parameter. Called for methods other than PUT. Other parameters are ignored,
-/// because some clients add one for cache busting.
+/// Rejects the `ttl` query parameter. Called for methods other than PUT. Other parameters are
+/// ignored, because some clients add one for cache busting.
 fn check_query(query: Option<&str>) -> Result<(), ApiError> {
     let is_ttl = |parameter: &str| parameter.split('=').next() == Some("ttl");
     if query.is_some_and(|query| query.split('&').any(is_ttl)) {

@@ -1,4 +1,5 @@
-//! The client API (`/api/v1/*`) and the health probes. A request for a key is routed to that key's owners.
+//! The client API (`/api/v1/*`) and the health probes. A request for a key is routed to that key's
+//! owners.
 
 pub(super) mod batch;
 pub(super) mod condition;

@@ -1,4 +1,5 @@
-//! `POST /api/v1/publish`, and `GET /api/v1/subscribe`, which streams messages as Server-Sent Events.
+//! `POST /api/v1/publish`, and `GET /api/v1/subscribe`, which streams messages as Server-Sent
+//! Events.
 //!
 //! Invariant: a stream that could miss a message ends instead.
 

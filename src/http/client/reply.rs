@@ -1,5 +1,5 @@
-//! Builds the HTTP responses for key operations. Security headers stop a browser from running a stored value
-//! as a script or web page.
+//! Builds the HTTP responses for key operations. Security headers stop a browser from running a
+//! stored value as a script or web page.
 
 use bytes::Bytes;
 use http_body_util::Either;
@@ -15,24 +15,25 @@ use crate::runtime::SMALL_VALUE_BYTES;
 use crate::types::{ContentType, Entry, UptimeMs, Version};
 
 thread_local! {
-    /// The headers common to responses that return a cache entry. Cloning this map is twice as fast as
-    /// inserting the headers one by one.
+    /// The headers common to responses that return a cache entry. Cloning this map is twice as fast
+    /// as inserting the headers one by one.
     static ENTRY_HEADERS: HeaderMap = {
         let mut headers = HeaderMap::new();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
         headers.insert(ETAG, HeaderValue::from_static(""));
-        // Entries are access-controlled and can change at any time, so forbid shared HTTP caches and require
-        // ETag revalidation on every use.
+        // Entries are access-controlled and can change at any time, so forbid shared HTTP caches
+        // and require ETag revalidation on every use.
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
-        // Without `Vary: accept`, an HTTP cache could serve JSON to a client that requested raw bytes.
+        // Without `Vary: accept`, an HTTP cache could serve JSON to a client that requested raw
+        // bytes.
         headers.insert(VARY, HeaderValue::from_static("accept"));
         add_security_headers(&mut headers);
         headers
     };
 }
 
-/// The header that marks a write as degraded: its slot has fewer in-sync replicas than owners. JSON responses use
-/// `"degraded": true` instead.
+/// The header that marks a write as degraded: its slot has fewer in-sync replicas than owners. JSON
+/// responses use `"degraded": true` instead.
 const DEGRADED: HeaderName = HeaderName::from_static("shoal-degraded");
 
 /// Builds the JSON response for a single operation outside a batch.
@@ -82,8 +83,8 @@ pub(crate) fn to_response(
 /// Builds a response that contains the entry's raw bytes.
 pub(crate) fn raw(entry: &Entry, now: UptimeMs) -> Response<Bytes> {
     let mut response = with_headers(entry.value.clone().into_bytes(), entry, now);
-    // A value written over the Redis protocol has no content type. Serve it as text if it is valid UTF-8, and
-    // as binary otherwise.
+    // A value written over the Redis protocol has no content type. Serve it as text if it is valid
+    // UTF-8, and as binary otherwise.
     let untyped = || {
         if str::from_utf8(response.body()).is_ok() {
             TEXT
@@ -95,8 +96,8 @@ pub(crate) fn raw(entry: &Entry, now: UptimeMs) -> Response<Bytes> {
         .content_type
         .as_ref()
         .map_or_else(untyped, ContentType::as_str);
-    // This node does not validate the content type of entries replicated from other nodes. If the content
-    // type is not a valid header value, fall back to `application/octet-stream`.
+    // This node does not validate the content type of entries replicated from other nodes. If the
+    // content type is not a valid header value, fall back to `application/octet-stream`.
     let content_type = HeaderValue::from_str(content_type)
         .unwrap_or(HeaderValue::from_static(ContentType::OCTETS));
     response.headers_mut().insert(CONTENT_TYPE, content_type);
@@ -147,8 +148,8 @@ pub(crate) fn with_headers(body: Bytes, entry: &Entry, now: UptimeMs) -> Respons
     *headers = ENTRY_HEADERS.with(Clone::clone);
     headers.insert(ETAG, etag(entry.version));
     if let Some(left) = entry.ttl_left(now) {
-        // Report the remaining TTL as `max-age`. Because of `no-cache`, HTTP caches must still revalidate on
-        // every use.
+        // Report the remaining TTL as `max-age`. Because of `no-cache`, HTTP caches must still
+        // revalidate on every use.
         let control = HeaderValue::from_str(&format!(
             "private, no-cache, max-age={}",
             ceil_seconds(left)

@@ -1,8 +1,9 @@
-//! `GET /api/v1/ring`: lists the primary of each slot, so that clients can send each request directly to the
-//! key's primary.
+//! `GET /api/v1/ring`: lists the primary of each slot, so that clients can send each request
+//! directly to the key's primary.
 //!
-//! The endpoint supports long polling. If a client sends the ring's current ETag in `If-None-Match`, along
-//! with `Prefer: wait=SECONDS`, the response is delayed until the ring changes or the wait times out.
+//! The endpoint supports long polling. If a client sends the ring's current ETag in
+//! `If-None-Match`, along with `Prefer: wait=SECONDS`, the response is delayed until the ring
+//! changes or the wait times out.
 
 use std::time::Duration;
 
@@ -28,8 +29,8 @@ use crate::types::Slot;
 const PREFER: HeaderName = HeaderName::from_static("prefer");
 /// Maximum long-poll duration. It is well below the 60 s timeout that is common in proxies.
 const WAIT_SECONDS_MAX: u64 = 30;
-/// The response encodes each slot's primary as a one-byte index into the member list. This value means that
-/// the slot has no owner, or that the primary's index does not fit in a byte.
+/// The response encodes each slot's primary as a one-byte index into the member list. This value
+/// means that the slot has no owner, or that the primary's index does not fit in a byte.
 const UNKNOWN_PRIMARY: u8 = u8::MAX;
 
 pub(crate) async fn serve(

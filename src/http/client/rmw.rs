@@ -1,5 +1,5 @@
-//! Read-modify-write operations in the HTTP API, sent as a `PATCH` body or as a batch operation. Responses
-//! have the same format as GET responses.
+//! Read-modify-write operations in the HTTP API, sent as a `PATCH` body or as a batch operation.
+//! Responses have the same format as GET responses.
 
 use std::time::Duration;
 
@@ -31,8 +31,8 @@ pub(crate) struct JsonRmw {
 
 /// The integer that an `increment` adds to the value.
 ///
-/// JSON does not distinguish integers from floats, so whole floats such as `2.0` are accepted too, if their
-/// absolute value is below 10^14.
+/// JSON does not distinguish integers from floats, so whole floats such as `2.0` are accepted too,
+/// if their absolute value is below 10^14.
 #[derive(Deserialize)]
 #[serde(try_from = "Number")]
 pub(crate) struct Delta(i64);
@@ -62,8 +62,9 @@ impl JsonRmw {
         rmw.into_operation(key, condition, "")
     }
 
-    /// Validates the operation and converts it to a program. The error for an unknown `op` lists the valid
-    /// names. Pass any additional names for that list in `others`, such as `get` for a batch.
+    /// Validates the operation and converts it to a program. The error for an unknown `op` lists
+    /// the valid names. Pass any additional names for that list in `others`, such as `get` for a
+    /// batch.
     pub(crate) fn into_operation(
         self,
         key: Key,
@@ -110,9 +111,9 @@ impl JsonRmw {
     }
 }
 
-/// Converts the outcome of a read-modify-write to that of a read, so that it can be serialized like a GET
-/// response. A returned value becomes `Hit`, and a missing key becomes `Miss`. Other outcomes are unchanged.
-/// A read cannot be degraded, so call [`crate::edge::is_degraded`] first.
+/// Converts the outcome of a read-modify-write to that of a read, so that it can be serialized like
+/// a GET response. A returned value becomes `Hit`, and a missing key becomes `Miss`. Other outcomes
+/// are unchanged. A read cannot be degraded, so call [`crate::edge::is_degraded`] first.
 ///
 /// # Errors
 /// `wrong_value` if the operation cannot be applied to the stored value.

@@ -60,7 +60,8 @@ pub(crate) async fn serve(
     }
     let tenant = edge.tenants.of(&principal);
     let _scanning = tenant.begin_scan().await?;
-    // Reserve memory for two full pages of keys: one for the members' responses, one for the merged result.
+    // Reserve memory for two full pages of keys: one for the members' responses, one for the merged
+    // result.
     let held = tenant
         .responses
         .reserve(2 * Listing::BYTES_MAX)

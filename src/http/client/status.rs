@@ -34,8 +34,8 @@ pub(crate) async fn health(
     .map(Body::new)
 }
 
-/// Redacts `reason` unless the client is local. Health probes are unauthenticated, and `reason` may contain
-/// the addresses of cluster members.
+/// Redacts `reason` unless the client is local. Health probes are unauthenticated, and `reason` may
+/// contain the addresses of cluster members.
 fn redact_unless_local(caller: &Caller, headers: &HeaderMap, reason: String) -> String {
     if is_local(caller, headers) {
         reason
@@ -45,8 +45,8 @@ fn redact_unless_local(caller: &Caller, headers: &HeaderMap, reason: String) -> 
     }
 }
 
-/// `GET /livez`: always succeeds. The process exits if a critical task fails, so any response shows that the
-/// node is alive.
+/// `GET /livez`: always succeeds. The process exits if a critical task fails, so any response shows
+/// that the node is alive.
 pub(crate) async fn alive(State(edge): State<HttpEdge>) -> Response<Body> {
     probe_response(&edge.node, StatusCode::OK, json!({"status": "alive"})).map(Body::new)
 }

@@ -15,8 +15,8 @@ use crate::http::shared::request::KEY_PARAMETER;
 /// Maximum TTL: about 30 years.
 const SECONDS_MAX: f64 = 1e9;
 
-/// The `ttl` field of a JSON body. If the field is not a number, `Other` holds a short description for the
-/// error message. The field itself is not kept, because it could be large.
+/// The `ttl` field of a JSON body. If the field is not a number, `Other` holds a short description
+/// for the error message. The field itself is not kept, because it could be large.
 pub(crate) enum JsonTtl {
     Seconds(Number),
     Other(String),

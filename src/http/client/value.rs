@@ -1,5 +1,5 @@
-//! Parses the value to store from a PUT request or a batch operation. A value is sent as raw bytes or as
-//! JSON.
+//! Parses the value to store from a PUT request or a batch operation. A value is sent as raw bytes
+//! or as JSON.
 
 use std::fmt;
 
@@ -21,8 +21,8 @@ use crate::http::shared::request::{
 };
 use crate::types::{ContentType, Key, Kind, NewValue};
 
-/// Reads the value from the body of a PUT. Depending on the [`Format`], the body is raw bytes or a JSON
-/// object.
+/// Reads the value from the body of a PUT. Depending on the [`Format`], the body is raw bytes or a
+/// JSON object.
 pub(crate) async fn new_value<B>(
     key: &Key,
     format: Format,
@@ -50,8 +50,8 @@ where
                 }
                 (in_body, in_query) => in_body.or(in_query),
             };
-            // The parsed value outlives the body. Attach the body's memory reservation to the value, so that
-            // the value still counts against the memory limit.
+            // The parsed value outlives the body. Attach the body's memory reservation to the
+            // value, so that the value still counts against the memory limit.
             Ok(NewValue {
                 value: held.attach_to(new.value),
                 ttl,
@@ -81,8 +81,8 @@ where
     }
 }
 
-/// The JSON body of a PUT. The fields of a GET response, such as `found`, are accepted and ignored, so that a
-/// client can send such a response back. Any other unknown field is rejected.
+/// The JSON body of a PUT. The fields of a GET response, such as `found`, are accepted and ignored,
+/// so that a client can send such a response back. Any other unknown field is rejected.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct PutBody {

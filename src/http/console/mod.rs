@@ -1,8 +1,8 @@
 //! Serves the web console, which shows the state of the cluster and its events.
 //!
-//! The static files are embedded in the binary and served without authentication. The data comes from
-//! `/admin` and `/metrics`, which do require credentials. Invariant: the page loads no third-party resources
-//! and sends requests only to cluster members.
+//! The static files are embedded in the binary and served without authentication. The data comes
+//! from `/admin` and `/metrics`, which do require credentials. Invariant: the page loads no
+//! third-party resources and sends requests only to cluster members.
 
 use std::collections::BTreeSet;
 
@@ -23,8 +23,8 @@ const PORTS_MAX: usize = 50;
 
 macro_rules! files {
     ($($name:literal: $kind:literal,)*) => {
-        /// The embedded console files, as (path, content type, contents) tuples. Each path is relative to
-        /// [`PAGE`].
+        /// The embedded console files, as (path, content type, contents) tuples. Each path is
+        /// relative to [`PAGE`].
         const FILES: &[(&str, &str, &[u8])] =
             &[$((concat!("/", $name), $kind, include_bytes!($name))),*];
     };
@@ -45,8 +45,8 @@ files! {
     "texts.js": "text/javascript; charset=utf-8",
 }
 
-/// Serves a console file, or returns `None` if the request is for something else. `/` redirects to the
-/// console.
+/// Serves a console file, or returns `None` if the request is for something else. `/` redirects to
+/// the console.
 pub(crate) fn serve<B>(node: &Node, request: &Request<B>, is_tls: bool) -> Option<Response<Body>> {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return None;
@@ -55,7 +55,8 @@ pub(crate) fn serve<B>(node: &Node, request: &Request<B>, is_tls: bool) -> Optio
     if path == "/" {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-        // Like the page's own URLs, this one is relative, because a proxy may serve the node under a prefix.
+        // Like the page's own URLs, this one is relative, because a proxy may serve the node under
+        // a prefix.
         response
             .headers_mut()
             .insert(LOCATION, HeaderValue::from_static(&PAGE[1..]));
@@ -85,10 +86,11 @@ pub(crate) fn serve<B>(node: &Node, request: &Request<B>, is_tls: bool) -> Optio
     Some(response)
 }
 
-/// Builds the content security policy. The policy allows requests to other members, so that the console keeps
-/// working if this node goes down.
+/// Builds the content security policy. The policy allows requests to other members, so that the
+/// console keeps working if this node goes down.
 ///
-/// Members are listed as `http://*:PORT`, to avoid revealing their hosts to unauthenticated clients.
+/// Members are listed as `http://*:PORT`, to avoid revealing their hosts to unauthenticated
+/// clients.
 fn content_security_policy(node: &Node, is_tls: bool) -> HeaderValue {
     let scheme = if is_tls { "https" } else { "http" };
     let members = node.members();

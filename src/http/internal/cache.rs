@@ -1,7 +1,7 @@
 //! `/internal/cache/{key}`: GET, HEAD, PUT and DELETE at this node.
 //!
-//! At an owner of the key, PUT and DELETE are ordinary writes. Any other node keeps the value in a small table that
-//! only this API reads. Invariant: a read never asks another node.
+//! At an owner of the key, PUT and DELETE are ordinary writes. Any other node keeps the value in a
+//! small table that only this API reads. Invariant: a read never asks another node.
 
 use std::fmt::Display;
 

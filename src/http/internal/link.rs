@@ -21,8 +21,9 @@ use crate::security::Stream;
 
 /// `GET /internal/link`: upgrades the connection to a node-to-node link.
 ///
-/// Error responses echo the request's cluster name header, provided that the name is correct. This shows the
-/// connecting node that the error came from its own cluster and not from an unrelated server.
+/// Error responses echo the request's cluster name header, provided that the name is correct. This
+/// shows the connecting node that the error came from its own cluster and not from an unrelated
+/// server.
 pub(crate) async fn upgrade(
     State(edge): State<HttpEdge>,
     Extension(caller): Extension<Caller>,
@@ -99,7 +100,8 @@ fn rejection_response(
     rejected: &Rejected,
 ) -> Result<Response, ApiError> {
     let refused = &rejected.reason;
-    // A node connects to itself if its own address is in the seed list. That is normal, so don't log it.
+    // A node connects to itself if its own address is in the seed list. That is normal, so don't
+    // log it.
     if *refused != LinkRejection::SelfConnection {
         log_rejected_link(
             edge,
@@ -135,8 +137,8 @@ fn add_headers(
     Ok(())
 }
 
-/// Counts and logs a rejected link. Logging is rate-limited, because unauthenticated peers can retry
-/// indefinitely.
+/// Counts and logs a rejected link. Logging is rate-limited, because unauthenticated peers can
+/// retry indefinitely.
 fn log_rejected_link(
     edge: &HttpEdge,
     caller: &Caller,
@@ -170,7 +172,8 @@ async fn run_link(
     let Some(mut stream) = parts.io.into_inner().into_inner() else {
         return;
     };
-    // Ignore the error: it means that the connection is already closed, so the first read will fail too.
+    // Ignore the error: it means that the connection is already closed, so the first read will fail
+    // too.
     let _ = link::configure_socket(stream.tcp(), lane, &edge.link);
     let mut buffered = BytesMut::from(&parts.read_buf[..]);
     let accepted = match handshake.authenticate(&mut stream, &mut buffered).await {

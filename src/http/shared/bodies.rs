@@ -1,7 +1,7 @@
 //! Reads a request body into one buffer, enforcing limits on size, time and memory.
 //!
-//! Invariants: an oversized body is discarded. A client cannot cause a large allocation just by sending a
-//! large `Content-Length`.
+//! Invariants: an oversized body is discarded. A client cannot cause a large allocation just by
+//! sending a large `Content-Length`.
 
 use std::fmt;
 use std::pin::pin;
@@ -24,15 +24,15 @@ fn drain_bytes_max(bytes_max: usize) -> usize {
     bytes_max.saturating_mul(4)
 }
 
-/// Reads a body of at most `bytes_max` bytes. The body counts against the memory limit until the returned
-/// permit is dropped.
+/// Reads a body of at most `bytes_max` bytes. The body counts against the memory limit until the
+/// returned permit is dropped.
 ///
-/// An oversized body is read to the end and discarded, because a client may not see the 413 until it has
-/// finished sending. Bodies larger than four times `bytes_max` are not read to the end.
+/// An oversized body is read to the end and discarded, because a client may not see the 413 until
+/// it has finished sending. Bodies larger than four times `bytes_max` are not read to the end.
 ///
 /// # Errors
-/// 413 if the body is too large, 408 if it times out, 503 if the body memory limit is reached, 400 if it is
-/// truncated.
+/// 413 if the body is too large, 408 if it times out, 503 if the body memory limit is reached, 400
+/// if it is truncated.
 pub(crate) async fn read<B>(
     bodies: &BodyLimiter,
     headers: &HeaderMap,
@@ -93,8 +93,8 @@ where
             continue;
         }
         if let Some(start) = first.take() {
-            // For a small body, allocate the full `Content-Length` now. For a large body, allocate only what
-            // has arrived, because the client may never send the rest.
+            // For a small body, allocate the full `Content-Length` now. For a large body, allocate
+            // only what has arrived, because the client may never send the rest.
             rest.reserve(
                 content_length
                     .filter(|all| *all <= SMALL_VALUE_BYTES)
@@ -105,8 +105,8 @@ where
         if let Some(whole) =
             content_length.filter(|whole| bytes >= PREALLOCATE_AFTER_BYTES && *whole <= bytes_max)
         {
-            // Reserve the full `Content-Length` in one step. Growing the buffer by doubling could make it
-            // twice as large as the body.
+            // Reserve the full `Content-Length` in one step. Growing the buffer by doubling could
+            // make it twice as large as the body.
             rest.reserve(whole.saturating_sub(rest.len()));
         }
         rest.extend_from_slice(&data);
@@ -157,8 +157,8 @@ mod tests {
             let pending = futures_util::stream::iter([chunk(12 << 10)]);
             StreamBody::new(pending.chain(futures_util::stream::pending()))
         };
-        // Start four incomplete bodies of 12 KiB each. The first fills the 12 KiB memory budget for small
-        // bodies. The other three spill over into the 40 KiB budget for large bodies.
+        // Start four incomplete bodies of 12 KiB each. The first fills the 12 KiB memory budget for
+        // small bodies. The other three spill over into the 40 KiB budget for large bodies.
         let mut pending = Vec::from_iter((0..4).map(|_| Box::pin(read_whole(&bodies, slow()))));
         assert!(
             pending.iter_mut().all(|body| body.now_or_never().is_none()),
@@ -177,16 +177,16 @@ mod tests {
             whole.is_ok(),
             "a fully received body should need no reservation"
         );
-        // One body at a time may exceed the budget, so the fifth incomplete body is accepted. The sixth waits
-        // briefly and is then rejected.
+        // One body at a time may exceed the budget, so the fifth incomplete body is accepted. The
+        // sixth waits briefly and is then rejected.
         let mut over_limit = Box::pin(read_whole(&bodies, slow()));
         assert!((&mut over_limit).now_or_never().is_none());
         assert_eq!(
             read_whole(&bodies, slow()).await.unwrap_err().code,
             "overloaded"
         );
-        // Free some of the budget, then read a small chunked body. Its reservation should be released once
-        // the stream ends.
+        // Free some of the budget, then read a small chunked body. Its reservation should be
+        // released once the stream ends.
         pending.pop();
         let chunked = StreamBody::new(futures_util::stream::iter([chunk(12 << 10)]));
         let whole = read(&bodies, &HeaderMap::new(), chunked, LARGE)

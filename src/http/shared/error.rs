@@ -16,8 +16,8 @@ use crate::node::NodeError;
 use crate::runtime::timestamp;
 use crate::types::NodeId;
 
-/// Maximum length of an error message. The limit is needed because some messages quote client input, which
-/// can be very long.
+/// Maximum length of an error message. The limit is needed because some messages quote client
+/// input, which can be very long.
 const MESSAGE_CHARS_MAX: usize = 1000;
 
 /// An API error, sent to clients as `{"error","message","timestamp"}`.
@@ -26,7 +26,8 @@ pub(crate) struct ApiError {
     pub(crate) status: StatusCode,
     pub(crate) code: &'static str,
     pub(crate) message: String,
-    /// An optional response header that tells the client which values are supported, such as `Allow`.
+    /// An optional response header that tells the client which values are supported, such as
+    /// `Allow`.
     hint: Option<(HeaderName, &'static str)>,
 }
 
@@ -80,8 +81,8 @@ impl ApiError {
         )
     }
 
-    /// Creates a 405 error. `allowed` is the value of the `Allow` header. Pass `None` if axum's router will
-    /// add the header.
+    /// Creates a 405 error. `allowed` is the value of the `Allow` header. Pass `None` if axum's
+    /// router will add the header.
     pub(crate) fn method_not_allowed(
         message: impl Into<String>,
         allowed: Option<&'static str>,
@@ -101,8 +102,8 @@ impl ApiError {
         ApiError::new(StatusCode::NOT_ACCEPTABLE, "not_acceptable", message)
     }
 
-    /// Creates a 415 error for an unsupported media type or encoding. `hint` is a response header that lists
-    /// the supported values.
+    /// Creates a 415 error for an unsupported media type or encoding. `hint` is a response header
+    /// that lists the supported values.
     pub(crate) fn unsupported(
         message: impl Into<String>,
         hint: Option<(HeaderName, &'static str)>,
@@ -205,8 +206,8 @@ impl ApiError {
         response
     }
 
-    /// Serializes the error as a complete HTTP response with `Connection: close`, for writing directly to the
-    /// socket.
+    /// Serializes the error as a complete HTTP response with `Connection: close`, for writing
+    /// directly to the socket.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let body = self.body().to_string();
         let fields = SECURITY_HEADERS
@@ -295,8 +296,8 @@ const EXCERPT_CHARS: usize = 40;
 /// Truncates and quotes client input for use in an error message.
 pub(crate) fn excerpt(input: impl AsRef<[u8]>) -> String {
     let input = input.as_ref();
-    // Avoid decoding all of a large input. A UTF-8 character is at most 4 bytes, so this prefix is long
-    // enough for the excerpt.
+    // Avoid decoding all of a large input. A UTF-8 character is at most 4 bytes, so this prefix is
+    // long enough for the excerpt.
     let start = String::from_utf8_lossy(&input[..input.len().min(4 * EXCERPT_CHARS)]);
     format!(
         "{:?}",

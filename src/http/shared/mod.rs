@@ -1,4 +1,5 @@
-//! Code shared by the client, internal and admin APIs. This module does not import from those three modules.
+//! Code shared by the client, internal and admin APIs. This module does not import from those three
+//! modules.
 
 pub(super) mod bodies;
 pub(super) mod error;

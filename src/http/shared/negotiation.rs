@@ -1,13 +1,14 @@
 //! Content negotiation: `Accept` and `Accept-Encoding` with quality values (RFC 9110, section 12).
 //!
-//! A key has two representations: a JSON document and the raw value. `application/octet-stream` stands for
-//! any raw value.
+//! A key has two representations: a JSON document and the raw value. `application/octet-stream`
+//! stands for any raw value.
 //!
 //! Invariants:
-//! - A client without a preference gets a value as it was stored: raw if it has a content type, and otherwise
-//!   JSON.
-//! - If `Accept` matches neither representation, the response is JSON, as RFC 9110 permits (section 12.5.1).
-//!   For example, `Accept: text/html` gets JSON for an image. A client can still refuse JSON with `q=0`.
+//! - A client without a preference gets a value as it was stored: raw if it has a content type, and
+//!   otherwise JSON.
+//! - If `Accept` matches neither representation, the response is JSON, as RFC 9110 permits (section
+//!   12.5.1). For example, `Accept: text/html` gets JSON for an image. A client can still refuse
+//!   JSON with `q=0`.
 
 use std::cmp::Ordering;
 
@@ -39,8 +40,8 @@ pub(crate) fn accept_header(headers: &HeaderMap) -> Result<Option<Box<str>>, Api
     joined(headers, &ACCEPT)
 }
 
-/// Joins the values of a repeated header into one list (RFC 9110, section 5.3). Returns `None` if the header
-/// is absent.
+/// Joins the values of a repeated header into one list (RFC 9110, section 5.3). Returns `None` if
+/// the header is absent.
 pub(crate) fn joined(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Box<str>>, ApiError> {
     let mut lines = headers.get_all(name).iter().map(|line| {
         line.to_str()
@@ -90,8 +91,8 @@ pub(crate) fn choose(accept: Option<&str>, stored: Option<&str>) -> Choice {
     }
 }
 
-/// Returns `true` if an `Accept-Encoding` list forbids the `identity` encoding, that is, uncompressed
-/// responses.
+/// Returns `true` if an `Accept-Encoding` list forbids the `identity` encoding, that is,
+/// uncompressed responses.
 pub(crate) fn excludes_identity(codings: &str) -> bool {
     let mut identity = Weight::default();
     for (coding, weight) in elements(codings) {
@@ -123,9 +124,9 @@ fn specificity(range: &str, media_type: &str) -> u8 {
     }
 }
 
-/// The client's preference for one representation, as a `q` value multiplied by 1000. The most specific match
-/// applies: for example, `application/json` overrides `*/*`. Specificity also breaks a tie between two
-/// preferences.
+/// The client's preference for one representation, as a `q` value multiplied by 1000. The most
+/// specific match applies: for example, `application/json` overrides `*/*`. Specificity also breaks
+/// a tie between two preferences.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Weight {
     value: Option<u32>,
@@ -143,16 +144,16 @@ impl Weight {
     }
 }
 
-/// Splits a comma-separated header value into (element, weight) pairs. Parameters are stripped from each
-/// element.
+/// Splits a comma-separated header value into (element, weight) pairs. Parameters are stripped from
+/// each element.
 fn elements(list: &str) -> impl Iterator<Item = (String, u32)> {
     list.split(',')
         .map(|element| (essence(element), weight(element)))
         .filter(|(name, _)| !name.is_empty())
 }
 
-/// Parses an element's `q` parameter and returns it in thousandths. An invalid value is treated as `q=1`,
-/// because some clients send malformed headers.
+/// Parses an element's `q` parameter and returns it in thousandths. An invalid value is treated as
+/// `q=1`, because some clients send malformed headers.
 fn weight(element: &str) -> u32 {
     let parameters = element
         .split(';')

@@ -1,6 +1,7 @@
 //! Describes the requests of the client API to [`Edge::record`].
 //!
-//! A request for one key counts under its method. So does each operation of a batch, beside the batch itself.
+//! A request for one key counts under its method. So does each operation of a batch, beside the
+//! batch itself.
 
 use std::time::Duration;
 

@@ -14,7 +14,8 @@ use super::response;
 use crate::edge::Caller;
 use crate::types::{ContentType, ContentTypeError, Key};
 
-/// Maximum length of a JSON parser's error message, in characters. The message may quote client input.
+/// Maximum length of a JSON parser's error message, in characters. The message may quote client
+/// input.
 const REASON_CHARS_MAX: usize = 300;
 /// The start of the query parameter that holds a key.
 pub(crate) const KEY_PARAMETER: &str = "key=";
@@ -34,10 +35,11 @@ pub(crate) fn is_local(caller: &Caller, headers: &HeaderMap) -> bool {
         && !headers.keys().any(|name| PROXY_HEADERS.contains(name))
 }
 
-/// Parses the key of a request from the end of its path or, if that is empty, from the query parameter `key`.
+/// Parses the key of a request from the end of its path or, if that is empty, from the query
+/// parameter `key`.
 ///
-/// Proxies and browsers normalize a path, even a percent-encoded one: `a//b` and `a/./b` become `a/b`. They
-/// leave a query as it is.
+/// Proxies and browsers normalize a path, even a percent-encoded one: `a//b` and `a/./b` become
+/// `a/b`. They leave a query as it is.
 pub(crate) fn target_key(path_end: &str, query: Option<&str>) -> Result<Key, ApiError> {
     let Some(query) = query else {
         return key(path_end);
@@ -72,8 +74,8 @@ pub(crate) fn json_key(text: &str, encoding: Option<&str>) -> Result<Key, ApiErr
     key.map_err(|error| ApiError::invalid(error.to_string()))
 }
 
-/// Encodes a key for a JSON response. Returns the text and the value of the `"key_encoding"` field, which is
-/// set only if the key is not UTF-8.
+/// Encodes a key for a JSON response. Returns the text and the value of the `"key_encoding"` field,
+/// which is set only if the key is not UTF-8.
 pub(crate) fn key_text(key: &[u8]) -> (Cow<'_, str>, Option<&'static str>) {
     str::from_utf8(key).map_or_else(
         |_| (BASE64.encode(key).into(), Some("base64")),
@@ -81,8 +83,8 @@ pub(crate) fn key_text(key: &[u8]) -> (Cow<'_, str>, Option<&'static str>) {
     )
 }
 
-/// Decodes a base64 field of a JSON body. Each argument is a field's name and value: first the data, such as
-/// `("value", "aGk=")`, then its encoding, such as `("encoding", "base64")`.
+/// Decodes a base64 field of a JSON body. Each argument is a field's name and value: first the
+/// data, such as `("value", "aGk=")`, then its encoding, such as `("encoding", "base64")`.
 pub(crate) fn decode(
     (name, text): (&str, &str),
     (field, encoding): (&str, &str),
@@ -98,8 +100,8 @@ pub(crate) fn decode(
         .map_err(|error| ApiError::invalid(format!("\"{name}\" is not valid base64: {error}")))
 }
 
-/// Returns the maximum size of a JSON body that holds a value of up to `value_bytes_max` bytes. Assumes that
-/// escaping at most doubles the size of typical text.
+/// Returns the maximum size of a JSON body that holds a value of up to `value_bytes_max` bytes.
+/// Assumes that escaping at most doubles the size of typical text.
 pub(crate) const fn json_bytes_max(value_bytes_max: usize) -> usize {
     2 * value_bytes_max + 4096
 }
@@ -115,7 +117,8 @@ pub(crate) enum Format {
     Other,
 }
 
-/// Determines the body format. Media types and parameters are case-insensitive (RFC 9110, section 8.3.1).
+/// Determines the body format. Media types and parameters are case-insensitive (RFC 9110, section
+/// 8.3.1).
 ///
 /// # Errors
 /// 400 if `Content-Type` is not ASCII or is too long, 415 for JSON in a charset other than UTF-8.
@@ -155,8 +158,8 @@ pub(crate) fn invalid_content_type(error: &ContentTypeError) -> ApiError {
     ApiError::invalid(error.to_string())
 }
 
-/// Validates the `Content-Type` of a body that must be JSON. For backward compatibility, also accepts a
-/// missing header, form data (curl's default) and `text/plain` (the browser default).
+/// Validates the `Content-Type` of a body that must be JSON. For backward compatibility, also
+/// accepts a missing header, form data (curl's default) and `text/plain` (the browser default).
 pub(crate) fn check_is_json(headers: &HeaderMap) -> Result<(), ApiError> {
     let text = headers
         .get(CONTENT_TYPE)
@@ -182,12 +185,13 @@ pub(crate) fn parse_json<T: serde::de::DeserializeOwned>(
 ) -> Result<T, ApiError> {
     let invalid =
         |reason| ApiError::invalid(format!("invalid JSON body (expected {expected}): {reason}"));
-    // Reject a JSON array explicitly. Otherwise, serde would accept it and assign its elements to the
-    // struct's fields in order.
+    // Reject a JSON array explicitly. Otherwise, serde would accept it and assign its elements to
+    // the struct's fields in order.
     if body.trim_ascii_start().starts_with(b"[") {
         return Err(invalid("got an array".into()));
     }
-    // Truncate the error message, because it may quote an arbitrarily long field name from the body.
+    // Truncate the error message, because it may quote an arbitrarily long field name from the
+    // body.
     serde_json::from_slice(body).map_err(|error| {
         invalid(
             error

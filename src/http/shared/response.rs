@@ -12,12 +12,12 @@ use hyper::{Response, StatusCode};
 /// The content type of most responses and request bodies.
 pub(crate) const JSON: &str = "application/json";
 
-/// The default content type of a raw response. It applies to values stored without a content type, such as
-/// those written as JSON strings.
+/// The default content type of a raw response. It applies to values stored without a content type,
+/// such as those written as JSON strings.
 pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
 
-/// Headers that stop browsers from rendering stored values as active content (stored XSS). They disable MIME
-/// sniffing, scripts and subresource loading, and forbid embedding by other origins.
+/// Headers that stop browsers from rendering stored values as active content (stored XSS). They
+/// disable MIME sniffing, scripts and subresource loading, and forbid embedding by other origins.
 pub(crate) const SECURITY_HEADERS: [(HeaderName, HeaderValue); 3] = [
     (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
     (
@@ -30,12 +30,12 @@ pub(crate) const SECURITY_HEADERS: [(HeaderName, HeaderValue); 3] = [
     ),
 ];
 
-/// The header that every response without an end needs. By default, nginx holds a response back until it
-/// fills a buffer, so a client would receive neither events nor keep-alives.
+/// The header that every response without an end needs. By default, nginx holds a response back
+/// until it fills a buffer, so a client would receive neither events nor keep-alives.
 pub(crate) const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
 
-/// Adds [`SECURITY_HEADERS`], unless the response already has a content security policy. The web console sets
-/// its own policy.
+/// Adds [`SECURITY_HEADERS`], unless the response already has a content security policy. The web
+/// console sets its own policy.
 pub(crate) fn add_security_headers(headers: &mut HeaderMap) {
     if headers.contains_key(CONTENT_SECURITY_POLICY) {
         return;

@@ -17,15 +17,15 @@ use crate::telemetry::LogLimiter;
 pub struct HttpConfig {
     /// Maximum value size, in bytes.
     pub value_bytes_max: usize,
-    /// The names allowed in the `Host` header of an unauthenticated request, as a defense against DNS
-    /// rebinding. IP addresses and `localhost` are always allowed.
+    /// The names allowed in the `Host` header of an unauthenticated request, as a defense against
+    /// DNS rebinding. IP addresses and `localhost` are always allowed.
     pub hosts: Vec<String>,
     /// The memory budget of the whole process, in bytes.
     pub process_bytes_max: usize,
 }
 
-/// The state that HTTP handlers need: the [`Edge`] that all client protocols share, plus HTTP-specific
-/// fields. Clones share the same state.
+/// The state that HTTP handlers need: the [`Edge`] that all client protocols share, plus
+/// HTTP-specific fields. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct HttpEdge {
     edge: Edge,
@@ -42,7 +42,8 @@ pub(crate) struct HttpEdge {
 pub(crate) enum LogKind {
     /// A link handshake was rejected. Each rejection reason is rate-limited separately.
     Refused(Discriminant<LinkRejection>),
-    /// A peer failed to authenticate while opening a link. Each failure reason is rate-limited separately.
+    /// A peer failed to authenticate while opening a link. Each failure reason is rate-limited
+    /// separately.
     AuthFailed(Discriminant<InitiatorAuthError>),
     /// The upgrade from HTTP to a node-to-node link failed because the connection was closed.
     Upgrade,

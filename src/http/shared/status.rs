@@ -10,8 +10,8 @@ use super::response;
 use crate::membership::{Readiness, rfc3339};
 use crate::node::Node;
 
-/// Builds the health response: 200 while the node is serving, or 503 with the reason while it is joining or
-/// stopping.
+/// Builds the health response: 200 while the node is serving, or 503 with the reason while it is
+/// joining or stopping.
 pub(crate) fn health_response(
     node: &Node,
     unhealthy_reason: Option<String>,

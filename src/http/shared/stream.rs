@@ -1,13 +1,13 @@
-//! The I/O stream given to hyper. It coalesces small responses, and replaces hyper's built-in error responses
-//! with API errors.
+//! The I/O stream given to hyper. It coalesces small responses, and replaces hyper's built-in error
+//! responses with API errors.
 //!
-//! hyper makes one `write` system call per response. In measurements, that call accounted for half the cost
-//! of a pipelined GET. This stream therefore buffers responses until hyper's connection future returns
-//! `Pending` or completes. hyper's own `pipeline_flush` option is unsuitable: it holds back responses while
-//! the next request is only partly received.
+//! hyper makes one `write` system call per response. In measurements, that call accounted for half
+//! the cost of a pipelined GET. This stream therefore buffers responses until hyper's connection
+//! future returns `Pending` or completes. hyper's own `pipeline_flush` option is unsuitable: it
+//! holds back responses while the next request is only partly received.
 //!
-//! hyper responds to a malformed request with an empty body, and has no hook to change that. This stream
-//! substitutes a JSON error.
+//! hyper responds to a malformed request with an empty body, and has no hook to change that. This
+//! stream substitutes a JSON error.
 //!
 //! Invariant: all other bytes pass through unchanged and in order.
 
@@ -27,8 +27,8 @@ use crate::telemetry::{Limit, Metrics};
 
 /// The capacity of the write buffer. Larger writes go directly to the socket.
 const BUFFER_BYTES_MAX: usize = 16 << 10;
-/// The first bytes of a `101 Switching Protocols` response. After this response, the stream is handed to
-/// another protocol.
+/// The first bytes of a `101 Switching Protocols` response. After this response, the stream is
+/// handed to another protocol.
 const UPGRADE: &[u8] = b"HTTP/1.1 101";
 
 /// The stream that hyper reads requests from and writes responses to.
@@ -120,8 +120,8 @@ impl Inner {
         Some(error.to_bytes())
     }
 
-    /// Appends `slices` to the buffer if they fit, and writes them to the socket otherwise. `bytes` is their
-    /// total length.
+    /// Appends `slices` to the buffer if they fit, and writes them to the socket otherwise. `bytes`
+    /// is their total length.
     fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
@@ -148,8 +148,8 @@ impl Inner {
     }
 }
 
-/// Returns `true` if `bytes` is a response without a body. Used to recognize hyper's built-in errors, since
-/// shoal's own errors always have a body.
+/// Returns `true` if `bytes` is a response without a body. Used to recognize hyper's built-in
+/// errors, since shoal's own errors always have a body.
 fn is_empty_response(bytes: &[u8]) -> bool {
     let head_end = bytes.windows(4).position(|window| window == b"\r\n\r\n");
     head_end.is_some_and(|end| {
@@ -183,8 +183,9 @@ impl AsyncWrite for HttpStream {
     ) -> Poll<io::Result<usize>> {
         let mut inner = self.0.lock();
         match inner.replacement(bytes) {
-            // Send the JSON error in place of hyper's empty error response. It is safe to exceed the buffer's
-            // limit here, because the error is small and the connection closes after it.
+            // Send the JSON error in place of hyper's empty error response. It is safe to exceed
+            // the buffer's limit here, because the error is small and the connection closes after
+            // it.
             Some(response) => {
                 inner.buffer.extend_from_slice(&response);
                 Poll::Ready(Ok(bytes.len()))

@@ -1,5 +1,5 @@
-//! The two tasks of a connection: the writer sends queued requests, and the reader dispatches replies to
-//! their callers.
+//! The two tasks of a connection: the writer sends queued requests, and the reader dispatches
+//! replies to their callers.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,13 +20,14 @@ use crate::config::BULK_BYTES;
 use crate::frame::{Frame, FrameError};
 use crate::message::Message;
 
-/// Maximum number of times the writer yields to the scheduler to collect more requests. A yield does not wait
-/// for I/O, so the added latency is a few microseconds at most.
+/// Maximum number of times the writer yields to the scheduler to collect more requests. A yield
+/// does not wait for I/O, so the added latency is a few microseconds at most.
 const COALESCE_ROUNDS_MAX: usize = 16;
 /// The reader yields to the scheduler after this many bytes.
 const READ_AHEAD_BYTES: usize = 1 << 20;
 
-/// The sending half of a connection. The writer task owns it, and lends it to [`Connection::flush_now`].
+/// The sending half of a connection. The writer task owns it, and lends it to
+/// [`Connection::flush_now`].
 pub(super) struct Writer {
     stream: Box<dyn AsyncWrite + Send + Unpin>,
     encryptor: Option<Encryptor>,
@@ -56,7 +57,8 @@ impl<M: Message> Connection<M> {
         }
     }
 
-    /// Writes what is queued on the caller's task if it can, because waking a task often wakes another thread.
+    /// Writes what is queued on the caller's task if it can, because waking a task often wakes
+    /// another thread.
     pub(super) fn flush_now(self: Arc<Connection<M>>) {
         match self
             .writer
@@ -88,7 +90,8 @@ impl<M: Message> Connection<M> {
             }
             self.drained.notify_waiters();
             metrics.link_sent_bytes.inc_by(batch.len() as u64);
-            // The write can block forever if the peer has stalled, so abort it when the connection is closed.
+            // The write can block forever if the peer has stalled, so abort it when the connection
+            // is closed.
             let written = tokio::select! {
                 biased;
                 written = batch.write_to(stream, encryptor.as_mut()) => written,
@@ -101,9 +104,9 @@ impl<M: Message> Connection<M> {
         }
     }
 
-    /// Yields to the scheduler while requests keep arriving, so that they can be sent in one write. Does not
-    /// yield if all pending requests are one-way: their senders batch them, so waiting would gain
-    /// nothing.
+    /// Yields to the scheduler while requests keep arriving, so that they can be sent in one write.
+    /// Does not yield if all pending requests are one-way: their senders batch them, so waiting
+    /// would gain nothing.
     async fn coalesce(&self) {
         let mut queued_bytes = {
             let queue = self.queue.lock();
@@ -133,7 +136,8 @@ impl<M: Message> Connection<M> {
         let mut unyielded_bytes = 0;
         let reason = loop {
             match self.deliver(&mut buffer, &mut inbox, self.clock.now().ms()) {
-                // A reply takes memory until its caller runs, so do not get far ahead of the callers.
+                // A reply takes memory until its caller runs, so do not get far ahead of the
+                // callers.
                 Ok(()) if unyielded_bytes >= READ_AHEAD_BYTES => {
                     unyielded_bytes = 0;
                     tokio::task::yield_now().await;
@@ -172,8 +176,8 @@ impl<M: Message> Connection<M> {
     ) -> Result<(), FrameError> {
         while let Some(Frame { tag, message, .. }) = inbox.next::<M::Reply>(buffer, now)? {
             let caller = self.queue.lock().outstanding.remove(&tag.id);
-            // `caller` is `None` if the caller has already stopped waiting. In that case, drop the late
-            // reply.
+            // `caller` is `None` if the caller has already stopped waiting. In that case, drop the
+            // late reply.
             if let Some(caller) = caller {
                 let _ = caller.send((message, inbox.take_reservation()));
             }

@@ -1,4 +1,5 @@
-//! Tests of successful calls, and of the choice between the request connection and the bulk connection.
+//! Tests of successful calls, and of the choice between the request connection and the bulk
+//! connection.
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
@@ -229,8 +230,8 @@ async fn request_is_not_sent_after_its_deadline() {
     let call = async |deadline| {
         let before = metrics.link_sent_bytes.get();
         let late = pool.call(peer, &get("late"), deadline).await;
-        // Send a second request to flush the first. Requests are sent in order, so after this call the metric
-        // includes the first request, if it was sent at all.
+        // Send a second request to flush the first. Requests are sent in order, so after this call
+        // the metric includes the first request, if it was sent at all.
         pool.call(peer, &get("next"), test_deadline())
             .await
             .unwrap();

@@ -86,8 +86,8 @@ async fn refused_connection_is_retried_only_after_backoff() {
         let refused = pool.call(peer, &get("a"), test_deadline()).await;
         assert!(matches!(refused, Err(LinkError::Refused(_))), "{refused:?}");
     }
-    // Start listening on the port. The next call must still fail, because the pool does not reconnect until
-    // the backoff ends.
+    // Start listening on the port. The next call must still fail, because the pool does not
+    // reconnect until the backoff ends.
     let listener = TcpListener::bind(peer).await.unwrap();
     assert!(pool.call(peer, &get("a"), test_deadline()).await.is_err());
     sleep(Duration::from_millis(60)).await;
@@ -171,8 +171,8 @@ async fn full_queue_rejects_calls_immediately() {
     let mut calls = tokio::task::JoinSet::new();
     for _ in 0..OUTSTANDING_MAX + 100 {
         let pool = pool.clone();
-        // Use pings, because they stay queued until their deadline. Other requests may fail early if the peer
-        // does not respond, and then the queue would never fill up.
+        // Use pings, because they stay queued until their deadline. Other requests may fail early
+        // if the peer does not respond, and then the queue would never fill up.
         calls.spawn(async move { pool.call(peer, &TestRequest::Ping, test_deadline()).await });
     }
     let started = Instant::now();

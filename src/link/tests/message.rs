@@ -1,4 +1,5 @@
-//! The message types used in link tests. Each request type exercises a different code path in the link.
+//! The message types used in link tests. Each request type exercises a different code path in the
+//! link.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

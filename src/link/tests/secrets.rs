@@ -24,8 +24,8 @@ async fn link_closes_when_its_secret_is_removed() {
     revoked.await;
 }
 
-/// Starts a member that serves `Echo` on `listener`. The returned channel yields the secret ID of each new
-/// link.
+/// Starts a member that serves `Echo` on `listener`. The returned channel yields the secret ID of
+/// each new link.
 fn encrypted_peer(
     listener: TcpListener,
     config: &LinkConfig,
@@ -163,8 +163,8 @@ async fn request_never_uses_a_link_to_a_different_member() {
     assert!(keys.recv().await.is_some() && keys.try_recv().is_err());
 }
 
-/// Returns a keyring that is partway through a rotation, and the IDs of its old and new secrets. The new
-/// secret is first in the keyring. The old secret is the one from `keyring(1)`.
+/// Returns a keyring that is partway through a rotation, and the IDs of its old and new secrets.
+/// The new secret is first in the keyring. The old secret is the one from `keyring(1)`.
 fn rotated() -> (Arc<Keyring>, [KeyId; 2]) {
     let [old, new] =
         [1, 2].map(|seed| Secret::generate(&mut StdRng::seed_from_u64(seed)).to_text());

@@ -4,8 +4,8 @@ fn address(last: u8) -> SocketAddr {
     ([10, 0, 0, last], 8001).into()
 }
 
-/// Simulates joining through a seed that resolves to several addresses. The first `dead` addresses do not
-/// respond, and the last one accepts the join.
+/// Simulates joining through a seed that resolves to several addresses. The first `dead` addresses
+/// do not respond, and the last one accepts the join.
 async fn join_after_dead(dead: u8) -> (Duration, BTreeMap<SocketAddr, JoinResult>) {
     let started = Instant::now();
     let results = first_accepted((0..=dead).map(address), async |target| {
@@ -23,7 +23,8 @@ async fn join_after_dead(dead: u8) -> (Duration, BTreeMap<SocketAddr, JoinResult
 async fn unresponsive_addresses_are_tried_concurrently() {
     let (took, results) = join_after_dead(0).await;
     assert_eq!((took, results.len()), (Duration::ZERO, 1));
-    // The first eight attempts start 100 ms apart. The remaining attempts start as earlier ones time out.
+    // The first eight attempts start 100 ms apart. The remaining attempts start as earlier ones
+    // time out.
     let (took, results) = join_after_dead(10).await;
     assert!(took <= Duration::from_millis(1250), "{took:?}");
     assert_eq!(

@@ -63,8 +63,9 @@ impl LinkStats for FakeLinks {
     }
 }
 
-/// The state of the cluster as n1 sees it during one heartbeat. The cluster consists of nodes n1 to n5, and
-/// was healthy until now. In the fields, nodes are identified by number and times are in milliseconds.
+/// The state of the cluster as n1 sees it during one heartbeat. The cluster consists of nodes n1 to
+/// n5, and was healthy until now. In the fields, nodes are identified by number and times are in
+/// milliseconds.
 #[derive(Default)]
 struct Scenario {
     silent: &'static [(usize, u32)],
@@ -332,7 +333,8 @@ fn a_relay_is_a_member_that_reaches_the_target() {
     );
 }
 
-/// Returns the failed links, given pairs `(a, b)` in which member `a` reports member `b` as unreachable.
+/// Returns the failed links, given pairs `(a, b)` in which member `a` reports member `b` as
+/// unreachable.
 fn failed(pairs: &[(usize, usize)]) -> Vec<(u64, u64)> {
     let reports: Vec<_> = pairs
         .iter()

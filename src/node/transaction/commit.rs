@@ -1,7 +1,7 @@
 //! Drives a [`Commit`], for this node's transactions and for those whose coordinator is silent.
 //!
-//! Invariant: a commit goes on after its client has got an error, and keeps its request numbers meanwhile. The decision
-//! is a recorded result, which the watermark would free.
+//! Invariant: a commit goes on after its client has got an error, and keeps its request numbers
+//! meanwhile. The decision is a recorded result, which the watermark would free.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,8 +28,8 @@ use crate::types::{Slot, is_injected, splitmix};
 
 /// The number of records that a commit has in flight. Other writes queue behind them.
 const SLOTS_AT_ONCE: usize = 512;
-/// After this many request timeouts, a coordinator leaves a slot's intent to its primary. Its other writes could not go
-/// on for much longer, because their results pile up behind the watermark.
+/// After this many request timeouts, a coordinator leaves a slot's intent to its primary. Its other
+/// writes could not go on for much longer, because their results pile up behind the watermark.
 const TIMEOUTS_MAX: usize = 5;
 
 /// What an attempt commits.
@@ -134,8 +134,8 @@ impl Proposal {
         }
     }
 
-    /// Prefers a slot of this node, which saves a round trip. The home is unlocked by the decision, so a transaction
-    /// that publishes takes one without its keys.
+    /// Prefers a slot of this node, which saves a round trip. The home is unlocked by the decision,
+    /// so a transaction that publishes takes one without its keys.
     fn choose_home(&self, me: Instance) -> Slot {
         let start = splitmix::mix(self.locks.open.id.number) as usize % Slot::used();
         let spare = (start..Slot::used())
@@ -161,7 +161,8 @@ impl Proposal {
     }
 }
 
-/// Finishes the transactions whose intents wait at this node for a silent coordinator. It never returns.
+/// Finishes the transactions whose intents wait at this node for a silent coordinator. It never
+/// returns.
 pub(in crate::node) async fn recover_orphans(coordinator: Arc<Coordinator>) {
     let mut running = FuturesUnordered::new();
     let mut ids = BTreeSet::new();

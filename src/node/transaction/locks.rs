@@ -1,4 +1,5 @@
-//! Acquires locks for a transaction, or for operations that have found their keys locked. It drives [`Locking`].
+//! Acquires locks for a transaction, or for operations that have found their keys locked. It drives
+//! [`Locking`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::replication::{Instance, Row};
 use crate::replication_driver::{Claim, OpenTransaction, Replicas, Retry};
 use crate::types::{Key, Slot};
 
-/// The number of keys that are requested at once. It bounds the snapshots for which no memory is reserved yet.
+/// The number of keys that are requested at once. It bounds the snapshots for which no memory is
+/// reserved yet.
 pub(super) const CLAIMS_AT_ONCE: usize = 256;
 /// The limit on a wait for bulk scripts, which may follow each other.
 const BULK_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -68,7 +70,8 @@ impl Locks {
         )
     }
 
-    /// Locks the keys of operations, each with the key that it has found locked, so that they can run again.
+    /// Locks the keys of operations, each with the key that it has found locked, so that they can
+    /// run again.
     pub(in crate::node) async fn wait_for(
         &mut self,
         coordinator: &Coordinator,
@@ -103,8 +106,8 @@ impl Locks {
         Ok(())
     }
 
-    /// Waits for [merged](merge) `claims`, and returns the state of their keys. A bulk script holds its locks for longer than a
-    /// request timeout, so `deadline` moves on while one runs.
+    /// Waits for [merged](merge) `claims`, and returns the state of their keys. A bulk script holds
+    /// its locks for longer than a request timeout, so `deadline` moves on while one runs.
     pub(super) async fn acquire(
         &mut self,
         coordinator: &Coordinator,
@@ -165,7 +168,8 @@ impl Locks {
         }
     }
 
-    /// Asks once for those `missing` slots in which the attempt is not queued, and moves the granted ones to `found`.
+    /// Asks once for those `missing` slots in which the attempt is not queued, and moves the
+    /// granted ones to `found`.
     async fn ask_all(
         &mut self,
         coordinator: &Coordinator,

@@ -1,5 +1,5 @@
-//! The requests of a transaction, and how a primary serves them. None of them waits for a lock, so a queue for one
-//! tenant's keys occupies no link.
+//! The requests of a transaction, and how a primary serves them. None of them waits for a lock, so
+//! a queue for one tenant's keys occupies no link.
 
 use std::sync::Arc;
 
@@ -136,7 +136,8 @@ impl CommitRequest {
                         _ => shard.prepare(request, commit, token, accesses, answer),
                     }
                 }
-                // A program that holds the slot must still find the locks on the keys that it has read.
+                // A program that holds the slot must still find the locks on the keys that it has
+                // read.
                 Step::Decide(_) | Step::End(_) => {
                     replicas
                         .when_free(slot, move |shard| shard.end(request, &commit, step, answer));
@@ -158,7 +159,8 @@ pub(super) fn by_slot(claims: &[Claim]) -> impl Iterator<Item = &[Claim]> {
     claims.chunk_by(|one, next| one.key.slot() == next.key.slot())
 }
 
-/// Returns an upper bound on the encoded size of `accesses` without their values, and the size of those.
+/// Returns an upper bound on the encoded size of `accesses` without their values, and the size of
+/// those.
 pub(super) fn sizes(accesses: &[Access]) -> [usize; 2] {
     accesses.iter().fold(
         [0; 2],

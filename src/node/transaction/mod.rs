@@ -1,8 +1,8 @@
-//! Coordinates a transaction across slots: locks its keys, runs its commands in a [`Workspace`], and commits. The rules
-//! are in [`crate::replication::transaction`].
+//! Coordinates a transaction across slots: locks its keys, runs its commands in a [`Workspace`],
+//! and commits. The rules are in [`crate::replication::transaction`].
 //!
-//! Invariant: a transaction that lacks memory releases its locks before it waits for more, because those that have the
-//! memory may be waiting for the locks.
+//! Invariant: a transaction that lacks memory releases its locks before it waits for more, because
+//! those that have the memory may be waiting for the locks.
 
 mod commit;
 mod locks;
@@ -33,7 +33,8 @@ use crate::replication_driver::{Claim, Outcome, Refusal};
 use crate::runtime::{Account, MemoryPermit, SMALL_VALUE_BYTES, block_in_place};
 use crate::types::{Key, Scope, Slot};
 
-/// A transaction up to this size is never refused for the memory of other transactions at a primary.
+/// A transaction up to this size is never refused for the memory of other transactions at a
+/// primary.
 const SMALL_BYTES: usize = 64 << 10;
 /// The number of commands that run without a pause.
 const CALLS_PER_TURN: usize = 256;
@@ -41,7 +42,8 @@ const CALLS_PER_TURN: usize = 256;
 const CHEAP_KEYS_MAX: usize = 4096;
 /// The limit on everything but values in one slot's intent, which must fit in a frame.
 const INTENT_HEAD_BYTES_MAX: usize = 2 << 20;
-/// A commit that times out is ambiguous, so one that begins late may overrun the deadline by this much.
+/// A commit that times out is ambiguous, so one that begins late may overrun the deadline by this
+/// much.
 const COMMIT_TIME_MIN: Duration = Duration::from_millis(400);
 
 /// A transaction across slots, with all of its attempts.
@@ -67,7 +69,8 @@ pub(crate) struct Transaction {
     is_expensive: bool,
     /// Whether an attempt has lost its locks.
     has_lost_locks: bool,
-    /// Whether a flush of its own has deleted a key that it may have read. Another attempt would get other replies.
+    /// Whether a flush of its own has deleted a key that it may have read. Another attempt would
+    /// get other replies.
     is_irrevocable: bool,
     waited_for: Option<Key>,
 }
@@ -78,10 +81,11 @@ pub(crate) struct TransactionLimits {
     pub(crate) turn: Turn,
     /// The limit on its keys, values and replies.
     pub(crate) bytes_max: usize,
-    /// Whether it has the commands of several clients. A script that would do something at once, which cannot be undone,
-    /// then fails with [`NodeError::CrossSlot`].
+    /// Whether it has the commands of several clients. A script that would do something at once,
+    /// which cannot be undone, then fails with [`NodeError::CrossSlot`].
     pub(crate) is_group: bool,
-    /// When it stops waiting for other nodes and for locks. This moves on for as long as it gets work done.
+    /// When it stops waiting for other nodes and for locks. This moves on for as long as it gets
+    /// work done.
     pub(crate) deadline: Instant,
     /// The time for everything.
     pub(crate) timeout: Duration,
@@ -154,7 +158,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// Locks keys that the attempt has not locked yet, and begins a run of its commands at the present time.
+    /// Locks keys that the attempt has not locked yet, and begins a run of its commands at the
+    /// present time.
     pub(crate) async fn begin_run(&mut self, claims: Vec<Claim>) -> Result<(), Stop> {
         self.output_bytes = 0;
         self.lock(claims).await?;
@@ -188,7 +193,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// Notes that the transaction flushes `scopes`. That cannot be undone, so it avoids a restart from now on.
+    /// Notes that the transaction flushes `scopes`. That cannot be undone, so it avoids a restart
+    /// from now on.
     pub(crate) fn note_flush(&mut self, scopes: &[Scope]) {
         self.is_irrevocable |= self.workspace.flush(scopes);
         self.is_expensive = true;
@@ -202,7 +208,8 @@ impl Transaction {
         self.reserve()
     }
 
-    /// Commits the run, and returns whether the write is degraded. `publish` runs before any key is unlocked.
+    /// Commits the run, and returns whether the write is degraded. `publish` runs before any key is
+    /// unlocked.
     pub(crate) async fn commit(
         &mut self,
         publish: Option<BoxFuture<'static, ()>>,
@@ -222,7 +229,8 @@ impl Transaction {
         let prepares = if self.workspace.has_writes() || publish.is_some() {
             has_quorum.map(|()| true)?
         } else {
-            // While slots move, a large reader would lose some lock in every attempt. Preparing outlasts that.
+            // While slots move, a large reader would lose some lock in every attempt. Preparing
+            // outlasts that.
             self.has_lost_locks && has_quorum.is_ok()
         };
         let accesses = prepares.then(|| self.workspace.accesses());
@@ -320,7 +328,8 @@ impl Transaction {
         Ok(self.run_by_key(std::slice::from_ref(call)).await?.remove(0))
     }
 
-    /// Runs commands that each have one key, or need no omitted value. All dry runs share one round trip.
+    /// Runs commands that each have one key, or need no omitted value. All dry runs share one round
+    /// trip.
     async fn run_by_key(&mut self, calls: &[Call]) -> Result<Vec<Reply>, Stop> {
         let mut remote = BTreeMap::<&Key, Vec<usize>>::new();
         let mut replies = Vec::with_capacity(calls.len());
@@ -531,7 +540,8 @@ fn empty_workspace(
     )
 }
 
-/// Checks that each slot's part of `accesses` fits in a frame. One value can be of any size that its replicas accept.
+/// Checks that each slot's part of `accesses` fits in a frame. One value can be of any size that
+/// its replicas accept.
 fn check_intents(accesses: &[Access]) -> Result<(), NodeError> {
     for intent in accesses
         .chunk_by(|one, next| one.key.slot() == next.key.slot())

@@ -1,4 +1,5 @@
-//! Runs a script in a transaction. It stays on its script thread for as long as the workspace has what it needs.
+//! Runs a script in a transaction. It stays on its script thread for as long as the workspace has
+//! what it needs.
 //!
 //! Invariant: a script never has a thread while it waits for another node.
 
@@ -19,7 +20,8 @@ use crate::replication_driver::Claim;
 use crate::scripts::{JobError, LARGE_REPLY_BYTES};
 use crate::types::{Condition, Key, is_injected};
 
-/// The reply to a `PUBLISH` that has yet to happen. Zero would make some scripts skip their further messages.
+/// The reply to a `PUBLISH` that has yet to happen. Zero would make some scripts skip their further
+/// messages.
 const PRESUMED_RECEIVERS: Reply = Reply::Integer(1);
 /// A script that leaves its thread more often than this is a long one.
 const SHORT_PAUSES_MAX: usize = 16;
@@ -62,8 +64,8 @@ impl Transaction {
         }
     }
 
-    /// Gives a script `reply`, and runs it until it ends or calls a command without keys. It locks further keys in
-    /// `mode`. A trial run ends early instead of waiting, with any reply.
+    /// Gives a script `reply`, and runs it until it ends or calls a command without keys. It locks
+    /// further keys in `mode`. A trial run ends early instead of waiting, with any reply.
     pub(crate) async fn resume(
         &mut self,
         script: &mut ScriptRun,
@@ -186,8 +188,8 @@ impl Transaction {
         self.run_one(call).await
     }
 
-    /// Applies the deletes of a bulk script at once. A key that another transaction has locked joins this one instead,
-    /// so that the script waits and wounds with its own age.
+    /// Applies the deletes of a bulk script at once. A key that another transaction has locked
+    /// joins this one instead, so that the script waits and wounds with its own age.
     async fn delete_queued(&mut self) -> Result<(), Stop> {
         let keys = self
             .workspace

@@ -1,6 +1,8 @@
-//! Every node's side of an election (rules 4 and 7): it promises, commits, and starts and stops serving.
+//! Every node's side of an election (rules 4 and 7): it promises, commits, and starts and stops
+//! serving.
 //!
-//! Invariant: a node serves a slot only while its promise, its row and its replica have the same epoch.
+//! Invariant: a node serves a slot only while its promise, its row and its replica have the same
+//! epoch.
 
 use std::sync::Arc;
 
@@ -68,7 +70,8 @@ impl Acceptor {
         self.is_resigning
     }
 
-    /// Promises an epoch above the last promise: stops serving the slot, and takes it out of future leases.
+    /// Promises an epoch above the last promise: stops serving the slot, and takes it out of future
+    /// leases.
     pub(super) fn promise(&mut self, cluster: &mut Cluster, slot: Slot, epoch: Epoch) {
         let now = cluster.now;
         if let Some(member) = self.members.get_mut(slot)
@@ -156,8 +159,8 @@ impl Acceptor {
         }
     }
 
-    /// Returns whether `history` has the epochs of this node's row and replica. If not, replacing them would
-    /// destroy the evidence of a branch that still has to be merged.
+    /// Returns whether `history` has the epochs of this node's row and replica. If not, replacing
+    /// them would destroy the evidence of a branch that still has to be merged.
     pub(super) fn is_ancestor_of(&self, slot: Slot, history: &History) -> bool {
         let replica = self.member(slot).map(|member| &member.row);
         self.table

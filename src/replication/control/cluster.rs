@@ -1,7 +1,9 @@
-//! This node's contact with the others: the view, heartbeats, failure detection and outgoing messages.
+//! This node's contact with the others: the view, heartbeats, failure detection and outgoing
+//! messages.
 //!
-//! It knows nothing about elections. Invariant: a peer from which a message is due gets a lease or a probe in every
-//! heartbeat until it is gone, so a peer that can be reached does not become silent.
+//! It knows nothing about elections. Invariant: a peer from which a message is due gets a lease or
+//! a probe in every heartbeat until it is gone, so a peer that can be reached does not become
+//! silent.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -194,8 +196,8 @@ impl Cluster {
         self.peers.get(&node).and_then(Peer::silent_since) > Some(time)
     }
 
-    /// Returns whether a silent node should get the chance to remove this one first, because only this one is leaving.
-    /// If it sends probes, it has had that chance.
+    /// Returns whether a silent node should get the chance to remove this one first, because only
+    /// this one is leaving. If it sends probes, it has had that chance.
     pub(super) fn yields_to(&self, node: Instance) -> bool {
         let may_not_know = |peer: &Peer| {
             !peer.is_probing(self.now)
@@ -208,8 +210,9 @@ impl Cluster {
             && self.peers.get(&node).is_some_and(may_not_know)
     }
 
-    /// Returns whether a node has echoed a lease that was sent at `time` or later. An earlier request without an answer
-    /// is then probably lost. Until then, it may only be queued, and repeating it would lengthen the queue.
+    /// Returns whether a node has echoed a lease that was sent at `time` or later. An earlier
+    /// request without an answer is then probably lost. Until then, it may only be queued, and
+    /// repeating it would lengthen the queue.
     pub(super) fn has_echoed(&self, node: Instance, time: UptimeMs) -> bool {
         self.peers
             .get(&node)
@@ -221,8 +224,8 @@ impl Cluster {
         self.is_silent(node) && !self.view.is_running(node)
     }
 
-    /// Returns those of `nodes` that may still serve a row: they are not gone, or still send probes. Starts to check the
-    /// ones that gossip does not vouch for.
+    /// Returns those of `nodes` that may still serve a row: they are not gone, or still send
+    /// probes. Starts to check the ones that gossip does not vouch for.
     pub(super) fn remaining(&mut self, nodes: &Arc<[Instance]>) -> Arc<[Instance]> {
         if nodes.iter().all(|node| self.view.is_running(*node)) {
             return nodes.clone();
@@ -259,8 +262,8 @@ impl Cluster {
             .is_some_and(|peer| peer.is_silent() || peer.is_excluded(self.now))
     }
 
-    /// Returns whether a node that runs according to gossip is silent or still starting. It is polled,
-    /// so the answer stays current.
+    /// Returns whether a node that runs according to gossip is silent or still starting. It is
+    /// polled, so the answer stays current.
     pub(super) fn is_cut_off(&mut self, node: Instance) -> bool {
         self.expect(node);
         let is_absent = self
@@ -313,7 +316,8 @@ impl Cluster {
         self.view.status(node).is_some() || !self.config.has(Condition::KnownAtJoin)
     }
 
-    /// Returns whether this is the first lease from the node that the last heartbeat polled, and tables may be compared.
+    /// Returns whether this is the first lease from the node that the last heartbeat polled, and
+    /// tables may be compared.
     pub(super) fn answers_poll(&mut self, node: Instance) -> bool {
         node == self.polled
             && std::mem::take(&mut self.is_polling)
@@ -372,7 +376,8 @@ impl Cluster {
             .for_each(|peer| peer.restart_silence(self.now));
     }
 
-    /// Returns whether this node's lease to itself has ended, so that others may have given up on it.
+    /// Returns whether this node's lease to itself has ended, so that others may have given up on
+    /// it.
     pub(super) fn has_stalled(&self) -> bool {
         self.now >= self.own_lease_until
     }
@@ -392,7 +397,8 @@ impl Cluster {
         }
     }
 
-    /// Renews all leases, including the one to this node, and polls the next node in round-robin order.
+    /// Renews all leases, including the one to this node, and polls the next node in round-robin
+    /// order.
     pub(super) fn heartbeat(&mut self) {
         self.last_heartbeat = Some(self.now);
         self.renew_own_lease();
@@ -405,7 +411,8 @@ impl Cluster {
         self.polled = next.unwrap_or(self.me());
         self.is_polling = true;
         self.expect(self.polled);
-        // A leaving node waits for all tables to equal its own. An overloaded one needs the leases of a majority.
+        // A leaving node waits for all tables to equal its own. An overloaded one needs the leases
+        // of a majority.
         if self.view.is_leaving(self.me()) || self.multiplier.periods() > 1 {
             self.view
                 .clone()
@@ -424,7 +431,8 @@ impl Cluster {
                 let message = if peer.is_silent() && self.config.has(Condition::SilenceIsMutual) {
                     Message::Probe
                 } else {
-                    // A peer with another table may have removed this node, and would leave the poll unanswered.
+                    // A peer with another table may have removed this node, and would leave the
+                    // poll unanswered.
                     let needs_table =
                         *node == self.polled && peer.state().table_hash != self.state.table_hash;
                     let wants_reply =
@@ -468,8 +476,9 @@ impl Cluster {
         }
     }
 
-    /// No node gives up on this one within the shortest lease. Nor can an election restart its slots while most other
-    /// nodes have promised to wait for it, because one of them would report its rows as remaining.
+    /// No node gives up on this one within the shortest lease. Nor can an election restart its
+    /// slots while most other nodes have promised to wait for it, because one of them would report
+    /// its rows as remaining.
     fn renew_own_lease(&mut self) {
         self.renewed_at = Some(self.now);
         self.own_lease_until = self.now + LEASE_MS;
@@ -502,8 +511,8 @@ impl Cluster {
         }
     }
 
-    /// Frees the state of nodes that have been gone for a long time. If one still runs, it has long since
-    /// stopped serving the slots that it shared, so it does not need its revocations.
+    /// Frees the state of nodes that have been gone for a long time. If one still runs, it has long
+    /// since stopped serving the slots that it shared, so it does not need its revocations.
     fn sweep(&mut self) {
         self.next_sweep = self.now + FORGET_MS;
         self.peers.retain(|node, peer| {
@@ -530,7 +539,8 @@ mod tests {
 
     use super::*;
 
-    /// A peer that has removed this node still polls it, which looks like the heartbeats of a member.
+    /// A peer that has removed this node still polls it, which looks like the heartbeats of a
+    /// member.
     #[test]
     fn poll_of_a_member_asks_for_a_reply_only_if_its_table_differs() {
         let [me, other] = [1, 2].map(Instance);

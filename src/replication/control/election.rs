@@ -1,7 +1,8 @@
-//! The proposer's side of the election of one slot: whom it waits for (rule 5), and the order of its steps
-//! (rule 7).
+//! The proposer's side of the election of one slot: whom it waits for (rule 5), and the order of
+//! its steps (rule 7).
 //!
-//! Invariant: `Prepare` and `Commit` each reach a majority of the known nodes, or every voter that is not gone.
+//! Invariant: `Prepare` and `Commit` each reach a majority of the known nodes, or every voter that
+//! is not gone.
 
 use std::sync::Arc;
 
@@ -14,14 +15,16 @@ use crate::local::{Command, Plan};
 use crate::timing::HEARTBEAT_MS;
 use crate::{Access, Condition, Epoch, History, Instance, Row};
 
-/// How many epochs of the new history go to a node that did not promise. Its row is rarely older than these.
+/// How many epochs of the new history go to a node that did not promise. Its row is rarely older
+/// than these.
 const ANCESTORS: usize = 4;
 
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Election {
     slot: Slot,
     epoch: Epoch,
-    /// Whether a majority can stand in for the *witnesses*, which are the nodes that are not `involved`.
+    /// Whether a majority can stand in for the *witnesses*, which are the nodes that are not
+    /// `involved`.
     may_skip: bool,
     /// The nodes that may hold a complete replica, sorted.
     involved: Vec<Instance>,
@@ -45,7 +48,8 @@ struct Round {
     began: UptimeMs,
     waiting: Vec<Instance>,
     replied: Vec<Instance>,
-    /// The starting nodes. They are asked again, because their votes can end the wait for a silent node.
+    /// The starting nodes. They are asked again, because their votes can end the wait for a silent
+    /// node.
     abstained: Vec<Instance>,
     votes: usize,
 }
@@ -126,7 +130,8 @@ impl Election {
         self.advance(cluster)
     }
 
-    /// Asks the known and involved nodes that have not been asked, and stops counting on any others.
+    /// Asks the known and involved nodes that have not been asked, and stops counting on any
+    /// others.
     pub(super) fn follow_view(&mut self, cluster: &mut Cluster) {
         if let Phase::Prepare | Phase::Commit(..) = self.phase {
             let view = cluster.view.clone();

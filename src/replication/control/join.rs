@@ -1,4 +1,5 @@
-//! Rule 4: a starting node fetches the slot table before it votes, because it may replace a node that did.
+//! Rule 4: a starting node fetches the slot table before it votes, because it may replace a node
+//! that did.
 //!
 //! Invariant: when the fetch ends, every known node has sent all of its differing rows, or is gone.
 
@@ -20,8 +21,8 @@ pub(super) struct Join {
 }
 
 impl Join {
-    /// Asks for the missing pieces. One node at a time sends its table until a started node has, so that the
-    /// others send only what differs.
+    /// Asks for the missing pieces. One node at a time sends its table until a started node has, so
+    /// that the others send only what differs.
     pub(super) fn fetch(&mut self, cluster: &mut Cluster, table: &Table) {
         let mut missing: Vec<(Instance, usize)> = self.missing(cluster).collect();
         missing.iter().for_each(|(node, _)| cluster.expect(*node));

@@ -14,8 +14,8 @@ use crate::{Access, Epoch, History, Instance, Row, Update, View};
 pub enum Input {
     /// The time of [`Control::next_tick`](super::Control::next_tick) has come.
     Tick,
-    /// A tick that sends the leases even if they are not due. A driver can thus align the heartbeats of all nodes,
-    /// so that each wakes up once for all of its peers.
+    /// A tick that sends the leases even if they are not due. A driver can thus align the
+    /// heartbeats of all nodes, so that each wakes up once for all of its peers.
     Heartbeat,
     /// A message from another node.
     Message(Instance, Message),
@@ -25,8 +25,9 @@ pub enum Input {
     View(Arc<View>),
     /// The state of this node's memory has changed.
     Memory(Memory),
-    /// This node's coordinator will not retry the requests below this number. Writes carry the watermark too,
-    /// so this only frees the last results of an idle coordinator. Once in a heartbeat is enough.
+    /// This node's coordinator will not retry the requests below this number. Writes carry the
+    /// watermark too, so this only frees the last results of an idle coordinator. Once in a
+    /// heartbeat is enough.
     Watermark(u64),
     /// [`Config::quorum`](crate::Config::quorum) has changed.
     Quorum(usize),
@@ -44,8 +45,8 @@ pub enum Input {
 /// What the driver must do, in this order.
 #[derive(Clone, Debug, Hash)]
 pub enum Output {
-    /// Send a message on the control lane, to that very instance. It may be lost, delayed or duplicated. The
-    /// messages of one turn to one node belong in one frame.
+    /// Send a message on the control lane, to that very instance. It may be lost, delayed or
+    /// duplicated. The messages of one turn to one node belong in one frame.
     Send(Instance, Message),
     /// Pass a command to the shard of a slot.
     Command(Slot, Command),
@@ -106,8 +107,8 @@ pub enum Step {
     Yield,
     /// The answer to [`Body::Start`](crate::logs::Body::Start).
     Started,
-    /// The ISR of the new row. If the receiver's promise was not counted, it also gets the epochs that the row
-    /// is known to descend from.
+    /// The ISR of the new row. If the receiver's promise was not counted, it also gets the epochs
+    /// that the row is known to descend from.
     Commit(
         #[serde(deserialize_with = "crate::epoch::non_empty")] Arc<[Instance]>,
         Option<History>,
@@ -134,13 +135,14 @@ pub struct Promise {
     pub(super) avoided: Vec<Instance>,
 }
 
-/// A guarantee that no ISR of the two nodes continues without the receiver for a while, except in the slots
-/// that are listed.
+/// A guarantee that no ISR of the two nodes continues without the receiver for a while, except in
+/// the slots that are listed.
 #[derive(Clone, Debug, Hash, Serialize, Deserialize)]
 pub struct Lease {
     /// The sender's clock.
     pub(super) sent: UptimeMs,
-    /// The latest `sent` that has come from the receiver. The lease runs from then, however late it arrives.
+    /// The latest `sent` that has come from the receiver. The lease runs from then, however late it
+    /// arrives.
     pub(super) echo: Option<UptimeMs>,
     /// Scales the duration of the lease.
     pub(super) multiplier: Multiplier,

@@ -1,7 +1,8 @@
-//! The control plane of one node: the slot table, elections and leases. It never sees a key or a value.
+//! The control plane of one node: the slot table, elections and leases. It never sees a key or a
+//! value.
 //!
-//! This file passes each input to the part that has the rule for it. Invariant: a promise leaves the node only
-//! after the slot's shard has stopped and has reported its position.
+//! This file passes each input to the part that has the rule for it. Invariant: a promise leaves
+//! the node only after the slot's shard has stopped and has reported its position.
 
 mod acceptor;
 mod cluster;
@@ -55,7 +56,8 @@ pub struct Control {
 }
 
 impl Control {
-    /// Starts a node that holds nothing. `view` has the nodes of the cluster that it joins, and the node itself.
+    /// Starts a node that holds nothing. `view` has the nodes of the cluster that it joins, and the
+    /// node itself.
     pub fn new(
         config: Config,
         now: UptimeMs,
@@ -114,7 +116,8 @@ impl Control {
         self.elections.len()
     }
 
-    /// Returns the slots that the ring gives to this node, but that it does not serve. A healthy node has none.
+    /// Returns the slots that the ring gives to this node, but that it does not serve. A healthy
+    /// node has none.
     pub fn missing_slots(&self) -> impl Iterator<Item = Slot> {
         self.agenda
             .slots()
@@ -130,7 +133,8 @@ impl Control {
         })
     }
 
-    /// Returns whether a leaving node can exit: it has no replica, and no row that another node lacks (rule 4).
+    /// Returns whether a leaving node can exit: it has no replica, and no row that another node
+    /// lacks (rule 4).
     pub fn is_drained(&self) -> bool {
         let is_witness =
             self.cluster.config.has(Condition::TableAtLeave) && !self.cluster.all_have_same_table();
@@ -187,7 +191,8 @@ impl Control {
         }
     }
 
-    /// Rule 2. Other nodes may have restarted this node's slots, so each needs an election that asks them all.
+    /// Rule 2. Other nodes may have restarted this node's slots, so each needs an election that
+    /// asks them all.
     fn recover_from_stall(&mut self) {
         if self.cluster.config.has(Condition::StallIsNoSilence) {
             self.cluster.restart_silence();
@@ -284,15 +289,16 @@ impl Control {
         }
     }
 
-    /// Without this limit, the messages of thousands of elections queue up on a slow machine. Heartbeats are then
-    /// late, which causes more elections.
+    /// Without this limit, the messages of thousands of elections queue up on a slow machine.
+    /// Heartbeats are then late, which causes more elections.
     fn is_window_full(&self) -> bool {
         self.elections.len() >= 2 * self.batch_slots()
     }
 
-    /// Every node may propose at once, and each election asks all of them. A batch therefore follows this node's share
-    /// of the slots, divided by the number of nodes, which keeps the cluster's messages in flight constant. Longer
-    /// timeouts allow larger batches, which need fewer frames.
+    /// Every node may propose at once, and each election asks all of them. A batch therefore
+    /// follows this node's share of the slots, divided by the number of nodes, which keeps the
+    /// cluster's messages in flight constant. Longer timeouts allow larger batches, which need
+    /// fewer frames.
     fn batch_slots(&self) -> usize {
         let nodes = self.cluster.view.ring_size().max(1);
         let share = self
@@ -322,7 +328,8 @@ impl Control {
         let item = self.agenda.get_or_insert_with(slot, Item::default);
         let is_serving = self.acceptor.serving(slot).is_some();
         let may_skip = (is_serving && !item.is_owed()) || !config.has(Condition::SkipNeedsServing);
-        // A blocked election has made no plan, so its epoch is unused. A new one would outbid the rival every time.
+        // A blocked election has made no plan, so its epoch is unused. A new one would outbid the
+        // rival every time.
         if item.is_blocked() && item.outbid() < promised {
             epoch = promised;
             item.defer(&self.cluster, config.me);
@@ -345,7 +352,8 @@ impl Control {
         match outcome {
             Outcome::Activated => {}
             Outcome::Yielded(best) => {
-                // The members that have promised depend on this node until the next proposer reaches them.
+                // The members that have promised depend on this node until the next proposer
+                // reaches them.
                 item.defer(&self.cluster, best);
                 item.owe(Epoch::default());
             }
@@ -385,7 +393,8 @@ impl Control {
             Message::Slot(slot, epoch, step) if self.join.is_none() => {
                 self.on_step(sender, slot, epoch, step);
             }
-            // A starting node must not vote before every node counts it, or two majorities could be disjoint.
+            // A starting node must not vote before every node counts it, or two majorities could be
+            // disjoint.
             Message::Compare { from, hashes } if self.cluster.knows(sender) => {
                 let (rows, next) = self.acceptor.table().piece(from, &hashes);
                 self.cluster
@@ -406,7 +415,8 @@ impl Control {
 
     fn on_lease(&mut self, from: Instance, lease: &Lease) {
         for (slot, epoch) in &lease.revoked {
-            // After a partition, the sender's promise is old news, and no election would end the fence.
+            // After a partition, the sender's promise is old news, and no election would end the
+            // fence.
             let is_unaffected = self
                 .acceptor
                 .serving(*slot)
@@ -424,7 +434,8 @@ impl Control {
         }
     }
 
-    /// A starting node adopts the later rows. Any other node asks their primaries, which know the histories.
+    /// A starting node adopts the later rows. Any other node asks their primaries, which know the
+    /// histories.
     fn on_rows(
         &mut self,
         sender: Instance,
@@ -593,7 +604,8 @@ impl Control {
         }
     }
 
-    /// Promises `epoch` and leaves the slot to `proposer`. Returns `false` if the epoch is not a new one.
+    /// Promises `epoch` and leaves the slot to `proposer`. Returns `false` if the epoch is not a
+    /// new one.
     fn promise(&mut self, slot: Slot, epoch: Epoch, proposer: Instance) -> bool {
         if epoch <= self.promised(slot) {
             return false;

@@ -1,7 +1,9 @@
-//! What a node knows about one other node: the leases between them (rule 2), and whether it is silent.
+//! What a node knows about one other node: the leases between them (rule 2), and whether it is
+//! silent.
 //!
-//! One lease covers all shared slots, so renewing it takes constant time. Invariant: after a promise in a shared
-//! slot, every lease carries that promise until the peer has echoed one of them.
+//! One lease covers all shared slots, so renewing it takes constant time. Invariant: after a
+//! promise in a shared slot, every lease carries that promise until the peer has echoed one of
+//! them.
 
 use shoal_types::{Slot, UptimeMs};
 
@@ -81,7 +83,8 @@ impl Peer {
             })
     }
 
-    /// Returns whether the peer has just become silent. The time for which this node has not run does not count.
+    /// Returns whether the peer has just become silent. The time for which this node has not run
+    /// does not count.
     pub(super) fn check_silence(
         &mut self,
         now: UptimeMs,
@@ -94,7 +97,8 @@ impl Peer {
         is_late
     }
 
-    /// Returns whether the peer's leases have now arrived too late for `lag_ms`, not counting this node's stalls.
+    /// Returns whether the peer's leases have now arrived too late for `lag_ms`, not counting this
+    /// node's stalls.
     pub(super) fn check_lag(&mut self, now: UptimeMs, stalled_ms: u64, lag_ms: u64) -> bool {
         let has_lapsed = self.shares_slots() && !self.is_silent() && now >= self.held_until;
         let since = self
@@ -131,11 +135,13 @@ impl Peer {
         self.revoked.iter().rev().any(|(other, ..)| *other == slot)
     }
 
-    /// Returns whether the peer's own heartbeats renew its lease in time, so that a reply would be wasted. If both
-    /// nodes send at the same moment, a lease has slightly less than one heartbeat left by then.
+    /// Returns whether the peer's own heartbeats renew its lease in time, so that a reply would be
+    /// wasted. If both nodes send at the same moment, a lease has slightly less than one heartbeat
+    /// left by then.
     pub(super) fn renews_unasked(&self, now: UptimeMs, multiplier: Multiplier) -> bool {
         let period_ms = multiplier.period_ms(HEARTBEAT_MS);
-        // A peer that has removed this node sends no heartbeats, and must be asked before it counts as silent.
+        // A peer that has removed this node sends no heartbeats, and must be asked before it counts
+        // as silent.
         let is_sending = self
             .due_since
             .is_some_and(|heard_at| now.since(heard_at) < period_ms * 3 / 2);

@@ -1,5 +1,5 @@
-//! What a proposer concludes from the promises: the gaps (rule 5), the best replica and the new ISR (rule 6),
-//! and the keys to delete (rule 10).
+//! What a proposer concludes from the promises: the gaps (rule 5), the best replica and the new ISR
+//! (rule 6), and the keys to delete (rule 10).
 //!
 //! Invariant: a plan accounts for every acknowledged write of every epoch that a node has reported.
 
@@ -83,8 +83,8 @@ impl Promises {
             .find(|member| !self.has(*member))
     }
 
-    /// Returns the member that loses the fewest keys, then the latest epoch, then the longest log. The proposer wins
-    /// a tie, and also if no member has promised.
+    /// Returns the member that loses the fewest keys, then the latest epoch, then the longest log.
+    /// The proposer wins a tie, and also if no member has promised.
     pub(super) fn best(&self, config: &Config) -> Instance {
         let lineages = self.lineages();
         let best = self.members().max_by_key(|(node, replica, lineage)| {

@@ -1,6 +1,7 @@
 //! A map from slots with constant-time lookups, because a tick can look up every slot.
 //!
-//! It is a sparse set (Briggs and Torczon 1993). Invariant: `places` has the index of each element of `entries`.
+//! It is a sparse set (Briggs and Torczon 1993). Invariant: `places` has the index of each element
+//! of `entries`.
 
 use std::hash::{Hash, Hasher};
 

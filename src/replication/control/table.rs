@@ -1,6 +1,8 @@
-//! The slot table: the promise and the last committed row of every slot, with hashes to compare tables by.
+//! The slot table: the promise and the last committed row of every slot, with hashes to compare
+//! tables by.
 //!
-//! Invariant: the promise and the row of a slot never go back, and the promise is never below the row.
+//! Invariant: the promise and the row of a slot never go back, and the promise is never below the
+//! row.
 
 use shoal_types::{Slot, splitmix};
 
@@ -63,7 +65,8 @@ impl Table {
         &self.blocks
     }
 
-    /// Returns the rows of the first few blocks that differ, starting at block `from`, and the next such block.
+    /// Returns the rows of the first few blocks that differ, starting at block `from`, and the next
+    /// such block.
     pub(super) fn piece(&self, from: usize, hashes: &[u64]) -> (Vec<(Slot, Row)>, Option<usize>) {
         let size = self.block_slots();
         let mut blocks =

@@ -17,7 +17,8 @@ pub(super) struct Transfers {
     running: BTreeSet<Slot>,
     complete: BTreeSet<Slot>,
     pub(super) memory: Memory,
-    /// Until then, a node that has gone may be restarting, so it is too early to evict for its slots.
+    /// Until then, a node that has gone may be restarting, so it is too early to evict for its
+    /// slots.
     pub(super) repair_at: UptimeMs,
 }
 
@@ -40,7 +41,8 @@ impl Transfers {
         self.is_learning(slot) || self.queued.contains_key(&slot)
     }
 
-    /// Starts or continues the transfer of a slot that this node should hold, or gives it up for now.
+    /// Starts or continues the transfer of a slot that this node should hold, or gives it up for
+    /// now.
     pub(super) fn pursue(&mut self, cluster: &mut Cluster, slot: Slot, row: &Row) {
         let is_unreachable = cluster.is_silent(row.primary())
             || row.isr.iter().any(|node| cluster.is_cut_off(*node));

@@ -1,6 +1,8 @@
-//! When a node calls an election. No election can cause a stale read, so this is only about progress.
+//! When a node calls an election. No election can cause a stale read, so this is only about
+//! progress.
 //!
-//! Invariant: a slot that may need an election or a transfer is on the agenda. A tick visits no other slot.
+//! Invariant: a slot that may need an election or a transfer is on the agenda. A tick visits no
+//! other slot.
 
 use shoal_types::{Slot, UptimeMs, splitmix};
 
@@ -26,7 +28,8 @@ pub(super) enum Need {
 /// A slot on the agenda.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Item {
-    /// This node owes the slot an election that skips no node: one has failed, or there is a conflict.
+    /// This node owes the slot an election that skips no node: one has failed, or there is a
+    /// conflict.
     is_owed: bool,
     /// The highest promise that a refusal has named.
     outbid: Epoch,
@@ -34,7 +37,8 @@ pub(super) struct Item {
     not_before: UptimeMs,
     /// The node whose election this node does not interrupt, and until when.
     deferral: Option<(Instance, UptimeMs)>,
-    /// The node without whose promise the last election failed. Another attempt would only disturb its epoch.
+    /// The node without whose promise the last election failed. Another attempt would only disturb
+    /// its epoch.
     rival: Option<Instance>,
 }
 
@@ -73,7 +77,8 @@ impl Item {
         self.deferral = None;
     }
 
-    /// Delays the next election. Slots that back off together get the same jitter, so they stay in one batch.
+    /// Delays the next election. Slots that back off together get the same jitter, so they stay in
+    /// one batch.
     pub(super) fn back_off(&mut self, cluster: &Cluster) {
         self.backoff_ms = (2 * self.backoff_ms).clamp(BACKOFF_MS_MIN, BACKOFF_MS_MAX);
         let jitter_ms = splitmix::mix(cluster.me().0 ^ cluster.now.0) % self.backoff_ms;

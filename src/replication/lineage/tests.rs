@@ -67,7 +67,8 @@ struct Branch {
     is_fenced: bool,
 }
 
-/// The model checker rarely gets beyond three branches. Here, any epochs can meet, and any of them can win.
+/// The model checker rarely gets beyond three branches. Here, any epochs can meet, and any of them
+/// can win.
 #[test]
 fn no_order_of_merges_keeps_an_overwritten_value() {
     for seed in 0..20_000 {

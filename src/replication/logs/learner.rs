@@ -1,4 +1,5 @@
-//! The learner's side of a transfer (rule 8). It asks for one chunk at a time, and repeats its last request.
+//! The learner's side of a transfer (rule 8). It asks for one chunk at a time, and repeats its last
+//! request.
 //!
 //! Invariant: below the cursor, the learner has the primary's entries as of the learner's position.
 
@@ -80,7 +81,8 @@ impl Learner {
     }
 
     fn request<P: Payload>(&mut self, turn: &mut Turn<P>) {
-        // A primary ignores a subscription that arrives before `Activate`, so that one is repeated sooner.
+        // A primary ignores a subscription that arrives before `Activate`, so that one is repeated
+        // sooner.
         self.timeout_ticks = if self.is_subscribed() {
             REFETCH_TICKS
         } else {

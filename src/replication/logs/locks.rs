@@ -1,7 +1,8 @@
-//! The lock table of one shard; see [`transaction`](crate::transaction). A primary has all locks of its slots, and a
-//! follower only those of intents.
+//! The lock table of one shard; see [`transaction`](crate::transaction). A primary has all locks of
+//! its slots, and a follower only those of intents.
 //!
-//! Invariant: a transaction waits only for older ones, and for holders that it has wounded or that are prepared.
+//! Invariant: a transaction waits only for older ones, and for holders that it has wounded or that
+//! are prepared.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -184,7 +185,8 @@ impl<P: Payload> Locks<P> {
         Grant::Queued(key)
     }
 
-    /// Makes the locks of an intent outlast elections. No other transaction may hold a conflicting one.
+    /// Makes the locks of an intent outlast elections. No other transaction may hold a conflicting
+    /// one.
     pub(super) fn prepare(&mut self, slot: Slot, intent: Arc<Intent<P>>) {
         let id = intent.commit.id;
         let holder = self

@@ -1,4 +1,5 @@
-//! The end of a slot's log: its position, and the *backlog* of records that another replica may still lack.
+//! The end of a slot's log: its position, and the *backlog* of records that another replica may
+//! still lack.
 //!
 //! Invariant: the backlog holds consecutive records, and ends at the position.
 
@@ -13,8 +14,8 @@ use crate::{Position, WriteSet};
 
 /// A larger record travels on the bulk lane.
 const SMALL_RECORD_BYTES_MAX: usize = 64 << 10;
-/// The capacities, in records, that an empty backlog keeps. A slot with fewer writes in flight is not busy enough to
-/// keep an allocation in the CPU's cache.
+/// The capacities, in records, that an empty backlog keeps. A slot with fewer writes in flight is
+/// not busy enough to keep an allocation in the CPU's cache.
 const SPARE_RECORDS: RangeInclusive<usize> = 8..=32;
 
 #[derive(Clone, Debug, Hash)]

@@ -23,8 +23,9 @@ pub trait Payload: Clone + Debug + Hash {
     type Effects: Clone + Debug + Hash;
     /// The result of a request. It is cloned twice for each write.
     type Reply: Clone + Debug + Hash;
-    /// What a learner already has in a range, so that a chunk can omit it. It must identify entries by versions
-    /// that no two epochs share, not by their values: records reach the learner between its digest and the chunk.
+    /// What a learner already has in a range, so that a chunk can omit it. It must identify entries
+    /// by versions that no two epochs share, not by their values: records reach the learner between
+    /// its digest and the chunk.
     type Digest: Clone + Debug + Hash;
     /// All entries of a range.
     type Entries: Clone + Debug + Hash;
@@ -59,8 +60,8 @@ pub trait Wire:
 /// What happens to a [`Logs`](super::Logs), apart from client requests.
 #[derive(Clone, Debug)]
 pub enum Input<P: Payload> {
-    /// Due every [`HEARTBEAT_MS`](crate::timing::HEARTBEAT_MS), unless the shard is idle. Missed ticks are
-    /// skipped, so that a stall of this node does not look like the lag of another.
+    /// Due every [`HEARTBEAT_MS`](crate::timing::HEARTBEAT_MS), unless the shard is idle. Missed
+    /// ticks are skipped, so that a stall of this node does not look like the lag of another.
     Tick,
     /// A message from another node.
     Message(Instance, Message<P>),
@@ -70,9 +71,11 @@ pub enum Input<P: Payload> {
     Notice(Notice),
     /// The store has dropped an entry to free memory.
     Evicted(Slot, P::Key),
-    /// Deletes an entry that has expired, or that a follower has evicted. Only a primary does anything.
+    /// Deletes an entry that has expired, or that a follower has evicted. Only a primary does
+    /// anything.
     Remove(Slot, P::Key),
-    /// Sends an entry again, whole and unchanged, because a follower has evicted it but it is still in use.
+    /// Sends an entry again, whole and unchanged, because a follower has evicted it but it is still
+    /// in use.
     Restore(Slot, P::Effects),
     /// The answer to [`Output::Digest`].
     Digest(Slot, Cursor, P::Digest),
@@ -80,7 +83,8 @@ pub enum Input<P: Payload> {
     Chunk(Slot, Instance, Chunk<P>),
     /// A transaction releases its locks, unless it has prepared.
     Unlock(Slot, TransactionId),
-    /// The answer to [`Output::Poll`]: a coordinator is still at work on these transactions, which are sorted.
+    /// The answer to [`Output::Poll`]: a coordinator is still at work on these transactions, which
+    /// are sorted.
     Open(Arc<[TransactionId]>),
 }
 
@@ -91,7 +95,8 @@ pub enum Output<P: Payload> {
     Send(Instance, Lane, Message<P>),
     /// Pass an event to `Control`.
     Event(Slot, Event),
-    /// Apply a record to the store. A delta to an entry that is absent or has another version drops the entry.
+    /// Apply a record to the store. A delta to an entry that is absent or has another version drops
+    /// the entry.
     Apply(Slot, Arc<Record<P>>),
     /// Answer a write.
     Reply(Slot, RequestId, P::Reply),
@@ -103,22 +108,26 @@ pub enum Output<P: Payload> {
     EvictionRequested(Slot, P::Key),
     /// Summarize the entries from the cursor on, and answer with [`Input::Digest`].
     Digest(Slot, Cursor),
-    /// Read the next entries for a learner, and answer with [`Input::Chunk`]. This one may wait for a rate limit.
+    /// Read the next entries for a learner, and answer with [`Input::Chunk`]. This one may wait for
+    /// a rate limit.
     ReadChunk(Slot, Instance, Cursor, P::Digest),
     /// Replace the chunk's range in the store. Keys that the chunk does not mention are removed.
     Install(Slot, Chunk<P>),
-    /// The slot's entries are no longer a replica. They are only good for shortening a later transfer.
+    /// The slot's entries are no longer a replica. They are only good for shortening a later
+    /// transfer.
     Release(Slot),
     /// Send a signal to a transaction's coordinator.
     Signal(Slot, TransactionId, Signal),
-    /// Ask a coordinator that has locks here for its [open](Input::Open) transactions. Each tick repeats this.
-    Poll(Instance),
-    /// The coordinator of an intent is silent. Run a [`Commit`](crate::transaction::Commit) in its place. Each tick
+    /// Ask a coordinator that has locks here for its [open](Input::Open) transactions. Each tick
     /// repeats this.
+    Poll(Instance),
+    /// The coordinator of an intent is silent. Run a [`Commit`](crate::transaction::Commit) in its
+    /// place. Each tick repeats this.
     Recover(Slot, CommitId),
 }
 
-/// The connection for a message. A slot's messages follow its large ones, so that they arrive in order.
+/// The connection for a message. A slot's messages follow its large ones, so that they arrive in
+/// order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
     /// For small records, which must not queue behind large ones of other slots.
@@ -226,7 +235,8 @@ pub enum Change<P: Payload> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Cursor {
     pub(super) transfer: u64,
-    /// The start of the next range, in an order of keys that all nodes share. The first range starts at 0.
+    /// The start of the next range, in an order of keys that all nodes share. The first range
+    /// starts at 0.
     pub from: u64,
 }
 
@@ -273,15 +283,18 @@ pub enum Body<P: Payload> {
     Trim(u64),
     /// The follower has evicted a key.
     Evict(P::Key),
-    /// From a proposer: its plan, the position in the receiver's promise, and the records after that.
+    /// From a proposer: its plan, the position in the receiver's promise, and the records after
+    /// that.
     Start(Arc<Plan>, Position, Vec<Arc<Record<P>>>),
     /// A learner begins the transfer with this ID.
     Subscribe(u64),
-    /// The answer: that ID, the position after which records follow, and the slot's results and intents.
+    /// The answer: that ID, the position after which records follow, and the slot's results and
+    /// intents.
     Subscribed(u64, Position, Vec<Completion<P>>, Vec<Arc<Intent<P>>>),
     /// The sender has given up its transfer, so the primary need not keep records for it.
     Unsubscribe,
-    /// The primary does not have the records that the learner needs, so the transfer must begin again.
+    /// The primary does not have the records that the learner needs, so the transfer must begin
+    /// again.
     Unsubscribed,
     /// Asks for the next chunk.
     Fetch(Cursor, P::Digest),

@@ -1,7 +1,9 @@
-//! The data plane of one shard of the store: the logs of its slots, their results, locks and transfers.
+//! The data plane of one shard of the store: the logs of its slots, their results, locks and
+//! transfers.
 //!
-//! This file admits requests, and passes each input to the replica of its slot. Invariant: the entries of a
-//! replica change only by the outputs of this machine, or by an eviction that it is told about.
+//! This file admits requests, and passes each input to the replica of its slot. Invariant: the
+//! entries of a replica change only by the outputs of this machine, or by an eviction that it is
+//! told about.
 
 mod learner;
 mod locks;
@@ -61,7 +63,8 @@ impl Permit {
 }
 
 impl<P: Payload> Logs<P> {
-    /// Creates the machine for the slots with the given numbers. Its methods panic for any other slot.
+    /// Creates the machine for the slots with the given numbers. Its methods panic for any other
+    /// slot.
     pub fn new(config: Config, slots: Range<usize>) -> Self {
         Logs {
             shared: SharedState {
@@ -79,8 +82,9 @@ impl<P: Payload> Logs<P> {
         }
     }
 
-    /// Returns whether the store's answer for `key`, a hit or a miss, may go to a client (rules 1, 2 and 9). If not,
-    /// another member may be able to answer, unless a transaction [blocks](Logs::blocks_read) the key.
+    /// Returns whether the store's answer for `key`, a hit or a miss, may go to a client (rules 1,
+    /// 2 and 9). If not, another member may be able to answer, unless a transaction
+    /// [blocks](Logs::blocks_read) the key.
     pub fn can_read(&self, now: UptimeMs, routes: &Routes, slot: Slot, key: &P::Name) -> bool {
         let config = &self.shared.config;
         let is_in_doubt = |replica: &Replica<P>| {
@@ -98,9 +102,10 @@ impl<P: Payload> Logs<P> {
             && !self.blocks_read(routes, key)
     }
 
-    /// Checks that this node may run a write now. The caller then runs it without changing the store, and passes
-    /// the outcome to [`Logs::write`]. It may release the lock in between, if it keeps other writes and
-    /// barriers away from the slot, and sends no delta to an entry that has been evicted since.
+    /// Checks that this node may run a write now. The caller then runs it without changing the
+    /// store, and passes the outcome to [`Logs::write`]. It may release the lock in between, if it
+    /// keeps other writes and barriers away from the slot, and sends no delta to an entry that has
+    /// been evicted since.
     ///
     /// # Errors
     ///
@@ -112,7 +117,8 @@ impl<P: Payload> Logs<P> {
         request: Request,
     ) -> Result<Permit, Refusal> {
         let has_backlog = self.check_request(now, routes, &request)?.has_backlog();
-        // A coordinator's oldest request must not wait for memory: finishing it is what frees the results.
+        // A coordinator's oldest request must not wait for memory: finishing it is what frees the
+        // results.
         let is_oldest = request.id.number == request.watermark;
         let is_in_oldest_batch =
             request.id.number.saturating_sub(request.watermark) < self.shared.config.batch_requests;
@@ -132,8 +138,9 @@ impl<P: Payload> Logs<P> {
         Ok(Permit(request))
     }
 
-    /// Orders a write (rules 1 and 3). [`Output::Reply`] or [`Output::Retry`] follows, now or in a later step.
-    /// If the request is already in the log, `write` is discarded, and the reply is the recorded one.
+    /// Orders a write (rules 1 and 3). [`Output::Reply`] or [`Output::Retry`] follows, now or in a
+    /// later step. If the request is already in the log, `write` is discarded, and the reply is the
+    /// recorded one.
     ///
     /// # Errors
     ///
@@ -174,8 +181,9 @@ impl<P: Payload> Logs<P> {
         Ok(())
     }
 
-    /// Waits until every member has the slot's state as of now, so that no failover can bring back a key that a
-    /// scan has not seen (rule 9). [`Output::Passed`] or [`Output::Retry`] follows, now or in a later step.
+    /// Waits until every member has the slot's state as of now, so that no failover can bring back
+    /// a key that a scan has not seen (rule 9). [`Output::Passed`] or [`Output::Retry`] follows,
+    /// now or in a later step.
     ///
     /// # Errors
     ///
@@ -241,7 +249,8 @@ impl<P: Payload> Logs<P> {
         self.replica(slot).into_iter().for_each(prefetch);
     }
 
-    /// Like [`Logs::prefetch`], which should come first, for the record that the next acknowledgment frees.
+    /// Like [`Logs::prefetch`], which should come first, for the record that the next
+    /// acknowledgment frees.
     pub fn prefetch_backlog(&self, slot: Slot) {
         self.replica(slot)
             .into_iter()
@@ -301,7 +310,8 @@ impl<P: Payload> Logs<P> {
             .ok_or(Refusal::NotPrimary)
     }
 
-    /// Orders the record of a request. If the request is in the log already, the record only repeats its result.
+    /// Orders the record of a request. If the request is in the log already, the record only
+    /// repeats its result.
     #[inline]
     fn append(
         &mut self,

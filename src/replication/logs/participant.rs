@@ -1,5 +1,5 @@
-//! A primary's side of a [transaction](crate::transaction). `prepare` and `end` are writes, so each runs once, and a
-//! retry gets the recorded verdict.
+//! A primary's side of a [transaction](crate::transaction). `prepare` and `end` are writes, so each
+//! runs once, and a retry gets the recorded verdict.
 //!
 //! Invariant: an intent appears and disappears only by a record.
 
@@ -16,11 +16,13 @@ use crate::{Condition, Keys, Routes};
 
 /// The serial of a token that stands for no lock, so that no slot prepares on its word.
 const NO_LOCKS: u64 = 0;
-/// Stands in the write set for a decision that changes no key of its home, so that a merge notices its loss.
+/// Stands in the write set for a decision that changes no key of its home, so that a merge notices
+/// its loss.
 const DECISION_HASH: u16 = u16::MAX;
 
 impl<P: Payload> Logs<P> {
-    /// Returns whether a write within one slot must not use `key` now (rule 1). It can wait with [`Mode::Plain`].
+    /// Returns whether a write within one slot must not use `key` now (rule 1). It can wait with
+    /// [`Mode::Plain`].
     pub fn blocks_write(&self, key: &P::Name) -> bool {
         self.shared.locks.is_locked(key, Mode::Plain, None)
             && self.shared.config.has(Condition::WriteWaits)
@@ -31,7 +33,8 @@ impl<P: Payload> Logs<P> {
         !self.shared.locks.is_empty()
     }
 
-    /// Returns whether a read outside a transaction must not use `key` now (rule 4). It can wait with [`Mode::Shared`].
+    /// Returns whether a read outside a transaction must not use `key` now (rule 4). It can wait
+    /// with [`Mode::Shared`].
     pub fn blocks_read(&self, routes: &Routes, key: &P::Name) -> bool {
         self.shared.locks.is_in_doubt(key)
             && self.shared.config.has(Condition::ReadWaits)
@@ -48,8 +51,8 @@ impl<P: Payload> Logs<P> {
         self.shared.locks.bytes()
     }
 
-    /// Locks keys of `slot`, or queues for them (rules 1 and 2). Once they are held, the store has their values. This
-    /// can be repeated.
+    /// Locks keys of `slot`, or queues for them (rules 1 and 2). Once they are held, the store has
+    /// their values. This can be repeated.
     ///
     /// # Errors
     ///
@@ -75,8 +78,9 @@ impl<P: Payload> Logs<P> {
         Ok(self.shared.locks.lock(slot, epoch, id, keys, outputs))
     }
 
-    /// Releases the locks of a transaction that writes nothing, and returns whether they have lasted (rule 4). If so,
-    /// it has committed in this slot once it has passed a [barrier](Logs::barrier).
+    /// Releases the locks of a transaction that writes nothing, and returns whether they have
+    /// lasted (rule 4). If so, it has committed in this slot once it has passed a
+    /// [barrier](Logs::barrier).
     pub fn confirm(
         &mut self,
         routes: &Routes,
@@ -100,8 +104,8 @@ impl<P: Payload> Logs<P> {
         has_lasted
     }
 
-    /// Replicates an intent if what the transaction has read is still current (rule 3). [`Output::Reply`] follows,
-    /// with `Prepared` or `Aborted`, or [`Output::Retry`].
+    /// Replicates an intent if what the transaction has read is still current (rule 3).
+    /// [`Output::Reply`] follows, with `Prepared` or `Aborted`, or [`Output::Retry`].
     ///
     /// # Errors
     ///
@@ -155,8 +159,9 @@ impl<P: Payload> Logs<P> {
         Ok(())
     }
 
-    /// Ends a transaction in a slot with the verdict of `step`, unless it has ended there (rules 3 and 5). [`Output::Reply`]
-    /// follows, with the verdict that counts, or [`Output::Retry`]. This needs no permit, because it frees memory.
+    /// Ends a transaction in a slot with the verdict of `step`, unless it has ended there (rules 3
+    /// and 5). [`Output::Reply`] follows, with the verdict that counts, or [`Output::Retry`]. This
+    /// needs no permit, because it frees memory.
     ///
     /// # Errors
     ///

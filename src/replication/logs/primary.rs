@@ -1,4 +1,5 @@
-//! The primary's side of a slot's log (rules 1 and 8): how far each follower is, and what can be answered.
+//! The primary's side of a slot's log (rules 1 and 8): how far each follower is, and what can be
+//! answered.
 //!
 //! Invariant: the backlog has every record that a follower has not acknowledged.
 
@@ -165,7 +166,8 @@ impl Primary {
         }
     }
 
-    /// Probes the followers that are late. Only an election removes a member, but a learner is simply dropped.
+    /// Probes the followers that are late. Only an election removes a member, but a learner is
+    /// simply dropped.
     pub(super) fn tick<P: Payload>(&mut self, turn: &mut Turn<P>, log: &mut Log<P>) {
         for follower in self
             .followers
@@ -182,7 +184,8 @@ impl Primary {
                 } else {
                     1
                 });
-            // A lane keeps its order, so progress in another slot means that this one is only queued.
+            // A lane keeps its order, so progress in another slot means that this one is only
+            // queued.
             if follower.is_member
                 && u64::from(follower.waited_ticks) * HEARTBEAT_MS >= lag_ms
                 && !turn.shared.progress.contains(follower.node, lane)
@@ -223,7 +226,8 @@ impl Primary {
             follower.has_resent = false;
             self.advance(turn, log);
         }
-        // A sole follower keeps no backlog. If it has one left from before, it repeats its acknowledgment.
+        // A sole follower keeps no backlog. If it has one left from before, it repeats its
+        // acknowledgment.
         if log.is_empty() && (self.followers.len() > 1 || !is_progress) {
             self.followers
                 .iter()

@@ -1,6 +1,8 @@
-//! One node's replica of one slot: its role, the records that it applies, and its evictions (rule 9).
+//! One node's replica of one slot: its role, the records that it applies, and its evictions (rule
+//! 9).
 //!
-//! Invariant: the entries of a complete replica are the result of its log, except for the keys pending eviction.
+//! Invariant: the entries of a complete replica are the result of its log, except for the keys
+//! pending eviction.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! Rule 3: the results of writes that may still be retried. Source: Lee et al. 2015, "Implementing
 //! Linearizability at Large Scale and Low Latency" (RIFL).
 //!
-//! Invariant: a write in the log of a replica has its result here, or its coordinator has finished it.
+//! Invariant: a write in the log of a replica has its result here, or its coordinator has finished
+//! it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{Hash, Hasher};
@@ -27,8 +28,8 @@ pub(super) struct Results<P: Payload> {
 #[derive(Clone, Debug)]
 struct Window<P: Payload> {
     watermark: u64,
-    /// The number, slot and place of each result, sorted. The requests of large batches arrive far out of order, and
-    /// the results themselves are too large to shift.
+    /// The number, slot and place of each result, sorted. The requests of large batches arrive far
+    /// out of order, and the results themselves are too large to shift.
     index: VecDeque<(u64, Slot, u32)>,
     places: Vec<Option<Completion<P>>>,
     vacant: Vec<u32>,
@@ -49,8 +50,8 @@ impl<P: Payload> Results<P> {
         self.bytes
     }
 
-    /// Returns whether a coordinator may add a result. It always gets its share of the bound, even if one that
-    /// has crashed holds the rest.
+    /// Returns whether a coordinator may add a result. It always gets its share of the bound, even
+    /// if one that has crashed holds the rest.
     pub(super) fn has_room(&self, coordinator: Instance, bytes_max: usize) -> bool {
         let is_within_share =
             |window: &Window<P>| window.bytes < bytes_max / self.coordinators.len();
@@ -80,7 +81,8 @@ impl<P: Payload> Results<P> {
             .watermark
     }
 
-    /// Frees the capacity that a coordinator's burst has left. Doing so after each batch would cost page faults.
+    /// Frees the capacity that a coordinator's burst has left. Doing so after each batch would cost
+    /// page faults.
     pub(super) fn shrink(&mut self, coordinator: Instance) {
         self.update(coordinator, |window| {
             if window.places.capacity() > SPARE_RESULTS_MAX + 4 * window.index.len() {

@@ -1,4 +1,5 @@
-//! What the replicas of one shard share: the results, the locks, the memory bound, and the outputs of a step.
+//! What the replicas of one shard share: the results, the locks, the memory bound, and the outputs
+//! of a step.
 
 use shoal_types::Slot;
 use smallvec::SmallVec;
@@ -22,7 +23,8 @@ pub(super) struct SharedState<P: Payload> {
     pub(super) progress: Progress,
 }
 
-/// The followers that have recently acknowledged a record of any slot, each with the record's lane and the ticks since.
+/// The followers that have recently acknowledged a record of any slot, each with the record's lane
+/// and the ticks since.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Progress(SmallVec<[(Instance, Lane, u32); 4]>);
 

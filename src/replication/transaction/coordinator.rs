@@ -1,7 +1,8 @@
-//! The coordinator's side of a transaction: when it must restart, and which step is due in which slot.
+//! The coordinator's side of a transaction: when it must restart, and which step is due in which
+//! slot.
 //!
-//! The driver repeats each request until it has an answer. Invariant: a slot other than the home is told to commit
-//! only after the home has committed.
+//! The driver repeats each request until it has an answer. Invariant: a slot other than the home is
+//! told to commit only after the home has committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,8 +93,9 @@ impl Locking {
 }
 
 impl Commit {
-    /// Begins with `first` in the given slots and in `home`. That is `Confirm` for a transaction that writes nothing,
-    /// `Prepare` for any other, and `Decide(Aborted)` for one whose coordinator is silent.
+    /// Begins with `first` in the given slots and in `home`. That is `Confirm` for a transaction
+    /// that writes nothing, `Prepare` for any other, and `Decide(Aborted)` for one whose
+    /// coordinator is silent.
     pub fn new(
         config: Config,
         first: Step,

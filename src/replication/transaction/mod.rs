@@ -21,18 +21,21 @@ pub struct TransactionId {
     pub number: u64,
 }
 
-/// What a lock is for. Two locks are compatible if they have the same mode, and that is not `Exclusive`.
+/// What a lock is for. Two locks are compatible if they have the same mode, and that is not
+/// `Exclusive`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Mode {
     /// Reading.
     Shared,
-    /// Writing within one slot. The primary orders such writes anyway, so they need not exclude each other.
+    /// Writing within one slot. The primary orders such writes anyway, so they need not exclude
+    /// each other.
     Plain,
     /// Writing in a transaction.
     Exclusive,
 }
 
-/// A fencing token. It stays the same for as long as a transaction holds its locks in a slot without interruption.
+/// A fencing token. It stays the same for as long as a transaction holds its locks in a slot
+/// without interruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Token {
     pub(crate) epoch: Epoch,
@@ -125,8 +128,8 @@ impl CommitId {
     /// How many request numbers a commit takes: one to prepare, and one to end.
     pub const NUMBERS: usize = 2;
 
-    /// Returns the request for a step in one slot. Whichever node sends it, it has the same ID. `watermark` is that of
-    /// the transaction's coordinator, or 0.
+    /// Returns the request for a step in one slot. Whichever node sends it, it has the same ID.
+    /// `watermark` is that of the transaction's coordinator, or 0.
     pub fn request(&self, step: Step, slot: Slot, epoch: Epoch, watermark: u64) -> Request {
         let id = if step == Step::Prepare {
             RequestId {

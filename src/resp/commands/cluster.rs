@@ -1,11 +1,13 @@
-//! The Redis Cluster port. Clients receive the ring's primaries as a slot table, so that their requests need no
-//! forwarding. While a primary is unresponsive or stopping, another node stands in for it. An outdated table is
-//! harmless, because any node can serve any key.
+//! The Redis Cluster port. Clients receive the ring's primaries as a slot table, so that their
+//! requests need no forwarding. While a primary is unresponsive or stopping, another node stands in
+//! for it. An outdated table is harmless, because any node can serve any key.
 //!
-//! A node sends `MOVED` only to tell a client about a master that its table lacks, or to send it away before it stops.
+//! A node sends `MOVED` only to tell a client about a master that its table lacks, or to send it
+//! away before it stops.
 //!
-//! Invariant: once a connection has been redirected for a slot, so are all of its later commands for that slot, while
-//! another node is its master. The client sends a redirected command again, which must not run after a later one.
+//! Invariant: once a connection has been redirected for a slot, so are all of its later commands
+//! for that slot, while another node is its master. The client sends a redirected command again,
+//! which must not run after a later one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -27,27 +29,29 @@ use crate::types::{NodeId, Slot, SlotSet, UptimeMs, splitmix};
 
 /// How long a slot table is used before its inputs are checked again.
 const TABLE_TTL_MS: u64 = 50;
-/// How long a table must be unchanged before it causes new redirects. Two nodes with different tables could send a
-/// client back and forth until it gives up (go-redis allows three redirects).
+/// How long a table must be unchanged before it causes new redirects. Two nodes with different
+/// tables could send a client back and forth until it gives up (go-redis allows three redirects).
 const SETTLED_MS: u64 = 500;
 /// How long a new `SCAN` still covers a slot that this node has given up.
 const FORMER_SLOT_MS: u64 = 600_000;
-/// Slots without a listed owner are spread over the masters in runs of this length, to keep the table short.
+/// Slots without a listed owner are spread over the masters in runs of this length, to keep the
+/// table short.
 const ORPHAN_RUN_SLOTS: usize = 128;
 
 /// The cached slot table.
 #[derive(Default)]
 pub(crate) struct Tables {
     last: Mutex<Option<(UptimeMs, Arc<Table>)>>,
-    /// The slots that earlier tables assigned to this node, each with the time when the last of them was replaced.
+    /// The slots that earlier tables assigned to this node, each with the time when the last of
+    /// them was replaced.
     former: Mutex<BTreeMap<Slot, UptimeMs>>,
 }
 
 /// What decides whether a connection's commands are redirected.
 #[derive(Default)]
 pub(crate) struct Redirects {
-    /// The table when the client connected, or when it last fetched the table on this connection. `None` on the
-    /// other ports.
+    /// The table when the client connected, or when it last fetched the table on this connection.
+    /// `None` on the other ports.
     pub(crate) known: Option<Arc<Table>>,
     /// The slots for which the connection has been redirected.
     slots: SlotSet,
@@ -61,8 +65,8 @@ pub(crate) struct Table {
     /// A hash of the table's inputs, so that nodes with the same table report the same version.
     version: u64,
     created_at: UptimeMs,
-    /// The encoded replies of each [`Format`] in RESP2 and RESP3. They are large, and many clients request them at
-    /// the same moment.
+    /// The encoded replies of each [`Format`] in RESP2 and RESP3. They are large, and many clients
+    /// request them at the same moment.
     replies: [[OnceLock<Bytes>; 2]; 3],
 }
 
@@ -102,7 +106,8 @@ impl Shared {
         let table = match last.take().map(|(_, table)| table) {
             Some(table) if table.version == version(&ring, &serving) => table,
             old => {
-                // Otherwise, the scans of a new cluster would repeat its keys because of the joins that formed it.
+                // Otherwise, the scans of a new cluster would repeat its keys because of the joins
+                // that formed it.
                 let old = old.filter(|_| !self.edge.node.store().is_empty());
                 let given_up = old.iter().flat_map(|old| old.own_slots.iter());
                 self.tables
@@ -120,8 +125,8 @@ impl Shared {
         last.insert((now, table)).1.clone()
     }
 
-    /// Keeps the table current while no client uses it. A client may have fetched the same table from another node,
-    /// and a later `SCAN` must then cover the slots that it listed.
+    /// Keeps the table current while no client uses it. A client may have fetched the same table
+    /// from another node, and a later `SCAN` must then cover the slots that it listed.
     pub(in crate::resp) async fn track_table(self: Arc<Shared>) {
         loop {
             self.table();
@@ -147,8 +152,9 @@ impl Shared {
         serving
     }
 
-    /// Returns the slots that a `SCAN` covers if it began `age_ms` ago: those that this node has had since then, or
-    /// shortly before. A client that scans the nodes in turn may have scanned the others under another table.
+    /// Returns the slots that a `SCAN` covers if it began `age_ms` ago: those that this node has
+    /// had since then, or shortly before. A client that scans the nodes in turn may have scanned
+    /// the others under another table.
     pub(super) fn scanned_slots(&self, age_ms: u64) -> SlotSet {
         let (mut slots, now) = (
             self.table().own_slots.clone(),
@@ -170,8 +176,8 @@ fn version(ring: &Ring, serving: &BTreeMap<NodeId, Address>) -> u64 {
             splitmix::hash(state ^ member.hash64() ^ u64::from(*port), host.as_bytes())
         },
     );
-    // Keep only 30 bits: the version is reported as the cluster epoch, which some clients parse as a signed
-    // 32-bit integer.
+    // Keep only 30 bits: the version is reported as the cluster epoch, which some clients parse as
+    // a signed 32-bit integer.
     hash >> 34
 }
 
@@ -269,13 +275,15 @@ impl Table {
     }
 }
 
-/// Returns a `MOVED` error if the command's slot has another master, and the client [has to learn that](needs_redirect).
+/// Returns a `MOVED` error if the command's slot has another master, and the client [has to learn
+/// that](needs_redirect).
 ///
-/// Only a command that has arrived alone is the first of its slot to be redirected, because some clients follow no
-/// redirect in a pipeline or a transaction.
+/// Only a command that has arrived alone is the first of its slot to be redirected, because some
+/// clients follow no redirect in a pipeline or a transaction.
 pub(crate) fn moved(session: &mut Session<'_>, command: &Command, is_alone: bool) -> Option<Error> {
     let known = session.redirects.known.as_ref()?;
-    // A redirected command does not run, so the client must see the reply and be able to send the command again.
+    // A redirected command does not run, so the client must see the reply and be able to send the
+    // command again.
     if session.requester.is_err() || session.replies != Replies::All {
         return None;
     }
@@ -313,7 +321,8 @@ pub(crate) fn moved(session: &mut Session<'_>, command: &Command, is_alone: bool
         .then(|| Error::with_code("MOVED", format!("{slot} {host}:{port}")))
 }
 
-/// Whether the client should be sent to `master`. Most clients fetch the table only after a redirect or an error.
+/// Whether the client should be sent to `master`. Most clients fetch the table only after a
+/// redirect or an error.
 fn needs_redirect(session: &Session<'_>, master: &Address) -> bool {
     let mut known = session
         .redirects
@@ -321,7 +330,8 @@ fn needs_redirect(session: &Session<'_>, master: &Address) -> bool {
         .iter()
         .flat_map(|table| &table.masters);
     if known.any(|known| known.address == *master) {
-        // The client may have a reason to avoid that master. phpredis never reconnects to one that has failed.
+        // The client may have a reason to avoid that master. phpredis never reconnects to one that
+        // has failed.
         session.shared.edge.node.lifecycle().readiness() == Readiness::Stopping
     } else {
         // phpredis 5, which does not name itself, crashes on a redirect to an unknown master.
@@ -331,7 +341,8 @@ fn needs_redirect(session: &Session<'_>, master: &Address) -> bool {
 
 pub(super) fn cluster(call: &mut Call<'_, '_>) -> Planned {
     if call.session.port != Port::Cluster {
-        // Keep the exact Redis error message: clients match on it to detect whether cluster mode is enabled.
+        // Keep the exact Redis error message: clients match on it to detect whether cluster mode is
+        // enabled.
         return Err(Error::new("This instance has cluster support disabled"));
     }
     let table = call.session.shared.table();

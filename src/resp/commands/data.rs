@@ -1,5 +1,6 @@
-//! Plans the data commands of [`crate::commands`]. By default, a command runs as a program at an owner of its
-//! keys, or as a transaction if they are in several slots. The functions here are the exceptions:
+//! Plans the data commands of [`crate::commands`]. By default, a command runs as a program at an
+//! owner of its keys, or as a transaction if they are in several slots. The functions here are the
+//! exceptions:
 //!
 //! - `GET`, a plain `SET` and `DEL` are plain operations, which cost less than a program.
 //! - `MGET`, `EXISTS` and a bulk `DEL` are one operation for each key, so they are not isolated.
@@ -96,8 +97,9 @@ fn set(call: &mut Call<'_, '_>) -> Planned {
     })
 }
 
-/// Refuses a value over the limit. As in memcached, a plain `SET` still removes the value that it was meant to
-/// replace, because Rails and other frameworks ignore the errors of a cache and would serve that one.
+/// Refuses a value over the limit. As in memcached, a plain `SET` still removes the value that it
+/// was meant to replace, because Rails and other frameworks ignore the errors of a cache and would
+/// serve that one.
 fn refuse_set(call: &Call<'_, '_>) -> Planned {
     let error = value_too_large(call.session);
     if !matches!(

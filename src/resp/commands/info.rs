@@ -1,7 +1,7 @@
 //! `INFO`. Tools parse its reply, so it has the fields of Redis that they read.
 //!
-//! Invariant: every figure is measured, or is constant for a server without that feature. `Keyspace` describes
-//! the cluster, like `DBSIZE`. All other sections describe this node.
+//! Invariant: every figure is measured, or is constant for a server without that feature.
+//! `Keyspace` describes the cluster, like `DBSIZE`. All other sections describe this node.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,7 +24,8 @@ const RATE_WINDOW_MS: u64 = 1000;
 /// The statistics that only `INFO` reports.
 #[derive(Default)]
 pub(crate) struct Stats {
-    /// The start of the current window, the number of commands by then, and the previous window's rate.
+    /// The start of the current window, the number of commands by then, and the previous window's
+    /// rate.
     rate: Mutex<(UptimeMs, u64, u64)>,
     /// The highest `used_memory` reported so far.
     peak_bytes: AtomicUsize,
@@ -33,8 +34,8 @@ pub(crate) struct Stats {
 /// A section's title and its fields, separated by whitespace.
 pub(super) type Section = (&'static str, String);
 
-/// The statistics sections require the `read` or `metrics` permission. The other sections are always returned,
-/// because clients need them during connection setup.
+/// The statistics sections require the `read` or `metrics` permission. The other sections are
+/// always returned, because clients need them during connection setup.
 pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
     let is_requested = |name: &str| {
         call.command
@@ -132,8 +133,8 @@ fn setup_sections(call: &Call<'_, '_>) -> Vec<Section> {
     ]
 }
 
-/// The standalone ports of a cluster are one server, and some clients check that all of their connections reach the same
-/// one. Cluster and Sentinel clients tell the nodes apart.
+/// The standalone ports of a cluster are one server, and some clients check that all of their
+/// connections reach the same one. Cluster and Sentinel clients tell the nodes apart.
 fn run_id(call: &Call<'_, '_>) -> String {
     match call.session.port {
         Port::Plain => sha1(format!("cluster {}", call.session.shared.cluster_name).as_bytes()),
@@ -207,7 +208,8 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
 }
 
 impl Stats {
-    /// Returns the commands per second since an earlier `INFO`, given that there were `commands` until `now`.
+    /// Returns the commands per second since an earlier `INFO`, given that there were `commands`
+    /// until `now`.
     fn rate(&self, commands: u64, now: UptimeMs) -> u64 {
         let (started, before, rate) = &mut *self.rate.lock();
         if now.since(*started) >= RATE_WINDOW_MS {

@@ -1,8 +1,8 @@
 //! Keyspace-wide commands.
 //!
-//! They apply only to the selected database, and only to the keys that the client is
-//! authorized to read or write. On the Redis Cluster port, commands that list or count keys cover only the
-//! slots that this node advertises, because cluster clients combine the replies from all nodes.
+//! They apply only to the selected database, and only to the keys that the client is authorized to
+//! read or write. On the Redis Cluster port, commands that list or count keys cover only the slots
+//! that this node advertises, because cluster clients combine the replies from all nodes.
 
 use std::sync::Arc;
 
@@ -20,9 +20,9 @@ use crate::types::{
     Database, Filter, Key, Kind, Listing, Position, Scope, Slot, SlotSet, glob, integer, splitmix,
 };
 
-/// Minimum and maximum number of keys per `SCAN` page. Small pages are inefficient, because each page
-/// requires a request to every member. Redis defines `COUNT` as a hint, so the requested count can be clamped
-/// to this range.
+/// Minimum and maximum number of keys per `SCAN` page. Small pages are inefficient, because each
+/// page requires a request to every member. Redis defines `COUNT` as a hint, so the requested count
+/// can be clamped to this range.
 const PAGE_KEYS: [usize; 2] = [1000, 50_000];
 /// The number of slots that each attempt of `RANDOMKEY` searches, and the size of its pages.
 const RANDOM_ATTEMPTS: [(usize, usize); 3] = [
@@ -40,7 +40,8 @@ pub(super) fn dbsize(call: &mut Call<'_, '_>) -> Planned {
     count(call, slots(call))
 }
 
-/// Counts the selected database's keys in `slots`. Skips keys that the client is not authorized to read.
+/// Counts the selected database's keys in `slots`. Skips keys that the client is not authorized to
+/// read.
 pub(super) fn count(call: &Call<'_, '_>, slots: SlotSet) -> Planned {
     let requester = call.requester()?;
     let scopes = scopes(&requester, Right::Read, call.session.database)?;
@@ -120,11 +121,12 @@ pub(super) fn scan(call: &mut Call<'_, '_>) -> Planned {
     })
 }
 
-/// The state of a `SCAN` between pages. It has at most 53 bits, so that JavaScript clients can keep it in a
-/// number.
+/// The state of a `SCAN` between pages. It has at most 53 bits, so that JavaScript clients can keep
+/// it in a number.
 ///
-/// On the Redis Cluster port, it includes the time when the scan began. The slots of a node change with the
-/// membership, and a long scan would otherwise skip those that the node has given up since.
+/// On the Redis Cluster port, it includes the time when the scan began. The slots of a node change
+/// with the membership, and a long scan would otherwise skip those that the node has given up
+/// since.
 #[derive(Clone, Copy)]
 struct Cursor {
     position: Position,
@@ -235,8 +237,8 @@ pub(super) fn flushall(call: &mut Call<'_, '_>) -> Planned {
     )
 }
 
-/// Implements `FLUSHDB` and `FLUSHALL`. The `ASYNC` and `SYNC` options have no effect, because memory is
-/// always freed in the background.
+/// Implements `FLUSHDB` and `FLUSHALL`. The `ASYNC` and `SYNC` options have no effect, because
+/// memory is always freed in the background.
 fn flush(call: &Call<'_, '_>, scopes: Vec<Scope>) -> Planned {
     if !matches!(
         (call.len(), &*call.keyword(1)),
@@ -247,8 +249,8 @@ fn flush(call: &Call<'_, '_>, scopes: Vec<Scope>) -> Planned {
     Ok(Plan::Flush(scopes))
 }
 
-/// Returns the key prefixes in `database` for which the client has the permission `right`. The prefixes do
-/// not overlap.
+/// Returns the key prefixes in `database` for which the client has the permission `right`. The
+/// prefixes do not overlap.
 fn scopes(requester: &Requester, right: Right, database: Database) -> Result<Vec<Scope>, Error> {
     requester
         .principal
@@ -298,8 +300,9 @@ impl Search {
                 glob::BYTES_MAX
             )));
         }
-        // Narrow the scan to the pattern's literal prefix (`user:` for `user:*`). The owners must match only keys
-        // that the client may read. Otherwise, the cursors would reveal something about the others.
+        // Narrow the scan to the pattern's literal prefix (`user:` for `user:*`). The owners must
+        // match only keys that the client may read. Otherwise, the cursors would reveal something
+        // about the others.
         let wanted = database.scope(glob::prefix(pattern));
         let scopes = match granted.iter().any(|scope| scope.contains(&wanted)) {
             true => vec![wanted],
@@ -326,7 +329,8 @@ impl Search {
         })
     }
 
-    /// Fetches one page of keys and appends them to `found`. Returns the position of the next page, if any.
+    /// Fetches one page of keys and appends them to `found`. Returns the position of the next page,
+    /// if any.
     async fn page(&mut self, first: Position, keys_max: usize) -> Result<Option<Position>, Error> {
         let Requester { edge, tenant, .. } = &self.requester;
         let _scanning = if keys_max <= SAMPLE_KEYS {
@@ -334,8 +338,8 @@ impl Search {
         } else {
             tenant.begin_scan().await?
         };
-        // Reserve memory for two more pages of keys: one for the members' responses, and one for the merged
-        // result.
+        // Reserve memory for two more pages of keys: one for the members' responses, and one for
+        // the merged result.
         let capacity = self.bytes + 2 * Listing::BYTES_MAX.min(keys_max * Key::STORED_BYTES_MAX);
         tenant
             .responses
@@ -390,8 +394,8 @@ impl Search {
         Ok(())
     }
 
-    /// Converts the matching keys to bulk strings. The memory for the keys stays reserved until the reply is
-    /// sent.
+    /// Converts the matching keys to bulk strings. The memory for the keys stays reserved until the
+    /// reply is sent.
     fn into_replies(mut self) -> Vec<Reply> {
         if let Some(last) = self.found.last_mut() {
             *last = self.held.attach_to(std::mem::take(last));

@@ -1,5 +1,5 @@
-//! `PUBLISH`, `SUBSCRIBE`, `PUBSUB` and their relatives. [`Subscriptions`](crate::resp::subscriptions) has the
-//! state of a connection.
+//! `PUBLISH`, `SUBSCRIBE`, `PUBSUB` and their relatives.
+//! [`Subscriptions`](crate::resp::subscriptions) has the state of a connection.
 
 use super::{Call, Plan, Planned};
 use crate::commands::{Error, Layout, Reply};
@@ -64,7 +64,8 @@ pub(super) fn change(call: &mut Call<'_, '_>) -> Planned {
     })))
 }
 
-/// `PUBSUB`. It covers the cluster, because that is one server to most clients. Cluster clients add up the nodes.
+/// `PUBSUB`. It covers the cluster, because that is one server to most clients. Cluster clients add
+/// up the nodes.
 pub(super) fn pubsub(call: &mut Call<'_, '_>) -> Planned {
     let (requester, subcommand, is_local) = (
         call.requester()?,

@@ -107,8 +107,8 @@ pub(super) fn script(call: &mut Call<'_, '_>) -> Planned {
     }
 }
 
-/// Implements `FUNCTION`. Accepts `FUNCTION FLUSH` as a no-op, because the test suites of client libraries
-/// call it during setup. Rejects all other subcommands.
+/// Implements `FUNCTION`. Accepts `FUNCTION FLUSH` as a no-op, because the test suites of client
+/// libraries call it during setup. Rejects all other subcommands.
 pub(super) fn function(call: &mut Call<'_, '_>) -> Planned {
     if call.keyword(1) == "flush" {
         reply(Reply::OK)

@@ -1,7 +1,7 @@
 //! Redis Sentinel emulation: every node reports itself as the master.
 //!
-//! Any node can serve any key, so the node that a client queries as a sentinel can also be that client's
-//! master. Some clients do not ask again after an error, but wait for `+switch-master`.
+//! Any node can serve any key, so the node that a client queries as a sentinel can also be that
+//! client's master. Some clients do not ask again after an error, but wait for `+switch-master`.
 //!
 //! Invariant: a node that is joining or stopping reports
 //! no master, so the client tries the next sentinel.
@@ -42,8 +42,8 @@ pub(super) fn role(call: &mut Call<'_, '_>) -> Planned {
     }))
 }
 
-/// Implements `SENTINEL`. Reports this node as the master regardless of the requested master name, because
-/// most clients never check the name.
+/// Implements `SENTINEL`. Reports this node as the master regardless of the requested master name,
+/// because most clients never check the name.
 pub(super) fn sentinel(call: &mut Call<'_, '_>) -> Planned {
     let (shared, node) = (call.session.shared, &call.session.shared.edge.node);
     let is_serving = call.readiness() == Readiness::Serving;
@@ -102,8 +102,8 @@ pub(super) fn sentinel(call: &mut Call<'_, '_>) -> Planned {
     })
 }
 
-/// Publishes `+switch-master` whenever a node stops serving, because the client may have been given any of them.
-/// All sentinels name the same successor to one client host, by rendezvous hashing.
+/// Publishes `+switch-master` whenever a node stops serving, because the client may have been given
+/// any of them. All sentinels name the same successor to one client host, by rendezvous hashing.
 pub(crate) fn announce_failovers(
     session: &Session<'_>,
     broker: Broker,
@@ -164,8 +164,8 @@ pub(super) fn info(call: &Call<'_, '_>) -> String {
     )
 }
 
-/// Builds the `SENTINEL` reply that describes one master or sentinel. Includes only the fields that clients
-/// use.
+/// Builds the `SENTINEL` reply that describes one master or sentinel. Includes only the fields that
+/// clients use.
 fn instance(
     name: &str,
     member: &NodeId,

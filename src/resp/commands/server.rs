@@ -11,8 +11,8 @@ use crate::types::{Database, glob};
 
 /// The Redis version that shoal reports. Clients check it to decide which commands they can use.
 pub(super) const REDIS_VERSION: &str = "7.2.4";
-/// Maximum number of `CONFIG GET` patterns. This bounds CPU time, because each pattern is matched against
-/// every setting.
+/// Maximum number of `CONFIG GET` patterns. This bounds CPU time, because each pattern is matched
+/// against every setting.
 const PATTERNS_MAX: usize = 32;
 
 /// `HELLO [version [AUTH username api-key] [SETNAME name]]`
@@ -130,8 +130,8 @@ pub(super) fn time(call: &mut Call<'_, '_>) -> Planned {
     ))
 }
 
-/// `WAIT replicas timeout`. Replication is synchronous, and this reply follows those of the earlier writes, so there is
-/// nothing to wait for.
+/// `WAIT replicas timeout`. Replication is synchronous, and this reply follows those of the earlier
+/// writes, so there is nothing to wait for.
 pub(super) fn wait(call: &mut Call<'_, '_>) -> Planned {
     call.integer(1)?;
     check_timeout(call, 2)?;

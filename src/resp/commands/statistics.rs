@@ -1,4 +1,5 @@
-//! `SLOWLOG`, `LATENCY`, and the sections of `INFO` that describe commands. All cover this node's clients.
+//! `SLOWLOG`, `LATENCY`, and the sections of `INFO` that describe commands. All cover this node's
+//! clients.
 //!
 //! Invariant: only a client with the right `operate` sees the slow commands of another API key.
 

@@ -53,8 +53,9 @@ impl MultiState {
         self.queued_bytes + self.watched.bytes
     }
 
-    /// Returns whether the transaction is large enough to count against the memory budget. The client must
-    /// finish sending a large transaction by a deadline, so that it cannot hold the memory indefinitely.
+    /// Returns whether the transaction is large enough to count against the memory budget. The
+    /// client must finish sending a large transaction by a deadline, so that it cannot hold the
+    /// memory indefinitely.
     pub(crate) fn is_large(&self) -> bool {
         self.bytes() > SMALL_VALUE_BYTES
     }
@@ -63,7 +64,8 @@ impl MultiState {
         self.execution_bytes
     }
 
-    /// Records that a command was rejected, so that `EXEC` aborts the open transaction. Frees its commands.
+    /// Records that a command was rejected, so that `EXEC` aborts the open transaction. Frees its
+    /// commands.
     pub(crate) fn fail(&mut self) {
         if self.is_open() {
             self.abandon();
@@ -148,7 +150,8 @@ impl Watched {
         self.versions.keys()
     }
 
-    /// Returns whether the keys, which `workspace` has locked, still have the versions that `WATCH` read.
+    /// Returns whether the keys, which `workspace` has locked, still have the versions that `WATCH`
+    /// read.
     pub(crate) fn is_unchanged(&self, workspace: &Workspace) -> bool {
         self.versions
             .iter()

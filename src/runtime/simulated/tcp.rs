@@ -1,7 +1,8 @@
-//! TCP types that wrap either real sockets or turmoil's, with support for injecting connection resets.
+//! TCP types that wrap either real sockets or turmoil's, with support for injecting connection
+//! resets.
 //!
-//! Invariant: refusal is one-way. If host A refuses connections from B, only the connections that B opened
-//! are reset. A can still connect to B.
+//! Invariant: refusal is one-way. If host A refuses connections from B, only the connections that B
+//! opened are reset. A can still connect to B.
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr};
@@ -79,14 +80,15 @@ impl TcpListener {
 /// A real or simulated TCP connection.
 pub struct TcpStream(Either<net::TcpStream, Refusable<turmoil::net::TcpStream>>);
 
-/// A simulated connection, or its read or write half, that a test can reset with `Process::set_refusing`.
+/// A simulated connection, or its read or write half, that a test can reset with
+/// `Process::set_refusing`.
 struct Refusable<T> {
     half: T,
     dialed: Dialed,
 }
 
-/// The process that opened a connection, and the IP address that it connected to. Holds `None` on the server
-/// side.
+/// The process that opened a connection, and the IP address that it connected to. Holds `None` on
+/// the server side.
 #[derive(Clone)]
 struct Dialed(Option<(Process, IpAddr)>);
 

@@ -1,4 +1,5 @@
-//! How the store reacts to the state of the heap. `tests/system/memory.rs` checks that it frees memory.
+//! How the store reacts to the state of the heap. `tests/system/memory.rs` checks that it frees
+//! memory.
 
 use shoal_types::{Kind, Value, packed};
 

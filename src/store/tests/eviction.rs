@@ -1,9 +1,10 @@
-//! Tests for eviction order, eviction policies, and the reads that a node reports to the other replicas.
+//! Tests for eviction order, eviction policies, and the reads that a node reports to the other
+//! replicas.
 
 use super::*;
 
-/// Returns a full store and the number of keys written to it. The store has a single shard (lock stripe),
-/// which contains many LRU lists. Key `n` was written `n` milliseconds after [`NOW`].
+/// Returns a full store and the number of keys written to it. The store has a single shard (lock
+/// stripe), which contains many LRU lists. Key `n` was written `n` milliseconds after [`NOW`].
 fn full() -> (Store, usize) {
     let store = Store::new(config(4 << 20, 4 << 20));
     (0..30_000).for_each(|number| put_at(&store, number, &entry(1, 100), NOW + number as u64));
@@ -177,8 +178,8 @@ fn transferred_entries_are_evicted_by_the_time_of_their_last_use() {
     };
     send(100_000, NOW);
     assert!(dropped(&store).contains(&(key(100_000), written as u64)));
-    // Transfer 40,000 entries, about twice the store's capacity: 1,000 that were used recently, then 39,000
-    // that were not.
+    // Transfer 40,000 entries, about twice the store's capacity: 1,000 that were used recently,
+    // then 39,000 that were not.
     (100_000..101_000).for_each(|number| send(number, NOW + 28_000));
     (101_000..140_000).for_each(|number| send(number, NOW + 20_000 + number as u64 % 1000));
     assert!(holds(&store, 22_000..written) && holds(&store, 100_000..101_000));

@@ -1,8 +1,10 @@
-//! Flushes, and the listing and removal of a slot's entries. `properties.rs` checks which entries a flush hides.
+//! Flushes, and the listing and removal of a slot's entries. `properties.rs` checks which entries a
+//! flush hides.
 
 use super::*;
 
-/// Returns a store with one shard and 20,000 entries of version 1. Half of them share a slot, which is also returned.
+/// Returns a store with one shard and 20,000 entries of version 1. Half of them share a slot, which
+/// is also returned.
 fn with_large_slot() -> (Store, Slot) {
     let store = Store::new(config(64 << 20, 64 << 20));
     for key in (0..10_000).flat_map(|number| [key(number), tagged(number)]) {

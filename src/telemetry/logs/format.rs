@@ -9,8 +9,8 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// Formats log lines without going through `tracing`. Two kinds of lines need this: panic messages, because
-/// `tracing` itself may have panicked, and lines that bypass the log filter.
+/// Formats log lines without going through `tracing`. Two kinds of lines need this: panic messages,
+/// because `tracing` itself may have panicked, and lines that bypass the log filter.
 #[derive(Clone, Debug)]
 pub(super) enum LineFormatter {
     Text,

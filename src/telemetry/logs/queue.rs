@@ -1,8 +1,8 @@
 //! The bounded log queue and its writer thread.
 //!
-//! Callers copy a line into the queue and return immediately. If the queue is full or a write fails, the line
-//! is dropped. The number of dropped lines is logged once writing succeeds again. Invariant: only the writer
-//! thread blocks on I/O.
+//! Callers copy a line into the queue and return immediately. If the queue is full or a write
+//! fails, the line is dropped. The number of dropped lines is logged once writing succeeds again.
+//! Invariant: only the writer thread blocks on I/O.
 //!
 //! The `tracing-appender` crate is not used, for three reasons:
 //!
@@ -20,28 +20,29 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::Counter;
 
-/// The maximum number of queued lines and bytes for each [`LogClass`]. The writer thread holds one more batch
-/// while it writes, so memory use can reach twice these limits.
+/// The maximum number of queued lines and bytes for each [`LogClass`]. The writer thread holds one
+/// more batch while it writes, so memory use can reach twice these limits.
 const LINES_MAX: usize = 16384;
 const BYTES_MAX: usize = 2 << 20;
-/// Maximum size of a single write. Each write contains only whole lines. Pipe writes up to this size are
-/// atomic (`PIPE_BUF` on Linux), so lines from processes that share a pipe do not interleave.
+/// Maximum size of a single write. Each write contains only whole lines. Pipe writes up to this
+/// size are atomic (`PIPE_BUF` on Linux), so lines from processes that share a pipe do not
+/// interleave.
 const WRITE_BYTES: usize = 4096;
 /// The buffer capacity that the queue keeps when it is empty, in bytes.
 const IDLE_BYTES: usize = 64 << 10;
 /// How often the writer thread retries after a failed write, if no new lines arrive.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay before retrying a write that failed with `WouldBlock`. That error can occur if another process has
-/// put stderr in non-blocking mode.
+/// Delay before retrying a write that failed with `WouldBlock`. That error can occur if another
+/// process has put stderr in non-blocking mode.
 const WOULD_BLOCK_DELAY: Duration = Duration::from_millis(10);
-/// How long the writer thread sleeps after writing access log lines, so that the next batch is larger.
-/// Batching halves the cost per line. Even at a million requests per second, only 2,000 lines arrive during
-/// the sleep, far fewer than `LINES_MAX`.
+/// How long the writer thread sleeps after writing access log lines, so that the next batch is
+/// larger. Batching halves the cost per line. Even at a million requests per second, only 2,000
+/// lines arrive during the sleep, far fewer than `LINES_MAX`.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 const QUEUE_FULL: &str = "log queue full: lines were logged faster than they could be written";
 
-/// The category of a log line. Each category has its own quota in the queue, so a flood of access log lines
-/// cannot displace other messages.
+/// The category of a log line. Each category has its own quota in the queue, so a flood of access
+/// log lines cannot displace other messages.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LogClass {
     /// All messages other than access log lines.
@@ -82,8 +83,8 @@ struct Batch {
 }
 
 impl Queue {
-    /// Starts the thread that drains the queue to `out`. `format_drop_notice` builds the warning that is
-    /// logged after lines have been dropped.
+    /// Starts the thread that drains the queue to `out`. `format_drop_notice` builds the warning
+    /// that is logged after lines have been dropped.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
@@ -134,10 +135,11 @@ impl Queue {
         }
     }
 
-    /// Waits for queued lines and returns them as a batch. Reuses the buffer of the previous batch, `done`.
+    /// Waits for queued lines and returns them as a batch. Reuses the buffer of the previous batch,
+    /// `done`.
     ///
-    /// If a warning about dropped lines is pending, this waits at most `RETRY_INTERVAL` and may return an
-    /// empty batch. The writer can then retry the warning even if no new lines arrive.
+    /// If a warning about dropped lines is pending, this waits at most `RETRY_INTERVAL` and may
+    /// return an empty batch. The writer can then retry the warning even if no new lines arrive.
     fn take(&self, mut done: Batch) -> Batch {
         done.clear();
         let mut state = self.state.lock();
@@ -249,8 +251,8 @@ impl<W: Write, T: Fn(u64, &str) -> String> Writer<W, T> {
                 .write((self.format_drop_notice)(lost.lines, &lost.reason).as_bytes())
                 .is_err()
         {
-            // The warning could not be written. Restore the count of dropped lines, so that they are reported
-            // later.
+            // The warning could not be written. Restore the count of dropped lines, so that they
+            // are reported later.
             let mut state = self.queue.state.lock();
             state.lost.add(lost.lines, lost.reason);
         }
@@ -277,8 +279,8 @@ impl<W: Write, T: Fn(u64, &str) -> String> Writer<W, T> {
         written.map_err(|error| (lines[count..].iter().filter(is_newline).count(), error))
     }
 
-    /// Tries to write all of `bytes`. Returns the number of bytes written, along with the error if a write
-    /// failed.
+    /// Tries to write all of `bytes`. Returns the number of bytes written, along with the error if
+    /// a write failed.
     fn write_bytes(&mut self, bytes: &[u8]) -> (usize, io::Result<()>) {
         let mut count = 0;
         while count < bytes.len() {

@@ -89,8 +89,8 @@ impl Browser {
         response["value"].take()
     }
 
-    /// Sends one request to the WebDriver server. The server keeps the connection open, so reading stops at
-    /// the end of the response body rather than at EOF.
+    /// Sends one request to the WebDriver server. The server keeps the connection open, so reading
+    /// stops at the end of the response body rather than at EOF.
     fn exchange(&self, method: &str, path: &str, body: &str) -> io::Result<Response> {
         let mut stream = http::connect(self.address)?;
         let body = if method == "GET" { "" } else { body };
@@ -168,7 +168,8 @@ impl Browser {
         );
     }
 
-    /// Presses keys in sequence, like a keyboard-only user. `\u{e004}` is Tab and `\u{e007}` is Enter.
+    /// Presses keys in sequence, like a keyboard-only user. `\u{e004}` is Tab and `\u{e007}` is
+    /// Enter.
     pub(crate) fn press(&self, keys: &str) {
         let press = |key: char| {
             [
@@ -215,8 +216,8 @@ impl Browser {
         println!("{}", path.display());
     }
 
-    /// Returns the messages logged to the browser console since the last call. Connection errors are filtered
-    /// out, because they are expected while a node is down.
+    /// Returns the messages logged to the browser console since the last call. Connection errors
+    /// are filtered out, because they are expected while a node is down.
     pub(crate) fn console_errors(&self) -> Vec<String> {
         let log = self.command("POST", "/se/log", &json!({"type": "browser"}));
         let messages = log
@@ -252,8 +253,8 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // End the WebDriver session to close the browser, which would otherwise outlive the driver process.
-        // Ignore errors, because the test may have failed before a session was created.
+        // End the WebDriver session to close the browser, which would otherwise outlive the driver
+        // process. Ignore errors, because the test may have failed before a session was created.
         let _ = self.exchange("DELETE", &self.session, "{}");
         // Ignore the error: `kill` fails only if the driver has already exited.
         let _ = self.driver.kill();

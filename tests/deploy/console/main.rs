@@ -1,6 +1,6 @@
-//! Tests the console in a real browser: the cluster overview, node failures, and key operations. Run with
-//! `make test-console`, which requires the Debian packages `chromium` and `chromium-driver`. Screenshots of
-//! each step are saved in `target/tmp/console`.
+//! Tests the console in a real browser: the cluster overview, node failures, and key operations.
+//! Run with `make test-console`, which requires the Debian packages `chromium` and
+//! `chromium-driver`. Screenshots of each step are saved in `target/tmp/console`.
 
 mod browser;
 
@@ -265,7 +265,8 @@ fn console_does_not_send_the_key_to_another_process_on_the_port() {
     );
     page.press(&format!("{}\u{e007}", key.trim()));
     page.wait_for("#health", "The node is healthy");
-    // Any later request can be in flight when the node dies. The browser then repeats it on a new connection.
+    // Any later request can be in flight when the node dies. The browser then repeats it on a new
+    // connection.
     assert_eq!(
         page.run("return credentials")
             .to_string()

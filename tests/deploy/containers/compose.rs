@@ -13,7 +13,8 @@ use crate::{DEBIAN, IMAGE, NODES, Report, docker, http, output};
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/compose.yaml");
 const PROJECT: &str = "shoal-test";
-/// The open file limit for the containers: enough for a node, and low enough for restricted test hosts.
+/// The open file limit for the containers: enough for a node, and low enough for restricted test
+/// hosts.
 const OPEN_FILES: &str = "OPEN_FILES=10000";
 /// The grace period for `docker stop`, in seconds. It matches the value in the Compose file.
 const GRACE: &str = "25";
@@ -73,8 +74,8 @@ impl Compose {
         );
     }
 
-    /// Scales the cluster to `nodes` nodes and waits until it is healthy. Existing containers are not
-    /// recreated.
+    /// Scales the cluster to `nodes` nodes and waits until it is healthy. Existing containers are
+    /// not recreated.
     pub(crate) fn scale(&self, nodes: usize) {
         self.call(&[
             "up",
@@ -133,8 +134,8 @@ impl Compose {
             .collect()
     }
 
-    /// Waits until every node sees `nodes` healthy members and has no under-replicated slots. Uses only HTTP
-    /// endpoints that exist in every shoal release.
+    /// Waits until every node sees `nodes` healthy members and has no under-replicated slots. Uses
+    /// only HTTP endpoints that exist in every shoal release.
     pub(crate) fn wait_until_healthy(&self, nodes: usize) {
         let is_node_healthy = |node: &SocketAddr| is_healthy(*node, nodes);
         let converged = poll(WAIT_TIMEOUT, || {
@@ -220,8 +221,8 @@ pub(crate) fn is_healthy(node: SocketAddr, nodes: usize) -> bool {
         && metrics["migration_stats"]["under_replicated_slots"] == 0
 }
 
-/// A test step: its name, the number of nodes that receive client requests, and an action. The action scales
-/// the cluster or injects a fault into the container whose ID it is given.
+/// A test step: its name, the number of nodes that receive client requests, and an action. The
+/// action scales the cluster or injects a fault into the container whose ID it is given.
 type Step = (&'static str, usize, fn(&Compose, &str));
 
 const STEPS: &[Step] = &[
@@ -250,8 +251,8 @@ const STEPS: &[Step] = &[
         |compose, last| {
             let before = address(last);
             docker(&["rm", "--force", last]);
-            // Start a placeholder container that takes the freed IP address, so that the recreated node gets a
-            // different one.
+            // Start a placeholder container that takes the freed IP address, so that the recreated
+            // node gets a different one.
             let network = compose.network();
             let wait = ["wait", "--timeout", "1h"];
             let other = docker(
@@ -336,7 +337,8 @@ fn container_faults_cause_no_failed_requests_or_data_loss() {
             compose.addresses()
         });
     }
-    // Lower the memory limit of a running container, and check that `shoal doctor` reports the new limit.
+    // Lower the memory limit of a running container, and check that `shoal doctor` reports the new
+    // limit.
     let (_, limited) = compose
         .containers()
         .pop_first()

@@ -8,12 +8,12 @@ use shoal_kit::process::{WAIT_TIMEOUT, poll};
 use crate::compose::{address, is_healthy};
 use crate::{DEBIAN, NODES, Report, docker, http, output, try_docker};
 
-/// The machine images: Debian 12 (systemd 252) and Debian 13 (systemd 257). The newer systemd supports
-/// `Type=notify-reload`.
+/// The machine images: Debian 12 (systemd 252) and Debian 13 (systemd 257). The newer systemd
+/// supports `Type=notify-reload`.
 const IMAGES: [&str; 2] = [DEBIAN, "shoal-debian:trixie"];
 const NETWORK: &str = "shoal-machines";
-/// The `docker run` options for running systemd in a container. They let systemd mount file systems and see
-/// all processes. `INIT` also makes `/` a shared mount, which systemd requires.
+/// The `docker run` options for running systemd in a container. They let systemd mount file systems
+/// and see all processes. `INIT` also makes `/` a shared mount, which systemd requires.
 const DOCKER_OPTIONS: &[&str] = &[
     "--cap-add=SYS_ADMIN",
     "--cap-add=SYS_PTRACE",

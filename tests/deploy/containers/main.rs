@@ -1,7 +1,7 @@
 //! End-to-end tests for the files in `deploy/`. Run with `make test-deploy`.
 //!
-//! Each test step disrupts one node or scales the cluster, while clients keep sending requests to the other
-//! nodes. A step fails if a value is lost or a request fails.
+//! Each test step disrupts one node or scales the cluster, while clients keep sending requests to
+//! the other nodes. A step fails if a value is lost or a request fails.
 
 mod compose;
 mod machine;
@@ -20,8 +20,8 @@ const IMAGE: &str = "shoal-cache";
 /// A Debian 12 image, which provides the tools that the shoal image does not include.
 const DEBIAN: &str = "shoal-debian:bookworm";
 const NODES: usize = 3;
-/// The number of values written before the first test step. They are read back after each step to detect data
-/// loss.
+/// The number of values written before the first test step. They are read back after each step to
+/// detect data loss.
 const PRELOADED: usize = 2000;
 /// The number of keys that the load generator uses.
 const KEYS: usize = 300;
@@ -108,8 +108,8 @@ impl Report {
         Report(Vec::new())
     }
 
-    /// Runs `action` while sending client requests to the nodes in `loaded`, then prints the error counts and
-    /// latency. `action` must return the addresses of the nodes that exist afterward.
+    /// Runs `action` while sending client requests to the nodes in `loaded`, then prints the error
+    /// counts and latency. `action` must return the addresses of the nodes that exist afterward.
     fn step(
         &mut self,
         name: &str,

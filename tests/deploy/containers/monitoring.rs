@@ -11,8 +11,8 @@ use shoal_kit::process::poll;
 use crate::compose::{Compose, address};
 use crate::{IMAGE, KEYS, NODES, PER_SECOND, docker, http, output};
 
-/// The name of a test image that contains Debian's Prometheus binary. It starts Prometheus with the same
-/// arguments as the official image does.
+/// The name of a test image that contains Debian's Prometheus binary. It starts Prometheus with the
+/// same arguments as the official image does.
 const PROMETHEUS_IMAGE: &str = "shoal-test-prometheus";
 const MAKE_IMAGE: &str = r#"
 root=$(mktemp -d) && trap 'rm -rf "$root"' EXIT && binary=$(command -v prometheus) &&
@@ -20,14 +20,15 @@ mkdir -m 777 "$root/prometheus" && cp --parents --dereference "$binary" $(ldd "$
 tar --create --directory "$root" . | docker import --change 'USER 65534' --change 'WORKDIR /prometheus' --change \
   "ENTRYPOINT [\"$binary\", \"--config.file=/etc/prometheus/prometheus.yml\", \"--storage.tsdb.path=/prometheus\"]" - "$0"
 "#;
-/// How long to wait for an alert to fire. This covers the rule's `for` duration, a few scrapes, and one rule
-/// evaluation.
+/// How long to wait for an alert to fire. This covers the rule's `for` duration, a few scrapes, and
+/// one rule evaluation.
 const ALERT_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Prometheus(SocketAddr);
 
 impl Prometheus {
-    /// Calls the Prometheus API and returns the `data` field. Uses HTTP/1.0 to avoid a chunked response.
+    /// Calls the Prometheus API and returns the `data` field. Uses HTTP/1.0 to avoid a chunked
+    /// response.
     fn get(&self, path: &str) -> Value {
         let request = format!("GET /api/v1/{path} HTTP/1.0\r\n\r\n");
         let response =

@@ -1,5 +1,5 @@
-//! Renders the Helm chart with various values, validates the objects against the API server, and checks their
-//! contents.
+//! Renders the Helm chart with various values, validates the objects against the API server, and
+//! checks their contents.
 
 use serde_json::{Value, json};
 use shoal_kit::process::run;
@@ -8,7 +8,8 @@ use crate::clients::Redis;
 use crate::guide::readme_yaml;
 use crate::namespace::{Namespace, ROOT, SMALL};
 
-/// The objects rendered from the chart, after the API server has validated them and filled in defaults.
+/// The objects rendered from the chart, after the API server has validated them and filled in
+/// defaults.
 struct Rendered(Vec<Value>);
 
 impl Rendered {
@@ -108,8 +109,9 @@ fn the_longest_release_names_give_valid_and_distinct_names() {
             .expect("StatefulSet should have a name")
             .to_string()
     });
-    // Kubernetes appends 11 characters to the StatefulSet name to form the `controller-revision-hash` label,
-    // which is limited to 63 characters. A dry run does not check this limit, so check it here.
+    // Kubernetes appends 11 characters to the StatefulSet name to form the
+    // `controller-revision-hash` label, which is limited to 63 characters. A dry run does not check
+    // this limit, so check it here.
     assert!(
         first.len() + 11 <= 63 && first != second,
         "{first}, {second}"

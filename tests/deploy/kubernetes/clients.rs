@@ -1,9 +1,10 @@
-//! Redis and HTTP clients that send requests to a Kubernetes Service at a steady rate and validate every
-//! response.
+//! Redis and HTTP clients that send requests to a Kubernetes Service at a steady rate and validate
+//! every response.
 //!
-//! Each client uses its own keys and counter and sends one request at a time, so it can compute the expected
-//! response. Requests are never retried. If a write is rejected, reads must not return its value. If a
-//! write's outcome is unknown, as after a timeout, reads may return the old or the new value.
+//! Each client uses its own keys and counter and sends one request at a time, so it can compute the
+//! expected response. Requests are never retried. If a write is rejected, reads must not return its
+//! value. If a write's outcome is unknown, as after a timeout, reads may return the old or the new
+//! value.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -17,15 +18,16 @@ use shoal_kit::http;
 use shoal_kit::node::key_path;
 use tokio::runtime::Runtime;
 
-/// The client timeout. It is longer than a node's `--request-timeout`, so that the node's own error arrives
-/// first.
+/// The client timeout. It is longer than a node's `--request-timeout`, so that the node's own error
+/// arrives first.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay between a client's requests. Four clients send about 100 requests per second in total.
 const PAUSE: Duration = Duration::from_millis(35);
 /// Number of keys that each client overwrites in rotation.
 const KEYS: usize = 25;
-/// The number of requests that a client sends on a short-lived connection before it reconnects. Short-lived
-/// connections test the Service's routing, while long-lived connections test pod shutdown.
+/// The number of requests that a client sends on a short-lived connection before it reconnects.
+/// Short-lived connections test the Service's routing, while long-lived connections test pod
+/// shutdown.
 const SHORT_LIVED: usize = 5;
 
 /// The reason a request failed.
@@ -33,9 +35,11 @@ const SHORT_LIVED: usize = 5;
 pub(crate) enum Error {
     /// The node closed an established connection. The request may have been applied.
     Closed,
-    /// The connection attempt failed, or the error response indicates that the request was not applied.
+    /// The connection attempt failed, or the error response indicates that the request was not
+    /// applied.
     Refused(String),
-    /// The request timed out, or the error response indicates that the request may have been applied.
+    /// The request timed out, or the error response indicates that the request may have been
+    /// applied.
     Ambiguous(String),
     /// The response was wrong: for example, a missing value, a stale value or an incorrect counter.
     Incorrect(String),
@@ -75,8 +79,8 @@ impl Redis {
         Ok(redis)
     }
 
-    /// Sends a command such as `GET key`, and returns the reply as a list of strings. Nested arrays are
-    /// flattened, and nil becomes `None`.
+    /// Sends a command such as `GET key`, and returns the reply as a list of strings. Nested arrays
+    /// are flattened, and nil becomes `None`.
     pub(crate) fn call(&mut self, command: &str) -> Result<Vec<Option<String>>, Error> {
         let words: Vec<_> = command
             .split(' ')
@@ -231,8 +235,8 @@ fn number(text: &str) -> Result<u64, Error> {
         .map_err(|_| Error::Incorrect(format!("not a number: {text}")))
 }
 
-/// A handle to four running clients, one for each combination of protocol (Redis or HTTP) and connection
-/// lifetime (long or short).
+/// A handle to four running clients, one for each combination of protocol (Redis or HTTP) and
+/// connection lifetime (long or short).
 pub(crate) struct Clients {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
@@ -244,8 +248,8 @@ struct Shared {
     password: String,
     stop: AtomicBool,
     tally: Mutex<Tally>,
-    /// The keys that were written once, with the value 1, and are never overwritten. `audit` reads them to
-    /// detect data loss.
+    /// The keys that were written once, with the value 1, and are never overwritten. `audit` reads
+    /// them to detect data loss.
     write_once_keys: Mutex<Vec<String>>,
 }
 
@@ -300,8 +304,8 @@ impl Clients {
         std::mem::take(&mut self.shared.tally.lock())
     }
 
-    /// Reads back every key in `write_once_keys`. Returns the number of keys checked and the names of the
-    /// lost keys.
+    /// Reads back every key in `write_once_keys`. Returns the number of keys checked and the names
+    /// of the lost keys.
     pub(crate) fn audit(&self) -> (usize, Vec<String>) {
         let write_once_keys = self.shared.write_once_keys.lock().clone();
         let mut redis = Redis::connect(self.shared.redis, &self.shared.password)
@@ -326,7 +330,8 @@ impl Drop for Clients {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
-            // Ignore the result, because `Clients::take` already checks for panicked client threads.
+            // Ignore the result, because `Clients::take` already checks for panicked client
+            // threads.
             let _ = thread.join();
         }
     }
@@ -379,8 +384,8 @@ impl Client {
         let round = turn / 4;
         match turn % 4 {
             0 => self.write(connection, round % KEYS, round as u64),
-            // Read every 7th key, wrapping around, to check both recent and old writes. 7 is coprime to
-            // `KEYS`, so every key is eventually read.
+            // Read every 7th key, wrapping around, to check both recent and old writes. 7 is
+            // coprime to `KEYS`, so every key is eventually read.
             1 => self.read(connection, round * 7 % KEYS),
             2 => self.increment(connection),
             _ => {
@@ -427,7 +432,8 @@ impl Client {
                 u64::from(matches!(error, Error::Closed | Error::Ambiguous(_)));
         })?;
         let before = std::mem::replace(&mut self.count, count);
-        // The counter must have grown by 1, plus at most 1 for each increment whose outcome is unknown.
+        // The counter must have grown by 1, plus at most 1 for each increment whose outcome is
+        // unknown.
         let ambiguous = std::mem::take(&mut self.ambiguous_increments);
         if (before + 1..=before + 1 + ambiguous).contains(&count) {
             return Ok(());

@@ -1,5 +1,5 @@
-//! Checks that the documented Kubernetes commands work as written. The commands come from `docs/deploy.md`
-//! and from the Helm chart's README and install notes.
+//! Checks that the documented Kubernetes commands work as written. The commands come from
+//! `docs/deploy.md` and from the Helm chart's README and install notes.
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use crate::namespace::{Namespace, SMALL};
 
 const README: &str = include_str!("../../../deploy/helm/shoal/README.md");
 
-/// How long to wait for an updated Secret to reach a node. The commands in `docs/deploy.md` annotate the pods
-/// to make the kubelet deliver it immediately. Delivery otherwise takes a minute or more, so this timeout
-/// catches a missing annotation.
+/// How long to wait for an updated Secret to reach a node. The commands in `docs/deploy.md`
+/// annotate the pods to make the kubelet deliver it immediately. Delivery otherwise takes a minute
+/// or more, so this timeout catches a missing annotation.
 const KEY_DELIVERY: Duration = Duration::from_secs(45);
 
-/// The shell code blocks in the "Kubernetes" section of `docs/deploy.md`. This struct must hold every
-/// block, or the tests that use it will fail.
+/// The shell code blocks in the "Kubernetes" section of `docs/deploy.md`. This struct must hold
+/// every block, or the tests that use it will fail.
 struct Guide {
     install: &'static str,
     upgrade: &'static str,
@@ -196,8 +196,8 @@ fn revoke_and_roll_back(name: &str, mode: &str) {
         "the new key is not accepted"
     );
 
-    // Create Helm revision 2 while the API key is still valid. The test then revokes the key, and checks that
-    // rolling back to revision 2 or revision 1 does not restore it.
+    // Create Helm revision 2 while the API key is still valid. The test then revokes the key, and
+    // checks that rolling back to revision 2 or revision 1 does not restore it.
     namespace.run(&format!(
         "helm upgrade shoal deploy/helm/shoal --reuse-values --set settings.log=warn {mode}"
     ));

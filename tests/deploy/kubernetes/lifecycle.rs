@@ -1,5 +1,5 @@
-//! Tests the lifecycle of one Helm release, from install to reinstall, while clients validate every response
-//! from the Service.
+//! Tests the lifecycle of one Helm release, from install to reinstall, while clients validate every
+//! response from the Service.
 
 use std::time::{Duration, Instant};
 
@@ -10,8 +10,8 @@ use crate::namespace::Namespace;
 
 const INSTALL: &str = "helm install shoal deploy/helm/shoal --wait";
 const UPGRADE: &str = "helm upgrade shoal deploy/helm/shoal --reuse-values --wait";
-/// The number of client requests to wait for after each step. This is enough for every client to check its
-/// counter and to open new connections.
+/// The number of client requests to wait for after each step. This is enough for every client to
+/// check its counter and to open new connections.
 const REQUESTS_AFTER: usize = 100;
 
 #[test]
@@ -60,13 +60,13 @@ fn release_lifecycle_loses_no_key_and_duplicates_no_increment() {
         "helm uninstall shoal --wait; kubectl wait --for delete pod/shoal-{0,1,2} --timeout 1m",
     );
     namespace.run(INSTALL);
-    // Check that the old password still works after the reinstall. The new clients also verify that the cache
-    // is empty: they report any leftover key or counter as an error.
+    // Check that the old password still works after the reinstall. The new clients also verify that
+    // the cache is empty: they report any leftover key or counter as an error.
     Release::new(&namespace, &password).planned("uninstall and install", 3, "true");
 }
 
-/// Sends SIGKILL to a node's process, like the OOM killer. The kubelet restarts the container in the same
-/// pod.
+/// Sends SIGKILL to a node's process, like the OOM killer. The kubelet restarts the container in
+/// the same pod.
 const KILL: &str = "
     container=$(kubectl get pod shoal-2 --output jsonpath={.status.containerStatuses[0].containerID})
     ctr tasks kill --signal SIGKILL ${container#containerd://}
@@ -88,8 +88,8 @@ impl Release<'_> {
         Release { namespace, clients }
     }
 
-    /// Runs a planned maintenance step, such as an upgrade. Clients may see closed connections during the
-    /// step, but no other errors.
+    /// Runs a planned maintenance step, such as an upgrade. Clients may see closed connections
+    /// during the step, but no other errors.
     #[track_caller]
     fn planned(&self, name: &str, replicas: usize, script: &str) {
         self.step(name, replicas, script, |error| {

@@ -1,10 +1,11 @@
 //! Checks that pods form a single cluster when they start together, despite stale DNS results.
 //!
-//! DNS results are cached for 30 s, so they are stale in two cases. Just after `helm install`, lookups can
-//! miss some pods. Just after all pods are deleted, lookups still return the old pods' addresses.
+//! DNS results are cached for 30 s, so they are stale in two cases. Just after `helm install`,
+//! lookups can miss some pods. Just after all pods are deleted, lookups still return the old pods'
+//! addresses.
 //!
-//! The `ROUNDS` environment variable sets the number of Helm releases to test, and `HELM_FLAGS` adds flags to
-//! `helm install`. To verify that the tests detect a split cluster, set
+//! The `ROUNDS` environment variable sets the number of Helm releases to test, and `HELM_FLAGS`
+//! adds flags to `helm install`. To verify that the tests detect a split cluster, set
 //! `HELM_FLAGS="--set settings.quorum=0,settings.join-timeout=5s"` and check that they fail.
 
 use std::net::SocketAddr;
@@ -17,11 +18,12 @@ use crate::namespace::{Namespace, SMALL};
 
 /// The number of Helm releases that are tested concurrently.
 const CONCURRENT: usize = 5;
-/// Number of connections that contend for each lock. The Service distributes them across the ready pods.
+/// Number of connections that contend for each lock. The Service distributes them across the ready
+/// pods.
 const CONTENDERS: usize = 6;
 const PAUSE: Duration = Duration::from_millis(200);
-/// The number of locks that the cluster must grant after it has formed. Without this minimum, a cluster that
-/// grants no locks at all would pass the test.
+/// The number of locks that the cluster must grant after it has formed. Without this minimum, a
+/// cluster that grants no locks at all would pass the test.
 const GRANTS_AFTER: usize = 5;
 
 #[test]
@@ -42,8 +44,8 @@ fn three_pods_that_start_together_grant_no_lock_twice() {
     });
 }
 
-/// With two pods, the chart does not set `--quorum`. Instead, it sets a `--join-timeout` that outlasts the
-/// DNS cache, so that the pods find each other before either starts its own cluster.
+/// With two pods, the chart does not set `--quorum`. Instead, it sets a `--join-timeout` that
+/// outlasts the DNS cache, so that the pods find each other before either starts its own cluster.
 #[test]
 fn two_pods_that_start_together_grant_no_lock_twice() {
     round("locks-pair", 2);
@@ -81,8 +83,8 @@ fn round(name: &str, replicas: usize) {
     );
 }
 
-/// Runs `event` while several clients compete for one lock after another. The clients continue briefly after
-/// `event` returns. Returns the number of times each lock was granted.
+/// Runs `event` while several clients compete for one lock after another. The clients continue
+/// briefly after `event` returns. Returns the number of times each lock was granted.
 fn contend_during(
     service: SocketAddr,
     password: &str,
@@ -113,10 +115,12 @@ fn contend_during(
     grants
 }
 
-/// Tries to acquire `lock` over several connections and returns the number of attempts that succeeded.
+/// Tries to acquire `lock` over several connections and returns the number of attempts that
+/// succeeded.
 ///
-/// A restarted cluster has lost its locks and may legitimately grant `lock` again. To avoid counting that
-/// grant, all connections are opened before the first attempt, so that a restart breaks them.
+/// A restarted cluster has lost its locks and may legitimately grant `lock` again. To avoid
+/// counting that grant, all connections are opened before the first attempt, so that a restart
+/// breaks them.
 fn contend(service: SocketAddr, password: &str, lock: &str) -> usize {
     let mut connections: Vec<_> = (0..CONTENDERS)
         .map_while(|_| Redis::connect(service, password).ok())

@@ -1,7 +1,7 @@
 //! A temporary Kubernetes namespace, with helpers that run shell commands in it.
 //!
-//! The namespace is deleted when its handle is dropped. If the test failed, the status and logs of the pods
-//! are printed first.
+//! The namespace is deleted when its handle is dropped. If the test failed, the status and logs of
+//! the pods are printed first.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -13,7 +13,8 @@ use std::time::Duration;
 use shoal_kit::process::poll;
 
 pub(crate) const ROOT: &str = env!("CARGO_MANIFEST_DIR");
-/// Helm flags that lower the pods' resource requests, so that many releases fit on one Kubernetes node.
+/// Helm flags that lower the pods' resource requests, so that many releases fit on one Kubernetes
+/// node.
 pub(crate) const SMALL: &str = "--set resources.requests.cpu=10m,resources.requests.memory=32Mi";
 
 pub(crate) struct Namespace {
@@ -114,7 +115,8 @@ impl Namespace {
         listed.split_whitespace().map(str::to_string).collect()
     }
 
-    /// Waits until `replicas` pods of the `shoal` release are ready and have formed a single cluster.
+    /// Waits until `replicas` pods of the `shoal` release are ready and have formed a single
+    /// cluster.
     #[track_caller]
     pub(crate) fn wait_for(&self, replicas: usize) {
         for pod in 0..replicas {
@@ -128,8 +130,8 @@ impl Namespace {
         ));
     }
 
-    /// Waits until a new Service is reachable. After a pod becomes ready, kube-proxy takes some time to start
-    /// routing traffic to it.
+    /// Waits until a new Service is reachable. After a pod becomes ready, kube-proxy takes some
+    /// time to start routing traffic to it.
     pub(crate) fn wait_for_service(&self) {
         let service = self.service(8001);
         let accepts = || TcpStream::connect_timeout(&service, Duration::from_secs(1)).is_ok();

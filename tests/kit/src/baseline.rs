@@ -27,15 +27,16 @@ impl Pair {
         }
     }
 
-    /// Starts a primary and a replica that use `allkeys-lru`. Each server gets half of `total_bytes` for its
-    /// entries.
+    /// Starts a primary and a replica that use `allkeys-lru`. Each server gets half of
+    /// `total_bytes` for its entries.
     pub fn with_memory(total_bytes: usize) -> Pair {
         let pair = Pair::start();
         for server in [&pair.primary, &pair.replica] {
             let mut client = server.client();
-            // Give Redis as much room for entries as shoal has. shoal's `--max-memory` counts only entries,
-            // but Redis' `maxmemory` also counts the memory of an empty server and the replication backlog.
-            // To compensate, add the empty server's memory to the limit, and shrink the backlog.
+            // Give Redis as much room for entries as shoal has. shoal's `--max-memory` counts only
+            // entries, but Redis' `maxmemory` also counts the memory of an empty server and the
+            // replication backlog. To compensate, add the empty server's memory to the limit, and
+            // shrink the backlog.
             let empty: usize = client
                 .info("used_memory")
                 .parse()
@@ -100,7 +101,8 @@ impl Server {
         Server::start_with("redis-server", &[])
     }
 
-    /// Starts a cluster of three primaries with one replica each. `program` is Redis' or Valkey's server.
+    /// Starts a cluster of three primaries with one replica each. `program` is Redis' or Valkey's
+    /// server.
     pub fn start_cluster(program: &str) -> [Server; 6] {
         let servers = [(); 6].map(|()| {
             let bus = unused_address().port().to_string();
@@ -182,7 +184,8 @@ impl Server {
         Client::connect(self.address)
     }
 
-    /// Returns the total CPU time used by the server and by the child processes that write its snapshots.
+    /// Returns the total CPU time used by the server and by the child processes that write its
+    /// snapshots.
     pub fn cpu_seconds(&self) -> f64 {
         let mut client = self.client();
         let seconds = |field| {

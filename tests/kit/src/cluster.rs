@@ -1,7 +1,7 @@
 //! A test cluster of node processes, with helpers to kill, pause and restart them.
 //!
-//! Nodes are numbered from 1, and node 1 has the ID `n1`. A node keeps its number after it is killed or
-//! leaves the cluster.
+//! Nodes are numbered from 1, and node 1 has the ID `n1`. A node keeps its number after it is
+//! killed or leaves the cluster.
 
 use std::net::SocketAddr;
 use std::process::ExitStatus;
@@ -80,7 +80,8 @@ impl Cluster {
         self.nodes.len()
     }
 
-    /// Replaces node `number`, which must have exited, with a node that the caller has already started.
+    /// Replaces node `number`, which must have exited, with a node that the caller has already
+    /// started.
     pub fn replace(&mut self, number: usize, node: Node) {
         self.nodes[number - 1] = node;
     }
@@ -177,24 +178,24 @@ impl Cluster {
         self.node(number).restart();
     }
 
-    /// Returns `true` if the cluster has converged. Every running node must be ready and use the same ring.
-    /// Its member list must contain exactly the running nodes, all marked healthy.
+    /// Returns `true` if the cluster has converged. Every running node must be ready and use the
+    /// same ring. Its member list must contain exactly the running nodes, all marked healthy.
     pub fn is_converged(&self) -> bool {
         let expected: Vec<(&str, &str)> =
             self.running().map(|node| (&*node.id, "healthy")).collect();
         self.agrees_on(&expected)
     }
 
-    /// Returns `true` if all running nodes are ready, use the same ring, and report `members` as their member
-    /// list. Each element of `members` is an `(ID, status)` pair.
+    /// Returns `true` if all running nodes are ready, use the same ring, and report `members` as
+    /// their member list. Each element of `members` is an `(ID, status)` pair.
     pub fn agrees_on(&self, members: &[(&str, &str)]) -> bool {
         let mut expected = members.to_vec();
         expected.sort_unstable();
         self.agrees(|view| view.statuses() == expected)
     }
 
-    /// Returns whether the running nodes form one ring and every entry is fully replicated. Dead members are
-    /// ignored.
+    /// Returns whether the running nodes form one ring and every entry is fully replicated. Dead
+    /// members are ignored.
     pub fn is_replicated(&self) -> bool {
         self.has_one_ring() && self.running().all(Node::is_ready)
     }
@@ -203,8 +204,8 @@ impl Cluster {
     pub fn has_one_ring(&self) -> bool {
         let mut running: Vec<&str> = self.running().map(|node| &*node.id).collect();
         running.sort_unstable();
-        // Also wait until no member is suspected of having failed. Such a member still owns its slots, but
-        // may be down.
+        // Also wait until no member is suspected of having failed. Such a member still owns its
+        // slots, but may be down.
         self.agrees(|view| view.healthy() == running && !view.has_suspect())
     }
 
@@ -222,8 +223,8 @@ impl Cluster {
         rings.windows(2).all(|two| two[0] == two[1])
     }
 
-    /// Waits for `condition` and returns the elapsed time. On timeout, panics with `description` and each
-    /// node's view of the cluster.
+    /// Waits for `condition` and returns the elapsed time. On timeout, panics with `description`
+    /// and each node's view of the cluster.
     #[track_caller]
     pub fn wait_until(
         &self,

@@ -1,4 +1,5 @@
-//! Per-test temporary directories for the files that nodes read, such as secrets, keys and certificates.
+//! Per-test temporary directories for the files that nodes read, such as secrets, keys and
+//! certificates.
 
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{ErrorKind, Write};
@@ -24,8 +25,8 @@ impl TempDir {
                 std::env::temp_dir().join(format!("shoal-test-{}-{number}", std::process::id()));
             match fs::create_dir(&path) {
                 Ok(()) => return Self(path),
-                // Retry with the next number. A test in another PID namespace can have the same process ID,
-                // and thus the same path.
+                // Retry with the next number. A test in another PID namespace can have the same
+                // process ID, and thus the same path.
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
                 Err(error) => panic!("{}: {error}", path.display()),
             }

@@ -1,6 +1,7 @@
 //! Helpers that fill a cluster to its memory limit, and fault scenarios for full clusters.
 //!
-//! The system tests run the scenarios with small stores, and `make bench NAME=full` runs them at production sizes.
+//! The system tests run the scenarios with small stores, and `make bench NAME=full` runs them at
+//! production sizes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,7 +16,8 @@ use crate::resp::{Client, PIPELINE_DEPTH, Reply};
 
 /// A generous timeout for repair under load. It is reached only if something is broken.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
-/// The minimum time that a node stays paused. This is long enough for the other nodes to declare it dead.
+/// The minimum time that a node stays paused. This is long enough for the other nodes to declare it
+/// dead.
 const PAUSE: Duration = Duration::from_secs(3);
 /// The number of concurrent connections that run the background workload (`Churn`).
 const CLIENTS: usize = 4;
@@ -24,7 +26,8 @@ const CHANGED_KEYS: usize = 300;
 /// The size of the values that [`fill`] writes.
 pub const FILLER_BYTES: usize = 1000;
 
-/// A background workload of deletes or expirations. The function returns the workload's nth command.
+/// A background workload of deletes or expirations. The function returns the workload's nth
+/// command.
 pub type Churn = fn(usize) -> String;
 
 pub const DELETES: Churn = |number| format!("DEL absent:{number}");
@@ -37,12 +40,13 @@ pub struct Outcome {
     pub changed: usize,
     /// The number of changed keys for which a node returned the old value.
     pub stale: usize,
-    /// The number of unchanged keys. None should be evicted, because the cluster has room for all of them.
+    /// The number of unchanged keys. None should be evicted, because the cluster has room for all
+    /// of them.
     pub live: usize,
     /// The number of unchanged keys that were missing on at least one node.
     pub lost: usize,
-    /// Throughput in commands per second. This measures the background workload (`Churn`) if the scenario has
-    /// one, and the scenario's own writes otherwise.
+    /// Throughput in commands per second. This measures the background workload (`Churn`) if the
+    /// scenario has one, and the scenario's own writes otherwise.
     pub per_second: f64,
 }
 
@@ -64,13 +68,14 @@ pub fn total(cluster: &Cluster, metric: &str) -> u64 {
     cluster.running().map(|node| node.metric(metric)).sum()
 }
 
-/// Returns how many values of `FILLER_BYTES` the cluster could hold with two replicas each. The result
-/// ignores per-entry overhead, so writing this many values causes evictions.
+/// Returns how many values of `FILLER_BYTES` the cluster could hold with two replicas each. The
+/// result ignores per-entry overhead, so writing this many values causes evictions.
 pub fn capacity(cluster: &Cluster) -> usize {
     total(cluster, "shoal_store_max_bytes") as usize / 2 / FILLER_BYTES
 }
 
-/// Returns the `SET` arguments that come after the key: a value of `FILLER_BYTES` bytes and a long TTL.
+/// Returns the `SET` arguments that come after the key: a value of `FILLER_BYTES` bytes and a long
+/// TTL.
 pub fn filler() -> String {
     format!("{} EX 3600", "v".repeat(FILLER_BYTES))
 }
@@ -101,8 +106,8 @@ pub fn wait_until_replicated(cluster: &Cluster) {
     cluster.wait_until_replicated(REPAIR_TIMEOUT);
 }
 
-/// Pauses node 3, deletes some keys, and overwrites others with short-lived values. Then sends at least
-/// `commands` commands from the background workload `churn`, and resumes node 3.
+/// Pauses node 3, deletes some keys, and overwrites others with short-lived values. Then sends at
+/// least `commands` commands from the background workload `churn`, and resumes node 3.
 pub fn delete_during_pause(cluster: &mut Cluster, churn: Churn, commands: usize) -> Outcome {
     let (changed, live) = (
         keys("changed", 0..CHANGED_KEYS),
@@ -151,8 +156,8 @@ pub fn evict_during_pause(cluster: &mut Cluster, expiries: usize) -> Outcome {
     }
 }
 
-/// Stores `count` keys, then calls `change` to add or remove a node. During the ring change, runs the
-/// background workload `churn` and deletes up to half of the keys.
+/// Stores `count` keys, then calls `change` to add or remove a node. During the ring change, runs
+/// the background workload `churn` and deletes up to half of the keys.
 ///
 /// `change` must not remove node 1. The cluster must have room for all the keys.
 pub fn delete_during_ring_change(
@@ -197,8 +202,8 @@ pub fn delete_during_ring_change(
     }
 }
 
-/// Sets a stop flag on drop, so that scoped threads exit after a panic. The scope would otherwise wait for
-/// them forever.
+/// Sets a stop flag on drop, so that scoped threads exit after a panic. The scope would otherwise
+/// wait for them forever.
 pub struct SetOnDrop<'a>(pub &'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
@@ -218,11 +223,11 @@ fn while_paused<T>(cluster: &mut Cluster, work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Sends the commands that `churn` generates as fast as the node accepts them. Returns the number of commands
-/// per second.
+/// Sends the commands that `churn` generates as fast as the node accepts them. Returns the number
+/// of commands per second.
 ///
-/// Uses `CLIENTS` connections. Before each pipeline, calls `proceed` with the connection and the next command
-/// number. That connection stops sending if `proceed` returns `false`.
+/// Uses `CLIENTS` connections. Before each pipeline, calls `proceed` with the connection and the
+/// next command number. That connection stops sending if `proceed` returns `false`.
 fn send_churn(
     address: SocketAddr,
     churn: Churn,
@@ -240,13 +245,14 @@ fn send_churn(
     next.into_inner() as f64 / started.elapsed().as_secs_f64()
 }
 
-/// Counts stale and lost keys. Reads the `changed` keys from every node repeatedly until the cluster is fully
-/// replicated, because a stale value may be visible only briefly. Then reads the unchanged (`live`) keys from
-/// every node.
+/// Counts stale and lost keys. Reads the `changed` keys from every node repeatedly until the
+/// cluster is fully replicated, because a stale value may be visible only briefly. Then reads the
+/// unchanged (`live`) keys from every node.
 fn observe(cluster: &Cluster, changed: &[String], live: &[String]) -> Outcome {
     let (mut stale, mut lost) = (BTreeSet::new(), BTreeSet::new());
     let read = |keys: &[String], wrong: Reply, found: &mut BTreeSet<String>| {
-        // Start with the last node, which has just resumed or joined and is the most likely to be stale.
+        // Start with the last node, which has just resumed or joined and is the most likely to be
+        // stale.
         for address in cluster.addresses().into_iter().rev() {
             let replies =
                 Client::connect(address).retrying(keys.iter().map(|key| format!("GET {key}")));

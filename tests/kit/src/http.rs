@@ -1,5 +1,5 @@
-//! A minimal HTTP client that does not retry or normalize requests. [`request`] blocks and opens a new
-//! connection for each call. [`Connection`] sends multiple requests over one connection.
+//! A minimal HTTP client that does not retry or normalize requests. [`request`] blocks and opens a
+//! new connection for each call. [`Connection`] sends multiple requests over one connection.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
@@ -54,8 +54,8 @@ impl Response {
         self.json()
     }
 
-    /// Asserts that this is a well-formed error response with the given status and code, and returns its
-    /// message.
+    /// Asserts that this is a well-formed error response with the given status and code, and
+    /// returns its message.
     #[track_caller]
     pub fn expect_error(&self, status: u16, code: &str) -> String {
         let body = self.expect(status);
@@ -123,8 +123,8 @@ fn encode_request(
 /// Sends raw bytes and reads the response until the server closes the connection.
 pub fn exchange(to: SocketAddr, bytes: &[u8]) -> io::Result<Response> {
     let mut stream = connect(to)?;
-    // The write can fail if the server rejects the request early and closes the connection. Read the response
-    // anyway, and report the write error only if there is no complete response.
+    // The write can fail if the server rejects the request early and closes the connection. Read
+    // the response anyway, and report the write error only if there is no complete response.
     let sent = stream.write_all(bytes);
     let mut response = Vec::new();
     let received = stream.read_to_end(&mut response);
@@ -155,15 +155,16 @@ pub fn parse(response: &[u8]) -> Option<Response> {
         .unwrap_or(response);
     let (mut parsed, end) = parse_head(response)?;
     parsed.body = response[end..].to_vec();
-    // Detect truncation by comparing the body length with `Content-Length`. Allow an empty body, because
-    // responses to HEAD have none.
+    // Detect truncation by comparing the body length with `Content-Length`. Allow an empty body,
+    // because responses to HEAD have none.
     let is_complete = parsed
         .length()
         .is_none_or(|length| parsed.body.len() == length || parsed.body.is_empty());
     is_complete.then_some(parsed)
 }
 
-/// Parses the status line and headers. Returns the response without its body, and the offset of the body.
+/// Parses the status line and headers. Returns the response without its body, and the offset of the
+/// body.
 fn parse_head(response: &[u8]) -> Option<(Response, usize)> {
     let end = response.windows(4).position(|four| four == b"\r\n\r\n")?;
     let head = std::str::from_utf8(&response[..end]).ok()?;

@@ -1,9 +1,10 @@
-//! A harness for tests and benchmarks that run nodes as real processes, with real sockets and signals.
+//! A harness for tests and benchmarks that run nodes as real processes, with real sockets and
+//! signals.
 //!
-//! [`cluster`] starts, kills, pauses and monitors nodes, and [`net`] puts each node in a separate network
-//! namespace. [`http`] is a strict HTTP client, and [`load`] generates continuous traffic. Helpers panic with
-//! a descriptive message instead of returning errors that a test would only unwrap. Tests declare the tools
-//! and privileges they require with [`needs`].
+//! [`cluster`] starts, kills, pauses and monitors nodes, and [`net`] puts each node in a separate
+//! network namespace. [`http`] is a strict HTTP client, and [`load`] generates continuous traffic.
+//! Helpers panic with a descriptive message instead of returning errors that a test would only
+//! unwrap. Tests declare the tools and privileges they require with [`needs`].
 
 #![allow(missing_docs, reason = "most test helpers are self-explanatory")]
 

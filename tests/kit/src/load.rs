@@ -1,11 +1,11 @@
 //! An open-loop load generator that detects stale reads.
 //!
-//! Requests are sent on a fixed schedule, even if earlier ones are still in flight, and latency is measured
-//! from the scheduled time. Each key holds a counter and has at most one write in flight. A read is stale if
-//! its result is less than the last value acknowledged before the read started.
+//! Requests are sent on a fixed schedule, even if earlier ones are still in flight, and latency is
+//! measured from the scheduled time. Each key holds a counter and has at most one write in flight.
+//! A read is stale if its result is less than the last value acknowledged before the read started.
 //!
-//! An unacknowledged write may take effect at any time. A read is therefore allowed to return that write's
-//! value, and a conditional write to the same key is allowed to fail.
+//! An unacknowledged write may take effect at any time. A read is therefore allowed to return that
+//! write's value, and a conditional write to the same key is allowed to fail.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::io;
@@ -27,8 +27,8 @@ use crate::node::{batch, key_path};
 
 /// The client timeout, which is longer than a node's request deadline.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// The maximum number of requests in flight. Further requests wait, and the wait counts toward their latency.
-/// `make bench NAME=failure` can reach this limit.
+/// The maximum number of requests in flight. Further requests wait, and the wait counts toward
+/// their latency. `make bench NAME=failure` can reach this limit.
 const IN_FLIGHT_MAX: usize = 400;
 const VALUE_BYTES: usize = 100;
 /// The number of operations per batch request.
@@ -53,7 +53,8 @@ pub enum Outcome {
     Success,
     Degraded,
     Failed(String),
-    /// A read returned stale data, or a conditional write was rejected because the node had stale data.
+    /// A read returned stale data, or a conditional write was rejected because the node had stale
+    /// data.
     Stale(String),
 }
 
@@ -106,8 +107,8 @@ struct Key {
 }
 
 impl Key {
-    /// Returns `true` if `found` is a valid result for a read. `least` is the newest value that had been
-    /// acknowledged when the read started.
+    /// Returns `true` if `found` is a valid result for a read. `least` is the newest value that had
+    /// been acknowledged when the read started.
     fn is_valid_read(&self, found: Option<u32>, least: u32) -> bool {
         found.is_some_and(|found| found >= least || self.in_doubt.contains(&found))
     }
@@ -196,11 +197,11 @@ pub struct Load {
 struct Shared {
     keys: Arc<Keys>,
     nodes: Mutex<Vec<SocketAddr>>,
-    /// The nodes that are partitioned from the rest of the cluster. Later reads are allowed to miss writes
-    /// that these nodes acknowledged.
+    /// The nodes that are partitioned from the rest of the cluster. Later reads are allowed to miss
+    /// writes that these nodes acknowledged.
     isolated: Mutex<HashSet<SocketAddr>>,
-    /// The idle connections to each node. They are reused in FIFO order so that none stays idle long enough
-    /// for the node to close it.
+    /// The idle connections to each node. They are reused in FIFO order so that none stays idle
+    /// long enough for the node to close it.
     idle: Mutex<HashMap<SocketAddr, VecDeque<Connection>>>,
     in_flight: Semaphore,
     samples: Mutex<Vec<Sample>>,
@@ -208,8 +209,8 @@ struct Shared {
 }
 
 impl Load {
-    /// Starts sending `per_second` requests per second, distributed round-robin across `nodes`. The requests
-    /// to each node cycle through `kinds`.
+    /// Starts sending `per_second` requests per second, distributed round-robin across `nodes`. The
+    /// requests to each node cycle through `kinds`.
     pub fn start(
         keys: &Arc<Keys>,
         nodes: &[SocketAddr],
@@ -245,8 +246,8 @@ impl Load {
         self.shared.idle.lock().clear();
     }
 
-    /// Marks `nodes` as partitioned from the rest of the cluster. Reads are allowed to miss any write that
-    /// these nodes acknowledge from now on.
+    /// Marks `nodes` as partitioned from the rest of the cluster. Reads are allowed to miss any
+    /// write that these nodes acknowledge from now on.
     pub fn isolate(&self, nodes: impl Iterator<Item = SocketAddr>) {
         self.shared.isolated.lock().extend(nodes);
     }
@@ -345,7 +346,8 @@ impl Shared {
         }
     }
 
-    /// Writes the next value to a key. The caller must have marked the key as having a write in flight.
+    /// Writes the next value to a key. The caller must have marked the key as having a write in
+    /// flight.
     async fn write(&self, node: SocketAddr, number: usize, kind: Kind) -> Outcome {
         let (new, etag) = {
             let key = &mut self.keys.known.lock()[number];

@@ -50,7 +50,8 @@ impl FromIterator<f64> for Measurements {
     }
 }
 
-/// Parses the value that follows `name` on the command line, or returns `default` if the flag is absent.
+/// Parses the value that follows `name` on the command line, or returns `default` if the flag is
+/// absent.
 pub fn flag<T: std::str::FromStr>(name: &str, default: T) -> T {
     let mut arguments = std::env::args()
         .skip_while(|argument| argument != name)

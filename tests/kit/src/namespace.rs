@@ -1,9 +1,9 @@
-//! Runs a test in a private network namespace that silently drops packets sent to closed ports. This
-//! simulates a container that has been removed.
+//! Runs a test in a private network namespace that silently drops packets sent to closed ports.
+//! This simulates a container that has been removed.
 //!
-//! On loopback, the kernel normally responds to such packets with a TCP reset or an ICMP error. To prevent
-//! this, the test re-executes itself in a namespace whose firewall rules drop those responses. The namespace
-//! has only a loopback device.
+//! On loopback, the kernel normally responds to such packets with a TCP reset or an ICMP error. To
+//! prevent this, the test re-executes itself in a namespace whose firewall rules drop those
+//! responses. The namespace has only a loopback device.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -20,8 +20,9 @@ const SET_UP: &str = "ip link set lo up && \
      iptables -A OUTPUT -p icmp -j DROP && \
      exec \"$@\"";
 
-/// Returns `true` if this process is already inside the test namespace. Otherwise, reruns the test `name` in
-/// a new namespace and returns `false`. The test is skipped if namespaces are unavailable.
+/// Returns `true` if this process is already inside the test namespace. Otherwise, reruns the test
+/// `name` in a new namespace and returns `false`. The test is skipped if namespaces are
+/// unavailable.
 #[track_caller]
 pub fn is_inside(name: &str) -> bool {
     !skip_if_missing(&[Tool("unshare"), Tool("ip"), Tool("iptables")])
@@ -45,8 +46,8 @@ pub fn is_inside_of(name: &str, kinds: &[&str], set_up: &str) -> bool {
             .args(["sh", "-c", &format!("exec 2>&1; {set_up}"), "sh"]);
         command
     };
-    // Do a trial run to find out whether namespaces work here. Setup can be blocked by a sysctl, seccomp,
-    // AppArmor or a missing kernel module.
+    // Do a trial run to find out whether namespaces work here. Setup can be blocked by a sysctl,
+    // seccomp, AppArmor or a missing kernel module.
     let trial = unshare()
         .args(["sh", "-c", ":"])
         .output()
@@ -95,8 +96,8 @@ pub fn block_all() {
     add_rule(&["-A", "INPUT", "-j", "DROP"]);
 }
 
-/// Drops all traffic on TCP connections to `address`. UDP traffic and connections opened by the node at
-/// `address` are unaffected.
+/// Drops all traffic on TCP connections to `address`. UDP traffic and connections opened by the
+/// node at `address` are unaffected.
 pub fn block_tcp_to(address: SocketAddr) {
     let port = address.port().to_string();
     for end in ["--sport", "--dport"] {

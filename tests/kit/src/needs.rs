@@ -1,8 +1,8 @@
 //! Test prerequisites: external tools, privileges and resource limits.
 //!
-//! No test is skipped silently. Each skipped test is reported on stderr and appended to the file that the
-//! `SKIPPED_TESTS` environment variable points to. `make test` prints this file at the end. With `CI=true`, a
-//! test fails instead of being skipped.
+//! No test is skipped silently. Each skipped test is reported on stderr and appended to the file
+//! that the `SKIPPED_TESTS` environment variable points to. `make test` prints this file at the
+//! end. With `CI=true`, a test fails instead of being skipped.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -15,8 +15,8 @@ pub enum Need<'a> {
     /// A program in `PATH`.
     Tool(&'a str),
     Root,
-    /// The hard limit on open files must be at least this value. Checking this prerequisite also raises the
-    /// soft limit to the hard limit.
+    /// The hard limit on open files must be at least this value. Checking this prerequisite also
+    /// raises the soft limit to the hard limit.
     OpenFiles(u64),
 }
 
@@ -52,8 +52,8 @@ impl fmt::Display for Need<'_> {
     }
 }
 
-/// Returns `true` if any prerequisite is missing. In that case the calling test is reported as skipped and
-/// must return.
+/// Returns `true` if any prerequisite is missing. In that case the calling test is reported as
+/// skipped and must return.
 #[track_caller]
 #[must_use]
 pub fn skip_if_missing(needs: &[Need]) -> bool {

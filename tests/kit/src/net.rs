@@ -1,8 +1,9 @@
-//! A private test network. Each node runs in its own network namespace, and a bridge connects the namespaces.
+//! A private test network. Each node runs in its own network namespace, and a bridge connects the
+//! namespaces.
 //!
-//! The test process runs in the namespace that contains the bridge, so it can reach every node even when
-//! traffic between nodes is blocked. The kernel removes all namespaces and processes when the test exits or
-//! crashes.
+//! The test process runs in the namespace that contains the bridge, so it can reach every node even
+//! when traffic between nodes is blocked. The kernel removes all namespaces and processes when the
+//! test exits or crashes.
 
 use std::net::SocketAddr;
 use std::process::{Command, Output};
@@ -19,16 +20,17 @@ use crate::process::{WAIT_TIMEOUT, binary};
 
 /// The TCP and UDP port on which every node listens.
 pub const PORT: &str = "8001";
-/// The setup script. It mounts a private /run and /dev/shm, because concurrent tests would otherwise conflict
-/// in both directories:
+/// The setup script. It mounts a private /run and /dev/shm, because concurrent tests would
+/// otherwise conflict in both directories:
 ///
 /// - `ip` stores namespace names in /run.
-/// - `faketime` creates a semaphore in /dev/shm and names it after the process ID, which is not unique across
-///   PID namespaces.
+/// - `faketime` creates a semaphore in /dev/shm and names it after the process ID, which is not
+///   unique across PID namespaces.
 const SET_UP: &str = "mount -t tmpfs tmpfs /run && mount -t tmpfs tmpfs /dev/shm && ip link set lo up && exec \"$@\"";
 
-/// Returns `true` if this process is already inside the private network. Otherwise, reruns the test `name` in
-/// a new private network and returns `false`. The test is skipped if a prerequisite is missing.
+/// Returns `true` if this process is already inside the private network. Otherwise, reruns the test
+/// `name` in a new private network and returns `false`. The test is skipped if a prerequisite is
+/// missing.
 #[track_caller]
 pub fn is_in_private_network(name: &str) -> bool {
     let kinds = [
@@ -64,7 +66,8 @@ pub enum Direction {
 /// Additional options for starting the nodes.
 #[derive(Clone, Copy, Default)]
 pub struct NetOptions {
-    /// The number of the node that runs with a fake wall clock. Use `Net::set_clock` to change its time.
+    /// The number of the node that runs with a fake wall clock. Use `Net::set_clock` to change its
+    /// time.
     pub clock: Option<usize>,
     /// Limits one node's accept backlog, as `(node number, backlog length)`.
     pub backlog: Option<(usize, usize)>,
@@ -78,7 +81,8 @@ pub struct NetOptions {
 pub struct Net {
     number: u8,
     nodes: usize,
-    /// The directory that contains the cluster secret (`secret`) and the `faketime` clock offset (`clock`).
+    /// The directory that contains the cluster secret (`secret`) and the `faketime` clock offset
+    /// (`clock`).
     pub dir: TempDir,
     pub cluster: Cluster,
 }
@@ -184,8 +188,8 @@ impl Net {
         ));
     }
 
-    /// Returns the environment variables that run a process under `faketime`. The process rereads its wall
-    /// clock offset from the `clock` file once per second.
+    /// Returns the environment variables that run a process under `faketime`. The process rereads
+    /// its wall clock offset from the `clock` file once per second.
     fn clock_variables(&self) -> Vec<String> {
         let library = Command::new("faketime")
             .args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"])
@@ -212,14 +216,14 @@ impl Net {
         ]
     }
 
-    /// Sets the wall clock of the node in `NetOptions::clock` to the real time plus `ahead` seconds. The
-    /// change takes effect within a second.
+    /// Sets the wall clock of the node in `NetOptions::clock` to the real time plus `ahead`
+    /// seconds. The change takes effect within a second.
     pub fn set_clock(&self, ahead: i32) {
         self.dir.write("clock", &format!("{ahead:+}\n"));
     }
 
-    /// Drops traffic between `node` and `peer`. `packets` holds the iptables arguments that select the
-    /// packets to drop. If it is empty, all packets are dropped.
+    /// Drops traffic between `node` and `peer`. `packets` holds the iptables arguments that select
+    /// the packets to drop. If it is empty, all packets are dropped.
     pub fn drop_packets(&self, node: usize, direction: Direction, packets: &[&str], peer: usize) {
         if !matches!(direction, Direction::Out) {
             self.add_rule(node, "INPUT", peer, &[packets, &["-j", "DROP"]].concat());
@@ -229,7 +233,8 @@ impl Net {
         }
     }
 
-    /// Drops all traffic between `node` and the other nodes for `duration`, and then clears the rules of `node`.
+    /// Drops all traffic between `node` and the other nodes for `duration`, and then clears the
+    /// rules of `node`.
     pub fn cut_off_for(&self, node: usize, duration: Duration) {
         let peers = self
             .numbers()
@@ -245,15 +250,16 @@ impl Net {
         self.exec_in(node, &["sh", "-ec", &script]);
     }
 
-    /// Sends a TCP reset in response to every packet from `peer` to the listening port of `node`. This also
-    /// breaks established connections.
+    /// Sends a TCP reset in response to every packet from `peer` to the listening port of `node`.
+    /// This also breaks established connections.
     pub fn refuse(&self, node: usize, peer: usize) {
         self.add_rule(node, "INPUT", peer, &[INBOUND_TCP, RST].concat());
     }
 
     /// Resets all connections between `node` and `peer` until the rules are cleared.
     pub fn reset(&self, node: usize, peer: usize) {
-        // Exclude RST packets. Otherwise, each of the two rules would reject the RSTs that the other sends.
+        // Exclude RST packets. Otherwise, each of the two rules would reject the RSTs that the
+        // other sends.
         let not_reset = &["-p", "tcp", "!", "--tcp-flags", "RST", "RST"];
         for chain in ["INPUT", "OUTPUT"] {
             self.add_rule(node, chain, peer, &[not_reset, RST].concat());
@@ -279,7 +285,8 @@ impl Net {
         }
     }
 
-    /// Returns the number of packets that the firewall rules have dropped or rejected so far, on all nodes.
+    /// Returns the number of packets that the firewall rules have dropped or rejected so far, on
+    /// all nodes.
     pub fn blocked_packets(&self) -> u64 {
         let listed = self
             .numbers()

@@ -19,8 +19,8 @@ pub struct Node {
     pub id: String,
     pub address: SocketAddr,
     process: Process,
-    /// The command that starts the node: an optional wrapper, followed by the binary. A wrapper can set up a
-    /// network namespace or resource limits.
+    /// The command that starts the node: an optional wrapper, followed by the binary. A wrapper can
+    /// set up a network namespace or resource limits.
     command: Vec<String>,
     flags: Vec<String>,
     running: bool,
@@ -55,8 +55,8 @@ impl Node {
         Node::spawn(command, Stdio::piped(), id, listen, flags).wait_for_port()
     }
 
-    /// Starts a node that writes its log to `log`. `listen` must have a nonzero port, because the harness
-    /// cannot read `log` to discover an ephemeral port.
+    /// Starts a node that writes its log to `log`. `listen` must have a nonzero port, because the
+    /// harness cannot read `log` to discover an ephemeral port.
     pub fn start_logging_to(
         log: impl Into<Stdio>,
         id: &str,
@@ -81,12 +81,12 @@ impl Node {
             .args(flags)
             .stdout(Stdio::piped())
             .stderr(log);
-        // Set a constant mmap threshold. By default, the system allocator retains freed buffers of up to 32
-        // MiB, which distorts memory measurements. Release builds use a different allocator that does not
-        // have this problem.
+        // Set a constant mmap threshold. By default, the system allocator retains freed buffers of
+        // up to 32 MiB, which distorts memory measurements. Release builds use a different
+        // allocator that does not have this problem.
         process.env("MALLOC_MMAP_THRESHOLD_", "131072");
-        // Give each test its own cluster name, so that clusters from concurrent tests cannot merge. Members
-        // keep probing a dead node's address, and another test may reuse that address.
+        // Give each test its own cluster name, so that clusters from concurrent tests cannot merge.
+        // Members keep probing a dead node's address, and another test may reuse that address.
         process.env("SHOAL_CLUSTER", cluster_name());
         let owned = |args: &[&str]| args.iter().map(ToString::to_string).collect();
         Node {
@@ -153,7 +153,8 @@ impl Node {
         self.process.log()
     }
 
-    /// Sends a request and returns the response, whatever its status. Panics if there is no response.
+    /// Sends a request and returns the response, whatever its status. Panics if there is no
+    /// response.
     #[track_caller]
     pub fn request(
         &self,
@@ -324,8 +325,8 @@ impl View {
         self.members.values().any(|(status, _)| status == "suspect")
     }
 
-    /// Returns `true` if the ring contains exactly the live members. After a membership change, the ring can
-    /// lag behind briefly.
+    /// Returns `true` if the ring contains exactly the live members. After a membership change, the
+    /// ring can lag behind briefly.
     pub fn is_settled(&self) -> bool {
         let fits = |(status, slots): &(String, u64)| (status == "unhealthy") == (*slots == 0);
         self.members.values().all(fits)
@@ -362,7 +363,8 @@ pub fn batch(node: SocketAddr, operations: &[Value]) -> io::Result<Vec<Value>> {
     }
 }
 
-/// Parses a node's startup log and returns the memory limit of the process in MiB, as long as it runs no scripts.
+/// Parses a node's startup log and returns the memory limit of the process in MiB, as long as it
+/// runs no scripts.
 pub fn memory_limit_mib(log: &str) -> usize {
     let mib = |name: &str| {
         log.split_once(name)?

@@ -19,12 +19,14 @@ use serde_json::Value;
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 thread_local! {
-    /// The number of slots in the processes that this thread starts, unless `TEST_SLOTS` is set. Release builds
-    /// always have all 16384. Electing that many would take most of the CPU time of a test with debug builds.
+    /// The number of slots in the processes that this thread starts, unless `TEST_SLOTS` is set.
+    /// Release builds always have all 16384. Electing that many would take most of the CPU time of
+    /// a test with debug builds.
     static SLOTS: Cell<u16> = const { Cell::new(512) };
 }
 
-/// Gives this test's nodes all slots, because it depends on slot numbers or on the cost of elections.
+/// Gives this test's nodes all slots, because it depends on slot numbers or on the cost of
+/// elections.
 pub fn use_all_slots() {
     SLOTS.set(16384);
 }
@@ -34,7 +36,8 @@ pub fn poll(timeout: Duration, condition: impl FnMut() -> bool) -> bool {
     poll_every(Duration::from_millis(10), timeout, condition)
 }
 
-/// Like `poll`, with a longer `pause` for a condition that would take CPU time from the nodes for which it waits.
+/// Like `poll`, with a longer `pause` for a condition that would take CPU time from the nodes for
+/// which it waits.
 pub fn poll_every(pause: Duration, timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let started = Instant::now();
     loop {
@@ -48,9 +51,9 @@ pub fn poll_every(pause: Duration, timeout: Duration, mut condition: impl FnMut(
     }
 }
 
-/// Returns the path of the binary under test. This is the value of the `TEST_BINARY` environment variable if
-/// it is set, or else the `shoal` binary that cargo built. The variable is not prefixed with `SHOAL_`,
-/// because nodes reject unknown `SHOAL_*` variables.
+/// Returns the path of the binary under test. This is the value of the `TEST_BINARY` environment
+/// variable if it is set, or else the `shoal` binary that cargo built. The variable is not prefixed
+/// with `SHOAL_`, because nodes reject unknown `SHOAL_*` variables.
 pub fn binary() -> String {
     // Use `argv[0]` because `current_exe` requires /proc, and one test runs without /proc.
     let test = PathBuf::from(std::env::args_os().next().expect("argv[0] should be set"));
@@ -156,7 +159,8 @@ impl Drop for Process {
     }
 }
 
-/// The lines that a process has written to one output stream so far, and whether that stream is closed.
+/// The lines that a process has written to one output stream so far, and whether that stream is
+/// closed.
 #[derive(Clone, Default)]
 pub struct Log(Arc<Mutex<(Vec<String>, bool)>>);
 
@@ -183,8 +187,8 @@ impl Log {
         self.tail(usize::MAX)
     }
 
-    /// Waits for the log to contain `text`, and returns `false` on timeout. Nodes log asynchronously, so a
-    /// request's log line may be written after the response is sent.
+    /// Waits for the log to contain `text`, and returns `false` on timeout. Nodes log
+    /// asynchronously, so a request's log line may be written after the response is sent.
     pub fn wait_for(&self, text: &str) -> bool {
         poll(WAIT_TIMEOUT, || self.text().contains(text))
     }
@@ -236,8 +240,8 @@ pub fn cpu_seconds(pids: &[u32]) -> f64 {
     let ticks = |pid: &u32| -> u64 {
         let stat =
             std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("process should exist");
-        // The process name is in parentheses and can contain any character, so count fields from the closing
-        // parenthesis.
+        // The process name is in parentheses and can contain any character, so count fields from
+        // the closing parenthesis.
         let fields = stat.rsplit(") ").next().unwrap_or_default();
         fields
             .split(' ')
@@ -270,8 +274,8 @@ pub fn run(arguments: &[&str]) -> CommandOutput {
     }
 }
 
-/// Reads the field `name` from `/proc/<pid>/status` and returns its value in bytes. Examples are `VmRSS:`
-/// (resident memory) and `VmHWM:` (peak resident memory).
+/// Reads the field `name` from `/proc/<pid>/status` and returns its value in bytes. Examples are
+/// `VmRSS:` (resident memory) and `VmHWM:` (peak resident memory).
 pub fn status_bytes(pid: u32, name: &str) -> u64 {
     let status =
         std::fs::read_to_string(format!("/proc/{pid}/status")).expect("process should exist");
@@ -286,8 +290,8 @@ pub fn status_bytes(pid: u32, name: &str) -> u64 {
         << 10
 }
 
-/// Starts a Redis server with persistence disabled, to compare shoal against. Returns `None` if Redis is not
-/// installed.
+/// Starts a Redis server with persistence disabled, to compare shoal against. Returns `None` if
+/// Redis is not installed.
 pub fn start_redis() -> Option<(Process, SocketAddr)> {
     Command::new("redis-server")
         .arg("--version")

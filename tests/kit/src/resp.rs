@@ -1,6 +1,7 @@
 //! A blocking, pipelining RESP2 client that generates load for tests and benchmarks.
 //!
-//! It trusts the server's framing. The protocol tests check replies with a third-party parser instead.
+//! It trusts the server's framing. The protocol tests check replies with a third-party parser
+//! instead.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -54,8 +55,8 @@ impl Reply {
     }
 }
 
-/// A blocking Redis client with one connection. Commands are passed as strings, such as `SET key value`, and
-/// are split into arguments at each space.
+/// A blocking Redis client with one connection. Commands are passed as strings, such as
+/// `SET key value`, and are split into arguments at each space.
 pub struct Client(BufReader<TcpStream>);
 
 impl Client {
@@ -106,8 +107,9 @@ impl Client {
         }
     }
 
-    /// Builds a large collection with a `command` such as `SADD key`. A node limits the time that one command
-    /// may take, so each gets few enough `members` to stay far below that limit on any machine.
+    /// Builds a large collection with a `command` such as `SADD key`. A node limits the time that
+    /// one command may take, so each gets few enough `members` to stay far below that limit on any
+    /// machine.
     #[track_caller]
     pub fn add_all(&mut self, command: &str, members: impl IntoIterator<Item = String>) {
         const MEMBERS_PER_COMMAND: usize = 500;
@@ -116,8 +118,9 @@ impl Client {
         }
     }
 
-    /// Like `pipeline`, but retries failed commands, because faults and overload can cause timeouts. `OOM`
-    /// errors are not retried. The commands must be idempotent and independent of each other.
+    /// Like `pipeline`, but retries failed commands, because faults and overload can cause
+    /// timeouts. `OOM` errors are not retried. The commands must be idempotent and independent of
+    /// each other.
     #[track_caller]
     pub fn retrying(&mut self, commands: impl IntoIterator<Item = String>) -> Vec<Reply> {
         let commands: Vec<String> = commands.into_iter().collect();
@@ -250,8 +253,8 @@ pub fn connect(address: SocketAddr) -> TcpStream {
 
 /// Returns the CPU time that the processes in `pids` use per pipeline, in microseconds.
 ///
-/// Sends the encoded `pipelines` round-robin for `duration`. Each of 50 connections keeps one pipeline in
-/// flight. Panics if the response to a pipeline differs from `replies`.
+/// Sends the encoded `pipelines` round-robin for `duration`. Each of 50 connections keeps one
+/// pipeline in flight. Panics if the response to a pipeline differs from `replies`.
 pub fn cpu_per_pipeline(
     address: SocketAddr,
     pids: &[u32],
@@ -298,7 +301,8 @@ pub fn redis_port(node: &Node, mode: &str) -> SocketAddr {
     find().expect("node should log the listener address")
 }
 
-/// Waits until `CLUSTER SLOTS` lists this many `masters` on the host of `address`. Returns the master of each slot.
+/// Waits until `CLUSTER SLOTS` lists this many `masters` on the host of `address`. Returns the
+/// master of each slot.
 pub fn slot_table(address: SocketAddr, masters: usize) -> Vec<SocketAddr> {
     let mut table = Vec::new();
     let is_complete = poll(WAIT_TIMEOUT, || {

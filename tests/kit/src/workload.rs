@@ -1,8 +1,8 @@
 //! Redis clients that know the exact reply to each of their commands, and never retry.
 //!
-//! Each [`Job`] has its own thread and its own keys, which it visits in turn. A reply depends only on the number
-//! of earlier visits, so a write that is lost or applied twice shows at the next visit. The visits also keep
-//! the keys from being evicted.
+//! Each [`Job`] has its own thread and its own keys, which it visits in turn. A reply depends only
+//! on the number of earlier visits, so a write that is lost or applied twice shows at the next
+//! visit. The visits also keep the keys from being evicted.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -36,7 +36,8 @@ impl Workload {
         }
     }
 
-    /// Runs the jobs against `nodes` while `event` runs. Every key is also visited before and after it.
+    /// Runs the jobs against `nodes` while `event` runs. Every key is also visited before and after
+    /// it.
     pub fn during<T>(&mut self, nodes: &[SocketAddr], event: impl FnOnce() -> T) -> T {
         let starting = AtomicUsize::new(self.workers.len());
         let is_done = AtomicBool::new(false);
@@ -98,7 +99,8 @@ impl Workload {
 pub struct Job {
     name: &'static str,
     keys: usize,
-    /// The interval between visits. Latency counts from the scheduled time, so a stall delays many visits.
+    /// The interval between visits. Latency counts from the scheduled time, so a stall delays many
+    /// visits.
     interval: Option<Duration>,
     visit: Visit,
 }
@@ -239,7 +241,8 @@ const FLUSH: Job = Job::every(5000, "FLUSHDB", |key, _| {
     ]
 });
 
-/// Writes 1000 new keys per second. Half of them expire after a second, and the others keep a full cache evicting.
+/// Writes 1000 new keys per second. Half of them expire after a second, and the others keep a full
+/// cache evicting.
 pub const CHURN: Job = Job::every(20, "SET of 20 new keys", |key, visits| {
     let value = "v".repeat(100);
     let set = |number: usize| {

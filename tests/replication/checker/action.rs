@@ -1,4 +1,5 @@
-//! The steps of a schedule, and their text. Nodes are the letters from A, and keys the letters from w.
+//! The steps of a schedule, and their text. Nodes are the letters from A, and keys the letters from
+//! w.
 
 use shoal_replication::control::Memory;
 
@@ -12,7 +13,8 @@ pub(crate) enum Action {
     Duplicate(Label),
     /// Delivers everything among these nodes in the order of sending, until nothing is left.
     Settle(Set),
-    /// Lets heartbeats pass. Only leases are delivered, so that no node looks silent without a fault.
+    /// Lets heartbeats pass. Only leases are delivered, so that no node looks silent without a
+    /// fault.
     Wait(u8),
     /// Lets heartbeats pass, and delivers everything that is sent meanwhile.
     Run(u8),
@@ -82,8 +84,8 @@ pub(crate) enum Action {
     Break(u8, u8),
     /// The same in one direction.
     Block(u8, u8),
-    /// The same between these nodes and all others, instead of any earlier cut. Gossip notices it if the scenario
-    /// has partitions.
+    /// The same between these nodes and all others, instead of any earlier cut. Gossip notices it
+    /// if the scenario has partitions.
     CutOff(Set),
     /// The same for the messages to one node, which can still send.
     Firewall(u8),
@@ -92,8 +94,8 @@ pub(crate) enum Action {
     Heal,
     /// Leaves the faults as they are for 12 s. In the last 3 s, no node may commit a row.
     Endure,
-    /// Ends all faults, and runs until the ring's owners serve and every operation is done. Only then do the
-    /// packets that were in flight arrive.
+    /// Ends all faults, and runs until the ring's owners serve and every operation is done. Only
+    /// then do the packets that were in flight arrive.
     Recover,
 }
 
@@ -108,8 +110,8 @@ pub(crate) struct Label {
 }
 
 impl Action {
-    /// Returns the actions of a scenario, except those for single packets. Each group has a weight for random
-    /// schedules.
+    /// Returns the actions of a scenario, except those for single packets. Each group has a weight
+    /// for random schedules.
     pub(crate) fn groups(scenario: &Scenario) -> Vec<(u32, Vec<Action>)> {
         let budget = scenario.budget;
         let has = |fault| scenario.faults.contains(&fault);

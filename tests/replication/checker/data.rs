@@ -1,6 +1,7 @@
 //! The payload of the checker: a store of two keys in each slot, and the operations of clients.
 //!
-//! Beside its value, each key carries the evidence that the invariants need. The protocol never sees it.
+//! Beside its value, each key carries the evidence that the invariants need. The protocol never
+//! sees it.
 
 use shoal_replication::logs::{Change, Chunk, Cursor, Record, Write};
 use shoal_replication::transaction::{CommitId, Intent, Mode, Verdict};
@@ -14,7 +15,8 @@ pub(crate) const KEYS_PER_SLOT: u8 = 2;
 pub(crate) const KEYS: usize = 4;
 /// What the effects of a write count for in a backlog. Everything else is small by comparison.
 pub(crate) const EFFECTS_BYTES: usize = 10_000;
-/// The number of the write that fills the store before a schedule begins. Those of clients are lower.
+/// The number of the write that fills the store before a schedule begins. Those of clients are
+/// lower.
 pub(crate) const INITIAL: u8 = 7;
 
 pub(crate) fn slot_of(key: u8) -> Slot {
@@ -95,7 +97,8 @@ impl Value {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Entry {
     pub(crate) value: Value,
-    /// The record that wrote the value. A retry in another epoch writes the same value with another version.
+    /// The record that wrote the value. A retry in another epoch writes the same value with another
+    /// version.
     version: Position,
     /// The value that the primary had at this replica's position.
     pub(crate) expected: Value,

@@ -95,7 +95,8 @@ fn each_condition_has_a_counterexample() {
                 | Condition::NoWaitBelowQuorum
         );
         let weakened = weakened.filter(|scenario| scenario.quorum == 0 || needs_quorum);
-        // With one slot and the real length of a history, a counterexample is easier to read and to believe.
+        // With one slot and the real length of a history, a counterexample is easier to read and to
+        // believe.
         let is_transactional = *condition as usize >= Condition::WriteWaits as usize;
         let is_plain = |scenario: &Scenario| {
             if is_transactional {
@@ -244,7 +245,8 @@ fn check_file(path: &Path, holds: bool) -> (Scenario, Vec<Action>) {
     (scenario, actions)
 }
 
-/// With `REWRITE=1`, replaces a file that does not fail by the shortest of some new counterexamples.
+/// With `REWRITE=1`, replaces a file that does not fail by the shortest of some new
+/// counterexamples.
 fn find_if_stale(path: &Path, is_liveness: bool, scenarios: &[Scenario]) {
     let text = fs::read_to_string(path).unwrap_or_default();
 

@@ -1,4 +1,5 @@
-//! One node: the real machines, a store, and the smallest driver that keeps their contract. It has no rule.
+//! One node: the real machines, a store, and the smallest driver that keeps their contract. It has
+//! no rule.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

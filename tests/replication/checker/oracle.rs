@@ -1,4 +1,5 @@
-//! The invariants: what clients have been told, and what any node that answers a read may therefore return.
+//! The invariants: what clients have been told, and what any node that answers a read may therefore
+//! return.
 
 use std::fmt;
 
@@ -73,8 +74,8 @@ pub(crate) struct Oracle {
     observed: [Set; KEYS],
     /// The keys that an operation has named.
     used: Set,
-    /// The slots in which stale reads are allowed: from when a node takes another for dead that is only cut off,
-    /// until the network has healed and all nodes have the same row.
+    /// The slots in which stale reads are allowed: from when a node takes another for dead that is
+    /// only cut off, until the network has healed and all nodes have the same row.
     pub(crate) split: Set,
     pub(crate) was_split: bool,
 }
@@ -157,8 +158,8 @@ impl Oracle {
         }
     }
 
-    /// Notes the writes that a node would show to a reader. A follower among three members does not count, because
-    /// it can be ahead of the other follower.
+    /// Notes the writes that a node would show to a reader. A follower among three members does not
+    /// count, because it can be ahead of the other follower.
     pub(crate) fn observe(&mut self, scenario: &Scenario, now: UptimeMs, node: &Node) {
         for key in 0..scenario.keys() {
             let observed = &mut self.observed[usize::from(key)];
@@ -219,8 +220,8 @@ impl Oracle {
         }
     }
 
-    /// Returns whether an entry lacks a transaction that a client may have seen in another key. Where keys can be lost,
-    /// that is certain only for a value from before the transaction.
+    /// Returns whether an entry lacks a transaction that a client may have seen in another key.
+    /// Where keys can be lost, that is certain only for a value from before the transaction.
     fn is_partial(&self, scenario: &Scenario, key: u8, entry: Entry) -> bool {
         scenario.transfers().any(|number| {
             let is_older = matches!(entry.value, Value::Present { writer, .. } if self.predecessors[usize::from(number)].has(writer));

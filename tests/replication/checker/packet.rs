@@ -1,4 +1,5 @@
-//! Everything that can be in flight: between nodes, between the threads of a node, and to and from clients.
+//! Everything that can be in flight: between nodes, between the threads of a node, and to and from
+//! clients.
 
 use shoal_replication::Instance;
 use shoal_replication::control::{self, Step};
@@ -61,7 +62,8 @@ impl Content {
         )
     }
 
-    /// Returns whether it must wait for `earlier`, because both are in one queue between two threads.
+    /// Returns whether it must wait for `earlier`, because both are in one queue between two
+    /// threads.
     pub(crate) fn follows(&self, earlier: &Content, shards: usize) -> bool {
         match (self, earlier) {
             (Content::Command(slot, _), Content::Command(other, _))

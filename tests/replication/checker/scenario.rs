@@ -1,7 +1,7 @@
 //! The clusters, operations and faults that are checked.
 //!
-//! `may_lose` is set only where there are as many faults as replicas, several partitions, or a history that is
-//! too short on purpose. No scenario allows a stale value outside a partition.
+//! `may_lose` is set only where there are as many faults as replicas, several partitions, or a
+//! history that is too short on purpose. No scenario allows a stale value outside a partition.
 
 use shoal_replication::{Condition, Config, History, Instance};
 use shoal_types::Slot;
@@ -52,7 +52,8 @@ pub(crate) enum Fault {
     Link,
     Partition,
     Resignation,
-    /// While a node is taken for dead, all nodes that it knows leave. To that node, it is a partition.
+    /// While a node is taken for dead, all nodes that it knows leave. To that node, it is a
+    /// partition.
     Stranding,
     /// Any number of cuts that gossip does not notice, and any delay can count as lag.
     Suspicion,
@@ -64,7 +65,8 @@ pub(crate) enum Fault {
     Overload,
 }
 
-/// How often a schedule may do each thing. The elections that the nodes call for a reason are not limited.
+/// How often a schedule may do each thing. The elections that the nodes call for a reason are not
+/// limited.
 #[derive(Clone, Copy, Default, Hash)]
 pub(crate) struct Budget {
     pub(crate) faults: u8,
@@ -277,7 +279,8 @@ impl Scenario {
             history_epochs: self.history_epochs,
             backlog_bytes_max: self.backlog_bytes_max,
             batch_slots: self.slots / self.shards,
-            // Removing a member for lag is a fault, and packets are late without limit in every scenario.
+            // Removing a member for lag is a fault, and packets are late without limit in every
+            // scenario.
             lag_ms: if self.faults.contains(&Suspicion)
                 || (self.endures && self.faults.contains(&Link))
             {

@@ -1,8 +1,9 @@
 //! Schedules as text, and how a long one becomes short.
 //!
-//! A file names its scenario, and then has one action in each line. After `|` comes what the action has changed
-//! for clients: the operations that are done, and the nodes that answer reads, each with its epoch, ISR and the
-//! writers of its values. A line that starts with `//` is a comment. The last line is the outcome.
+//! A file names its scenario, and then has one action in each line. After `|` comes what the action
+//! has changed for clients: the operations that are done, and the nodes that answer reads, each
+//! with its epoch, ISR and the writers of its values. A line that starts with `//` is a comment.
+//! The last line is the outcome.
 
 use std::fmt::Write;
 
@@ -22,8 +23,8 @@ pub(crate) struct Counterexample {
 }
 
 impl Counterexample {
-    /// Removes actions, or replaces several by one, while the violation stays. Source: Zeller and Hildebrandt
-    /// 2002, "Simplifying and Isolating Failure-Inducing Input".
+    /// Removes actions, or replaces several by one, while the violation stays. Source: Zeller and
+    /// Hildebrandt 2002, "Simplifying and Isolating Failure-Inducing Input".
     pub(crate) fn shrink(mut self, scenario: &Scenario) -> Counterexample {
         let start = World::new(scenario);
         let shortcuts = Set::subsets(scenario.nodes)
@@ -135,8 +136,8 @@ pub(crate) fn parse(text: &str) -> Result<(Scenario, Vec<Action>, Verdict), Stri
     Ok((scenario, actions, verdict))
 }
 
-/// Runs a schedule, and returns its text. With `TRACE=1`, it also prints the packets that each action delivers,
-/// and the nodes at the end.
+/// Runs a schedule, and returns its text. With `TRACE=1`, it also prints the packets that each
+/// action delivers, and the nodes at the end.
 pub(crate) fn print(scenario: &Scenario, actions: &[Action]) -> String {
     let is_traced = std::env::var_os("TRACE").is_some();
     let without = scenario

@@ -1,4 +1,5 @@
-//! The two ways to look for a violation: every schedule of a small scenario, and random ones of a large one.
+//! The two ways to look for a violation: every schedule of a small scenario, and random ones of a
+//! large one.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasherDefault, Hash, Hasher};
@@ -56,8 +57,8 @@ pub(crate) fn exhaust(scenario: &Scenario) -> Result<usize, Counterexample> {
     Ok(seen.len())
 }
 
-/// Sorts the network and drops its duplicates, so that equal states look equal. The queues between threads keep
-/// their order.
+/// Sorts the network and drops its duplicates, so that equal states look equal. The queues between
+/// threads keep their order.
 pub(crate) fn normalize(network: &mut Vec<Packet>) {
     let key = |packet: &Packet| match packet.content {
         Content::Command(..) => (packet.to, 0),
@@ -164,7 +165,8 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Saves most operations for new epochs and for elections, or all would be done before anything goes wrong.
+    /// Saves most operations for new epochs and for elections, or all would be done before anything
+    /// goes wrong.
     fn is_timely(&mut self, world: &World, action: Action) -> bool {
         let (Action::Submit { op, node } | Action::Call { op, node }) = action else {
             return true;

@@ -1,7 +1,7 @@
 //! Which nodes run and reach each other, and what gossip would say about that.
 //!
-//! Gossip may be late without limit. It declares a node dead only after that node has been down, paused or
-//! partitioned for a lease period, unless a schedule spreads a rumor.
+//! Gossip may be late without limit. It declares a node dead only after that node has been down,
+//! paused or partitioned for a lease period, unless a schedule spreads a rumor.
 
 use shoal_replication::timing::LEASE_MS;
 use shoal_replication::{Instance, Status, View};
@@ -93,7 +93,8 @@ impl Topology {
         self.awake.has(to) && !self.blocked[usize::from(from)].has(to)
     }
 
-    /// Returns the view of a node that takes some others for dead. The second slot prefers the second node of the ring.
+    /// Returns the view of a node that takes some others for dead. The second slot prefers the
+    /// second node of the ring.
     pub(crate) fn view(&self, scenario: &Scenario, dead: Set) -> View {
         let status = |node| match node {
             _ if dead.has(node) => Status::Dead,

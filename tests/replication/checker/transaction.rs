@@ -1,5 +1,6 @@
-//! The coordinator of one transaction: the real [`Locking`] and [`Commit`], and their packets. It runs at no node, so
-//! it can crash with any node or alone. Until the cluster recovers, it answers no probe.
+//! The coordinator of one transaction: the real [`Locking`] and [`Commit`], and their packets. It
+//! runs at no node, so it can crash with any node or alone. Until the cluster recovers, it answers
+//! no probe.
 
 use shoal_replication::transaction::{
     Commit, CommitId, Grant, Locking, Mode, Signal, Step, Token, TransactionId, Verdict,
@@ -173,8 +174,8 @@ impl Attempt {
         )
     }
 
-    /// Returns whether it was aborted as silent while it repeated its request to commit. To the cluster, this
-    /// coordinator has failed.
+    /// Returns whether it was aborted as silent while it repeated its request to commit. To the
+    /// cluster, this coordinator has failed.
     pub(crate) fn was_cut_off(&self) -> bool {
         self.decides > 1
             && self

@@ -65,8 +65,9 @@ fn assert_idle(run: &mut Run) {
     assert_only_leases(&packets, start, &co_owners(run));
 }
 
-/// In each heartbeat, a node may send one lease to each co-owner and one poll, and it may answer those of others.
-/// The packets of the millisecond `start` only serve to recognize the first answers.
+/// In each heartbeat, a node may send one lease to each co-owner and one poll, and it may answer
+/// those of others. The packets of the millisecond `start` only serve to recognize the first
+/// answers.
 fn assert_only_leases(
     packets: &[(Ms, Packet)],
     start: Ms,

@@ -1,4 +1,5 @@
-//! The clients of one counter. Each sends its next request as soon as it has a reply, and checks every reply.
+//! The clients of one counter. Each sends its next request as soon as it has a reply, and checks
+//! every reply.
 
 use rand::RngExt;
 use rand::seq::IndexedRandom;

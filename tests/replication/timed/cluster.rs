@@ -53,7 +53,8 @@ impl Cluster {
         }
     }
 
-    /// Runs one millisecond. Only the nodes that have an input or a timer take a turn, in random order.
+    /// Runs one millisecond. Only the nodes that have an input or a timer take a turn, in random
+    /// order.
     pub(crate) fn step(&mut self) {
         if std::mem::take(&mut self.has_changed) {
             self.announce_change();
@@ -181,7 +182,8 @@ impl Cluster {
                 .all(|node| node.control.missing_slots().next().is_none())
     }
 
-    /// Returns whether no election or transfer is left, and the tables on each side of a partition are equal.
+    /// Returns whether no election or transfer is left, and the tables on each side of a partition
+    /// are equal.
     pub(crate) fn is_settled(&self) -> bool {
         let mut tables = [None; 2];
         let is_done = |node: &Node| {
@@ -298,8 +300,8 @@ impl Setup {
         self.nodes > 10
     }
 
-    /// Nodes start, and thus send heartbeats, at multiples of this time. A node of a large cluster then gets many
-    /// leases in one turn, which takes fewer cache misses.
+    /// Nodes start, and thus send heartbeats, at multiples of this time. A node of a large cluster
+    /// then gets many leases in one turn, which takes fewer cache misses.
     fn phase_ms(self) -> Ms {
         if self.is_large() { HEARTBEAT_MS / 4 } else { 1 }
     }

@@ -1,4 +1,5 @@
-//! A model of gossip: each node learns of a death after 0.95 to 1.25 s, and of anything else within 0.3 s.
+//! A model of gossip: each node learns of a death after 0.95 to 1.25 s, and of anything else within
+//! 0.3 s.
 //!
 //! A change that is undone before a node has learned of it never reaches that node.
 

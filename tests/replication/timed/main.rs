@@ -1,10 +1,10 @@
 //! A timed simulation of the replication machines, with all 16384 slots and the real ring.
 //!
-//! The model checker shows that the protocol is safe. This shows how long clients wait, and that elections end.
-//! Packets take 1 ms, and computing takes no time. Start reading at [`scenarios`].
+//! The model checker shows that the protocol is safe. This shows how long clients wait, and that
+//! elections end. Packets take 1 ms, and computing takes no time. Start reading at [`scenarios`].
 //!
-//! `SEED` sets the first seed, and `RUNS` how many run at up to 10 nodes. With `--nocapture`, each test prints
-//! the worst [`Report`](monitor::Report) of its seeds as a table row.
+//! `SEED` sets the first seed, and `RUNS` how many run at up to 10 nodes. With `--nocapture`, each
+//! test prints the worst [`Report`](monitor::Report) of its seeds as a table row.
 
 mod audit;
 mod clients;

@@ -98,8 +98,8 @@ impl Monitor {
         }
     }
 
-    /// Ends a millisecond. A slot is available if a whole ISR has write access in one epoch, and its primary
-    /// `reaches` every member.
+    /// Ends a millisecond. A slot is available if a whole ISR has write access in one epoch, and
+    /// its primary `reaches` every member.
     pub(crate) fn measure(&mut self, now: Ms, reaches: impl Fn(Instance, Instance) -> bool) {
         for slot in self.changed.drain(..) {
             let Availability {

@@ -1,6 +1,7 @@
 //! The links between hosts, and their faults.
 //!
-//! Invariant: the packets of one lane between two hosts arrive in the order in which they were sent.
+//! Invariant: the packets of one lane between two hosts arrive in the order in which they were
+//! sent.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -113,7 +114,8 @@ impl Network {
     pub(crate) fn receive(&mut self, now: Ms, host: Host) -> Option<Packet> {
         let inbox = &mut self.inboxes[host];
         let Some((sent, _)) = inbox.front() else {
-            // Rewinds the ring buffer, so that the next packets use memory that is in the CPU's cache.
+            // Rewinds the ring buffer, so that the next packets use memory that is in the CPU's
+            // cache.
             inbox.clear();
             return None;
         };

@@ -1,4 +1,5 @@
-//! The driver of one node's machines. It carries out their outputs, and has no rule of the protocol.
+//! The driver of one node's machines. It carries out their outputs, and has no rule of the
+//! protocol.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -55,7 +56,8 @@ impl Node {
         }
     }
 
-    /// Handles the packets that have arrived, then the timers that are due. Returns the time of the next timer.
+    /// Handles the packets that have arrived, then the timers that are due. Returns the time of the
+    /// next timer.
     pub(crate) fn turn(&mut self, world: &mut World) -> Ms {
         if world.now < self.started {
             return self.started;
@@ -277,7 +279,8 @@ impl World {
     }
 }
 
-/// Delays the first chunk of each transfer. All nodes share it, so that a scenario can set the total time.
+/// Delays the first chunk of each transfer. All nodes share it, so that a scenario can set the
+/// total time.
 #[derive(Clone, Default)]
 pub(crate) struct RateLimit {
     interval_us: u64,

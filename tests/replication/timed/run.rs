@@ -72,7 +72,8 @@ impl Run {
         }
     }
 
-    /// Waits until all elections have ended and all tables are equal, and asserts that this was in time.
+    /// Waits until all elections have ended and all tables are equal, and asserts that this was in
+    /// time.
     #[track_caller]
     pub(crate) fn settle(&mut self) {
         self.wait_until(|run| run.cluster.is_settled());
@@ -110,8 +111,8 @@ impl Run {
             .collect()
     }
 
-    /// Starts clients on the other hosts, for slots that they share with `victims`. Returns at a random point
-    /// between two heartbeats, with writes in flight.
+    /// Starts clients on the other hosts, for slots that they share with `victims`. Returns at a
+    /// random point between two heartbeats, with writes in flight.
     pub(crate) fn load_slots_of(&mut self, victims: &[Host]) {
         let is_victim = |host| victims.contains(&host);
         let is_shared = |isr: &[Host]| isr.iter().any(|host| is_victim(*host) != is_victim(isr[0]));
@@ -200,7 +201,8 @@ impl Run {
             .collect()
     }
 
-    /// Asserts that every slot with clients had an election while one of their writes was in flight.
+    /// Asserts that every slot with clients had an election while one of their writes was in
+    /// flight.
     #[track_caller]
     pub(crate) fn assert_writes_met_elections(&self) {
         assert!(
@@ -209,7 +211,8 @@ impl Run {
         );
     }
 
-    /// Stops the clients, and asserts that none has waited longer than `limit`, nor would have in any slot.
+    /// Stops the clients, and asserts that none has waited longer than `limit`, nor would have in
+    /// any slot.
     #[track_caller]
     pub(crate) fn assert_waits_within(&mut self, limit: Ms) {
         self.unload();

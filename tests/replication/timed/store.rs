@@ -15,7 +15,8 @@ pub(crate) struct Key {
     pub(crate) hash: u16,
 }
 
-/// A write. It is replicated as a delta, so a replica that skips or repeats a record keeps a wrong count.
+/// A write. It is replicated as a delta, so a replica that skips or repeats a record keeps a wrong
+/// count.
 #[derive(Clone, Copy, Debug, Hash)]
 pub(crate) struct Increment {
     pub(crate) key: Key,

@@ -1,16 +1,16 @@
 //! The per-key consistency checker.
 //!
-//! Versions define a total order on writes, and responses include the version, so the checker does not have
-//! to search for an order. It compares two orders:
+//! Versions define a total order on writes, and responses include the version, so the checker does
+//! not have to search for an order. It compares two orders:
 //!
 //! - In real time, operation A precedes B if A ended before B started.
-//! - In version order, write A precedes B if A's version is lower. Versions are compared as strings, which
-//!   preserves their order.
+//! - In version order, write A precedes B if A's version is lower. Versions are compared as
+//!   strings, which preserves their order.
 //!
 //! A write with an unknown outcome may or may not have been applied.
 //!
-//! Invariant: the checker reports a violation only if no order that is consistent with the versions and times
-//! can explain the result.
+//! Invariant: the checker reports a violation only if no order that is consistent with the versions
+//! and times can explain the result.
 
 use std::collections::BTreeMap;
 
@@ -42,8 +42,8 @@ pub(super) fn check(
             (Action::Get, Some(Outcome::Missing)) => {
                 check_miss(operation, &writes, anomalies, recency, "lost write")
             }
-            // A successful conditional write also acts as a read: a put-if-absent shows that the key was
-            // missing, and a replace shows that the expected version was present.
+            // A successful conditional write also acts as a read: a put-if-absent shows that the
+            // key was missing, and a replace shows that the expected version was present.
             (Action::Create(_), Some(Outcome::Stored { .. })) => check_miss(
                 operation,
                 &writes,
@@ -74,14 +74,14 @@ pub(super) fn check(
     verdicts
 }
 
-/// Returns `true` if `read` must see `write` or a newer write, ignoring allowed anomalies. `read` may also be
-/// a conditional write, which reads the current value to evaluate its condition.
+/// Returns `true` if `read` must see `write` or a newer write, ignoring allowed anomalies. `read`
+/// may also be a conditional write, which reads the current value to evaluate its condition.
 pub(super) fn should_see(read: &Operation, write: &Operation) -> bool {
     write.acknowledged().is_some() && write.is_before(read)
 }
 
-/// Checks that each version has one value, and each value one version. Every write uses a unique value, so a
-/// value with two versions means that one write was applied twice.
+/// Checks that each version has one value, and each value one version. Every write uses a unique
+/// value, so a value with two versions means that one write was applied twice.
 fn check_unique_versions(
     operations: &[&Operation],
     writes: &[&Operation],
@@ -125,7 +125,8 @@ fn check_unique_versions(
     verdicts
 }
 
-/// Checks that `write` has a higher version than every write that was acknowledged before `write` started.
+/// Checks that `write` has a higher version than every write that was acknowledged before `write`
+/// started.
 fn check_own_version(
     write: &Operation,
     writes: &[&Operation],
@@ -143,8 +144,8 @@ fn check_own_version(
     .map_err(|earlier| format!("version regression: {write}\n  {earlier}"))
 }
 
-/// Checks the version and value that an operation observed. The operation is either a read or a successful
-/// `Action::Replace`.
+/// Checks the version and value that an operation observed. The operation is either a read or a
+/// successful `Action::Replace`.
 fn check_value(
     read: &Operation,
     (version, value): (&str, &str),
@@ -195,8 +196,8 @@ fn check_value(
     }
 }
 
-/// Checks a read that returned a miss, or a put-if-absent that succeeded. Both outcomes are valid only if the
-/// key could have been absent.
+/// Checks a read that returned a miss, or a put-if-absent that succeeded. Both outcomes are valid
+/// only if the key could have been absent.
 fn check_miss(
     read: &Operation,
     writes: &[&Operation],
@@ -231,7 +232,8 @@ fn check_miss(
     allow_all(lost, rule).map_err(|put| format!("{violation}: {read}\n  {put}"))
 }
 
-/// Checks that the condition of a rejected write could have been false at some point during the request.
+/// Checks that the condition of a rejected write could have been false at some point during the
+/// request.
 fn check_rejection(
     rejected: &Operation,
     writes: &[&Operation],
@@ -298,8 +300,8 @@ fn may_follow(write: &Operation, acknowledged: &Operation) -> bool {
     }
 }
 
-/// Returns the writes that left the key absent between `put` and the start of `later`: deletes, and writes
-/// whose values have expired. `put` itself is included if its value has expired.
+/// Returns the writes that left the key absent between `put` and the start of `later`: deletes, and
+/// writes whose values have expired. `put` itself is included if its value has expired.
 fn removals_before<'a>(
     put: &'a Operation,
     later: &'a Operation,

@@ -16,8 +16,8 @@ fn check_and_count(
     violations(&history(lines), &schedule(events), used)
 }
 
-/// Checks a history as if the cache were full. At each time in `fills_ms`, simulates writes to other keys
-/// that total a third of the cluster's capacity.
+/// Checks a history as if the cache were full. At each time in `fills_ms`, simulates writes to
+/// other keys that total a third of the cluster's capacity.
 fn check_full(lines: &[Line], events: &[(Fault, u64, u64)], fills_ms: &[u64]) -> Vec<String> {
     let (mut history, schedule) = (
         history(lines),

@@ -1,5 +1,5 @@
-//! Convergence checks that run after all faults have healed: all nodes agree on the membership, and all
-//! owners hold the same entries.
+//! Convergence checks that run after all faults have healed: all nodes agree on the membership, and
+//! all owners hold the same entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,8 +15,8 @@ const HOLD_DOWN_MS: u64 = 20_000;
 const MOVE_MS: u64 = 3_000;
 
 impl Workload {
-    /// Waits until the final checks may start. A member that has flapped stays out of the ring for a hold-down time,
-    /// and its return must not move slots in the middle of them.
+    /// Waits until the final checks may start. A member that has flapped stays out of the ring for
+    /// a hold-down time, and its return must not move slots in the middle of them.
     pub(super) async fn await_recovery(&self) {
         let mut client = Client::new(self.access.clone());
         for start_ms in (self.recovered_ms..=self.recovered_ms + HOLD_DOWN_MS).step_by(1000) {
@@ -29,8 +29,8 @@ impl Workload {
         self.fail("a member is still excluded after its hold-down time".into());
     }
 
-    /// Checks that the first `nodes` nodes all use the same ring, and that each reports exactly that many
-    /// healthy members.
+    /// Checks that the first `nodes` nodes all use the same ring, and that each reports exactly
+    /// that many healthy members.
     pub(super) async fn check_agreement(&self, nodes: usize) -> Result<(), String> {
         let mut client = Client::new(self.access.clone());
         let mut rings = Vec::new();
@@ -51,8 +51,8 @@ impl Workload {
         Ok(())
     }
 
-    /// Checks that all owners of `key` hold the same entry, that non-owners hold no entry, and that every
-    /// node returns the owners' entry on a read.
+    /// Checks that all owners of `key` hold the same entry, that non-owners hold no entry, and that
+    /// every node returns the owners' entry on a read.
     pub(super) async fn check_replicas(
         &self,
         client: &mut Client,

@@ -1,7 +1,8 @@
-//! The counter workload. Each counter has one client, which increments it through random nodes. The counters are
-//! in many slots, so any change to the cluster moves some of them.
+//! The counter workload. Each counter has one client, which increments it through random nodes. The
+//! counters are in many slots, so any change to the cluster moves some of them.
 //!
-//! Invariant: an increment returns the previous count plus one, and at most one more for each ambiguous increment.
+//! Invariant: an increment returns the previous count plus one, and at most one more for each
+//! ambiguous increment.
 
 use std::ops::Range;
 use std::rc::Rc;

@@ -1,7 +1,9 @@
-//! The full-cache workload. It fills the cache, sends bursts of deletes, and reads a set of hot keys.
+//! The full-cache workload. It fills the cache, sends bursts of deletes, and reads a set of hot
+//! keys.
 //!
-//! Most writes go to *fillers*: keys that only take up memory and are never read. For these writes, the
-//! history records only the number of bytes. All other operations are recorded and checked as usual.
+//! Most writes go to *fillers*: keys that only take up memory and are never read. For these writes,
+//! the history records only the number of bytes. All other operations are recorded and checked as
+//! usual.
 
 use std::ops::Range;
 
@@ -21,11 +23,12 @@ const CLIENT: usize = CLIENTS + 2;
 const FILLED_MS: u64 = 800;
 
 const FILLER_BYTES: usize = 2_000;
-/// The number of filler keys written in one pipeline. The checker assumes that a batch is stored as soon as
-/// it is sent. This is accurate enough, because a batch is small relative to a node's memory.
+/// The number of filler keys written in one pipeline. The checker assumes that a batch is stored as
+/// soon as it is sent. This is accurate enough, because a batch is small relative to a node's
+/// memory.
 const FILLERS_PER_BATCH: usize = 12;
-/// The pause between filler batches. At this rate, the contents of a three-node cluster are replaced about
-/// every three seconds.
+/// The pause between filler batches. At this rate, the contents of a three-node cluster are
+/// replaced about every three seconds.
 const FILLER_PAUSE_MS: u64 = 50;
 const SHORT_LIVED_PER_BATCH: usize = 8;
 
@@ -39,8 +42,8 @@ const HOT_SET: Range<usize> = 4_000..4_016;
 const HOT_REWRITE_FRACTION: f64 = 0.002;
 /// Keys that are created once, and not read until the end of the run.
 const LOCKS: Range<usize> = 5_000..5_120;
-/// The first of the keys that `invalidate` deletes or overwrites during a fault. Each fault has its own range
-/// of keys.
+/// The first of the keys that `invalidate` deletes or overwrites during a fault. Each fault has its
+/// own range of keys.
 const FIRST_INVALIDATED_KEY: usize = 6_000;
 const INVALIDATED_PER_FAULT: usize = 48;
 
@@ -80,8 +83,8 @@ impl Workload {
             .collect()
     }
 
-    /// Fills the cache with keys that are never read. With `Memory::TurningOver`, keeps writing such keys,
-    /// some with short TTLs, until the workload ends.
+    /// Fills the cache with keys that are never read. With `Memory::TurningOver`, keeps writing
+    /// such keys, some with short TTLs, until the workload ends.
     async fn fill(&self, mut random: StdRng) {
         // Write 1.5 times the capacity, so that every shard is full.
         let full_bytes = self.schedule.capacity_bytes(self.schedule.nodes) * 3 / 2;
@@ -177,9 +180,9 @@ impl Workload {
         }
     }
 
-    /// Checks for stale values after `fault`. Writes `keys` just before the fault, deletes or overwrites most
-    /// of them during the fault, and reads all of them afterwards. No other client writes these keys, so
-    /// nothing overwrites a stale value before it is read.
+    /// Checks for stale values after `fault`. Writes `keys` just before the fault, deletes or
+    /// overwrites most of them during the fault, and reads all of them afterwards. No other client
+    /// writes these keys, so nothing overwrites a stale value before it is read.
     async fn invalidate(&self, fault: &Event, keys: Range<usize>, mut random: StdRng) {
         let lifecycle = async |key: usize, mut random: StdRng| {
             let change = match random.random_range(0..8) {

@@ -1,6 +1,7 @@
-//! The workload of transactions across slots. Clients append unique items to a few lists, and read their lengths. The
-//! lengths reveal the commit order, in which the check replays all requests on one dictionary (strict serializability;
-//! the list-append model of Kingsbury and Alvaro 2020, "Elle").
+//! The workload of transactions across slots. Clients append unique items to a few lists, and read
+//! their lengths. The lengths reveal the commit order, in which the check replays all requests on
+//! one dictionary (strict serializability; the list-append model of Kingsbury and Alvaro 2020,
+//! "Elle").
 
 use std::rc::Rc;
 
@@ -112,8 +113,8 @@ impl Workload {
         }
     }
 
-    /// Replays the requests, and checks that they fail only when plain ones may. The replay may fail only if a fault
-    /// can hide an append from a later one, or from the final read.
+    /// Replays the requests, and checks that they fail only when plain ones may. The replay may
+    /// fail only if a fault can hide an append from a later one, or from the final read.
     pub(super) async fn check_ledger(&self, mut requests: Vec<Request>) {
         if requests.is_empty() {
             return;
@@ -196,8 +197,8 @@ impl Workload {
     }
 }
 
-/// Runs the requests, which are sorted by their start, one after the other. Each must get its reply, and the dictionary
-/// must end as `lists`.
+/// Runs the requests, which are sorted by their start, one after the other. Each must get its
+/// reply, and the dictionary must end as `lists`.
 fn replay(mut requests: Vec<Request>, lists: &[Vec<String>]) -> Result<(), String> {
     // A request without a reply has committed if any list has its item.
     for Request {

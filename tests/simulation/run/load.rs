@@ -1,4 +1,5 @@
-//! The workloads of [`Load`]: entries that make transfers slow, and heavy deletes among which clients take locks.
+//! The workloads of [`Load`]: entries that make transfers slow, and heavy deletes among which
+//! clients take locks.
 
 use std::ops::Range;
 
@@ -60,7 +61,8 @@ impl Workload {
         }
     }
 
-    /// Deletes absent keys that start with `prefix`, and meanwhile creates and returns the first of `locks`.
+    /// Deletes absent keys that start with `prefix`, and meanwhile creates and returns the first of
+    /// `locks`.
     ///
     /// No request waits for an earlier one, so the load keeps its rate during a failover.
     async fn lock_among_deletes(

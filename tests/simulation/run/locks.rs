@@ -1,8 +1,10 @@
-//! The lock workload. Throughout the run, clients on all nodes contend for locks that are never released.
+//! The lock workload. Throughout the run, clients on all nodes contend for locks that are never
+//! released.
 //!
-//! Locks need a separate check, because the history checker can miss a change of holder. For example, client
-//! A acquires a lock, and client B's request times out. If the lock later contains B's token, B has stolen
-//! it. But the history checker accepts this, because a request that timed out may have succeeded.
+//! Locks need a separate check, because the history checker can miss a change of holder. For
+//! example, client A acquires a lock, and client B's request times out. If the lock later contains
+//! B's token, B has stolen it. But the history checker accepts this, because a request that timed
+//! out may have succeeded.
 
 use futures_util::future::join_all;
 use rand::RngExt;
@@ -50,7 +52,8 @@ impl Workload {
         .await
     }
 
-    /// Checks that no lock was granted twice, and that each granted lock still contains its holder's token.
+    /// Checks that no lock was granted twice, and that each granted lock still contains its
+    /// holder's token.
     pub(super) async fn check_locks(&self, locks: &[Lock]) {
         for (key, granted) in locks {
             let holder = redis(self.address(0), &format!("GET k{key}"))

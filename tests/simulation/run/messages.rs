@@ -1,8 +1,9 @@
-//! The pub/sub workload. Each node has a publisher, which numbers its messages, and a subscriber, which subscribes
-//! again whenever it is disconnected.
+//! The pub/sub workload. Each node has a publisher, which numbers its messages, and a subscriber,
+//! which subscribes again whenever it is disconnected.
 //!
-//! Invariant: a subscription receives no message twice, and the acknowledged messages of a publisher in order. If
-//! it misses one that was published after it began, it receives no later one, and is disconnected.
+//! Invariant: a subscription receives no message twice, and the acknowledged messages of a
+//! publisher in order. If it misses one that was published after it began, it receives no later
+//! one, and is disconnected.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

@@ -1,12 +1,12 @@
-//! The flush and read-modify-write workloads. One client flushes a prefix, and others append to a single
-//! string, list or hash over the Redis protocol.
+//! The flush and read-modify-write workloads. One client flushes a prefix, and others append to a
+//! single string, list or hash over the Redis protocol.
 //!
-//! A flush is recorded in the history as a delete of each key that it covers, and is checked like any other
-//! delete.
+//! A flush is recorded in the history as a delete of each key that it covers, and is checked like
+//! any other delete.
 //!
-//! Each append adds a unique token, so the final value shows how often each append was applied. Appends are
-//! sent in short pipelines, and replicated as deltas once the value is long enough. They are
-//! allowed the same anomalies as conditional writes.
+//! Each append adds a unique token, so the final value shows how often each append was applied.
+//! Appends are sent in short pipelines, and replicated as deltas once the value is long enough.
+//! They are allowed the same anomalies as conditional writes.
 
 use std::collections::BTreeMap;
 use std::iter::once;
@@ -31,8 +31,9 @@ const APPEND_PAUSE_MS: std::ops::Range<u64> = 5..40;
 /// The key that the clients append to. No other client uses it, and it is never flushed.
 const APPEND_KEY: usize = 3_000;
 
-/// Returns `true` if the flush and append workloads run for this seed. They are disabled when the cache is
-/// full: a paused node can block all appending clients, and the idle `APPEND_KEY` could then be evicted.
+/// Returns `true` if the flush and append workloads run for this seed. They are disabled when the
+/// cache is full: a paused node can block all appending clients, and the idle `APPEND_KEY` could
+/// then be evicted.
 pub(super) fn is_enabled(seed: u64, schedule: &Schedule) -> bool {
     seed.is_multiple_of(3) && !schedule.is_full_cache() || schedule.quorum > 0
 }
@@ -80,8 +81,8 @@ impl Log {
     }
 }
 
-/// An append, and whether it was applied (`None` if unknown). It is recorded as an `Action::Create` of the
-/// appended string, so that the checker applies the rules for conditional writes.
+/// An append, and whether it was applied (`None` if unknown). It is recorded as an `Action::Create`
+/// of the appended string, so that the checker applies the rules for conditional writes.
 pub(super) type Append = (Operation, Option<bool>);
 
 impl Workload {
@@ -183,8 +184,8 @@ impl Workload {
                 .get(append.action.value().unwrap_or_default())
                 .unwrap_or(&0)
         };
-        // Collect the operations that can explain a lost append by having missed it: the final read, and the
-        // appends that are in the final value.
+        // Collect the operations that can explain a lost append by having missed it: the final
+        // read, and the appends that are in the final value.
         let survivors = appends
             .iter()
             .map(|(append, _)| append)
@@ -219,7 +220,8 @@ impl Workload {
         }
     }
 
-    /// Starts an operation that is not added to the history, because the history checker does not model it.
+    /// Starts an operation that is not added to the history, because the history checker does not
+    /// model it.
     pub(super) fn begin_unrecorded(&self, key: usize, node: usize, action: Action) -> Operation {
         let start = self.history.borrow_mut().next_time(now_ms());
         Operation {

@@ -1,5 +1,5 @@
-//! The transaction workload. Clients move amounts between three keys of one slot, in pipelines of `MULTI`
-//! blocks, and read all three with `MGET`. The sum must be zero in every read.
+//! The transaction workload. Clients move amounts between three keys of one slot, in pipelines of
+//! `MULTI` blocks, and read all three with `MGET`. The sum must be zero in every read.
 //!
 //! A transfer changes two of the keys. A later transfer therefore does not cover up a lost half.
 
@@ -21,8 +21,8 @@ const ACCOUNTS: usize = 3;
 const TRANSFERS_PER_PIPELINE: usize = 3;
 const PAUSE_MS: std::ops::Range<u64> = 5..60;
 
-/// A transfer, or a read with the sum that it saw. Both are recorded as conditional writes, because both need
-/// the primary.
+/// A transfer, or a read with the sum that it saw. Both are recorded as conditional writes, because
+/// both need the primary.
 pub(super) type Step = (Operation, Option<i64>);
 
 /// Returns the commands that move `amount` from one account to the next.
@@ -79,7 +79,8 @@ impl Workload {
         let mut steps = Vec::new();
         while now_ms() < self.until_ms {
             if let Some(node) = self.random_node(&mut random) {
-                // A script is sent alone. In a pipeline, its request timeout would start only after the earlier commands.
+                // A script is sent alone. In a pipeline, its request timeout would start only after
+                // the earlier commands.
                 let transfers = [0, 0, 0, 1, TRANSFERS_PER_PIPELINE, TRANSFERS_PER_PIPELINE]
                     [random.random_range(0..6)];
                 let transfer = if transfers == 1 {
@@ -134,8 +135,9 @@ impl Workload {
         replies.into_iter().map(step).collect()
     }
 
-    /// Checks that every read, and a final one, saw a sum of zero. A wrong sum is allowed only after a merge,
-    /// which can delete some of the accounts. Also checks that requests fail only when other writes may.
+    /// Checks that every read, and a final one, saw a sum of zero. A wrong sum is allowed only
+    /// after a merge, which can delete some of the accounts. Also checks that requests fail only
+    /// when other writes may.
     pub(super) async fn check_transfers(&self, mut steps: Vec<Step>) {
         if steps.is_empty() {
             return;

@@ -58,8 +58,8 @@ fn hot_counter_has_no_errors_while_its_replica_pauses_or_dies() {
     }
 }
 
-/// The primary commits a write when it resumes. By then, the coordinator has stopped waiting for the reply, and
-/// its next attempt can come after it has excluded the primary.
+/// The primary commits a write when it resumes. By then, the coordinator has stopped waiting for
+/// the reply, and its next attempt can come after it has excluded the primary.
 #[test]
 fn commit_of_a_stalling_primary_is_confirmed_after_its_exclusion() {
     let owners = Schedule {
@@ -71,7 +71,8 @@ fn commit_of_a_stalling_primary_is_confirmed_after_its_exclusion() {
     for (seed, after_ms) in seeds().flat_map(|seed| (0..200).step_by(40).map(move |ms| (seed, ms)))
     {
         let mut cluster = Cluster::new(seed, 4);
-        // The node with the latest heartbeat has the others' reports, and excludes the primary a heartbeat earlier.
+        // The node with the latest heartbeat has the others' reports, and excludes the primary a
+        // heartbeat earlier.
         (0..4).for_each(|node| cluster.world.set_skew(node, 5 * node as i64));
         cluster.start(0..4);
         cluster.wait(after_ms);
@@ -135,8 +136,8 @@ fn write_that_ran_on_its_own_side_of_a_partition_does_not_run_again() {
     );
 }
 
-/// A primary that can receive but not send applies the first of two requests for a lock. Its successor gets the
-/// retries in the other order, and rejects that request.
+/// A primary that can receive but not send applies the first of two requests for a lock. Its
+/// successor gets the retries in the other order, and rejects that request.
 #[test]
 fn rejected_write_on_a_cut_off_primary_does_not_survive_the_merge() {
     // Without a quorum, the old primary writes more and wins the merge, which deletes the lock.
@@ -205,7 +206,8 @@ fn commit_completes_as_soon_as_its_replica_responds_again() {
     }
 }
 
-/// The new process can respond to the commit before it has the cluster's ring, and after the old lease has ended.
+/// The new process can respond to the commit before it has the cluster's ring, and after the old
+/// lease has ended.
 #[test]
 fn replica_can_restart_at_any_moment_of_a_commit() {
     for (seed, after_ms) in
@@ -228,7 +230,8 @@ fn replica_can_restart_at_any_moment_of_a_commit() {
     }
 }
 
-/// The former primary can still send, and gives up on its last commit after the others have excluded it.
+/// The former primary can still send, and gives up on its last commit after the others have
+/// excluded it.
 #[test]
 fn late_reply_of_an_excluded_primary_does_not_delay_its_successor() {
     for seed in seeds() {
@@ -417,8 +420,9 @@ fn primary_can_crash_at_any_moment_of_a_transfer() {
     }
 }
 
-/// The primary stores a transfer that reaches no other node, and stalls. Its successor changes one of the two
-/// keys. When the primary returns, the other key's record is the newest one, but must not win.
+/// The primary stores a transfer that reaches no other node, and stalls. Its successor changes one
+/// of the two keys. When the primary returns, the other key's record is the newest one, but must
+/// not win.
 #[test]
 fn transfer_of_a_stalled_primary_is_reverted_as_a_whole() {
     for (seed, blocked_ms) in seeds().flat_map(|seed| [(seed, 0), (seed, 300)]) {

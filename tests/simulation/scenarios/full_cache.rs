@@ -1,4 +1,5 @@
-//! Scenarios in which the nodes evict entries, or delete and expire many keys. Each node has 1 MiB of memory.
+//! Scenarios in which the nodes evict entries, or delete and expire many keys. Each node has 1 MiB
+//! of memory.
 
 use std::ops::Range;
 
@@ -14,8 +15,8 @@ const UNTOUCHED: Range<usize> = 1_000..1_150;
 /// The number of deletes or expirations in a burst. They take more memory than a backlog has.
 const OVERFLOW: usize = 2_000;
 const FILLER_BYTES: usize = 2_000;
-/// The capacity of a three-node cluster with two replicas per key. Writing this many bytes replaces the
-/// cache's contents once (one *turnover*).
+/// The capacity of a three-node cluster with two replicas per key. Writing this many bytes replaces
+/// the cache's contents once (one *turnover*).
 const TURNOVER_BYTES: usize = SMALL_NODE_BYTES * 3 / 2;
 
 #[test]
@@ -82,7 +83,8 @@ fn create_succeeds_while_a_resumed_replica_has_a_forgotten_value() {
     }
 }
 
-/// The survivor is no majority, so it cannot tell the pause from a partition in which it has missed writes.
+/// The survivor is no majority, so it cannot tell the pause from a partition in which it has missed
+/// writes.
 #[test]
 fn keys_stay_readable_while_the_other_half_resumes() {
     for (seed, after_ms) in seeds().flat_map(|seed| [160, 180, 200, 220].map(|ms| (seed, ms))) {
@@ -130,7 +132,8 @@ fn key_deleted_during_a_leave_stays_deleted_under_many_deletes() {
     for seed in seeds() {
         let mut cluster = FullCluster::start(seed, 3);
         cluster.set(KEYS, "old");
-        // A real handoff takes seconds. Delay this one, so that it is still running during the deletes.
+        // A real handoff takes seconds. Delay this one, so that it is still running during the
+        // deletes.
         cluster.inner.block_tcp(2, Direction::Both);
         cluster.inner.world.leave(2);
         cluster.inner.wait(300);
@@ -145,8 +148,8 @@ fn key_deleted_during_a_leave_stays_deleted_under_many_deletes() {
     }
 }
 
-/// Node 0 forwards writes over a blocked link, and then completes them through a relay. The original requests
-/// arrive when the link recovers. By then, the keys have been deleted.
+/// Node 0 forwards writes over a blocked link, and then completes them through a relay. The
+/// original requests arrive when the link recovers. By then, the keys have been deleted.
 #[test]
 fn deleted_key_stays_deleted_when_a_delayed_write_arrives() {
     for seed in seeds() {
@@ -305,9 +308,9 @@ fn create_succeeds_after_an_entry_from_a_clock_far_ahead_expires() {
     }
 }
 
-/// Two nodes leave in quick succession, so the ring changes twice. After the first change, node 0 starts to
-/// transfer records to node 1. But node 1 is paused and never sees that ring. Node 0 must restart the
-/// transfer under the final ring instead of waiting for node 1.
+/// Two nodes leave in quick succession, so the ring changes twice. After the first change, node 0
+/// starts to transfer records to node 1. But node 1 is paused and never sees that ring. Node 0 must
+/// restart the transfer under the final ring instead of waiting for node 1.
 #[test]
 fn creates_succeed_when_an_owner_skips_a_ring() {
     for seed in seeds() {
@@ -340,7 +343,8 @@ fn hot_keys_read_through_one_node_survive_its_crash() {
     }
 }
 
-/// The resumed node still has the keys, so its transfers omit them. For all it knows, they are its oldest entries.
+/// The resumed node still has the keys, so its transfers omit them. For all it knows, they are its
+/// oldest entries.
 #[test]
 fn keys_read_during_a_pause_are_not_evicted_by_the_resumed_node() {
     for seed in seeds() {
@@ -397,8 +401,8 @@ fn del_counts_every_key_that_get_finds() {
     }
 }
 
-/// A cluster of small-memory nodes, accessed over the Redis protocol. Commands go to node 0 unless the method
-/// takes a node.
+/// A cluster of small-memory nodes, accessed over the Redis protocol. Commands go to node 0 unless
+/// the method takes a node.
 struct FullCluster {
     inner: Cluster,
     /// The counter that `unused_keys` uses to generate unique key names.
@@ -428,7 +432,8 @@ impl FullCluster {
         self.inner.wait(3_000);
     }
 
-    /// Isolates `node` in a cluster of `nodes` nodes, and waits until each side has formed a separate ring.
+    /// Isolates `node` in a cluster of `nodes` nodes, and waits until each side has formed a
+    /// separate ring.
     fn isolate(&mut self, node: usize, nodes: usize) {
         let pairs = Fault::Isolate { node }
             .blocked_links(nodes)
@@ -492,8 +497,8 @@ impl FullCluster {
         self.call(0, command);
     }
 
-    /// Deletes `keys` in small batches during a ring change, and then waits for the handoff to end. After
-    /// each batch, also deletes many nonexistent keys.
+    /// Deletes `keys` in small batches during a ring change, and then waits for the handoff to end.
+    /// After each batch, also deletes many nonexistent keys.
     fn delete_among_absent_keys(&mut self, keys: Range<usize>) {
         const KEYS_PER_ROUND: usize = 5;
         let started_ms = self.inner.world.now_ms();
@@ -508,7 +513,8 @@ impl FullCluster {
         self.inner.wait(LEAVE_MS);
     }
 
-    /// Writes twice the cluster's capacity in 32 batches, and reads the `hot` keys after each batch.
+    /// Writes twice the cluster's capacity in 32 batches, and reads the `hot` keys after each
+    /// batch.
     fn turn_over_while_reading(&mut self, hot: Range<usize>) {
         for _ in 0..32 {
             self.fill(TURNOVER_BYTES / 16);

@@ -1,4 +1,5 @@
-//! Scenarios for transactions across slots. `run/ledger.rs` checks their isolation under random faults.
+//! Scenarios for transactions across slots. `run/ledger.rs` checks their isolation under random
+//! faults.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -241,7 +242,8 @@ fn transactions_leave_the_ttl_of_a_busy_key_as_it_is() {
     }
 }
 
-/// The refills lock their entries, and then wait for the tag. Without its tag, no later invalidation finds an entry.
+/// The refills lock their entries, and then wait for the tag. Without its tag, no later
+/// invalidation finds an entry.
 #[test]
 fn invalidation_leaves_no_old_or_untagged_entry() {
     const FILL: &str = "redis.call('set',ARGV[1],'new','nx') redis.call('sadd','tag',ARGV[1])";

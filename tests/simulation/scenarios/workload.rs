@@ -1,6 +1,6 @@
-//! Scenarios that run random client requests under a fixed schedule of faults, and then check the history.
-//! They cover races that are too narrow to script one request at a time. Most of them keep a hot key busy
-//! while its owners fail.
+//! Scenarios that run random client requests under a fixed schedule of faults, and then check the
+//! history. They cover races that are too narrow to script one request at a time. Most of them keep
+//! a hot key busy while its owners fail.
 
 use std::ops::Range;
 
@@ -319,8 +319,8 @@ fn under(load: Load, nodes: usize) -> Schedule {
     }
 }
 
-/// Creates a fault-free schedule that targets `HOT_KEY`. Returns the schedule and the key's owners, primary
-/// first.
+/// Creates a fault-free schedule that targets `HOT_KEY`. Returns the schedule and the key's owners,
+/// primary first.
 fn cluster(nodes: usize, copies: u8) -> (Schedule, Vec<usize>) {
     let schedule = Schedule {
         nodes,

@@ -1,26 +1,27 @@
 //! Specifies the anomalies that the checker allows.
 //!
-//! An [`Anomaly`] is an incorrect result, such as a stale read, that is allowed under certain faults. The
-//! checker passes each incorrect result to a rule in [`AllowedAnomalies`]. The rule returns the first anomaly
-//! that applies, or `None` if the result is a violation.
+//! An [`Anomaly`] is an incorrect result, such as a stale read, that is allowed under certain
+//! faults. The checker passes each incorrect result to a rule in [`AllowedAnomalies`]. The rule
+//! returns the first anomaly that applies, or `None` if the result is a violation.
 //!
-//! Two behaviors are part of the consistency model and are not anomalies: a read may or may not see a write
-//! in flight, and a write with an unknown outcome may be applied at any later time.
+//! Two behaviors are part of the consistency model and are not anomalies: a read may or may not see
+//! a write in flight, and a write with an unknown outcome may be applied at any later time.
 //!
 //! Terms:
 //!
 //! - A fault is *active* from its start until [`RECOVERY_MS`] after its end.
-//! - A node is *down* while it is crashed, paused, leaving or not accepting connections. Unless it is leaving,
-//!   it has *failed*. A join or a leave allows no anomaly at the other nodes.
+//! - A node is *down* while it is crashed, paused, leaving or not accepting connections. Unless it
+//!   is leaving, it has *failed*. A join or a leave allows no anomaly at the other nodes.
 //! - A *partition* separates two groups of nodes. Dropping only UDP does not count as a partition.
 //! - A *broken link* separates two individual nodes.
 //! - A fault *hides* an acknowledged write if a later operation finds no value, or an older one.
 //! - An older value is *stale*. Far fewer faults allow that than allow a miss.
 //!
-//! A fault *exceeds the cluster's fault tolerance* for a key if it may leave no replica of the key available.
-//! `Schedule::exceeds_tolerance` has the exact rule.
+//! A fault *exceeds the cluster's fault tolerance* for a key if it may leave no replica of the key
+//! available. `Schedule::exceeds_tolerance` has the exact rule.
 //!
-//! Invariant: the rules depend only on the schedule and the history, never on the state of the cluster.
+//! Invariant: the rules depend only on the schedule and the history, never on the state of the
+//! cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -48,7 +49,8 @@ macro_rules! anomalies {
             $($(#[$doc])+ $variant,)+
         }
 
-        /// Every anomaly, with the name of its entry under "What is not promised" in `docs/guarantees.md`.
+        /// Every anomaly, with the name of its entry under "What is not promised" in
+        /// `docs/guarantees.md`.
         const ANOMALIES: &[(Anomaly, &str)] = &[$((Anomaly::$variant, $name),)+];
     };
 }
@@ -57,63 +59,73 @@ anomalies! {
     /// A key is missing from a full cache. This is allowed only if the key was not recently used;
     /// `history/recency.rs` has the rule.
     Eviction = "Eviction",
-    /// An acknowledged write is missing for good. This is allowed if a node loses its data, and that node may
-    /// have held the last in-sync replica. The loss must occur between the start of the write and the end of the
-    /// read that misses the write.
+    /// An acknowledged write is missing for good. This is allowed if a node loses its data, and
+    /// that node may have held the last in-sync replica. The loss must occur between the start of
+    /// the write and the end of the read that misses the write.
     ReplicaLoss = "Loss of all replicas",
-    /// A key is missing because its owners are paused. This is allowed only if the write started before the
-    /// pause, and the pause may leave no replica available.
+    /// A key is missing because its owners are paused. This is allowed only if the write started
+    /// before the pause, and the pause may leave no replica available.
     OwnersPaused = "Loss of all replicas",
-    /// A subscriber misses an acknowledged message and stays connected. This is allowed only if a failure or a
-    /// network fault keeps the message from being delivered, and the publisher's process ends meanwhile.
+    /// A subscriber misses an acknowledged message and stays connected. This is allowed only if a
+    /// failure or a network fault keeps the message from being delivered, and the publisher's
+    /// process ends meanwhile.
     LostMessage = "Messages of a node that dies",
 
-    /// A read misses an earlier write. This is allowed during a partition, depending on when the write ran:
+    /// A read misses an earlier write. This is allowed during a partition, depending on when the
+    /// write ran:
     ///
-    /// - Before the partition: if at least `--copies` nodes are down or on the other side, or if the
-    ///   receiving node started as the partition healed (see `may_join_either`). The read must not be stale.
+    /// - Before the partition: if at least `--copies` nodes are down or on the other side, or if
+    ///   the receiving node started as the partition healed (see `may_join_either`). The read must
+    ///   not be stale.
     /// - In flight when the partition started: always.
     /// - During the partition: if the two operations may have run on different sides.
     ///
     /// If `is_protected_by_quorum` holds, only reads on the minority side can miss a write.
     PartitionedRead = "Stale reads in a partition",
-    /// An operation does not see a write, or a request fails. This is allowed if the operation or the write
-    /// runs during one of these combinations of faults:
+    /// An operation does not see a write, or a request fails. This is allowed if the operation or
+    /// the write runs during one of these combinations of faults:
     ///
     /// - A partition and a second network fault.
     /// - A partition and two pauses.
-    /// - One node not accepting connections and another node having failed, at most [`RECOVERY_MS`] apart.
+    /// - One node not accepting connections and another node having failed, at most [`RECOVERY_MS`]
+    ///   apart.
     /// - A broken link, while some node cannot reach a majority of the cluster.
     OverlappingFaults = "Stale reads in a partition",
-    /// A write misses an earlier write. This is allowed in the same cases as [`Anomaly::PartitionedRead`].
+    /// A write misses an earlier write. This is allowed in the same cases as
+    /// [`Anomaly::PartitionedRead`].
     PartitionedWrite = "Locks and counters in a partition",
-    /// A key is missing after a fault that can give its slot two primaries; see `may_divide`. This is allowed only
-    /// if a client has tried to write the key, or has flushed any prefix, between the fault's start and the merge.
+    /// A key is missing after a fault that can give its slot two primaries; see `may_divide`. This
+    /// is allowed only if a client has tried to write the key, or has flushed any prefix, between
+    /// the fault's start and the merge.
     MergeDelete = "Keys written in a partition",
-    /// Like [`Anomaly::ReplicaLoss`] or [`Anomaly::OwnersPaused`], but the read is stale. This is allowed only if no
-    /// reachable node may know the slot's last epoch; see `may_hide_epoch`.
+    /// Like [`Anomaly::ReplicaLoss`] or [`Anomaly::OwnersPaused`], but the read is stale. This is
+    /// allowed only if no reachable node may know the slot's last epoch; see `may_hide_epoch`.
     UnknownEpoch = "Stale reads after several failures",
 
-    /// A request fails or misses its deadline. This is allowed if the receiving node was down or had not
-    /// started at some point during the request. Missed deadlines are not allowed in any other case.
+    /// A request fails or misses its deadline. This is allowed if the receiving node was down or
+    /// had not started at some point during the request. Missed deadlines are not allowed in any
+    /// other case.
     NodeDown = "Requests to a failed or joining node",
-    /// A node rejects a request with the `joining` error. This is allowed for [`ADMISSION_MS`] after the node
-    /// starts, or for [`MOVE_ADMISSION_MS`] if it restarted at a new address. After the whole cluster has
-    /// stopped, that time counts from when the last node starts, or from the end of [`JOIN_TIMEOUT_MS`].
+    /// A node rejects a request with the `joining` error. This is allowed for [`ADMISSION_MS`]
+    /// after the node starts, or for [`MOVE_ADMISSION_MS`] if it restarted at a new address. After
+    /// the whole cluster has stopped, that time counts from when the last node starts, or from the
+    /// end of [`JOIN_TIMEOUT_MS`].
     NodeJoining = "Requests to a failed or joining node",
-    /// A request fails while nodes of at least `--copies` zones have failed, or while all nodes are down.
+    /// A request fails while nodes of at least `--copies` zones have failed, or while all nodes are
+    /// down.
     TooManyDown = "Errors at other nodes",
-    /// A request fails during a partition. This is allowed if at least `--copies` nodes are down or cut off
-    /// from the receiving node.
+    /// A request fails during a partition. This is allowed if at least `--copies` nodes are down or
+    /// cut off from the receiving node.
     PartitionError = "Errors at other nodes",
-    /// A request fails because the receiving node has a broken link, and no third node relays the request.
-    /// This is allowed within [`RELAY_MS`] of the link failure, or while any node has failed.
+    /// A request fails because the receiving node has a broken link, and no third node relays the
+    /// request. This is allowed within [`RELAY_MS`] of the link failure, or while any node has
+    /// failed.
     BrokenLink = "Errors at other nodes",
-    /// A write fails with "no quorum". This is allowed if a partition leaves the receiving node on a side
-    /// with fewer than `--quorum` nodes.
+    /// A write fails with "no quorum". This is allowed if a partition leaves the receiving node on
+    /// a side with fewer than `--quorum` nodes.
     BelowQuorum = "Errors at other nodes",
-    /// A transaction is ambiguous because its decision or intent was lost. This is allowed until the merge after a fault
-    /// that can give a slot two primaries; see `may_divide`.
+    /// A transaction is ambiguous because its decision or intent was lost. This is allowed until
+    /// the merge after a fault that can give a slot two primaries; see `may_divide`.
     LostDecision = "Part of a transaction",
 }
 
@@ -141,8 +153,8 @@ impl AllowedAnomalies<'_> {
         self
     }
 
-    /// Returns the anomaly, if any, that allows `read` to find no value after the acknowledged `write`. Here and
-    /// below, `read` can also be a write that depends on the current value.
+    /// Returns the anomaly, if any, that allows `read` to find no value after the acknowledged
+    /// `write`. Here and below, `read` can also be a write that depends on the current value.
     pub(crate) fn missing_value(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
         self.lost_write(write.start_ms, read.end_ms)
             .or_else(|| {
@@ -154,7 +166,8 @@ impl AllowedAnomalies<'_> {
             .or_else(|| self.merge_delete(write.start_ms, read.end_ms))
     }
 
-    /// Returns the anomaly, if any, that allows `read` to find a value that the acknowledged `write` has replaced.
+    /// Returns the anomaly, if any, that allows `read` to find a value that the acknowledged
+    /// `write` has replaced.
     pub(crate) fn stale_value(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
         let schedule = self.schedule;
         // Every replica has a write that no fault has affected.
@@ -168,7 +181,8 @@ impl AllowedAnomalies<'_> {
             .or(is_unknown.then_some(Anomaly::UnknownEpoch))
     }
 
-    /// Returns the anomaly, if any, that allows a write that started at `from_ms` to be lost by `to_ms`.
+    /// Returns the anomaly, if any, that allows a write that started at `from_ms` to be lost by
+    /// `to_ms`.
     pub(crate) fn lost_write(&self, from_ms: u64, to_ms: u64) -> Option<Anomaly> {
         self.losses()
             .any(|loss| loss.loses_data_between(from_ms, to_ms))
@@ -185,23 +199,24 @@ impl AllowedAnomalies<'_> {
             .then_some(Anomaly::MergeDelete)
     }
 
-    /// Returns the anomaly, if any, that allows `later` to get a lower version than `earlier`. That takes a primary
-    /// whose clock is behind, and whose replica has never had `earlier`.
+    /// Returns the anomaly, if any, that allows `later` to get a lower version than `earlier`. That
+    /// takes a primary whose clock is behind, and whose replica has never had `earlier`.
     pub(crate) fn lower_version(&self, earlier: OpContext, later: OpContext) -> Option<Anomaly> {
         self.missing_value(earlier, later)
             .filter(|_| self.schedule.has_skew())
     }
 
-    /// Returns the anomaly, if any, that allows `read` to see an attempt of `write` that does not last. That takes a
-    /// fault that could also have hidden an acknowledged write from the retry, or a partition that hides the retry
-    /// from `read`.
+    /// Returns the anomaly, if any, that allows `read` to see an attempt of `write` that does not
+    /// last. That takes a fault that could also have hidden an acknowledged write from the retry,
+    /// or a partition that hides the retry from `read`.
     pub(crate) fn discarded_attempt(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
         self.missing_value(write, write)
             .or_else(|| self.partitioned(write, read))
     }
 
-    /// Like `discarded_attempt`, but the retry of `write` has failed its condition. That takes a partition that begins
-    /// during `write`, with `read` on the other side. To each side, it looks like a crash of the other.
+    /// Like `discarded_attempt`, but the retry of `write` has failed its condition. That takes a
+    /// partition that begins during `write`, with `read` on the other side. To each side, it looks
+    /// like a crash of the other.
     pub(crate) fn rejected_retry(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
         let separates = |event: &Event| {
             (write.start_ms..=write.end_ms).contains(&event.start_ms)
@@ -212,8 +227,8 @@ impl AllowedAnomalies<'_> {
             .filter(|_| self.schedule.events.iter().any(separates))
     }
 
-    /// Returns the anomaly, if any, that allows `other` to miss or overwrite the acknowledged `append`.
-    /// `other` is another append, or the final read.
+    /// Returns the anomaly, if any, that allows `other` to miss or overwrite the acknowledged
+    /// `append`. `other` is another append, or the final read.
     pub(crate) fn lost_append(&self, append: OpContext, other: OpContext) -> Option<Anomaly> {
         (append.start_ms <= other.end_ms)
             .then(|| self.missing_value(append, other))
@@ -228,7 +243,8 @@ impl AllowedAnomalies<'_> {
         .then_some(Anomaly::NodeDown)
     }
 
-    /// Returns the anomaly, if any, that allows `request` to fail with an error before its deadline.
+    /// Returns the anomaly, if any, that allows `request` to fail with an error before its
+    /// deadline.
     pub(crate) fn failed_request(&self, request: &Operation) -> Option<Anomaly> {
         let (schedule, op) = (self.schedule, request.context());
         let is_joining = request.outcome() == Some(&Outcome::Joining);
@@ -246,8 +262,8 @@ impl AllowedAnomalies<'_> {
         }
     }
 
-    /// Returns the anomaly, if any, that allows `op` to fail with any kind of error. Assumes that the
-    /// receiving node was running.
+    /// Returns the anomaly, if any, that allows `op` to fail with any kind of error. Assumes that
+    /// the receiving node was running.
     fn any_error(&self, op: OpContext) -> Option<Anomaly> {
         let schedule = self.schedule;
         let active = || schedule.active_faults(op.start_ms, op.end_ms);
@@ -277,7 +293,8 @@ impl AllowedAnomalies<'_> {
         }
     }
 
-    /// Returns the anomaly, if any, that allows `read` and `write` to run on different sides of a partition.
+    /// Returns the anomaly, if any, that allows `read` and `write` to run on different sides of a
+    /// partition.
     fn partitioned(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
         let schedule = self.schedule;
         if schedule.has_overlapping_partitions(write) || schedule.has_overlapping_partitions(read) {
@@ -293,7 +310,8 @@ impl AllowedAnomalies<'_> {
         }
     }
 
-    /// Returns `true` if two replicas of the key may accept writes without each other because of `event`.
+    /// Returns `true` if two replicas of the key may accept writes without each other because of
+    /// `event`.
     fn may_divide(&self, event: &Event) -> bool {
         let during = OpContext {
             node: 0,
@@ -323,12 +341,12 @@ impl AllowedAnomalies<'_> {
     }
 }
 
-/// The result of one check: `Ok(None)` if it passed, `Ok(Some(_))` for an allowed anomaly, or `Err` for a
-/// violation.
+/// The result of one check: `Ok(None)` if it passed, `Ok(Some(_))` for an allowed anomaly, or `Err`
+/// for a violation.
 pub(crate) type Verdict<Violation = String> = Result<Option<Anomaly>, Violation>;
 
-/// Checks that `rule` allows each of the suspected violations in `conflicts`. Returns the anomaly for the
-/// first one, or fails with the first one that `rule` does not allow.
+/// Checks that `rule` allows each of the suspected violations in `conflicts`. Returns the anomaly
+/// for the first one, or fails with the first one that `rule` does not allow.
 pub(crate) fn allow_all<T: Copy>(
     mut conflicts: impl Iterator<Item = T>,
     rule: impl Fn(T) -> Option<Anomaly>,
@@ -344,8 +362,8 @@ pub(crate) fn allow_all<T: Copy>(
 pub(crate) struct AnomalyCounts(BTreeMap<Anomaly, usize>);
 
 impl AnomalyCounts {
-    /// Increments the count for the verdict's anomaly, if it has one. Returns an error if the verdict is a
-    /// violation.
+    /// Increments the count for the verdict's anomaly, if it has one. Returns an error if the
+    /// verdict is a violation.
     pub(crate) fn record(&mut self, verdict: Verdict) -> Result<(), String> {
         if let Some(anomaly) = verdict? {
             *self.0.entry(anomaly).or_default() += 1;
@@ -373,7 +391,8 @@ impl fmt::Display for AnomalyCounts {
 }
 
 impl Schedule {
-    /// Returns the anomaly, if any, that allows a message that `publisher` acknowledged to be lost unnoticed.
+    /// Returns the anomaly, if any, that allows a message that `publisher` acknowledged to be lost
+    /// unnoticed.
     pub(crate) fn lost_message(
         &self,
         publisher: usize,
@@ -409,8 +428,9 @@ impl Schedule {
         }
     }
 
-    /// Returns `true` if the nodes that remain reachable in `outage` may all have missed an election. That takes a
-    /// partition, or the failure of at least half of the nodes, of which one keeps its old replicas.
+    /// Returns `true` if the nodes that remain reachable in `outage` may all have missed an
+    /// election. That takes a partition, or the failure of at least half of the nodes, of which one
+    /// keeps its old replicas.
     fn may_hide_epoch(&self, outage: &Event) -> bool {
         let faults = || {
             let events =
@@ -425,18 +445,20 @@ impl Schedule {
 
     /// Returns `true` if `event` takes a node down and may leave no replica of `key` available.
     ///
-    /// During a partition, losing any node is enough. At other times, both of these conditions must hold:
+    /// During a partition, losing any node is enough. At other times, both of these conditions must
+    /// hold:
     ///
-    /// - Too many nodes are unavailable (see `has_too_many_down`). This includes nodes that were down within
-    ///   the last `SYNC_MS`, and nodes with a broken link to the faulty node.
-    /// - Each owner of the key is affected by a fault, or may stop owning the key because the ring changes.
+    /// - Too many nodes are unavailable (see `has_too_many_down`). This includes nodes that were
+    ///   down within the last `SYNC_MS`, and nodes with a broken link to the faulty node.
+    /// - Each owner of the key is affected by a fault, or may stop owning the key because the ring
+    ///   changes.
     fn exceeds_tolerance(&self, event: &Event, key: usize) -> bool {
         let Some(node) = event.fault.down_node() else {
             return false;
         };
         let (start_ms, end_ms) = (event.start_ms, event.data_at_risk_until_ms());
-        // A broken link does not put the data of a leaving node at risk, because the node can hand off its
-        // records to any other node.
+        // A broken link does not put the data of a leaving node at risk, because the node can hand
+        // off its records to any other node.
         let leaves = matches!(event.fault, Fault::Leave { .. });
         let active = || self.active_faults(start_ms, end_ms);
         let unreachable = active()
@@ -447,7 +469,8 @@ impl Schedule {
                 && !self.has_unaffected_owner(key, start_ms, end_ms)
     }
 
-    /// Returns `true` if some node owns `key` throughout the interval, and no fault affects that node.
+    /// Returns `true` if some node owns `key` throughout the interval, and no fault affects that
+    /// node.
     fn has_unaffected_owner(&self, key: usize, start_ms: u64, end_ms: u64) -> bool {
         let faults = self.unrepaired_faults(start_ms, end_ms, SYNC_MS);
         let affected: BTreeSet<_> = faults
@@ -472,8 +495,8 @@ impl Schedule {
             {
                 return false;
             }
-            // If the partition drops only TCP, a node that is cut off forwards requests to any member that it
-            // can still reach. Assume that these requests may run on either side.
+            // If the partition drops only TCP, a node that is cut off forwards requests to any
+            // member that it can still reach. Assume that these requests may run on either side.
             let has_lost_tcp = |op: OpContext| {
                 matches!(
                     partition.fault,
@@ -502,10 +525,11 @@ impl Schedule {
         })
     }
 
-    /// Returns the side of `partition` that has both a quorum and a replica of every key, if any. Always
-    /// returns `None` if no quorum is configured or the schedule has a second fault.
+    /// Returns the side of `partition` that has both a quorum and a replica of every key, if any.
+    /// Always returns `None` if no quorum is configured or the schedule has a second fault.
     ///
-    /// The returned side has every write from before the partition, and is the only side that accepts writes.
+    /// The returned side has every write from before the partition, and is the only side that
+    /// accepts writes.
     fn quorum_side(&self, partition: &Event) -> Option<bool> {
         if self.quorum == 0 || self.events.len() > 1 {
             return None;
@@ -520,16 +544,17 @@ impl Schedule {
             .find(|side| size(*side) >= self.quorum && size(!side) < usize::from(self.copies))
     }
 
-    /// Returns `true` if `--quorum` guarantees that locks and counters stay correct in this schedule. This is
-    /// the case if the only fault is a partition, and one side has a quorum and a replica of every key.
+    /// Returns `true` if `--quorum` guarantees that locks and counters stay correct in this
+    /// schedule. This is the case if the only fault is a partition, and one side has a quorum and a
+    /// replica of every key.
     pub(crate) fn is_protected_by_quorum(&self) -> bool {
         self.events
             .iter()
             .any(|event| self.quorum_side(event).is_some())
     }
 
-    /// Returns `true` if the node that received `op` is in a partition, and its side has fewer nodes than the
-    /// quorum. Such a node must reject writes; see `docs/guarantees.md`.
+    /// Returns `true` if the node that received `op` is in a partition, and its side has fewer
+    /// nodes than the quorum. Such a node must reject writes; see `docs/guarantees.md`.
     fn may_lose_quorum(&self, op: OpContext) -> bool {
         let mut partitions = self
             .active_faults(op.start_ms, op.end_ms)
@@ -542,8 +567,8 @@ impl Schedule {
         })
     }
 
-    /// Returns `true` if the node that received `op` started shortly before or after `partition` healed. Such
-    /// a node can reach both sides, so the checker cannot tell which side it joined.
+    /// Returns `true` if the node that received `op` started shortly before or after `partition`
+    /// healed. Such a node can reach both sides, so the checker cannot tell which side it joined.
     fn may_join_either(&self, partition: &Event, op: OpContext) -> bool {
         self.starts().any(|(node, at_ms, within_ms)| {
             let sees_both_sides =
@@ -552,8 +577,9 @@ impl Schedule {
         })
     }
 
-    /// Returns `true` if `partition` has healed, and the node that received `op` was paused for all of it but the last
-    /// heartbeat. That node routes by its slot table from before, to either side.
+    /// Returns `true` if `partition` has healed, and the node that received `op` was paused for all
+    /// of it but the last heartbeat. That node routes by its slot table from before, to either
+    /// side.
     fn has_missed(&self, partition: &Event, op: OpContext) -> bool {
         let spans = |event: &Event| {
             event.fault == Fault::Pause { node: op.node }
@@ -563,8 +589,8 @@ impl Schedule {
         partition.end_ms <= op.end_ms && self.events.iter().any(spans)
     }
 
-    /// Returns `true` if all replicas of some key may be unreachable for `op`. This is the case if at least
-    /// `--copies` nodes are down or on the other side of `partition`.
+    /// Returns `true` if all replicas of some key may be unreachable for `op`. This is the case if
+    /// at least `--copies` nodes are down or on the other side of `partition`.
     fn replicas_may_be_cut_off(&self, partition: &Event, op: OpContext) -> bool {
         let other_side = (0..self.total_nodes())
             .filter(|node| partition.fault.side(*node) != partition.fault.side(op.node));
@@ -574,16 +600,16 @@ impl Schedule {
         other_side.chain(down).collect::<BTreeSet<_>>().len() >= usize::from(self.copies)
     }
 
-    /// Returns `true` if so many faults overlap during `op` that the checker cannot tell which nodes can
-    /// reach each other.
+    /// Returns `true` if so many faults overlap during `op` that the checker cannot tell which
+    /// nodes can reach each other.
     fn has_overlapping_partitions(&self, op: OpContext) -> bool {
         // Avoid allocating here, because this function runs for every write/read pair.
         let active = || self.active_faults(op.start_ms, op.end_ms);
         let count = |predicate: fn(&Fault) -> bool| {
             active().filter(|event| predicate(&event.fault)).count()
         };
-        // Two pauses can split one side of a partition again: if two of its nodes pause one after the other,
-        // each declares the other dead.
+        // Two pauses can split one side of a partition again: if two of its nodes pause one after
+        // the other, each declares the other dead.
         let has_second_partition = || {
             count(Fault::is_network_fault) > 1
                 || count(|fault| matches!(fault, Fault::Pause { .. })) > 1
@@ -594,8 +620,8 @@ impl Schedule {
                 && self.may_lose_majority(op)
     }
 
-    /// Returns `true` if broken links and down nodes may prevent some node from reaching a majority during
-    /// `op`.
+    /// Returns `true` if broken links and down nodes may prevent some node from reaching a majority
+    /// during `op`.
     fn may_lose_majority(&self, op: OpContext) -> bool {
         let (leave, gone): (Vec<_>, Vec<_>) = self
             .active_faults(op.start_ms, op.end_ms)
@@ -622,8 +648,8 @@ impl Schedule {
                 2 * (broken_links + down.iter().filter(|other| **other != node).count()) >= members
             })
         };
-        // A leaving node remains a member until its handoff completes, so check for a majority both with and
-        // without the leaving nodes.
+        // A leaving node remains a member until its handoff completes, so check for a majority both
+        // with and without the leaving nodes.
         let stays = |node: &usize| !leave.contains(node);
         let staying: Vec<_> = pairs
             .iter()
@@ -634,8 +660,8 @@ impl Schedule {
             || has_no_majority(&staying, self.nodes.saturating_sub(leave.len()))
     }
 
-    /// Returns `true` if `event` blocks inbound connections to one node, and another node fails at about
-    /// the same time (at most `RECOVERY_MS` before or after `event`).
+    /// Returns `true` if `event` blocks inbound connections to one node, and another node fails at
+    /// about the same time (at most `RECOVERY_MS` before or after `event`).
     fn is_unreachable_with_another_down(&self, event: &Event) -> bool {
         let (from_ms, to_ms) = (
             event.start_ms.saturating_sub(RECOVERY_MS),
@@ -656,8 +682,8 @@ impl Schedule {
             .any(|other| is_another(other) && other.overlaps(from_ms, to_ms))
     }
 
-    /// Returns `(node, start time, maximum time to join)` for every node that joins or restarts during the
-    /// run.
+    /// Returns `(node, start time, maximum time to join)` for every node that joins or restarts
+    /// during the run.
     fn starts(&self) -> impl Iterator<Item = (usize, u64, u64)> {
         self.events.iter().filter_map(|event| match event.fault {
             Fault::Crash { node } | Fault::PowerLoss { node } | Fault::Leave { node } => {
@@ -674,8 +700,8 @@ impl Schedule {
         self.starts()
             .filter(|(started, ..)| *started == node)
             .any(|(_, at_ms, within_ms)| {
-                // A node cannot join until the members can connect to it. If it is unreachable when it starts,
-                // the time allowed for joining begins when it becomes reachable.
+                // A node cannot join until the members can connect to it. If it is unreachable when
+                // it starts, the time allowed for joining begins when it becomes reachable.
                 let is_blocking = |event: &&Event| {
                     event.fault == Fault::Unreachable { node } && event.overlaps(at_ms, at_ms)
                 };
@@ -688,8 +714,8 @@ impl Schedule {
             })
     }
 
-    /// Returns until when a node that starts at `at_ms` may wait for its seeds. It waits only if there is no
-    /// cluster to join, because all nodes were stopped just before.
+    /// Returns until when a node that starts at `at_ms` may wait for its seeds. It waits only if
+    /// there is no cluster to join, because all nodes were stopped just before.
     fn awaits_seeds_until(&self, at_ms: u64) -> u64 {
         let restart_of = |node| {
             let stops = |event: &&Event| {
@@ -746,8 +772,8 @@ impl Schedule {
             .filter(move |event| event.affects_interval(start_ms, end_ms))
     }
 
-    /// Like `active_faults`, but a node that was down takes `outage_ms` to recover instead of `RECOVERY_MS`.
-    /// A node that restarts at a new address gets extra time to rejoin.
+    /// Like `active_faults`, but a node that was down takes `outage_ms` to recover instead of
+    /// `RECOVERY_MS`. A node that restarts at a new address gets extra time to rejoin.
     fn unrepaired_faults(
         &self,
         start_ms: u64,
@@ -763,11 +789,12 @@ impl Schedule {
             })
     }
 
-    /// Whether nodes of at least `--copies` zones have failed, or all nodes are down. This counts the `unreachable`
-    /// nodes, and the nodes that are down at any time from `start_ms - outage_ms` to `end_ms`.
+    /// Whether nodes of at least `--copies` zones have failed, or all nodes are down. This counts
+    /// the `unreachable` nodes, and the nodes that are down at any time from `start_ms - outage_ms`
+    /// to `end_ms`.
     ///
-    /// A leaving node can hand off its slots to any node, even to one that has just rejoined. Without a failure,
-    /// `ADMISSION_MS` therefore replaces `outage_ms`.
+    /// A leaving node can hand off its slots to any node, even to one that has just rejoined.
+    /// Without a failure, `ADMISSION_MS` therefore replaces `outage_ms`.
     fn has_too_many_down(
         &self,
         unreachable: impl Iterator<Item = usize>,
@@ -815,8 +842,8 @@ impl Event {
         self.overlaps(op.start_ms.saturating_sub(MERGE_MS), op.end_ms)
     }
 
-    /// Whether this outage of the last replica keeps `read` from seeing `write`. A write that starts after a pause
-    /// begins goes to a running node.
+    /// Whether this outage of the last replica keeps `read` from seeing `write`. A write that
+    /// starts after a pause begins goes to a running node.
     fn hides(&self, write: OpContext, read: OpContext) -> bool {
         match self.fault {
             Fault::Pause { .. } => write.start_ms <= self.start_ms && self.affects(read),
@@ -828,8 +855,9 @@ impl Event {
         self.start_ms <= to_ms && from_ms <= self.data_at_risk_until_ms()
     }
 
-    /// Returns the latest time at which the fault can cause a write to be lost or hidden. A leave or a pause
-    /// can do so until it ends. Other faults, such as a crash, can do so only at the moment when they start.
+    /// Returns the latest time at which the fault can cause a write to be lost or hidden. A leave
+    /// or a pause can do so until it ends. Other faults, such as a crash, can do so only at the
+    /// moment when they start.
     fn data_at_risk_until_ms(&self) -> u64 {
         match self.fault {
             Fault::Leave { .. } | Fault::Pause { .. } => self.end_ms,
@@ -859,7 +887,8 @@ impl Fault {
         self.failed_node().is_some() || self.is_network_fault()
     }
 
-    /// Returns the nodes that the fault takes down, adds or disconnects, in a cluster of `nodes` nodes.
+    /// Returns the nodes that the fault takes down, adds or disconnects, in a cluster of `nodes`
+    /// nodes.
     pub(super) fn affected_nodes(&self, nodes: usize) -> Vec<usize> {
         match (self, self.broken_link()) {
             (Fault::Join { node }, _) => vec![*node],
@@ -880,11 +909,12 @@ impl Fault {
         }
     }
 
-    /// Returns the side of the partition that `node` is on, or `None` if the fault is not a partition.
+    /// Returns the side of the partition that `node` is on, or `None` if the fault is not a
+    /// partition.
     fn side(&self, node: usize) -> Option<bool> {
         match self {
-            // Losing only UDP does not partition the cluster, because a node that responds over TCP remains a
-            // member.
+            // Losing only UDP does not partition the cluster, because a node that responds over TCP
+            // remains a member.
             Fault::Partition {
                 drops: Traffic::Udp,
                 ..

@@ -1,7 +1,7 @@
 //! Generates fault schedules for a full cache, in which nodes evict entries.
 //!
-//! Invariant: the cluster is designed to tolerate every fault in these schedules. A stale read or the loss of
-//! a recently used key is therefore always a bug.
+//! Invariant: the cluster is designed to tolerate every fault in these schedules. A stale read or
+//! the loss of a recently used key is therefore always a bug.
 
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -9,10 +9,11 @@ use rand::rngs::StdRng;
 use super::nemesis::broken_link;
 use super::{Fault, LEAVE_MS, Memory, Schedule};
 
-/// The earliest time at which a fault can start. This leaves time for the workload to fill the cache.
+/// The earliest time at which a fault can start. This leaves time for the workload to fill the
+/// cache.
 const FIRST_FAULT_MS: u64 = 2_500;
-/// The time reserved between the last fault and the end of the workload, so that reads can expose the fault's
-/// effects.
+/// The time reserved between the last fault and the end of the workload, so that reads can expose
+/// the fault's effects.
 const TAIL_MS: u64 = 3_000;
 
 /// Pauses one node repeatedly. Some schedules break one of its links instead.
@@ -24,7 +25,8 @@ pub(super) fn pauses(random: &mut StdRng, end_ms: u64) -> Schedule {
         FIRST_FAULT_MS + random.random_range(0..2_000),
     );
     let node = random.random_range(0..nodes);
-    // Break a link only if there are at least three nodes. With two, it would partition the cluster.
+    // Break a link only if there are at least three nodes. With two, it would partition the
+    // cluster.
     let link = (nodes > 2 && random.random_bool(0.2))
         .then(|| broken_link(random, &[node, (node + 1) % nodes]));
     schedule.repeat(start_ms, end_ms - TAIL_MS - PAUSE_MS_MAX, || {
@@ -39,8 +41,8 @@ pub(super) fn pauses(random: &mut StdRng, end_ms: u64) -> Schedule {
     schedule
 }
 
-/// Crashes one node late in the run, after eviction has replaced most entries. The hot keys are in constant
-/// use, so they must survive both eviction and the crash.
+/// Crashes one node late in the run, after eviction has replaced most entries. The hot keys are in
+/// constant use, so they must survive both eviction and the crash.
 pub(super) fn crash(random: &mut StdRng, end_ms: u64) -> Schedule {
     let mut schedule = cluster(random, Memory::TurningOver);
     let node = schedule
@@ -84,8 +86,8 @@ pub(super) fn join_or_leave(random: &mut StdRng, end_ms: u64) -> Schedule {
     schedule
 }
 
-/// Restarts the nodes one after another. Most runs have few client writes, in order to test the evictions
-/// that occur when a full node receives data from other nodes.
+/// Restarts the nodes one after another. Most runs have few client writes, in order to test the
+/// evictions that occur when a full node receives data from other nodes.
 pub(super) fn rolling_restart(random: &mut StdRng, end_ms: u64) -> Schedule {
     let memory = if random.random_bool(0.75) {
         Memory::Full

@@ -1,7 +1,7 @@
 //! Generates schedules in which a cache with ample memory has long transfers or heavy deletes.
 //!
-//! Invariant: nothing is evicted, and at most one node is down at a time. No key may therefore be lost, and no
-//! request may fail at another node.
+//! Invariant: nothing is evicted, and at most one node is down at a time. No key may therefore be
+//! lost, and no request may fail at another node.
 
 use rand::RngExt;
 use rand::rngs::StdRng;

@@ -1,5 +1,6 @@
-//! Generates targeted fault schedules, like a Jepsen nemesis. The faults hit a key's owners, an in-flight
-//! write, or a leaving node. Some of these fault types never occur in the `random` module's schedules.
+//! Generates targeted fault schedules, like a Jepsen nemesis. The faults hit a key's owners, an
+//! in-flight write, or a leaving node. Some of these fault types never occur in the `random`
+//! module's schedules.
 
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -9,8 +10,8 @@ use super::{Direction, Event, Fault, LEAVE_MS, Schedule, Traffic};
 /// The keys that a schedule may target. They are all hot keys.
 const KEYS: std::ops::Range<usize> = 0..4;
 
-/// The common setup for faults that target one key: a schedule with no faults yet, and a random start time
-/// and duration for the first fault.
+/// The common setup for faults that target one key: a schedule with no faults yet, and a random
+/// start time and duration for the first fault.
 struct Target {
     schedule: Schedule,
     /// The owners of the target key, primary first.
@@ -78,7 +79,8 @@ pub(super) fn partition_with_quorum(random: &mut StdRng, _end_ms: u64) -> Schedu
     schedule
 }
 
-/// Repeatedly makes the primary unreachable for a short time. It does not notice, and keeps serving its own clients.
+/// Repeatedly makes the primary unreachable for a short time. It does not notice, and keeps serving
+/// its own clients.
 pub(super) fn flapping_primary(random: &mut StdRng, end_ms: u64) -> Schedule {
     let Target {
         mut schedule,
@@ -156,8 +158,9 @@ pub(super) fn fault_on_owners(random: &mut StdRng, end_ms: u64) -> Schedule {
             );
         }
         9..11 => schedule.repeat(start_ms, end_ms - 2_000, || {
-            // Test pauses that are too short for the owner's read leases to expire (600 ms). Half of them end
-            // just before the coordinator sends a read to another owner (100 ms), and half end after.
+            // Test pauses that are too short for the owner's read leases to expire (600 ms). Half
+            // of them end just before the coordinator sends a read to another owner (100 ms), and
+            // half end after.
             let range = if random.random() { 80..100 } else { 100..590 };
             let fault = Fault::Pause { node: owners[0] };
             (
@@ -167,8 +170,8 @@ pub(super) fn fault_on_owners(random: &mut StdRng, end_ms: u64) -> Schedule {
             )
         }),
         _ => {
-            // Pause two of the target key's owners at the same time. The pause is long enough for the other
-            // nodes to declare both dead and accept writes without them.
+            // Pause two of the target key's owners at the same time. The pause is long enough for
+            // the other nodes to declare both dead and accept writes without them.
             let duration_ms = random.random_range(1_100..1_700);
             for at_ms in [start_ms, start_ms + 12_000] {
                 owners.iter().take(2).for_each(|node| {
@@ -180,8 +183,9 @@ pub(super) fn fault_on_owners(random: &mut StdRng, end_ms: u64) -> Schedule {
     schedule
 }
 
-/// Blocks TCP between two owners, then makes one of them leave with a short `--drain-timeout`. The leaving
-/// owner has no time to send its latest writes through a third node, so the other owner misses them.
+/// Blocks TCP between two owners, then makes one of them leave with a short `--drain-timeout`. The
+/// leaving owner has no time to send its latest writes through a third node, so the other owner
+/// misses them.
 pub(super) fn leave_with_short_drain(random: &mut StdRng, _end_ms: u64) -> Schedule {
     let Target {
         mut schedule,
@@ -247,8 +251,8 @@ impl Schedule {
         self.target_key.is_some() && self.has(|fault| matches!(fault, Fault::Pause { .. }))
     }
 
-    /// Postpones the pauses due at `now_ms` by 1 ms, unless a write is in flight to a node that is about to
-    /// be paused. Call this every millisecond, so that each pause interrupts a write.
+    /// Postpones the pauses due at `now_ms` by 1 ms, unless a write is in flight to a node that is
+    /// about to be paused. Call this every millisecond, so that each pause interrupts a write.
     pub(crate) fn delay_pauses_until_write(
         &mut self,
         now_ms: u64,

@@ -24,8 +24,8 @@ impl Schedule {
         self.owners_among(&Vec::from_iter(0..self.nodes), key)
     }
 
-    /// Returns the owners of `key` for every possible set of members. The nodes in `absent` and the nodes
-    /// that join later may or may not be members. All other nodes are always members.
+    /// Returns the owners of `key` for every possible set of members. The nodes in `absent` and the
+    /// nodes that join later may or may not be members. All other nodes are always members.
     pub(super) fn possible_owners(&self, key: usize, absent: &BTreeSet<usize>) -> Vec<Vec<usize>> {
         let mut memberships = vec![Vec::new()];
         for node in 0..self.total_nodes() {

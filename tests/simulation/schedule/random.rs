@@ -28,8 +28,8 @@ pub(super) fn generate(random: &mut StdRng, end_ms: u64) -> Schedule {
         schedule.add_rolling_restart(random, start_ms, end_ms);
         return schedule;
     }
-    // Choose one of three patterns: one fault, two faults with time to recover in between, or several faults
-    // that may overlap.
+    // Choose one of three patterns: one fault, two faults with time to recover in between, or
+    // several faults that may overlap.
     let (faults, spacing_ms) = match pattern {
         0..3 => (1, end_ms),
         3..6 => (2, RECOVERY_MS),
@@ -56,8 +56,8 @@ pub(super) fn generate(random: &mut StdRng, end_ms: u64) -> Schedule {
 }
 
 impl Schedule {
-    /// Makes several nodes leave within one second, so that a node may hand off its keys to another node that
-    /// is also leaving.
+    /// Makes several nodes leave within one second, so that a node may hand off its keys to another
+    /// node that is also leaving.
     fn add_leaves(&mut self, random: &mut StdRng, end_ms: u64) {
         let (first_ms, leavers) = (
             random.random_range(500..end_ms / 2),

@@ -1,6 +1,7 @@
 //! Generates schedules in which all nodes of one zone fail at once.
 //!
-//! Invariant: the zones are even, so every key keeps a replica. The checker counts the faults as one failure.
+//! Invariant: the zones are even, so every key keeps a replica. The checker counts the faults as
+//! one failure.
 
 use rand::RngExt;
 use rand::rngs::StdRng;

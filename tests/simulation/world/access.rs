@@ -6,11 +6,12 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use shoal::security::{Keyring, Secret};
 
-/// Scenarios can pad values to a length in this range, so that a few writes are enough to cause evictions.
+/// Scenarios can pad values to a length in this range, so that a few writes are enough to cause
+/// evictions.
 const PADDED_BYTES: std::ops::Range<usize> = 10_000..20_000;
 
-/// Client settings for building requests. If `keyring` is set, requests to `/internal` must be signed with
-/// it.
+/// Client settings for building requests. If `keyring` is set, requests to `/internal` must be
+/// signed with it.
 #[derive(Clone)]
 pub(crate) struct Access {
     pub(crate) keyring: Option<Arc<Keyring>>,
@@ -31,8 +32,8 @@ impl Access {
         }
     }
 
-    /// Pads `value` with spaces if padding is enabled. Padded values vary in length, and are so large that
-    /// only a few dozen fit on a node with a small memory limit.
+    /// Pads `value` with spaces if padding is enabled. Padded values vary in length, and are so
+    /// large that only a few dozen fit on a node with a small memory limit.
     pub(crate) fn pad(&self, value: &str) -> String {
         if !self.pads_values {
             return value.to_string();

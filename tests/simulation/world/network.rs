@@ -1,10 +1,10 @@
 //! Fault injection for the simulated network. Drops or delays traffic between selected hosts.
 //!
-//! Blocked TCP segments are delayed until the fault ends, which models retransmission. Blocked datagrams are
-//! dropped.
+//! Blocked TCP segments are delayed until the fault ends, which models retransmission. Blocked
+//! datagrams are dropped.
 //!
-//! Invariant: if a fault blocks only some traffic between two hosts, such as TCP, the remaining traffic is
-//! delivered on the next tick.
+//! Invariant: if a fault blocks only some traffic between two hosts, such as TCP, the remaining
+//! traffic is delivered on the next tick.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -15,8 +15,8 @@ use turmoil::Protocol;
 
 use super::{PORT, World};
 
-/// All active network faults. Hosts are identified by index, with the clients' host last. Each pair is a
-/// directed link, `(from, to)`.
+/// All active network faults. Hosts are identified by index, with the clients' host last. Each pair
+/// is a directed link, `(from, to)`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NetworkFaults {
     pub(crate) pairs: BTreeSet<(usize, usize)>,
@@ -31,7 +31,8 @@ pub(crate) struct NetworkFaults {
 }
 
 impl NetworkFaults {
-    /// Clears the faults of a node that has moved to a new host. Those faults affected only the old host.
+    /// Clears the faults of a node that has moved to a new host. Those faults affected only the old
+    /// host.
     pub(super) fn clear_node(&mut self, node: usize) {
         for pairs in [&mut self.pairs, &mut self.tcp, &mut self.udp] {
             pairs.retain(|(from, to)| *from != node && *to != node);
@@ -87,8 +88,9 @@ impl World {
 
     /// Delivers the messages that turmoil is holding but that no fault blocks.
     ///
-    /// To block only TCP between two hosts, we make turmoil hold all of their messages, and deliver the UDP
-    /// datagrams here. For an unreachable node, only TCP segments to or from its listening port stay blocked.
+    /// To block only TCP between two hosts, we make turmoil hold all of their messages, and deliver
+    /// the UDP datagrams here. For an unreachable node, only TCP segments to or from its listening
+    /// port stay blocked.
     pub(super) fn deliver_unfiltered(&self) {
         let faults = &self.network_faults;
         if faults.unreachable.is_empty() && faults.tcp.is_empty() {

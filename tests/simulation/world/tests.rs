@@ -6,10 +6,11 @@ use super::*;
 use crate::client::Client;
 use crate::operation::{Action, Outcome};
 
-/// Runs two nodes with a fault that starts at 2 s and ends at 3 s. `set_fault` turns the fault on and off.
+/// Runs two nodes with a fault that starts at 2 s and ends at 3 s. `set_fault` turns the fault on
+/// and off.
 ///
-/// Sends a request to each node during the fault (at 2.1 s) and after it (at 3.1 s). Returns each request's
-/// outcome and latency in milliseconds.
+/// Sends a request to each node during the fault (at 2.1 s) and after it (at 3.1 s). Returns each
+/// request's outcome and latency in milliseconds.
 fn outcomes(set_fault: fn(&mut World, bool)) -> [[(Outcome, u64); 2]; 2] {
     let mut world = World::new(1, 2, 2);
     (0..2).for_each(|node| world.start(node, 2));

@@ -7,8 +7,8 @@ use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A mock writer that returns the given results, one per call. After those results are used up, all writes
-/// succeed.
+/// A mock writer that returns the given results, one per call. After those results are used up, all
+/// writes succeed.
 #[derive(Clone, Default)]
 struct Scripted {
     calls: Arc<Mutex<VecDeque<io::Result<usize>>>>,

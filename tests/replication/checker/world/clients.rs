@@ -1,5 +1,5 @@
-//! The coordinator of all operations. It may send any attempt, at any time, to any node that takes itself for
-//! the primary.
+//! The coordinator of all operations. It may send any attempt, at any time, to any node that takes
+//! itself for the primary.
 
 use shoal_replication::Condition;
 use shoal_replication::logs::{Request, RequestId, Write};

@@ -84,7 +84,8 @@ impl World<'_> {
             && (self.scenario.faults.contains(&Fault::Stranding) || !others().any(is_stranded))
     }
 
-    /// Cutting off a node that gossip takes for dead is a partition, so only scenarios with partitions do it.
+    /// Cutting off a node that gossip takes for dead is a partition, so only scenarios with
+    /// partitions do it.
     pub(super) fn may_cut(&self) -> bool {
         self.scenario.faults.contains(&Fault::Partition) || !self.has_false_death(|_, _| true)
     }

@@ -1,7 +1,7 @@
 //! The state of a whole cluster, and what each action does to it.
 //!
-//! The network delays, reorders, duplicates and loses packets without limit. Invariant:
-//! the oracle checks a node after each of its steps, and all nodes whenever a client learns something.
+//! The network delays, reorders, duplicates and loses packets without limit. Invariant: the oracle
+//! checks a node after each of its steps, and all nodes whenever a client learns something.
 
 mod clients;
 mod faults;
@@ -308,7 +308,8 @@ impl<'a> World<'a> {
         Ok(())
     }
 
-    /// Delivers the `wanted` packets from the given place in the network on, including those that they cause.
+    /// Delivers the `wanted` packets from the given place in the network on, including those that
+    /// they cause.
     fn settle(&mut self, mut index: usize, wanted: impl Fn(&Packet) -> bool) -> Verdict {
         for _ in 0..SETTLE_PACKETS_MAX {
             match self.network.get(index) {
@@ -385,8 +386,8 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Keeps an exhaustive search small: a packet that is obsolete, or of a kind that the scenario does not delay,
-    /// arrives at once, or is lost if it cannot.
+    /// Keeps an exhaustive search small: a packet that is obsolete, or of a kind that the scenario
+    /// does not delay, arrives at once, or is lost if it cannot.
     fn take_shortcuts(&mut self, mut index: usize) -> Verdict {
         while let Some(packet) = self.network.get(index) {
             let is_delayed =

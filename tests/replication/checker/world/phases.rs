@@ -112,8 +112,8 @@ impl World<'_> {
                     && !is_blocked(node, slot)
             })
         };
-        // If both ends of a broken link have committed a row at other nodes, only a relay helps. See "What is not
-        // guaranteed" in the crate's documentation.
+        // If both ends of a broken link have committed a row at other nodes, only a relay helps.
+        // See "What is not guaranteed" in the crate's documentation.
         let others = || {
             self.awake().filter(|node| {
                 !self
@@ -164,7 +164,8 @@ impl World<'_> {
         self.settle(0, |_| true)?;
         self.free_results(CLIENT)?;
         if self.scenario.has_transactions() {
-            // The watermark of a coordinator that has crashed stays where it is, for much longer than its intents.
+            // The watermark of a coordinator that has crashed stays where it is, for much longer
+            // than its intents.
             let done = self.oracle.done;
             done.iter()
                 .try_for_each(|op| self.free_results(coordinator(op)))?;

@@ -150,7 +150,8 @@ fn join_halfway(run: &mut Run, host: Host) {
     assert!(!run.cluster.is_healthy());
 }
 
-/// The pauses end around the end of the leases, before gossip reports a death, while it does, and long after.
+/// The pauses end around the end of the leases, before gossip reports a death, while it does, and
+/// long after.
 fn pause_repeatedly(run: &mut Run, victim: Host) {
     for lengths in [400..500, 500..600, 600..950, 950..1250, 3000..5000] {
         let length = run.cluster.rng.random_range(lengths);
@@ -167,7 +168,8 @@ fn pause_repeatedly(run: &mut Run, victim: Host) {
     }
 }
 
-/// Asserts that the failure of `victims` has interrupted writes, and that they were completed in time.
+/// Asserts that the failure of `victims` has interrupted writes, and that they were completed in
+/// time.
 #[track_caller]
 pub(super) fn assert_failover(run: &mut Run, victims: &[Host]) {
     run.settle();
@@ -184,7 +186,8 @@ pub(super) fn assert_failover(run: &mut Run, victims: &[Host]) {
     });
 }
 
-/// Returns whether `instance` occurs anywhere in the state of a node's machines, all of which `Hash` visits.
+/// Returns whether `instance` occurs anywhere in the state of a node's machines, all of which
+/// `Hash` visits.
 fn mentions(node: &Node, instance: Instance) -> bool {
     let mut search = Search {
         instance,

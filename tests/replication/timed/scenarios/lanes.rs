@@ -34,7 +34,8 @@ fn lagging_member_is_removed_and_returns() {
     });
 }
 
-/// The member never becomes silent, and without its leases the primary accepts no record that could lag.
+/// The member never becomes silent, and without its leases the primary accepts no record that could
+/// lag.
 #[test]
 fn member_whose_leases_arrive_expired_is_removed() {
     simulate(Setup::of(3), |run| {

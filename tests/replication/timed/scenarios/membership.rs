@@ -19,8 +19,8 @@ at_every_size! {
 
 /// The number of groups in which nodes start, if they do not all start together.
 const GROUPS: usize = 4;
-/// How many nodes of a large cluster restart, unless `RESTARTS` is set. All 200 take over an hour of
-/// simulated time, and half a billion leases.
+/// How many nodes of a large cluster restart, unless `RESTARTS` is set. All 200 take over an hour
+/// of simulated time, and half a billion leases.
 const RESTARTS: u64 = 4;
 
 fn cold_start(setup: Setup) {
@@ -79,7 +79,8 @@ fn leave(setup: Setup) {
     });
 }
 
-/// A node starts as soon as it has exited, and the next one leaves as soon as the cluster is healthy.
+/// A node starts as soon as it has exited, and the next one leaves as soon as the cluster is
+/// healthy.
 pub(super) fn rolling_restart(setup: Setup) {
     let restarts = if setup.is_large() {
         variable("RESTARTS").unwrap_or(RESTARTS) as usize
@@ -131,7 +132,8 @@ fn move_slots(run: &mut Run, host: Host, slots: &[Slot], is_done: impl Fn(&Run) 
     );
 }
 
-/// Makes the transfers that the ring now requires take at least [`TRANSFERS_MS`], and returns their number.
+/// Makes the transfers that the ring now requires take at least [`TRANSFERS_MS`], and returns their
+/// number.
 pub(super) fn pace_transfers(run: &mut Run) -> usize {
     let view = run.cluster.final_view();
     let lacks = |slot, owner| {

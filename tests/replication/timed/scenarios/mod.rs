@@ -1,4 +1,5 @@
-//! The scenarios. Each ends with the [audit](crate::audit), so it asserts only what is particular to it.
+//! The scenarios. Each ends with the [audit](crate::audit), so it asserts only what is particular
+//! to it.
 
 /// Turns each scenario into one test for each size. `make test` runs those that are `quick`.
 macro_rules! at_every_size {

@@ -20,7 +20,8 @@ at_every_size! {
     partition_loses_only_writes_of_loser: quick [], soak [n10, n200];
 }
 
-/// How long a link is broken until a relay takes over. Between two nodes, that stands for a reconnection.
+/// How long a link is broken until a relay takes over. Between two nodes, that stands for a
+/// reconnection.
 const RELAY_MS: Ms = 2000;
 
 /// The hashes of the keys that the two sides of a partition write in one slot.
@@ -114,7 +115,8 @@ fn partition_loses_only_writes_of_loser(setup: Setup) {
     });
 }
 
-/// Both sides write, in slots that have no other clients. The audit finds any loss in the remaining keys.
+/// Both sides write, in slots that have no other clients. The audit finds any loss in the remaining
+/// keys.
 fn diverge_and_merge(run: &mut Run, minority: &[Host]) {
     run.load_slots_of(minority);
     let slots = Slot::all()
@@ -144,7 +146,8 @@ fn diverge_and_merge(run: &mut Run, minority: &[Host]) {
         .for_each(|(slot, sides)| assert_merged(run, slot, sides));
 }
 
-/// Asserts that each key has its last value or none, and that one side has written all of the lost keys.
+/// Asserts that each key has its last value or none, and that one side has written all of the lost
+/// keys.
 fn assert_merged(run: &mut Run, slot: Slot, sides: [&[u16]; 2]) {
     let mut lost = Vec::new();
     for key in keys(slot, &sides.concat()) {

@@ -1,4 +1,5 @@
-//! Transfers to nodes that lack memory. None evicts for the slots of a node that may only be restarting.
+//! Transfers to nodes that lack memory. None evicts for the slots of a node that may only be
+//! restarting.
 
 use shoal_replication::Logs;
 use shoal_replication::control::{Input, Memory};

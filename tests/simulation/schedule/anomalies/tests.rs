@@ -55,8 +55,9 @@ impl Schedule {
     }
 }
 
-/// Returns `true` if the read is guaranteed to see the write despite the faults in `schedule`. `write` and
-/// `read` are each a start and end time. Both operations run on node 3, which does not own the key.
+/// Returns `true` if the read is guaranteed to see the write despite the faults in `schedule`.
+/// `write` and `read` are each a start and end time. Both operations run on node 3, which does not
+/// own the key.
 fn sees(schedule: &Schedule, write: (u64, u64), read: (u64, u64)) -> bool {
     schedule
         .allowed_anomalies(exposed_key())
