@@ -289,29 +289,3 @@ pub fn status_bytes(pid: u32, name: &str) -> u64 {
         .expect("status field should be an integer")
         << 10
 }
-
-/// Starts a Redis server with persistence disabled, to compare shoal against. Returns `None` if
-/// Redis is not installed.
-pub fn start_redis() -> Option<(Process, SocketAddr)> {
-    Command::new("redis-server")
-        .arg("--version")
-        .output()
-        .ok()?;
-    let address = SocketAddr::from(([127, 0, 0, 1], 16_379));
-    let flags = [
-        "--bind",
-        "127.0.0.1",
-        "--save",
-        "",
-        "--logfile",
-        "/dev/null",
-        "--port",
-        &address.port().to_string(),
-    ];
-    let redis = Process::of(Command::new("redis-server").args(flags));
-    assert!(
-        poll(WAIT_TIMEOUT, || crate::http::connect(address).is_ok()),
-        "redis is not listening on {address}"
-    );
-    Some((redis, address))
-}
