@@ -75,7 +75,7 @@ fmt:
 	$(CARGO) fmt --all --check
 
 # Without jemalloc, whose C code takes minutes to build.
-FEATURES := --no-default-features --features copy,manual,top,traces,fuzzing
+FEATURES := --no-default-features --features traces,fuzzing
 # `--all-targets` omits the tests that `make test` does not run.
 LINT := $(CARGO) clippy --locked --workspace $(FEATURES)
 # Run Clippy with all features, denying warnings.
@@ -117,13 +117,13 @@ simulate: ## Simulate clusters under random faults. SEEDS=500 tries new seeds; S
 simulate-large:
 	$(OPTIMIZED) $(CARGO) test --locked --package shoal-gossip --lib large -- --ignored --nocapture
 
-# Test the release-only features (traces, `shoal top`, `shoal copy`) and the timing and memory guarantees.
+# Test the release-only features (traces) and the timing and memory guarantees.
 test-release: dist unit-release
 	TEST_BINARY=$(TEST_BINARY) $(TEST) --test system -- --ignored --test-threads=1 $(SKIP:%=--skip %)
 
 # The `dev` profile, because these features rebuild the dependencies that the `test` profile optimizes.
 unit-release:
-	$(CARGO) test --profile dev --locked --package shoal-cache --package shoal-telemetry $(FEATURES) --lib -- top:: traces::
+	$(CARGO) test --profile dev --locked --package shoal-cache --package shoal-telemetry $(FEATURES) --lib -- traces::
 
 # Not part of `make test`, which requires no privileges; CI runs both. The memory limit holds only for release builds, because other
 # builds use a different allocator. The clock and schedule tests mostly sleep; the others need exclusive use of the host.

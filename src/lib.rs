@@ -23,7 +23,7 @@
 //! | 2 | [`gossip`] | discovery and failure detection: SWIM over UDP |
 //! | 2 | [`link`] | node-to-node RPC over TCP |
 //! | 2 | [`client`] | the Rust SDK |
-//! | 2 | `copy` | `shoal copy`: copies keys between Redis servers, shoal and files |
+//! | 2 | [`copy`] | `shoal copy`: copies keys between Redis servers, shoal and files |
 //! | 1 | [`lua`] | the sandbox for the scripts of `EVAL` |
 //! | 1 | [`security`] | cluster secrets, TLS and API keys |
 //! | 1 | [`runtime`] | sockets, clocks and tasks, real or simulated |
@@ -81,7 +81,6 @@ pub struct Clients;
 
 pub use shoal_client as client;
 pub use shoal_commands as commands;
-#[cfg(feature = "copy")]
 pub use shoal_copy as copy;
 pub use shoal_gossip as gossip;
 pub use shoal_link as link;

@@ -6,14 +6,12 @@
 
 mod bench;
 mod config;
-#[cfg(feature = "copy")]
 mod copy;
 mod delete;
 mod demo;
 mod doctor;
 mod environment;
 mod flush;
-#[cfg(feature = "manual")]
 mod generate;
 mod get;
 mod health;
@@ -38,7 +36,6 @@ mod slowlog;
 mod stats;
 mod systemd;
 mod target;
-#[cfg(feature = "top")]
 mod top;
 mod wait;
 mod watch;
@@ -116,7 +113,6 @@ enum Command {
     #[command(after_help = "Examples:\n  shoal list\n  shoal list user:")]
     List(list::ListArgs),
     /// Copy keys with their TTLs between shoal, Redis and files
-    #[cfg(feature = "copy")]
     #[command(
         after_help = "Examples:\n  shoal copy redis://:PASSWORD@old:6379 redis://:KEY@cache:8001\n  \
         shoal copy redis://127.0.0.1:8001 sessions.keys --match 'session:*'\n  \
@@ -191,11 +187,9 @@ enum Command {
     #[command(after_help = "Example:\n  shoal watch --node 127.0.0.1:8002")]
     Watch(Target),
     /// Show a live view of members, hit ratios, latency, hot keys and events; press q to quit
-    #[cfg(feature = "top")]
     #[command(after_help = "Example:\n  shoal top --node 127.0.0.1:8002")]
     Top(Target),
     /// Generate man pages and shell completions for packaging
-    #[cfg(feature = "manual")]
     #[command(after_help = "Example:\n  shoal generate package")]
     Generate(generate::GenerateArgs),
 }
@@ -294,7 +288,6 @@ async fn run(command: Command, settings: &Settings) -> ExitCode {
         Command::Delete(args) => delete::run(&args).await,
         Command::Flush(args) => flush::run(&args).await,
         Command::List(args) => list::run(&args).await,
-        #[cfg(feature = "copy")]
         Command::Copy(args) => copy::run(args).await,
         Command::Publish(args) => pubsub::publish(args).await,
         Command::Subscribe(args) => pubsub::subscribe(&args).await,
@@ -305,7 +298,6 @@ async fn run(command: Command, settings: &Settings) -> ExitCode {
         Command::Slowlog(args) => slowlog::run(&args).await,
         Command::Memory(args) => memory::run(&args).await,
         Command::Watch(target) => watch::run(&target).await,
-        #[cfg(feature = "top")]
         Command::Top(target) => top::run(&target).await,
         Command::Health(args) => health::run(&args).await,
         Command::Wait(args) => wait::run(&args).await,
@@ -316,7 +308,6 @@ async fn run(command: Command, settings: &Settings) -> ExitCode {
         Command::Secret => secret::run().await,
         Command::Key(args) => key::run(args).await,
         Command::Proof(args) => proof::run(args).await,
-        #[cfg(feature = "manual")]
         Command::Generate(args) => generate::run(&args),
     };
     let (code, reason) = match result {

@@ -44,7 +44,7 @@ const ODD_KEYS: &str = r"
 
 /// `COPY_KEYS` sets the number of keys; `make soak-copy` uses a million.
 #[test]
-#[ignore = "requires the copy feature; run make test-release"]
+#[ignore = "bounds memory; run make test-release"]
 fn keys_survive_a_round_trip_through_shoal_and_a_file() {
     let Some([first, last]) = redis_servers() else {
         return;
@@ -87,7 +87,7 @@ fn keys_survive_a_round_trip_through_shoal_and_a_file() {
 }
 
 #[test]
-#[ignore = "requires the copy feature; run make test-release"]
+#[ignore = "bounds memory; run make test-release"]
 fn large_values_are_copied_in_bounded_memory() {
     let Some([source, target]) = redis_servers() else {
         return;
@@ -106,7 +106,6 @@ fn large_values_are_copied_in_bounded_memory() {
 }
 
 #[test]
-#[ignore = "requires the copy feature; run make test-release"]
 fn existing_keys_are_overwritten_only_on_request() {
     let Some([redis]) = redis_servers() else {
         return;
@@ -137,7 +136,6 @@ fn existing_keys_are_overwritten_only_on_request() {
 }
 
 #[test]
-#[ignore = "requires the copy feature; run make test-release"]
 fn keys_that_cannot_be_copied_are_named_and_counted() {
     let Some([redis]) = redis_servers() else {
         return;
@@ -169,7 +167,6 @@ fn keys_that_cannot_be_copied_are_named_and_counted() {
 }
 
 #[test]
-#[ignore = "requires the copy feature; run make test-release"]
 fn copy_is_limited_by_pattern_database_and_rate() {
     let Some([redis]) = redis_servers() else {
         return;
@@ -193,7 +190,6 @@ fn copy_is_limited_by_pattern_database_and_rate() {
 }
 
 #[test]
-#[ignore = "requires the copy feature; run make test-release"]
 fn interrupted_copy_leaves_no_partial_value_or_file() {
     let Some([redis]) = redis_servers() else {
         return;
@@ -230,7 +226,6 @@ fn interrupted_copy_leaves_no_partial_value_or_file() {
 }
 
 #[test]
-#[ignore = "requires the copy feature; run make test-release"]
 fn eviction_and_cluster_mode_are_reported() {
     let Some([redis]) = redis_servers() else {
         return;
@@ -262,7 +257,6 @@ fn eviction_and_cluster_mode_are_reported() {
 }
 
 #[test]
-#[ignore = "requires the copy feature; run make test-release"]
 fn copy_uses_tls_and_restricted_api_keys_without_printing_them() {
     let Some([redis]) = redis_servers() else {
         return;
