@@ -2,7 +2,7 @@
 
 CARGO ?= cargo
 
-.PHONY: help build dist pgo demo check test reset-skipped test-release fmt lint deny advisories build-tests unit unit-release simulate simulate-large soak fetch-suites test-net test-console test-api test-redis test-apps image deb debian-images prepare-deploy test-deploy test-containers model prove fuzz doc bench clean
+.PHONY: help build dist demo check test reset-skipped test-release fmt lint deny advisories build-tests unit unit-release simulate simulate-large soak fetch-suites test-net test-console test-api test-redis test-apps image deb debian-images prepare-deploy test-deploy test-containers model prove fuzz doc bench clean
 
 help:
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  %-14s %s\n", $$1, $$2 }'
@@ -13,29 +13,15 @@ build:
 
 # Tests and benchmarks run this binary. Override it to test another build, such as the previous commit's.
 TEST_BINARY ?= $(CURDIR)/target/dist/shoal
-# Packed relocations save 360 KB of the image. They need glibc 2.36, so `make release`, which targets 2.28, cannot use them.
-PACK_RELOCATIONS = $(shell grep -qs GLIBC_ABI_DT_RELR "$$($(CC) -print-file-name=libc.so.6)" && echo -C link-arg=-Wl,-z,pack-relative-relocs)
-# The target is explicit, as in `make release`, because it is part of the symbol names in a profile.
 HOST = $(shell rustc --print host-tuple)
-PGO_FLAGS ?= $(shell benches/pgo/flags.sh $(HOST))
-# A profile makes hot code larger. These flags group it, and shrink the rest for the image's size limit. Folding identical code needs LLD, so
-# pass SHRINK= if your Rust links with another linker.
-SHRINK_x86_64-unknown-linux-gnu := -Clink-arg=-Wl,--icf=all,-O2,-z,keep-text-section-prefix -Cllvm-args="-pgso-lwss-only=false -pgso-cutoff-instr-prof=999000 -align-all-functions=1"
-SHRINK = $(if $(findstring profile-use,$(PGO_FLAGS)),$(SHRINK_$(HOST)))
-# Luau needs little of the C++ library, so linking it statically makes the image smaller.
-dist: export CXXSTDLIB := $(if $(filter Linux,$(shell uname)),static:-bundle=stdc++,c++)
-# No panic unwinds through C code, so it needs no tables for that.
-dist: export CFLAGS += -g0 -fno-asynchronous-unwind-tables
-dist: ## Build the optimized binary, target/dist/shoal
-	RUSTFLAGS="$(RUSTFLAGS) $(PGO_FLAGS)" $(CARGO) rustc --profile dist --locked --target $(HOST) --bin shoal -- $(PACK_RELOCATIONS) $(SHRINK)
-	ln -f target/$(HOST)/dist/shoal target/dist/shoal
-
-# Record the profile that guides the optimization of `make dist`; needs redis-server, haproxy and llvm-profdata.
-pgo:
-	$(MAKE) dist PGO_FLAGS=-Cprofile-generate
-	mv target/dist/shoal target/dist/instrumented
-	$(CARGO) build --profile test --locked --package shoal-benches --bin redis
-	benches/pgo/train.sh target/dist/instrumented target/debug/redis
+dist: ## Build the optimized binary, target/dist/shoal. PGO=1 first trains a profile; see docs/release.md
+ifeq ($(PGO),1)
+	profile=$$(benches/train.sh) && \
+	  RUSTFLAGS="$$RUSTFLAGS -Cprofile-use=$$profile" $(CARGO) build --locked --profile dist --target $(HOST)
+	mkdir -p target/dist && ln -f target/$(HOST)/dist/shoal target/dist/shoal
+else
+	$(CARGO) build --locked --profile dist
+endif
 
 # A debug build without the release-only features, to keep the first build short.
 demo: ## Run three local nodes

@@ -1,4 +1,4 @@
-//! Finds the commit that `shoal --version` shows. `GIT_COMMIT` supplies it where there is no
+//! Describes the build for `shoal --version`. `GIT_COMMIT` supplies the commit where there is no
 //! repository.
 
 use std::path::Path;
@@ -7,14 +7,27 @@ use std::{env, fs};
 
 fn main() {
     println!("cargo::rerun-if-env-changed=GIT_COMMIT");
+    println!("cargo::rustc-env=BUILD_DESCRIPTION={}", description());
+}
+
+fn description() -> String {
+    // A debug build omits the commit, or each commit would rebuild the crate and its tests.
+    if env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
+        return "debug build".into();
+    }
+
     let given = env::var("GIT_COMMIT")
         .ok()
         .filter(|commit| !commit.is_empty());
     let commit = given.or_else(packaged).or_else(checked_out);
-    println!(
-        "cargo::rustc-env=BUILD_COMMIT={:.12}",
-        commit.as_deref().unwrap_or("unknown")
-    );
+    let commit = commit.as_deref().unwrap_or("unknown");
+
+    let flags = env::var("CARGO_ENCODED_RUSTFLAGS").unwrap_or_default();
+    if flags.contains("profile-use") {
+        format!("commit {commit:.12}, with PGO")
+    } else {
+        format!("commit {commit:.12}")
+    }
 }
 
 /// Reads the commit that `cargo package` records in a crate's archive.

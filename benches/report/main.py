@@ -42,8 +42,11 @@ def main():
     sizes = re.findall(r"(\d+) and (\d+) B per key", bench("bytes", "--server", "valkey-server"))
     ratios = {row: [ratio(cpu[row][column]) for column in COLUMNS] for row in ROWS}
     outages = [(sum(call.has_failed for call in calls), f"{longest_gap_s(calls):.1f} s") for calls in runs.values()]
+    build = output(os.environ["TEST_BINARY"], "--version").strip()
     page = (HERE / "template.md").read_text().format(
-        shoal=output(os.environ["TEST_BINARY"], "--version").strip(),
+        shoal=build,
+        pgo="with" if "with PGO" in build else "without",
+        pgo_flag=" PGO=1" if "with PGO" in build else "",
         redis=version("redis-server"),
         valkey=version("valkey-server"),
         cores=os.cpu_count(),

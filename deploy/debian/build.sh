@@ -29,8 +29,6 @@ install -D --target-directory="$root/DEBIAN" deploy/debian/{postinst,prerm,postr
 # dpkg-shlibdeps requires a source package control file, but an empty one is enough.
 install -D /dev/null "$work/debian/control"
 libraries=${DEPENDS:-$(cd "$work" && dpkg-shlibdeps -O "$root/usr/bin/shoal")}
-# dpkg-shlibdeps looks only at symbols, so it misses the glibc version that packed relocations need.
-if grep -q GLIBC_ABI_DT_RELR "$shoal"; then libraries="$libraries, libc6 (>= 2.36)"; fi
 field() { sed -n "s/^$1 = \"\(.*\)\"/\1/p" Cargo.toml; }
 size=$(du --summarize --apparent-size --block-size=1K "$root" | cut --fields=1)
 echo /etc/shoal/shoal.toml >"$root/DEBIAN/conffiles"

@@ -26,7 +26,8 @@ images() { buildah --root "$work/images" --runroot "$work/run" --storage-driver 
 
 check_prerequisites() {
   [ -z "$(git status --porcelain)" ] || fail "the working tree has uncommitted changes"
-  hash rustup buildah dpkg-deb readelf || fail "install rustup and the Debian packages buildah and binutils"
+  hash rustup buildah dpkg-deb readelf redis-server haproxy ||
+    fail "install rustup and the Debian packages buildah, binutils, redis-server and haproxy"
   [ -e $keyring ] || fail "install the Debian package debian-archive-keyring"
   [[ " ${architectures[*]} " == *" $(uname -m) "* ]] || fail "ARCHS must include $(uname -m), whose binary generates the man pages"
   for arch in "${architectures[@]}"; do
@@ -47,9 +48,16 @@ fetch_glibc() {
 
 compile() {
   rustup target add "$1-unknown-linux-gnu"
+  local flags=${RUSTFLAGS:-} profile
+  # Training runs the binary, so only this machine's architecture gets a profile.
+  if [ "$1" = "$(uname -m)" ]; then
+    profile=$(benches/train.sh)
+    flags+=" -Cprofile-use=$profile"
+    gzip --no-name <"$profile" >"$out/shoal-$version-$1.profdata.gz"
+  fi
   # jemalloc aborts if the kernel's pages are larger than those it was built for, and arm64 kernels use up to 64 KiB.
   # The profile covers no C code, and Zig's older LLVM may not read it.
-  RUSTFLAGS="${RUSTFLAGS:-} $(benches/pgo/flags.sh "$1-unknown-linux-gnu")" CFLAGS="-g0 -fno-profile-use" CXXFLAGS=-fno-profile-use \
+  RUSTFLAGS=$flags CFLAGS="-g0 -fno-profile-use" CXXFLAGS=-fno-profile-use \
     AARCH64_UNKNOWN_LINUX_GNU_JEMALLOC_SYS_WITH_LG_PAGE=16 cargo zigbuild --locked --profile dist --target "$1-unknown-linux-gnu.$glibc"
 }
 

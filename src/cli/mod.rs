@@ -55,8 +55,8 @@ use crate::store::Heap;
 const EXIT_USAGE: u8 = 2;
 const VERSION: &str = concat!(
     env!("CARGO_PKG_VERSION"),
-    " (commit ",
-    env!("BUILD_COMMIT"),
+    " (",
+    env!("BUILD_DESCRIPTION"),
     ")"
 );
 

@@ -44,16 +44,20 @@ docker run --detach --name "shoal-artifact-$$" --network none --read-only $image
 [ "$(docker cp "shoal-artifact-$$:/shoal" - | tar --extract --to-stdout | sha256sum)" = "$checksum" ]
 network=container:shoal-artifact-$$ clean "image of $(docker inspect --format '{{.Size}}' $image) bytes" "python3 /tests/readme.py"
 
-# node2 runs the arm64 image's binary with that image's libraries.
-skopeo --override-arch arm64 copy --quiet "oci-archive:$(echo "$artifacts"/*.oci.tar)" "dir:$work/arm64"
-find "$work/arm64" -size +1M -exec tar --extract --directory "$work/arm64" --file {} \; -quit
-grep -q "GLIBC $(sed -n 's/^Version: //p' "$work/arm64/var/lib/dpkg/status.d/libc6"))" "$work/arm64/lib/libc.so.6"
-cmp "$work/arm64/shoal" "$work"/shoal-*-aarch64-linux/shoal
-clean "arm64 between two x86-64 nodes" "$unpack; export SHOAL_CLUSTER_SECRET=\$(shoal secret) SHOAL_LOG=error SHOAL_DETECTION=relaxed
-  shoal node --id node1 &
-  /qemu -L /arm64 /arm64/shoal node --id node2 --listen 127.0.0.1:8002 --join 127.0.0.1:8001 &
-  shoal node --id node3 --listen 127.0.0.1:8003 --join 127.0.0.1:8002 &
-  python3 /tests/readme.py" --volume "$work/arm64:/arm64:ro" --volume "$(realpath "$(command -v qemu-aarch64-static)"):/qemu:ro"
+if compgen -G "$artifacts/*-aarch64-linux.tar.gz" >/dev/null; then
+  # node2 runs the arm64 image's binary with that image's libraries.
+  skopeo --override-arch arm64 copy --quiet "oci-archive:$(echo "$artifacts"/*.oci.tar)" "dir:$work/arm64"
+  find "$work/arm64" -size +1M -exec tar --extract --directory "$work/arm64" --file {} \; -quit
+  grep -q "GLIBC $(sed -n 's/^Version: //p' "$work/arm64/var/lib/dpkg/status.d/libc6"))" "$work/arm64/lib/libc.so.6"
+  cmp "$work/arm64/shoal" "$work"/shoal-*-aarch64-linux/shoal
+  clean "arm64 between two x86-64 nodes" "$unpack; export SHOAL_CLUSTER_SECRET=\$(shoal secret) SHOAL_LOG=error SHOAL_DETECTION=relaxed
+    shoal node --id node1 &
+    /qemu -L /arm64 /arm64/shoal node --id node2 --listen 127.0.0.1:8002 --join 127.0.0.1:8001 &
+    shoal node --id node3 --listen 127.0.0.1:8003 --join 127.0.0.1:8002 &
+    python3 /tests/readme.py" --volume "$work/arm64:/arm64:ro" --volume "$(realpath "$(command -v qemu-aarch64-static)"):/qemu:ro"
+else
+  echo "== arm64 is not tested, because ARCHS has omitted it"
+fi
 
 echo "== chart"
 DOCKER_IMAGE=$image tests/deploy/kubernetes/cluster.sh with bash -euc \

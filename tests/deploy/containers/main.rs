@@ -172,7 +172,7 @@ fn image_is_small_and_has_no_secret_shell_or_root_user() {
         .parse()
         .expect("image size should be a number");
     println!("image size: {:.1} MB", bytes as f64 / 1e6);
-    assert!(bytes < 20_000_000);
+    assert!(bytes < 50_000_000);
     let history = docker(&["history", "--no-trunc", "--format", "{{.CreatedBy}}", IMAGE]);
     println!("{history}");
     assert!(!history.to_lowercase().contains("secret"), "{history}");

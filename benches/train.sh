@@ -1,12 +1,25 @@
 #!/usr/bin/env bash
-# Records a profile with the instrumented node $1 and the Redis benchmark $2: `make pgo`.
+# Trains a profile for profile-guided optimization (PGO), and prints its path: `make dist PGO=1`. See docs/release.md.
+#
 # Code that never runs here is optimized for size, so the load covers every command, HTTP, and changes of the cluster.
 set -euo pipefail
-hash llvm-profdata redis-server redis-benchmark haproxy
+cd "$(dirname "$0")/.."
+# Standard output is for the path alone.
+exec 3>&1 >&2
 work=$(mktemp -d)
 trap 'kill -9 $(jobs -p) 2>/dev/null || true; rm -rf "$work"' EXIT
-shoal=$(realpath "$1")
-bench=$(realpath "$2")
+
+hash redis-server redis-cli redis-benchmark haproxy || { echo "training needs the Debian packages redis-server and haproxy"; exit 1; }
+# llvm-profdata must have the version of the compiler's LLVM.
+PATH=$(rustc --print target-libdir)/../bin:$PATH
+! command -v rustup >/dev/null || rustup component add llvm-tools
+
+# The target is part of the symbol names in a profile, so the build that uses it must name the target too.
+host=$(rustc --print host-tuple)
+RUSTFLAGS="${RUSTFLAGS:-} -Cprofile-generate" cargo build --locked --profile dist --target "$host" --target-dir target/pgo
+cargo build --locked --profile test --package shoal-benches --no-default-features --bin redis
+shoal=$PWD/target/pgo/$host/dist/shoal
+bench=$PWD/target/debug/redis
 export TEST_BINARY=$work/node LLVM_PROFILE_FILE=$work/%p.profraw CI=true
 
 # A node writes its counters when it exits, but the benchmark kills it. So the benchmark gets only the node's parent.
@@ -48,4 +61,7 @@ flock "$work/running" true
 
 find "$work" -name "*.profraw" -empty -delete
 llvm-profdata merge --output "$work/merged" "$work"/*.profraw
-gzip -9n <"$work/merged" >"$(dirname "$0")/$(rustc --version | cut -d' ' -f2)-$(rustc --print host-tuple).profdata.gz"
+# Cargo rebuilds if the name changes.
+profile=$PWD/target/pgo/$(cksum <"$work/merged" | cut -d' ' -f1).profdata
+mv "$work/merged" "$profile"
+echo "$profile" >&3
