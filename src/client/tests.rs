@@ -150,6 +150,7 @@ async fn long_idle_connection_is_not_reused() {
 }
 
 #[tokio::test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 async fn blackholed_address_does_not_block_other_addresses() {
     let full = TcpSocket::new_v4().unwrap();
     full.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -338,6 +339,7 @@ async fn error_page_of_a_proxy_counts_as_a_lost_connection() {
 }
 
 #[tokio::test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 async fn ring_is_polled_slowly_if_a_proxy_strips_the_condition() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = Client::new([listener.local_addr().unwrap().to_string()]);
@@ -360,6 +362,7 @@ async fn ring_is_polled_slowly_if_a_proxy_strips_the_condition() {
 }
 
 #[tokio::test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 async fn call_times_out_when_no_node_responds() {
     let (client, _) = cluster([None, None]).await;
     let config = ClientConfig {

@@ -209,6 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "bounds real time; run make test SUITE=timing"]
     fn control_thread_runs_beside_busy_workers_but_not_beside_stuck_ones() {
         let workers = Builder::new_multi_thread()
             .worker_threads(1)

@@ -13,6 +13,7 @@ use crate::node::{Node, key_path};
 use crate::ports::unused_address;
 use crate::process::{WAIT_TIMEOUT, poll};
 use crate::proxy::Proxy;
+use crate::timing::{Timing, with_timing};
 
 /// Tries to acquire a lock. Returns the HTTP status, which is 200 on success.
 fn lock(address: SocketAddr, key: &str) -> u16 {
@@ -124,8 +125,8 @@ fn duplicate_id_cannot_join_while_original_is_unreachable() {
     );
 }
 
-#[test]
-fn joining_node_rejects_requests_immediately() {
+with_timing!(joining_node_rejects_requests_immediately);
+fn joining_node_rejects_requests_immediately(timing: Timing) {
     let closed = unused_address().to_string();
     let node = Node::start("n1", &["--join", &closed]);
     let has_tried_seed = || {
@@ -154,11 +155,7 @@ fn joining_node_rejects_requests_immediately() {
         );
         assert_eq!(response.header("retry-after"), Some("1"));
     }
-    assert!(
-        sent_at.elapsed() < Duration::from_secs(1),
-        "{:?}",
-        sent_at.elapsed()
-    );
+    timing.assert_below(sent_at.elapsed(), Duration::from_secs(1));
     let health = node.get("/api/v1/health");
     assert_eq!(
         (health.status, health.header("retry-after")),
@@ -184,9 +181,8 @@ fn probes_hide_addresses_from_the_clients_of_a_local_proxy() {
     }
 }
 
-#[test]
-fn nodes_with_the_same_seed_list_form_a_cluster_quickly() {
-    let _exclusive = crate::run_exclusively();
+with_timing!(nodes_with_the_same_seed_list_form_a_cluster);
+fn nodes_with_the_same_seed_list_form_a_cluster(timing: Timing) {
     let listen = [(); 5].map(|()| unused_address());
     let join = listen
         .iter()
@@ -201,9 +197,11 @@ fn nodes_with_the_same_seed_list_form_a_cluster_quickly() {
             &["--join", &join],
         ));
     }
-    cluster.wait_until("all five nodes are ready", Duration::from_secs(3), || {
-        cluster.is_converged()
-    });
+    cluster.wait_until(
+        "all five nodes are ready",
+        timing.timeout(Duration::from_secs(3)),
+        || cluster.is_converged(),
+    );
 }
 
 /// Asserts that `outsider` is rejected with an error that names the mismatched setting, and that it

@@ -11,6 +11,7 @@ use crate::http::is_time;
 use crate::node::Node;
 use crate::ports::unused_address;
 use crate::process::{WAIT_TIMEOUT, run};
+use crate::timing::{Timing, with_timing};
 
 /// Asserts that the JSON object `value` has every field in `fields`, a list of `(name, type)`
 /// pairs. The type is `text`, `count`, `time`, `list` or `object`. Extra fields are allowed.
@@ -329,8 +330,8 @@ fn locate_reports_slot_owners_and_holders() {
     );
 }
 
-#[test]
-fn node_can_be_added_through_the_api() {
+with_timing!(node_can_be_added_through_the_api);
+fn node_can_be_added_through_the_api(timing: Timing) {
     let mut cluster = Cluster::start(2);
     let standalone = cluster.adopt(Node::start("lonely", &[]));
     let join = json!({"node_id": "lonely", "address": cluster[standalone].address});
@@ -350,11 +351,7 @@ fn node_can_be_added_through_the_api() {
         message.contains("ghost") && message.contains(&closed.to_string()),
         "{message}"
     );
-    assert!(
-        started.elapsed() < Duration::from_secs(10),
-        "it took {:?}",
-        started.elapsed()
-    );
+    timing.assert_below(started.elapsed(), Duration::from_secs(10));
     for join in [
         json!({"node_id": "a b", "address": closed}),
         json!({"node_id": "n2", "address": "8001"}),

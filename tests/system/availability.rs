@@ -9,6 +9,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use shoal_kit::full::{self, keys, size, total};
 use shoal_kit::resp::{Client, Reply};
 use shoal_kit::workload::{
@@ -17,7 +19,6 @@ use shoal_kit::workload::{
 
 use crate::cluster::Cluster;
 use crate::node::Node;
-use crate::run_exclusively;
 
 /// Shorter than the repair delay, for which none of these changes may wait.
 const READY_TIMEOUT: Duration = Duration::from_secs(45);
@@ -25,9 +26,8 @@ const HEAVY_DELETES: &[Job] = &[GET, SET, INCR, LOCK, CHURN, DELETE_FLOOD, DELET
 const WRITES_IN_FLIGHT: &[Job] = &[INCR.unpaced(), LOCK.unpaced(), SCRIPT.unpaced(), CHURN];
 
 #[test]
-#[ignore = "timing requires a release build; run make test-release"]
+#[ignore = "needs the optimized binary; run make test SUITE=timing"]
 fn transfer_that_outlasts_the_request_timeout_fails_no_request() {
-    let _exclusive = run_exclusively();
     // At 64 MiB/s, the transfer takes over 3 s on any machine.
     let mut cluster = Cluster::start_with(2, &[&memory(size(256, 400))]);
     full::fill_with(&cluster, 50_000);
@@ -43,9 +43,8 @@ fn transfer_that_outlasts_the_request_timeout_fails_no_request() {
 }
 
 #[test]
-#[ignore = "timing requires a release build; run make test-release"]
+#[ignore = "needs the optimized binary; run make test SUITE=timing"]
 fn pause_of_one_of_two_nodes_under_heavy_deletes_loses_no_write() {
-    let _exclusive = run_exclusively();
     let mut cluster = full_cluster(2, 4);
     let tag = format!("{{{}}}", cluster.key_owned_by(2));
     let mut workload = Workload::new(&tag, HEAVY_DELETES);
@@ -62,11 +61,10 @@ fn pause_of_one_of_two_nodes_under_heavy_deletes_loses_no_write() {
 }
 
 #[test]
-#[ignore = "timing requires a release build; run make test-release"]
+#[ignore = "needs the optimized binary; run make test SUITE=timing"]
 fn slot_that_changes_both_owners_under_heavy_deletes_loses_no_write() {
     /// With these node IDs and zones, the fifth node changes both owners of this tag's slot.
     const TAG: &str = "{app1772}";
-    let _exclusive = run_exclusively();
     let add = |cluster: &mut Cluster, index: usize| {
         let mut flags = vec![memory(4), format!("--zone=z{}", index % 3)];
         flags.extend(
@@ -104,10 +102,9 @@ fn slot_that_changes_both_owners_under_heavy_deletes_loses_no_write() {
 }
 
 #[test]
-#[ignore = "timing requires a release build; run make test-release"]
+#[ignore = "needs the optimized binary; run make test SUITE=timing"]
 fn pipelined_appends_to_keys_that_are_being_evicted_never_fail() {
     const BYTES: i64 = 1000;
-    let _exclusive = run_exclusively();
     let cluster = full_cluster(3, size(12, 48));
     let suffix = "v".repeat(BYTES as usize);
     let appends =
@@ -134,9 +131,8 @@ fn pipelined_appends_to_keys_that_are_being_evicted_never_fail() {
 }
 
 #[test]
-#[ignore = "timing requires a release build; run make test-release"]
+#[ignore = "needs the optimized binary; run make test SUITE=timing"]
 fn join_leave_and_rolling_restart_fail_no_request() {
-    let _exclusive = run_exclusively();
     let node_mib = size(24, 400);
     let mut cluster = full_cluster(3, node_mib);
     let mut workload = Workload::new("", ALL_JOBS);
@@ -160,12 +156,11 @@ fn join_leave_and_rolling_restart_fail_no_request() {
 }
 
 #[test]
-#[ignore = "timing requires a release build; run make test-release"]
+#[ignore = "needs the optimized binary; run make test SUITE=timing"]
 fn kills_and_pauses_fail_no_write_and_keep_every_count_exact() {
     const NODE_MIB: usize = 8;
     /// On both sides of the lease, of failure detection and of the request timeout.
     const PAUSES_MS: [u64; 5] = [2200, 700, 1100, 550, 300];
-    let _exclusive = run_exclusively();
     let mut cluster = full_cluster(3, NODE_MIB);
     let mut workload = Workload::new("", WRITES_IN_FLIGHT);
 
@@ -195,9 +190,8 @@ fn kills_and_pauses_fail_no_write_and_keep_every_count_exact() {
 }
 
 #[test]
-#[ignore = "timing requires a release build; run make test-release"]
+#[ignore = "needs the optimized binary; run make test SUITE=timing"]
 fn rolling_restart_of_a_nearly_full_cache_keeps_its_keys() {
-    let _exclusive = run_exclusively();
     let node_mib = size(8, 128);
     let mut cluster = Cluster::start_with(3, &[&memory(node_mib)]);
     let mut client = Client::connect(cluster[1].address);
@@ -226,10 +220,9 @@ fn rolling_restart_of_a_nearly_full_cache_keeps_its_keys() {
 }
 
 #[test]
-#[ignore = "timing requires a release build; run make test-release"]
+#[ignore = "needs the optimized binary; run make test SUITE=timing"]
 fn transfers_across_slots_keep_their_sum_through_kills_joins_and_leaves() {
     const NODE_MIB: usize = 8;
-    let _exclusive = run_exclusively();
     let mut cluster = full_cluster(3, NODE_MIB);
     let mut slowest = Duration::ZERO;
 
@@ -239,14 +232,14 @@ fn transfers_across_slots_keep_their_sum_through_kills_joins_and_leaves() {
         let others = cluster.addresses_except(victim).repeat(2);
         let is_done = std::sync::OnceLock::new();
         thread::scope(|scope| {
-            let start = |address| {
+            let start = |(address, seed)| {
                 scope.spawn({
                     let is_done = &is_done;
-                    move || transfer(address, || is_done.get().is_none())
+                    move || transfer(address, seed, || is_done.get().is_none())
                 })
             };
             let [doomed, others] = [vec![doomed; 2], others]
-                .map(|addresses| Vec::from_iter(addresses.into_iter().map(start)));
+                .map(|addresses| Vec::from_iter(addresses.into_iter().zip(0..).map(start)));
             let change = AssertUnwindSafe(|| {
                 cluster.wait_until("the victim coordinates", READY_TIMEOUT, || {
                     cluster[victim].metric("shoal_transactions_total") > 50
@@ -279,12 +272,13 @@ fn transfers_across_slots_keep_their_sum_through_kills_joins_and_leaves() {
 
 /// Moves amounts between ten keys, and checks that their sum stays 0. Returns the time of the
 /// slowest request.
-fn transfer(address: SocketAddr, goes_on: impl Fn() -> bool) -> Duration {
+fn transfer(address: SocketAddr, seed: u64, goes_on: impl Fn() -> bool) -> Duration {
     const SUM: &str = "local sum = 0 for i = 0, 9 do sum = sum + (redis.call('get', 'account' .. i) or 0) end return sum";
     let mut client = Client::connect(address);
+    let mut random = StdRng::seed_from_u64(seed);
     let request = |count: usize| {
         let started = Instant::now();
-        let [from, to] = [(); 2].map(|()| format!("account{}", rand::random_range(0..10)));
+        let [from, to] = [(); 2].map(|()| format!("account{}", random.random_range(0..10)));
         match count % 3 {
             0 => assert_eq!(client.eval(SUM), Reply::Integer(0)),
             1 => {

@@ -15,6 +15,7 @@ use crate::files::{TempDir, secret};
 use crate::http;
 use crate::node::Node;
 use crate::process::{WAIT_TIMEOUT, poll};
+use crate::timing::{Timing, with_timing};
 use crate::tls::{Load, TestCa, client, members, reload, request, start, strs};
 
 /// A keep-alive TLS connection that authenticates with a client certificate.
@@ -70,8 +71,8 @@ impl KeepAlive {
     }
 }
 
-#[test]
-fn removing_a_ca_closes_its_client_connections() {
+with_timing!(removing_a_ca_closes_its_client_connections);
+fn removing_a_ca_closes_its_client_connections(timing: Timing) {
     let (dir, ours) = (TempDir::new(), TestCa::new("ours"));
     let (kept, removed) = (TestCa::new("kept"), TestCa::new("removed"));
     let [trusted_client, revoked_client] =
@@ -116,7 +117,7 @@ fn removing_a_ca_closes_its_client_connections() {
     dir.write("client-ca", &format!("{}{}", ours.pem, kept.pem));
     reload(&mut nodes);
     assert!(
-        idle.closes_within(Duration::from_secs(3)),
+        idle.closes_within(timing.timeout(Duration::from_secs(3))),
         "idle connection should be closed"
     );
     // An active connection may get one more response, but is then closed.
@@ -125,7 +126,7 @@ fn removing_a_ca_closes_its_client_connections() {
         "active connection should be closed"
     );
     assert!(
-        streaming.closes_within(Duration::from_secs(5)),
+        streaming.closes_within(timing.timeout(Duration::from_secs(5))),
         "event stream should be closed"
     );
     KeepAlive::open(&revoked_client, to)
@@ -150,8 +151,8 @@ fn local_addresses_connected_to(to: SocketAddr) -> BTreeSet<String> {
         .collect()
 }
 
-#[test]
-fn removing_a_ca_closes_its_peer_links() {
+with_timing!(removing_a_ca_closes_its_peer_links);
+fn removing_a_ca_closes_its_peer_links(timing: Timing) {
     let dirs = [TempDir::new(), TempDir::new()];
     let (old, new) = (TestCa::new("old"), TestCa::new("new"));
     let client = client(&[&old, &new], Some(new.issue(&["client"])));
@@ -191,7 +192,7 @@ fn removing_a_ca_closes_its_peer_links() {
         })
     };
     assert!(
-        poll(Duration::from_secs(3), closed),
+        poll(timing.timeout(Duration::from_secs(3)), closed),
         "{}",
         nodes[0].log().tail(5)
     );
@@ -234,7 +235,7 @@ fn mutual_tls_rotation_under_load_fails_no_request() {
     let mut flags = old.write_node_files(&dir);
     flags.extend(["--tls-client-ca".into(), trust(&[&old])]);
     let mut nodes = start(3, &flags, &client);
-    let _exclusive = crate::run_exclusively();
+    let _heavy = crate::run_as_heavy();
     let load = Load::start(&nodes, &client);
     sleep(Duration::from_millis(500));
     trust(&[&old, &new]);

@@ -24,7 +24,7 @@ fn fill(client: &mut Client, command: &str, before: &str, members: usize) {
 
 #[test]
 fn large_collection_is_changed_and_read_in_place_and_survives_its_primary() {
-    let _exclusive = crate::run_exclusively();
+    let _heavy = crate::run_as_heavy();
     let mut cluster = Cluster::start_with(3, &["--max-memory", "32MiB", "--repair-delay", "0s"]);
     full::fill(&cluster);
     let (key, mut client) = (cluster.key_owned_by(2), Client::connect(cluster[1].address));
@@ -206,7 +206,7 @@ fn cli_reads_a_set_that_keeps_growing() {
 }
 
 #[test]
-#[ignore = "timing requires a release build; run make test-release"]
+#[ignore = "needs the optimized binary; run make test SUITE=timing"]
 fn collection_larger_than_a_frame_survives_a_join_and_a_kill_while_it_changes() {
     const MEMBERS: usize = 700_000;
     let mut cluster = Cluster::start_with(1, &["--max-memory", "2GiB"]);

@@ -7,6 +7,7 @@ use crate::cluster::Cluster;
 use crate::node::Node;
 use crate::ports::{bind_unused, unused_address};
 use crate::process::{CommandOutput, Process, WAIT_TIMEOUT, binary, poll, run};
+use crate::timing::{Timing, with_timing};
 
 fn shoal(command: &str, arguments: &[&str], cluster: &Cluster) -> CommandOutput {
     let address = cluster[1].address.to_string();
@@ -71,20 +72,28 @@ fn invalid_flag_error_shows_the_accepted_format() {
 #[cfg(not(feature = "traces"))]
 #[test]
 fn otlp_endpoint_is_rejected_without_traces_feature() {
-    let output = run(&[
+    // Not `TEST_BINARY`, which may have the feature.
+    let mut command = Command::new(env!("CARGO_BIN_EXE_shoal"));
+    command.args([
         "node",
         "--listen",
         "127.0.0.1:0",
         "--otlp-endpoint",
         "http://127.0.0.1:4318",
     ]);
-    assert_eq!(output.code, 2, "{}", output.stderr);
-    assert!(
-        output
-            .stderr
-            .contains("--otlp-endpoint: trace export is not supported"),
+    let mut node = Process::of(command.stderr(Stdio::piped()));
+
+    assert_eq!(
+        node.wait(WAIT_TIMEOUT).code(),
+        Some(2),
         "{}",
-        output.stderr
+        node.log().text()
+    );
+    assert!(
+        node.log()
+            .wait_for("--otlp-endpoint: trace export is not supported"),
+        "{}",
+        node.log().text()
     );
 }
 
@@ -271,8 +280,8 @@ fn command_exits_quietly_on_broken_pipe() {
     }
 }
 
-#[test]
-fn watch_reports_node_death_within_two_seconds_and_fails_over() {
+with_timing!(watch_reports_node_death_and_fails_over);
+fn watch_reports_node_death_and_fails_over(timing: Timing) {
     let mut cluster = Cluster::start(3);
     let watch_at =
         |number: usize| Process::spawn(["watch", "--node", &cluster[number].address.to_string()]);
@@ -281,11 +290,10 @@ fn watch_reports_node_death_within_two_seconds_and_fails_over() {
     cluster.wait_until("both watchers print the members", WAIT_TIMEOUT, || {
         has_printed(&watch, "n1 sees 3 members") && has_printed(&orphan, "n3 sees 3 members")
     });
-    let _exclusive = crate::run_exclusively();
     cluster.kill(3);
     cluster.wait_until(
         "watch reports the dead node and the new ring",
-        Duration::from_secs(2),
+        timing.timeout(Duration::from_secs(2)),
         || {
             ["n3 (", " is dead", "new ring ", ": 2 members"]
                 .iter()

@@ -204,7 +204,7 @@ fn info_counts_keys_by_database_and_commands() {
 
 #[test]
 fn scan_on_the_cluster_port_survives_a_join_and_a_leave() {
-    let _exclusive = crate::run_with_all_slots();
+    let _heavy = crate::run_with_all_slots();
     let flags = ["--redis-cluster-listen", "127.0.0.1:0"];
     let (mut cluster, stored) = (Cluster::start_with(3, &flags), keys("key", 0..10_000));
     let connect =
@@ -264,7 +264,7 @@ fn scan_on_the_cluster_port_survives_a_join_and_a_leave() {
 
 #[test]
 fn scan_covers_the_former_slots_of_a_node_that_had_no_cluster_client() {
-    let _exclusive = crate::run_with_all_slots();
+    let _heavy = crate::run_with_all_slots();
     let flags = ["--redis-cluster-listen", "127.0.0.1:0"];
     let (mut cluster, stored) = (Cluster::start_with(2, &flags), keys("key", 0..3000));
     let ports = [1, 2].map(|number| redis_port(&cluster[number], "cluster"));

@@ -27,7 +27,7 @@ fn etag(response: &Response) -> String {
 #[test]
 fn conditional_writes_check_existence_and_version() {
     let cluster = Cluster::start(3);
-    let _exclusive = crate::run_exclusively();
+    let _heavy = crate::run_as_heavy();
     for number in 0..6 {
         let key = format!("conditional {number}");
         for (node, expected) in [(1, 200), (2, 412), (3, 412)] {

@@ -44,7 +44,7 @@ const ODD_KEYS: &str = r"
 
 /// `COPY_KEYS` sets the number of keys; `make soak-copy` uses a million.
 #[test]
-#[ignore = "bounds memory; run make test-release"]
+#[ignore = "bounds memory; run make test SUITE=timing"]
 fn keys_survive_a_round_trip_through_shoal_and_a_file() {
     let Some([first, last]) = redis_servers() else {
         return;
@@ -87,7 +87,7 @@ fn keys_survive_a_round_trip_through_shoal_and_a_file() {
 }
 
 #[test]
-#[ignore = "bounds memory; run make test-release"]
+#[ignore = "bounds memory; run make test SUITE=timing"]
 fn large_values_are_copied_in_bounded_memory() {
     let Some([source, target]) = redis_servers() else {
         return;

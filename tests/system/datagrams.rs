@@ -171,7 +171,7 @@ fn datagram_flood_does_not_block_join_or_leave() {
     let dir = TempDir::new();
     let file = dir.write("secret", &secret());
     let mut cluster = Cluster::start_with(2, &["--cluster-secret-file", &file]);
-    let _exclusive = crate::run_exclusively();
+    let _heavy = crate::run_as_heavy();
     /// Stops the flood on drop, even if the test panics.
     struct SetOnDrop<'a>(&'a AtomicBool);
     impl Drop for SetOnDrop<'_> {

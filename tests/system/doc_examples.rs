@@ -190,7 +190,7 @@ fn assert_output_matches(page: &Path, command: &str, printed: &str, expected: &s
 
 #[test]
 fn documented_commands_print_the_documented_output() {
-    let _exclusive = crate::run_with_all_slots();
+    let _heavy = crate::run_with_all_slots();
     if skip_if_missing(&[Tool("curl"), Tool("redis-cli")]) {
         return;
     }

@@ -125,7 +125,7 @@ fn doctor_reports_a_lone_node_with_seeds() {
 
 #[test]
 fn doctor_reports_blocked_udp() {
-    if !namespace::is_inside("doctor::doctor_reports_blocked_udp") {
+    if !namespace::is_inside() {
         return;
     }
     let cluster = Cluster::start(3);

@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::cluster::Cluster;
 use crate::http;
 use crate::process::WAIT_TIMEOUT;
+use crate::timing::{Timing, with_timing};
 
 /// The kind and data of each event received from one node so far.
 #[derive(Clone, Default)]
@@ -60,8 +61,8 @@ impl Stream {
     }
 }
 
-#[test]
-fn event_stream_sends_a_snapshot_then_membership_and_ring_changes() {
+with_timing!(event_stream_sends_a_snapshot_then_membership_and_ring_changes);
+fn event_stream_sends_a_snapshot_then_membership_and_ring_changes(timing: Timing) {
     let mut cluster = Cluster::start(3);
     let stream = Stream::open(cluster[1].address);
     cluster.wait_until("the snapshot arrives", WAIT_TIMEOUT, || {
@@ -92,7 +93,7 @@ fn event_stream_sends_a_snapshot_then_membership_and_ring_changes() {
     cluster.kill(3);
     cluster.wait_until(
         "member_suspect and member_down arrive for n3",
-        Duration::from_secs(5),
+        timing.timeout(Duration::from_secs(5)),
         || stream.has("member_suspect", Some("n3")) && stream.has("member_down", Some("n3")),
     );
     cluster.terminate(2);

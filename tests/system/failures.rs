@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::process::WAIT_TIMEOUT;
+use crate::timing::{Timing, with_timing};
 
 /// Returns `count` distinct key-value pairs.
 fn pairs(count: usize) -> impl Iterator<Item = (String, String)> {
@@ -12,9 +13,9 @@ fn pairs(count: usize) -> impl Iterator<Item = (String, String)> {
 }
 
 #[test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 fn crash_is_detected_within_two_and_a_half_seconds() {
     let mut cluster = Cluster::start(5);
-    let _exclusive = crate::run_exclusively();
     cluster.kill(3);
     let survivors = [
         ("n1", "healthy"),
@@ -83,21 +84,20 @@ fn keys_lost_in_a_crash_are_misses_and_can_be_rewritten() {
     }
 }
 
-#[test]
-fn paused_node_is_declared_dead_and_rejoins_on_resume() {
+with_timing!(paused_node_is_declared_dead_and_rejoins_on_resume);
+fn paused_node_is_declared_dead_and_rejoins_on_resume(timing: Timing) {
     let mut cluster = Cluster::start(3);
-    let _exclusive = crate::run_exclusively();
     cluster.stop(2);
     cluster.wait_until(
         "the paused node is declared dead",
-        Duration::from_millis(2500),
+        timing.timeout(Duration::from_millis(2500)),
         || cluster.agrees_on(&[("n1", "healthy"), ("n2", "unhealthy"), ("n3", "healthy")]),
     );
     cluster[1].put("meanwhile", "written");
     cluster.resume(2);
     cluster.wait_until(
         "all three nodes share one ring again",
-        Duration::from_secs(3),
+        timing.timeout(Duration::from_secs(3)),
         || cluster.is_converged(),
     );
     for node in cluster.running() {
@@ -112,8 +112,8 @@ fn paused_node_is_declared_dead_and_rejoins_on_resume() {
     }
 }
 
-#[test]
-fn keys_stay_readable_while_a_node_leaves() {
+with_timing!(keys_stay_readable_while_a_node_leaves);
+fn keys_stay_readable_while_a_node_leaves(timing: Timing) {
     let mut cluster = Cluster::start(3);
     for (key, value) in pairs(300) {
         cluster[1].put(&key, &value);
@@ -123,7 +123,7 @@ fn keys_stay_readable_while_a_node_leaves() {
     assert!(status.success(), "{status}");
     cluster.wait_until(
         "n2 is removed rather than marked unhealthy",
-        Duration::from_secs(1),
+        timing.timeout(Duration::from_secs(1)),
         || cluster.agrees_on(&[("n1", "healthy"), ("n3", "healthy")]),
     );
     let (reads, failures) = reader.finish();

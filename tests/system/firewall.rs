@@ -19,7 +19,7 @@ fn log_lines(node: &Node) -> usize {
 
 #[test]
 fn node_with_blocked_udp_cannot_join_and_logs_why_once() {
-    if !namespace::is_inside("firewall::node_with_blocked_udp_cannot_join_and_logs_why_once") {
+    if !namespace::is_inside() {
         return;
     }
     let mut cluster = Cluster::start(3);
@@ -66,7 +66,7 @@ fn node_with_blocked_udp_cannot_join_and_logs_why_once() {
 
 #[test]
 fn member_with_blocked_udp_stays_and_suspects_no_peer() {
-    if !namespace::is_inside("firewall::member_with_blocked_udp_stays_and_suspects_no_peer") {
+    if !namespace::is_inside() {
         return;
     }
     let mut cluster = Cluster::start(3);

@@ -10,6 +10,7 @@ use crate::node::{Node, cluster_name};
 use crate::ports::{bind_unused, unused_address};
 use crate::process::WAIT_TIMEOUT;
 use crate::proxy::Proxy;
+use crate::timing::{Timing, with_timing};
 
 /// A node starts a new cluster if none of its seeds responds within this time.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -17,9 +18,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Every slot has two elections among all forty nodes, which is five million messages on one
 /// machine.
 #[test]
-#[ignore = "timing requires a release build; run make test-release"]
+#[ignore = "needs the optimized binary; run make test SUITE=timing"]
 fn forty_concurrent_joins_finish_within_a_minute() {
-    let _exclusive = crate::run_exclusively();
     let mut cluster = Cluster::default();
     cluster.add(&[]);
     let seed = cluster[1].address.to_string();
@@ -43,8 +43,8 @@ fn forty_concurrent_joins_finish_within_a_minute() {
     cluster.wait_until_replicated(Duration::from_secs(60).saturating_sub(started.elapsed()));
 }
 
-#[test]
-fn node_starts_alone_and_merges_when_its_seed_comes_up() {
+with_timing!(node_starts_alone_and_merges_when_its_seed_comes_up);
+fn node_starts_alone_and_merges_when_its_seed_comes_up(timing: Timing) {
     // Three bad seeds: one is not listening yet, one never responds, and one does not resolve.
     let (seed, black_hole) = (unused_address(), bind_unused());
     let join = [
@@ -65,9 +65,11 @@ fn node_starts_alone_and_merges_when_its_seed_comes_up() {
     cluster[1].put("key", "kept");
     assert_eq!(cluster[1].value("key").as_deref(), Some("kept"));
     cluster.adopt(Node::start_at("late", seed, &[]));
-    cluster.wait_until("the node joins its seed", Duration::from_secs(5), || {
-        cluster.is_converged()
-    });
+    cluster.wait_until(
+        "the node joins its seed",
+        timing.timeout(Duration::from_secs(5)),
+        || cluster.is_converged(),
+    );
     // The seed may have started a separate cluster, whose slots are empty until they merge.
     cluster.wait_until_replicated(WAIT_TIMEOUT);
     for node in cluster.running() {
@@ -75,8 +77,8 @@ fn node_starts_alone_and_merges_when_its_seed_comes_up() {
     }
 }
 
-#[test]
-fn bad_seed_addresses_do_not_block_bootstrap() {
+with_timing!(bad_seed_addresses_do_not_block_bootstrap);
+fn bad_seed_addresses_do_not_block_bootstrap(timing: Timing) {
     // Three bad seeds: a web server, a node of another cluster, and a node that is unreachable over
     // TCP.
     let web = TcpListener::bind("127.0.0.1:0").expect("bind should succeed");
@@ -105,7 +107,7 @@ fn bad_seed_addresses_do_not_block_bootstrap() {
     cluster.adopt(Node::start_at("n2", second, &flags));
     cluster.wait_until(
         "the two nodes form a cluster",
-        Duration::from_secs(10),
+        timing.timeout(Duration::from_secs(10)),
         || cluster.is_converged(),
     );
     cluster[1].put("key", "kept");
@@ -118,8 +120,8 @@ fn bad_seed_addresses_do_not_block_bootstrap() {
     drop(outsider);
 }
 
-#[test]
-fn bootstrap_tolerates_address_aliases_and_a_seed_with_another_secret() {
+with_timing!(bootstrap_tolerates_address_aliases_and_a_seed_with_another_secret);
+fn bootstrap_tolerates_address_aliases_and_a_seed_with_another_secret(timing: Timing) {
     let dir = TempDir::new();
     let [ours, other] = ["ours", "other"].map(|name| dir.write(name, &secret()));
     let outsider = Node::start("x1", &["--cluster-secret-file", &other]);
@@ -145,13 +147,13 @@ fn bootstrap_tolerates_address_aliases_and_a_seed_with_another_secret() {
     }
     cluster.wait_until(
         "the two nodes form a cluster",
-        Duration::from_secs(10),
+        timing.timeout(Duration::from_secs(10)),
         || cluster.is_converged(),
     );
 }
 
-#[test]
-fn unreachable_node_cannot_join_and_logs_why() {
+with_timing!(unreachable_node_cannot_join_and_logs_why);
+fn unreachable_node_cannot_join_and_logs_why(timing: Timing) {
     let mut cluster = Cluster::start(3);
     cluster[1].put("key", "kept");
     let listen = unused_address();
@@ -165,7 +167,6 @@ fn unreachable_node_cannot_join_and_logs_why() {
         WAIT_TIMEOUT,
         logs_reason,
     );
-    let exclusive = crate::run_exclusively();
     let deadline = Instant::now() + Duration::from_secs(2);
     while Instant::now() < deadline {
         assert!(
@@ -174,13 +175,8 @@ fn unreachable_node_cannot_join_and_logs_why() {
         );
         let sent_at = Instant::now();
         assert_eq!(cluster[2].value("key").as_deref(), Some("kept"));
-        assert!(
-            sent_at.elapsed() < Duration::from_millis(500),
-            "{:?}",
-            sent_at.elapsed()
-        );
+        timing.assert_below(sent_at.elapsed(), Duration::from_millis(500));
     }
-    drop(exclusive);
     proxy.heal();
     cluster.adopt(outside);
     cluster.wait_until("the node joins once it is reachable", WAIT_TIMEOUT, || {

@@ -14,7 +14,7 @@ use shoal_kit::resp::{Client, Reply, encode};
 use crate::cluster::Cluster;
 use crate::doctor::finds;
 use crate::process::{self, WAIT_TIMEOUT};
-use crate::{http, run_exclusively};
+use crate::{http, run_as_heavy};
 
 /// Flags for a small store, with room for about 1600 filler values per node.
 const SMALL: &[&str] = &["--max-memory=2MiB", "--max-value-size=64KiB"];
@@ -27,7 +27,7 @@ const WAITING_SLOTS: &str = "shoal_repair_waiting_slots";
 
 #[test]
 fn deleted_keys_stay_deleted_after_a_pause_under_heavy_deletes() {
-    let _exclusive = run_exclusively();
+    let _heavy = run_as_heavy();
     let both: Churn = |number| [DELETES, EXPIRIES][number % 2](number);
     assert_intact(&full::delete_during_pause(
         &mut Cluster::start_with(3, SMALL),
@@ -38,7 +38,7 @@ fn deleted_keys_stay_deleted_after_a_pause_under_heavy_deletes() {
 
 #[test]
 fn old_values_stay_gone_when_new_ones_are_evicted_during_a_pause() {
-    let _exclusive = run_exclusively();
+    let _heavy = run_as_heavy();
     assert_intact(&full::evict_during_pause(
         &mut Cluster::start_with(3, SMALL),
         2000,
@@ -47,7 +47,7 @@ fn old_values_stay_gone_when_new_ones_are_evicted_during_a_pause() {
 
 #[test]
 fn join_under_heavy_deletes_revives_no_key_and_loses_none() {
-    let _exclusive = run_exclusively();
+    let _heavy = run_as_heavy();
     let join = |cluster: &mut Cluster| _ = cluster.add(SMALL);
     assert_intact(&full::delete_during_ring_change(
         &mut Cluster::start_with(3, SMALL),
@@ -59,7 +59,7 @@ fn join_under_heavy_deletes_revives_no_key_and_loses_none() {
 
 #[test]
 fn leave_under_heavy_deletes_revives_no_key_and_loses_none() {
-    let _exclusive = run_exclusively();
+    let _heavy = run_as_heavy();
     let leave = |cluster: &mut Cluster| assert!(cluster.terminate(4).success());
     // Use many keys to make the handoff slow, so that many deletes arrive while it is in progress.
     let mut cluster = Cluster::start_with(4, &["--max-memory=4MiB", "--max-value-size=64KiB"]);
@@ -73,7 +73,7 @@ fn leave_under_heavy_deletes_revives_no_key_and_loses_none() {
 
 #[test]
 fn rolling_restart_of_a_full_cluster_keeps_fresh_locks_and_counters() {
-    let _exclusive = run_exclusively();
+    let _heavy = run_as_heavy();
     let mut cluster = Cluster::start_with(3, SMALL);
     full::fill(&cluster);
     let (locks, counters) = (keys("lock", 0..300), keys("counter", 0..300));
@@ -109,7 +109,7 @@ fn rolling_restart_of_a_full_cluster_keeps_fresh_locks_and_counters() {
 
 #[test]
 fn hot_keys_survive_the_crash_of_the_node_that_served_them() {
-    let _exclusive = run_exclusively();
+    let _heavy = run_as_heavy();
     let mut cluster = Cluster::start_with(3, &[SMALL, &["--repair-delay=0s"]].concat());
     let (hot, _) = read_hot_keys_amid_evictions(&cluster);
     // Only one owner serves a read, and reports the access to the other owner later. Eviction is so
@@ -127,7 +127,7 @@ fn hot_keys_survive_the_crash_of_the_node_that_served_them() {
 
 #[test]
 fn scan_and_del_remove_every_matching_key_from_a_full_cluster() {
-    let _exclusive = run_exclusively();
+    let _heavy = run_as_heavy();
     let cluster = Cluster::start_with(3, SMALL);
     let (hot, cold) = read_hot_keys_amid_evictions(&cluster);
     let mut redis = client(&cluster, 1);
@@ -157,7 +157,7 @@ fn scan_and_del_remove_every_matching_key_from_a_full_cluster() {
 
 #[test]
 fn listings_of_a_full_cluster_include_every_key_that_get_finds() {
-    let _exclusive = run_exclusively();
+    let _heavy = run_as_heavy();
     let cluster = Cluster::start_with(3, SMALL);
     let (hot, cold) = read_hot_keys_amid_evictions(&cluster);
 
@@ -210,7 +210,7 @@ fn key_that_the_smaller_owner_evicts_is_deleted_at_both() {
 
 #[test]
 fn repair_that_would_evict_is_reported_and_waits_for_a_rebalance() {
-    let _exclusive = run_exclusively();
+    let _heavy = run_as_heavy();
     let mut cluster = full_cluster("--repair-delay=1h");
 
     cluster.kill(3);
@@ -229,7 +229,7 @@ fn repair_that_would_evict_is_reported_and_waits_for_a_rebalance() {
 
 #[test]
 fn repair_evicts_after_the_delay() {
-    let _exclusive = run_exclusively();
+    let _heavy = run_as_heavy();
     let mut cluster = full_cluster("--repair-delay=5s");
     let started = Instant::now();
 
@@ -244,7 +244,7 @@ fn repair_evicts_after_the_delay() {
 
 #[test]
 fn leave_command_skips_the_repair_delay() {
-    let _exclusive = run_exclusively();
+    let _heavy = run_as_heavy();
     let mut cluster = full_cluster("--repair-delay=1h");
 
     let left = process::run(&["leave", "--node", &cluster[3].address.to_string()]);
@@ -273,7 +273,7 @@ fn volatile_lru_evicts_only_keys_with_a_ttl() {
 
 #[test]
 fn volatile_lru_rejects_writes_until_a_delete_makes_room() {
-    let _exclusive = run_exclusively();
+    let _heavy = run_as_heavy();
     let cluster = Cluster::start_with(3, VOLATILE);
     let (stored, rejected) = fill_without_ttl(&cluster);
     let mut redis = client(&cluster, 1);
@@ -309,7 +309,7 @@ fn volatile_lru_rejects_writes_until_a_delete_makes_room() {
 
 #[test]
 fn volatile_lru_rejects_a_large_value_that_fits_on_only_one_owner() {
-    let _exclusive = run_exclusively();
+    let _heavy = run_as_heavy();
     let cluster = Cluster::start_with(3, &["--max-memory=2MiB", "--eviction-policy=volatile-lru"]);
     let value = json!({"value": "v".repeat(300_000)});
     let is_stored = |key: &String| cluster[1].put_json(key, &value).status == 200;
@@ -346,7 +346,7 @@ fn volatile_lru_slot_that_does_not_fit_blocks_nothing_once_it_is_deleted() {
 
 #[test]
 fn eviction_of_an_old_value_at_a_replica_spares_the_new_one() {
-    let _exclusive = run_exclusively();
+    let _heavy = run_as_heavy();
     let mut cluster = Cluster::start_with(1, &["--eviction-policy=volatile-lru"]);
     cluster.add(&["--eviction-policy=volatile-lru", "--max-memory=1MiB"]);
     wait_until_replicated(&cluster);
@@ -387,7 +387,7 @@ fn eviction_of_an_old_value_at_a_replica_spares_the_new_one() {
 
 #[test]
 fn volatile_lru_survivors_keep_their_keys_and_report_waiting_slots() {
-    let _exclusive = run_exclusively();
+    let _heavy = run_as_heavy();
     let mut cluster = Cluster::start_with(3, VOLATILE);
     let (stored, _) = fill_without_ttl(&cluster);
 
@@ -512,7 +512,7 @@ fn fill_without_ttl(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
 }
 
 #[test]
-#[ignore = "slow without optimization; run make test-release"]
+#[ignore = "slow without optimization; run make test SUITE=timing"]
 fn hash_tag_keeps_100_mb_in_nodes_of_256_mib() {
     let cluster = Cluster::start_with(3, &["--max-memory=256MiB"]);
     let mut client = Client::connect(cluster[1].address);

@@ -12,6 +12,7 @@ use crate::cluster::Cluster;
 use crate::http;
 use crate::node::{Node, batch, key_path};
 use crate::process::WAIT_TIMEOUT;
+use crate::timing::{Timing, with_timing};
 
 const KEYS: usize = 3000;
 /// The maximum number of operations that the API accepts in a batch.
@@ -99,7 +100,7 @@ fn moved_keys(node: &Node) -> u64 {
 
 #[test]
 fn keys_stay_readable_while_a_node_joins() {
-    let _exclusive = crate::run_with_all_slots();
+    let _heavy = crate::run_with_all_slots();
     let pairs = pairs(KEYS);
     let mut cluster = Cluster::start(3);
     write_all(&cluster[1], &pairs);
@@ -151,7 +152,7 @@ fn no_key_is_lost_when_three_of_five_nodes_leave_concurrently() {
     let pairs = pairs(2000);
     let mut cluster = Cluster::start(5);
     // Run exclusively, because a node that is starved of CPU would miss request deadlines.
-    let _exclusive = crate::run_exclusively();
+    let _heavy = crate::run_as_heavy();
     write_all(&cluster[1], &pairs);
     let leavers = [1, 3, 5];
     leavers
@@ -176,8 +177,8 @@ fn no_key_is_lost_when_three_of_five_nodes_leave_concurrently() {
     }
 }
 
-#[test]
-fn rebalance_waits_for_handoff_and_reports_moved_keys() {
+with_timing!(rebalance_waits_for_handoff_and_reports_moved_keys);
+fn rebalance_waits_for_handoff_and_reports_moved_keys(timing: Timing) {
     let mut cluster = Cluster::start_with(1, &["--copies", "1"]);
     let pairs = pairs(50);
     write_all(&cluster[1], &pairs);
@@ -222,7 +223,7 @@ fn rebalance_waits_for_handoff_and_reports_moved_keys() {
     assert!(http::is_time(&stats["LastMigration"]), "{stats}");
     cluster.wait_until(
         "n1 drops the keys that it handed off",
-        Duration::from_secs(5),
+        timing.timeout(Duration::from_secs(5)),
         || {
             cluster[1].get("/api/v1/stats").expect(200)["cache_stats"]["total_Size"]
                 == pairs.len() - moved.len()

@@ -2,7 +2,7 @@
 //! not it owns the key.
 
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use shoal_kit::resp::Client;
@@ -12,6 +12,7 @@ use crate::files::TempDir;
 use crate::needs::{Need, skip_if_missing};
 use crate::node::{Node, key_path};
 use crate::process::run;
+use crate::timing::{Timing, with_timing};
 
 const MIB: usize = 1 << 20;
 /// The default value of `--max-value-size`.
@@ -383,8 +384,8 @@ fn ccache_gets_hits() {
     );
 }
 
-#[test]
-fn ttl_is_reported_and_expires_the_entry() {
+with_timing!(ttl_is_reported_and_expires_the_entry);
+fn ttl_is_reported_and_expires_the_entry(timing: Timing) {
     let (cluster, keys) = local_and_forwarded();
     for key in &keys {
         cluster[1]
@@ -402,11 +403,22 @@ fn ttl_is_reported_and_expires_the_entry() {
             age.and_then(|text| text.parse().ok())
                 .is_some_and(|age: u32| (80..=90).contains(&age))
         );
+        let sent_at = Instant::now();
         put_raw(&cluster[1], key, "?ttl=0.4", &[], b"briefer");
-        assert_eq!(cluster[2].value(key).as_deref(), Some("briefer"));
-        cluster.wait_until("the entry expires", Duration::from_secs(2), || {
-            cluster[1].value(key).is_none()
-        });
+        let value = cluster[2].value(key);
+        let may_have_expired =
+            timing == Timing::Unchecked && sent_at.elapsed() >= Duration::from_millis(400);
+        assert!(
+            value
+                .as_deref()
+                .map_or(may_have_expired, |value| value == "briefer"),
+            "{value:?}"
+        );
+        cluster.wait_until(
+            "the entry expires",
+            timing.timeout(Duration::from_secs(2)),
+            || cluster[1].value(key).is_none(),
+        );
         cluster[1].put(key, "for ever");
         let read = cluster[1].read(key);
         assert!(read.expect(200)["ttl"].is_null());
@@ -416,7 +428,7 @@ fn ttl_is_reported_and_expires_the_entry() {
 
 #[test]
 fn keys_may_be_any_text_of_1_to_1024_bytes() {
-    let _exclusive = crate::run_with_all_slots();
+    let _heavy = crate::run_with_all_slots();
     let cluster = Cluster::start(2);
     let longest = "k".repeat(1024);
     let fish = "🐟".repeat(256);

@@ -16,6 +16,7 @@ use crate::needs::Need::{OpenFiles, Tool};
 use crate::needs::skip_if_missing;
 use crate::node::{Node, key_path};
 use crate::process::{Signal, WAIT_TIMEOUT};
+use crate::timing::{Timing, with_timing};
 
 const JSON: (&str, &str) = ("content-type", "application/json");
 
@@ -80,8 +81,8 @@ fn oversized_headers_and_paths_are_rejected() {
     );
 }
 
-#[test]
-fn slow_clients_are_timed_out() {
+with_timing!(slow_clients_are_timed_out);
+fn slow_clients_are_timed_out(timing: Timing) {
     let flags = [
         "--header-timeout",
         "1s",
@@ -129,11 +130,7 @@ fn slow_clients_are_timed_out() {
     }
     assert_eq!(read_all(idle), "");
     assert!(read_all(keep_alive).starts_with("HTTP/1.1 200 "));
-    assert!(
-        started.elapsed() < Duration::from_secs(5),
-        "{:?}",
-        started.elapsed()
-    );
+    timing.assert_below(started.elapsed(), Duration::from_secs(5));
     cluster.wait_until(
         "the client that never reads is disconnected",
         WAIT_TIMEOUT,
@@ -166,8 +163,8 @@ fn peak_bytes(node: &mut Node) -> u64 {
     shoal_kit::process::status_bytes(node.pid(), "VmHWM:")
 }
 
-#[test]
-fn oversized_requests_are_rejected_before_buffering() {
+with_timing!(oversized_requests_are_rejected_before_buffering);
+fn oversized_requests_are_rejected_before_buffering(timing: Timing) {
     let mut cluster = Cluster::start(1);
     let before = resident_bytes(cluster.node(1));
     let announced =
@@ -182,7 +179,7 @@ fn oversized_requests_are_rejected_before_buffering() {
         .read_exact(&mut response)
         .expect("node should respond");
     assert_eq!(&response, b"HTTP/1.1 413");
-    assert!(started.elapsed() < Duration::from_secs(1));
+    timing.assert_below(started.elapsed(), Duration::from_secs(1));
 
     // Repeat the upload with chunked encoding, so that the node does not know its size in advance.
     let mut stream = http::connect(cluster[1].address).expect("connect should succeed");
@@ -568,7 +565,7 @@ async fn connect_from(
 }
 
 #[test]
-#[ignore = "requires a release build, whose allocator returns freed memory; run make test-release"]
+#[ignore = "needs the release's allocator; run make test SUITE=timing"]
 fn memory_stays_within_the_estimate_when_clients_never_read() {
     const CONNECTIONS: usize = 30;
     let flags = [
@@ -580,7 +577,6 @@ fn memory_stays_within_the_estimate_when_clients_never_read() {
         "8000",
     ];
     let mut cluster = Cluster::start_with(1, &flags);
-    let _exclusive = crate::run_exclusively();
     let node = &cluster[1];
     for number in 0..40 {
         let stored = node.request(
@@ -695,7 +691,7 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
         "400",
     ];
     let cluster = Cluster::start_with(2, &flags);
-    let _exclusive = crate::run_exclusively();
+    let _heavy = crate::run_as_heavy();
     let (to, greedy, modest) = (cluster[1].address, [127, 0, 0, 2], [127, 0, 0, 3]);
     runtime().block_on(async {
         let mut idle = Vec::new();
@@ -815,6 +811,7 @@ fn tcp_keepalive_detects_a_dead_client_within_a_minute() {
 }
 
 #[test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 fn node_keeps_serving_during_stop_delay() {
     let mut cluster = Cluster::start_with(2, &["--stop-delay", "2s"]);
     cluster[1].put("key", "value");
@@ -849,14 +846,13 @@ fn node_keeps_serving_during_stop_delay() {
     assert!(signaled_at.elapsed() > Duration::from_secs(2));
 }
 
-#[test]
-fn slowloris_attack_does_not_affect_other_clients() {
+with_timing!(slowloris_attack_does_not_affect_other_clients);
+fn slowloris_attack_does_not_affect_other_clients(timing: Timing) {
     if skip_if_missing(&[OpenFiles(4096)]) {
         return;
     }
     let cluster = Cluster::start_with(2, &["--header-timeout", "1s"]);
     let to = cluster[1].address;
-    let _exclusive = crate::run_exclusively();
     let slowloris = std::thread::spawn(move || {
         runtime().block_on(async move {
             let mut streams = Vec::new();
@@ -903,13 +899,11 @@ fn slowloris_attack_does_not_affect_other_clients() {
     // timeout gets a TCP reset instead.
     let timed_out: usize = slowloris.join().expect("thread should not panic");
     latencies.sort_unstable();
-    // The latency bound is loose because other tests run concurrently. The benchmark measures
-    // latency precisely.
     let p99 = latencies[latencies.len() * 99 / 100];
     println!(
         "{} rounds, p99 {p99:?}, {timed_out} of 500 received a 408",
         latencies.len()
     );
-    assert!(p99 < Duration::from_millis(500), "{p99:?}");
+    timing.assert_below(p99, Duration::from_millis(500));
     assert_eq!(refused(&cluster[1], "head_time"), 500);
 }

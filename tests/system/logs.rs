@@ -16,6 +16,7 @@ use crate::needs::skip_if_missing;
 use crate::node::{Node, cluster_name};
 use crate::ports::unused_address;
 use crate::process::{Process, Signal, WAIT_TIMEOUT, binary, poll, run};
+use crate::timing::{Timing, with_timing};
 
 const DROPPED_LINES: &str = "shoal_log_lines_dropped_total";
 /// Flags for the most verbose logging.
@@ -86,8 +87,8 @@ fn start_with_log_fault(
     reader
 }
 
-#[test]
-fn nodes_keep_working_when_logs_are_unwritable() {
+with_timing!(nodes_keep_working_when_logs_are_unwritable);
+fn nodes_keep_working_when_logs_are_unwritable(timing: Timing) {
     const HEALTHY: usize = 1;
     const KEYS: usize = 60;
     let mut cluster = Cluster::start(HEALTHY);
@@ -135,7 +136,7 @@ fn nodes_keep_working_when_logs_are_unwritable() {
         let node = cluster.node(number);
         node.set_running(false);
         assert_eq!(
-            node.process().wait(EXIT_TIMEOUT).code(),
+            node.process().wait(timing.timeout(EXIT_TIMEOUT)).code(),
             Some(0),
             "{:?}",
             faults[number - HEALTHY - 1]
@@ -216,8 +217,8 @@ fn dropped_log_lines_are_reported_when_the_reader_resumes() {
     );
 }
 
-#[test]
-fn startup_failure_sets_exit_code_even_if_log_is_unwritable() {
+with_timing!(startup_failure_sets_exit_code_even_if_log_is_unwritable);
+fn startup_failure_sets_exit_code_even_if_log_is_unwritable(timing: Timing) {
     let cluster = Cluster::start(1);
     let taken = cluster[1].address.to_string();
     for fault in [
@@ -244,7 +245,7 @@ fn startup_failure_sets_exit_code_even_if_log_is_unwritable() {
             let mut process =
                 Process::of(command.args(arguments).stdout(Stdio::null()).stderr(log));
             assert_eq!(
-                process.wait(EXIT_TIMEOUT).code(),
+                process.wait(timing.timeout(EXIT_TIMEOUT)).code(),
                 Some(2),
                 "{fault:?} {arguments:?}"
             );
@@ -299,8 +300,8 @@ fn spawn_with_nproc_limit(limit: usize, dir: &TempDir) -> Process {
     Process::of(command.stdout(Stdio::piped()).stderr(Stdio::piped()))
 }
 
-#[test]
-fn node_under_a_thread_limit_runs_or_exits_cleanly() {
+with_timing!(node_under_a_thread_limit_runs_or_exits_cleanly);
+fn node_under_a_thread_limit_runs_or_exits_cleanly(timing: Timing) {
     if skip_if_missing(&[Tool("prlimit")]) {
         return;
     }
@@ -327,14 +328,14 @@ fn node_under_a_thread_limit_runs_or_exits_cleanly() {
             );
             node.signal(Signal::TERM);
             assert_eq!(
-                node.wait(EXIT_TIMEOUT).code(),
+                node.wait(timing.timeout(EXIT_TIMEOUT)).code(),
                 Some(0),
                 "limit {limit}: {}",
                 node.log().text()
             );
         } else {
             assert_eq!(
-                node.wait(EXIT_TIMEOUT).code(),
+                node.wait(timing.timeout(EXIT_TIMEOUT)).code(),
                 Some(2),
                 "limit {limit}: {}",
                 node.log().text()

@@ -1,9 +1,10 @@
 //! End-to-end tests of whole clusters, with real processes, loopback sockets and signals.
 //!
-//! Every wait has a deadline. Tests sleep only where elapsed time is part of the scenario.
+//! Tests wait for conditions, and sleep only where elapsed time is part of the scenario. Bounds on
+//! real time belong to the suite that [`timing`] describes.
 //!
-//! Nodes have 512 slots unless a test calls [`run_with_all_slots`]. `TEST_SLOTS=16384` runs every
-//! test with all of them.
+//! `TEST_BINARY` selects the binary, and an optimized one has all 16384 slots. A debug build has
+//! 512, unless a test calls [`run_with_all_slots`] or `TEST_SLOTS` is set.
 
 mod access;
 mod admission;
@@ -52,6 +53,7 @@ mod secret;
 mod settings;
 mod shutdown;
 mod statistics;
+mod timing;
 mod tls;
 mod traces;
 mod transactions;
@@ -62,16 +64,16 @@ use parking_lot::{Mutex, MutexGuard};
 // Imported here so that test modules can use `crate::` paths.
 use shoal_kit::{cluster, http, namespace, needs, node, ports, process};
 
-/// Serializes tests that are timing-sensitive or start many processes, so that they do not
-/// interfere with each other.
-fn run_exclusively() -> MutexGuard<'static, ()> {
+/// Waits until no other test that keeps the CPUs busy runs. Several of them together would starve
+/// each other's nodes until leases expire. Light tests still run beside it.
+fn run_as_heavy() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     LOCK.lock()
 }
 
-/// Like [`run_exclusively`], and gives the test's nodes all 16384 slots, whose elections keep a CPU
+/// Like [`run_as_heavy`], and gives the test's nodes all 16384 slots, whose elections keep a CPU
 /// busy.
 fn run_with_all_slots() -> MutexGuard<'static, ()> {
     process::use_all_slots();
-    run_exclusively()
+    run_as_heavy()
 }

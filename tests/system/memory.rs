@@ -12,9 +12,8 @@ const BATCH_BYTES: usize = 200_000;
 const OVERHEAD_BYTES: usize = 80;
 
 #[test]
-#[ignore = "requires a release build, whose allocator returns freed memory; run make test-release"]
+#[ignore = "needs the release's allocator; run make test SUITE=timing"]
 fn memory_stays_bounded_as_large_values_replace_small_ones() {
-    let _exclusive = crate::run_exclusively();
     let node = Node::start(
         "n1",
         &["--max-memory", &format!("{}MiB", MAX_MEMORY_BYTES >> 20)],

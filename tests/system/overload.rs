@@ -67,7 +67,7 @@ fn assert_error(reply: &Reply, code: &str, flag: &str) {
 
 #[test]
 fn bulk_jobs_succeed_with_the_default_limits() {
-    let _exclusive = crate::run_exclusively();
+    let _heavy = crate::run_as_heavy();
     let node = start(&[]);
     let (mut client, key) = (Client::connect(node.address), |number| {
         format!("page:{number:055}")
@@ -301,8 +301,8 @@ fn connection_releases_the_memory_of_completed_commands() {
 }
 
 #[test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 fn scans_take_turns_and_end_with_their_clients() {
-    let _exclusive = crate::run_exclusively();
     let keys = ApiKeys::new();
     let (greedy, modest) = (
         keys.issue(&["greedy", "--prefix", "t/", "--prefix", "u/"]),
@@ -501,13 +501,12 @@ fn listen_queue_holds_a_burst_of_connections() {
 /// Takes the commands from the node, so that it covers new ones by itself. `limits.rs` does the
 /// same for HTTP.
 #[test]
-#[ignore = "requires a release build, whose allocator returns freed memory; run make test-release"]
+#[ignore = "needs the release's allocator; run make test SUITE=timing"]
 fn memory_stays_within_the_estimate_for_every_command() {
     const CONNECTIONS: usize = 150;
     if skip_if_missing(&[OpenFiles(4096)]) {
         return;
     }
-    let _exclusive = crate::run_exclusively();
     // With one copy, every value crosses a link, so each reply has a buffer of its own.
     let cluster = Cluster::start_with(
         2,

@@ -8,6 +8,7 @@ use crate::node::{Node, key_path};
 use crate::ports::unused_address;
 use crate::process::WAIT_TIMEOUT;
 use crate::proxy::Proxy;
+use crate::timing::{Timing, with_timing};
 
 /// Starts two nodes that reach each other only through their proxies.
 fn proxied_pair() -> (Cluster, [Proxy; 2]) {
@@ -27,8 +28,8 @@ fn proxied_pair() -> (Cluster, [Proxy; 2]) {
     (cluster, proxies)
 }
 
-#[test]
-fn member_with_blackholed_tcp_is_excluded_from_the_ring() {
+with_timing!(member_with_blackholed_tcp_is_excluded_from_the_ring);
+fn member_with_blackholed_tcp_is_excluded_from_the_ring(timing: Timing) {
     let mut cluster = Cluster::start(3);
     let listen = unused_address();
     let proxy = Proxy::start(listen);
@@ -39,7 +40,6 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring() {
     let keys: Vec<_> = (0..100).map(|index| format!("kept-{index}")).collect();
     keys.iter().for_each(|key| cluster[1].put(key, "before"));
 
-    let exclusive = crate::run_exclusively();
     proxy.blackhole_tcp();
     let read_all = |number: usize, value: &str| {
         let slowest = keys.iter().map(|key| {
@@ -50,8 +50,7 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring() {
         slowest.max().expect("key list should not be empty")
     };
     let slowest = read_all(1, "before");
-    assert!(slowest < Duration::from_secs(1), "{slowest:?}");
-    drop(exclusive);
+    timing.assert_below(slowest, Duration::from_secs(1));
     let newcomer = Node::start("n5", &["--join", &seed]);
     for number in 1..=3 {
         cluster.wait_until("n5 joins", WAIT_TIMEOUT, || {
@@ -63,15 +62,10 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring() {
     // Give the nodes time to exclude n4, which none of them reaches over TCP.
     sleep(Duration::from_secs(3));
     keys.iter().for_each(|key| cluster[2].put(key, "after"));
-    let exclusive = crate::run_exclusively();
     for number in 1..=3 {
         let slowest = read_all(number, "after");
-        assert!(
-            slowest < Duration::from_millis(400),
-            "{slowest:?} at n{number}"
-        );
+        timing.assert_below(slowest, Duration::from_millis(400));
     }
-    drop(exclusive);
     proxy.heal();
     cluster.adopt(newcomer);
     cluster.wait_until("all nodes share one ring again", WAIT_TIMEOUT, || {
@@ -84,8 +78,8 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring() {
     }
 }
 
-#[test]
-fn partitioned_pair_serves_on_both_sides_and_heals() {
+with_timing!(partitioned_pair_serves_on_both_sides_and_heals);
+fn partitioned_pair_serves_on_both_sides_and_heals(timing: Timing) {
     let (cluster, proxies) = proxied_pair();
     for key in ["before", "deleted", "contested"] {
         cluster[1].put(key, "the split");
@@ -114,11 +108,10 @@ fn partitioned_pair_serves_on_both_sides_and_heals() {
         .request("DELETE", &key_path("deleted"), &[], b"")
         .expect(200);
 
-    let _exclusive = crate::run_exclusively();
     proxies.iter().for_each(Proxy::heal);
     cluster.wait_until(
         "both nodes share one ring again",
-        Duration::from_secs(5),
+        timing.timeout(Duration::from_secs(5)),
         || cluster.is_converged(),
     );
     cluster.wait_until("the two sides have merged", WAIT_TIMEOUT, || {

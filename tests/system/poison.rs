@@ -215,7 +215,7 @@ fn batch_read_of_long_content_types_causes_no_reconnect() {
         1
     };
     poison(&cluster[1], 300);
-    let _exclusive = crate::run_exclusively();
+    let _heavy = crate::run_as_heavy();
     let keys: Vec<String> = poisoned(300).collect();
     // Warm up the link between the nodes first, because it opens its two TCP connections on first
     // use.

@@ -275,7 +275,7 @@ fn pipeline_can_read_more_data_than_fits_in_memory() {
 
 #[test]
 fn small_commands_with_large_results_use_bounded_memory() {
-    let _exclusive = crate::run_exclusively();
+    let _heavy = crate::run_as_heavy();
     let node = Node::start("n1", &["--max-memory", "32MiB", "--max-value-size", "1MiB"]);
     let mut redis = Redis::connect(node.address);
     assert_eq!(redis.call(&[b"HSET", b"hash", b"f", &[b'v'; 16_000]]), ":1");
@@ -600,7 +600,7 @@ fn oversized_commands_and_excess_connections_are_rejected() {
 
 #[test]
 fn client_that_never_reads_gets_backpressure_and_is_disconnected() {
-    let _exclusive = crate::run_exclusively();
+    let _heavy = crate::run_as_heavy();
     let node = Node::start("n1", &["--max-memory", "64MiB", "--body-timeout", "2s"]);
     let (mut greedy, mut other) = (Redis::connect(node.address), Redis::connect(node.address));
     assert!(poll(WAIT_TIMEOUT, || other.call(&[
@@ -669,7 +669,7 @@ fn sentinel_reports_its_own_node_and_other_sentinels() {
 
 #[test]
 fn cluster_mode_lists_the_primaries() {
-    let _exclusive = crate::run_with_all_slots();
+    let _heavy = crate::run_with_all_slots();
     let mut cluster = Cluster::start_with(3, &["--redis-cluster-listen", "127.0.0.1:0"]);
     let ports = [1, 2, 3].map(|number| redis_port(&cluster[number], "cluster"));
     let masters = |port| Redis::connect(port).query("CLUSTER NODES").lines().count();
@@ -708,7 +708,7 @@ fn cluster_mode_lists_the_primaries() {
 
 #[test]
 fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
-    let _exclusive = crate::run_with_all_slots();
+    let _heavy = crate::run_with_all_slots();
     let flags = [
         "--redis-cluster-listen",
         "127.0.0.1:0",
@@ -804,7 +804,7 @@ fn wait_does_not_confirm_a_replica_that_has_missed_the_write() {
 
 #[test]
 fn probes_of_clients_find_one_server_with_a_replica() {
-    let _exclusive = crate::run_with_all_slots();
+    let _heavy = crate::run_with_all_slots();
     let cluster = Cluster::start_with(3, &["--redis-cluster-listen", "127.0.0.1:0"]);
     let run_id = |address| shoal_kit::resp::Client::connect(address).info("run_id");
     assert_eq!(run_id(cluster[1].address), run_id(cluster[2].address));

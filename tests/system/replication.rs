@@ -10,6 +10,7 @@ use serde_json::json;
 use crate::cluster::Cluster;
 use crate::node::{Node, key_path};
 use crate::process::WAIT_TIMEOUT;
+use crate::timing::{Timing, with_timing};
 
 const KEYS: usize = 300;
 /// The request deadline plus slack for a busy machine.
@@ -77,11 +78,11 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-#[test]
-fn owner_crash_fails_no_request_and_loses_no_value() {
+with_timing!(owner_crash_fails_no_request_and_loses_no_value);
+fn owner_crash_fails_no_request_and_loses_no_value(timing: Timing) {
     let mut cluster = Cluster::start(4);
     fill(&cluster[1]);
-    let _exclusive = crate::run_exclusively();
+    let _heavy = crate::run_as_heavy();
     let survivors = [cluster[1].address, cluster[2].address, cluster[4].address];
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -125,7 +126,7 @@ fn owner_crash_fails_no_request_and_loses_no_value() {
                                 read.expect("node should respond").expect(200)["value"].clone();
                             assert_eq!(value, written[number].to_string(), "{}", key(number));
                         }
-                        assert!(sent_at.elapsed() < MAX_LATENCY, "{:?}", sent_at.elapsed());
+                        timing.assert_below(sent_at.elapsed(), MAX_LATENCY);
                     }
                     unreachable!("the loop only exits by returning");
                 })
@@ -146,7 +147,10 @@ fn owner_crash_fails_no_request_and_loses_no_value() {
         drop(stop_guard);
         for client in clients {
             let (turns, written) = client.join().expect("no request should fail");
-            assert!(turns > 100, "{turns} requests");
+            assert!(
+                turns > 100 || timing == Timing::Unchecked,
+                "{turns} requests"
+            );
             for (number, count) in written.iter().enumerate().filter(|(_, count)| **count > 0) {
                 assert_eq!(cluster[2].value(&key(number)), Some(count.to_string()));
             }
@@ -156,11 +160,11 @@ fn owner_crash_fails_no_request_and_loses_no_value() {
 }
 
 #[test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 fn owner_crash_delays_writes_by_one_lease_at_most() {
     let mut cluster = Cluster::start(3);
     let keys = keys_owned_by_n1_and_n2(&cluster, 40);
     keys.iter().for_each(|key| cluster[1].put(key, "before"));
-    let _exclusive = crate::run_exclusively();
     cluster.kill(2);
     let killed = Instant::now();
     let latencies: Vec<_> = keys
@@ -188,11 +192,10 @@ fn owner_crash_delays_writes_by_one_lease_at_most() {
         .for_each(|key| assert_eq!(cluster[3].value(key).as_deref(), Some("after"), "{key}"));
 }
 
-#[test]
-fn write_missed_by_a_paused_owner_is_degraded_and_never_read_stale() {
+with_timing!(write_missed_by_a_paused_owner_is_degraded_and_never_read_stale);
+fn write_missed_by_a_paused_owner_is_degraded_and_never_read_stale(timing: Timing) {
     let mut cluster = Cluster::start(3);
     fill(&cluster[1]);
-    let _exclusive = crate::run_exclusively();
     cluster.stop(2);
     let mut degraded = 0;
     for number in 0..KEYS {
@@ -206,7 +209,7 @@ fn write_missed_by_a_paused_owner_is_degraded_and_never_read_stale() {
                 .put_json(&key(number), &json!({"value": "1"}))
                 .expect(200)
         };
-        assert!(sent_at.elapsed() < MAX_LATENCY, "{:?}", sent_at.elapsed());
+        timing.assert_below(sent_at.elapsed(), MAX_LATENCY);
         degraded += usize::from(response["degraded"] == true);
     }
     assert!(
@@ -281,8 +284,8 @@ fn rebalance_of_a_balanced_cluster_moves_nothing() {
     assert_eq!(cluster[1].metric("shoal_elections_total"), elections);
 }
 
-#[test]
-fn second_signal_aborts_graceful_shutdown() {
+with_timing!(second_signal_aborts_graceful_shutdown);
+fn second_signal_aborts_graceful_shutdown(timing: Timing) {
     let mut cluster = Cluster::start(2);
     fill(&cluster[1]);
     // Pause n1 so that the handoff from n2 cannot finish.
@@ -296,9 +299,5 @@ fn second_signal_aborts_graceful_shutdown() {
     cluster.request_shutdown(2);
     let status = cluster.wait_for_exit(2);
     assert_eq!(status.code(), Some(1));
-    assert!(
-        sent_at.elapsed() < Duration::from_millis(700),
-        "{:?}",
-        sent_at.elapsed()
-    );
+    timing.assert_below(sent_at.elapsed(), Duration::from_millis(700));
 }

@@ -13,6 +13,7 @@ use crate::cluster::Cluster;
 use crate::http::{connect, exchange};
 use crate::node::{Node, batch};
 use crate::process::cpu_seconds;
+use crate::timing::{Timing, with_timing};
 
 /// The number of headers in a test request. With `FIELD_BYTES` bytes per header, the request is
 /// just under the default limits of 100 headers and 64 KiB.
@@ -62,9 +63,8 @@ fn cost(node: &Node, requests: &[Vec<u8>]) -> (f64, usize) {
     )
 }
 
-#[test]
-fn pathological_requests_use_bounded_cpu_time() {
-    let _exclusive = crate::run_exclusively();
+with_timing!(pathological_requests_use_bounded_cpu_time);
+fn pathological_requests_use_bounded_cpu_time(timing: Timing) {
     let cluster = Cluster::start(1);
     let node = &cluster[1];
     let head = |line: &str, fields: &str| {
@@ -135,21 +135,18 @@ fn pathological_requests_use_bounded_cpu_time() {
     for (kind, requests) in kinds {
         let (seconds, longest) = cost(node, &requests);
         eprintln!("{:5.1} ms, {longest} bytes: {kind}", seconds * 1e3);
-        // This time limit allows for an unoptimized test build. A release build is at least ten
-        // times faster.
-        assert!(seconds < 0.05, "{kind}: {seconds:.3} s");
+        timing.assert_below(Duration::from_secs_f64(seconds), Duration::from_millis(10));
         assert!(longest < 1500, "{kind}: error body is {longest} bytes");
     }
 }
 
 #[test]
-#[ignore = "timing requires a release build; run make test-release"]
+#[ignore = "needs the optimized binary; run make test SUITE=timing"]
 fn key_listing_barely_delays_other_clients() {
     const KEYS: usize = 300_000;
     const LISTERS: usize = 4;
     const WRITES: usize = 1000;
     let cluster = Cluster::start(2);
-    let _exclusive = crate::run_exclusively();
     for first in (0..KEYS).step_by(1000) {
         let put = |number| json!({"op": "put", "key": format!("key-{number}"), "value": "v"});
         batch(

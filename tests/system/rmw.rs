@@ -97,7 +97,7 @@ async fn client_supports_single_and_batch_read_modify_write() {
 
 #[test]
 fn flush_removes_a_prefix_on_all_nodes_and_frees_memory() {
-    let _exclusive = crate::run_with_all_slots();
+    let _heavy = crate::run_with_all_slots();
     let cluster = Cluster::start(3);
     let puts: Vec<_> = (0..500)
         .map(|user| json!({"op": "put", "key": format!("user:{user}"), "value": "v"}))

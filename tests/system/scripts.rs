@@ -204,10 +204,9 @@ fn script_has_only_the_rights_and_the_cache_of_its_api_key() {
 }
 
 #[test]
-#[ignore = "timing requires a release build; run make test-release"]
+#[ignore = "needs the optimized binary; run make test SUITE=timing"]
 fn hostile_script_ends_quickly_and_writes_nothing() {
     let cluster = Cluster::start_with(3, &["--script-timeout=50ms"]);
-    let _exclusive = crate::run_exclusively();
     let (mut client, key) = (Client::connect(cluster[1].address), cluster.key_owned_by(2));
     for body in [
         "while true do pcall(function() while true do end end) end",
@@ -248,7 +247,7 @@ fn cached_script_behaves_like_a_new_one_if_it_ignores_its_declared_key() {
 
 #[test]
 fn ring_change_while_a_script_runs_fails_no_script() {
-    let (_exclusive, mut cluster) = (crate::run_exclusively(), Cluster::start(3));
+    let (_heavy, mut cluster) = (crate::run_as_heavy(), Cluster::start(3));
     let (mut client, key) = (Client::connect(cluster[1].address), cluster.key_owned_by(3));
     // The primary spends most of its time in the script, so elections interrupt it.
     let script =
@@ -269,7 +268,7 @@ fn ring_change_while_a_script_runs_fails_no_script() {
 }
 
 #[test]
-#[ignore = "timing requires a release build; run make test-release"]
+#[ignore = "needs the optimized binary; run make test SUITE=timing"]
 fn script_works_through_a_backlog_of_20_000_members() {
     let script = "for _, job in ipairs(redis.call('zrange', '{q}due', 0, -1)) do \
         redis.call('lpush', '{q}ready', job) redis.call('zrem', '{q}due', job) end return redis.call('llen', '{q}ready')";

@@ -11,7 +11,8 @@ use shoal::client::{Client, ClientConfig, ClientError};
 use crate::cluster::Cluster;
 use crate::node::Node;
 use crate::process::WAIT_TIMEOUT;
-use crate::run_exclusively;
+use crate::run_as_heavy;
+use crate::timing::{Timing, with_timing};
 
 const KEYS: usize = 500;
 
@@ -170,12 +171,12 @@ async fn requests_go_to_the_owner_of_their_key_once_the_ring_is_known() {
     }
 }
 
-#[test]
-fn client_hides_crashes_pauses_restarts_and_joins() {
+with_timing!(client_hides_crashes_pauses_restarts_and_joins);
+fn client_hides_crashes_pauses_restarts_and_joins(timing: Timing) {
     let mut cluster = Cluster::start(3);
-    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let runtime = tokio::runtime::Runtime::new().expect("runtime should start");
     let client = client_for(&cluster);
-    let _exclusive = run_exclusively();
+    let _heavy = run_as_heavy();
     let (stop, calls) = (
         Arc::new(AtomicBool::new(false)),
         Arc::new(AtomicUsize::new(0)),
@@ -191,11 +192,14 @@ fn client_hides_crashes_pauses_restarts_and_joins() {
                     }
                     let (key, value) = (format!("{caller}-{}", number % KEYS), number.to_string());
                     let started = Instant::now();
-                    client.put(&key, value.clone()).await.unwrap();
+                    client
+                        .put(&key, value.clone())
+                        .await
+                        .expect("put should succeed");
                     let hit = client
                         .get(&key)
                         .await
-                        .unwrap()
+                        .expect("get should succeed")
                         .expect("stored key should be found");
                     assert_eq!(hit.value, value);
                     slowest = slowest.max(started.elapsed());
@@ -234,8 +238,8 @@ fn client_hides_crashes_pauses_restarts_and_joins() {
     settle(&cluster, "n1 leaves", &Cluster::is_converged);
     stop.store(true, Ordering::Relaxed);
     for caller in callers {
-        let slowest = runtime.block_on(caller).unwrap();
-        assert!(slowest < Duration::from_secs(3), "a call took {slowest:?}");
+        let slowest = runtime.block_on(caller).expect("no call should fail");
+        timing.assert_below(slowest, Duration::from_secs(3));
     }
     assert!(calls.load(Ordering::Relaxed) > 1000);
 }

@@ -7,6 +7,7 @@ use serde_json::json;
 use crate::cluster::Cluster;
 use crate::namespace;
 use crate::node::key_path;
+use crate::timing::{Timing, with_timing};
 
 const NO_MEMBER_LEFT: &str = "last member is leaving; its entries will be lost";
 
@@ -41,8 +42,9 @@ fn stop(cluster: &mut Cluster, numbers: &[usize], pause: Duration) -> Duration {
 }
 
 #[test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 fn whole_cluster_shuts_down_within_three_seconds() {
-    if !namespace::is_inside("shutdown::whole_cluster_shuts_down_within_three_seconds") {
+    if !namespace::is_inside() {
         return;
     }
     // The nodes receive SIGTERM one after another. The last node has no peer to hand off to, so it
@@ -77,8 +79,9 @@ fn whole_cluster_shuts_down_within_three_seconds() {
 }
 
 #[test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 fn partitioned_node_shuts_down_within_two_seconds() {
-    if !namespace::is_inside("shutdown::partitioned_node_shuts_down_within_two_seconds") {
+    if !namespace::is_inside() {
         return;
     }
     let mut cluster = Cluster::start(3);
@@ -89,9 +92,9 @@ fn partitioned_node_shuts_down_within_two_seconds() {
     cluster[3].log().only(NO_MEMBER_LEFT);
 }
 
-#[test]
-fn stopping_node_hands_off_to_a_peer_it_cannot_dial() {
-    if !namespace::is_inside("shutdown::stopping_node_hands_off_to_a_peer_it_cannot_dial") {
+with_timing!(stopping_node_hands_off_to_a_peer_it_cannot_dial);
+fn stopping_node_hands_off_to_a_peer_it_cannot_dial(timing: Timing) {
+    if !namespace::is_inside() {
         return;
     }
     let mut cluster = Cluster::start_with(3, &["--copies", "1"]);
@@ -102,26 +105,26 @@ fn stopping_node_hands_off_to_a_peer_it_cannot_dial() {
         .collect();
     namespace::block_tcp_to(cluster[2].address);
     let elapsed = stop(&mut cluster, &[1], Duration::ZERO);
-    assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
+    timing.assert_below(elapsed, Duration::from_secs(5));
     cluster[1].log().only("handoff complete");
     for key in owned_by_n1 {
         assert_eq!(cluster[3].get(&key_path(&key)).status, 200, "{key}");
     }
 }
 
-#[test]
-fn last_node_logs_that_its_entries_are_lost() {
+with_timing!(last_node_logs_that_its_entries_are_lost);
+fn last_node_logs_that_its_entries_are_lost(timing: Timing) {
     let mut cluster = Cluster::start(1);
     fill(&cluster, 20);
     let elapsed = stop(&mut cluster, &[1], Duration::ZERO);
-    assert!(elapsed < Duration::from_secs(1), "{elapsed:?}");
+    timing.assert_below(elapsed, Duration::from_secs(1));
     assert_eq!(cluster[1].log().only(NO_MEMBER_LEFT)["entries"], 20);
 }
 
 #[test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 fn departed_node_does_not_delay_reads_during_a_join() {
-    let name = "shutdown::departed_node_does_not_delay_reads_during_a_join";
-    if !namespace::is_inside(name) {
+    if !namespace::is_inside() {
         return;
     }
     let mut cluster = Cluster::start(4);

@@ -620,7 +620,7 @@ fn secret_and_certificate_rotation_under_load_fails_no_request() {
             .1
     };
     let original_cert = server_cert(&nodes);
-    let _exclusive = crate::run_exclusively();
+    let _heavy = crate::run_as_heavy();
     let load = Load::start(&nodes, &client);
     sleep(Duration::from_millis(500));
 

@@ -47,7 +47,7 @@ fn contains(bytes: &[u8], needle: &[u8]) -> bool {
 }
 
 #[test]
-#[ignore = "requires a binary built with the traces feature; see .ci/run"]
+#[ignore = "requires a binary built with the traces feature; run make test SUITE=timing"]
 fn request_has_one_trace_across_coordinator_and_owner() {
     let (endpoint, batches) = collector();
     let mut cluster = Cluster::start_with(2, &["--copies", "1", "--otlp-endpoint", &endpoint]);

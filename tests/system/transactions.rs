@@ -352,7 +352,7 @@ fn transaction_that_reads_more_than_its_limit_changes_nothing() {
 
 #[test]
 fn large_transaction_on_one_slot_commits_in_a_full_cluster_or_changes_nothing() {
-    let _exclusive = crate::run_exclusively();
+    let _heavy = crate::run_as_heavy();
     let cluster = Cluster::start_with(3, &["--max-memory", "16MiB", "--max-value-size", "1MiB"]);
     shoal_kit::full::fill(&cluster);
     shoal_kit::full::wait_until_replicated(&cluster);

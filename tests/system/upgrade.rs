@@ -37,7 +37,7 @@ fn protocols(node: &Node) -> Protocols {
 
 #[test]
 fn rolling_upgrade_under_load_fails_no_request() {
-    let _exclusive = crate::run_with_all_slots();
+    let _heavy = crate::run_with_all_slots();
     let dir = TempDir::new();
     let flags = [
         "--max-memory=4MiB",

@@ -47,7 +47,7 @@ fn assert_survives_loss_of_last_zone(mut cluster: Cluster) {
 
 #[test]
 fn loss_of_a_zone_fails_no_request_and_loses_no_value() {
-    let (_exclusive, mut cluster) = (crate::run_exclusively(), Cluster::default());
+    let (_heavy, mut cluster) = (crate::run_as_heavy(), Cluster::default());
     // The lists are what the chart passes with and without a Kubernetes zone.
     for zone in ["a", "a", "b", "b", "c,host", ",c"] {
         cluster.add(&[MEMORY, REPAIR_AT_ONCE, "--zone", zone]);
@@ -57,7 +57,7 @@ fn loss_of_a_zone_fails_no_request_and_loses_no_value() {
 
 #[test]
 fn nodes_at_one_address_are_a_zone_by_default() {
-    let (_exclusive, mut cluster) = (crate::run_exclusively(), Cluster::default());
+    let (_heavy, mut cluster) = (crate::run_as_heavy(), Cluster::default());
     cluster.add(&[MEMORY, REPAIR_AT_ONCE]);
     let seed = cluster[1].address.to_string();
     for number in 2..=6_u8 {
@@ -73,7 +73,7 @@ fn nodes_at_one_address_are_a_zone_by_default() {
 
 #[test]
 fn uneven_zones_are_reported_until_a_node_restarts_in_the_smaller_one() {
-    let _exclusive = crate::run_with_all_slots();
+    let _heavy = crate::run_with_all_slots();
     let mut cluster = Cluster::start_with(3, &["--zone=east"]);
     cluster.add(&["--zone=west"]);
     wait_until_replicated(&cluster);

@@ -202,6 +202,7 @@ async fn frame_over_the_peer_limit_is_not_sent() {
 }
 
 #[tokio::test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 async fn deadline_is_enforced_and_the_late_reply_is_dropped() {
     let (peer, _) = echo_peer().await;
     let pool = Pool::new(config(), metrics());

@@ -77,6 +77,7 @@ async fn connection_to_a_dropped_peer_serves_its_caller_then_closes() {
 }
 
 #[tokio::test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 async fn refused_connection_is_retried_only_after_backoff() {
     let unused = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let peer = unused.local_addr().unwrap();
@@ -109,6 +110,7 @@ async fn refused_connection_is_retried_only_after_backoff() {
 }
 
 #[tokio::test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 async fn calls_to_a_silent_peer_fail_fast_until_it_responds() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let peer = listener.local_addr().unwrap();
@@ -158,6 +160,7 @@ async fn calls_to_a_silent_peer_fail_fast_until_it_responds() {
 }
 
 #[tokio::test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 async fn full_queue_rejects_calls_immediately() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let peer = listener.local_addr().unwrap();

@@ -338,7 +338,7 @@ def main():
         table = (ROOT / "docs/compatibility.md").read_text().split("### Replies that differ")[1].split("\n#")[0]
         assert re.findall(r"^\| \*\*(.+?)\*\*", table, re.M) == list(DIFFERENCES), "docs/compatibility.md must list the same differences"
         sys.exit(subprocess.run(in_namespace("--inside", *arguments)).returncode)
-    seed, steps = (int(word) for word in [*arguments, *[random.randrange(10**9), 10_000][len(arguments) :]])
+    seed, steps = (int(word) for word in [*arguments, *[1, 10_000][len(arguments) :]])
     WORK.mkdir(parents=True, exist_ok=True)
     with open(WORK / "differential.servers.log", "w") as log, Nodes(log):
         redis = subprocess.Popen(["redis-server", "--port", str(PORTS[3]), "--save", ""], stdout=log, cwd=WORK)

@@ -20,16 +20,22 @@ const SET_UP: &str = "ip link set lo up && \
      iptables -A OUTPUT -p icmp -j DROP && \
      exec \"$@\"";
 
-/// Returns `true` if this process is already inside the test namespace. Otherwise, reruns the test
-/// `name` in a new namespace and returns `false`. The test is skipped if namespaces are
+/// Returns `true` if this process is already inside the test namespace. Otherwise, reruns the
+/// calling test in a new namespace and returns `false`. The test is skipped if namespaces are
 /// unavailable.
 #[track_caller]
-pub fn is_inside(name: &str) -> bool {
+pub fn is_inside() -> bool {
+    // The test harness names each thread after its test.
+    let thread = std::thread::current();
+    let name = thread
+        .name()
+        .expect("a test should call this on its own thread");
+
     !skip_if_missing(&[Tool("unshare"), Tool("ip"), Tool("iptables")])
         && is_inside_of(name, &["--map-root-user", "--net"], SET_UP)
 }
 
-/// Like `is_inside`, but with the given `unshare` flags and setup script. The script must end with
+/// Like `is_inside`, but for the test `name`, with the given `unshare` flags and setup script. The script must end with
 /// `exec "$@"`, which runs the test.
 #[track_caller]
 pub fn is_inside_of(name: &str, kinds: &[&str], set_up: &str) -> bool {

@@ -305,6 +305,20 @@ impl Node {
     }
 }
 
+impl Drop for Node {
+    /// Prints the node's stalls if the test fails, so that a slow machine can be told from a bug.
+    fn drop(&mut self) {
+        if thread::panicking() {
+            for stall in self.log().with_message("process stalled") {
+                eprintln!(
+                    "{} stalled for {} ms at {}",
+                    self.id, stall["stalled_ms"], stall["timestamp"]
+                );
+            }
+        }
+    }
+}
+
 impl View {
     pub fn statuses(&self) -> Vec<(&str, &str)> {
         self.members

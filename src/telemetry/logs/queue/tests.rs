@@ -164,15 +164,25 @@ fn stalled_output_blocks_no_caller_and_quotas_are_separate() {
     assert_eq!(dropped.get(), LINES_MAX as u64 + 2);
     queue.push(LogClass::Node, b"a warning\n");
     assert_eq!(dropped.get(), LINES_MAX as u64 + 2);
-    let started = Instant::now();
     queue.flush(Duration::from_millis(50));
-    assert!(started.elapsed() < TIMEOUT / 2);
     drop(release);
     queue.flush(TIMEOUT);
     let text = file.text();
     assert_eq!(text.matches("a request\n").count(), LINES_MAX);
     assert!(text.starts_with(&format!("first\n{} lost: {QUEUE_FULL}\n", LINES_MAX + 2)));
     assert!(text.ends_with("a warning\n"));
+}
+
+#[test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
+fn flush_of_a_stalled_output_ends_at_its_timeout() {
+    let (_release, blocked) = channel::<()>();
+    let (queue, _) = start(Stalled(blocked, Scripted::default()));
+    queue.push(LogClass::Node, b"line\n");
+
+    let started = Instant::now();
+    queue.flush(Duration::from_millis(50));
+    assert!(started.elapsed() < TIMEOUT / 2);
 }
 
 proptest! {

@@ -1,0 +1,55 @@
+//! Bounds on real time. Only the timing suite checks them, because it runs one test at a time on
+//! the optimized binary: `make test SUITE=timing`.
+//!
+//! A test whose subject is time is `#[ignore]`d, which puts it in that suite. A test of behavior
+//! that also has a bound takes a [`Timing`], and is declared by [`with_timing`].
+
+use std::time::Duration;
+
+use crate::process::WAIT_TIMEOUT;
+
+/// Whether this run of a test checks its bounds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Timing {
+    Checked,
+    Unchecked,
+}
+
+impl Timing {
+    /// Returns how long to wait for a condition that must hold within `bound`.
+    pub(crate) fn timeout(self, bound: Duration) -> Duration {
+        match self {
+            Timing::Checked => bound,
+            Timing::Unchecked => WAIT_TIMEOUT,
+        }
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_below(self, elapsed: Duration, bound: Duration) {
+        if self == Timing::Checked {
+            assert!(elapsed < bound, "took {elapsed:?}; the bound is {bound:?}");
+        }
+    }
+}
+
+/// Declares the tests `$test::untimed` for `make test`, and `$test::timed` for the timing suite.
+macro_rules! with_timing {
+    ($test:ident) => {
+        mod $test {
+            use crate::timing::Timing;
+
+            #[test]
+            fn untimed() {
+                super::$test(Timing::Unchecked);
+            }
+
+            #[test]
+            #[ignore = "bounds real time; run make test SUITE=timing"]
+            fn timed() {
+                super::$test(Timing::Checked);
+            }
+        }
+    };
+}
+
+pub(crate) use with_timing;
