@@ -62,9 +62,12 @@ fn chart_and_openapi_document_have_the_workspace_version() {
 }
 
 #[test]
-fn release_workflow_pins_its_actions_and_has_one_destination_per_job() {
-    let workflow = include_str!("../.github/workflows/release.yml");
-    for line in workflow.lines() {
+fn workflows_pin_their_actions_and_have_one_destination_per_job() {
+    let workflows = [
+        include_str!("../.github/workflows/ci.yml"),
+        include_str!("../.github/workflows/release.yml"),
+    ];
+    for line in workflows.into_iter().flat_map(str::lines) {
         if let Some((_, action)) = line.split_once("uses: ") {
             let revision = action.split(['@', ' ']).nth(1).unwrap_or_default();
             assert!(

@@ -44,7 +44,7 @@ jobs:
           ln -s "$PWD/target/tools/bin/cargo-deny" ~/.cargo/bin
           sudo apt-get update
           sudo apt-get install --yes redis-server haproxy nginx-light ccache faketime buildah skopeo qemu-user-static debootstrap debian-archive-keyring
-      - run: make advisories
+      - run: make advisories lint
       # With CI=true, the tests that need root would fail instead of being listed as skipped.
       - run: CI=false make test
       - run: make lint-release check-macos release

@@ -1,5 +1,5 @@
-//! Injects deliberate bugs to verify that the simulation tests catch them (`make prove`). Each bug
-//! disables one protocol rule.
+//! Injects deliberate bugs to verify that the simulation tests catch them (`make soak PART=bugs`).
+//! Each bug disables one protocol rule.
 //!
 //! The `INJECTED_BUG` environment variable selects the bug. Three values select a test scenario
 //! instead, in which the tests must still pass. With `few-co-owners`, some pairs of nodes share no

@@ -3,7 +3,7 @@
 //!
 //! [`fault`] defines the faults, and [`table`] runs a workload under each of them. [`schedules`]
 //! has regression tests for faults that violated a guarantee in the past. The tests require root;
-//! run them with `make test-net`.
+//! run them with `make test SUITE=network`.
 
 mod clocks;
 mod cuts;

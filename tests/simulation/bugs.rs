@@ -1,5 +1,5 @@
-//! Shows that the simulation can fail: `make prove`. The rules of replication have their switches
-//! in the model checker.
+//! Shows that the simulation can fail: `make soak PART=bugs`. The rules of replication have their
+//! switches in the model checker.
 //!
 //! A process reads `INJECTED_BUG` once, so each case runs this test binary again.
 
@@ -42,7 +42,7 @@ const RARE_STATES: [(&str, u64, u64); 3] = [
 ];
 
 #[test]
-#[ignore = "takes minutes; `make prove` runs it"]
+#[ignore = "takes minutes; `make soak PART=bugs` runs it"]
 fn random_faults_find_each_bug() {
     for (bug, first, step) in BUGS {
         let (_, text) = run(
@@ -65,7 +65,7 @@ fn random_faults_find_each_bug() {
 }
 
 #[test]
-#[ignore = "takes minutes; `make prove` runs it"]
+#[ignore = "takes minutes; `make soak PART=bugs` runs it"]
 fn scenarios_find_each_scripted_bug() {
     let is_violation = |line: &str| {
         line.starts_with("seed ")
@@ -83,7 +83,7 @@ fn scenarios_find_each_scripted_bug() {
 }
 
 #[test]
-#[ignore = "takes minutes; `make prove` runs it"]
+#[ignore = "takes minutes; `make soak PART=bugs` runs it"]
 fn guarantees_hold_in_rare_states() {
     for (state, first, step) in RARE_STATES {
         let (passes, text) = run(

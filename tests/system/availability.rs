@@ -1,7 +1,8 @@
 //! What clients see of planned changes and of single faults in a full and expiring cache: nothing
 //! but latency.
 //!
-//! `make test-release` runs these tests at small sizes, and `make soak-availability` at full size.
+//! `make test SUITE=timing` runs these tests at small sizes, and `make soak PART=availability` at
+//! full size.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -42,7 +42,7 @@ const ODD_KEYS: &str = r"
         redis.call('SADD', key, key)
     end";
 
-/// `COPY_KEYS` sets the number of keys; `make soak-copy` uses a million.
+/// `COPY_KEYS` sets the number of keys; `make soak PART=copy` uses a million.
 #[test]
 #[ignore = "bounds memory; run make test SUITE=timing"]
 fn keys_survive_a_round_trip_through_shoal_and_a_file() {

@@ -23,7 +23,7 @@ fn hundred_nodes_agree_on_deaths_within_three_seconds() {
 }
 
 #[test]
-#[ignore = "takes minutes; run with `make simulate-large`"]
+#[ignore = "takes minutes; run with `make soak PART=simulation`"]
 fn thousand_nodes_agree_on_deaths_with_bounded_traffic() {
     agree_on_deaths(300, 700);
     agree_on_deaths(1000, 250);

@@ -5,7 +5,7 @@ Each program in clients/ accepts a mode and ports, increments the key on each in
 after a connection failure are disabled where the client allows it. The run fails if an increment is lost or applied twice, or if a
 client of the node that stays up sees an error.
 
-Requires the virtual environment from `make test-redis`, and Debian's php-cli, php-redis, php-predis, ruby-redis, libredis-perl, node-redis and
+Requires the virtual environment from `make test SUITE=redis`, and Debian's php-cli, php-redis, php-predis, ruby-redis, libredis-perl, node-redis and
 golang-gopkg-redis.v5-dev.
 """
 

@@ -123,7 +123,7 @@ impl Browser {
     /// Runs axe-core and returns the accessibility violations, each with the offending elements.
     pub(crate) fn accessibility_violations(&self) -> Vec<String> {
         let source = fs::read_to_string(AXE)
-            .unwrap_or_else(|error| panic!("{AXE}: {error}; `make test-console` fetches it"));
+            .unwrap_or_else(|error| panic!("{AXE}: {error}; `make test SUITE=console` fetches it"));
         self.run(&source);
         let script = "axe.run().then(({ violations, passes }) => arguments[0]({ passes: passes.length, violations: violations.map(\
                       (rule) => `${rule.impact} ${rule.id}: ${rule.nodes.map((node) => node.target).join(' ')}`) }))";

@@ -1,5 +1,5 @@
 //! Tests the console in a real browser: the cluster overview, node failures, and key operations.
-//! Run with `make test-console`, which requires the Debian packages `chromium` and
+//! Run with `make test SUITE=console`, which requires the Debian packages `chromium` and
 //! `chromium-driver`. Screenshots of each step are saved in `target/tmp/console`.
 
 mod browser;

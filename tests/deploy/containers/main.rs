@@ -1,4 +1,4 @@
-//! End-to-end tests for the files in `deploy/`. Run with `make test-deploy`.
+//! End-to-end tests for the files in `deploy/`. Run with `make test SUITE=containers`.
 //!
 //! Each test step disrupts one node or scales the cluster, while clients keep sending requests to
 //! the other nodes. A step fails if a value is lost or a request fails.

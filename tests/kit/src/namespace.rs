@@ -35,8 +35,8 @@ pub fn is_inside() -> bool {
         && is_inside_of(name, &["--map-root-user", "--net"], SET_UP)
 }
 
-/// Like `is_inside`, but for the test `name`, with the given `unshare` flags and setup script. The script must end with
-/// `exec "$@"`, which runs the test.
+/// Like `is_inside`, but for the test `name`, with the given `unshare` flags and setup script. The
+/// script must end with `exec "$@"`, which runs the test.
 #[track_caller]
 pub fn is_inside_of(name: &str, kinds: &[&str], set_up: &str) -> bool {
     if is_rerun() {

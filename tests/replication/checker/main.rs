@@ -62,7 +62,7 @@ fn every_state_of_small_scenarios_keeps_the_invariants() {
 }
 
 #[test]
-#[ignore = "takes minutes; `make model` runs it"]
+#[ignore = "takes minutes; `make soak PART=model` runs it"]
 fn every_state_of_larger_scenarios_keeps_the_invariants() {
     check_each(scenario::exhaustive().split_off(QUICK_SEARCHES), exhaust);
 }
