@@ -167,9 +167,10 @@ fn churn() -> Outcome {
         |random| 700 + random % 40,
     ];
     let node = start_node()?;
-    SIZES
-        .into_iter()
-        .try_for_each(|size| fill_node(&node, &format!("{} B in turn", size(0)), 2 * BUDGET, size))
+    for size in SIZES {
+        fill_node(&node, &format!("{} B in turn", size(0)), 2 * BUDGET, size)?;
+    }
+    Ok(())
 }
 
 /// Fills the store from four threads. The threads stay alive during the measurement, so that the
@@ -240,7 +241,9 @@ fn fill_node(
     };
     let put = &put;
     thread::scope(|scope| {
-        (0..CONNECTIONS).for_each(|number| drop(scope.spawn(move || put(number))))
+        for number in 0..CONNECTIONS {
+            scope.spawn(move || put(number));
+        }
     });
     let ratio = (resident(&process)? - empty) as f64 / BUDGET as f64;
     let verdict = if ratio <= RATIO_MAX { "" } else { " TOO MUCH" };

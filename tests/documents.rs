@@ -87,9 +87,9 @@ fn workflows_pin_their_actions_and_have_one_destination_per_job() {
 fn every_test_cited_in_the_docs_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut text = String::new();
-    ["src", "tests"]
-        .iter()
-        .for_each(|dir| collect_sources(&root.join(dir), &mut text));
+    for dir in ["src", "tests"] {
+        collect_sources(&root.join(dir), &mut text);
+    }
     let names: Vec<&str> = GUARANTEE_TESTS
         .split('`')
         .filter(|word| is_test_name(word))

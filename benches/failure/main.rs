@@ -99,10 +99,9 @@ impl Checks {
             .filter_map(|sample| Some((sample.due, sample.fault()?)))
             .collect();
         println!("  {} requests, {} failed", samples.len(), faults.len());
-        faults
-            .iter()
-            .take(5)
-            .for_each(|(due, fault)| println!("  {:.3} s: {fault}", due.as_secs_f64()));
+        for (due, fault) in faults.iter().take(5) {
+            println!("  {:.3} s: {fault}", due.as_secs_f64());
+        }
         self.check(faults.is_empty(), description);
     }
 
@@ -319,7 +318,9 @@ fn double_failure() -> Vec<String> {
     let expected_lost: Vec<usize> = (0..KEY_COUNT)
         .filter(|key| holders(&cluster[1], *key) == victims)
         .collect();
-    [4, 2].into_iter().for_each(|number| cluster.kill(number));
+    for number in [4, 2] {
+        cluster.kill(number);
+    }
     repair(&cluster);
     let lost = keys.stale_at(cluster[1].address);
     println!(

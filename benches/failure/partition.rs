@@ -44,7 +44,9 @@ pub(super) fn run() -> Vec<String> {
             .unwrap_or_else(|| panic!("{} {}", response.status, response.text()));
         newest.insert(key, version.to_string());
     };
-    (0..KEYS).for_each(|key| write(1 + key % 4, key, "before"));
+    for key in 0..KEYS {
+        write(1 + key % 4, key, "before");
+    }
     let may_miss = Vec::from_iter((0..KEYS).map(|key| may_lose(&net, key)));
 
     for (left, right) in SIDES[0]

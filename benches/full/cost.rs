@@ -98,7 +98,9 @@ pub(super) fn hit(report: &mut Report) {
     let (targets, stored) = (clusters.each_ref().map(target), keys("key", 0..KEYS));
     for state in ["not full", "full"] {
         if state == "full" {
-            clusters.iter().for_each(fill);
+            for cluster in &clusters {
+                fill(cluster);
+            }
         }
         store(&targets, &stored);
         for (name, depth) in [("a hit", 1), ("16 pipelined hits", 16)] {

@@ -75,6 +75,8 @@ impl Report {
         let verdict = if passed { "ok" } else { "FAILED" };
         let figure = (figure * 100.0).round() / 100.0;
         println!("  {name:52}{figure:>9}  limit {limit:<5}{verdict:7}{details}");
-        self.exceeded.extend((!passed).then(|| name.to_owned()));
+        if !passed {
+            self.exceeded.push(name.to_owned());
+        }
     }
 }

@@ -140,5 +140,9 @@ fn store(address: SocketAddr, count: usize, ttl_seconds: u64) {
             client.set_all(&keys.collect::<Vec<_>>(), value);
         }
     };
-    thread::scope(|scope| (0..CLIENTS).for_each(|index| drop(scope.spawn(move || write(index)))));
+    thread::scope(|scope| {
+        for index in 0..CLIENTS {
+            scope.spawn(move || write(index));
+        }
+    });
 }

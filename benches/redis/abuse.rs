@@ -77,7 +77,9 @@ fn first_line(stream: &TcpStream) -> String {
 
 fn tally(lines: impl Iterator<Item = String>) -> String {
     let mut counts = BTreeMap::<String, usize>::new();
-    lines.for_each(|line| *counts.entry(line).or_default() += 1);
+    for line in lines {
+        *counts.entry(line).or_default() += 1;
+    }
     counts
         .iter()
         .map(|(line, count)| format!("{count} × {line}"))

@@ -40,16 +40,18 @@ pub(super) fn run() -> bool {
                 count as i64
             );
         };
-        SIZES.into_iter().for_each(|size| {
-            (0..size)
-                .step_by(100)
-                .for_each(|first| send(add, size, first, 100))
-        });
+        for size in SIZES {
+            for first in (0..size).step_by(100) {
+                send(add, size, first, 100);
+            }
+        }
         let mut cpu_us: [Measurements; 2] = Default::default();
         for first in (SIZES[1]..).step_by(ADDED).take(ROUNDS) {
             for (size, cpu_us) in SIZES.into_iter().zip(&mut cpu_us) {
                 let before = cpu_seconds(&pids);
-                (first..first + ADDED).for_each(|number| send(add, size, number, 1));
+                for number in first..first + ADDED {
+                    send(add, size, number, 1);
+                }
                 cpu_us.add((cpu_seconds(&pids) - before) * 1e6 / ADDED as f64);
                 send(remove, size, first, ADDED);
             }
@@ -87,9 +89,9 @@ pub(super) fn bytes() -> bool {
         .map(|(address, pid)| {
             let mut client = Client::connect(address);
             let before = status_bytes(pid, "RssAnon:");
-            commands
-                .chunks(100)
-                .for_each(|commands| client.set_up(commands));
+            for commands in commands.chunks(100) {
+                client.set_up(commands);
+            }
             (status_bytes(pid, "RssAnon:") - before) as f64 / KEYS as f64
         });
         println!(

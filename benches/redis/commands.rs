@@ -450,9 +450,9 @@ pub(super) fn sweep() -> bool {
         Target::at(redis.primary.address, redis.pids()),
         Target::plain_port(&cluster),
     ];
-    targets
-        .iter()
-        .for_each(|target| SMALL.fill(target.routes[0]));
+    for target in &targets {
+        SMALL.fill(target.routes[0]);
+    }
     let mut ratios = Measurements::default();
     println!("| Command | Redis, µs | shoal ÷ Redis |\n| --- | --- | --- |");
     for (number, row) in rows.iter().enumerate() {
@@ -517,9 +517,9 @@ fn compare_with_redis(rows: &[Row]) -> bool {
         let mut results: [Results; 5] = Default::default();
         for _ in 0..flag("--rounds", 5) {
             for (target, results) in targets.iter().zip(&mut results) {
-                target
-                    .iter()
-                    .for_each(|target| round(row, &hot, target, ROUND, results));
+                if let Some(target) = target {
+                    round(row, &hot, target, ROUND, results);
+                }
             }
         }
         let [redis, waiting, proxied, shoal, cluster_port] = &results;
@@ -563,9 +563,9 @@ fn compare_with_redis(rows: &[Row]) -> bool {
 fn compare(rows: &[Row], targets: &[(Target, String); 2]) {
     let rounds = flag("--rounds", 60);
     for row in rows {
-        targets
-            .iter()
-            .for_each(|(target, hot)| row.memory.fill(target.address_for(hot)));
+        for (target, hot) in targets {
+            row.memory.fill(target.address_for(hot));
+        }
         let mut results: [Results; 2] = Default::default();
         for index in [0, 1, 1, 0].into_iter().cycle().take(2 * rounds) {
             let (target, hot) = &targets[index];
@@ -592,7 +592,9 @@ fn selected_rows() -> Vec<Row> {
         row.name.contains(&selected) || selected.split(';').any(|name| name == row.name)
     });
     if has_flag("--not-full") || has_flag("--cluster") {
-        rows.iter_mut().for_each(|row| row.memory = AMPLE);
+        for row in &mut rows {
+            row.memory = AMPLE;
+        }
     }
     rows
 }
@@ -638,9 +640,9 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
                 .or_default()
                 .push(expand(row.setup, hot, number));
         }
-        setups
-            .into_iter()
-            .for_each(|(address, commands)| _ = Client::connect(address).retrying(commands));
+        for (address, commands) in setups {
+            Client::connect(address).retrying(commands);
+        }
     }
     if row.has_scripts() {
         Client::connect(target.routes[0]).query(&format!("SCRIPT LOAD {SCRIPT}"));

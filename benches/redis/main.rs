@@ -45,7 +45,9 @@ fn main() -> ExitCode {
         if !namespace::is_rerun() {
             println!("{name}");
         }
-        failed.extend((!run()).then_some(name));
+        if !run() {
+            failed.push(name);
+        }
     }
     if failed.is_empty() {
         return ExitCode::SUCCESS;

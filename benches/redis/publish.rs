@@ -36,15 +36,15 @@ pub(super) fn run() -> bool {
                     .copied()
                     .map(Client::connect),
             );
-            subscribers
-                .iter_mut()
-                .for_each(|subscriber| _ = subscriber.query("SUBSCRIBE news"));
+            for subscriber in &mut subscribers {
+                subscriber.query("SUBSCRIBE news");
+            }
             let (mut publisher, before) = (Client::connect(addresses[0]), cpu_seconds(pids));
             for _ in 0..MESSAGES {
                 assert_eq!(publisher.query(&command).integer(), SUBSCRIBERS as i64);
-                subscribers
-                    .iter_mut()
-                    .for_each(|subscriber| _ = subscriber.reply());
+                for subscriber in &mut subscribers {
+                    subscriber.reply();
+                }
             }
             cpu_us.add((cpu_seconds(pids) - before) * 1e6 / MESSAGES as f64);
         }

@@ -202,9 +202,9 @@ mod tests {
                 cache.dealloc(block, layout(new));
             }
             let blocks: Vec<_> = (0..200).map(|_| cache.alloc(layout(33_000))).collect();
-            blocks
-                .iter()
-                .for_each(|block| cache.dealloc(*block, layout(33_000)));
+            for block in &blocks {
+                cache.dealloc(*block, layout(33_000));
+            }
             let held: usize = cache
                 .inner
                 .0

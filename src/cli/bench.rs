@@ -248,7 +248,9 @@ impl Stats {
     fn record(&mut self, is_read: bool, latency: Duration, result: Result<bool, ClientError>) {
         match result {
             Ok(is_found) => {
-                self.misses += u64::from(!is_found);
+                if !is_found {
+                    self.misses += 1;
+                }
                 let latencies = if is_read {
                     &mut self.reads
                 } else {
@@ -265,10 +267,9 @@ impl Stats {
         let _ = self.reads.add(other.reads);
         let _ = self.writes.add(other.writes);
         self.misses += other.misses;
-        other
-            .errors
-            .into_iter()
-            .for_each(|(kind, count)| *self.errors.entry(kind).or_default() += count);
+        for (kind, count) in other.errors {
+            *self.errors.entry(kind).or_default() += count;
+        }
     }
 
     fn kinds(&self) -> [(&'static str, &Histogram<u64>); 2] {
@@ -296,9 +297,9 @@ impl Stats {
 
     fn to_text(&self, duration: Duration) -> String {
         let mut text = format!("{:8}{:>10}{:>10}", "", "count", "req/s");
-        PERCENTILES
-            .iter()
-            .for_each(|(percentile, _)| text += &format!("{percentile:>10}"));
+        for (percentile, _) in PERCENTILES {
+            text += &format!("{percentile:>10}");
+        }
         for (name, latencies) in self.kinds() {
             let per_second = latencies.len() as f64 / duration.as_secs_f64();
             text += &format!("\n{name:8}{:>10}{per_second:>10.0}", latencies.len());
@@ -314,9 +315,9 @@ impl Stats {
             self.misses,
             self.errors.values().sum::<u64>()
         );
-        self.errors
-            .iter()
-            .for_each(|(kind, count)| text += &format!("  {count} x {kind}\n"));
+        for (kind, count) in &self.errors {
+            text += &format!("  {count} x {kind}\n");
+        }
         text
     }
 }

@@ -65,7 +65,11 @@ pub(super) async fn run(args: &ConfigArgs, settings: &Settings) -> Result<(), Fa
 /// Formats one setting as a TOML line, or as a comment if it is not set.
 fn line(key: &str, flag: &Arg, settings: &Settings, derived: Option<&str>) -> String {
     let mut values = settings.values(flag.get_id().as_str());
-    values.extend(derived.filter(|_| values.is_empty()).map(str::to_string));
+    if let Some(derived) = derived
+        && values.is_empty()
+    {
+        values.push(derived.to_string());
+    }
     let values: Vec<String> = values.into_iter().map(|text| to_toml(flag, text)).collect();
     let value = match &values[..] {
         [] => return format!("# {key} is not set.\n"),

@@ -371,12 +371,12 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
     }
     for (problem, setting, remedy) in MUST_MATCH {
         let mut nodes_by_value: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-        nodes.iter().for_each(|node| {
+        for node in nodes {
             nodes_by_value
                 .entry(setting(node))
                 .or_default()
-                .push(&node.node_id)
-        });
+                .push(&node.node_id);
+        }
         if nodes_by_value.len() > 1 {
             let groups = nodes_by_value
                 .iter()

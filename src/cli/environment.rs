@@ -61,9 +61,9 @@ fn collect(command: &Command, known: &mut BTreeSet<String>) {
         .get_arguments()
         .filter_map(|arg| arg.get_env()?.to_str());
     known.extend(names.map(str::to_string));
-    command
-        .get_subcommands()
-        .for_each(|command| collect(command, known));
+    for command in command.get_subcommands() {
+        collect(command, known);
+    }
 }
 
 fn is_known(name: &str, known: &BTreeSet<String>) -> bool {

@@ -20,9 +20,10 @@ pub(super) fn run(GenerateArgs { directory }: &GenerateArgs) -> Result<(), Failu
     let write = || {
         std::fs::create_dir_all(directory)?;
         clap_mangen::generate_to(Cli::command(), directory)?;
-        SHELLS.iter().try_for_each(|shell| {
-            clap_complete::generate_to(*shell, &mut Cli::command(), "shoal", directory).map(drop)
-        })
+        for shell in SHELLS {
+            clap_complete::generate_to(shell, &mut Cli::command(), "shoal", directory)?;
+        }
+        Ok(())
     };
     write().map_err(|error: std::io::Error| {
         Failure::Refused(format!("{}: {error}", directory.display()))

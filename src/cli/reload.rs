@@ -56,7 +56,13 @@ pub(super) async fn reload_loop(
             Ok(_) => info!("configuration reloaded"),
             Err(error) => error!(%error, "reload failed; keeping the previous configuration"),
         }
-        let result = reloaded.map(|new| settings = new);
+        let result = match reloaded {
+            Ok(new) => {
+                settings = new;
+                Ok(())
+            }
+            Err(error) => Err(error),
+        };
         if let Some(responder) = responder {
             // Sending fails only if the client has disconnected, so ignore the error.
             let _ = responder.send(result);

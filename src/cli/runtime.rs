@@ -123,11 +123,15 @@ fn probe_thread_limit(wanted: usize) -> (usize, Option<io::Error>) {
     drop(closed);
     let count = started.len();
     // Ignore the results of `join`, because the threads cannot panic.
-    started.into_iter().for_each(|thread| drop(thread.join()));
+    for thread in started {
+        let _ = thread.join();
+    }
     // Wait for the kernel to reap the exited threads. Until then, they still count against the
     // thread limit.
     let polls = (0..THREAD_REAP_TIMEOUT.as_millis()).take_while(|_| thread_count() > before);
-    polls.for_each(|_| thread::sleep(Duration::from_millis(1)));
+    for _ in polls {
+        thread::sleep(Duration::from_millis(1));
+    }
     (count, spawn_error)
 }
 

@@ -95,7 +95,9 @@ fn commands(samples: &Samples) -> String {
                     "-".into()
                 },
             ];
-            rows.extend((calls + errors > 0.0).then_some((time, cells)));
+            if calls + errors > 0.0 {
+                rows.push((time, cells));
+            }
         }
     }
     table(

@@ -64,17 +64,19 @@ impl Target {
     pub(super) async fn client(&self) -> Result<NodeClient, Failure> {
         let (addresses, access) = (self.addresses()?, self.access()?);
         let mut responding = None;
-        for address in addresses.iter().filter(|_| addresses.len() > 1) {
-            match NodeClient::new(address, &access)
-                .with_timeout(ATTEMPT_TIMEOUT)
-                .health()
-                .await
-            {
-                Ok(health) if health.status == "healthy" => {
-                    return Ok(NodeClient::new(address, &access));
+        if addresses.len() > 1 {
+            for address in &addresses {
+                match NodeClient::new(address, &access)
+                    .with_timeout(ATTEMPT_TIMEOUT)
+                    .health()
+                    .await
+                {
+                    Ok(health) if health.status == "healthy" => {
+                        return Ok(NodeClient::new(address, &access));
+                    }
+                    Ok(_) => responding = responding.or(Some(address)),
+                    Err(_) => {}
                 }
-                Ok(_) => responding = responding.or(Some(address)),
-                Err(_) => {}
             }
         }
         Ok(NodeClient::new(

@@ -298,9 +298,8 @@ impl Client {
                 }
                 tried.clear();
                 let wait = jittered(backoff).max(retry_delay);
-                if let Some(error) = last_error
-                    .take()
-                    .filter(|_| deadline.saturating_duration_since(Instant::now()) <= wait)
+                if let Some(error) = last_error.take()
+                    && deadline.saturating_duration_since(Instant::now()) <= wait
                 {
                     return Err(ambiguous_error.unwrap_or(error));
                 }

@@ -175,12 +175,10 @@ impl ConnectionPool {
             .as_deref()
             .map_err(|error| unsent(error.clone()))?;
         let mut request = call.to_request(headers).map_err(unsent)?;
-        let api_key = self
-            .access
-            .api_key
-            .as_deref()
-            .filter(|_| self.access.encrypts_key);
-        if let Some(api_key) = api_key.filter(|_| !PROBES.contains(&&*call.path)) {
+        if let Some(api_key) = self.access.api_key.as_deref()
+            && self.access.encrypts_key
+            && !PROBES.contains(&&*call.path)
+        {
             let authorization =
                 Box::pin(self.encrypted_key(sender, api_key, call, head_deadline)).await;
             request

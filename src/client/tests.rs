@@ -289,9 +289,11 @@ async fn cluster<const N: usize>(
                 let bytes = stream.read(&mut request).await.unwrap();
                 let is_for_key =
                     String::from_utf8_lossy(&request[..bytes]).contains("/api/v1/cache/");
-                requests.fetch_add(is_for_key.into(), Ordering::Relaxed);
-                if let Some(response) = response.filter(|_| is_for_key) {
-                    stream.write_all(response.as_bytes()).await.unwrap();
+                if is_for_key {
+                    requests.fetch_add(1, Ordering::Relaxed);
+                    if let Some(response) = response {
+                        stream.write_all(response.as_bytes()).await.unwrap();
+                    }
                 }
             }
         });

@@ -221,7 +221,9 @@ impl Collection {
         let is_new = range.is_empty();
         let mut element = Vec::new();
         if let Some(indexed) = &mut self.indexed {
-            *indexed += usize::from(is_new);
+            if is_new {
+                *indexed += 1;
+            }
             packed::push(&mut element, &[&index_key(name), value]);
         } else {
             push_small(&mut element, self.kind, (name, value));
@@ -367,9 +369,9 @@ fn pack_large(kind: Kind, members: &[Member<'_>]) -> Vec<u8> {
         }
     }
     if kind == Kind::SortedSet {
-        members
-            .iter()
-            .for_each(|member| push_small(&mut elements, kind, *member));
+        for member in members {
+            push_small(&mut elements, kind, *member);
+        }
     }
     packed::push(&mut elements, &[]);
     elements
@@ -478,7 +480,9 @@ pub(crate) fn change_each(
     let mut count = 0;
     for name in call.from(2) {
         draft.check_time()?;
-        count += usize::from(change(&mut collection, name));
+        if change(&mut collection, name) {
+            count += 1;
+        }
     }
     collection
         .save(draft, call.key())
@@ -661,8 +665,9 @@ mod tests {
     fn scan_returns_every_lasting_member_while_others_come_and_go() {
         let (mut keyspace, mut cursor, mut found) =
             (Keyspace::default(), "0".to_owned(), BTreeSet::new());
-        (0..300)
-            .for_each(|number| keyspace.expect(&format!("SADD s kept{number} old{number} => 2")));
+        for number in 0..300 {
+            keyspace.expect(&format!("SADD s kept{number} old{number} => 2"));
+        }
         for page in 0.. {
             let reply = keyspace.reply(&format!("SSCAN s {cursor} MATCH kept*"));
             let mut strings = reply.split('"').skip(1).step_by(2).map(str::to_owned);

@@ -499,7 +499,9 @@ impl Draft {
             self.delete(key);
         } else {
             self.change(key, |row| {
-                row.entry.iter_mut().for_each(|entry| entry.expiry = expiry)
+                if let Some(entry) = &mut row.entry {
+                    entry.expiry = expiry;
+                }
             });
         }
     }
@@ -684,7 +686,9 @@ mod tests {
     fn small_change_to_a_large_value_is_a_small_delta() {
         let mut keyspace = Keyspace::default();
         keyspace.expect(&format!("HSET hash a 1 long {} z 2 => 3", "v".repeat(2000)));
-        (0..300).for_each(|number| keyspace.expect(&format!("ZADD zset 1 m{number} => 1")));
+        for number in 0..300 {
+            keyspace.expect(&format!("ZADD zset 1 m{number} => 1"));
+        }
         for line in [
             "SETRANGE text 2000 x",
             "APPEND text y",

@@ -56,7 +56,9 @@ fn hset(draft: &mut Draft, call: &Call) -> Result<usize, Error> {
     let mut added = 0;
     for index in (2..call.len()).step_by(2) {
         draft.check_time()?;
-        added += usize::from(hash.insert(call.get(index), call.get(index + 1)));
+        if hash.insert(call.get(index), call.get(index + 1)) {
+            added += 1;
+        }
     }
     hash.save(draft, call.key()).map(|()| added)
 }

@@ -240,7 +240,9 @@ fn take_one(draft: &mut Draft, list: &mut Collection, end: bool) -> Result<Reply
     } else {
         0
     };
-    bulk(draft, list.sequence.get(index)).inspect(|_| list.splice(index..index + 1, Vec::new()))
+    let item = bulk(draft, list.sequence.get(index))?;
+    list.splice(index..index + 1, Vec::new());
+    Ok(item)
 }
 
 fn pop(draft: &mut Draft, call: &Call, end: bool) -> Result<Reply, Error> {

@@ -223,10 +223,9 @@ impl Program {
         draft.allow(allowance);
         if let Some(dry_run) = &self.dry_run {
             let expiry = draft.get(self.key()).and_then(|entry| entry.expiry);
-            dry_run
-                .earlier
-                .iter()
-                .try_for_each(|edit| draft.redo(self.key(), edit.clone()))?;
+            if let Some(edit) = &dry_run.earlier {
+                draft.redo(self.key(), edit.clone())?;
+            }
             let mut replies = self.run_calls(draft, run_script)?;
             replies.push(
                 draft

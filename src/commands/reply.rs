@@ -142,8 +142,9 @@ impl Reply {
         match self {
             Reply::Bulk(value) | Reply::Encoded(value) | Reply::Packed(_, value) => visit(value),
             Reply::Array(all) | Reply::Map(all) => {
-                all.iter_mut()
-                    .for_each(|element| element.for_each_value(visit));
+                for element in all {
+                    element.for_each_value(visit);
+                }
             }
             _ => {}
         }
@@ -161,7 +162,9 @@ impl ReplySize {
     #[must_use]
     pub fn of(replies: &[Reply]) -> ReplySize {
         let mut size = ReplySize::default();
-        replies.iter().for_each(|reply| size.add(reply));
+        for reply in replies {
+            size.add(reply);
+        }
         size
     }
 
@@ -200,7 +203,9 @@ impl ReplySize {
     #[inline(never)]
     fn with_elements(mut self, elements: &[Reply]) -> ReplySize {
         self.heap_bytes += size_of_val(elements);
-        elements.iter().for_each(|element| self.add(element));
+        for element in elements {
+            self.add(element);
+        }
         self
     }
 }

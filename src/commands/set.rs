@@ -240,7 +240,9 @@ fn spop(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
         open(draft, call)?,
     );
     if count >= Some(set.len()) {
-        return smembers(draft, call).inspect(|_| _ = draft.delete(call.key()));
+        let members = smembers(draft, call)?;
+        draft.delete(call.key());
+        return Ok(members);
     }
     let chosen = before.choose(draft, count.unwrap_or(1))?;
     let names = || chosen.iter().map(|(name, _)| *name);
@@ -249,7 +251,10 @@ fn spop(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     } else {
         bulk(draft, names().next())?
     };
-    names().try_for_each(|name| draft.check_time().map(|()| _ = set.remove(name)))?;
+    for name in names() {
+        draft.check_time()?;
+        set.remove(name);
+    }
     set.save(draft, call.key()).map(|()| reply)
 }
 

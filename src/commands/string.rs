@@ -228,11 +228,13 @@ fn set_pairs(draft: &mut Draft, call: &Call) -> Result<(), Error> {
         return Err(call.wrong_arity());
     }
     let values = || call.from(2).step_by(2);
-    values().try_for_each(|value| draft.check_length(Kind::String, value.len()))?;
-    call.keys()
-        .iter()
-        .zip(values())
-        .try_for_each(|(key, value)| store(draft, key, value, None))
+    for value in values() {
+        draft.check_length(Kind::String, value.len())?;
+    }
+    for (key, value) in call.keys().iter().zip(values()) {
+        store(draft, key, value, None)?;
+    }
+    Ok(())
 }
 
 fn getset(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
@@ -241,7 +243,9 @@ fn getset(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
 }
 
 fn getdel(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    get(draft, call).inspect(|_| _ = draft.delete(call.key()))
+    let old = get(draft, call)?;
+    draft.delete(call.key());
+    Ok(old)
 }
 
 /// `GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`

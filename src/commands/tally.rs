@@ -66,7 +66,9 @@ impl Tally {
 
     /// Adds the rows of `other`.
     pub fn append(&mut self, other: Tally) {
-        other.rows.into_iter().for_each(|row| self.add(row));
+        for row in other.rows {
+            self.add(row);
+        }
     }
 
     fn add(&mut self, new: TallyRow) {

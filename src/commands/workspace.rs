@@ -170,7 +170,9 @@ impl Workspace {
         self.bytes = self.rows.iter().map(Row::bytes).sum();
         self.trials += 1;
         self.trial_calls = 0;
-        self.queued.iter_mut().for_each(BTreeSet::clear);
+        if let Some(queued) = &mut self.queued {
+            queued.clear();
+        }
         self.deletes = 0;
         assumed
     }
@@ -496,10 +498,11 @@ impl Workspace {
                 delta,
                 keeps_expiry,
             } = *edit;
-            entry
-                .iter_mut()
-                .filter(|_| keeps_expiry)
-                .for_each(|entry| entry.expiry = row.stored.expiry());
+            if let Some(entry) = &mut entry
+                && keeps_expiry
+            {
+                entry.expiry = row.stored.expiry();
+            }
             row.changed = Some(Box::new(Changed {
                 entry,
                 delta: delta.map(|delta| *delta),

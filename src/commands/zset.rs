@@ -162,8 +162,10 @@ fn remove_from_index(
                 .map(|(_, name)| 2 * LOOKUP_WORK_BYTES + name.len())
                 .sum(),
         )?;
-        removed(false)
-            .try_for_each(|(_, name)| draft.check_time().map(|()| _ = set.remove(name)))?;
+        for (_, name) in removed(false) {
+            draft.check_time()?;
+            set.remove(name);
+        }
     }
     Ok(())
 }
@@ -217,10 +219,13 @@ fn zadd(draft: &mut Draft, call: &Call, is_increment: bool) -> Result<Reply, Err
         }
         last = Reply::Double(score);
         if old != Some(score) {
-            old.into_iter()
-                .for_each(|old| unlink(&mut set, (name, old)));
+            if let Some(old) = old {
+                unlink(&mut set, (name, old));
+            }
             insert(&mut set, (name, score));
-            count += usize::from(old.is_none() || counts_changes);
+            if old.is_none() || counts_changes {
+                count += 1;
+            }
         }
     }
     set.save(draft, call.key()).map(|()| {

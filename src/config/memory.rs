@@ -247,9 +247,10 @@ impl fmt::Display for EntryMemory {
         {
             write!(out, " including scripts {scripts}MiB")?;
         }
-        self.derived_from.map_or(Ok(()), |available| {
-            write!(out, " (default, because {available})")
-        })
+        if let Some(available) = self.derived_from {
+            write!(out, " (default, because {available})")?;
+        }
+        Ok(())
     }
 }
 

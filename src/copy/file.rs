@@ -196,10 +196,9 @@ fn encode(record: &Record) -> Vec<u8> {
         output.put_u8(entry.kind as u8);
         output.put_u64(entry.expires_at_ms.unwrap_or(0));
         output.put_u64(entry.items.len() as u64);
-        entry
-            .items
-            .iter()
-            .for_each(|item| put_bytes(&mut output, item));
+        for item in &entry.items {
+            put_bytes(&mut output, item);
+        }
     }
     output
 }

@@ -262,7 +262,9 @@ impl<'a> Scanner<'a> {
         };
         if kind == Kind::SortedSet {
             // `ZADD` takes the score first. It stays text, so it loses no precision.
-            items.chunks_exact_mut(2).for_each(<[_]>::reverse);
+            for pair in items.chunks_exact_mut(2) {
+                pair.reverse();
+            }
         }
         Ok(items)
     }

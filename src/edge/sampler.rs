@@ -88,20 +88,26 @@ mod tests {
                 .find(|hot_key| &*hot_key.key == name.as_bytes())
                 .map_or(0.0, |hot_key| hot_key.rate)
         };
-        (0..10).for_each(|tick| get("few", 60_000 + 100 * tick));
+        for tick in 0..10 {
+            get("few", 60_000 + 100 * tick);
+        }
         assert!(
             (0.6..0.7).contains(&rate("few", 61_000)),
             "{}",
             rate("few", 61_000)
         );
-        (0..60_000).for_each(|tick| get("many", 61_000 + tick));
+        for tick in 0..60_000 {
+            get("many", 61_000 + tick);
+        }
         assert!(
             (900.0..1100.0).contains(&rate("many", 121_000)),
             "{}",
             rate("many", 121_000)
         );
         assert_eq!(rate("later", 200_000), 0.0);
-        (0..10).for_each(|tick| get("later", 200_000 + 100 * tick));
+        for tick in 0..10 {
+            get("later", 200_000 + 100 * tick);
+        }
         assert!(
             (0.6..0.7).contains(&rate("later", 201_000)),
             "{}",

@@ -144,7 +144,9 @@ impl Tenants {
         let all = [&self.unauthenticated, &self.operators, &self.anonymous]
             .into_iter()
             .chain(named.values());
-        all.for_each(|tenant| visit(tenant));
+        for tenant in all {
+            visit(tenant);
+        }
     }
 }
 

@@ -135,12 +135,11 @@ pub(super) fn encode_list(members: &[Member<Identity>]) -> Result<Vec<u8>, Codec
     let mut remaining = LIST_BYTES_MAX - size_of::<u64>() - 1;
     let fits = |member: &&Member<Identity>| {
         let bytes = bincode::serde::encode_into_std_write(member, &mut std::io::sink(), LIST);
-        bytes.is_ok_and(|bytes| {
-            remaining
-                .checked_sub(bytes)
-                .map(|rest| remaining = rest)
-                .is_some()
-        })
+        let Some(rest) = bytes.ok().and_then(|bytes| remaining.checked_sub(bytes)) else {
+            return false;
+        };
+        remaining = rest;
+        true
     };
     let count = members.iter().take_while(fits).count();
     Ok(bincode::serde::encode_to_vec(&members[..count], LIST)?)

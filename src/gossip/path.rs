@@ -63,10 +63,11 @@ impl Message {
     fn encode(&self, bytes: usize) -> Option<Vec<u8>> {
         let mut payload = vec![MARKER];
         payload.extend(encode_item(self).ok()?);
-        (payload.len() <= bytes).then(|| {
-            payload.resize(bytes, 0);
-            payload
-        })
+        if payload.len() > bytes {
+            return None;
+        }
+        payload.resize(bytes, 0);
+        Some(payload)
     }
 }
 

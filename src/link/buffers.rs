@@ -83,7 +83,9 @@ impl FrameQueue {
                 values,
             });
         } else {
-            values.iter().for_each(|value| self.rest.put_slice(value));
+            for value in &values {
+                self.rest.put_slice(value);
+            }
         }
         true
     }

@@ -337,9 +337,9 @@ pub fn round_trip<T: Serialize + DeserializeOwned>(message: &T, bytes_max: usize
     let mut sent = BytesMut::new();
     let now = UptimeMs::default();
     let values = encode(&mut sent, Tag::default(), message, now, bytes_max)?;
-    values
-        .iter()
-        .for_each(|value| sent.extend_from_slice(value));
+    for value in &values {
+        sent.extend_from_slice(value);
+    }
     let frame = decode(&mut sent, bytes_max, &mut Transit::default());
     Some(
         frame
@@ -365,7 +365,9 @@ mod tests {
 
     fn encode<T: Serialize + DeserializeOwned>(out: &mut BytesMut, tag: Tag, message: &T) {
         let values = super::encode(out, tag, message, UptimeMs(7), 2 << 20).unwrap();
-        values.iter().for_each(|value| out.put_slice(value));
+        for value in &values {
+            out.put_slice(value);
+        }
     }
 
     fn decode<T: DeserializeOwned>(

@@ -27,7 +27,9 @@ const BYTES_MAX: usize = 1 << 16;
 /// upgrade request.
 pub fn link(bytes: &[u8]) {
     frames::<String>(bytes).for_each(drop);
-    frames::<Packet>(bytes).for_each(|packet| drop(packet.decode::<String>()));
+    for packet in frames::<Packet>(bytes) {
+        drop(packet.decode::<String>());
+    }
     noise_message(bytes);
     handshake(&String::from_utf8_lossy(bytes));
 }
@@ -62,9 +64,9 @@ pub fn frame(message: &(impl Serialize + DeserializeOwned)) -> Vec<u8> {
     };
     let values = frame::encode(&mut frame, tag, message, UptimeMs::default(), BYTES_MAX)
         .expect("message should fit in a frame");
-    values
-        .iter()
-        .for_each(|value| frame.extend_from_slice(value));
+    for value in &values {
+        frame.extend_from_slice(value);
+    }
     frame.to_vec()
 }
 

@@ -119,11 +119,12 @@ impl Nonces {
     /// Returns whether `nonce` belongs to one of this node's outgoing handshakes. If it does,
     /// [`OwnNonce::looped_back`] returns `true` for that nonce from now on.
     pub(super) fn mark_if_own(&self, nonce: &Hash) -> bool {
-        self.0
-            .lock()
-            .get_mut(nonce)
-            .map(|looped_back| *looped_back = true)
-            .is_some()
+        let mut nonces = self.0.lock();
+        let Some(looped_back) = nonces.get_mut(nonce) else {
+            return false;
+        };
+        *looped_back = true;
+        true
     }
 }
 

@@ -68,10 +68,9 @@ impl FrameMemory {
     /// kind is always admitted, whatever its size.
     pub fn set_limit(&self, bytes: usize) {
         // Large read requests are too rare to set a share aside for them.
-        self.0
-            .windows
-            .iter()
-            .for_each(|window| window.resize(bytes / (self.0.windows.len() - 1)));
+        for window in &self.0.windows {
+            window.resize(bytes / (self.0.windows.len() - 1));
+        }
     }
 
     fn window_bytes(&self) -> usize {

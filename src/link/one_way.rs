@@ -144,9 +144,10 @@ impl<M: Message> Pool<M> {
                 let mut backlog = peer.backlogs[lane as usize].lock();
                 let requests = std::mem::take(&mut *backlog).requests;
                 log_loss(connected.and_then(|connection| {
-                    requests
-                        .iter()
-                        .try_for_each(|request| connection.clone().send_one_way(request))
+                    for request in &requests {
+                        connection.clone().send_one_way(request)?;
+                    }
+                    Ok(())
                 }));
             });
         }

@@ -79,7 +79,9 @@ impl Packet {
         // A length that overflows is harmless, because no frame can hold the packet.
         prefix.put_u32_le(head.len() as u32);
         prefix.put_u32_le(frame::total(&values) as u32);
-        values.into_iter().for_each(|value| self.bytes.push(value));
+        for value in values {
+            self.bytes.push(value);
+        }
     }
 
     /// Returns the size of the messages, including their values, in bytes.
@@ -167,7 +169,9 @@ impl Rope {
         if self.tail.capacity() - self.tail.len() < SPARE_BYTES {
             let full = std::mem::replace(&mut self.tail, BytesMut::with_capacity(PART_BYTES));
             self.parts_bytes += full.len();
-            self.parts.extend((!full.is_empty()).then(|| full.freeze()));
+            if !full.is_empty() {
+                self.parts.push(full.freeze());
+            }
         }
     }
 
@@ -194,7 +198,9 @@ impl Rope {
 
     /// Not generic, so that it is compiled with this crate's optimization level.
     fn enqueue(&self) {
-        self.parts.iter().for_each(wire::value::enqueue);
+        for part in &self.parts {
+            wire::value::enqueue(part);
+        }
         wire::value::enqueue(&Bytes::copy_from_slice(&self.tail));
     }
 }
@@ -250,7 +256,9 @@ mod tests {
         let messages = [0, 1, 1 << 20, COPIED_BYTES_MAX + 1, 2]
             .map(|bytes| Message(bytes, vec![bytes as u8; bytes].into()));
         let mut packet = Packet::new(UptimeMs(5));
-        messages.iter().for_each(|message| packet.push(message));
+        for message in &messages {
+            packet.push(message);
+        }
         let (_, values) = frame::encode_head(&packet, UptimeMs(5)).unwrap();
         assert!(
             values

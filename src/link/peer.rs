@@ -82,10 +82,9 @@ impl<M: Message> Peer<M> {
             }
             let probed =
                 [Lane::Control, Lane::Requests].map(|lane| self.lanes[lane as usize].open());
-            probed
-                .into_iter()
-                .flatten()
-                .for_each(|connection| connection.probe());
+            for connection in probed.into_iter().flatten() {
+                connection.probe();
+            }
         }
     }
 
@@ -108,13 +107,14 @@ impl<M: Message> Peer<M> {
     /// cancel connection attempts.
     pub(super) fn abandon(&self) {
         self.abandoned.notify_waiters();
-        self.lanes
-            .iter()
-            .filter_map(|lane| lane.open())
-            .for_each(|connection| connection.abandon());
+        for connection in self.lanes.iter().filter_map(|lane| lane.open()) {
+            connection.abandon();
+        }
     }
 
     pub(super) fn close(&self) {
-        self.lanes.iter().for_each(|connector| connector.close());
+        for connector in &self.lanes {
+            connector.close();
+        }
     }
 }

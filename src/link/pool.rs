@@ -237,9 +237,9 @@ impl<M: Message> Pool<M> {
         let Some(peer) = self.peers.read().get(&address).cloned() else {
             return;
         };
-        peer.lanes
-            .iter()
-            .for_each(|connector| connector.reset_backoff());
+        for connector in &peer.lanes {
+            connector.reset_backoff();
+        }
     }
 
     /// Records that the node at `address` responded through a relay.

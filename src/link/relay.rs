@@ -42,10 +42,9 @@ impl<M: Message> Pool<M> {
                 .collect();
             self.relays.store(Arc::new(relays));
             let peers = self.peers.read();
-            added
-                .iter()
-                .filter_map(|address| peers.get(address))
-                .for_each(|peer| peer.abandon());
+            for peer in added.iter().filter_map(|address| peers.get(address)) {
+                peer.abandon();
+            }
         }
     }
 

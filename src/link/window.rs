@@ -200,7 +200,9 @@ mod tests {
         assert!(
             !fitting.iter().any(Ticket::is_waiting) && oversized.is_waiting() && small.is_waiting()
         );
-        fitting.iter().for_each(Ticket::keep);
+        for ticket in &fitting {
+            ticket.keep();
+        }
         assert!(
             timeout(3 * STALL_TIMEOUT, oversized.admitted())
                 .await

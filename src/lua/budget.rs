@@ -193,9 +193,9 @@ pub(crate) fn exceeded_time() -> Option<Limit> {
 /// Counts the CPU `time` of another thread against the [`TimeLimit`] of this one.
 pub(crate) fn charge(time: Duration) {
     STOPWATCH.with_borrow_mut(|stopwatch| {
-        stopwatch
-            .iter_mut()
-            .for_each(|stopwatch| stopwatch.charged += time)
+        if let Some(stopwatch) = stopwatch {
+            stopwatch.charged += time;
+        }
     });
 }
 

@@ -15,7 +15,9 @@ pub(crate) fn pack(lua: &Lua, budget: &Budget, (values,): (Table,)) -> Result<Lu
     if count == 0 {
         return Err(Error::runtime("MessagePack pack needs input."));
     }
-    (1..=count).try_for_each(|index| write(&mut out, budget, &values.raw_get(index)?, 0))?;
+    for index in 1..=count {
+        write(&mut out, budget, &values.raw_get(index)?, 0)?;
+    }
     lua.create_string(out)
 }
 
@@ -67,22 +69,25 @@ fn write(out: &mut Vec<u8>, budget: &Budget, value: &Value, depth: usize) -> Res
         (Value::Boolean(is_true), _) => encode::write_bool(out, *is_true).into_lua_err(),
         (Value::String(string), _) => {
             let bytes = string.as_bytes();
-            encode::write_str_len(out, bytes.len() as u32)
-                .map(|_| out.extend_from_slice(&bytes))
-                .into_lua_err()
+            encode::write_str_len(out, bytes.len() as u32).into_lua_err()?;
+            out.extend_from_slice(&bytes);
+            Ok(())
         }
         (Value::Table(table), _) if depth < ENCODED_DEPTH_MAX => {
             let Shape { count, last_index } = Shape::of(table, budget)?;
             if last_index == Some(count) {
                 encode::write_array_len(out, count as u32).into_lua_err()?;
-                return (1..=count)
-                    .try_for_each(|index| write(out, budget, &table.raw_get(index)?, depth + 1));
+                for index in 1..=count {
+                    write(out, budget, &table.raw_get(index)?, depth + 1)?;
+                }
+                return Ok(());
             }
             encode::write_map_len(out, count as u32).into_lua_err()?;
-            table.for_each(|key, value| {
-                [key, value]
-                    .iter()
-                    .try_for_each(|part| write(out, budget, part, depth + 1))
+            table.for_each(|key: Value, value: Value| {
+                for part in &[key, value] {
+                    write(out, budget, part, depth + 1)?;
+                }
+                Ok(())
             })
         }
         _ => encode::write_nil(out).into_lua_err(),

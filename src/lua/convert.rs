@@ -31,9 +31,9 @@ pub(crate) fn to_lua(vm: &Vm, reply: &Reply, is_resp3: bool) -> mlua::Result<Val
         Reply::Packed(layout, strings) => unpack(vm, *layout, strings, is_resp3).map(Value::Table),
         Reply::Array(all) | Reply::Map(all) => {
             let list = lua.create_table_with_capacity(all.len(), 0)?;
-            (1..)
-                .zip(all)
-                .try_for_each(|(index, element)| list.raw_set(index, convert(element)?))?;
+            for (index, element) in (1..).zip(all) {
+                list.raw_set(index, convert(element)?)?;
+            }
             Ok(Value::Table(list))
         }
         _ => Ok(if is_resp3 {
@@ -157,7 +157,10 @@ impl Encoder<'_> {
             .sequence_values::<Value>()
             .try_fold(0, |length, _| self.budget.check().map(|()| length + 1))?;
         self.line(b'*', length)?;
-        (1..=length).try_for_each(|index| self.value(&table.raw_get(index)?, depth))
+        for index in 1..=length {
+            self.value(&table.raw_get(index)?, depth)?;
+        }
+        Ok(())
     }
 
     fn members(&mut self, table: &Table, is_map: bool, depth: usize) -> mlua::Result<()> {

@@ -318,8 +318,9 @@ impl Execution {
         if is_write && self.is_read_only {
             return Err(READ_ONLY);
         }
-        call.iter()
-            .try_for_each(|call| self.invocation.rights.check(call))?;
+        if let Some(call) = &call {
+            self.invocation.rights.check(call)?;
+        }
         Ok(Step::Request(Request {
             database: self.database,
             arguments,

@@ -107,12 +107,13 @@ fn tick() {
     loop {
         thread::sleep(TICK);
         let mut timer = TIMER.lock();
-        // SAFETY: a state is in the list only while its `Timed` keeps it alive.
-        timer
-            .running
-            .iter()
-            .for_each(|hook| unsafe { hook.set(before_instruction as *mut ()) });
-        timer.ticks_left -= usize::from(timer.running.is_empty());
+        for hook in &timer.running {
+            // SAFETY: a state is in the list only while its `Timed` keeps it alive.
+            unsafe { hook.set(before_instruction as *mut ()) };
+        }
+        if timer.running.is_empty() {
+            timer.ticks_left -= 1;
+        }
         if timer.ticks_left == 0 {
             return;
         }

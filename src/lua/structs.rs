@@ -13,11 +13,13 @@ pub(crate) fn pack(
     budget: &Budget,
     (format, values): (LuaString, Table),
 ) -> Result<LuaString> {
-    let (format, mut out, mut index) = (format.as_bytes(), Vec::new(), 0);
+    let (format, mut out, mut index) = (format.as_bytes(), Vec::new(), 0_usize);
     let mut layout = Layout::new(&format, budget);
     while let Some(Field { kind, start, bytes }) = layout.next(out.len())? {
         out.resize(start, 0);
-        index += usize::from(kind != Kind::Padding);
+        if kind != Kind::Padding {
+            index += 1;
+        }
         match kind {
             Kind::Padding => out.push(0),
             Kind::Signed | Kind::Unsigned | Kind::Float => {
@@ -36,7 +38,9 @@ pub(crate) fn pack(
                 let part = part.ok_or_else(|| Error::runtime("string too short"))?;
                 budget.check_bytes(start + part.len())?;
                 out.extend_from_slice(part);
-                out.extend((kind == Kind::Terminated).then_some(0));
+                if kind == Kind::Terminated {
+                    out.push(0);
+                }
             }
         }
     }

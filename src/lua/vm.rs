@@ -337,6 +337,10 @@ fn function<A: FromLuaMulti + 'static, R: IntoLuaMulti + 'static>(
 ) -> mlua::Result<Function> {
     let budget = budget.clone();
     lua.create_function(move |lua, arguments| {
-        run(lua, &budget, arguments).inspect_err(|error| _ = budget.describe(error))
+        let result = run(lua, &budget, arguments);
+        if let Err(error) = &result {
+            budget.describe(error);
+        }
+        result
     })
 }

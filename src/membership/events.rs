@@ -237,7 +237,9 @@ mod tests {
         std::thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(|| {
-                    (0..200).for_each(|_| log.publish("sync_started", UnixMs(0), started()))
+                    for _ in 0..200 {
+                        log.publish("sync_started", UnixMs(0), started());
+                    }
                 });
             }
             for _ in 0..20 {

@@ -317,16 +317,17 @@ impl<M: Carries<Request, Reply>> Membership<M> {
 /// fingerprint, for example because only a member's address changed.
 fn ring_changed_event(old: &Ring, new: &Ring) -> Option<EventPayload> {
     let (ring, previous, members) = (new.fingerprint(), old.fingerprint(), new.members().len());
-    (ring != previous).then(|| {
-        let slots_moved = Slot::all()
-            .filter(|slot| old.primary(*slot) != new.primary(*slot))
-            .count();
-        info!(%ring, members, slots_moved, "ring changed");
-        EventPayload::RingChanged {
-            ring,
-            previous,
-            members,
-            slots_moved,
-        }
+    if ring == previous {
+        return None;
+    }
+    let slots_moved = Slot::all()
+        .filter(|slot| old.primary(*slot) != new.primary(*slot))
+        .count();
+    info!(%ring, members, slots_moved, "ring changed");
+    Some(EventPayload::RingChanged {
+        ring,
+        previous,
+        members,
+        slots_moved,
     })
 }

@@ -129,13 +129,14 @@ impl Coordinator {
             let Some(unfinished) = batch.iter().position(Pending::needs_retry) else {
                 break;
             };
-            numbers
-                .iter_mut()
-                .for_each(|numbers| numbers.finish_before(unfinished));
+            if let Some(numbers) = &mut numbers {
+                numbers.finish_before(unfinished);
+            }
             // A healthy primary refuses reads too, while a write is in flight.
-            self.metrics
-                .failovers
-                .inc_by((attempt == usize::from(!batch[unfinished].is_write)).into());
+            let failover_attempt = if batch[unfinished].is_write { 0 } else { 1 };
+            if attempt == failover_attempt {
+                self.metrics.failovers.inc();
+            }
             if !backoff.wait().await {
                 break;
             }
@@ -202,10 +203,9 @@ impl Coordinator {
             backoff.extend(deadline);
             let repeated = Vec::from_iter(indexes.iter().map(|index| operations[*index]));
             let repeated = self.try_run(&repeated, budget, deadline).await;
-            indexes
-                .into_iter()
-                .zip(repeated)
-                .for_each(|(index, result)| results[index] = result);
+            for (index, result) in indexes.into_iter().zip(repeated) {
+                results[index] = result;
+            }
         }
     }
 
@@ -298,12 +298,17 @@ impl Coordinator {
         };
         let mut executed = execute().await;
         // Other requests have displaced the operations meanwhile.
-        frame.iter().for_each(|pending| prefetch(&**pending));
-        frame.iter().for_each(|pending| prefetch(pending.operation));
-        frame
-            .iter()
-            .filter_map(|pending| pending.operation.program())
-            .for_each(prefetch);
+        for pending in &*frame {
+            prefetch(&**pending);
+        }
+        for pending in &*frame {
+            prefetch(pending.operation);
+        }
+        for pending in &*frame {
+            if let Some(program) = pending.operation.program() {
+                prefetch(program);
+            }
+        }
         if let Some(budget) = budget.filter(|_| !frame[0].is_write) {
             executed = budget
                 .hold_or_repeat(executed, execute, reply_bytes)
@@ -317,9 +322,11 @@ impl Coordinator {
                 }
                 keep_reads_in_order(frame);
             }
-            Err(failure) => frame
-                .iter_mut()
-                .for_each(|pending| pending.fail(failure.clone())),
+            Err(failure) => {
+                for pending in frame {
+                    pending.fail(failure.clone());
+                }
+            }
         }
     }
 

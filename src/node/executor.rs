@@ -96,11 +96,9 @@ impl Executor {
         while let [first, ..] = items.as_slice() {
             let (count, bytes) = self.adjacent_writes(items.as_slice());
             if count == 0 {
-                items
-                    .next()
-                    .map(&mut job)
-                    .into_iter()
-                    .for_each(|job| self.start(job));
+                if let Some(item) = items.next() {
+                    self.start(job(item));
+                }
                 continue;
             }
             let mut shard = self.replicas.lock(first.operation.slot(), bytes);
@@ -351,7 +349,9 @@ impl Executor {
             job.answer.set_default(Retry::Interrupted);
             shard.commit(permit, evaluated, job.answer);
         } else {
-            evaluated.unchanged.iter().for_each(|key| shard.touch(key));
+            for key in &evaluated.unchanged {
+                shard.touch(key);
+            }
             shard.barrier(slot, since, job.answer.holding(evaluated.result));
         }
     }
@@ -488,7 +488,9 @@ impl Job {
 impl<F: FnOnce(Attempts) + Send> Sink for Collector<F> {
     fn set(&self, index: usize, result: Attempt) {
         if let Some((results, _)) = &mut *self.0.lock() {
-            results.get(index + 1).into_iter().for_each(prefetch);
+            if let Some(next) = results.get(index + 1) {
+                prefetch(next);
+            }
             results[index] = result;
         }
     }
@@ -505,10 +507,11 @@ impl<F: FnOnce(Attempts)> Drop for Collector<F> {
 impl Hold<'_> {
     fn try_take(replicas: &Replicas, slot: Slot) -> Option<Hold<'_>> {
         let mut shard = replicas.lock(slot, 0);
-        (!shard.is_held(slot)).then(|| {
-            shard.hold(slot);
-            Hold { replicas, slot }
-        })
+        if shard.is_held(slot) {
+            return None;
+        }
+        shard.hold(slot);
+        Some(Hold { replicas, slot })
     }
 
     /// Blocks this thread until it holds the slot.

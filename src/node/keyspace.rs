@@ -256,10 +256,10 @@ impl Keyspace {
         let mut sums = Some(vec![[0; 2]; Database::COUNT.into()]);
         let add = |found| match (&mut sums, found) {
             (Some(sums), Found::Totals(Some(totals))) => {
-                sums.as_flattened_mut()
-                    .iter_mut()
-                    .zip(totals.as_flattened())
-                    .for_each(|(sum, keys)| *sum += keys);
+                let sums = sums.as_flattened_mut();
+                for (sum, keys) in sums.iter_mut().zip(totals.as_flattened()) {
+                    *sum += keys;
+                }
             }
             _ => sums = None,
         };
@@ -345,10 +345,9 @@ impl Sink for Successes {
 
 impl Drop for Successes {
     fn drop(&mut self) {
-        // Sending fails if the request has timed out.
-        let _ = self
-            .1
-            .take()
-            .map(|sender| sender.send(mem::take(self.0.get_mut())));
+        if let Some(sender) = self.1.take() {
+            // Sending fails if the request has timed out.
+            let _ = sender.send(mem::take(self.0.get_mut()));
+        }
     }
 }

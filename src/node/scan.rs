@@ -157,10 +157,9 @@ impl Scan<'_> {
         });
         candidates.sort_unstable_by_key(|(position, _)| std::cmp::Reverse(*position));
         if self.filter.pattern.is_none() {
-            candidates
-                .drain(..)
-                .rev()
-                .for_each(|(position, key)| self.page.add_at(position, key));
+            for (position, key) in candidates.drain(..).rev() {
+                self.page.add_at(position, key);
+            }
         }
     }
 }
@@ -182,7 +181,9 @@ pub(super) fn merge(found: &Found, page: &mut Listing) {
         return;
     };
     let mut merge = || {
-        end.iter().for_each(|end| page.end_at(*end));
+        if let Some(end) = end {
+            page.end_at(*end);
+        }
         let mut rest = &text[..];
         for key in lengths
             .iter()

@@ -243,7 +243,9 @@ impl Broker {
             let mut state = self.0.lock();
             let expected = state.advance((node_id.clone(), *boot_id), *number);
             let is_new = *expected == *number;
-            *expected += u64::from(is_new);
+            if is_new {
+                *expected += 1;
+            }
             if is_new || is_injected("message-twice") {
                 self.deliver_locked(&mut state, message) as u32
             } else {
@@ -460,8 +462,9 @@ impl Audience {
     fn close_patterns(&mut self, metrics: &Metrics) {
         for (pattern, ids) in std::mem::take(&mut self.topics[Namespace::Pattern as usize]) {
             self.patterns.remove(&Bytes::from_owner(pattern));
-            ids.iter()
-                .for_each(|id| self.all[id].lock().close(Closed::Expensive, metrics));
+            for id in &ids {
+                self.all[id].lock().close(Closed::Expensive, metrics);
+            }
         }
     }
 
@@ -515,7 +518,9 @@ impl Audience {
             .ok()
             .filter(|_| self.make_room(bytes, metrics))
         else {
-            subscriptions.for_each(|(_, inbox)| inbox.lock().close(Closed::Slow, metrics));
+            for (_, inbox) in subscriptions {
+                inbox.lock().close(Closed::Slow, metrics);
+            }
             return 0;
         };
         let stored = Arc::new(Stored {
@@ -580,7 +585,9 @@ impl Inbox {
                 self.queue.reserve_exact(self.queue.len() / 4 + 4);
             }
             self.queue.push_back(queued);
-            self.waker.take().into_iter().for_each(Waker::wake);
+            if let Some(waker) = self.waker.take() {
+                waker.wake();
+            }
         }
         self.closed.is_none()
     }
@@ -588,11 +595,10 @@ impl Inbox {
     fn close(&mut self, reason: Closed, metrics: &Metrics) {
         if self.closed.is_none() {
             if reason == Closed::Gap {
-                &metrics.subscriber_gaps
+                metrics.subscriber_gaps.inc();
             } else {
-                &metrics.slow_subscribers
+                metrics.slow_subscribers.inc();
             }
-            .inc();
             let before = std::mem::replace(
                 self,
                 Inbox {
@@ -601,7 +607,9 @@ impl Inbox {
                 },
             );
             self.sending = before.sending;
-            before.waker.into_iter().for_each(Waker::wake);
+            if let Some(waker) = before.waker {
+                waker.wake();
+            }
         }
     }
 }
@@ -960,8 +968,9 @@ mod tests {
             assert_eq!(slow.inbox.lock().closed, None);
             sleep(BACKLOG_SLICE).await;
         }
-        (0..1000)
-            .for_each(|number| assert_eq!(slow.pop().unwrap().message.channel, channel(number)));
+        for number in 0..1000 {
+            assert_eq!(slow.pop().unwrap().message.channel, channel(number));
+        }
         assert_eq!(late.backlog(), 0);
     }
 
@@ -975,7 +984,9 @@ mod tests {
             .subscribe(Namespace::Channel, &["news".into()])
             .unwrap();
         for _ in 0..20 {
-            (0..500).for_each(|_| _ = node.0.deliver(&message(channel.clone(), 0)));
+            for _ in 0..500 {
+                node.0.deliver(&message(channel.clone(), 0));
+            }
             node.0.deliver(&message("news".into(), 0));
         }
         assert_eq!(

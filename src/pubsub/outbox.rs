@@ -86,9 +86,9 @@ impl Default for Window {
 impl Outbox {
     fn pop_if(&mut self, condition: impl Fn(&Outbox, &Queued) -> bool) -> Option<Queued> {
         self.queue.front().filter(|first| condition(self, first))?;
-        self.queue
-            .pop_front()
-            .inspect(|first| self.bytes -= first.message.memory_bytes())
+        let first = self.queue.pop_front()?;
+        self.bytes -= first.message.memory_bytes();
+        Some(first)
     }
 }
 
@@ -209,10 +209,9 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
             if let Some(outbox) = self.outboxes.state.lock().outboxes.get_mut(&member) {
                 outbox.is_failing = counts.is_empty();
                 if outbox.is_failing {
-                    outbox
-                        .queue
-                        .iter_mut()
-                        .for_each(|queued| queued.receipt = None);
+                    for queued in &mut outbox.queue {
+                        queued.receipt = None;
+                    }
                 }
                 for (number, count) in numbers.into_iter().zip(&counts) {
                     if let Some(Queued {

@@ -131,8 +131,9 @@ mod tests {
 
     fn patterns(all: impl IntoIterator<Item = String>) -> Patterns {
         let mut patterns = Patterns::default();
-        all.into_iter()
-            .for_each(|pattern| patterns.insert(&pattern.into()));
+        for pattern in all {
+            patterns.insert(&pattern.into());
+        }
         patterns
     }
 

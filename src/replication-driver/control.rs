@@ -134,9 +134,9 @@ impl ControlPlane {
         let now = self.context.clock.uptime_ms();
         let next_tick = control.next_tick();
         let mut outputs = Vec::new();
-        inputs
-            .into_iter()
-            .for_each(|input| control.step(now, input, &mut outputs));
+        for input in inputs {
+            control.step(now, input, &mut outputs);
+        }
         self.carry_out(outputs);
         if control.next_tick() != next_tick {
             self.rescheduled.notify_one();

@@ -404,7 +404,9 @@ impl Replicas {
     /// Like [`LockedShard::prefetch`], for the routes of `slots`.
     pub fn prefetch(&self, slots: impl Iterator<Item = Slot>) {
         let routes = self.context.routes.read();
-        slots.for_each(|slot| routes.prefetch(slot));
+        for slot in slots {
+            routes.prefetch(slot);
+        }
     }
 
     /// Returns the place in `row` of the member to read from first: this node, its successor, or
@@ -461,11 +463,9 @@ impl Replicas {
                     .next()
                     .is_some_and(|slot| routes.is_current(now, slot))
             };
-            groups
-                .own_by_isr
-                .values()
-                .filter(is_current)
-                .for_each(|group| current.add(group));
+            for group in groups.own_by_isr.values().filter(is_current) {
+                current.add(group);
+            }
             current.intersection(slots)
         })
     }
@@ -490,10 +490,12 @@ impl Replicas {
         for slot in self.slots.iter() {
             let owners = view.owners(slot);
             let isr = routes.row(slot).map_or(&[][..], |row| &row.isr);
-            placement.missing += usize::from(
-                owners.contains(&self.me()) && (has_stalled || !routes.is_serving(slot)),
-            );
-            placement.moving += usize::from(isr.contains(&self.me()) && isr != owners);
+            if owners.contains(&self.me()) && (has_stalled || !routes.is_serving(slot)) {
+                placement.missing += 1;
+            }
+            if isr.contains(&self.me()) && isr != owners {
+                placement.moving += 1;
+            }
         }
         placement
     }

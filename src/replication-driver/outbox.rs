@@ -153,11 +153,11 @@ impl Outbox {
     }
 
     pub(crate) fn broadcast(&self, lane: Lane, message: &impl Serialize) {
-        self.streams
-            .load()
-            .keys()
-            .filter(|to| **to != self.me)
-            .for_each(|to| self.send(*to, lane, message));
+        for to in self.streams.load().keys() {
+            if *to != self.me {
+                self.send(*to, lane, message);
+            }
+        }
     }
 
     /// Sends the packets of the request lane, once in each turn of the runtime.
@@ -167,8 +167,9 @@ impl Outbox {
             self.is_due.notified().await;
             tokio::task::yield_now().await;
             mem::swap(&mut due, &mut self.due.lock());
-            due.drain(..)
-                .for_each(|stream| _ = run_to_completion(stream.drain()).now_or_never());
+            for stream in due.drain(..) {
+                run_to_completion(stream.drain()).now_or_never();
+            }
         }
     }
 

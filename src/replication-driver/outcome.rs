@@ -73,9 +73,9 @@ impl Outcome {
                 ..
             }) => visit(value),
             Outcome::Ran { replies, .. } => {
-                replies
-                    .iter_mut()
-                    .for_each(|reply| reply.for_each_value(&mut visit));
+                for reply in replies {
+                    reply.for_each_value(&mut visit);
+                }
             }
             _ => {}
         }

@@ -229,7 +229,9 @@ impl Shards {
                 steps.clone().map(DataMessage::slot),
                 next.filter_map(DataMessage::key),
             );
-            steps.for_each(|step| shard.state.logs.prefetch_backlog(step.slot()));
+            for step in steps {
+                shard.state.logs.prefetch_backlog(step.slot());
+            }
             for message in messages.by_ref().take(count) {
                 match message {
                     DataMessage::Protocol(message) => shard.receive(from, message),
@@ -244,13 +246,16 @@ impl Shards {
                 }
             }
         }
-        renewals.iter().for_each(|ids| self.renew(ids));
+        for ids in &renewals {
+            self.renew(ids);
+        }
     }
 
     /// See [`Input::Open`].
     pub(crate) fn renew(&self, ids: &Arc<[TransactionId]>) {
-        self.iter()
-            .for_each(|mut shard| shard.step(Input::Open(ids.clone())));
+        for mut shard in self.iter() {
+            shard.step(Input::Open(ids.clone()));
+        }
     }
 
     pub(crate) fn note_bulk_script(&self) {
@@ -266,8 +271,9 @@ impl Shards {
                 match command {
                     ToShards::Command(slot, command) => self.lock_for(slot, 0).obey(slot, command),
                     ToShards::Notice(notice) => {
-                        self.iter()
-                            .for_each(|mut shard| shard.step(Input::Notice(notice.clone())));
+                        for mut shard in self.iter() {
+                            shard.step(Input::Notice(notice.clone()));
+                        }
                     }
                     ToShards::Considered(memory) => self.memory.set_considered(memory),
                 }
@@ -313,7 +319,9 @@ impl LockedShard<'_> {
         slots: impl Iterator<Item = Slot>,
         keys: impl Iterator<Item = &'k Key>,
     ) {
-        slots.for_each(|slot| self.state.logs.prefetch(slot));
+        for slot in slots {
+            self.state.logs.prefetch(slot);
+        }
         self.store
             .prefetch(&SmallVec::<[_; MESSAGES_PER_LOCK]>::from_iter(keys));
     }
@@ -388,22 +396,23 @@ impl LockedShard<'_> {
             Ok(adds_data) => adds_data,
             Err(refusal) => return self.commit(permit, refusal.into(), answer),
         };
-        unchanged.iter().for_each(|key| self.touch(key));
+        for key in &unchanged {
+            self.touch(key);
+        }
         for KeyUpdate { entry, delta, .. } in writes.iter().rev() {
-            self.computed.extend(
-                entry
-                    .iter()
-                    .filter(|_| delta.is_some())
-                    .map(|entry| entry.value.clone()),
-            );
+            if let Some(entry) = entry
+                && delta.is_some()
+            {
+                self.computed.push(entry.value.clone());
+            }
         }
         let keys = writes.iter().map(|write| &write.key).chain(&unchanged);
         let keys = Keys::Hashes(keys.map(|key| key_hash(key.position())).collect());
         // An effect is large, and `collect` would copy it several times.
         let mut effects = SmallVec::with_capacity(writes.len());
-        writes
-            .drain(..)
-            .for_each(|write| effects.push(Effect::from(write)));
+        for write in writes.drain(..) {
+            effects.push(Effect::from(write));
+        }
         let effects = if effects.is_empty() {
             None
         } else {
@@ -525,7 +534,9 @@ impl LockedShard<'_> {
     pub fn release(mut self, slot: Slot) {
         let waiting = self.state.held.remove(&slot);
         drop(self);
-        waiting.into_iter().flatten().for_each(|job| job());
+        for job in waiting.into_iter().flatten() {
+            job();
+        }
     }
 
     fn get(&mut self, key: &Key) -> Option<Entry> {
@@ -821,7 +832,9 @@ impl LockedShard<'_> {
                     Mode::Shared
                 },
             ));
-            hashes.extend(is_written.then(|| key_hash(key.position())));
+            if is_written {
+                hashes.push(key_hash(key.position()));
+            }
             let Some(edit) = edit else { continue };
             let stored = if edit.needs_stored() {
                 self.peek(&key)
@@ -1038,7 +1051,9 @@ impl LockedShard<'_> {
         loop {
             while !self.state.outputs.is_empty() {
                 let mut outputs = mem::take(&mut self.state.outputs);
-                outputs.drain(..).for_each(|output| self.carry_out(output));
+                for output in outputs.drain(..) {
+                    self.carry_out(output);
+                }
                 outputs.append(&mut self.state.outputs);
                 self.state.outputs = outputs;
             }
@@ -1195,7 +1210,9 @@ impl LockedShard<'_> {
         match change {
             Change::None | Change::Prepare(_) | Change::End(..) => {}
             Change::Effects(Effects::Writes(effects)) => {
-                effects.iter().for_each(|effect| self.apply_effect(effect));
+                for effect in effects {
+                    self.apply_effect(effect);
+                }
                 self.shards.memory.check_full(&self.store);
             }
             Change::Effects(Effects::Flush(scopes, version)) => {
@@ -1239,11 +1256,13 @@ impl LockedShard<'_> {
                 self.shards.context.store.value_bytes_max(),
             );
             // The value is too large for this node, which counts as an eviction.
-            self.state.dropped.extend(value.is_none().then(|| Dropped {
-                key: key.clone(),
-                version: entry.version,
-                idle_ms: 0,
-            }));
+            if value.is_none() {
+                self.state.dropped.push(Dropped {
+                    key: key.clone(),
+                    version: entry.version,
+                    idle_ms: 0,
+                });
+            }
             value
         });
         match value {

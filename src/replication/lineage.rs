@@ -256,7 +256,11 @@ impl WriteSet {
     #[inline]
     pub(crate) fn add_keys(&mut self, keys: &Keys) {
         match keys {
-            Keys::Hashes(hashes) => hashes.iter().for_each(|hash| self.insert(*hash)),
+            Keys::Hashes(hashes) => {
+                for hash in hashes {
+                    self.insert(*hash);
+                }
+            }
             Keys::All => *self = WriteSet::ALL,
         }
     }
@@ -270,10 +274,9 @@ impl WriteSet {
     }
 
     fn add(&mut self, other: &WriteSet) {
-        self.0
-            .iter_mut()
-            .zip(other.0)
-            .for_each(|(word, other)| *word |= other);
+        for (word, other) in self.0.iter_mut().zip(other.0) {
+            *word |= other;
+        }
     }
 }
 

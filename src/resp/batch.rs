@@ -67,11 +67,9 @@ impl PipelineBatch {
         let (word, bit) = filter_bit(&operation);
         self.slots[word] |= bit;
         self.operations.push(operation);
-        self.operations
-            .spare_capacity_mut()
-            .first()
-            .into_iter()
-            .for_each(prefetch);
+        if let Some(next) = self.operations.spare_capacity_mut().first() {
+            prefetch(next);
+        }
     }
 
     /// Returns the operations, or none if none of them is in the slot of `operation`.
@@ -353,9 +351,10 @@ fn replies(
     operation: &Operation,
     done: Result<Done, NodeError>,
 ) -> Result<Replies, NodeError> {
-    let outcome = done
-        .map(|done| done.outcome)
-        .inspect(|outcome| count_if_degraded(tenant, outcome));
+    let outcome = done.map(|done| done.outcome);
+    if let Ok(outcome) = &outcome {
+        count_if_degraded(tenant, outcome);
+    }
     Ok(smallvec![match outcome {
         Ok(Outcome::Ran { replies, tally, .. }) => {
             record_tally(edge, tenant, &tally);

@@ -386,9 +386,9 @@ pub(super) fn plan(session: &mut Session<'_>, spec: &'static Spec, command: &Com
     // `EXEC` has checked each of its commands.
     if let (Plan::Keys(operations, _), false) = (&plan, spec.name == "exec") {
         let requester = session.requester()?;
-        operations
-            .iter()
-            .try_for_each(|operation| requester.check(operation))?;
+        for operation in operations {
+            requester.check(operation)?;
+        }
     }
     Ok(plan)
 }
@@ -441,10 +441,12 @@ pub(super) fn validate(
             } else {
                 Right::Read
             };
-            let mut names = spec.key_indexes(command).map(|index| command.get(index));
-            names
-                .try_for_each(|name| requester.principal.check_name(right, name))
-                .map_err(|denial| requester.deny(&denial))?;
+            for name in spec.key_indexes(command).map(|index| command.get(index)) {
+                requester
+                    .principal
+                    .check_name(right, name)
+                    .map_err(|denial| requester.deny(&denial))?;
+            }
         }
     }
     Ok(spec)

@@ -355,7 +355,9 @@ impl<'a> Connection<'a> {
 
     /// Sends the errors for the commands that were shed. More may be shed meanwhile.
     async fn refuse_shed(&mut self) -> io::Result<()> {
-        while self.wire.shed.as_mut().is_some_and(Shed::take_one) {
+        while let Some(shed) = &mut self.wire.shed
+            && shed.take_one()
+        {
             self.wire.turn().await;
             self.refuse(names::find(names::OTHER.as_bytes()), Shed::ERROR)
                 .await?;

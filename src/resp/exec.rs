@@ -277,16 +277,18 @@ impl Exec {
                     _ => eval.route().await,
                 },
                 Item::Calls(range) => {
-                    calls
-                        .iter_mut()
-                        .for_each(|calls| calls.extend_from_slice(&self.calls[range.clone()]));
+                    if let Some(calls) = &mut calls {
+                        calls.extend_from_slice(&self.calls[range.clone()]);
+                    }
                     continue;
                 }
                 _ => continue,
             };
             match route {
                 Ok(Route::Slot(call)) => {
-                    calls.iter_mut().for_each(|calls| calls.push(call.clone()))
+                    if let Some(calls) = &mut calls {
+                        calls.push(call.clone());
+                    }
                 }
                 Ok(Route::Done(reply)) => {
                     // A larger reply has its own reservation.
@@ -453,9 +455,9 @@ impl<'a> Run<'a> {
 
     async fn attempt(&mut self, members: &mut [Exec]) -> Result<bool, Stop> {
         let mut claims = Vec::new();
-        members
-            .iter()
-            .for_each(|exec| exec.claim(self.mode, &mut claims));
+        for exec in &*members {
+            exec.claim(self.mode, &mut claims);
+        }
         loop {
             if self.must_join(&mut members[0], &claims) {
                 return Ok(false);
@@ -618,13 +620,10 @@ impl<'a> Run<'a> {
                 }
             };
         };
-        for request in script
-            .messages
-            .iter()
-            .flatten()
-            .filter(|_| !self.transaction.workspace.is_trial())
-        {
-            self.messages.push((message_of(client, request)?, None));
+        if !self.transaction.workspace.is_trial() {
+            for request in script.messages.iter().flatten() {
+                self.messages.push((message_of(client, request)?, None));
+            }
         }
         Ok(reply)
     }
@@ -678,9 +677,9 @@ impl<'a> Run<'a> {
             async move { _ = sender.send(tenant.publish(&edge.node, &messages).await) }.boxed()
         });
         let is_degraded = self.transaction.commit(publish).await?;
-        tenant
-            .degraded_writes
-            .fetch_add(is_degraded.into(), Ordering::Relaxed);
+        if is_degraded {
+            tenant.degraded_writes.fetch_add(1, Ordering::Relaxed);
+        }
         record_tally(edge, tenant, self.transaction.workspace.tally());
         edge.record_transaction(&self.transaction.workspace);
         let mut counts = counts.try_recv().unwrap_or_default().into_iter();

@@ -233,11 +233,9 @@ impl Pipeline {
         }
         self.pending
             .push((PendingReply::Keys(first..self.batch.pushed(), finish), mode));
-        self.pending
-            .spare_capacity_mut()
-            .first()
-            .into_iter()
-            .for_each(prefetch);
+        if let Some(next) = self.pending.spare_capacity_mut().first() {
+            prefetch(next);
+        }
     }
 
     /// Executes all pending operations and writes the replies to `wire`.
@@ -255,7 +253,9 @@ impl Pipeline {
                 .iter_mut()
                 .zip(&*batch.operations)
                 .filter(|(_, read)| is_data_read(read));
-            reads.for_each(|(result, _)| *result = Ok(Replies::new()));
+            for (result, _) in reads {
+                *result = Ok(Replies::new());
+            }
         }
         let mut published = match std::mem::take(&mut self.messages) {
             messages if messages.is_empty() => Vec::new().into_iter(),
@@ -282,7 +282,9 @@ impl Pipeline {
                         None => batch.reply(edge, &mut executed.results, places, finish),
                         Some(reads) => {
                             let mut own = PipelineBatch::default();
-                            reads.into_iter().for_each(|read| own.push(read));
+                            for read in reads {
+                                own.push(read);
+                            }
                             let executed = retried.insert(
                                 Box::pin(Executed::execute(edge, &wire.tenant, &own.operations))
                                     .await,

@@ -35,10 +35,12 @@ impl Requester {
             Operation::Put(key, ..) | Operation::Delete(key, _) => {
                 self.check_key(Right::Write, key)
             }
-            Operation::Run(program) => program
-                .calls()
-                .iter()
-                .try_for_each(|call| self.check_call(call)),
+            Operation::Run(program) => {
+                for call in program.calls() {
+                    self.check_call(call)?;
+                }
+                Ok(())
+            }
         }
     }
 
@@ -49,12 +51,13 @@ impl Requester {
             call.flags(),
             [(Flags::WRITE, Right::Write), (Flags::READ, Right::Read)],
         );
-        let mut needed = rights.into_iter().filter(|(flag, _)| flags.contains(*flag));
-        needed.try_for_each(|(_, right)| {
-            call.keys()
-                .iter()
-                .try_for_each(|key| self.check_key(right, key))
-        })
+        let needed = rights.into_iter().filter(|(flag, _)| flags.contains(*flag));
+        for (_, right) in needed {
+            for key in call.keys() {
+                self.check_key(right, key)?;
+            }
+        }
+        Ok(())
     }
 
     fn check_key(&self, right: Right, key: &Key) -> Result<(), Error> {
@@ -72,9 +75,9 @@ impl Requester {
     /// Checks the client's permissions for `operations`, then executes them and returns their
     /// replies. Fails if any operation fails.
     pub(super) async fn execute(&self, operations: Vec<Operation>) -> Result<Vec<Reply>, Error> {
-        operations
-            .iter()
-            .try_for_each(|operation| self.check(operation))?;
+        for operation in &operations {
+            self.check(operation)?;
+        }
         let Executed { results, .. } =
             Executed::execute(&self.edge, &self.tenant, &operations).await;
         check_results(&self.edge, operations.iter().zip(&results))?;

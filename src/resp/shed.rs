@@ -69,10 +69,11 @@ impl Shed {
 
     /// Takes the next command that is owed an error. Returns `false` if there is none.
     pub(super) fn take_one(&mut self) -> bool {
-        self.owed
-            .checked_sub(1)
-            .inspect(|left| self.owed = *left)
-            .is_some()
+        if self.owed == 0 {
+            return false;
+        }
+        self.owed -= 1;
+        true
     }
 
     /// Leaves `session` as the commands after the run expect it.

@@ -191,9 +191,9 @@ impl Subscriptions {
                 .filter(|name| subscriber.has(namespace, name) == is_removal),
         );
         if is_removal {
-            names
-                .iter()
-                .for_each(|name| subscriber.unsubscribe(namespace, name));
+            for name in &names {
+                subscriber.unsubscribe(namespace, name);
+            }
             self.send_messages(resp_version, wire).await?;
         } else if let Err(error) = subscriber.subscribe(namespace, &names) {
             return Ok(Err(NodeError::from(error).into()));
@@ -203,7 +203,9 @@ impl Subscriptions {
             .map(Some)
             .chain(names.is_empty().then_some(None))
         {
-            if name.is_some_and(|name| changed.remove(name)) {
+            if let Some(name) = name
+                && changed.remove(name)
+            {
                 count = if is_removal { count - 1 } else { count + 1 };
             }
             wire.push(

@@ -75,9 +75,10 @@ impl Heartbeat {
         for (index, (member, due_us)) in self.non_co_owners.iter_mut().enumerate() {
             match answered_us(member).filter(|_| index != self.turn) {
                 None => *due_us = now_us,
-                Some(answered_us) => {
-                    skipped.extend((answered_us >= *due_us).then(|| member.clone()))
+                Some(answered_us) if answered_us >= *due_us => {
+                    skipped.insert(member.clone());
                 }
+                Some(_) => {}
             }
         }
         skipped

@@ -171,9 +171,9 @@ impl Ring {
     pub fn slots_by_member(&self) -> BTreeMap<&NodeId, SlotSet> {
         let mut slots = vec![SlotSet::empty(); self.members.len()];
         for slot in Slot::all() {
-            self.owner_indices(slot)
-                .iter()
-                .for_each(|member| slots[usize::from(*member)].insert(slot));
+            for member in self.owner_indices(slot) {
+                slots[usize::from(*member)].insert(slot);
+            }
         }
         self.members.iter().zip(slots).collect()
     }

@@ -367,9 +367,12 @@ impl MemoryPermit {
 
     /// Releases all but `kept` bytes.
     fn release(&mut self, kept: usize) {
-        let Some(Account(share)) = self.account.as_ref().filter(|_| self.bytes > kept) else {
+        let Some(Account(share)) = &self.account else {
             return;
         };
+        if self.bytes <= kept {
+            return;
+        }
         let (totals, bytes) = (
             &share.budget.totals,
             std::mem::replace(&mut self.bytes, kept) - kept,

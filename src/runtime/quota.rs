@@ -53,10 +53,11 @@ mod tests {
         let quota = TimeQuota::new(Duration::from_millis(20));
         let work_for_a_millisecond = |ms: &u64| {
             let [started, ended] = [*ms, ms + 1].map(Duration::from_millis);
-            quota
-                .has_capacity(started)
-                .then(|| quota.charge(started, ended))
-                .is_some()
+            let has_capacity = quota.has_capacity(started);
+            if has_capacity {
+                quota.charge(started, ended);
+            }
+            has_capacity
         };
         assert_eq!((0..1000).filter(work_for_a_millisecond).count(), 255);
     }

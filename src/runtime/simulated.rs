@@ -139,7 +139,9 @@ impl Process {
             change(&mut state);
             state.wakers.values().cloned().collect()
         };
-        wakers.into_iter().for_each(Waker::wake);
+        for waker in wakers {
+            waker.wake();
+        }
     }
 
     fn is_refused_by(&self, host: IpAddr) -> bool {

@@ -38,10 +38,9 @@ impl AtomicRun<'_> {
         let is_inline = self.inline_vm.is_some();
         let vm = self.inline_vm.take().unwrap_or_else(|| engine.vm(tenant));
         let mut execution = Execution::new(vm, invocation.clone());
-        self.time_limit
-            .take()
-            .into_iter()
-            .for_each(TimeLimit::start);
+        if let Some(time_limit) = self.time_limit.take() {
+            time_limit.start();
+        }
         execution.renew(time_us);
         let mut reply = Ok(Reply::Null);
         let mut deletes = 0;

@@ -141,11 +141,9 @@ impl Cache {
 
     pub(crate) fn set_spans_slots(&self, tenant: &str, sha: &str, spans_slots: bool) {
         for partition in self.0.lock().get_mut(tenant).into_iter().flatten() {
-            partition
-                .scripts
-                .peek_mut(sha)
-                .into_iter()
-                .for_each(|script| script.spans_slots = spans_slots);
+            if let Some(script) = partition.scripts.peek_mut(sha) {
+                script.spans_slots = spans_slots;
+            }
         }
     }
 

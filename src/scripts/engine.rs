@@ -280,7 +280,9 @@ impl Queues {
     /// Queues a job, and returns its number. If it can [start](Queues::start) at once, the caller
     /// must start a thread.
     fn push(&mut self, tenant: &str, job: Job) -> u64 {
-        self.threads += usize::from(self.start(tenant) == Start::AtOnce);
+        if self.start(tenant) == Start::AtOnce {
+            self.threads += 1;
+        }
         self.last_number += 1;
         if let Some(jobs) = self.jobs.get_mut(tenant) {
             jobs.insert(self.last_number, job);

@@ -134,9 +134,9 @@ impl<M: Carries<ScriptRequest, Vec<Script>>> Scripts<M> {
             .collect();
         while let Some(reply) = replies.next().await {
             if let Some(scripts) = reply {
-                scripts
-                    .into_iter()
-                    .for_each(|script| self.cache.insert(script));
+                for script in scripts {
+                    self.cache.insert(script);
+                }
             }
         }
     }

@@ -182,14 +182,15 @@ impl Grant {
 impl fmt::Display for Grant {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{} ", self.name)?;
-        self.hash
-            .iter()
-            .try_for_each(|byte| write!(out, "{byte:02x}"))?;
+        for byte in &self.hash {
+            write!(out, "{byte:02x}")?;
+        }
         let rights: Vec<&str> = self.rights.iter().map(|right| right.name()).collect();
         write!(out, " {}", rights.join(","))?;
-        self.prefixes
-            .iter()
-            .try_for_each(|prefix| write!(out, " {prefix}"))
+        for prefix in &self.prefixes {
+            write!(out, " {prefix}")?;
+        }
+        Ok(())
     }
 }
 

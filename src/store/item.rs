@@ -191,9 +191,9 @@ impl Item {
     pub(super) fn prefetch(&self) {
         match &self.data {
             Data::Small(packed) => {
-                [0, packed.len().min(64) - 1]
-                    .into_iter()
-                    .for_each(|at| prefetch(&packed[at]));
+                for at in [0, packed.len().min(64) - 1] {
+                    prefetch(&packed[at]);
+                }
             }
             Data::Large(large) => prefetch(&**large),
         }

@@ -127,7 +127,7 @@ impl Store {
         slots: &SlotSet,
         first: Position,
         end: Option<Position>,
-        visitor: impl FnMut(&Item),
+        mut visitor: impl FnMut(&Item),
     ) -> Option<Position> {
         let (number, after_shard) = first.shard(self.shards.len());
         let shard = self.lock(number);
@@ -135,9 +135,9 @@ impl Store {
             .into_iter()
             .flatten()
             .min();
-        shard
-            .items(first, end, |slot| slots.contains(slot))
-            .for_each(visitor);
+        for item in shard.items(first, end, |slot| slots.contains(slot)) {
+            visitor(item);
+        }
         end?.next_in(slots)
     }
 

@@ -124,8 +124,12 @@ impl Shard {
     /// Loads the entries and counters of a few keys into the CPU's cache, so that their misses
     /// overlap.
     pub fn prefetch(&self, keys: &[&Key]) {
-        keys.iter().for_each(|key| self.slots.prefetch(key));
-        self.tables.iter().for_each(|table| table.prefetch(keys));
+        for key in keys {
+            self.slots.prefetch(key);
+        }
+        for table in &self.tables {
+            table.prefetch(keys);
+        }
     }
 
     /// Returns how many bytes were put since the shard was locked.

@@ -75,7 +75,9 @@ impl Slots {
         let index = key.slot().index() - self.first;
         let row = &self.entries[Database::of(key.as_bytes()).index()];
         prefetch(&self.states[index]);
-        row.get(index).into_iter().for_each(prefetch);
+        if let Some(entries) = row.get(index) {
+            prefetch(entries);
+        }
     }
 
     pub(super) fn add(&mut self, item: &Item) {

@@ -182,10 +182,12 @@ impl Table {
         for (list, hint) in &lookups {
             list.lru.contains(hint);
             // A write also reads these.
-            list.lru
-                .peek_mru()
-                .inspect(|(newest, ())| prefetch(*newest));
-            list.expiries.peek().into_iter().for_each(prefetch);
+            if let Some((newest, ())) = list.lru.peek_mru() {
+                prefetch(newest);
+            }
+            if let Some(expiry) = list.expiries.peek() {
+                prefetch(expiry);
+            }
         }
     }
 
@@ -428,7 +430,9 @@ impl List {
     fn of(mut items: Vec<Item>, hash_seed: u64) -> List {
         items.sort_by_key(Item::used_at);
         let mut list = List::new(hash_seed);
-        items.into_iter().for_each(|item| list.push(item));
+        for item in items {
+            list.push(item);
+        }
         list
     }
 
@@ -609,11 +613,15 @@ mod tests {
             table.insert(key(number).position(), item);
         };
         let mut table = Table::new(7);
-        (0..200).for_each(|number| insert(&mut table, number, number));
+        for number in 0..200 {
+            insert(&mut table, number, number);
+        }
         insert(&mut table, 200, 9000);
         table.take_oldest();
         insert(&mut table, 201, 5000);
-        (1..200).for_each(|number| _ = table.take(&key(number)));
+        for number in 1..200 {
+            table.take(&key(number));
+        }
         assert_eq!(table.take_oldest().unwrap().to_key(), key(201));
     }
 

@@ -55,7 +55,9 @@ fn until(at: UptimeMs, entry: Entry) -> Entry {
 
 /// Makes the store the primary of all slots.
 fn primary(store: Store) -> Store {
-    Slot::all().for_each(|slot| store.lock(store.shard_of(slot)).set_primary(slot, true));
+    for slot in Slot::all() {
+        store.lock(store.shard_of(slot)).set_primary(slot, true);
+    }
     store
 }
 
@@ -156,7 +158,9 @@ fn last_put_wins_whatever_its_version() {
 #[test]
 fn replicated_evictions_and_expirations_are_counted_but_not_reported() {
     let store = store(64 << 10);
-    (0..3).for_each(|number| put(&store, number, &until(NOW + 10, entry(1, 10))));
+    for number in 0..3 {
+        put(&store, number, &until(NOW + 10, entry(1, 10)));
+    }
     delete(&store, 0, NOW);
     delete(&store, 1, NOW + 10);
     store.lock(0).evict(&key(2), NOW + 7);
@@ -175,7 +179,9 @@ fn replicated_evictions_and_expirations_are_counted_but_not_reported() {
 #[test]
 fn expired_entry_is_removed_on_read() {
     let store = primary(store(64 << 10));
-    (0..2).for_each(|number| put(&store, number, &until(NOW + 10, entry(1, 10))));
+    for number in 0..2 {
+        put(&store, number, &until(NOW + 10, entry(1, 10)));
+    }
     assert!(get(&store, &key(0), NOW + 9).is_some());
     assert_eq!(
         (
@@ -407,7 +413,9 @@ fn the_largest_entries_are_found_in_all_shards() {
 #[test]
 fn pages_list_the_live_entries_of_their_slot() {
     let store = store(64 << 20);
-    (0..1000).for_each(|number| put(&store, number, &entry(1, 10)));
+    for number in 0..1000 {
+        put(&store, number, &entry(1, 10));
+    }
     put(&store, 1000, &until(NOW, entry(1, 10)));
     let mut count = 0;
     for slot in Slot::all() {
@@ -453,7 +461,9 @@ fn entries_whose_cost_fits_in_the_free_memory_evict_nothing() {
     for entry in [entry(1, 10), entry(1, 5000), list] {
         let store = Store::new(config(4 << 20, 4 << 20));
         let count = store.lock(0).free_bytes() / cost_of(&key(99_999), &entry);
-        (0..count).for_each(|number| put(&store, number, &entry));
+        for number in 0..count {
+            put(&store, number, &entry);
+        }
         assert_eq!(store.len(), count);
         assert!(store.lock(0).free_bytes() < 1 << 20);
     }

@@ -238,9 +238,10 @@ impl CommandStats {
     }
 
     fn write_errors(&self, out: &mut String, name: &str, labels: &str) -> fmt::Result {
-        self.errors().iter().try_for_each(|(code, count)| {
-            writeln!(out, "{name}{{code=\"{code}\",{labels}}} {count}")
-        })
+        for (code, count) in self.errors() {
+            writeln!(out, "{name}{{code=\"{code}\",{labels}}} {count}")?;
+        }
+        Ok(())
     }
 }
 

@@ -190,9 +190,9 @@ impl Metrics {
             &["error"],
         );
         // Initialize the counters to zero, so that `rate()` does not miss the first error.
-        ERRORS
-            .iter()
-            .for_each(|error| drop(errors.with_label_values(&[error])));
+        for error in ERRORS {
+            errors.with_label_values(&[error]);
+        }
         let build = Opts::new(
             "shoal_build_info",
             "Always 1, labeled with the shoal version that this node is running.",
@@ -271,9 +271,9 @@ impl Metrics {
     /// Initializes the rejection counters for `reasons` to zero, so that `rate()` does not miss the
     /// first rejection.
     pub fn init_rejection_counters(&self, reasons: &[&str]) {
-        reasons
-            .iter()
-            .for_each(|reason| drop(self.gossip_rejected.with_label_values(&[reason])));
+        for reason in reasons {
+            self.gossip_rejected.with_label_values(&[reason]);
+        }
     }
 
     /// Counts a rejected datagram. Keep the cardinality of `reason` low, because each value creates

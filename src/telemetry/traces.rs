@@ -118,7 +118,9 @@ impl HttpClient for CollectorClient {
             Ok(response) => Some(format!("collector returned {}", response.status())),
             Err(error) => Some(error.to_string()),
         };
-        if let Some(reason) = failure.filter(|_| self.log_limiter.should_log(())) {
+        if let Some(reason) = failure
+            && self.log_limiter.should_log(())
+        {
             warn!(reason, log_rate_limited = true, "failed to export traces");
         }
         response

@@ -270,8 +270,9 @@ mod tests {
             let (mut first, mut seen, mut pages) = (Some(Position::START), BTreeSet::new(), 0);
             while let Some(from) = first {
                 let mut page = Listing::new(from, keys_max);
-                keys.iter()
-                    .for_each(|key| page.add(Slot::of(key.as_bytes()), key.as_bytes()));
+                for key in &keys {
+                    page.add(Slot::of(key.as_bytes()), key.as_bytes());
+                }
                 assert!(page.keys().count() <= keys_max);
                 for key in page.keys() {
                     assert!(

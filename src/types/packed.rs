@@ -12,15 +12,17 @@ pub fn push(out: &mut Vec<u8>, parts: &[&[u8]]) {
         length >>= 7;
     }
     out.push(length as u8);
-    parts.iter().for_each(|part| out.extend_from_slice(part));
+    for part in parts {
+        out.extend_from_slice(part);
+    }
 }
 
 /// Packs `strings`.
 pub fn from_iter(strings: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
     let mut out = Vec::new();
-    strings
-        .into_iter()
-        .for_each(|string| push(&mut out, &[string.as_ref()]));
+    for string in strings {
+        push(&mut out, &[string.as_ref()]);
+    }
     out
 }
 

@@ -169,7 +169,9 @@ impl Sequence {
                 };
                 let mut new = Vec::with_capacity(old.len());
                 new.append(old);
-                new.iter_mut().for_each(|child| child.reallocate(copy));
+                for child in &mut new {
+                    child.reallocate(copy);
+                }
                 *children = Arc::new(new);
             }
         }
@@ -461,7 +463,9 @@ mod tests {
     #[test]
     fn scattered_removals_release_memory() {
         let mut sequence = numbers(100_000);
-        (0..1000).for_each(|index| sequence.splice(index..index + 99, &[]));
+        for index in 0..1000 {
+            sequence.splice(index..index + 99, &[]);
+        }
         assert!(sequence.memory_bytes() < 3 * sequence.packed_bytes() && height(&sequence) <= 2);
     }
 }

@@ -66,20 +66,18 @@ impl SlotSet {
     /// Adds the slots in `other` to this set.
     pub fn add(&mut self, other: &SlotSet) {
         if let Some(more) = &other.0 {
-            self.as_words_mut()
-                .iter_mut()
-                .zip(more.iter())
-                .for_each(|(word, more)| *word |= more);
+            for (word, more) in self.as_words_mut().iter_mut().zip(more.iter()) {
+                *word |= more;
+            }
         }
     }
 
     /// Removes the slots in `other` from this set.
     pub fn subtract(&mut self, other: &SlotSet) {
         if let (Some(words), Some(less)) = (&mut self.0, &other.0) {
-            words
-                .iter_mut()
-                .zip(less.iter())
-                .for_each(|(word, less)| *word &= !less);
+            for (word, less) in words.iter_mut().zip(less.iter()) {
+                *word &= !less;
+            }
         }
     }
 
@@ -89,9 +87,9 @@ impl SlotSet {
             return SlotSet::empty();
         };
         let mut both = words.clone();
-        both.iter_mut()
-            .zip(other.iter())
-            .for_each(|(word, other)| *word &= other);
+        for (word, other) in both.iter_mut().zip(other.iter()) {
+            *word &= other;
+        }
         SlotSet(Some(both))
     }
 

@@ -83,7 +83,9 @@ impl Serialize for Value {
         match self {
             Value::Flat(bytes) => wire::value::serialize(bytes, serializer),
             Value::Tree(tree) => {
-                tree.chunks().for_each(wire::value::enqueue);
+                for chunk in tree.chunks() {
+                    wire::value::enqueue(chunk);
+                }
                 (tree.packed_bytes() as u32).serialize(serializer)
             }
         }

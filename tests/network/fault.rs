@@ -231,13 +231,19 @@ impl Step {
     pub(crate) fn inject(self, net: &mut Net, active: &mut ActiveFault) {
         match self {
             DropPackets(node, direction, packets, peers) => {
-                peers.iter().for_each(|peer| {
-                    net.drop_packets(node, direction, packets.iptables_args(), *peer)
-                });
+                for peer in peers {
+                    net.drop_packets(node, direction, packets.iptables_args(), *peer);
+                }
             }
-            Refuse(node, peers) => peers.iter().for_each(|peer| net.refuse(node, *peer)),
+            Refuse(node, peers) => {
+                for peer in peers {
+                    net.refuse(node, *peer);
+                }
+            }
             Reset(node, peers) => {
-                peers.iter().for_each(|peer| net.reset(node, *peer));
+                for peer in peers {
+                    net.reset(node, *peer);
+                }
                 // An iptables rule resets a connection only when the connection sends a packet.
                 // Wait for several heartbeats, so that every connection sends one.
                 sleep(Duration::from_millis(500));

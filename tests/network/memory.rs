@@ -50,7 +50,9 @@ impl Cgroup {
         let dir = parent.join(format!("shoal-{name}-{}", std::process::id()));
         fs::create_dir(&dir).expect("cgroup should be created");
         let cgroup = Cgroup { dir, limit, peak };
-        bytes.into_iter().for_each(|bytes| cgroup.set_limit(bytes));
+        if let Some(bytes) = bytes {
+            cgroup.set_limit(bytes);
+        }
         cgroup
     }
 
@@ -232,7 +234,9 @@ impl Workload<'_> {
             }
         };
         thread::scope(|scope| {
-            (0..self.writers).for_each(|_| drop(scope.spawn(|| write_until(requests))))
+            for _ in 0..self.writers {
+                scope.spawn(|| write_until(requests));
+            }
         });
         write_until(next.load(Ordering::Relaxed) + REFILL_REQUESTS * nodes.len());
         refused.into_inner()
@@ -464,21 +468,21 @@ fn busy_subscriber_of_many_channels_gets_a_whole_burst() {
     let mut subscriber = Client::connect(node.address);
     for names in Vec::from_iter((0..100_000).map(channel)).chunks(1000) {
         subscriber.send(format!("SUBSCRIBE {}\r\n", names.join(" ")).as_bytes());
-        names
-            .iter()
-            .for_each(|name| assert_eq!(subscriber.reply().array()[1].text(), name));
+        for name in names {
+            assert_eq!(subscriber.reply().array()[1].text(), name);
+        }
     }
     let mut publisher = Client::connect(node.address);
     let burst = Vec::from_iter(
         (0..150_000).map(|number| format!("PUBLISH {} {number:024}", channel(number))),
     );
-    burst
-        .chunks(1000)
-        .for_each(|commands| publisher.set_up(commands));
-    (0..150_000).for_each(|number| {
+    for commands in burst.chunks(1000) {
+        publisher.set_up(commands);
+    }
+    for number in 0..150_000 {
         assert_eq!(
             subscriber.reply().array()[2].text(),
             format!("{number:024}")
-        )
-    });
+        );
+    }
 }

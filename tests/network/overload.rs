@@ -58,9 +58,9 @@ impl Load {
         let mut groups = [Load::floods(api_keys), Load::attacks(api_keys)];
         if let Ok(names) = std::env::var("LOADS") {
             let is_selected = |load: &Load| names.split(' ').any(|name| name == load.name);
-            groups
-                .iter_mut()
-                .for_each(|group| group.retain(is_selected));
+            for group in &mut groups {
+                group.retain(is_selected);
+            }
         }
         groups
     }
@@ -358,9 +358,9 @@ fn behave(client: &mut Client, is_done: impl Fn() -> bool) -> (Measurements, Vec
             mget,
         ] {
             let started = Instant::now();
-            errors.extend(
-                Some(client.query(&command)).filter(|reply| matches!(reply, Reply::Error(_))),
-            );
+            if let error @ Reply::Error(_) = client.query(&command) {
+                errors.push(error);
+            }
             took_ms.add(started.elapsed().as_secs_f64() * 1e3);
             sleep(Duration::from_millis(5));
         }
@@ -459,7 +459,9 @@ fn no_load_affects_the_ring_or_another_api_key() {
             errors.len()
         );
         let has_failed = changes > 0 || elections > 0 || !errors.is_empty();
-        failed.extend(has_failed.then(|| (name, errors.first().cloned())));
+        if has_failed {
+            failed.push((name, errors.first().cloned()));
+        }
     }
     assert!(
         failed.is_empty(),
@@ -546,9 +548,9 @@ fn stalls_shorter_than_a_lease_cause_no_election() {
         let cluster = Cluster::start_with(3, &["--max-memory=4MiB"]);
         full::fill(&cluster);
         let signal = |signal| {
-            stalled
-                .iter()
-                .for_each(|number| cluster[*number].signal(signal))
+            for number in stalled {
+                cluster[*number].signal(signal);
+            }
         };
         let elections_before = total(&cluster, ELECTIONS);
         let mut workload = Workload::new("", &[GET, INCR, LOCK, CHURN]);

@@ -84,11 +84,13 @@ fn peers_sync_an_owner_that_a_leaving_node_could_not_reach() {
         },
     );
     let keys = keys_owned_by_n1_n2(&net.cluster, 10);
-    keys.iter()
-        .for_each(|key| put(&net.cluster[3], key, "former"));
+    for key in &keys {
+        put(&net.cluster[3], key, "former");
+    }
     inject(&mut net, DropPackets(1, Both, Tcp, &[2]));
-    keys.iter()
-        .for_each(|key| put(&net.cluster[3], key, "latter"));
+    for key in &keys {
+        put(&net.cluster[3], key, "latter");
+    }
     net.cluster.terminate(1);
     net.cluster
         .wait_until("every slot is at its owners", WAIT_TIMEOUT, || {
@@ -255,8 +257,9 @@ fn owner_that_refuses_connections_is_not_considered_dead() {
     }
     let mut net = Net::start(3, NetOptions::default());
     let keys = keys_owned_by_n1_n2(&net.cluster, 24);
-    keys.iter()
-        .for_each(|key| put(&net.cluster[1], key, "former"));
+    for key in &keys {
+        put(&net.cluster[1], key, "former");
+    }
     inject(&mut net, Refuse(2, &[1, 3]));
     let has_stale_read = |key: &&String| {
         put(&net.cluster[1], key, "latter");
@@ -364,9 +367,13 @@ fn quorum_protects_counters_and_locks_during_a_partition() {
         let has_decreased = |node: &Node| {
             value(node, counter).parse::<u64>().ok() < Some(isolated.0.max(majority.0))
         };
-        decreased.extend(cluster.running().any(has_decreased).then_some(counter));
+        if cluster.running().any(has_decreased) {
+            decreased.push(counter);
+        }
         let is_held = cluster.running().all(|node| value(node, lock) == "holder");
-        stolen.extend((isolated.1 || majority.1 || !is_held).then_some(lock));
+        if isolated.1 || majority.1 || !is_held {
+            stolen.push(lock);
+        }
     }
     assert_no_violations(&decreased, &counters, "counter decreased");
     assert_no_violations(&stolen, &locks, "lock holder changed");

@@ -79,8 +79,9 @@ fn sustained_faults_stay_within_the_slo() {
         };
         for group in measurement.groups() {
             println!("{}", measurement.row(&group));
-            violations
-                .extend((group.has_slo && !measurement.meets_slo(&group)).then_some(fault.name));
+            if group.has_slo && !measurement.meets_slo(&group) {
+                violations.push(fault.name);
+            }
         }
     }
     assert!(

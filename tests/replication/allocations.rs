@@ -24,10 +24,15 @@ fn write_allocates_only_its_record() {
         let mut cluster = Cluster::new(copies);
         cluster.elect();
         // The queues grow to their working size.
-        (0..2).for_each(|_| cluster.write_pipeline());
+        for _ in 0..2 {
+            cluster.write_pipeline();
+        }
 
-        let allocations =
-            allocation_counter::measure(|| (0..ROUNDS).for_each(|_| cluster.write_pipeline()));
+        let allocations = allocation_counter::measure(|| {
+            for _ in 0..ROUNDS {
+                cluster.write_pipeline();
+            }
+        });
         assert_eq!(
             allocations.count_total,
             ROUNDS * PIPELINE,

@@ -142,9 +142,9 @@ impl History {
 
     fn operations_by_key(&self) -> BTreeMap<usize, Vec<&Operation>> {
         let mut by_key = BTreeMap::<usize, Vec<&Operation>>::new();
-        self.operations
-            .iter()
-            .for_each(|operation| by_key.entry(operation.key).or_default().push(operation));
+        for operation in &self.operations {
+            by_key.entry(operation.key).or_default().push(operation);
+        }
         by_key
     }
 
@@ -190,8 +190,9 @@ impl History {
             for read in &operations {
                 let (start, end) = read.span();
                 let is_up = schedule.was_up(read.node, start, end);
-                count.errors +=
-                    usize::from(is_up && matches!(read.outcome(), Some(Outcome::Unknown(_))));
+                if is_up && matches!(read.outcome(), Some(Outcome::Unknown(_))) {
+                    count.errors += 1;
+                }
                 if read.action == Action::Get {
                     count.reads += 1;
                     let must_see = |write: &&&Operation| {
@@ -201,7 +202,9 @@ impl History {
                                 .is_none()
                             && recency.evicted(write, read).is_none()
                     };
-                    count.strict_reads += usize::from(writes.iter().rev().any(must_see));
+                    if writes.iter().rev().any(must_see) {
+                        count.strict_reads += 1;
+                    }
                 }
             }
         }

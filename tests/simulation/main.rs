@@ -118,10 +118,10 @@ impl fmt::Display for FailedSeed {
             out,
             "seed {seed} fails with {count} violations; to reproduce: SEED={seed} make simulate\n{schedule}"
         )?;
-        failures
-            .iter()
-            .take(FAILURES_SHOWN)
-            .try_for_each(|failure| writeln!(out, "{failure}"))
+        for failure in failures.iter().take(FAILURES_SHOWN) {
+            writeln!(out, "{failure}")?;
+        }
+        Ok(())
     }
 }
 
@@ -199,10 +199,9 @@ fn summarize(results: &Results, elapsed: Duration) {
     } = results;
     let mut seeds_by_kind = BTreeMap::<&str, Vec<u64>>::new();
     for failure in failed {
-        failure
-            .kinds()
-            .into_iter()
-            .for_each(|kind| seeds_by_kind.entry(kind).or_default().push(failure.seed));
+        for kind in failure.kinds() {
+            seeds_by_kind.entry(kind).or_default().push(failure.seed);
+        }
     }
     eprintln!(
         "{seeds} seeds in {:.0} s, {} failed",

@@ -312,10 +312,15 @@ impl Workload {
         // In a full cache, a list could be evicted while a paused node holds up its clients.
         let has_ledger =
             (seed % 5 < 3 || self.schedule.quorum > 0) && !self.schedule.is_full_cache();
-        let ledger = Vec::from_iter((0..4).filter(|_| has_ledger).map(|client| {
-            let random = StdRng::seed_from_u64(seed ^ ((client as u64 + 1) << 45));
-            tokio::task::spawn_local(self.clone().use_ledger(client, random))
-        }));
+        let mut ledger = Vec::new();
+        if has_ledger {
+            for client in 0..4 {
+                let random = StdRng::seed_from_u64(seed ^ ((client as u64 + 1) << 45));
+                ledger.push(tokio::task::spawn_local(
+                    self.clone().use_ledger(client, random),
+                ));
+            }
+        }
         let messages = (seed % 3 == 1 || self.schedule.is_planned()).then(|| {
             tokio::task::spawn_local(
                 self.clone()

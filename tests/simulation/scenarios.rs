@@ -271,9 +271,13 @@ fn last_member_to_recover_from_overload_is_not_reported_unreachable() {
     for seed in seeds() {
         let mut cluster = Cluster::new(seed, NODES);
         cluster.start(0..NODES);
-        (0..NODES).for_each(|node| cluster.world.set_latency(node, 60));
+        for node in 0..NODES {
+            cluster.world.set_latency(node, 60);
+        }
         cluster.wait(3_000);
-        (0..NODES).for_each(|node| cluster.world.set_latency(node, 1));
+        for node in 0..NODES {
+            cluster.world.set_latency(node, 1);
+        }
         cluster.world.set_latency(NODES - 1, 60);
         cluster.wait(1_000);
         cluster.world.set_latency(NODES - 1, 1);
@@ -315,7 +319,9 @@ fn short_pause_causes_no_relaying_while_all_members_are_slow() {
     for seed in seeds() {
         let mut cluster = Cluster::new(seed, NODES);
         cluster.start(0..NODES);
-        (0..NODES).for_each(|node| cluster.world.set_latency(node, 60));
+        for node in 0..NODES {
+            cluster.world.set_latency(node, 60);
+        }
         cluster.wait(1_000);
         let before = cluster.metric("shoal_link_relayed_total");
         cluster.world.pause(1, true);
@@ -677,7 +683,9 @@ impl Cluster {
     }
 
     fn start(&mut self, nodes: Range<usize>) {
-        nodes.for_each(|node| self.world.start(node, 2));
+        for node in nodes {
+            self.world.start(node, 2);
+        }
         self.wait(FORM_MS);
     }
 
@@ -713,7 +721,9 @@ impl Cluster {
     }
 
     fn set_clocks(&mut self, ahead_ms: i64) {
-        (0..self.world.addresses().len()).for_each(|node| self.world.set_skew(node, ahead_ms));
+        for node in 0..self.world.addresses().len() {
+            self.world.set_skew(node, ahead_ms);
+        }
     }
 
     fn put(&mut self, node: usize, keys: Range<usize>, value: &str) {

@@ -54,9 +54,9 @@ fn replacement_node_never_grants_a_held_lock() {
         let locks: Vec<_> = (0..30)
             .map(|index| format!("lock-{round}-{index}"))
             .collect();
-        locks
-            .iter()
-            .for_each(|key| assert_eq!(lock(cluster[1].address, key), 200));
+        for key in &locks {
+            assert_eq!(lock(cluster[1].address, key), 200);
+        }
         let responses = replace_immediately(&mut cluster, &locks);
         for (number, (locked, read)) in responses.iter().enumerate() {
             assert!(
@@ -71,9 +71,9 @@ fn replacement_node_never_grants_a_held_lock() {
         cluster.wait_until("the replacement node joins", WAIT_TIMEOUT, || {
             cluster.is_converged()
         });
-        locks
-            .iter()
-            .for_each(|key| assert_eq!(lock(cluster[2].address, key), 412, "{key}"));
+        for key in &locks {
+            assert_eq!(lock(cluster[2].address, key), 412, "{key}");
+        }
     }
 }
 

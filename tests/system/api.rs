@@ -89,11 +89,12 @@ fn status_endpoints_keep_the_fields_clients_rely_on() {
     assert_fields(&stats, &[("node_id", "text"), ("timestamp", "time")]);
     assert_fields(&stats["cache_stats"], CACHE_STATS);
     assert_fields(&stats["cluster_stats"], CLUSTER_STATS);
-    stats["cluster_stats"]["nodes"]
+    let nodes = stats["cluster_stats"]["nodes"]
         .as_array()
-        .expect("nodes should be an array")
-        .iter()
-        .for_each(assert_node_fields);
+        .expect("nodes should be an array");
+    for node in nodes {
+        assert_node_fields(node);
+    }
 
     let overview = get("/admin/cluster");
     assert_fields(
@@ -389,7 +390,9 @@ fn leave_request_removes_live_and_dead_members() {
     });
 
     let keys: Vec<_> = (0..200).map(|index| format!("key-{index}")).collect();
-    keys.iter().for_each(|key| cluster[1].put(key, "value"));
+    for key in &keys {
+        cluster[1].put(key, "value");
+    }
     leave_internal(&cluster[1], "n5").expect(200);
     assert!(
         cluster.wait_for_exit(5).success(),
@@ -413,8 +416,9 @@ fn leave_request_removes_live_and_dead_members() {
         left.stderr
     );
     // `shoal leave` returns only after the handoff has finished, so every key must be readable now.
-    keys.iter()
-        .for_each(|key| assert_eq!(cluster[1].value(key).as_deref(), Some("value"), "{key}"));
+    for key in &keys {
+        assert_eq!(cluster[1].value(key).as_deref(), Some("value"), "{key}");
+    }
     assert!(cluster.wait_for_exit(2).success());
     cluster.wait_until("only n1 remains", WAIT_TIMEOUT, || cluster.is_converged());
 }

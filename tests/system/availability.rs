@@ -78,7 +78,9 @@ fn slot_that_changes_both_owners_under_heavy_deletes_loses_no_write() {
         cluster.adopt(Node::start(&format!("node{index}"), &flags))
     };
     let mut cluster = Cluster::default();
-    (0..4).for_each(|index| _ = add(&mut cluster, index));
+    for index in 0..4 {
+        add(&mut cluster, index);
+    }
     wait_until_ready(&cluster);
     full::fill(&cluster);
     let owners = |cluster: &Cluster| BTreeSet::from_iter(cluster.owners_of(TAG));
@@ -257,7 +259,9 @@ fn transfers_across_slots_keep_their_sum_through_kills_joins_and_leaves() {
             });
             assert!(is_done.get_or_init(|| catch_unwind(change).is_ok()));
             // They have lost their connections.
-            doomed.into_iter().for_each(|client| drop(client.join()));
+            for client in doomed {
+                drop(client.join());
+            }
             for client in others {
                 slowest = slowest.max(
                     client

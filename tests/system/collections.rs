@@ -105,7 +105,9 @@ fn script_invalidates_a_tag_that_other_clients_are_adding_to() {
     flusher.set_all(&keys, "v");
     flusher.add_all("SADD tag", keys);
     flusher.send(&encode(&["EVAL", INVALIDATE, "0"]));
-    (0..200).for_each(|number| _ = writer.query(&format!("SADD tag new{number}")));
+    for number in 0..200 {
+        writer.query(&format!("SADD tag new{number}"));
+    }
     assert_eq!(
         [
             flusher.reply(),

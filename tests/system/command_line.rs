@@ -149,7 +149,9 @@ fn listed_keys_cannot_inject_terminal_escapes() {
     let cluster = Cluster::start(1);
     // If this key were printed without escaping, it would clear the screen and appear as two keys.
     let hostile = "\u{1b}[2J\nkey";
-    (0..100).for_each(|_| cluster[1].put(hostile, "value"));
+    for _ in 0..100 {
+        cluster[1].put(hostile, "value");
+    }
     let escaped = "\\u{1b}[2J\\nkey";
     let listed = shoal("list", &[], &cluster);
     assert_eq!((listed.code, &*listed.stdout), (0, escaped));

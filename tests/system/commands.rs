@@ -39,7 +39,9 @@ fn bytes_between_nodes_follow_the_request_and_not_the_value() {
         .map(|command| command.replace("text", &text).replace("hash", &hash))
     {
         let before = sent();
-        (0..ROUNDS).for_each(|_| assert!(!matches!(client.query(&command), Reply::Error(_))));
+        for _ in 0..ROUNDS {
+            assert!(!matches!(client.query(&command), Reply::Error(_)));
+        }
         let bytes = (sent() - before) / ROUNDS;
         println!("{command}: {bytes} bytes");
         assert!(bytes <= 1000, "{command}: {bytes} bytes");
@@ -96,7 +98,9 @@ fn rename_across_slots_loses_no_concurrent_update() {
             let mut client = Client::connect(cluster[2].address);
             let mut increments = 0;
             while !is_done.load(Ordering::Relaxed) {
-                increments += i64::from(client.query("INCR visits").integer() > 0);
+                if client.query("INCR visits").integer() > 0 {
+                    increments += 1;
+                }
             }
             increments
         });
@@ -107,7 +111,10 @@ fn rename_across_slots_loses_no_concurrent_update() {
         };
         let mut renamed = Vec::new();
         poll(WAIT_TIMEOUT, || {
-            renamed.extend(Some(format!("visits{}", renamed.len())).filter(&mut rename));
+            let name = format!("visits{}", renamed.len());
+            if rename(&name) {
+                renamed.push(name);
+            }
             renamed.len() == 40
         });
         is_done.store(true, Ordering::Relaxed);
@@ -256,9 +263,9 @@ fn scan_on_the_cluster_port_survives_a_join_and_a_leave() {
     let mut found = BTreeSet::from_iter(clients[0].scan("COUNT 1000"));
     cluster.terminate(4);
     wait_for_masters(&cluster, 3);
-    clients[1..]
-        .iter_mut()
-        .for_each(|client| found.extend(client.scan("COUNT 1000")));
+    for client in &mut clients[1..] {
+        found.extend(client.scan("COUNT 1000"));
+    }
     assert_eq!(found.len(), stored.len());
 }
 

@@ -80,7 +80,9 @@ fn lock_evicted_at_its_primary_is_gone_everywhere_and_granted_once() {
     assert_eq!(take(1), 200);
 
     let filler = "x".repeat(500_000);
-    (0..30).for_each(|number| cluster[1].put(&format!("filler {number}"), &filler));
+    for number in 0..30 {
+        cluster[1].put(&format!("filler {number}"), &filler);
+    }
 
     let path = format!("/internal/cache/{lock}");
     assert_eq!(

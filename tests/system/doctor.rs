@@ -255,8 +255,9 @@ fn hash_tag_can_fill_its_owners_and_doctor_names_it() {
     let cluster = Cluster::start_with(3, &["--max-memory=16MiB", "--max-value-size=64KiB"]);
     let mut client = Client::connect(cluster[1].address);
     let keys = shoal_kit::full::keys("{app}", 0..2000);
-    keys.chunks(100)
-        .for_each(|keys| client.set_all(keys, &"v".repeat(10_000)));
+    for keys in keys.chunks(100) {
+        client.set_all(keys, &"v".repeat(10_000));
+    }
     assert_eq!(client.existing(&keys[700..]).len(), 1300);
     assert!(finds(
         cluster[1].address,

@@ -188,7 +188,9 @@ fn unreachable_node_cannot_join_and_logs_why(timing: Timing) {
 fn node_restarted_without_seeds_rejoins_before_serving() {
     let mut cluster = Cluster::start(4);
     let keys: Vec<_> = (0..50).map(|index| format!("kept-{index}")).collect();
-    keys.iter().for_each(|key| cluster[2].put(key, "value"));
+    for key in &keys {
+        cluster[2].put(key, "value");
+    }
     cluster.kill(1);
     cluster.restart(1);
     for key in &keys {

@@ -377,9 +377,9 @@ fn eviction_of_an_old_value_at_a_replica_spares_the_new_one() {
     });
     cluster.resume(2);
 
-    writers
-        .into_iter()
-        .for_each(|mut writer| assert_eq!(writer.reply().text(), "OK"));
+    for mut writer in writers {
+        assert_eq!(writer.reply().text(), "OK");
+    }
     // This one follows the primary's answer to the eviction.
     reader.set_up(&[format!("DEL {other}")]);
     assert_eq!(reader.query(&format!("GET {key}")).text(), "keep");
@@ -517,7 +517,8 @@ fn hash_tag_keeps_100_mb_in_nodes_of_256_mib() {
     let cluster = Cluster::start_with(3, &["--max-memory=256MiB"]);
     let mut client = Client::connect(cluster[1].address);
     let keys = keys("{app}", 0..10_000);
-    keys.chunks(100)
-        .for_each(|keys| client.set_all(keys, &"v".repeat(10_000)));
+    for keys in keys.chunks(100) {
+        client.set_all(keys, &"v".repeat(10_000));
+    }
     assert_eq!(client.query("DBSIZE").integer(), 10_000);
 }

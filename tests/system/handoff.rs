@@ -155,9 +155,9 @@ fn no_key_is_lost_when_three_of_five_nodes_leave_concurrently() {
     let _heavy = crate::run_as_heavy();
     write_all(&cluster[1], &pairs);
     let leavers = [1, 3, 5];
-    leavers
-        .iter()
-        .for_each(|number| cluster.request_shutdown(*number));
+    for number in leavers {
+        cluster.request_shutdown(number);
+    }
     for number in leavers {
         assert!(
             cluster.wait_for_exit(number).success(),

@@ -19,10 +19,9 @@ const BODY: &str = r#"{"value":"v"}"#;
 #[track_caller]
 fn send(node: &Node, line: &str, fields: &str, body: &str) -> Response {
     let mut head = format!("{line} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n");
-    fields
-        .split('|')
-        .filter(|field| !field.is_empty())
-        .for_each(|field| head += &format!("{field}\r\n"));
+    for field in fields.split('|').filter(|field| !field.is_empty()) {
+        head += &format!("{field}\r\n");
+    }
     let has_header = |name| fields.to_ascii_lowercase().contains(name);
     if !body.is_empty() && !has_header("transfer-encoding") && !has_header("content-length") {
         head += &format!("content-length: {}\r\n", body.len());

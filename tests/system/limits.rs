@@ -705,9 +705,9 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
         let mut rejected = 0;
         for _ in 0..1000 {
             let response = get_from(greedy, to, "/api/v1/stats").await;
-            rejected += usize::from(
-                response.starts_with("HTTP/1.1 503 ") && response.contains("from this address"),
-            );
+            if response.starts_with("HTTP/1.1 503 ") && response.contains("from this address") {
+                rejected += 1;
+            }
         }
         assert!(
             rejected > 990,
@@ -756,7 +756,9 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
         let mut closed = 0;
         for stream in &mut idle {
             let read = tokio::time::timeout(Duration::from_millis(1), stream.read_u8()).await;
-            closed += usize::from(read.is_ok());
+            if read.is_ok() {
+                closed += 1;
+            }
         }
         assert!(
             (100..=110).contains(&closed),
@@ -878,7 +880,9 @@ fn slowloris_attack_does_not_affect_other_clients(timing: Timing) {
             for stream in &mut streams {
                 let mut response = Vec::new();
                 let _ = stream.read_to_end(&mut response).await;
-                timed_out += usize::from(response.starts_with(b"HTTP/1.1 408 "));
+                if response.starts_with(b"HTTP/1.1 408 ") {
+                    timed_out += 1;
+                }
             }
             timed_out
         })

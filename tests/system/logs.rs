@@ -127,7 +127,9 @@ fn nodes_keep_working_when_logs_are_unwritable(timing: Timing) {
     let long_key = "k".repeat(900);
     for number in faulty_nodes.clone() {
         cluster.wait_until("the node counts dropped log lines", WAIT_TIMEOUT, || {
-            (0..100).for_each(|_| cluster[number].put(&long_key, "value"));
+            for _ in 0..100 {
+                cluster[number].put(&long_key, "value");
+            }
             cluster[number].metric(DROPPED_LINES) > 0
         });
     }

@@ -82,7 +82,9 @@ fn bulk_jobs_succeed_with_the_default_limits() {
         ]
         .concat(),
     );
-    (0..=100_000).for_each(|_| assert!(matches!(client.reply().text(), "OK" | "QUEUED")));
+    for _ in 0..=100_000 {
+        assert!(matches!(client.reply().text(), "OK" | "QUEUED"));
+    }
     let replies = client.reply();
     assert!(
         replies.array().len() == 100_000
@@ -94,7 +96,9 @@ fn bulk_jobs_succeed_with_the_default_limits() {
             .flat_map(|number| encode(&["GET", &key(number % 100_000)]))
             .collect::<Vec<_>>(),
     );
-    (0..250_000).for_each(|_| assert_eq!(client.reply().text(), value));
+    for _ in 0..250_000 {
+        assert_eq!(client.reply().text(), value);
+    }
 
     let keys: Vec<String> = (0..70_000).map(key).collect();
     assert_eq!(
@@ -132,9 +136,9 @@ fn command_over_a_limit_fails_alone() {
             "EXEC",
             "GET k",
         ]);
-        [1, 4]
-            .into_iter()
-            .for_each(|index| assert_error(&replies[index], "TOOLARGE", flag));
+        for index in [1, 4] {
+            assert_error(&replies[index], "TOOLARGE", flag);
+        }
         assert_error(&replies[5], "EXECABORT", "");
         assert_eq!(replies[6].text(), "kept");
     }

@@ -38,7 +38,9 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring(timing: Timing) {
     cluster.adopt(Node::start_at("n4", listen, &flags));
     cluster.wait_until("n4 joins", WAIT_TIMEOUT, || cluster.is_replicated());
     let keys: Vec<_> = (0..100).map(|index| format!("kept-{index}")).collect();
-    keys.iter().for_each(|key| cluster[1].put(key, "before"));
+    for key in &keys {
+        cluster[1].put(key, "before");
+    }
 
     proxy.blackhole_tcp();
     let read_all = |number: usize, value: &str| {
@@ -61,7 +63,9 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring(timing: Timing) {
     }
     // Give the nodes time to exclude n4, which none of them reaches over TCP.
     sleep(Duration::from_secs(3));
-    keys.iter().for_each(|key| cluster[2].put(key, "after"));
+    for key in &keys {
+        cluster[2].put(key, "after");
+    }
     for number in 1..=3 {
         let slowest = read_all(number, "after");
         timing.assert_below(slowest, Duration::from_millis(400));
@@ -72,9 +76,9 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring(timing: Timing) {
         cluster.is_converged()
     });
     for node in cluster.running() {
-        keys.iter().for_each(|key| {
-            assert_eq!(node.value(key).as_deref(), Some("after"), "at {}", node.id)
-        });
+        for key in &keys {
+            assert_eq!(node.value(key).as_deref(), Some("after"), "at {}", node.id);
+        }
     }
 }
 
@@ -86,7 +90,9 @@ fn partitioned_pair_serves_on_both_sides_and_heals(timing: Timing) {
     }
     assert_eq!(cluster[2].value("before").as_deref(), Some("the split"));
 
-    proxies.iter().for_each(Proxy::partition);
+    for proxy in &proxies {
+        proxy.partition();
+    }
     let sees_as_dead = |observer: usize, peer: &str| {
         cluster[observer]
             .view()
@@ -108,7 +114,9 @@ fn partitioned_pair_serves_on_both_sides_and_heals(timing: Timing) {
         .request("DELETE", &key_path("deleted"), &[], b"")
         .expect(200);
 
-    proxies.iter().for_each(Proxy::heal);
+    for proxy in &proxies {
+        proxy.heal();
+    }
     cluster.wait_until(
         "both nodes share one ring again",
         timing.timeout(Duration::from_secs(5)),

@@ -77,7 +77,9 @@ fn messages_reach_every_node_in_order_from_pipelines_transactions_and_scripts() 
     ));
     assert!(replies.iter().all(|reply| reply.integer() > 0));
     for subscriber in &mut subscribers {
-        (0..500).for_each(|number| assert_eq!(payload(subscriber), padded(number)));
+        for number in 0..500 {
+            assert_eq!(payload(subscriber), padded(number));
+        }
     }
 }
 

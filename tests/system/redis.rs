@@ -268,7 +268,9 @@ fn pipeline_can_read_more_data_than_fits_in_memory() {
     let gets = format!("GET {key}\r\n").repeat(30);
     redis.send(format!("{gets}INCRBYFLOAT other 1.5\r\n{gets}DEL {key}\r\n").as_bytes());
     for after in ["1.5", ":1"] {
-        (0..30).for_each(|_| assert_eq!(redis.reply().len(), MIB / 2));
+        for _ in 0..30 {
+            assert_eq!(redis.reply().len(), MIB / 2);
+        }
         assert_eq!(redis.reply(), after);
     }
 }
@@ -383,7 +385,9 @@ fn concurrent_incr_and_watch_lose_no_update() {
     let count = |address| {
         let mut redis = Redis::connect(address);
         let sums: Vec<String> = (0..100).map(|_| redis.query("INCR counter")).collect();
-        (0..10).for_each(|_| while !step(&mut redis) {});
+        for _ in 0..10 {
+            while !step(&mut redis) {}
+        }
         sums
     };
     let mut sums: Vec<String> = thread::scope(|scope| {
@@ -420,7 +424,9 @@ fn owner_crash_neither_loses_nor_repeats_increments() {
         }
     };
     thread::scope(|scope| {
-        (0..8).for_each(|client| drop(scope.spawn(move || count(client))));
+        for client in 0..8 {
+            scope.spawn(move || count(client));
+        }
         let is_busy = poll(WAIT_TIMEOUT, || {
             cluster[2]
                 .value("counter-7")
@@ -690,7 +696,9 @@ fn cluster_mode_lists_the_primaries() {
             .map(|node| ports[usize::from(*node)])
             .eq(listed)
     );
-    (0..90).for_each(|key| nodes[0].expect(&[(&format!("SET k{key} v"), "OK")]));
+    for key in 0..90 {
+        nodes[0].expect(&[(&format!("SET k{key} v"), "OK")]);
+    }
     let sizes = nodes
         .each_mut()
         .map(|node| node.query("DBSIZE")[1..].parse::<usize>().unwrap());

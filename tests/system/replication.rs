@@ -164,7 +164,9 @@ fn owner_crash_fails_no_request_and_loses_no_value(timing: Timing) {
 fn owner_crash_delays_writes_by_one_lease_at_most() {
     let mut cluster = Cluster::start(3);
     let keys = keys_owned_by_n1_and_n2(&cluster, 40);
-    keys.iter().for_each(|key| cluster[1].put(key, "before"));
+    for key in &keys {
+        cluster[1].put(key, "before");
+    }
     cluster.kill(2);
     let killed = Instant::now();
     let latencies: Vec<_> = keys
@@ -188,8 +190,9 @@ fn owner_crash_delays_writes_by_one_lease_at_most() {
         .filter(|time| **time > Duration::from_millis(300))
         .count();
     assert!(waited <= 1, "{latencies:?}");
-    keys.iter()
-        .for_each(|key| assert_eq!(cluster[3].value(key).as_deref(), Some("after"), "{key}"));
+    for key in &keys {
+        assert_eq!(cluster[3].value(key).as_deref(), Some("after"), "{key}");
+    }
 }
 
 with_timing!(write_missed_by_a_paused_owner_is_degraded_and_never_read_stale);
@@ -210,7 +213,9 @@ fn write_missed_by_a_paused_owner_is_degraded_and_never_read_stale(timing: Timin
                 .expect(200)
         };
         timing.assert_below(sent_at.elapsed(), MAX_LATENCY);
-        degraded += usize::from(response["degraded"] == true);
+        if response["degraded"] == true {
+            degraded += 1;
+        }
     }
     assert!(
         degraded > 0,

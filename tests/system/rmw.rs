@@ -139,7 +139,9 @@ fn concurrent_flushes_each_remove_only_their_prefix() {
     let cluster = Cluster::start(1);
     let node = &cluster[1];
     let name = |user| format!("user:{user}:name");
-    (0..8).for_each(|user| node.put(&name(user), "old"));
+    for user in 0..8 {
+        node.put(&name(user), "old");
+    }
     std::thread::scope(|scope| {
         for user in 0..4 {
             scope.spawn(move || flush(node, &format!("?prefix=user:{user}:")).expect(200));

@@ -87,7 +87,11 @@ fn scripts_share_a_busy_slot_with_commands_while_their_thread_is_busy() {
     thread::scope(|scope| {
         for command in commands.iter().cycle().take(12) {
             let mut client = Client::connect(cluster[1].address);
-            scope.spawn(move || (0..200).for_each(|_| _ = client.query(command).integer()));
+            scope.spawn(move || {
+                for _ in 0..200 {
+                    client.query(command).integer();
+                }
+            });
         }
     });
     assert_eq!(
@@ -104,7 +108,9 @@ fn script_that_derives_a_key_from_a_random_member_finds_it() {
     let mut client = Client::connect(cluster[1].address);
     client.add_all("SADD {t}ids", (0..50_000).map(|id| id.to_string()));
     let script = "return redis.call('incr', '{t}' .. redis.call('spop', '{t}ids'))";
-    (0..20).for_each(|_| assert_eq!(client.eval(script), Reply::Integer(1)));
+    for _ in 0..20 {
+        assert_eq!(client.eval(script), Reply::Integer(1));
+    }
 }
 
 #[test]

@@ -139,9 +139,9 @@ fn calls_hits_and_misses_agree_with_redis() {
         );
         for mut client in [redis.address, nodes[round % 3]].map(Client::connect) {
             let depth = if round < 12 { 1 } else { commands.len() };
-            commands
-                .chunks(depth)
-                .for_each(|pipeline| drop(client.pipeline(pipeline)));
+            for pipeline in commands.chunks(depth) {
+                client.pipeline(pipeline);
+            }
         }
     }
     for field in [":calls=", "rejected_calls=", "failed_calls="] {
@@ -277,7 +277,9 @@ fn logs_name_the_client_and_hide_values_and_other_api_keys() {
         "KEYS *",
         "HSET private f hunter2",
     ]);
-    (0..200).for_each(|_| drop(other.query("GET o/1")));
+    for _ in 0..200 {
+        other.query("GET o/1");
+    }
     let newest = app.query("SLOWLOG GET 1");
     assert_eq!(
         Vec::from_iter(newest.array()[0].array()[3].array().iter().map(Reply::text)),
@@ -435,7 +437,9 @@ fn full_cache_shows_its_greedy_prefix_and_the_age_of_evicted_entries() {
 fn slow_logs_in_a_transaction_count_toward_its_memory() {
     let cluster = Cluster::start_with(1, &["--slow-log-threshold=0s", "--max-memory=256MiB"]);
     let mut client = Client::connect(cluster[1].address);
-    (0..128).for_each(|number| drop(client.query(&format!("GET {number:01000}"))));
+    for number in 0..128 {
+        client.query(&format!("GET {number:01000}"));
+    }
     let replies = client.pipeline(&[&["MULTI"][..], &["SLOWLOG GET -1"; 250], &["EXEC"]].concat());
     assert!(matches!(replies.last(), Some(Reply::Error(_))));
 }

@@ -97,9 +97,9 @@ fn watch_across_slots_aborts_before_any_write() {
             ("MULTI", "OK"),
         ]);
         other.query(meanwhile);
-        commands
-            .iter()
-            .for_each(|command| redis.expect(&[(command, "QUEUED")]));
+        for command in commands {
+            redis.expect(&[(command, "QUEUED")]);
+        }
         redis.expect(&[("EXEC", expected)]);
         redis.query("MGET a b c")
     };

@@ -28,7 +28,9 @@ fn assert_survives_loss_of_last_zone(mut cluster: Cluster) {
     wait_until_replicated(&cluster);
     let survivors = &cluster.addresses()[..4];
     let load = Load::start(&keys, survivors, 200.0, &[Kind::Get, Kind::Get, Kind::Put]);
-    (5..=6).for_each(|number| cluster.kill(number));
+    for number in 5..=6 {
+        cluster.kill(number);
+    }
     wait_until_replicated(&cluster);
     let samples = load.stop();
     assert_eq!(

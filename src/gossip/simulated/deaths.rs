@@ -13,7 +13,9 @@ fn timely_refutation_prevents_down_notification() {
         world.resume(2);
         world.run(Duration::from_secs(5));
         let changes = world.changes_at(1, 2);
-        suspected += usize::from(changes.contains(&Change::Suspected));
+        if changes.contains(&Change::Suspected) {
+            suspected += 1;
+        }
         assert!(!changes.contains(&Change::Down), "seed {seed}: {changes:?}");
         assert_eq!(
             world.count(2, renewed),

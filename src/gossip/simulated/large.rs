@@ -42,7 +42,9 @@ fn agree_on_deaths(count: u16, messages_max: u64) {
     cluster.run_heartbeat();
     for dead in [vec![5], (10..=count).step_by(10).collect()] {
         let before = cluster.run_one_second();
-        dead.iter().for_each(|port| cluster.world.kill(*port));
+        for port in &dead {
+            cluster.world.kill(*port);
+        }
         cluster.expect_ring();
         let (killed_at, sent, datagrams) = (cluster.world.now, cluster.sent(), cluster.world.sent);
         while !cluster.run_heartbeat() {
@@ -167,8 +169,10 @@ impl Cluster {
                 .filter(|member| !skipped.contains(&member.node_id))
             {
                 let peer_ring = rings.get(&member.address.port());
-                self.frames +=
-                    1 + u64::from(peer_ring.is_some() && !heartbeat.is_mutual(&member.node_id));
+                self.frames += 1;
+                if peer_ring.is_some() && !heartbeat.is_mutual(&member.node_id) {
+                    self.frames += 1;
+                }
                 if peer_ring == Some(&rings[port]) {
                     responded_us.insert(member.node_id.clone(), now_us);
                 } else if peer_ring.is_some() && *pull_at <= self.world.now {

@@ -197,7 +197,9 @@ fn udp_only_partition_declares_no_member_dead() {
         // Add node 6, with UDP blocked to and from nodes 3 to 5. Simulate an exchange of member
         // lists over TCP, so that all nodes still discover each other.
         world.start_node(6, 0);
-        (3..=5).for_each(|port| world.drop_inbound(port, [6]));
+        for port in 3..=5 {
+            world.drop_inbound(port, [6]);
+        }
         world.drop_inbound(6, 3..=5);
         world.with(6, |machine, now| machine.announce(&[address(1)], now));
         world.run(Duration::from_secs(1));
@@ -278,7 +280,9 @@ fn node_with_one_way_udp_cannot_join() {
         world.start_node(4, 0);
         world.drop_inbound(4, 1..=3);
         world.start_node(5, 0);
-        (1..=3).for_each(|port| world.drop_inbound(port, [5]));
+        for port in 1..=3 {
+            world.drop_inbound(port, [5]);
+        }
         for _ in 0..10 {
             for port in [4, 5] {
                 world.with(port, |machine, now| {

@@ -226,7 +226,13 @@ pub(crate) async fn serve(
         Vec::with_capacity(parsed.len()),
     );
     for parsed_item in parsed {
-        positions.push(parsed_item.map(|operation| operations.push(operation)));
+        match parsed_item {
+            Ok(operation) => {
+                operations.push(operation);
+                positions.push(Ok(()));
+            }
+            Err(error) => positions.push(Err(error)),
+        }
     }
     let budget = tenant.read_budget(&edge.node);
     let started = edge.node.clock.now();

@@ -236,9 +236,9 @@ impl<'a> Object<'a> {
         }
         self.field("type", entry.kind.name());
         self.field("length", &page.length);
-        page.next_cursor
-            .iter()
-            .for_each(|cursor| self.field("next_cursor", cursor));
+        if let Some(cursor) = &page.next_cursor {
+            self.field("next_cursor", cursor);
+        }
     }
 
     fn value(&mut self, value: &[u8], gap: Option<&mut usize>) {

@@ -188,12 +188,14 @@ async fn page_response(
     response
         .headers_mut()
         .insert(TYPE, HeaderValue::from_static(entry.kind.name()));
-    response
-        .headers_mut()
-        .extend(is_base64.then_some((ENCODING, HeaderValue::from_static("base64"))));
-    response
-        .headers_mut()
-        .extend(page.next_cursor.map(|cursor| (NEXT_CURSOR, cursor.into())));
+    if is_base64 {
+        response
+            .headers_mut()
+            .append(ENCODING, HeaderValue::from_static("base64"));
+    }
+    if let Some(cursor) = page.next_cursor {
+        response.headers_mut().append(NEXT_CURSOR, cursor.into());
+    }
     Ok(response.map(response::buffered))
 }
 

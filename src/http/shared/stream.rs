@@ -133,9 +133,9 @@ impl Inner {
             .is_some_and(|slice| slice.starts_with(UPGRADE));
         if !is_upgrade && self.buffer.len() + bytes <= BUFFER_BYTES_MAX {
             self.buffer.reserve(bytes);
-            slices
-                .iter()
-                .for_each(|slice| self.buffer.extend_from_slice(slice));
+            for slice in slices {
+                self.buffer.extend_from_slice(slice);
+            }
             self.is_mid_response = false;
             return Poll::Ready(Ok(bytes));
         }

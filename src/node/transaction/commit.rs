@@ -105,7 +105,11 @@ impl Proposal {
         };
         let mut report = Some(report);
         // Sending fails only if the client has gone.
-        let mut tell = |result| _ = report.take().map(|report| report.send(result));
+        let mut tell = |result| {
+            if let Some(report) = report.take() {
+                let _ = report.send(result);
+            }
+        };
         let mut failures = 0;
         while failures < TIMEOUTS_MAX {
             let step = committer.commit.step();
@@ -276,9 +280,13 @@ impl Committer<'_> {
         }
         let replies = join_all(sent).await;
         for (slots, reply) in frames.into_iter().zip(replies) {
-            let attempts = reply
-                .map_err(|failure| result = Err(failure))
-                .unwrap_or_default();
+            let attempts = match reply {
+                Ok(attempts) => attempts,
+                Err(failure) => {
+                    result = Err(failure);
+                    continue;
+                }
+            };
             for (slot, attempt) in slots.into_iter().zip(attempts) {
                 match attempt {
                     Ok(Ok(Outcome::Verdict(verdict))) if verdict != Verdict::Unknown => {

@@ -130,10 +130,10 @@ impl Locks {
             {
                 Ok(()) if missing.is_empty() => return Ok(found),
                 Ok(()) => {
-                    coordinator
-                        .metrics
-                        .lock_waits
-                        .inc_by((!std::mem::replace(&mut has_waited, true)).into());
+                    if !has_waited {
+                        has_waited = true;
+                        coordinator.metrics.lock_waits.inc();
+                    }
                     self.wait(*deadline).await?;
                 }
                 Err(failure) if failure.is_transient() && backoff.wait().await => {}
@@ -212,10 +212,12 @@ impl Locks {
             let mut snapshots = snapshots.into_iter();
             for (claims, grant) in slots.into_iter().zip(grants) {
                 let slot = claims[0].key.slot();
-                grant
-                    .iter()
-                    .for_each(|grant| self.locking.record(slot, grant));
-                missing.extend((!matches!(grant, Ok(Grant::Held(_)))).then_some(claims));
+                if let Ok(grant) = &grant {
+                    self.locking.record(slot, grant);
+                }
+                if !matches!(grant, Ok(Grant::Held(_))) {
+                    missing.push(claims);
+                }
                 match grant {
                     Ok(Grant::Held(_)) => {
                         found.extend(
@@ -265,9 +267,9 @@ impl Drop for Locks {
     fn drop(&mut self) {
         self.asked.sort_unstable();
         self.asked.dedup();
-        self.asked
-            .iter()
-            .for_each(|(slot, primary)| self.router.replicas.unlock(*primary, *slot, self.open.id));
+        for (slot, primary) in &self.asked {
+            self.router.replicas.unlock(*primary, *slot, self.open.id);
+        }
     }
 }
 

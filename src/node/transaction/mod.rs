@@ -234,9 +234,9 @@ impl Transaction {
             self.has_lost_locks && has_quorum.is_ok()
         };
         let accesses = prepares.then(|| self.workspace.accesses());
-        accesses
-            .iter()
-            .try_for_each(|accesses| check_intents(accesses))?;
+        if let Some(accesses) = &accesses {
+            check_intents(accesses)?;
+        }
         let locks = self.locks.take().expect("an attempt should commit once");
         let deadline = self.limits.deadline.max(Instant::now() + COMMIT_TIME_MIN);
         match (Proposal { locks, slots, accesses, publish, deadline })
@@ -382,10 +382,9 @@ impl Transaction {
             .zip(self.read(&programs).await?)
         {
             self.workspace.finish_dry_run(program, &mut own);
-            indexes
-                .iter()
-                .zip(own)
-                .for_each(|(index, reply)| replies[*index] = reply);
+            for (index, reply) in indexes.iter().zip(own) {
+                replies[*index] = reply;
+            }
         }
         self.fetch(due).await
     }
@@ -400,7 +399,10 @@ impl Transaction {
                 Vec::from_iter(keys.iter().map(|key| Arc::new(self.workspace.fetch(key))));
             let mut values = keys.iter().zip(Box::pin(self.read(&programs)).await?);
             self.compute(keys.len(), |workspace| {
-                values.try_for_each(|(key, value)| workspace.finish_fetch(key, value))
+                for (key, value) in &mut values {
+                    workspace.finish_fetch(key, value)?;
+                }
+                Ok(())
             })
             .await?;
             self.reserve()?;
@@ -487,9 +489,9 @@ impl Transaction {
     /// Adjusts the reservation to the present size.
     fn reserve(&mut self) -> Result<(), Stop> {
         self.workspace.check_size(self.output_bytes)?;
-        self.locks
-            .iter_mut()
-            .for_each(|locks| locks.is_large = self.workspace.bytes() > SMALL_BYTES);
+        if let Some(locks) = &mut self.locks {
+            locks.is_large = self.workspace.bytes() > SMALL_BYTES;
+        }
         let bytes = self.workspace.bytes() + self.output_bytes + self.heap_bytes;
         if bytes > SMALL_VALUE_BYTES && !self.limits.memory.try_charge(&mut self.memory, bytes) {
             self.wanted_bytes = 2 * bytes;
@@ -512,7 +514,9 @@ impl Transaction {
             .workspace
             .keys()
             .any(|(key, _, is_written)| is_written && is_degraded(key.slot()));
-        metrics.degraded_writes.inc_by(is_degraded.into());
+        if is_degraded {
+            metrics.degraded_writes.inc();
+        }
         is_degraded
     }
 }

@@ -84,10 +84,11 @@ impl Transaction {
             {
                 return Err(NodeError::CrossSlot.into());
             }
-            self.locks
-                .iter()
-                .filter(|_| is_bulk)
-                .for_each(|locks| locks.open.set_bulk());
+            if let Some(locks) = &self.locks
+                && is_bulk
+            {
+                locks.open.set_bulk();
+            }
             script.pauses += 1;
             if script.pauses > SHORT_PAUSES_MAX {
                 self.extend_deadline();
@@ -212,10 +213,9 @@ impl Transaction {
                     Ok(_) => {}
                     Err(NodeError::Locked(_)) if is_injected("bulk-skips-locked") => {}
                     Err(NodeError::Locked(key)) => {
-                        _ = self
-                            .workspace
-                            .queued_deletes()
-                            .map(|queued| queued.insert(key));
+                        if let Some(queued) = self.workspace.queued_deletes() {
+                            queued.insert(key);
+                        }
                     }
                     Err(error) => return Err(error.into()),
                 }

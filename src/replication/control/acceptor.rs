@@ -80,10 +80,9 @@ impl Acceptor {
             member.access = Access::None;
             cluster.publish(Update::Access(slot, Access::None));
             if cluster.config.has(Condition::LeaseRevokes) {
-                member
-                    .row
-                    .others(cluster.me())
-                    .for_each(|node| cluster.peer(node).revoke(now, slot, epoch));
+                for node in member.row.others(cluster.me()) {
+                    cluster.peer(node).revoke(now, slot, epoch);
+                }
             }
         }
         self.table.promise(slot, epoch);
@@ -218,10 +217,9 @@ impl Acceptor {
         let Some(member) = self.members.remove(slot) else {
             return false;
         };
-        member
-            .row
-            .others(cluster.me())
-            .for_each(|node| cluster.peer(node).unshare());
+        for node in member.row.others(cluster.me()) {
+            cluster.peer(node).unshare();
+        }
         true
     }
 }

@@ -230,7 +230,9 @@ impl Cluster {
         if nodes.iter().all(|node| self.view.is_running(*node)) {
             return nodes.clone();
         }
-        nodes.iter().for_each(|node| self.expect(*node));
+        for node in nodes.iter() {
+            self.expect(*node);
+        }
         let is_probing = |node: &Instance| {
             self.peers
                 .get(node)
@@ -371,9 +373,9 @@ impl Cluster {
     }
 
     pub(super) fn restart_silence(&mut self) {
-        self.peers
-            .values_mut()
-            .for_each(|peer| peer.restart_silence(self.now));
+        for peer in self.peers.values_mut() {
+            peer.restart_silence(self.now);
+        }
     }
 
     /// Returns whether this node's lease to itself has ended, so that others may have given up on
@@ -414,10 +416,9 @@ impl Cluster {
         // A leaving node waits for all tables to equal its own. An overloaded one needs the leases
         // of a majority.
         if self.view.is_leaving(self.me()) || self.multiplier.periods() > 1 {
-            self.view
-                .clone()
-                .running()
-                .for_each(|node| self.expect(node));
+            for node in self.view.clone().running() {
+                self.expect(node);
+            }
         }
         self.send_leases();
         if self.now >= self.next_sweep {

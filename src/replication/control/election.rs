@@ -83,9 +83,9 @@ impl Election {
             phase: Phase::Fence,
             round: Round::default(),
         };
-        learners
-            .iter()
-            .for_each(|node| _ = insert(&mut election.involved, *node));
+        for node in learners {
+            insert(&mut election.involved, *node);
+        }
         election.ask(cluster, cluster.me());
         election
     }
@@ -144,9 +144,9 @@ impl Election {
                 .iter()
                 .map(|node| view.votes(*node))
                 .sum();
-            view.nodes()
-                .chain(self.involved.clone())
-                .for_each(|node| self.ask(cluster, node));
+            for node in view.nodes().chain(self.involved.clone()) {
+                self.ask(cluster, node);
+            }
         }
     }
 
@@ -187,9 +187,9 @@ impl Election {
                 } else {
                     Access::Read
                 };
-                row.isr.iter().for_each(|node| {
-                    cluster.send(*node, self.slot, self.epoch, Step::Activate(access))
-                });
+                for node in row.isr.iter() {
+                    cluster.send(*node, self.slot, self.epoch, Step::Activate(access));
+                }
                 Some(Outcome::Activated)
             }
             _ => None,
@@ -254,10 +254,9 @@ impl Election {
     /// `Start` needs every reply, so the failure of a new member ends the election.
     fn check_start(&self, cluster: &mut Cluster) -> Option<Outcome> {
         if self.is_overdue(cluster) {
-            self.round
-                .waiting
-                .iter()
-                .for_each(|node| cluster.exclude(*node));
+            for node in &self.round.waiting {
+                cluster.exclude(*node);
+            }
         }
         self.round
             .waiting

@@ -25,7 +25,9 @@ impl Join {
     /// that the others send only what differs.
     pub(super) fn fetch(&mut self, cluster: &mut Cluster, table: &Table) {
         let mut missing: Vec<(Instance, usize)> = self.missing(cluster).collect();
-        missing.iter().for_each(|(node, _)| cluster.expect(*node));
+        for (node, _) in &missing {
+            cluster.expect(*node);
+        }
         missing.retain(|(node, _)| !cluster.is_silent(*node));
         if !self.is_parallel {
             missing.sort_by_key(|(node, block)| {
@@ -42,9 +44,9 @@ impl Join {
                 .get(node)
                 .is_none_or(|time| cluster.has_echoed(*node, *time))
         });
-        missing
-            .into_iter()
-            .for_each(|(node, block)| self.ask(cluster, table, node, block));
+        for (node, block) in missing {
+            self.ask(cluster, table, node, block);
+        }
     }
 
     /// Notes that a piece is in the table.

@@ -222,13 +222,14 @@ impl Control {
             Ordering::Greater => self.transfers.repair_at = now,
             Ordering::Equal => {}
         }
-        view.slots_of(self.cluster.me())
-            .for_each(|slot| _ = self.schedule(slot));
+        for slot in view.slots_of(self.cluster.me()) {
+            self.schedule(slot);
+        }
         self.schedule_held_slots();
         self.cluster.set_view(view);
-        self.elections
-            .values_mut()
-            .for_each(|election| election.follow_view(&mut self.cluster));
+        for election in self.elections.values_mut() {
+            election.follow_view(&mut self.cluster);
+        }
         self.cluster.tick_soon();
     }
 
@@ -248,12 +249,12 @@ impl Control {
             self.transfers.start_queued(&mut self.cluster);
         }
         if is_heartbeat {
-            self.join
-                .iter_mut()
-                .for_each(|join| join.fetch(&mut self.cluster, self.acceptor.table()));
-            self.elections
-                .values()
-                .for_each(|election| election.retransmit(&mut self.cluster));
+            if let Some(join) = &mut self.join {
+                join.fetch(&mut self.cluster, self.acceptor.table());
+            }
+            for election in self.elections.values() {
+                election.retransmit(&mut self.cluster);
+            }
             self.cluster.heartbeat();
         } else {
             self.cluster.keep_own_lease();
@@ -634,9 +635,9 @@ impl Control {
     }
 
     fn schedule_held_slots(&mut self) {
-        self.acceptor
-            .slots()
-            .for_each(|slot| _ = self.agenda.get_or_insert_with(slot, Item::default));
+        for slot in self.acceptor.slots() {
+            self.agenda.get_or_insert_with(slot, Item::default);
+        }
     }
 
     fn is_owner(&self, slot: Slot) -> bool {

@@ -43,9 +43,9 @@ impl Promises {
             {
                 insert(&mut self.ended, epoch);
             }
-            members
-                .iter()
-                .for_each(|member| _ = insert(&mut self.remaining, (epoch, *member)));
+            for member in members.iter() {
+                insert(&mut self.remaining, (epoch, *member));
+            }
         }
         if let Some(replica) = promise.replica {
             self.holders.insert(

@@ -84,8 +84,8 @@ impl<V> SlotMap<V> {
 /// The hash does not depend on the order of insertion.
 impl<V: Hash> Hash for SlotMap<V> {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.places
-            .iter()
-            .for_each(|place| self.entries.get(usize::from(*place)).hash(state));
+        for place in &self.places {
+            self.entries.get(usize::from(*place)).hash(state);
+        }
     }
 }

@@ -110,9 +110,9 @@ fn merge(random: &mut SmallRng, branches: &mut [Branch], config: &Config) -> Bra
     };
     let members = pick(&[0, 1, 1, 1, 2, 2, 2, 3]);
     let rows = pick(&[0, 0, 0, 0, 1, 2]);
-    members
-        .iter()
-        .for_each(|member| branches[*member].is_fenced = true);
+    for member in &members {
+        branches[*member].is_fenced = true;
+    }
     let epoch_of = |index: &usize| branches[*index].lineage.history.0[0];
     let others: Vec<&Lineage> = members
         .iter()

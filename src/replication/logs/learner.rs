@@ -28,7 +28,9 @@ enum Stage {
 
 impl Learner {
     pub(super) fn begin<P: Payload>(turn: &mut Turn<P>, primary: Instance) -> Learner {
-        turn.shared.last_transfer += u64::from(turn.shared.config.has(Condition::TransferId));
+        if turn.shared.config.has(Condition::TransferId) {
+            turn.shared.last_transfer += 1;
+        }
         let mut learner = Learner {
             primary,
             transfer: turn.shared.last_transfer,

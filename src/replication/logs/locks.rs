@@ -249,13 +249,15 @@ impl<P: Payload> Locks<P> {
         }
         next.sort_unstable();
         next.dedup();
-        for id in next
-            .into_iter()
-            .filter(|id| self.try_grant(slot, *id).is_ok())
-        {
-            outputs.push(Output::Signal(slot, id, Signal::Dequeued));
+        for id in next {
+            if self.try_grant(slot, id).is_ok() {
+                outputs.push(Output::Signal(slot, id, Signal::Dequeued));
+            }
         }
-        intent.inspect(|intent| self.added_bytes -= intent.added_bytes)
+        if let Some(intent) = &intent {
+            self.added_bytes -= intent.added_bytes;
+        }
+        intent
     }
 
     /// Like `end`, unless the transaction is prepared.
@@ -276,7 +278,9 @@ impl<P: Payload> Locks<P> {
                 .rev()
                 .map(|((_, id), holder)| (*id, !holder.queued.is_empty())),
         ) {
-            outputs.extend(is_queued.then_some(Output::Signal(slot, id, Signal::Dequeued)));
+            if is_queued {
+                outputs.push(Output::Signal(slot, id, Signal::Dequeued));
+            }
             self.end(slot, id, outputs);
         }
     }
@@ -288,15 +292,11 @@ impl<P: Payload> Locks<P> {
                 self.last_serial += 1;
                 holder.serial = self.last_serial;
             }
-            if let Some(intent) = holder
-                .intent
-                .as_mut()
-                .filter(|_| self.config.has(Condition::FlushTrimsIntents))
+            if let Some(intent) = &mut holder.intent
+                && self.config.has(Condition::FlushTrimsIntents)
+                && let Some(effects) = &mut Arc::make_mut(intent).effects
             {
-                Arc::make_mut(intent)
-                    .effects
-                    .iter_mut()
-                    .for_each(|effects| P::trim(effects, change));
+                P::trim(effects, change);
             }
         }
     }
@@ -307,7 +307,9 @@ impl<P: Payload> Locks<P> {
             .holders
             .iter_mut()
             .filter(|((_, id), _)| open.binary_search(id).is_ok());
-        renewed.for_each(|(_, holder)| holder.silent_ticks = 0);
+        for (_, holder) in renewed {
+            holder.silent_ticks = 0;
+        }
     }
 
     /// Polls the coordinators, and ends the transactions of those that are silent.
@@ -320,19 +322,15 @@ impl<P: Payload> Locks<P> {
             if holder.silent_ticks < LOCK_TICKS {
                 holder.silent_ticks += 1;
             } else if is_primary(slot) && self.config.has(Condition::SilenceAborts) {
-                outputs.extend(
-                    holder
-                        .intent
-                        .iter()
-                        .map(|intent| Output::Recover(slot, intent.commit)),
-                );
+                if let Some(intent) = &holder.intent {
+                    outputs.push(Output::Recover(slot, intent.commit));
+                }
                 silent.push((slot, id));
             }
         }
-        silent
-            .into_iter()
-            .rev()
-            .for_each(|(slot, id)| self.unlock(slot, id, outputs));
+        for (slot, id) in silent.into_iter().rev() {
+            self.unlock(slot, id, outputs);
+        }
         outputs.extend(coordinators.into_iter().map(Output::Poll));
     }
 
@@ -350,9 +348,9 @@ impl<P: Payload> Locks<P> {
             .expect("a claim should have a holder");
         for (key, _) in std::mem::take(&mut holder.queued) {
             let claims = self.queues.get_mut(&key).into_iter().flatten();
-            claims
-                .filter(|claim| claim.id == id)
-                .for_each(|claim| claim.state = State::Granted);
+            for claim in claims.filter(|claim| claim.id == id) {
+                claim.state = State::Granted;
+            }
             holder.granted.push(key);
         }
         Ok(())

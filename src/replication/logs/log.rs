@@ -56,9 +56,9 @@ impl<P: Payload> Log<P> {
     }
 
     pub(super) fn prefetch(&self) {
-        self.backlog
-            .first()
-            .inspect(|(record, _)| prefetch(&**record));
+        if let Some((record, _)) = self.backlog.first() {
+            prefetch(&**record);
+        }
     }
 
     /// Appends a record, and returns the memory that it takes.

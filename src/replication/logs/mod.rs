@@ -246,15 +246,17 @@ impl<P: Payload> Logs<P> {
     /// Starts to load a slot's state into the CPU's cache.
     pub fn prefetch(&self, slot: Slot) {
         prefetch(&self.activity[slot.index() - self.first_slot]);
-        self.replica(slot).into_iter().for_each(prefetch);
+        if let Some(replica) = self.replica(slot) {
+            prefetch(replica);
+        }
     }
 
     /// Like [`Logs::prefetch`], which should come first, for the record that the next
     /// acknowledgment frees.
     pub fn prefetch_backlog(&self, slot: Slot) {
-        self.replica(slot)
-            .into_iter()
-            .for_each(Replica::prefetch_backlog);
+        if let Some(replica) = self.replica(slot) {
+            replica.prefetch_backlog();
+        }
     }
 
     /// Returns whether this node orders the slot's writes.

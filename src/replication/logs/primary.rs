@@ -58,9 +58,9 @@ impl Primary {
         log: &mut Log<P>,
         record: &Arc<Record<P>>,
     ) {
-        self.followers
-            .iter()
-            .for_each(|follower| self.send(turn, log, follower, record));
+        for follower in &self.followers {
+            self.send(turn, log, follower, record);
+        }
         // Otherwise, nothing changes before the next acknowledgment.
         if !self
             .followers
@@ -229,9 +229,9 @@ impl Primary {
         // A sole follower keeps no backlog. If it has one left from before, it repeats its
         // acknowledgment.
         if log.is_empty() && (self.followers.len() > 1 || !is_progress) {
-            self.followers
-                .iter()
-                .for_each(|follower| turn.send(follower.node, Body::Trim(log.end())));
+            for follower in &self.followers {
+                turn.send(follower.node, Body::Trim(log.end()));
+            }
         }
     }
 
@@ -247,8 +247,9 @@ impl Primary {
         if sequence < log.trimmed() && !follower.is_member {
             turn.send_on(Lane::Bulk, follower.node, Body::Unsubscribed);
         } else if !follower.has_resent {
-            log.between(sequence, log.end())
-                .for_each(|record| self.send(turn, log, follower, record));
+            for record in log.between(sequence, log.end()) {
+                self.send(turn, log, follower, record);
+            }
             self.followers[index].has_resent = true;
         }
     }

@@ -163,13 +163,13 @@ impl<P: Payload> Replica<P> {
                 learner.fetch_first(turn);
                 self.clear(turn);
                 self.log = Log::at(position);
-                results
-                    .iter()
-                    .for_each(|completion| turn.shared.results.insert(turn.slot, completion));
+                for completion in &results {
+                    turn.shared.results.insert(turn.slot, completion);
+                }
                 if turn.shared.config.has(Condition::IntentsMove) {
-                    intents
-                        .into_iter()
-                        .for_each(|intent| turn.shared.locks.prepare(turn.slot, intent));
+                    for intent in intents {
+                        turn.shared.locks.prepare(turn.slot, intent);
+                    }
                 }
             }
             _ if !is_following => {}
@@ -200,9 +200,9 @@ impl<P: Payload> Replica<P> {
             Role::Member => {}
         }
         if self.is_following(turn) {
-            self.pending
-                .iter()
-                .for_each(|key| turn.send(self.primary, Body::Evict(key.clone())));
+            for key in &self.pending {
+                turn.send(self.primary, Body::Evict(key.clone()));
+            }
             if self.has_backlog() {
                 self.acknowledge(turn, self.log.end());
             }
@@ -277,9 +277,9 @@ impl<P: Payload> Replica<P> {
             .chain(records.iter().map(|record| record.position));
         match positions.position(|position| position == self.log.position()) {
             Some(applied) if self.promised == plan.row.epoch && self.is_complete() => {
-                records[applied..]
-                    .iter()
-                    .for_each(|record| self.apply(turn, record.clone()));
+                for record in &records[applied..] {
+                    self.apply(turn, record.clone());
+                }
                 self.adopt(turn, plan);
             }
             _ => turn.tell(Event::NotStarted(plan)),
@@ -290,10 +290,9 @@ impl<P: Payload> Replica<P> {
         self.trim(turn, self.started_at);
         if self.primary == turn.shared.config.me {
             self.role = Role::Primary(Primary::new(&self.row, self.started_at));
-            self.pending
-                .clone()
-                .into_iter()
-                .for_each(|key| self.evicted(turn, key));
+            for key in self.pending.clone() {
+                self.evicted(turn, key);
+            }
         }
     }
 
@@ -374,7 +373,9 @@ impl<P: Payload> Replica<P> {
         match &record.change {
             Change::Remove(key) => self.resolve(turn, key),
             Change::Effects(effects) if !self.pending.is_empty() => {
-                P::replaced_keys(effects).for_each(|key| self.resolve(turn, &key));
+                for key in P::replaced_keys(effects) {
+                    self.resolve(turn, &key);
+                }
             }
             _ => {}
         }

@@ -87,8 +87,9 @@ impl<P: Payload> Results<P> {
         self.update(coordinator, |window| {
             if window.places.capacity() > SPARE_RESULTS_MAX + 4 * window.index.len() {
                 let old = std::mem::replace(window, Window::at(window.watermark));
-                old.iter()
-                    .for_each(|(slot, completion)| window.insert(slot, completion));
+                for (slot, completion) in old.iter() {
+                    window.insert(slot, completion);
+                }
             }
         });
     }
@@ -100,9 +101,9 @@ impl<P: Payload> Results<P> {
     }
 
     pub(super) fn remove_slot(&mut self, slot: Slot) {
-        self.coordinators
-            .values_mut()
-            .for_each(|window| window.remove_slot(slot));
+        for window in self.coordinators.values_mut() {
+            window.remove_slot(slot);
+        }
         self.recount();
     }
 
@@ -174,9 +175,9 @@ impl<P: Payload> Window<P> {
             self.places[place as usize] = Some(completion.clone());
             self.index.insert(rank, (number, slot, place));
             self.bytes += bytes(completion);
-            self.vacant
-                .last()
-                .inspect(|next| prefetch(&self.places[**next as usize]));
+            if let Some(next) = self.vacant.last() {
+                prefetch(&self.places[*next as usize]);
+            }
         }
     }
 
@@ -189,19 +190,20 @@ impl<P: Payload> Window<P> {
             .filter(|(number, ..)| *number < watermark)
         {
             self.index.pop_front();
-            self.index
-                .get(PREFETCH_DISTANCE)
-                .inspect(|(.., later)| prefetch(&self.places[*later as usize]));
+            if let Some((.., later)) = self.index.get(PREFETCH_DISTANCE) {
+                prefetch(&self.places[*later as usize]);
+            }
             self.free(place);
         }
     }
 
     fn remove_slot(&mut self, slot: Slot) {
         let mut index = std::mem::take(&mut self.index);
-        index
-            .iter()
-            .filter(|(_, other, _)| *other == slot)
-            .for_each(|(.., place)| self.free(*place));
+        for (_, other, place) in &index {
+            if *other == slot {
+                self.free(*place);
+            }
+        }
         index.retain(|(_, other, _)| *other != slot);
         self.index = index;
     }
@@ -217,7 +219,9 @@ impl<P: Payload> Window<P> {
 impl<P: Payload> Hash for Window<P> {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         (self.watermark, self.is_orphaned, self.index.len()).hash(hasher);
-        self.iter().for_each(|result| result.hash(hasher));
+        for result in self.iter() {
+            result.hash(hasher);
+        }
     }
 }
 

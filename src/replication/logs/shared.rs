@@ -49,7 +49,9 @@ impl Progress {
     pub(super) fn tick(&mut self, lag_ms: u64) {
         self.0
             .retain(|(.., ticks)| u64::from(*ticks) * HEARTBEAT_MS < lag_ms);
-        self.0.iter_mut().for_each(|(.., ticks)| *ticks += 1);
+        for (.., ticks) in &mut self.0 {
+            *ticks += 1;
+        }
     }
 }
 

@@ -191,9 +191,9 @@ impl Commit {
 
     fn begin(&mut self, step: Step, is_due: impl Fn(Slot) -> bool) {
         self.step = step;
-        self.slots
-            .iter_mut()
-            .for_each(|entry| entry.1 = is_due(entry.0));
+        for entry in &mut self.slots {
+            entry.1 = is_due(entry.0);
+        }
         self.unanswered = self.unanswered().count();
     }
 }

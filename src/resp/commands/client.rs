@@ -19,8 +19,10 @@ const FILTERS_MAX: usize = 16;
 type Filter<'a> = Box<dyn Fn(&Client) -> bool + 'a>;
 
 pub(super) fn client(call: &mut Call<'_, '_>) -> Planned {
-    let set = |field: fn(&mut ClientState) -> &mut String, index| {
-        name(call.get(index)).map(|name| *field(&mut call.session.client.state.lock()) = name)
+    let set = |field: fn(&mut ClientState) -> &mut String, index| -> Result<(), Error> {
+        let name = name(call.get(index))?;
+        *field(&mut call.session.client.state.lock()) = name;
+        Ok(())
     };
     match (&*call.keyword(1), &*call.keyword(2), call.len()) {
         ("id", _, 2) => return reply(Reply::Integer(call.session.client.id as i64)),
@@ -107,9 +109,9 @@ fn kill(call: &Call<'_, '_>) -> Planned {
     let mut killed = session.shared.clients.all();
     killed.retain(|client| filters.iter().all(|matches| matches(client)));
     if !killed.is_empty() {
-        killed
-            .iter()
-            .for_each(|client| session.shared.clients.kill(client));
+        for client in &killed {
+            session.shared.clients.kill(client);
+        }
         let key = session.tenant().name.as_deref();
         info!(peer = %session.caller.address, key, connections = killed.len(), "connections killed by client");
     }

@@ -138,16 +138,16 @@ impl Shared {
     fn serving(&self) -> BTreeMap<NodeId, Address> {
         let (node, mut serving) = (&self.edge.node, BTreeMap::new());
         for (member, endpoints) in node.endpoints() {
-            serving.extend(endpoints.cluster.clone().map(|address| (member, address)));
+            if let Some(address) = &endpoints.cluster {
+                serving.insert(member, address.clone());
+            }
         }
         // This node can forward requests even if it owns no slots.
-        if serving.is_empty() && node.lifecycle().readiness() == Readiness::Serving {
-            serving.extend(
-                self.endpoints
-                    .cluster
-                    .clone()
-                    .map(|address| (node.id().clone(), address)),
-            );
+        if serving.is_empty()
+            && node.lifecycle().readiness() == Readiness::Serving
+            && let Some(address) = &self.endpoints.cluster
+        {
+            serving.insert(node.id().clone(), address.clone());
         }
         serving
     }
@@ -164,7 +164,9 @@ impl Shared {
         let recent = former
             .iter()
             .filter(|(_, until)| now.since(**until) < age_ms + FORMER_SLOT_MS);
-        recent.for_each(|(slot, _)| slots.insert(*slot));
+        for (slot, _) in recent {
+            slots.insert(*slot);
+        }
         slots
     }
 }

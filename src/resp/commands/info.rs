@@ -48,8 +48,9 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
             .any(is_requested);
     let principal = &call.session.requester()?.principal;
     let mut sections = setup_sections(call);
-    sections
-        .extend((call.session.port == Port::Sentinel).then(|| ("Sentinel", sentinel::info(call))));
+    if call.session.port == Port::Sentinel {
+        sections.push(("Sentinel", sentinel::info(call)));
+    }
     if statistics::sees_statistics(principal) {
         // A key with prefixes counts only its own channels and scripts.
         let tenant = principal
@@ -62,9 +63,13 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
         let commands = &call.session.shared.edge.node.metrics.commands;
         // As in Redis, the long sections are not among the default ones.
         let wants = |name| [name, "all", "everything"].into_iter().any(is_requested);
-        sections.extend(wants("commandstats").then(|| statistics::commandstats(commands)));
+        if wants("commandstats") {
+            sections.push(statistics::commandstats(commands));
+        }
         sections.push(statistics::errorstats(commands));
-        sections.extend(wants("latencystats").then(|| statistics::latencystats(commands)));
+        if wants("latencystats") {
+            sections.push(statistics::latencystats(commands));
+        }
     }
     sections.retain(|(name, _)| wants_all || is_requested(name));
     if !sees_all_clients

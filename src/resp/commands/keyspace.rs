@@ -361,10 +361,11 @@ impl Search {
         };
         let mut created = Vec::new();
         for (key, [_, kind]) in own.iter().filter(|(key, _)| is_on_page(key)) {
-            created.extend(
-                kind.filter(|kind| self.filter.matches(key, *kind))
-                    .map(|_| key.as_bytes()),
-            );
+            if let Some(kind) = kind
+                && self.filter.matches(key, *kind)
+            {
+                created.push(key.as_bytes());
+            }
             // A pattern can take milliseconds for each key.
             tokio::task::yield_now().await;
         }

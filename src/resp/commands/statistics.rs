@@ -137,10 +137,9 @@ pub(super) fn errors(commands: &Commands) -> BTreeMap<&'static str, u64> {
         .iter()
         .filter(|stats| stats.protocol == Protocol::Redis)
     {
-        stats
-            .errors()
-            .into_iter()
-            .for_each(|(code, count)| *errors.entry(code).or_default() += count);
+        for (code, count) in stats.errors() {
+            *errors.entry(code).or_default() += count;
+        }
     }
     errors
 }
@@ -155,7 +154,9 @@ pub(super) fn errorstats(commands: &Commands) -> Section {
 
 pub(super) fn commandstats(commands: &Commands) -> Section {
     let mut by_name: BTreeMap<&str, Vec<&CommandStats>> = BTreeMap::new();
-    of_redis(commands).for_each(|stats| by_name.entry(stats.command.name).or_default().push(stats));
+    for stats in of_redis(commands) {
+        by_name.entry(stats.command.name).or_default().push(stats);
+    }
     let line = |(name, all): (&str, Vec<&CommandStats>)| {
         let sum = |read: fn(&CommandStats) -> u64| all.iter().copied().map(read).sum::<u64>();
         let calls = sum(CommandStats::calls);

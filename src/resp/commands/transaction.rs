@@ -202,8 +202,11 @@ pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
         ));
     }
     let database = call.session.database;
-    plan_all(call, queued.unwrap_or_default(), watched)
-        .inspect_err(|_| call.session.database = database)
+    let planned = plan_all(call, queued.unwrap_or_default(), watched);
+    if planned.is_err() {
+        call.session.database = database;
+    }
+    planned
 }
 
 fn plan_all(

@@ -155,8 +155,10 @@ impl TcpStream {
     /// # Errors
     /// Fails if the connection is closed.
     pub fn set_nodelay(&self, nodelay: bool) -> io::Result<()> {
-        self.as_real()
-            .map_or(Ok(()), |stream| stream.set_nodelay(nodelay))
+        if let Some(stream) = self.as_real() {
+            stream.set_nodelay(nodelay)?;
+        }
+        Ok(())
     }
 
     /// Splits the connection into read and write halves.

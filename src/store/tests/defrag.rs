@@ -29,7 +29,9 @@ fn work_starts_when_memory_is_short_and_follows_the_writes() {
     let store = store(16 * MIB);
     store.set_heap(&Fragmented(8 * MIB));
     let write_mib = |mib: Range<usize>| {
-        (mib.start * 1000..mib.end * 1000).for_each(|number| put(&store, number, &entry(1, 950)));
+        for number in mib.start * 1000..mib.end * 1000 {
+            put(&store, number, &entry(1, 950));
+        }
         store.take_statistics().defragmented_bytes / MIB
     };
     assert_eq!(write_mib(0..9), 0);
@@ -89,8 +91,11 @@ fn moved_entries_keep_their_contents_and_last_use() {
 #[test]
 fn large_value_evicts_only_if_the_container_is_short_of_memory() {
     let store = Store::new(config(32 * MIB, 8 * MIB));
-    let fill =
-        |first| (first..first + 2000).for_each(|number| put(&store, number, &entry(1, 20_000)));
+    let fill = |first| {
+        for number in first..first + 2000 {
+            put(&store, number, &entry(1, 20_000));
+        }
+    };
     store.set_heap(&Fragmented(0));
     store.set_buffer_limits(BufferLimits {
         container_bytes: Some(120 * MIB),

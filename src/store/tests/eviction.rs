@@ -7,7 +7,9 @@ use super::*;
 /// stripe), which contains many LRU lists. Key `n` was written `n` milliseconds after [`NOW`].
 fn full() -> (Store, usize) {
     let store = Store::new(config(4 << 20, 4 << 20));
-    (0..30_000).for_each(|number| put_at(&store, number, &entry(1, 100), NOW + number as u64));
+    for number in 0..30_000 {
+        put_at(&store, number, &entry(1, 100), NOW + number as u64);
+    }
     assert!((15_000..25_000).contains(&store.len()));
     (store, 30_000)
 }
@@ -20,7 +22,9 @@ fn holds(store: &Store, mut numbers: Range<usize>) -> bool {
 fn store_follows_its_budget_down_and_up() {
     let (store, now) = (Store::new(config(4 << 20, 1000)), NOW + 60_000);
     let fill = |numbers: Range<usize>| {
-        numbers.for_each(|number| put_at(&store, number, &entry(1, 100), NOW + number as u64));
+        for number in numbers {
+            put_at(&store, number, &entry(1, 100), NOW + number as u64);
+        }
     };
     fill(0..30_000);
     let before = store.len();
@@ -44,7 +48,9 @@ fn buffers_beyond_their_allowance_displace_the_oldest_entries() {
     const MIB: usize = 1 << 20;
     let (store, now) = (Store::new(config(4 * MIB, 100_000)), NOW + 30_000);
     let fill = |numbers: Range<usize>| {
-        numbers.for_each(|number| put_at(&store, number, &entry(1, 100), NOW + number as u64));
+        for number in numbers {
+            put_at(&store, number, &entry(1, 100), NOW + number as u64);
+        }
     };
     fill(0..30_000);
     let before = store.len();
@@ -140,7 +146,9 @@ fn memory_for_protected_entries_is_shared_by_all_shards() {
         policy: EvictionPolicy::VolatileLru,
         ..config(4 << 20, 16 << 10)
     });
-    (0..3000).for_each(|number| put_key(&store, &tagged(number), &entry(1, 900), NOW));
+    for number in 0..3000 {
+        put_key(&store, &tagged(number), &entry(1, 900), NOW);
+    }
     assert!(!store.is_overfull() && write(&store, 0, &entry(1, 900)).is_ok());
     shard(&store, &tagged(0)).set_reserved(1 << 20);
     assert_eq!(
@@ -180,10 +188,16 @@ fn transferred_entries_are_evicted_by_the_time_of_their_last_use() {
     assert!(dropped(&store).contains(&(key(100_000), written as u64)));
     // Transfer 40,000 entries, about twice the store's capacity: 1,000 that were used recently,
     // then 39,000 that were not.
-    (100_000..101_000).for_each(|number| send(number, NOW + 28_000));
-    (101_000..140_000).for_each(|number| send(number, NOW + 20_000 + number as u64 % 1000));
+    for number in 100_000..101_000 {
+        send(number, NOW + 28_000);
+    }
+    for number in 101_000..140_000 {
+        send(number, NOW + 20_000 + number as u64 % 1000);
+    }
     assert!(holds(&store, 22_000..written) && holds(&store, 100_000..101_000));
-    (200_000..208_000).for_each(|number| put_at(&store, number, &entry(1, 100), now));
+    for number in 200_000..208_000 {
+        put_at(&store, number, &entry(1, 100), now);
+    }
     assert!(holds(&store, 27_000..written) && holds(&store, 100_000..101_000));
 }
 
@@ -240,7 +254,9 @@ fn read_at_another_replica_renews_an_entry() {
     let (store, written) = full();
     let now = NOW + written as u64;
     store.lock(0).touch(&key(16_000), now);
-    (200_000..210_000).for_each(|number| put_at(&store, number, &entry(1, 100), now));
+    for number in 200_000..210_000 {
+        put_at(&store, number, &entry(1, 100), now);
+    }
     assert!(holds(&store, 16_000..16_001) && !holds(&store, 16_001..16_002));
 }
 
@@ -281,9 +297,15 @@ fn evicted_key_that_is_put_again_is_not_reported() {
 #[test]
 fn expired_entries_are_freed_before_live_ones_are_evicted() {
     let store = primary(store(400_000));
-    (0..100).for_each(|number| put(&store, number, &entry(1, 100)));
-    (1000..2400).for_each(|number| put_at(&store, number, &until(NOW + 2, entry(1, 100)), NOW + 1));
-    (100..1000).for_each(|number| put_at(&store, number, &entry(1, 100), NOW + 2));
+    for number in 0..100 {
+        put(&store, number, &entry(1, 100));
+    }
+    for number in 1000..2400 {
+        put_at(&store, number, &until(NOW + 2, entry(1, 100)), NOW + 1);
+    }
+    for number in 100..1000 {
+        put_at(&store, number, &entry(1, 100), NOW + 2);
+    }
     assert!(holds(&store, 0..1000));
 }
 
@@ -304,9 +326,12 @@ fn fill_as_client(store: &Store) -> usize {
 #[test]
 fn volatile_lru_evicts_only_entries_with_a_ttl() {
     let store = volatile();
-    (0..1000).for_each(|number| put(&store, number, &entry(1, 100)));
-    (1000..20_000)
-        .for_each(|number| put_at(&store, number, &until(NOW + 99, entry(1, 100)), NOW + 1));
+    for number in 0..1000 {
+        put(&store, number, &entry(1, 100));
+    }
+    for number in 1000..20_000 {
+        put_at(&store, number, &until(NOW + 99, entry(1, 100)), NOW + 1);
+    }
     assert!(
         holds(&store, 0..1000) && !holds(&store, 1000..1001) && store.bytes() <= store.bytes_max()
     );
@@ -326,9 +351,13 @@ fn full_volatile_store_rejects_growth_and_never_evicts_protected_entries() {
     assert_eq!(write(&store, 1, &entry(3, 100)), Ok(true));
     assert!(!store.is_overfull());
     let total = stored + stored / 32;
-    (stored..total).for_each(|number| put(&store, number, &entry(1, 100)));
+    for number in stored..total {
+        put(&store, number, &entry(1, 100));
+    }
     assert!(store.is_overfull() && holds(&store, 0..total) && store.bytes() <= store.bytes_max());
-    (0..1000).for_each(|number| delete(&store, number, NOW));
+    for number in 0..1000 {
+        delete(&store, number, NOW);
+    }
     assert!(!store.is_overfull() && write(&store, 100_000, &entry(1, 100)).is_ok());
 }
 
@@ -347,8 +376,12 @@ fn writes_of_one_request_must_fit_together() {
 #[test]
 fn put_exceeds_the_budget_if_nothing_else_can_be_evicted() {
     let store = volatile();
-    (0..10_000).for_each(|number| put(&store, number, &entry(1, 100)));
-    (10_000..10_002).for_each(|number| put(&store, number, &until(NOW + 9, entry(1, 100))));
+    for number in 0..10_000 {
+        put(&store, number, &entry(1, 100));
+    }
+    for number in 10_000..10_002 {
+        put(&store, number, &until(NOW + 9, entry(1, 100)));
+    }
     assert!(
         holds(&store, 0..10_000)
             && holds(&store, 10_001..10_002)

@@ -22,7 +22,9 @@ fn flush_hides_entries_immediately_and_frees_them_later() {
     let store = store(64 << 20);
     let other = Database::new(1).unwrap().key(b"key-1").unwrap();
     put_key(&store, &other, &entry(1, 10), NOW);
-    (0..20_000).for_each(|number| put(&store, number, &entry(1, 10)));
+    for number in 0..20_000 {
+        put(&store, number, &entry(1, 10));
+    }
     put(&store, 0, &entry(3, 10));
     for slot in Slot::all() {
         store.lock(store.shard_of(slot)).flush(
@@ -101,7 +103,9 @@ fn pending_flushes_of_a_slot_are_bounded() {
             Version::new(2, 1),
         );
     };
-    (1000..1016).cycle().take(100).for_each(flush);
+    for number in (1000..1016).cycle().take(100) {
+        flush(number);
+    }
     assert_eq!(
         store.len(),
         20_000,

@@ -233,7 +233,9 @@ proptest! {
     ) {
         let mut pair = Pair::new(memory_bytes_max, policy);
         for batch in batches {
-            batch.iter().for_each(|(number, step)| pair.run(key(*number), step));
+            for (number, step) in &batch {
+                pair.run(key(*number), step);
+            }
             for (key, _) in dropped(&pair.store) {
                 // A later step of the batch may have removed the key from the model.
                 prop_assert!(pair.take(&key).is_some() || batch.len() > 1);

@@ -27,7 +27,9 @@ fn open(cluster: &Cluster, node: usize) -> Browser {
 #[test]
 fn console_shows_node_failure_and_fails_over() {
     let mut cluster = Cluster::start(3);
-    (0..100).for_each(|number| cluster[1].put(&format!("key-{number}"), "value"));
+    for number in 0..100 {
+        cluster[1].put(&format!("key-{number}"), "value");
+    }
     let page = open(&cluster, 1);
     page.wait_for("#members", "n3");
     page.screenshot("1-healthy");
@@ -193,7 +195,9 @@ fn edited_value_keeps_its_content_type() {
 #[test]
 fn binary_key_is_listed_as_base64_without_a_link() {
     let cluster = Cluster::start(3);
-    (0..10).for_each(|_| drop(cluster[1].get("/api/v1/cache/%FF%FE")));
+    for _ in 0..10 {
+        cluster[1].get("/api/v1/cache/%FF%FE");
+    }
     let page = open(&cluster, 1);
     page.wait_for("#hot", "//4= (base64)");
     assert_eq!(

@@ -427,10 +427,11 @@ impl Client {
 
     fn increment(&mut self, connection: &mut dyn Connection) -> Result<(), Error> {
         let name = format!("counter-{}", self.id);
-        let count = connection.increment(&name).inspect_err(|error| {
-            self.ambiguous_increments +=
-                u64::from(matches!(error, Error::Closed | Error::Ambiguous(_)));
-        })?;
+        let result = connection.increment(&name);
+        if matches!(result, Err(Error::Closed | Error::Ambiguous(_))) {
+            self.ambiguous_increments += 1;
+        }
+        let count = result?;
         let before = std::mem::replace(&mut self.count, count);
         // The counter must have grown by 1, plus at most 1 for each increment whose outcome is
         // unknown.

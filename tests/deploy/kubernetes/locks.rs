@@ -36,9 +36,9 @@ fn three_pods_that_start_together_grant_no_lock_twice() {
         for _ in 0..CONCURRENT {
             scope.spawn(|| {
                 let numbers = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-                numbers
-                    .take_while(|number| *number < rounds)
-                    .for_each(|number| round(&format!("locks-{number}"), 3));
+                for number in numbers.take_while(|number| *number < rounds) {
+                    round(&format!("locks-{number}"), 3);
+                }
             });
         }
     });

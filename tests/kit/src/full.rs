@@ -241,7 +241,11 @@ fn send_churn(
             client.retrying((first..first + PIPELINE_DEPTH).map(churn));
         }
     };
-    thread::scope(|scope| (0..CLIENTS).for_each(|_| drop(scope.spawn(send))));
+    thread::scope(|scope| {
+        for _ in 0..CLIENTS {
+            scope.spawn(send);
+        }
+    });
     next.into_inner() as f64 / started.elapsed().as_secs_f64()
 }
 

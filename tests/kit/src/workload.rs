@@ -289,7 +289,9 @@ struct Worker {
 
 impl Worker {
     fn visit_all(&mut self, clients: &mut [Client]) {
-        (0..self.job.keys).for_each(|_| self.visit(clients));
+        for _ in 0..self.job.keys {
+            self.visit(clients);
+        }
     }
 
     fn visit_until(&mut self, clients: &mut [Client], is_done: &AtomicBool) {

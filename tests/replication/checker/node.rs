@@ -107,9 +107,9 @@ impl Node {
                 self.step_slot(io, slot, logs::Input::Command(slot, command));
             }
             Content::Notice(notice) => {
-                (0..self.shards.len()).for_each(|shard| {
-                    self.step_shard(io, shard, logs::Input::Notice(notice.clone()))
-                });
+                for shard in 0..self.shards.len() {
+                    self.step_shard(io, shard, logs::Input::Notice(notice.clone()));
+                }
             }
             Content::ReadChunk(slot, to, cursor, digest) => {
                 self.step_slot(
@@ -199,8 +199,9 @@ impl Node {
     }
 
     pub(crate) fn renew(&mut self, io: &mut Io, open: &Arc<[TransactionId]>) {
-        (0..self.shards.len())
-            .for_each(|shard| self.step_shard(io, shard, logs::Input::Open(open.clone())));
+        for shard in 0..self.shards.len() {
+            self.step_shard(io, shard, logs::Input::Open(open.clone()));
+        }
     }
 
     fn serve(&mut self, io: &mut Io, from: Instance, ask: Ask) {
@@ -309,9 +310,9 @@ impl Node {
             id.home,
             [orphan],
         );
-        decision
-            .into_iter()
-            .for_each(|verdict| commit.record(commit.step(), id.home, verdict));
+        if let Some(verdict) = decision {
+            commit.record(commit.step(), id.home, verdict);
+        }
         let slot = commit.unanswered().next()?;
         let row = self.routes.row(slot)?;
         let request = StepRequest {
@@ -375,10 +376,12 @@ impl Node {
         let me = self.me;
         let mut answers = Vec::new();
         for output in io.logs.drain(..) {
-            self.unanswered -= usize::from(matches!(
+            if matches!(
                 output,
                 Output::Reply(..) | Output::Passed(..) | Output::Retry(..)
-            ));
+            ) {
+                self.unanswered -= 1;
+            }
             let mut send = |to, content| {
                 io.sent.push_back(Packet {
                     from: me,
@@ -436,9 +439,9 @@ impl Node {
                 Output::Release(_) => {}
             }
         }
-        answers
-            .into_iter()
-            .for_each(|answer| self.step_shard(io, shard, answer));
+        for answer in answers {
+            self.step_shard(io, shard, answer);
+        }
     }
 
     fn shard_of(&self, slot: Slot) -> usize {

@@ -164,10 +164,11 @@ pub(crate) fn print(scenario: &Scenario, actions: &[Action]) -> String {
             writeln!(text, "{line:27} | {shown}")
         };
     }
-    world
-        .awake()
-        .filter(|_| is_traced)
-        .for_each(|node| println!("{:x?}\n{:x?}\n", node.control, node.shards));
+    if is_traced {
+        for node in world.awake() {
+            println!("{:x?}\n{:x?}\n", node.control, node.shards);
+        }
+    }
     format!("{text}=> {outcome}\n")
 }
 
@@ -180,9 +181,9 @@ fn describe(world: &World) -> String {
         {
             let row = node.routes.row(slot).expect("it serves");
             let mut part = format!("{}: {:?} ", Set::of(node_of(node.me)), row.epoch);
-            row.isr
-                .iter()
-                .for_each(|member| _ = write!(part, "{}", Set::of(node_of(*member))));
+            for member in row.isr.iter() {
+                _ = write!(part, "{}", Set::of(node_of(*member)));
+            }
             for key in keys_of(slot).iter() {
                 _ = match node.store.entry(key).value {
                     _ if !node.can_read(world.now(), key) => write!(part, " {}=?", key_name(key)),

@@ -56,7 +56,9 @@ impl FromIterator<u8> for Set {
 /// Writes the elements as the names of nodes: `ABD`.
 impl fmt::Display for Set {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.iter()
-            .try_for_each(|node| write!(f, "{}", char::from(b'A' + node)))
+        for node in self.iter() {
+            write!(f, "{}", char::from(b'A' + node))?;
+        }
+        Ok(())
     }
 }

@@ -127,7 +127,9 @@ impl Attempt {
             self.since = if place == 0 { epoch } else { self.since };
             return Ask::Lock(self.id, key, self.mode);
         };
-        self.decides += u8::from(matches!(commit.step(), Step::Decide(_)));
+        if matches!(commit.step(), Step::Decide(_)) {
+            self.decides += 1;
+        }
         if self.decides > 1 {
             commit.record_silence();
         }
@@ -191,6 +193,8 @@ impl Attempt {
     }
 
     pub(crate) fn time_out(&mut self) {
-        self.commit.iter_mut().for_each(Commit::abort);
+        if let Some(commit) = &mut self.commit {
+            commit.abort();
+        }
     }
 }

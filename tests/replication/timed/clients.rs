@@ -113,9 +113,9 @@ impl Counter {
 
     /// Sends no further request.
     pub(crate) fn stop(&mut self) {
-        self.clients
-            .iter_mut()
-            .for_each(|client| client.starts = Ms::MAX);
+        for client in &mut self.clients {
+            client.starts = Ms::MAX;
+        }
     }
 
     pub(crate) fn is_waiting(&self) -> bool {

@@ -61,15 +61,12 @@ impl Cluster {
         }
         self.world.now += 1;
         let now = self.world.now;
-        self.gossip
-            .advance(now)
-            .into_iter()
-            .for_each(|(host, view)| self.tell(host, Input::View(view)));
-        self.world
-            .network
-            .advance(now)
-            .into_iter()
-            .for_each(|host| self.next_turns[host] = now);
+        for (host, view) in self.gossip.advance(now) {
+            self.tell(host, Input::View(view));
+        }
+        for host in self.world.network.advance(now) {
+            self.next_turns[host] = now;
+        }
         let is_due = |host: &Host| self.next_turns[*host] <= now && !self.is_paused[*host];
         let mut due: Vec<Host> = (0..self.nodes.len()).filter(is_due).collect();
         due.shuffle(&mut self.rng);
@@ -126,7 +123,9 @@ impl Cluster {
 
     /// Partitions the network. The monitor measures the side without `hosts`.
     pub(crate) fn cut_off(&mut self, fault: Fault, hosts: &[Host]) {
-        hosts.iter().for_each(|host| self.is_cut_off[*host] = true);
+        for host in hosts {
+            self.is_cut_off[*host] = true;
+        }
         self.impair(fault, hosts, &self.hosts_except(hosts));
     }
 
@@ -199,9 +198,9 @@ impl Cluster {
             .iter()
             .map(|host| instance_on(*host, self.rng.random()))
             .collect();
-        instances
-            .iter()
-            .for_each(|me| beliefs[host_of(*me)] = Some((*me, Status::Alive)));
+        for me in &instances {
+            beliefs[host_of(*me)] = Some((*me, Status::Alive));
+        }
         for me in instances {
             let host = host_of(me);
             let config = Config {

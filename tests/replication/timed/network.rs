@@ -127,7 +127,9 @@ impl Network {
     }
 
     pub(crate) fn impair(&mut self, fault: Fault, mut groups: [Vec<Host>; 2]) {
-        groups.iter_mut().for_each(|group| group.sort_unstable());
+        for group in &mut groups {
+            group.sort_unstable();
+        }
         self.fault = Some((fault, groups));
     }
 

@@ -190,9 +190,9 @@ impl Node {
     }
 
     fn step_all_shards(&mut self, world: &mut World, input: &logs::Input<Store>) {
-        self.shards
-            .iter_mut()
-            .for_each(|shard| shard.step(input.clone(), &mut self.shard_outputs));
+        for shard in &mut self.shards {
+            shard.step(input.clone(), &mut self.shard_outputs);
+        }
         self.flush_shard(world);
     }
 

@@ -148,7 +148,9 @@ impl Run {
 
     /// Lets the requests in flight finish, and removes the clients.
     pub(crate) fn unload(&mut self) {
-        self.counters.iter_mut().for_each(Counter::stop);
+        for counter in &mut self.counters {
+            counter.stop();
+        }
         self.wait_until(|run| !run.counters.iter().any(Counter::is_waiting));
         self.expected.extend(
             self.counters

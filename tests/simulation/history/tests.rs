@@ -27,9 +27,9 @@ fn check_full(lines: &[Line], events: &[(Fault, u64, u64)], fills_ms: &[u64]) ->
         },
     );
     let bytes = schedule.smallest_capacity_bytes().unwrap() / 3;
-    fills_ms
-        .iter()
-        .for_each(|ms| history.written.record(*ms, 1, bytes));
+    for ms in fills_ms {
+        history.written.record(*ms, 1, bytes);
+    }
     violations(&history, &schedule, &mut AnomalyCounts::default())
 }
 

@@ -49,7 +49,9 @@ impl Workload {
             let (outcome, is_applied) = to_outcome(reply);
             increment.end = Some((self.history.borrow_mut().next_time(now_ms()), outcome));
             self.record("increment", check_availability(&increment, &anomalies));
-            ambiguous += u64::from(is_applied.is_none());
+            if is_applied.is_none() {
+                ambiguous += 1;
+            }
 
             let Some(count) = count else { continue };
             let wrong = || format!("wrong count: {count} after {previous}: {increment}");

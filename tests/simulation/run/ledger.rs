@@ -252,10 +252,9 @@ fn replay(mut requests: Vec<Request>, lists: &[Vec<String>]) -> Result<(), Strin
             ));
         };
         let Request { commands, item, .. } = requests.remove(next);
-        commands
-            .iter()
-            .filter(|(_, appends)| *appends)
-            .for_each(|(list, _)| dictionary[*list].push(item.clone()));
+        for (list, _) in commands.iter().filter(|(_, appends)| *appends) {
+            dictionary[*list].push(item.clone());
+        }
     }
     if dictionary == lists {
         Ok(())

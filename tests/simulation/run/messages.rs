@@ -113,7 +113,9 @@ impl Workload {
                 .await
                 .is_err();
             }
-            subscriptions.extend(subscription.confirmed_ms.map(|_| subscription));
+            if subscription.confirmed_ms.is_some() {
+                subscriptions.push(subscription);
+            }
             sleep(Duration::from_millis(PAUSE_MS.end)).await;
         }
         subscriptions

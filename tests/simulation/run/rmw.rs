@@ -113,9 +113,9 @@ impl Workload {
             let deletes: Vec<usize> = covered.iter().map(begin).collect();
             let outcome = client.flush(self.address(node), FLUSH_PREFIX).await;
             let mut history = self.history.borrow_mut();
-            deletes
-                .iter()
-                .for_each(|delete| history.end(*delete, now_ms(), outcome.clone()));
+            for delete in &deletes {
+                history.end(*delete, now_ms(), outcome.clone());
+            }
             let flush = history.operations[deletes[0]].context();
             history.flushes.push(flush);
         }
@@ -176,9 +176,9 @@ impl Workload {
             }
         }
         let mut counts = BTreeMap::<&str, usize>::new();
-        value
-            .split(',')
-            .for_each(|token| *counts.entry(token).or_default() += 1);
+        for token in value.split(',') {
+            *counts.entry(token).or_default() += 1;
+        }
         let count = |append: &Operation| {
             *counts
                 .get(append.action.value().unwrap_or_default())

@@ -163,8 +163,8 @@ impl Workload {
                 "half a commit is visible: the sum is {sum:?} in {read}"
             )));
         }
-        verdicts
-            .into_iter()
-            .for_each(|verdict| self.record("transfer", verdict));
+        for verdict in verdicts {
+            self.record("transfer", verdict);
+        }
     }
 }

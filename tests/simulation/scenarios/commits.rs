@@ -73,7 +73,9 @@ fn commit_of_a_stalling_primary_is_confirmed_after_its_exclusion() {
         let mut cluster = Cluster::new(seed, 4);
         // The node with the latest heartbeat has the others' reports, and excludes the primary a
         // heartbeat earlier.
-        (0..4).for_each(|node| cluster.world.set_skew(node, 5 * node as i64));
+        for node in 0..4 {
+            cluster.world.set_skew(node, 5 * node as i64);
+        }
         cluster.start(0..4);
         cluster.wait(after_ms);
         let (addresses, mut clients) = (cluster.world.addresses(), Vec::new());
@@ -523,7 +525,9 @@ fn commit_in_the_last_of_two_zones_survives_an_overwrite() {
         cluster.start(0..nodes);
         let primary = cluster.world.addresses()[owners[0]];
         let lost = (0..nodes).filter(|node| schedule.zone_of(*node) == schedule.zone_of(owners[1]));
-        lost.for_each(|node| cluster.world.kill(node));
+        for node in lost {
+            cluster.world.kill(node);
+        }
         let increment =
             cluster.run(async move |_| Box::new(spawn_local(redis(primary, "INCR k0"))));
         cluster.wait(20);

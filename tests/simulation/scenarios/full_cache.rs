@@ -207,10 +207,12 @@ fn orphaned_slots_survive_the_loss_of_a_zone_under_many_deletes() {
             0,
             keys.iter().map(|key| format!("SET k{key} kept")).collect(),
         );
-        (0..6).for_each(|node| cluster.inner.world.set_latency(node, 20));
-        [1, 4]
-            .into_iter()
-            .for_each(|node| cluster.inner.world.kill(node));
+        for node in 0..6 {
+            cluster.inner.world.set_latency(node, 20);
+        }
+        for node in [1, 4] {
+            cluster.inner.world.kill(node);
+        }
         // The client does not wait for replies, so that it keeps its rate during the failover.
         for _ in 0..150 {
             let absent = cluster.unused_keys(16).into_iter().zip(keys.iter().cycle());
@@ -225,8 +227,9 @@ fn orphaned_slots_survive_the_loss_of_a_zone_under_many_deletes() {
             cluster.inner.wait(20);
         }
         cluster.inner.wait(RECOVERY_MS);
-        keys.iter()
-            .for_each(|key| cluster.assert_values(0..1, *key..key + 1, &["kept"]));
+        for key in &keys {
+            cluster.assert_values(0..1, *key..key + 1, &["kept"]);
+        }
     }
 }
 

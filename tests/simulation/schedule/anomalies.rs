@@ -384,9 +384,10 @@ impl fmt::Display for AnomalyCounts {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(out, "allowed anomalies used (see docs/guarantees.md):")?;
         let count = |anomaly| self.0.get(anomaly).unwrap_or(&0);
-        ANOMALIES.iter().try_for_each(|(anomaly, name)| {
-            writeln!(out, "{:10}  {anomaly:?} ({name})", count(anomaly))
-        })
+        for (anomaly, name) in ANOMALIES {
+            writeln!(out, "{:10}  {anomaly:?} ({name})", count(anomaly))?;
+        }
+        Ok(())
     }
 }
 

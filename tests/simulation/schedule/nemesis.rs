@@ -174,9 +174,9 @@ pub(super) fn fault_on_owners(random: &mut StdRng, end_ms: u64) -> Schedule {
             // the other nodes to declare both dead and accept writes without them.
             let duration_ms = random.random_range(1_100..1_700);
             for at_ms in [start_ms, start_ms + 12_000] {
-                owners.iter().take(2).for_each(|node| {
-                    schedule.add(Fault::Pause { node: *node }, at_ms, duration_ms)
-                });
+                for node in owners.iter().take(2) {
+                    schedule.add(Fault::Pause { node: *node }, at_ms, duration_ms);
+                }
             }
         }
     }

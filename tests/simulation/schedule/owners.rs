@@ -34,9 +34,9 @@ impl Schedule {
             } else {
                 Vec::new()
             };
-            memberships
-                .iter_mut()
-                .for_each(|members| members.push(node));
+            for members in &mut memberships {
+                members.push(node);
+            }
             memberships.extend(without);
         }
         let memberships = memberships

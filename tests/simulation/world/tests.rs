@@ -13,7 +13,9 @@ use crate::operation::{Action, Outcome};
 /// request's outcome and latency in milliseconds.
 fn outcomes(set_fault: fn(&mut World, bool)) -> [[(Outcome, u64); 2]; 2] {
     let mut world = World::new(1, 2, 2);
-    (0..2).for_each(|node| world.start(node, 2));
+    for node in 0..2 {
+        world.start(node, 2);
+    }
     let (results, nodes) = (Rc::new(RefCell::new(Vec::new())), world.addresses());
     for start_ms in [2_100, 3_100] {
         for (node, &address) in nodes.iter().enumerate() {

@@ -73,9 +73,9 @@ fn lines_are_written_in_order() {
     let file = Scripted::default();
     let (queue, dropped) = start(file.clone());
     let lines: Vec<String> = (0..5000).map(|number| format!("line {number}\n")).collect();
-    lines
-        .iter()
-        .for_each(|line| queue.push(LogClass::Node, line.as_bytes()));
+    for line in &lines {
+        queue.push(LogClass::Node, line.as_bytes());
+    }
     queue.flush(TIMEOUT);
     assert_eq!((file.text(), dropped.get()), (lines.concat(), 0));
 }
@@ -160,7 +160,9 @@ fn stalled_output_blocks_no_caller_and_quotas_are_separate() {
     }
     assert_eq!(dropped.get(), LINES_MAX as u64);
     let long = [&[b'.'; BYTES_MAX / 2][..], b"\n"].concat();
-    (0..3).for_each(|_| queue.push(LogClass::Node, &long));
+    for _ in 0..3 {
+        queue.push(LogClass::Node, &long);
+    }
     assert_eq!(dropped.get(), LINES_MAX as u64 + 2);
     queue.push(LogClass::Node, b"a warning\n");
     assert_eq!(dropped.get(), LINES_MAX as u64 + 2);

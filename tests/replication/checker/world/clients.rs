@@ -115,12 +115,15 @@ impl World<'_> {
         let request = self.request(op, node);
         let is_write = !matches!(self.scenario.ops[usize::from(op)], Op::Scan(_));
         self.with_node(node, |node, io| {
-            let permit = node.admit(io, request).filter(|_| is_write);
-            io.sent.extend(permit.map(|permit| Packet {
-                from: node.me,
-                to: node.me,
-                content: Content::Script(op, permit),
-            }));
+            if let Some(permit) = node.admit(io, request)
+                && is_write
+            {
+                io.sent.push_back(Packet {
+                    from: node.me,
+                    to: node.me,
+                    content: Content::Script(op, permit),
+                });
+            }
         })
     }
 

@@ -213,9 +213,15 @@ impl<'a> World<'a> {
                 })?;
             }
             Action::Wait(beats) => {
-                (0..beats).try_for_each(|_| self.beat(|packet| packet.content.is_lease()))?;
+                for _ in 0..beats {
+                    self.beat(|packet| packet.content.is_lease())?;
+                }
             }
-            Action::Run(beats) => (0..beats).try_for_each(|_| self.beat(|_| true))?,
+            Action::Run(beats) => {
+                for _ in 0..beats {
+                    self.beat(|_| true)?;
+                }
+            }
             Action::Submit { op, node } => {
                 self.submit(op, node);
                 self.deliver(self.network.len() - 1)?;
@@ -232,14 +238,17 @@ impl<'a> World<'a> {
                 self.attempts.remove(&op);
                 self.oracle.abandoned.insert(op);
             }
-            Action::Elect(node) => self
-                .scenario
-                .all_slots()
-                .try_for_each(|slot| self.input(node, control::Input::Elect(slot)))?,
+            Action::Elect(node) => {
+                for slot in self.scenario.all_slots() {
+                    self.input(node, control::Input::Elect(slot))?;
+                }
+            }
             Action::Prefer(node) => self.topology.prefer(node),
-            Action::Gossip(nodes) => nodes
-                .iter()
-                .try_for_each(|node| self.gossip(node, self.dead(node)))?,
+            Action::Gossip(nodes) => {
+                for node in nodes.iter() {
+                    self.gossip(node, self.dead(node))?;
+                }
+            }
             Action::Rumor { node, about } => {
                 self.gossip(node, self.dead(node).union(Set::of(about)))?
             }
@@ -421,8 +430,10 @@ impl<'a> World<'a> {
     }
 
     fn check_all(&self) -> Verdict {
-        self.awake()
-            .try_for_each(|node| self.oracle.check(self.scenario, self.now(), node))
+        for node in self.awake() {
+            self.oracle.check(self.scenario, self.now(), node)?;
+        }
+        Ok(())
     }
 
     fn find(&self, label: Label) -> Option<usize> {

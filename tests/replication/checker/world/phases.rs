@@ -27,8 +27,12 @@ impl World<'_> {
         let scenario = self.scenario;
         // The keys are missing until the cluster is filled.
         self.oracle.split = (0..scenario.slots as u8).collect();
-        (0..scenario.running).for_each(|node| self.topology.start(node));
-        (0..scenario.running).for_each(|node| self.create(node));
+        for node in 0..scenario.running {
+            self.topology.start(node);
+        }
+        for node in 0..scenario.running {
+            self.create(node);
+        }
         if scenario.has_second_cluster {
             self.perform(Action::CutOff(Set::of(scenario.nodes - 1)))?;
         }
@@ -78,10 +82,10 @@ impl World<'_> {
         self.free_results(LOADER)?;
         self.perform(Action::Run(1))?;
         self.end_split()?;
-        self.scenario
-            .prelude
-            .iter()
-            .try_for_each(|action| self.perform(*action))
+        for action in &self.scenario.prelude {
+            self.perform(*action)?;
+        }
+        Ok(())
     }
 
     pub(super) fn endure(&mut self) -> Verdict {
@@ -146,16 +150,14 @@ impl World<'_> {
         self.settle(0, |_| true)?;
         self.slow = Set::default();
         if self.scenario.faults.contains(&Fault::Memory) {
-            self.topology
-                .awake
-                .iter()
-                .try_for_each(|node| self.perform(Action::Memory(node, Memory::Free)))?;
+            for node in self.topology.awake.iter() {
+                self.perform(Action::Memory(node, Memory::Free))?;
+            }
         }
         if self.scenario.faults.contains(&Fault::Overload) {
-            self.topology
-                .awake
-                .iter()
-                .try_for_each(|node| self.perform(Action::Multiply(node, 1)))?;
+            for node in self.topology.awake.iter() {
+                self.perform(Action::Multiply(node, 1))?;
+            }
             // The timers that have already started keep their length.
             self.perform(Action::Run(40))?;
         }
@@ -167,18 +169,18 @@ impl World<'_> {
             // The watermark of a coordinator that has crashed stays where it is, for much longer
             // than its intents.
             let done = self.oracle.done;
-            done.iter()
-                .try_for_each(|op| self.free_results(coordinator(op)))?;
+            for op in done.iter() {
+                self.free_results(coordinator(op))?;
+            }
             self.run_until(|world| {
                 Ok(world
                     .awake()
                     .flat_map(|node| &node.shards)
                     .all(|shard| shard.lock_bytes() == 0))
             })?;
-            self.oracle
-                .abandoned
-                .iter()
-                .try_for_each(|op| self.free_results(coordinator(op)))?;
+            for op in self.oracle.abandoned.iter() {
+                self.free_results(coordinator(op))?;
+            }
         }
         self.run_until(|world| Ok(world.is_in_place() && world.awake().all(Node::is_idle)))?;
         self.check_replicas()
@@ -253,9 +255,10 @@ impl World<'_> {
 
     fn free_results(&mut self, coordinator: Instance) -> Verdict {
         let notice = || Content::Notice(Notice::Watermark(coordinator, u64::MAX));
-        self.topology.awake.iter().try_for_each(|node| {
-            self.with_node(node, |node, io| node.receive(io, coordinator, notice()))
-        })
+        for node in self.topology.awake.iter() {
+            self.with_node(node, |node, io| node.receive(io, coordinator, notice()))?;
+        }
+        Ok(())
     }
 
     fn check_replicas(&self) -> Verdict {

@@ -118,7 +118,9 @@ fn short_stalls_cause_no_election(setup: Setup) {
             }
             run.wait(100);
         }
-        (0..setup.nodes).for_each(|host| run.cluster.resume(host));
+        for host in 0..setup.nodes {
+            run.cluster.resume(host);
+        }
         run.settle();
         assert_eq!(run.report().elections.len(), 0);
     });
@@ -140,7 +142,9 @@ fn state_of_departed_nodes_is_freed() {
 
 fn crash_under_load(run: &mut Run, victims: &[Host]) {
     run.load_slots_of(victims);
-    victims.iter().for_each(|victim| run.cluster.crash(*victim));
+    for victim in victims {
+        run.cluster.crash(*victim);
+    }
 }
 
 fn join_halfway(run: &mut Run, host: Host) {
@@ -204,7 +208,9 @@ struct Search {
 
 impl Hasher for Search {
     fn write(&mut self, bytes: &[u8]) {
-        self.matches += u64::from(bytes == self.instance.0.to_ne_bytes());
+        if bytes == self.instance.0.to_ne_bytes() {
+            self.matches += 1;
+        }
     }
 
     fn finish(&self) -> u64 {

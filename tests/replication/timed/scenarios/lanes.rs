@@ -90,9 +90,9 @@ fn large_record_delays_only_its_own_slot() {
 /// Sends writes to one slot, and returns the lanes on which its primary replicates them.
 fn lanes_of(run: &mut Run, writes: &[Increment]) -> Vec<Lane> {
     run.cluster.world.network.capture = Some(Vec::new());
-    writes
-        .iter()
-        .for_each(|write| _ = run.cluster.submit(0, Operation::Write(*write)));
+    for write in writes {
+        run.cluster.submit(0, Operation::Write(*write));
+    }
     run.wait(10);
     let packets = run.cluster.world.network.capture.take().unwrap_or_default();
     let lanes = packets.into_iter().filter_map(|(_, packet)| {

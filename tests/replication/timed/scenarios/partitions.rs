@@ -141,9 +141,9 @@ fn diverge_and_merge(run: &mut Run, minority: &[Host]) {
     run.cluster.heal();
     run.settle();
     run.assert_waits_within(GOSSIP_FAILOVER_MS_MAX);
-    conflicts
-        .into_iter()
-        .for_each(|(slot, sides)| assert_merged(run, slot, sides));
+    for (slot, sides) in conflicts {
+        assert_merged(run, slot, sides);
+    }
 }
 
 /// Asserts that each key has its last value or none, and that one side has written all of the lost

@@ -96,10 +96,9 @@ fn primary_keeps_no_backlog_for_learner_that_gave_up() {
 }
 
 pub(super) fn tell_all(run: &mut Run, input: &Input) {
-    run.cluster
-        .hosts_except(&[])
-        .into_iter()
-        .for_each(|host| run.cluster.tell(host, input.clone()));
+    for host in run.cluster.hosts_except(&[]) {
+        run.cluster.tell(host, input.clone());
+    }
 }
 
 #[track_caller]
