@@ -73,6 +73,7 @@ fn main() -> Outcome {
     if let Some(run) = env::var("MEMORY_CASE").ok().and_then(|name| find(&name)) {
         return run();
     }
+
     let mut failed = Vec::new();
     for (name, _) in CASES
         .iter()
@@ -86,6 +87,7 @@ fn main() -> Outcome {
             failed.push(*name);
         }
     }
+
     if failed.is_empty() {
         Ok(())
     } else {
@@ -112,6 +114,7 @@ fn million_entries(name: &str, ttl_ms: Option<u64>) -> Outcome {
     const ENTRIES: usize = 1_000_000;
     let store = Store::new(config(1024 * MIB));
     let empty = resident("self")?;
+
     let start = Instant::now();
     for number in 0..ENTRIES {
         let expiry = |ttl_ms| Expiry {
@@ -127,6 +130,7 @@ fn million_entries(name: &str, ttl_ms: Option<u64>) -> Outcome {
             },
         );
     }
+
     let took = start.elapsed().as_nanos() as usize / ENTRIES;
     let per_entry = |bytes: usize| bytes as f64 / ENTRIES as f64;
     println!(
@@ -134,6 +138,7 @@ fn million_entries(name: &str, ttl_ms: Option<u64>) -> Outcome {
         per_entry(resident("self")? - empty),
         per_entry(store.bytes()),
     );
+
     let start = Instant::now();
     let hits = (0..ENTRIES)
         .filter(|number| hit(&store, number * 7919 % ENTRIES))
@@ -181,12 +186,14 @@ fn threads() -> Outcome {
     let empty = resident("self")?;
     let size: fn(usize) -> usize = |random| 1 + random % (16 << 10);
     let (filled, measured) = (Barrier::new(THREADS + 1), Barrier::new(THREADS + 1));
+
     let run = |thread: usize| {
         let done = fill(&store, thread << 32, BUDGET, size).map_err(|error| error.to_string());
         filled.wait();
         measured.wait();
         done
     };
+
     thread::scope(|scope| {
         let run = &run;
         let threads: Vec<_> = (1..=THREADS)
@@ -220,6 +227,7 @@ fn fill_node(
     const CONNECTIONS: usize = 4;
     let node = &cluster[1];
     let process = node.pid().to_string();
+
     let put = |connection: usize| {
         // The seed depends on the size, so that each phase of `churn` writes new keys.
         let (mut filled, mut random) = (0, size(0) * CONNECTIONS + connection + 1);
@@ -234,17 +242,20 @@ fn fill_node(
                 operations
                     .push(json!({"op": "put", "key": format!("{random:016x}"), "value": value}));
             }
+
             filled += bytes;
             node.post("/api/v1/batch", &json!({"operations": operations}))
                 .expect(200);
         }
     };
+
     let put = &put;
     thread::scope(|scope| {
         for number in 0..CONNECTIONS {
             scope.spawn(move || put(number));
         }
     });
+
     let ratio = (resident(&process)? - empty) as f64 / BUDGET as f64;
     let verdict = if ratio <= RATIO_MAX { "" } else { " TOO MUCH" };
     let (peak, limit) = (peak_mib(&process)?, memory_limit_mib(&node.log().text()));
@@ -254,6 +265,7 @@ fn fill_node(
          limit {limit} MiB{peak_verdict}",
         empty / MIB
     );
+
     if verdict.is_empty() && peak_verdict.is_empty() {
         Ok(())
     } else {
@@ -271,6 +283,7 @@ fn report(name: &str, store: &Store, empty: usize, size: fn(usize) -> usize) -> 
         fill(store, (1 << 60) + (pause << 32), BUDGET / 256, size)?;
     }
     let settled = ratio()?;
+
     let verdict = if settled <= RATIO_MAX {
         ""
     } else {
@@ -283,6 +296,7 @@ fn report(name: &str, store: &Store, empty: usize, size: fn(usize) -> usize) -> 
         store.len(),
         store.shards(),
     );
+
     if verdict.is_empty() {
         Ok(())
     } else {

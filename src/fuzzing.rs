@@ -106,6 +106,7 @@ mod tests {
                     bytes.extend(part);
                 }
             }
+
             bytes.truncate(1 << 14);
         }
         bytes

@@ -144,6 +144,7 @@ fn stated_limits_are_those_of_the_code() {
     let read = |path: String| {
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
     };
+
     for line in include_str!("constants.txt")
         .lines()
         .filter(|line| !line.starts_with('#'))
@@ -152,12 +153,14 @@ fn stated_limits_are_those_of_the_code() {
         let [file, name, page, phrase @ ..] = &words[..] else {
             panic!("incomplete line: {line}")
         };
+
         let source = read(format!("src/{file}.rs"));
         let (_, definition) = source.split_once(&format!("const {name}:")).expect(line);
         let phrase = phrase.join(" ").replace(
             "{}",
             &as_documented(name, definition.split(['=', ';']).nth(1).unwrap()),
         );
+
         let text = Vec::from_iter(read(format!("docs/{page}.md")).split_whitespace()).join(" ");
         assert!(
             text.contains(&phrase),
@@ -206,10 +209,12 @@ fn doc_links_resolve_and_readme_is_short() {
         .expect("directory should be readable")
         .map(|entry| entry.expect("directory should be readable").path());
     pages.extend(docs.filter(|path| path.extension().is_some_and(|extension| extension == "md")));
+
     let read = |path: &Path| {
         fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
     };
     assert!(read(&pages[0]).lines().count() <= 150);
+
     for page in &pages {
         for link in read(page)
             .split("](")
@@ -219,6 +224,7 @@ fn doc_links_resolve_and_readme_is_short() {
             if link.starts_with("http") {
                 continue;
             }
+
             let (file, heading) = link.split_once('#').unwrap_or((link, ""));
             let target = if file.is_empty() {
                 page.clone()
@@ -232,6 +238,7 @@ fn doc_links_resolve_and_readme_is_short() {
                 "{} has a broken link to {link}",
                 page.display()
             );
+
             // Converts a heading to an anchor the way GitHub does.
             let anchor = |line: &str| {
                 let is_kept = |c: &char| c.is_alphanumeric() || " -_".contains(*c);

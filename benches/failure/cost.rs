@@ -24,6 +24,7 @@ pub(super) fn sync() -> Vec<String> {
     let (mut cluster, keys, _writer) = preloaded_cluster(3, 200_000);
     let mut checks = Checks::default();
     let load = Load::start(&keys, &cluster.addresses()[..2], 2000.0, GETS_AND_PUTS);
+
     let (mut steady, mut syncing, mut bytes) = (Vec::new(), Vec::new(), 0);
     for _ in 0..ROUNDS {
         cluster.kill(3);
@@ -32,6 +33,7 @@ pub(super) fn sync() -> Vec<String> {
         let from = load.now();
         sleep(STEADY_PERIOD);
         steady.push(from..load.now());
+
         let before = synced_bytes(&cluster);
         let from = load.now();
         cluster.restart(3);
@@ -39,6 +41,7 @@ pub(super) fn sync() -> Vec<String> {
         syncing.push(from..load.now());
         bytes += synced_bytes(&cluster) - before;
     }
+
     let samples = load.stop();
     let within = |spans: &[std::ops::Range<Duration>]| {
         let is_within = |sample: &&Sample| spans.iter().any(|span| span.contains(&sample.due));
@@ -49,6 +52,7 @@ pub(super) fn sync() -> Vec<String> {
         .iter()
         .map(|span| (span.end - span.start).as_secs_f64())
         .sum();
+
     println!(
         "  p99 {:.2} ms without sync, {:.2} ms with ({:.2}x); p50 {:.2} and {:.2} ms",
         without.quantile(0.99),
@@ -61,6 +65,7 @@ pub(super) fn sync() -> Vec<String> {
         "  {ROUNDS} syncs took {seconds:.1} s and moved {} MB in total",
         bytes / 1_000_000
     );
+
     checks.check_no_errors(&samples, "no request fails");
     checks.0
 }

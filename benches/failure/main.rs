@@ -234,6 +234,7 @@ fn one_fault(fault: Fault) -> Vec<String> {
         GETS_AND_PUTS,
     );
     sleep(STEADY_PERIOD);
+
     let mut faults = Vec::new();
     let mut counters = Workload::new("", COUNTERS);
     counters.during(&cluster.addresses_except(VICTIM), || {
@@ -260,6 +261,7 @@ fn one_fault(fault: Fault) -> Vec<String> {
                 );
             }
         }
+
         repair(&cluster);
         let took = injected_at.elapsed();
         println!("  fully replicated again after {:.2} s", took.as_secs_f64());
@@ -269,6 +271,7 @@ fn one_fault(fault: Fault) -> Vec<String> {
         );
         sleep(STEADY_PERIOD);
     });
+
     checks.check_counters(&mut counters);
     checks.check_load(&load.stop(), &faults);
     checks.check_keys(&cluster, &keys);
@@ -281,6 +284,7 @@ fn rolling() -> Vec<String> {
     let mut checks = Checks::default();
     let load = Load::start(&keys, &cluster.addresses(), PER_SECOND, GETS_AND_PUTS);
     sleep(STEADY_PERIOD);
+
     let mut faults = Vec::new();
     let mut counters = Workload::new("", COUNTERS);
     let started = Instant::now();
@@ -297,6 +301,7 @@ fn rolling() -> Vec<String> {
         });
         load.set_targets(&cluster.addresses());
     }
+
     checks.check_counters(&mut counters);
     println!(
         "  five restarts took {:.1} s",
@@ -318,10 +323,12 @@ fn double_failure() -> Vec<String> {
     let expected_lost: Vec<usize> = (0..KEY_COUNT)
         .filter(|key| holders(&cluster[1], *key) == victims)
         .collect();
+
     for number in [4, 2] {
         cluster.kill(number);
     }
     repair(&cluster);
+
     let lost = keys.stale_at(cluster[1].address);
     println!(
         "  {} of {KEY_COUNT} keys lost; {} had both replicas on the killed nodes",
@@ -347,8 +354,10 @@ fn join() -> Vec<String> {
             .collect()
     };
     let before = owners(&cluster);
+
     let load = Load::start(&keys, &cluster.addresses(), PER_SECOND, GETS_AND_PUTS);
     sleep(STEADY_PERIOD);
+
     let mut faults = Vec::new();
     let mut counters = Workload::new("", COUNTERS);
     let new_node = counters.during(&cluster.addresses(), || {
@@ -367,9 +376,11 @@ fn join() -> Vec<String> {
         );
         new_node
     });
+
     checks.check_counters(&mut counters);
     sleep(STEADY_PERIOD);
     checks.check_load(&load.stop(), &faults);
+
     let after = owners(&cluster);
     let moved: usize = after
         .iter()
@@ -386,6 +397,7 @@ fn join() -> Vec<String> {
         2 * before.len(),
         moved as f64 / minimum
     );
+
     checks.check(
         moved as f64 <= 1.10 * minimum,
         "at most 1.10 times the minimum number of replicas move",
@@ -404,6 +416,7 @@ fn long_transfer() -> Vec<String> {
     let _writer = Writer::start(survivor);
     let mut checks = Checks::default();
     let load = Load::start(&keys, &[survivor], PER_SECOND, GETS_AND_PUTS);
+
     let mut faults = Vec::new();
     let mut counters = Workload::new("", COUNTERS);
     let took = counters.during(&[survivor], || {
@@ -415,6 +428,7 @@ fn long_transfer() -> Vec<String> {
             cluster.is_replicated()
         })
     });
+
     println!(
         "  moved {} MiB in {took:.1?}",
         cluster[2].metric("shoal_store_bytes") >> 20
@@ -423,6 +437,7 @@ fn long_transfer() -> Vec<String> {
         took >= Duration::from_secs(10),
         "the transfer takes at least 10 s",
     );
+
     checks.check_counters(&mut counters);
     checks.check_load(&load.stop(), &faults);
     checks.check_keys(&cluster, &keys);
@@ -435,10 +450,12 @@ fn slowloris() -> Vec<String> {
     let mut checks = Checks::default();
     let load = Load::start(&keys, &cluster.addresses(), 2000.0, GETS_AND_PUTS);
     sleep(STEADY_PERIOD);
+
     let attack_start = load.now();
     let (opened, closed) = send_slow_headers(cluster[1].address, Duration::from_secs(15));
     let attack_end = load.now();
     sleep(STEADY_PERIOD);
+
     let samples = load.stop();
     let during = latencies(
         samples
@@ -446,6 +463,7 @@ fn slowloris() -> Vec<String> {
             .filter(|sample| (attack_start..attack_end).contains(&sample.due)),
     );
     let before = latencies(samples.iter().filter(|sample| sample.due < attack_start));
+
     println!("  {opened} slow connections opened, {closed} closed by the node");
     println!(
         "  latency p50 {:.1} ms, p99 {:.1} ms; before p50 {:.1} ms, p99 {:.1} ms",
@@ -454,6 +472,7 @@ fn slowloris() -> Vec<String> {
         before.median(),
         before.quantile(0.99),
     );
+
     checks.check_no_errors(&samples, "no request fails");
     checks.check(
         opened == 500 && closed == 500,
@@ -482,6 +501,7 @@ async fn send_slow_headers(node: SocketAddr, time: Duration) -> (usize, usize) {
             .expect("request should be sent");
         streams.push(stream);
     }
+
     let (opened, started, mut closed) = (streams.len(), Instant::now(), 0);
     while started.elapsed() < time {
         let mut open = Vec::new();

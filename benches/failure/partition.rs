@@ -24,6 +24,7 @@ pub(super) fn run() -> Vec<String> {
     if !is_in_private_network("partition") {
         return Vec::new();
     }
+
     let net = Net::start(
         4,
         NetOptions {
@@ -33,6 +34,7 @@ pub(super) fn run() -> Vec<String> {
     );
     let cluster = &net.cluster;
     let mut checks = Checks::default();
+
     // The version of each key's last write.
     let mut newest: BTreeMap<usize, String> = BTreeMap::new();
     let mut write = |node: usize, key: usize, value: &str| {
@@ -44,6 +46,7 @@ pub(super) fn run() -> Vec<String> {
             .unwrap_or_else(|| panic!("{} {}", response.status, response.text()));
         newest.insert(key, version.to_string());
     };
+
     for key in 0..KEYS {
         write(1 + key % 4, key, "before");
     }
@@ -55,6 +58,7 @@ pub(super) fn run() -> Vec<String> {
     {
         net.drop_packets(left, Direction::Both, &[], right);
     }
+
     let until = Instant::now() + PARTITION_DURATION;
     let (mut written, mut iteration) = ([0, 0], 0);
     while Instant::now() < until {
@@ -69,6 +73,7 @@ pub(super) fn run() -> Vec<String> {
         iteration += 1;
         sleep(Duration::from_millis(5));
     }
+
     println!(
         "  {} writes on the left side and {} on the right during the partition",
         written[0], written[1]
@@ -88,6 +93,7 @@ pub(super) fn run() -> Vec<String> {
         cluster.is_replicated() && (0..KEYS).all(|key| has_converged(&net, key))
     });
     let converged = healed.elapsed();
+
     let reads = (0..KEYS).flat_map(|key| cluster.running().map(move |node| (key, node)));
     let is_stale = |(key, node): &(usize, &Node)| {
         let response = node.get(&key_path(&name(*key)));
@@ -98,6 +104,7 @@ pub(super) fn run() -> Vec<String> {
         }
     };
     let stale = reads.filter(is_stale).count();
+
     println!(
         "  same ring {:.2} s after healing, replicas converged after {:.2} s; {stale} of {} reads were stale",
         one_ring.as_secs_f64(),

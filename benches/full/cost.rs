@@ -28,6 +28,7 @@ pub(super) fn misses(report: &mut Report) {
     let (cluster, redis) = (Cluster::start_with(3, FLAGS), Pair::start());
     let targets = [target(&cluster), (redis.primary.address, redis.pids())];
     store(&targets, &keys("key", 0..KEYS));
+
     let absent = keys("none", 0..KEYS);
     let mget = |keys: &[String]| encode(&[&["MGET".to_owned()], keys].concat());
     let mgets: Vec<_> = absent.chunks_exact(100).map(mget).collect();
@@ -41,6 +42,7 @@ pub(super) fn misses(report: &mut Report) {
         ),
         ("16 pipelined misses", gets(&absent, 16), nils(16), 4.0),
     ];
+
     for state in ["not full", "full"] {
         if state == "full" {
             fill(&cluster);
@@ -66,6 +68,7 @@ pub(super) fn scan(report: &mut Report) {
     let (cluster, redis) = (Cluster::start(3), Pair::start());
     let targets = [target(&cluster), (redis.primary.address, redis.pids())];
     store(&targets, &keys("key", 0..count));
+
     compare(
         report,
         "SCAN with COUNT 100, per key ÷ Redis",
@@ -91,11 +94,13 @@ pub(super) fn hit(report: &mut Report) {
     if base.is_empty() {
         return println!("  skipped: needs --base BINARY");
     }
+
     let clusters = [
         Cluster::start_with(3, FLAGS),
         Cluster::start_with_binary(&base, 3, FLAGS),
     ];
     let (targets, stored) = (clusters.each_ref().map(target), keys("key", 0..KEYS));
+
     for state in ["not full", "full"] {
         if state == "full" {
             for cluster in &clusters {
@@ -103,6 +108,7 @@ pub(super) fn hit(report: &mut Report) {
             }
         }
         store(&targets, &stored);
+
         for (name, depth) in [("a hit", 1), ("16 pipelined hits", 16)] {
             let pipelines = gets(&stored, depth);
             let replies =

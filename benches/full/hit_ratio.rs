@@ -41,6 +41,7 @@ pub(super) fn kill(report: &mut Report) {
         }),
         ("the cluster port", Application::at_cluster_port),
     ];
+
     for (name, connect) in setups {
         let mut cluster = start();
         let (lost, ratios) = across_failure(connect(&cluster), || {
@@ -54,6 +55,7 @@ pub(super) fn kill(report: &mut Report) {
             &ratios,
         );
     }
+
     let mut redis = Pair::with_memory(3 * NODE_MIB * MIB);
     let (lost, ratios) = across_failure(
         Application::new(&[redis.primary.address], VALUE_BYTES),
@@ -100,6 +102,7 @@ pub(super) fn pause(report: &mut Report) {
     let mut application = Application::new(&[cluster[1].address], VALUE_BYTES);
     application.replay(&zipf.sample(WARM_UP_READS));
     wait_until_replicated(&cluster);
+
     let (sent_before, writes_before) =
         (total(&cluster, "shoal_sync_keys_total"), application.writes);
     cluster.stop(3);
@@ -108,6 +111,7 @@ pub(super) fn pause(report: &mut Report) {
         application.replay(&zipf.sample(PIPELINE_DEPTH));
     }
     cluster.resume(3);
+
     // Each write goes to two of the three nodes, so about two thirds of the writes were meant for
     // the paused node.
     let missed = (application.writes - writes_before) as f64 * 2.0 / 3.0;
@@ -117,6 +121,7 @@ pub(super) fn pause(report: &mut Report) {
         sleep(Duration::from_secs(2));
         cluster.is_replicated() && sent() == earlier
     });
+
     let details = format!("{} entries for {missed:.0} missed writes", sent());
     report.at_most(
         "entries sent per missed write",
@@ -133,10 +138,12 @@ pub(super) fn traces(report: &mut Report) {
     // trace.
     const NODE_MIB: usize = 2;
     const VALUE_BYTES: usize = 500;
+
     let directory = flag("--traces", String::new());
     if directory.is_empty() {
         return println!("  skipped: needs --traces DIR");
     }
+
     let files = std::fs::read_dir(&directory)
         .expect("--traces should be a directory")
         .flatten();
@@ -150,6 +157,7 @@ pub(super) fn traces(report: &mut Report) {
     });
     let names: BTreeSet<String> = names.collect();
     assert!(!names.is_empty(), "no *.trace.xz files in {directory}");
+
     let memory = format!("--max-memory={NODE_MIB}MiB");
     let base = flag("--base", String::new());
     let (other, limit) = if base.is_empty() {
@@ -157,6 +165,7 @@ pub(super) fn traces(report: &mut Report) {
     } else {
         ("base", 1.0)
     };
+
     for name in names {
         let trace = read_trace(&Path::new(&directory).join(format!("{name}.trace.xz")));
         let replay = |address| {
@@ -166,6 +175,7 @@ pub(super) fn traces(report: &mut Report) {
                 Client::connect(address).query("DBSIZE").integer(),
             )
         };
+
         let replay_on =
             |binary: &str| replay(Cluster::start_with_binary(binary, 3, &[&memory])[1].address);
         let (own, own_keys) = replay_on(&binary());
@@ -174,6 +184,7 @@ pub(super) fn traces(report: &mut Report) {
         } else {
             replay_on(&base)
         };
+
         let details = format!(
             "{own:.1} % with {own_keys} entries against {baseline:.1} % with {baseline_keys}; {} reads",
             trace.len(),
@@ -264,6 +275,7 @@ impl Application {
                 let by_slot = self.routes.get(slot).copied();
                 shares[by_slot.unwrap_or(turn % self.clients.len())].push(key);
             }
+
             for (client, keys) in self.clients.iter_mut().zip(shares) {
                 let replies = client.retrying(keys.iter().map(|key| format!("GET {key}")));
                 // If a missing key appears several times in one pipeline, count only one miss.

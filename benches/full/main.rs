@@ -45,6 +45,7 @@ fn main() {
             );
         }
     }
+
     let mut report = Report::default();
     for (name, run) in if chosen.is_empty() {
         ROWS.to_vec()
@@ -56,6 +57,7 @@ fn main() {
         run(&mut report);
         println!("  took {:.0} s", started.elapsed().as_secs_f64());
     }
+
     assert!(
         report.exceeded.is_empty(),
         "limits exceeded: {:#?}",

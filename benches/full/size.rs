@@ -31,9 +31,11 @@ pub(super) fn million(report: &mut Report) {
             .map(|node| status_bytes(node.pid(), "VmRSS:"))
             .sum::<u64>() as f64
     };
+
     let empty = resident();
     store(cluster[1].address, count, TTL_SECONDS);
     let filled = resident() - empty;
+
     let replicas = total(&cluster, "shoal_store_entries") as f64;
     let counted = total(&cluster, "shoal_store_bytes") as f64 / replicas;
     let details = format!("{counted:.0} B count toward --max-memory");
@@ -98,6 +100,7 @@ fn join_us(count: usize) -> f64 {
     let mut cluster = Cluster::start_with(3, FLAGS);
     store(cluster[1].address, count, 3600);
     wait_until_replicated(&cluster);
+
     let cpu =
         |cluster: &Cluster| cpu_seconds(&cluster.running().map(Node::pid).collect::<Vec<_>>());
     let (sent_before, before) = (total(&cluster, "shoal_sync_keys_total"), cpu(&cluster));
@@ -110,6 +113,7 @@ fn join_us(count: usize) -> f64 {
             total(&cluster, "shoal_store_entries") == 2 * count as u64 && cluster.is_replicated()
         },
     );
+
     let (used, moved) = (
         cpu(&cluster) - before,
         cluster[new].metric("shoal_store_entries"),

@@ -27,12 +27,14 @@ pub(super) fn run() -> bool {
         &cluster[1],
         memory_limit_mib(&cluster[1].log().text()) as u64,
     );
+
     let mut stream = connect(node.address);
     let sets = [
         encode(&[&b"SET"[..], b"long", &vec![0; 1 << 20]]),
         encode(&["SET", "short", "v"]),
     ];
     expect(&mut stream, &sets.concat(), b"+OK\r\n+OK\r\n");
+
     let cases: [(&str, Abuse); 5] = [
         ("*1000000000", |node| repeat(node, b"*1000000000\r\n")),
         ("$9999999999", |node| repeat(node, b"*1\r\n$9999999999\r\n")),
@@ -42,6 +44,7 @@ pub(super) fn run() -> bool {
         ("ten million GETs of 1 MiB, unread", never_read),
         ("10 000 connections", connection_flood),
     ];
+
     let mut passed = true;
     for (name, abuse) in cases {
         let (address, mut took_ms, started) =
@@ -55,6 +58,7 @@ pub(super) fn run() -> bool {
             expect(&mut stream, b"GET short\r\n", b"$1\r\nv\r\n");
             took_ms.add(due.elapsed().as_secs_f64() * 1e3);
         }
+
         let (p99, peak) = (
             took_ms.quantile(0.99),
             status_bytes(node.pid(), "VmHWM:") >> 20,

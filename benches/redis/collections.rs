@@ -25,6 +25,7 @@ pub(super) fn run() -> bool {
         cluster.key_owned_by(2),
     );
     let (mut client, mut passed) = (Client::connect(cluster[1].address), true);
+
     for (add, remove) in [("SADD", "SREM"), ("ZADD", "ZREM"), ("HSET", "HDEL")] {
         let mut send = |command: &str, size: usize, first: usize, count: usize| {
             let member = |number: usize| match command {
@@ -40,11 +41,13 @@ pub(super) fn run() -> bool {
                 count as i64
             );
         };
+
         for size in SIZES {
             for first in (0..size).step_by(100) {
                 send(add, size, first, 100);
             }
         }
+
         let mut cpu_us: [Measurements; 2] = Default::default();
         for first in (SIZES[1]..).step_by(ADDED).take(ROUNDS) {
             for (size, cpu_us) in SIZES.into_iter().zip(&mut cpu_us) {
@@ -56,6 +59,7 @@ pub(super) fn run() -> bool {
                 send(remove, size, first, ADDED);
             }
         }
+
         let ([small, large], ratio) = (&cpu_us, cpu_us[1].divided_by(&cpu_us[0]).median());
         println!(
             "  {add}: {:.0} and {:.0} µs with {SIZES:?} members; ratio {ratio:.2}",
@@ -75,6 +79,7 @@ pub(super) fn bytes() -> bool {
     let sorted =
         String::from_iter((0..10).map(|number| format!(" 170000000{number} member:{number}")));
     let string = format!(" {} EX 600", "v".repeat(64));
+
     let mut passed = true;
     for (command, arguments) in [("SADD", set), ("ZADD", sorted), ("SET", string)] {
         let cluster = Cluster::start(1);
@@ -82,6 +87,7 @@ pub(super) fn bytes() -> bool {
         let commands = Vec::from_iter(
             (0..KEYS).map(|number| format!("{command} key:{number:012}{arguments}")),
         );
+
         let [shoal, other] = [
             (cluster[1].address, cluster[1].pid()),
             (server.address, server.pid()),
@@ -94,6 +100,7 @@ pub(super) fn bytes() -> bool {
             }
             (status_bytes(pid, "RssAnon:") - before) as f64 / KEYS as f64
         });
+
         println!(
             "  {command}: {shoal:.0} and {other:.0} B per key; ratio {:.2}",
             shoal / other

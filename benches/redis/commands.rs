@@ -381,6 +381,7 @@ pub(super) fn run() -> bool {
     let [base, server] = ["--base", "--cluster"].map(|name| flag(name, String::new()));
     let rows = selected_rows();
     let groups = rows.chunk_by(|left, right| left.memory == right.memory);
+
     if base.is_empty() && server.is_empty() {
         println!(
             "| Command | Redis, µs | With `WAIT 1` | With HAProxy | shoal | Range | Limit | Cluster port | Rate \
@@ -389,6 +390,7 @@ pub(super) fn run() -> bool {
         );
         return groups.filter(|rows| !compare_with_redis(rows)).count() == 0;
     }
+
     println!("| Command | shoal ÷ base | 95% interval |\n| --- | --- | --- |");
     for rows in groups {
         let cluster = rows[0].memory.start(&binary());
@@ -433,6 +435,7 @@ pub(super) fn sweep() -> bool {
             }),
         }
     }
+
     // Redis 7.0 has no `DELIFEQ`.
     for spec in
         Spec::all().filter(|spec| !spec.flags.contains(Flags::INTERNAL) && spec.name != "delifeq")
@@ -444,6 +447,7 @@ pub(super) fn sweep() -> bool {
             spec.name
         );
     }
+
     let redis = Pair::with_memory((3 * SMALL.mib) << 20);
     let cluster = SMALL.start(&binary());
     let targets = [
@@ -453,6 +457,7 @@ pub(super) fn sweep() -> bool {
     for target in &targets {
         SMALL.fill(target.routes[0]);
     }
+
     let mut ratios = Measurements::default();
     println!("| Command | Redis, µs | shoal ÷ Redis |\n| --- | --- | --- |");
     for (number, row) in rows.iter().enumerate() {
@@ -470,6 +475,7 @@ pub(super) fn sweep() -> bool {
                 &mut results[index],
             );
         }
+
         let ratio = results[1].cpu_us.divided_by(&results[0].cpu_us).median();
         if ratio > CLIFF {
             println!(
@@ -480,6 +486,7 @@ pub(super) fn sweep() -> bool {
         }
         ratios.add(ratio);
     }
+
     println!(
         "{} rows: median {:.1}, maximum {:.1}, limit {SWEEP_LIMIT}",
         rows.len(),
@@ -497,10 +504,12 @@ fn compare_with_redis(rows: &[Row]) -> bool {
     let hot = cluster.key_owned_by(2);
     let proxy = redis.start_proxy();
     let has_all_columns = !has_flag("--core");
+
     let mut passed = true;
     for row in rows {
         memory.fill(redis.primary.address);
         memory.fill(cluster[1].address);
+
         let at_redis = || Target::at(redis.primary.address, redis.pids());
         let targets = [
             Some(at_redis()),
@@ -514,6 +523,7 @@ fn compare_with_redis(rows: &[Row]) -> bool {
             (has_all_columns && row.width == 1 && !row.has_scripts())
                 .then(|| Target::cluster_port(&cluster)),
         ];
+
         let mut results: [Results; 5] = Default::default();
         for _ in 0..flag("--rounds", 5) {
             for (target, results) in targets.iter().zip(&mut results) {
@@ -522,6 +532,7 @@ fn compare_with_redis(rows: &[Row]) -> bool {
                 }
             }
         }
+
         let [redis, waiting, proxied, shoal, cluster_port] = &results;
         let cell = |ratio: f64| {
             if ratio.is_finite() {
@@ -538,6 +549,7 @@ fn compare_with_redis(rows: &[Row]) -> bool {
                 of.latency_ms.quantile(0.99)
             )
         };
+
         let ratios = shoal.cpu_us.divided_by(&redis.cpu_us);
         let cells = [
             row.name.into(),
@@ -631,6 +643,7 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
     } else {
         0..row.keys
     };
+
     if !row.setup.is_empty() {
         let mut setups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for number in numbers.clone() {
@@ -647,6 +660,7 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
     if row.has_scripts() {
         Client::connect(target.routes[0]).query(&format!("SCRIPT LOAD {SCRIPT}"));
     }
+
     let pipelines = pipelines(row, numbers, hot, target);
     let turns_max = match pipelines.values().map(Vec::len).min() {
         Some(fewest) if row.has_new_keys => fewest / row.clients.div_ceil(pipelines.len()),
@@ -674,6 +688,7 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
                     .add(sent_at.elapsed().as_secs_f64() * 1e3);
                 commands += row.depth as f64;
             }
+
             if is_running {
                 let (bytes, replies) = next[*server]
                     .next()
@@ -686,6 +701,7 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
             break;
         }
     }
+
     results
         .cpu_us
         .add((cpu_seconds(&target.pids) - before) * 1e6 / commands);

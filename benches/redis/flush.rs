@@ -20,6 +20,7 @@ pub(super) fn run() -> bool {
     if !is_in_private_network("flush") {
         return true;
     }
+
     let mut net = Net::start(
         6,
         NetOptions {
@@ -31,6 +32,7 @@ pub(super) fn run() -> bool {
     net.cluster.terminate(6);
     net.cluster
         .wait_until("five nodes remain", TIMEOUT, || net.cluster.is_replicated());
+
     let filling = Instant::now();
     fill(&net.cluster[1], "old:", 0..KEYS);
     fill(&net.cluster[1], "kept:", 0..SAMPLE);
@@ -49,6 +51,7 @@ pub(super) fn run() -> bool {
 
     let (took, flushed) = (flush(&net.cluster[2], "old:"), Instant::now());
     println!("  the flush completed in {took:.1?}");
+
     let mut check = |cluster: &Cluster, step: &str, prefix: &str| {
         let found = count_existing(
             cluster,
@@ -62,6 +65,7 @@ pub(super) fn run() -> bool {
         passed &= found == 0;
     };
     check(&net.cluster, "immediately", "old:");
+
     net.cluster.restart(6);
     // Node 6 joins while the other nodes are still removing the flushed entries in the background.
     // The join must not bring those entries back.
@@ -70,8 +74,10 @@ pub(super) fn run() -> bool {
             net.cluster.is_converged()
         });
     check(&net.cluster, "after a join", "old:");
+
     net.cluster.kill(3);
     check(&net.cluster, "after a crash", "old:");
+
     let is_freed = || net.cluster.is_replicated() && entries(&net.cluster) == 2 * SAMPLE as u64;
     net.cluster
         .wait_until("exactly the unflushed keys remain", TIMEOUT, is_freed);
@@ -95,6 +101,7 @@ pub(super) fn run() -> bool {
         .wait_until("each side sees only its own nodes", TIMEOUT, || {
             sees(1, 2) && sees(4, 3)
         });
+
     flush(&net.cluster[1], "kept:");
     net.clear_rules();
     net.cluster

@@ -26,6 +26,7 @@ pub(super) fn run() -> bool {
         format!("PUBLISH news {}", "v".repeat(100)),
         <[Measurements; 2]>::default(),
     );
+
     for _ in 0..ROUNDS {
         for ((addresses, pids), cpu_us) in servers.iter().zip(&mut cpu_us) {
             let mut subscribers = Vec::from_iter(
@@ -39,6 +40,7 @@ pub(super) fn run() -> bool {
             for subscriber in &mut subscribers {
                 subscriber.query("SUBSCRIBE news");
             }
+
             let (mut publisher, before) = (Client::connect(addresses[0]), cpu_seconds(pids));
             for _ in 0..MESSAGES {
                 assert_eq!(publisher.query(&command).integer(), SUBSCRIBERS as i64);
@@ -49,6 +51,7 @@ pub(super) fn run() -> bool {
             cpu_us.add((cpu_seconds(pids) - before) * 1e6 / MESSAGES as f64);
         }
     }
+
     let [redis, shoal] = &cpu_us;
     println!(
         "  Redis {:.0} µs, shoal {:.0} µs; ratio {:.2}",

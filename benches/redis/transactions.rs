@@ -59,6 +59,7 @@ pub(super) fn run() -> bool {
 fn contend(cluster: &Cluster, name: &str, script: &str) -> (f64, Duration) {
     let restarts = || full::total(cluster, "shoal_transaction_restarts_total");
     let restarts_before = restarts();
+
     let started = Instant::now();
     let times: Vec<Duration> = thread::scope(|scope| {
         let start = |address| {
@@ -83,6 +84,7 @@ fn contend(cluster: &Cluster, name: &str, script: &str) -> (f64, Duration) {
             .flat_map(|client| client.join().expect("client should not panic"))
             .collect()
     });
+
     let rate = times.len() as f64 / started.elapsed().as_secs_f64();
     let slowest = times.iter().copied().max().unwrap_or_default();
     let restarts = (restarts() - restarts_before) as f64 / times.len() as f64;
@@ -116,6 +118,7 @@ fn invalidate(cluster: &Cluster, name: &str, script: &str) -> Duration {
     let keys = &full::keys("entry", 0..ENTRIES);
     client.set_all(keys, "old");
     client.add_all("SADD tag", keys.iter().cloned());
+
     let is_done = AtomicBool::new(false);
     let is_running = || !is_done.load(Ordering::Relaxed);
     let (elapsed, [refills, others]) = thread::scope(|scope| {
@@ -133,6 +136,7 @@ fn invalidate(cluster: &Cluster, name: &str, script: &str) -> Duration {
             };
             scope.spawn(move || repeat(is_running, fill))
         };
+
         let refills = Vec::from_iter(
             cluster
                 .addresses()
@@ -141,17 +145,20 @@ fn invalidate(cluster: &Cluster, name: &str, script: &str) -> Duration {
                 .enumerate()
                 .map(refill),
         );
+
         let mut other = Client::connect(cluster[1].address);
         let other = scope.spawn(move || {
             repeat(is_running, |count| {
                 _ = other.query(&format!("INCR other{count}")).integer()
             })
         });
+
         let started = Instant::now();
         let reply = client.eval(script);
         let elapsed = started.elapsed();
         is_done.store(true, Ordering::Relaxed);
         assert_eq!(reply, Reply::Nil);
+
         let slowest = [refills, vec![other]].map(|clients| {
             clients
                 .into_iter()
@@ -161,6 +168,7 @@ fn invalidate(cluster: &Cluster, name: &str, script: &str) -> Duration {
         });
         (elapsed, slowest)
     });
+
     for key in client.existing(keys) {
         let replies = client.pipeline(&[format!("GET {key}"), format!("SISMEMBER tag {key}")]);
         assert!(
@@ -168,6 +176,7 @@ fn invalidate(cluster: &Cluster, name: &str, script: &str) -> Duration {
             "{key} remains: {replies:?}"
         );
     }
+
     println!(
         "deleting {ENTRIES} entries {name}: {elapsed:.2?}; refills wait at most {refills:.0?}, and other keys {others:.0?}"
     );

@@ -188,6 +188,7 @@ mod tests {
             2 << 20,
             (2 << 20) + 1,
         ];
+
         // SAFETY: each block is used within its size, and freed once.
         unsafe {
             for (old, new) in sizes
@@ -201,6 +202,7 @@ mod tests {
                 assert_eq!(block.add(old.min(new) - 1).read(), 7);
                 cache.dealloc(block, layout(new));
             }
+
             let blocks: Vec<_> = (0..200).map(|_| cache.alloc(layout(33_000))).collect();
             for block in &blocks {
                 cache.dealloc(*block, layout(33_000));

@@ -115,6 +115,7 @@ pub(super) async fn run(args: &BenchArgs) -> Result<(), Failure> {
     let client = args.target.high_rate_cluster()?;
     let (warm_up, duration) = (args.warm_up.duration(), args.duration.duration());
     let keys = args.keys.get();
+
     // Use random bytes, so that network compression cannot skew the result.
     let value: Bytes = StdRng::seed_from_u64(1)
         .random_iter::<u8>()
@@ -122,6 +123,7 @@ pub(super) async fn run(args: &BenchArgs) -> Result<(), Failure> {
         .collect();
     let ttl = warm_up + duration + TTL_AFTER_RUN;
     preload(&client, keys, &value, ttl).await?;
+
     let start = Instant::now();
     let zipf = args.zipf.map(|exponent| {
         Zipf::new(keys as f64, exponent).expect("key count and exponent should be positive")
@@ -137,6 +139,7 @@ pub(super) async fn run(args: &BenchArgs) -> Result<(), Failure> {
         rate: args.rate.map(|rate| rate.get() as f64),
         times: [start, start + warm_up, start + warm_up + duration],
     });
+
     let mut callers: JoinSet<Stats> = (0..workload.callers)
         .map(|number| run_caller(workload.clone(), number))
         .collect();
@@ -153,6 +156,7 @@ pub(super) async fn run(args: &BenchArgs) -> Result<(), Failure> {
         }
     }
     bar.finish_and_clear();
+
     if args.json {
         output::line(&total.to_json(duration).to_string()).await
     } else {
@@ -209,6 +213,7 @@ async fn run_caller(workload: Arc<Workload>, number: usize) -> Stats {
         if due >= end {
             break;
         }
+
         sleep_until(due).await;
         let key_index = match &workload.zipf {
             None => random.random_range(0..workload.keys),
@@ -225,10 +230,12 @@ async fn run_caller(workload: Arc<Workload>, number: usize) -> Stats {
                 .await
                 .map(|_| true)
         };
+
         if due >= measure_from {
             stats.record(is_read, due.elapsed(), result);
         }
     }
+
     stats
 }
 
@@ -300,6 +307,7 @@ impl Stats {
         for (percentile, _) in PERCENTILES {
             text += &format!("{percentile:>10}");
         }
+
         for (name, latencies) in self.kinds() {
             let per_second = latencies.len() as f64 / duration.as_secs_f64();
             text += &format!("\n{name:8}{:>10}{per_second:>10.0}", latencies.len());
@@ -310,6 +318,7 @@ impl Stats {
                 );
             }
         }
+
         text += &format!(
             "\nmisses  {:>10}\nerrors  {:>10}\n",
             self.misses,
@@ -353,6 +362,7 @@ mod tests {
             other.record(false, Duration::from_millis(4), Err(error));
             stats.merge(other);
         }
+
         let result = stats.to_json(Duration::from_secs(2));
         assert_eq!(
             (&result["reads"]["count"], &result["reads"]["per_second"]),
@@ -363,6 +373,7 @@ mod tests {
             (&json!(3), &json!(3))
         );
         assert_eq!(result["errors"], json!({"overloaded": 3}));
+
         let text = stats.to_text(Duration::from_secs(2));
         assert!(
             text.contains("2.00 ms") && text.ends_with("3 x overloaded\n"),

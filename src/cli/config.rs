@@ -33,6 +33,7 @@ pub(super) async fn run(args: &ConfigArgs, settings: &Settings) -> Result<(), Fa
     if let Some(file) = &args.check {
         return output::line(&format!("{} is valid", file.display())).await;
     }
+
     let mut text = String::new();
     let (derived, command) = (config.derived(), Cli::command());
     let node = command
@@ -49,6 +50,7 @@ pub(super) async fn run(args: &ConfigArgs, settings: &Settings) -> Result<(), Fa
             .map(|(_, value)| &**value);
         text.push_str(&line(key, flag, settings, derived));
     }
+
     text.push_str(match secret {
         Some(SecretSource::Environment(_)) => {
             "# The cluster secret is set by SHOAL_CLUSTER_SECRET.\n"
@@ -111,6 +113,7 @@ mod tests {
                 Some(&*variable),
                 "--{name}"
             );
+
             let heading = flag.get_help_heading().unwrap_or("General");
             if section != Some(heading) {
                 text.push_str(&format!(
@@ -120,6 +123,7 @@ mod tests {
             }
             text.push_str(&row(name, flag));
         }
+
         text
     }
 
@@ -132,6 +136,7 @@ mod tests {
             .to_string();
         let (before, rest) = help.split_once(" [default: ").unwrap_or((&help, ""));
         let (derived, after) = rest.split_once(']').unwrap_or_default();
+
         let fixed: Vec<_> = flag
             .get_default_values()
             .iter()
@@ -144,6 +149,7 @@ mod tests {
             [] => derived.into(),
             values => format!("`{}`", values.join(",")),
         };
+
         let values = flag
             .get_value_names()
             .filter(|_| !is_switch)

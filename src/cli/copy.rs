@@ -69,6 +69,7 @@ pub(super) struct CopyArgs {
 pub(super) async fn run(args: CopyArgs) -> Result<(), Failure> {
     let source = endpoint("source", &args.source, args.source_key_file.as_ref())?;
     let target = endpoint("target", &args.target, args.target_key_file.as_ref())?;
+
     let uses_tls = [&source, &target]
         .iter()
         .any(|side| matches!(side, Endpoint::Server(server) if server.uses_tls));
@@ -82,18 +83,21 @@ pub(super) async fn run(args: CopyArgs) -> Result<(), Failure> {
         .map(|ca| target::read_tls(ca, identity))
         .transpose()
         .map_err(usage)?;
+
     let options = Options {
         pattern: args.pattern,
         replaces: args.replace,
         keys_per_second: args.rate,
         tls,
     };
+
     let report = Report::new(&options);
     let result = tokio::select! {
         result = copy(&source, &target, &options, &report) => result.map_err(Failure::from),
         () = node::stop_signal() => Err(Failure::Refused("interrupted".into())),
     };
     report.bar.finish_and_clear();
+
     // After an error, a server keeps what was copied, but a file does not.
     if result.is_ok() || matches!(target, Endpoint::Server(_)) && report.bar.position() > 0 {
         output::line(&report.summary()).await?;

@@ -73,10 +73,12 @@ impl DemoArgs {
                 .into_iter()
                 .flat_map(|zone| ["--zone".into(), zone]),
         );
+
         let join = others.collect::<Vec<_>>().join(",");
         if !join.is_empty() {
             arguments.extend(["--join".to_string(), join]);
         }
+
         if std::env::var_os("SHOAL_MAX_MEMORY").is_none() {
             // In a container, `--max-memory` defaults to two thirds of the container's memory. With
             // that default, several nodes could run the container out of memory.
@@ -94,6 +96,7 @@ pub(super) async fn run(args: &DemoArgs) -> Result<(), Failure> {
     } else {
         Logs::Files(create_log_dir()?)
     };
+
     let mut nodes = Vec::new();
     let result = tokio::select! {
         // Poll `shutdown_signal` first, so that the signal handlers are installed before any node
@@ -102,6 +105,7 @@ pub(super) async fn run(args: &DemoArgs) -> Result<(), Failure> {
         () = shutdown_signal() => Ok(()),
         result = run_cluster(args, &mut nodes, &logs) => result,
     };
+
     // Print with a timeout and ignore errors, so that a closed or blocked terminal cannot keep the
     // demo from stopping the nodes.
     let _ = timeout(FINAL_MESSAGE_TIMEOUT, output::line("\nstopping the nodes")).await;
@@ -211,11 +215,13 @@ fn start(args: &DemoArgs, index: u16, logs: &Logs) -> Result<Node, Failure> {
         command
             .args(args.arguments(index))
             .args(["--log-format", "text"]);
+
         // An inherited `SHOAL_ADVERTISE` would make all nodes advertise the same address. An
         // inherited `SHOAL_JOIN` could make them join another cluster.
         command
             .env_remove("SHOAL_ADVERTISE")
             .env_remove("SHOAL_JOIN");
+
         // Start each node in its own process group, so that Ctrl-C reaches only the demo process.
         // The demo then stops the nodes itself.
         command
@@ -226,6 +232,7 @@ fn start(args: &DemoArgs, index: u16, logs: &Logs) -> Result<Node, Failure> {
             .kill_on_drop(true)
             .spawn()
     };
+
     let process = start()
         .map_err(|error: io::Error| Failure::Usage(format!("cannot start {name}: {error}")))?;
     Ok(Node {
@@ -254,6 +261,7 @@ async fn wait_until_formed(
                     logs.hint()
                 )));
             }
+
             if Instant::now() > deadline {
                 return Err(Failure::Unreachable(format!(
                     "timed out waiting for the cluster to form; {}",
@@ -292,6 +300,7 @@ fn introduction(args: &DemoArgs, nodes: &[Node], logs: &Logs) -> String {
             .id()
             .map_or_else(|| "?".into(), |pid| pid.to_string())
     };
+
     let greeting = match nodes.len() {
         1 => "1 node is up:".to_string(),
         count => format!("{count} nodes are up and have formed a cluster:"),
@@ -309,12 +318,14 @@ fn introduction(args: &DemoArgs, nodes: &[Node], logs: &Logs) -> String {
             pid(node)
         ));
     }
+
     if let Logs::Files(dir) = logs {
         text.push_str(&format!(
             "\nLogs are in {} until the demo exits.\n",
             dir.display()
         ));
     }
+
     let last = args.nodes - 1;
     let [first, second, third] = [0, 1, 2].map(|index: u16| args.address(index.min(last)));
     let port = args.port;

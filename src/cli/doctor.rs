@@ -31,6 +31,7 @@ struct Finding {
 pub(super) async fn run(target: &Target) -> Result<(), Failure> {
     let client = target.client().await?;
     let (first, cluster) = (client.diagnose().await?, client.cluster().await?);
+
     let mut findings = Vec::new();
     let others = cluster
         .cluster_status
@@ -51,10 +52,12 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
             }),
         }
     }
+
     findings.extend(find_problems(
         &nodes,
         jiff::Timestamp::now().as_millisecond() as u64,
     ));
+
     let names: Vec<_> = nodes.iter().map(|node| &*node.node_id).collect();
     let mut text = if findings.is_empty() {
         format!("no problems found on {}\n", names.join(", "))
@@ -67,6 +70,7 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
     }
     text.extend(notes(&nodes).iter().map(|note| format!("note: {note}\n")));
     output::write(text).await?;
+
     if findings.is_empty() {
         return Ok(());
     }
@@ -84,6 +88,7 @@ fn notes(nodes: &[Diagnosis]) -> Vec<String> {
     if nodes.len() > 1 && nodes[0].zones == 1 {
         notes.push("all nodes are in one zone, so its loss would lose every key".into());
     }
+
     for node in nodes.iter().filter(|node| node.joining.is_none()) {
         let name = &node.node_id;
         if !node.not_ready.is_empty() {
@@ -93,6 +98,7 @@ fn notes(nodes: &[Diagnosis]) -> Vec<String> {
             ));
         }
     }
+
     if let Some((name, us)) = nodes
         .iter()
         .filter_map(|node| node.slowest_command.as_ref())
@@ -118,6 +124,7 @@ fn client_errors(nodes: &[Diagnosis]) -> Vec<Finding> {
                 .push((&node.node_id, problem));
         }
     }
+
     let describe = |group: Vec<(&str, &Problem)>| {
         let (_, latest) = group.iter().min_by_key(|(_, problem)| problem.age_ms)?;
         let Problem {
@@ -130,6 +137,7 @@ fn client_errors(nodes: &[Diagnosis]) -> Vec<Finding> {
             age_ms,
             ..
         } = latest;
+
         let command = if command == "other" {
             "a command".into()
         } else {
@@ -140,10 +148,12 @@ fn client_errors(nodes: &[Diagnosis]) -> Vec<Finding> {
             "failed" => format!("{command} failed with {code}"),
             _ => format!("{command} was {cause} with {code}"),
         };
+
         let count = group.iter().map(|(_, problem)| problem.count).sum();
         if cause == "denied" && count < DENIALS_MIN {
             return None;
         }
+
         let times = output::count(count, "time");
         let names = Vec::from_iter(group.iter().map(|(name, _)| *name)).join(", ");
         let client = client
@@ -163,6 +173,7 @@ fn client_errors(nodes: &[Diagnosis]) -> Vec<Finding> {
             remedy: remedy_for_error(latest).into(),
         })
     };
+
     grouped.into_values().filter_map(describe).collect()
 }
 
@@ -215,6 +226,7 @@ fn uneven_memory(node: &Diagnosis, nodes: &[Diagnosis]) -> Option<Finding> {
     if node.used_percent < FULL_PERCENT.max(emptiest.used_percent + UNEVEN_PERCENT) {
         return None;
     }
+
     let problem = format!(
         "{} is full, but {} uses only {}% of its memory",
         node.node_id, emptiest.node_id, emptiest.used_percent
@@ -243,6 +255,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             remedy: remedy.into(),
         })
     };
+
     for node in nodes {
         let name = &node.node_id;
         if let Some(reason) = &node.joining {
@@ -261,6 +274,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
                 remedy_for(reason),
             );
         }
+
         if let Some(error) = &node.reload_error {
             report(
                 format!(
@@ -269,6 +283,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
                 "fix the file, then run `shoal reload`; until then, the node keeps its previous configuration",
             );
         }
+
         if node.ring_members < node.quorum {
             report(
                 format!(
@@ -278,6 +293,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
                 "start the missing nodes or fix the network; if the nodes are permanently gone, lower the quorum",
             );
         }
+
         for fault in &node.faults {
             report(
                 format!(
@@ -287,6 +303,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
                 remedy_for(&fault.reason),
             );
         }
+
         for (member, offset_ms) in &node.clock_offsets_ms {
             // If A is ahead of B, then B is behind A. Ignore negative offsets to report each pair
             // once.
@@ -298,6 +315,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
                 );
             }
         }
+
         if let Some(days) = node
             .certificate_expiry_ms
             .map(|at| days_until(at, now_ms))
@@ -308,6 +326,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
                 "renew the certificate; see docs/security.md for how to rotate certificates without downtime",
             );
         }
+
         if let Some(max) = node
             .open_files
             .max
@@ -322,6 +341,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
                 "raise the limit (ulimit -n, or LimitNOFILE= in the systemd unit), or lower --max-connections",
             );
         }
+
         if let Some(max) = node.memory.max.filter(|max| *max < node.memory.wanted) {
             let [wanted, max] = [node.memory.wanted, max].map(|bytes| bytes >> 20);
             let problem =
@@ -332,6 +352,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             );
         }
     }
+
     for name in BTreeSet::from_iter(nodes.iter().flat_map(|node| &node.excluded)) {
         report(
             format!(
@@ -340,6 +361,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             "check its CPU limit, its host's load and its network; it returns by itself once it responds in time",
         );
     }
+
     let members = nodes
         .iter()
         .map(|node| node.ring_members)
@@ -357,6 +379,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             &format!("set --quorum to a majority ({})", members / 2 + 1),
         );
     }
+
     if let Some(node) = nodes
         .iter()
         .find(|node| node.zones > 1 && node.copies > 1 && node.single_zone_slots > 0)
@@ -369,6 +392,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             "run about the same number of nodes in each zone; `shoal nodes` lists the zones",
         );
     }
+
     for (problem, setting, remedy) in MUST_MATCH {
         let mut nodes_by_value: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         for node in nodes {
@@ -387,6 +411,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             );
         }
     }
+
     findings.extend(nodes.iter().filter_map(waiting_repair));
     findings.extend(nodes.iter().filter_map(|node| uneven_memory(node, nodes)));
     findings.extend(client_errors(nodes));
@@ -472,6 +497,7 @@ fn remedy_for(reason: &str) -> &'static str {
             "start more nodes, and check that --join points to them",
         ),
     ];
+
     let matched = remedies
         .iter()
         .find(|(keyword, _)| reason.contains(keyword));
@@ -606,6 +632,7 @@ mod tests {
         ] {
             assert_eq!(problems_with(field, value), [problem]);
         }
+
         assert_eq!(
             problems_with("clock_offsets_ms", json!({"a": -20_000})),
             Vec::<String>::new(),

@@ -57,6 +57,7 @@ fn create_missing(dir: &Path) -> io::Result<bool> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let is_missing = |name| dir.join(name).try_exists().map(|exists| !exists);
     let (keys_missing, secret_missing) = (is_missing(API_KEYS)?, is_missing(SECRET)?);
+
     if keys_missing {
         let mut lines = Vec::new();
         for (file, client, rights, mode) in KEYS {
@@ -69,6 +70,7 @@ fn create_missing(dir: &Path) -> io::Result<bool> {
         }
         write_atomically(dir, API_KEYS, PRIVATE, &lines.concat())?;
     }
+
     if secret_missing {
         write_atomically(
             dir,
@@ -77,6 +79,7 @@ fn create_missing(dir: &Path) -> io::Result<bool> {
             &Secret::generate(&mut rand::rng()).to_text(),
         )?;
     }
+
     Ok(keys_missing || secret_missing)
 }
 

@@ -64,6 +64,7 @@ fn add(file: &Path, grant: &Grant) -> Result<(), FileError> {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
         read => read.map_err(unreadable)?,
     };
+
     let separator = if text.is_empty() || text.ends_with('\n') {
         ""
     } else {
@@ -71,6 +72,7 @@ fn add(file: &Path, grant: &Grant) -> Result<(), FileError> {
     };
     let added = format!("{separator}{grant}\n");
     ApiKeys::parse(&format!("{text}{added}")).map_err(|error| FileError::contents(file, error))?;
+
     let opened = OpenOptions::new()
         .append(true)
         .create(true)

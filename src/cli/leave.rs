@@ -16,6 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) async fn run(target: &Target) -> Result<(), Failure> {
     let client = target.single_node_client()?;
     let node_id = client.leave().await?;
+
     // The bar is hidden if stderr is not a terminal.
     let bar = ProgressBar::new(0).with_style(
         ProgressStyle::with_template(
@@ -24,6 +25,7 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
         .expect("progress bar template should be valid"),
     );
     bar.set_prefix(node_id.clone());
+
     let mut remaining = 0;
     loop {
         match client.under_replicated_slots().await {
@@ -37,6 +39,7 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
         sleep(POLL_INTERVAL).await;
     }
     bar.finish_and_clear();
+
     if remaining > 0 {
         let reason = format!(
             "{node_id} stopped before finishing its handoff (slots remaining: {remaining})"

@@ -27,6 +27,7 @@ pub(super) async fn run(args: &MemoryArgs) -> Result<(), Failure> {
     let samples = Samples::fetch(&client).await?;
     let [used, limit] =
         ["shoal_store_bytes", "shoal_store_max_bytes"].map(|name| samples.sum(name, &[]));
+
     let row = |PrefixUsage {
                    prefix,
                    bytes,
@@ -48,6 +49,7 @@ pub(super) async fn run(args: &MemoryArgs) -> Result<(), Failure> {
         ["MEMORY", "SHARE", "ENTRIES", "PREFIX"],
         prefixes.into_iter().map(row),
     );
+
     let [used, limit] = [used, limit].map(output::size);
     output::line(&format!(
         "{table}{used} of {limit} used; estimated from a sample, counting each replica"

@@ -230,6 +230,7 @@ pub fn main(heap: Option<&'static dyn Heap>) -> ExitCode {
         Ok(parsed) => parsed,
         Err(message) => return print_clap_message(&message),
     };
+
     if matches!(parsed, Command::Node(_) | Command::Config(_))
         && let Err(reason) = environment::check(&Cli::command())
     {
@@ -238,6 +239,7 @@ pub fn main(heap: Option<&'static dyn Heap>) -> ExitCode {
     if let Command::Node(args) = &parsed {
         return node::run(args, settings, heap);
     }
+
     match runtime::for_command() {
         Ok(runtime) => {
             let code = runtime.block_on(run(parsed, &settings));
@@ -279,6 +281,7 @@ async fn run(command: Command, settings: &Settings) -> ExitCode {
             | Command::Watch(_)
             | Command::Subscribe(_)
     );
+
     let result = match command {
         Command::Node(_) => unreachable!("`main` should have handled the `node` command"),
         Command::Config(args) => config::run(&args, settings).await,
@@ -310,6 +313,7 @@ async fn run(command: Command, settings: &Settings) -> ExitCode {
         Command::Proof(args) => proof::run(args).await,
         Command::Generate(args) => generate::run(&args),
     };
+
     let (code, reason) = match result {
         Ok(()) => return ExitCode::SUCCESS,
         Err(Failure::OutputClosed) if is_interactive => return ExitCode::SUCCESS,

@@ -62,6 +62,7 @@ async fn serve(
     // Install the SIGTERM and SIGINT handlers before starting the node. Otherwise, either signal
     // would kill the process during startup, and the exit would look like a crash.
     let stop_requested = stop_signal();
+
     // Dropping `_traces` flushes the remaining spans and ends the export, so keep it until this
     // function returns.
     let (started, memory, _traces) = match start(args, logs, threads, shortage).await {
@@ -71,6 +72,7 @@ async fn serve(
     if let Some(heap) = heap {
         started.node().store().set_heap(heap);
     }
+
     let stop = tokio::select! {
         stop = started.stop_requested() => stop,
         () = stop_requested => Stop::Leave,
@@ -79,6 +81,7 @@ async fn serve(
         never = reload::reload_loop(&started, logs, settings, hangup) => match never {},
     };
     systemd::stopping();
+
     if let Stop::Fatal(reason) = stop {
         started.abort().await;
         return fail(&reason);
@@ -101,6 +104,7 @@ async fn start(
     let bound = server::bind(&config, threads)
         .await
         .map_err(|error| error.to_string())?;
+
     let node_id = config.node_id(bound.address());
     logs.init(args.log_format, &args.log, &node_id)
         .map_err(|error| error.to_string())?;
@@ -110,6 +114,7 @@ async fn start(
         .map(|endpoint| Traces::init(endpoint, &node_id))
         .transpose();
     let traces = traces.map_err(|error| format!("--otlp-endpoint: {error}"))?;
+
     let open_to = Some(config.security.open_to).filter(|_| !config.listen.ip().is_loopback());
     let (files, entry_memory) = (config.limits.open_files(), config.entry_memory);
     let memory = MemoryWatch {
@@ -123,11 +128,13 @@ async fn start(
         NodeClock::system(),
         &mut rand::rng(),
     );
+
     info!(limits = %entry_memory, "memory limits configured");
     raise_file_limit(files);
     if let Some(shortage) = shortage {
         warn!(reason = %shortage, "running with fewer worker threads than CPUs");
     }
+
     match open_to {
         None | Some(OpenTo::OwnMachine) => {}
         Some(OpenTo::Clients) => {
@@ -141,6 +148,7 @@ async fn start(
             );
         }
     }
+
     Ok((started, memory, traces))
 }
 

@@ -39,6 +39,7 @@ pub(super) struct ProofArgs {
 
 pub(super) async fn run(args: ProofArgs) -> Result<(), Failure> {
     let usage = |error: &dyn std::fmt::Display| Failure::Usage(error.to_string());
+
     let security = SecurityArgs {
         cluster_secret_file: args.cluster_secret_file,
         ..SecurityArgs::default()
@@ -51,12 +52,14 @@ pub(super) async fn run(args: ProofArgs) -> Result<(), Failure> {
         )
     })?;
     let keyring = security::keyring(&source).map_err(|error| usage(&error))?;
+
     let body = args.body.as_ref().map(|path| {
         fs::read(path)
             .map_err(|error| Failure::Usage(format!("cannot read {}: {error}", path.display())))
     });
     let node = NodeId::parse(&args.to)
         .map_err(|error| Failure::Usage(format!("--to {:?}: {error}", args.to)))?;
+
     let call = SignedRequest {
         cluster: &args.cluster,
         node: &node,

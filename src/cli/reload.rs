@@ -48,6 +48,7 @@ pub(super) async fn reload_loop(
             responder = server.reload_requested() => Some(responder),
             () = files.changed() => None,
         };
+
         systemd::reloading();
         let reloaded = reload(server, logs, &settings);
         systemd::reloaded();
@@ -56,6 +57,7 @@ pub(super) async fn reload_loop(
             Ok(_) => info!("configuration reloaded"),
             Err(error) => error!(%error, "reload failed; keeping the previous configuration"),
         }
+
         let result = match reloaded {
             Ok(new) => {
                 settings = new;

@@ -85,6 +85,7 @@ fn build(mut builder: Builder) -> Result<Runtime, String> {
         log_fatal(&spawn_error_message(&io::ErrorKind::WouldBlock.into()));
         std::process::exit(EXIT_USAGE.into());
     }));
+
     let runtime = builder
         .enable_all()
         .max_blocking_threads(BLOCKING_THREADS_MAX)
@@ -95,6 +96,7 @@ fn build(mut builder: Builder) -> Result<Runtime, String> {
         .block_on(async { timeout(START_TIMEOUT, tokio::task::spawn_blocking(|| ())).await })
         .map_err(|elapsed| spawn_error_message(&elapsed.into()));
     drop(std::panic::take_hook());
+
     match started {
         Ok(_) => Ok(runtime),
         Err(reason) => {
@@ -111,6 +113,7 @@ fn probe_thread_limit(wanted: usize) -> (usize, Option<io::Error>) {
     let before = thread_count();
     let gate = Arc::new(Mutex::new(()));
     let closed = gate.lock();
+
     let mut started = Vec::new();
     let mut spawn_error = None;
     while started.len() < wanted && spawn_error.is_none() {
@@ -120,12 +123,14 @@ fn probe_thread_limit(wanted: usize) -> (usize, Option<io::Error>) {
             Err(error) => spawn_error = Some(error),
         }
     }
+
     drop(closed);
     let count = started.len();
     // Ignore the results of `join`, because the threads cannot panic.
     for thread in started {
         let _ = thread.join();
     }
+
     // Wait for the kernel to reap the exited threads. Until then, they still count against the
     // thread limit.
     let polls = (0..THREAD_REAP_TIMEOUT.as_millis()).take_while(|_| thread_count() > before);

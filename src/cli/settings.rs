@@ -50,12 +50,14 @@ impl Settings {
                 file: None,
             });
         };
+
         let invalid = |reason: String| {
             Error::raw(ErrorKind::ValueValidation, format!("{reason}\n")).with_cmd(command)
         };
         // `read_public_file` also checks the file's permissions. The check is needed because anyone
         // who can modify the configuration file could make the node load a different secret.
         let text = security::read_public_file(&path).map_err(|error| invalid(error.to_string()))?;
+
         let flags = command
             .find_subcommand(name)
             .into_iter()
@@ -66,6 +68,7 @@ impl Settings {
             .collect();
         let found = parse(&text, &flags)
             .map_err(|reason| invalid(format!("{}: {reason}", path.display())))?;
+
         let mut from_file = BTreeSet::new();
         for (flag, args) in found {
             let id = flag.get_id().as_str();
@@ -78,6 +81,7 @@ impl Settings {
                 arguments.extend(args);
             }
         }
+
         let matches = command.clone().try_get_matches_from(&arguments)?;
         Ok(Settings {
             matches,

@@ -53,6 +53,7 @@ fn nodes(samples: &Samples) -> String {
             },
         ]
     };
+
     let header = [
         "NODE",
         "REQUESTS",
@@ -83,6 +84,7 @@ fn commands(samples: &Samples) -> String {
                 "shoal_command_duration_seconds_sum",
             ]
             .map(|name| samples.sum(name, selector));
+
             let cells = [
                 output::command(protocol, command),
                 calls.to_string(),
@@ -100,6 +102,7 @@ fn commands(samples: &Samples) -> String {
             }
         }
     }
+
     table(
         [
             "COMMAND",

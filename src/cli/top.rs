@@ -153,6 +153,7 @@ fn draw(view: &View, frame: &mut Frame<'_>) {
         Constraint::Fill(1),
     ])
     .areas(frame.area());
+
     let health = format!(
         "healthy nodes: {} of {}",
         status.healthy_nodes, status.total_nodes
@@ -171,6 +172,7 @@ fn draw(view: &View, frame: &mut Frame<'_>) {
         ]),
     };
     frame.render_widget(text, head);
+
     let id_width = status
         .nodes
         .iter()
@@ -186,6 +188,7 @@ fn draw(view: &View, frame: &mut Frame<'_>) {
         Table::new(rows, widths).header(Row::new(names).bold()),
         table,
     );
+
     let [events, keys] =
         Layout::horizontal([Constraint::Fill(3), Constraint::Fill(2)]).areas(below);
     let titled = |title: &'static str| Block::new().borders(Borders::TOP).title(title);
@@ -200,6 +203,7 @@ fn draw(view: &View, frame: &mut Frame<'_>) {
             .block(titled("Events ")),
         events,
     );
+
     let hot = view
         .hot_keys
         .iter()
@@ -217,6 +221,7 @@ fn row<'a>(member: &'a Member, view: &View) -> Row<'a> {
         "dead" => Color::Red,
         _ => Color::Yellow,
     };
+
     let selector = &[("node", &*member.node_id)];
     let sum = |name| view.change.sum(name, selector);
     let rate = |count: f64| format!("{:.0}", count / view.elapsed.as_secs_f64());
@@ -235,6 +240,7 @@ fn row<'a>(member: &'a Member, view: &View) -> Row<'a> {
     ];
     // A member that has not responded has no metrics.
     let cells = cells.map(|cell| if limit > 0.0 { cell } else { "-".into() });
+
     Row::new(
         [member.node_id.clone(), status.into()]
             .into_iter()
@@ -266,6 +272,7 @@ shoal_command_lookups_total{result="hit",node="n1"} 1
 shoal_command_lookups_total{result="miss",node="n1"} 3
 shoal_command_duration_seconds_bucket{node="n1",le="0.001"} 8
 shoal_evictions_total{node="n1"} 6"#;
+
         let view = View {
             cluster: Some(serde_json::from_value(cluster).unwrap()),
             totals: None,
@@ -280,9 +287,11 @@ shoal_evictions_total{node="n1"} 6"#;
             }],
             error: None,
         };
+
         let mut terminal = Terminal::new(TestBackend::new(80, 24)).unwrap();
         terminal.draw(|frame| draw(&view, frame)).unwrap();
         let screen = terminal.backend().to_string();
+
         for text in [
             "healthy nodes: 1 of 2",
             "n1",

@@ -31,6 +31,7 @@ pub(super) async fn follow(address: &str, access: &Access) -> Result<(), Failure
     let zone = TimeZone::system();
     // The first connection is not retried, so that a mistyped address fails immediately.
     let mut stream = NodeClient::new(address, access).events().await?;
+
     loop {
         let lost = loop {
             match stream.next().await {
@@ -43,6 +44,7 @@ pub(super) async fn follow(address: &str, access: &Access) -> Result<(), Failure
                 Err(error) => break error,
             }
         };
+
         print_status(&lost.to_string()).await?;
         stream = loop {
             match reconnect(&mut known, access).await {
@@ -139,6 +141,7 @@ pub(super) fn render(event: &Event, zone: &TimeZone) -> Vec<String> {
             .unwrap_or_default()
     };
     let protocol = || text(data, "protocol").to_ascii_uppercase();
+
     let line = match event.kind.as_str() {
         "snapshot" => return snapshot(data, &time),
         "member_up" => format!("{} is up{}", member(), detail()),
@@ -246,12 +249,14 @@ mod tests {
             lines("member_down", member.clone()),
             ["22:30:00.120  node2 (127.0.0.1:8002) is dead"]
         );
+
         let mut restarted = member;
         restarted["detail"] = "restarted".into();
         assert_eq!(
             lines("member_up", restarted),
             ["22:30:00.120  node2 (127.0.0.1:8002) is up, restarted"]
         );
+
         assert_eq!(
             lines(
                 "ring_changed",
@@ -259,6 +264,7 @@ mod tests {
             ),
             ["22:30:00.120  new ring 00ff: 2 members, 5461 slots changed primary"]
         );
+
         assert_eq!(
             lines(
                 "sync_done",
@@ -326,6 +332,7 @@ mod tests {
             known.candidates(),
             ["127.0.0.1:2", "127.0.0.1:3", "127.0.0.1:1"]
         );
+
         known.update(&Event {
             kind: "member_down".into(),
             data: json!({"node_id": "b", "address": "127.0.0.1:2"}),

@@ -50,6 +50,7 @@ impl Access {
                 ..Access::default()
             });
         };
+
         let identity = read_env_file("SHOAL_TLS_CERT")?.zip(read_env_file("SHOAL_TLS_KEY")?);
         let invalid = |error: &dyn fmt::Display| ClientError::Invalid(format!("TLS: {error}"));
         let tls = ClientTls::from_pem(
@@ -59,6 +60,7 @@ impl Access {
                 .map(|(certificate, key)| (&**certificate, &**key)),
         );
         let tls = tls.map_err(|error| invalid(&error))?;
+
         let Some(name) = env_var("SHOAL_TLS_SERVER_NAME") else {
             return Ok(Access {
                 api_key,
@@ -136,6 +138,7 @@ impl ClientTls {
                 .add(ca_certificate)
                 .map_err(|error| TlsError::Ca(error.to_string()))?;
         }
+
         let invalid = |error: rustls::Error| TlsError::Certificate(error.to_string());
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider);
@@ -152,6 +155,7 @@ impl ClientTls {
                 config.with_client_auth_cert(chain, key).map_err(invalid)?
             }
         };
+
         Ok(ClientTls {
             connector: Arc::new(config).into(),
             server_name: None,

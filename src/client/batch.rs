@@ -179,10 +179,12 @@ impl Client {
             .values()
             .flat_map(|group| split_into_chunks(operations, group))
             .collect();
+
         let requests = chunks
             .iter()
             .map(|chunk| self.run_chunk(operations, chunk, &parse, &single));
         let done = join_all(requests).await;
+
         let mut results: Vec<(usize, Result<T>)> = chunks
             .into_iter()
             .zip(done)
@@ -215,6 +217,7 @@ impl Client {
             is_idempotent,
             ..Call::post_json(PATH, body)
         };
+
         let response = match self.call(&call).await.and_then(RawResponse::success) {
             // The batch exceeded the node's size limit, so split the chunk in half and retry each
             // half.
@@ -227,12 +230,14 @@ impl Client {
             Err(error) => return chunk.iter().map(|_| Err(error.clone())).collect(),
             Ok(response) => response,
         };
+
         let parsed = serde_json::from_slice::<BatchResponse<'_>>(&response.body)
             .map(|parsed| parsed.results);
         let Some(outcomes) = parsed.ok().filter(|outcomes| outcomes.len() == chunk.len()) else {
             let error = ClientError::Protocol("malformed batch response".into());
             return chunk.iter().map(|_| Err(error.clone())).collect();
         };
+
         let mut results: Vec<Result<T>> = outcomes.into_iter().map(parse).collect();
         for (result, index) in results.iter_mut().zip(chunk) {
             // An operation that is too large for a batch may still succeed as an individual
@@ -361,6 +366,7 @@ impl JsonResult<'_> {
                 .into(),
             (Some(page), _) => page.to_string().into(),
         };
+
         let ttl = outcome.ttl.map(Duration::from_secs);
         Ok(Some(Hit {
             value,

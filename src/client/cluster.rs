@@ -291,11 +291,13 @@ impl Client {
         // The minimum wait before the next pass over the nodes. If every node was overloaded, this
         // is the shortest `Retry-After`. Otherwise, it is zero.
         let mut retry_delay = Duration::MAX;
+
         loop {
             let Some(node) = router.choose(call.slot, &tried) else {
                 if tried.is_empty() {
                     return Err(no_address());
                 }
+
                 tried.clear();
                 let wait = jittered(backoff).max(retry_delay);
                 if let Some(error) = last_error.take()
@@ -303,16 +305,19 @@ impl Client {
                 {
                     return Err(ambiguous_error.unwrap_or(error));
                 }
+
                 sleep(wait).await;
                 retry_delay = Duration::MAX;
                 backoff = (backoff * 2).min(BACKOFF[1]);
                 continue;
             };
+
             let error = match router.attempt(&node, call, deadline).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
             tracing::debug!(node = node.connections.address(), %error, "request attempt failed");
+
             let is_last = !error.is_transient() && !router.is_remote_rejection(&node, &error)
                 || error.is_ambiguous() && !call.is_idempotent
                 || deadline.saturating_duration_since(Instant::now()) <= backoff;
@@ -320,6 +325,7 @@ impl Client {
             if error.is_ambiguous() {
                 ambiguous_error = Some(error.clone());
             }
+
             if is_last {
                 return Err(ambiguous_error.unwrap_or(error));
             }

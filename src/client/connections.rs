@@ -115,6 +115,7 @@ impl ConnectionPool {
         let _permit = permit.map_err(|_| ClientError::Busy {
             address: self.address.clone(),
         })?;
+
         // The node may close a pooled connection at any time, even just after the client has sent a
         // request on it. In that case, retry on another connection if the request is idempotent or
         // was never sent.
@@ -131,6 +132,7 @@ impl ConnectionPool {
                 Err(_) => {}
             }
         }
+
         let mut sender = self.connect(head_deadline).await?;
         let response = self
             .send(&mut sender, call, head_deadline)
@@ -175,6 +177,7 @@ impl ConnectionPool {
             .as_deref()
             .map_err(|error| unsent(error.clone()))?;
         let mut request = call.to_request(headers).map_err(unsent)?;
+
         if let Some(api_key) = self.access.api_key.as_deref()
             && self.access.encrypts_key
             && !PROBES.contains(&&*call.path)
@@ -185,12 +188,14 @@ impl ConnectionPool {
                 .headers_mut()
                 .insert(AUTHORIZATION, authorization.map_err(unsent)?);
         }
+
         // Wait until the connection can accept a request. Even a healthy connection may not be
         // ready immediately after the previous response.
         sender
             .ready()
             .await
             .map_err(|error| unsent(self.unreachable(&error)))?;
+
         let started = Instant::now();
         match timeout_at(head_deadline, sender.try_send_request(request)).await {
             Ok(Ok(response)) if is_gateway_error(&response) => {
@@ -287,9 +292,11 @@ impl ConnectionPool {
         // `set_nodelay` fails only if the connection is already closed. In that case, the handshake
         // reports the error.
         let _ = stream.set_nodelay(true);
+
         let Some(tls) = &self.access.tls else {
             return self.handshake(stream).await;
         };
+
         let host = self
             .address
             .rsplit_once(':')
@@ -330,12 +337,14 @@ impl ConnectionPool {
         struct Alive {
             node_id: String,
         }
+
         let response = self
             .send(sender, &Call::new(Method::GET, PROBES[0], JSON), deadline)
             .await;
         let alive = timeout_at(deadline, read(response.map_err(|failure| failure.error)?)).await;
         let alive = alive
             .map_err(|_| self.unreachable_with("timed out waiting for a response".into()))??;
+
         // A node that is shutting down closes the connection after each response. In that case,
         // open a new connection for the caller's request.
         if alive
@@ -346,6 +355,7 @@ impl ConnectionPool {
         {
             *sender = self.connect(deadline).await?;
         }
+
         let context = RequestContext {
             node: &alive.json::<Alive>()?.node_id,
             method: call.method.as_str(),
@@ -396,6 +406,7 @@ pub(super) async fn connect_to_any(
             }
             None => {}
         }
+
         match timeout(ATTEMPT_DELAY, attempts.next()).await {
             Ok(Some(Ok(stream))) => return Ok(stream),
             Ok(Some(Err(error))) => last_error = Some(error),

@@ -73,6 +73,7 @@ pub fn decrypt(
         at_ms,
         nonce: u128::from_str_radix(nonce_text, 16).ok()?,
     };
+
     let mut ciphertext = URL_SAFE_NO_PAD.decode(parts.next()?).ok()?;
     let plaintext = cipher(&hash_of(id)?, context)
         .open_in_place(nonce(), Aad::empty(), &mut ciphertext)
@@ -123,8 +124,10 @@ mod tests {
             at_ms: 7,
             nonce: u128::MAX,
         };
+
         let text = encrypt(key, context);
         assert!(!text.contains("web") && !text.contains(&URL_SAFE_NO_PAD.encode(key)));
+
         let request = ("n1", "GET", "/a?b");
         let decrypt = |text: &str, request, hash: Hash| {
             decrypt(text, request, |id| hash.starts_with(&id).then_some(hash))
@@ -133,6 +136,7 @@ mod tests {
             decrypt(&text, request, hash),
             Some((key.into(), 7, u128::MAX))
         );
+
         for other in [
             ("n1", "PUT", "/a?b"),
             ("n1", "GET", "/a"),
@@ -140,9 +144,11 @@ mod tests {
         ] {
             assert_eq!(decrypt(&text, other, hash), None);
         }
+
         let mut forged = hash;
         forged[31] ^= 1;
         assert_eq!(decrypt(&text, request, forged), None);
+
         for wrong in [
             "",
             "a.b.c.d",

@@ -143,6 +143,7 @@ impl Parser {
         if line.is_empty() {
             return self.dispatch(out);
         }
+
         let (field, value) = line.split_once(':').unwrap_or((line, ""));
         let value = value.strip_prefix(' ').unwrap_or(value);
         match field {

@@ -96,6 +96,7 @@ impl Keys {
             let Some(cursor) = self.cursor else {
                 return Ok(None);
             };
+
             let prefix = utf8_percent_encode(&self.prefix, ESCAPED);
             let path = format!("/api/v1/keys?prefix={prefix}&cursor={cursor}&limit={PAGE_KEYS}");
             let page: KeyList = self
@@ -103,6 +104,7 @@ impl Keys {
                 .call(&Call::new(Method::GET, path, JSON))
                 .await?
                 .json()?;
+
             let binary = page.binary_keys.into_iter().map(|binary| {
                 BASE64.decode(binary.key).map_err(|error| {
                     ClientError::Protocol(format!("invalid base64 key in response: {error}"))

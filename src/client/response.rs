@@ -201,6 +201,7 @@ impl RawResponse {
             error: String,
             message: String,
         }
+
         let status = self.head.status;
         match serde_json::from_slice::<ErrorBody>(&self.body) {
             Ok(ErrorBody { message, .. }) if status == StatusCode::PRECONDITION_FAILED => {

@@ -90,6 +90,7 @@ impl Router {
         let started = Instant::now();
         let upload_time = Duration::from_secs_f64(call.body.len() as f64 / BYTES_PER_SECOND_MIN);
         let head_deadline = deadline.min(started + self.config.attempt_timeout + upload_time);
+
         let exchanged = node
             .connections
             .exchange(call, head_deadline, deadline)
@@ -104,6 +105,7 @@ impl Router {
                 .filter(|error| error.is_transient() || self.is_remote_rejection(node, error))
                 .map_or(Ok(response), Err)
         });
+
         if result
             .as_ref()
             .is_err_and(|error| self.is_remote_rejection(node, error))
@@ -115,6 +117,7 @@ impl Router {
         if result.as_ref().is_err_and(ClientError::is_node_failure) {
             self.avoid(node);
         }
+
         if let Some(on_attempt) = &self.config.on_attempt {
             on_attempt(&Attempt {
                 address: node.connections.address(),
@@ -159,6 +162,7 @@ impl Router {
             call.add_header(IF_NONE_MATCH, &known_version)?;
             call.add_header(PREFER, &format!("wait={}", RING_WAIT.as_secs()))?;
         }
+
         let head_deadline = Instant::now() + RING_WAIT + self.config.attempt_timeout;
         let deadline = head_deadline + self.config.attempt_timeout;
         let response = node
@@ -168,11 +172,13 @@ impl Router {
         if response.head.status == StatusCode::NOT_MODIFIED {
             return Ok(None);
         }
+
         let version = response.version()?.to_string();
         // A caching proxy strips `If-None-Match`, so the node sends the same ring again at once.
         if version == known_version {
             return Ok(None);
         }
+
         let body = response.json::<RingResponse>()?;
         let addresses: Vec<String> = body.nodes.iter().map(|node| node.address.clone()).collect();
         Ok(Some(self.build_ring(
@@ -191,6 +197,7 @@ impl Router {
             .addresses
             .iter()
             .filter(|configured| !addresses.contains(configured));
+
         let node = |address: &String| {
             let known = old
                 .nodes
@@ -205,6 +212,7 @@ impl Router {
                 )))
             })
         };
+
         Ring::new(
             version,
             addresses.iter().chain(configured).map(node).collect(),
@@ -224,6 +232,7 @@ pub(super) async fn watch_ring(router: Arc<Router>) {
             // healthy node, so that the new ring arrives promptly.
             () = router.node_failed.notified() => continue,
         };
+
         match polled {
             Ok(Some(ring)) => {
                 router.ring.send_replace(Arc::new(ring));
@@ -235,6 +244,7 @@ pub(super) async fn watch_ring(router: Arc<Router>) {
             // node, and that node forwards it to the key's owner.
             Err(error) => tracing::debug!(%error, "failed to fetch the ring"),
         }
+
         // Back off if the long poll returned early. This happens if the node is shutting down, or
         // if a proxy strips the `Prefer` header.
         if polled_at.elapsed() < RING_WAIT / 2 {

@@ -176,6 +176,7 @@ async fn client_honors_retry_after_from_an_overloaded_node() {
     let client = Client::new([listener.local_addr().unwrap().to_string()]);
     let writes = Arc::new(AtomicUsize::new(0));
     let counter = writes.clone();
+
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let counter = counter.clone();
@@ -194,6 +195,7 @@ async fn client_honors_retry_after_from_an_overloaded_node() {
             });
         }
     });
+
     let started = Instant::now();
     let _ = client.put("a", "1").await;
     assert_eq!(writes.load(Ordering::Relaxed), 2);
@@ -282,6 +284,7 @@ async fn cluster<const N: usize>(
     for response in responses {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         addresses.push(listener.local_addr().unwrap().to_string());
+
         let requests = requests.clone();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
@@ -298,6 +301,7 @@ async fn cluster<const N: usize>(
             }
         });
     }
+
     (Client::new(addresses), requests)
 }
 

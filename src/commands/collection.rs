@@ -510,6 +510,7 @@ pub(crate) fn pop_first(
     if call.len() != end + if has_count { 3 } else { 1 } {
         return Err(Error::SYNTAX);
     }
+
     for (index, key) in call.keys().iter().enumerate() {
         let mut collection = Collection::open_nth(draft, call, index, &[kind])?;
         if !collection.is_empty() {
@@ -536,6 +537,7 @@ pub(crate) fn scan(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Reply, 
     });
     let cursor = cursor.ok_or(Error::new("invalid cursor"))?;
     let collection = Collection::open(draft, call, kind)?;
+
     let (mut pattern, mut count, mut has_values) = (&b"*"[..], 10, kind != Kind::Set);
     let mut indexes = (3..call.len()).filter(|_| !collection.is_empty());
     while let Some(index) = indexes.next() {
@@ -551,12 +553,14 @@ pub(crate) fn scan(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Reply, 
             _ => return Err(Error::SYNTAX),
         }
     }
+
     if pattern.len() > glob::BYTES_MAX {
         return Err(Error::too_large(format!(
             "pattern too long: limit is {} bytes",
             glob::BYTES_MAX
         )));
     }
+
     let (sequence, len) = (&collection.sequence, collection.len());
     draft.spend(VISIT_WORK_BYTES * count.min(len))?;
     let (page, next): (Vec<Member<'_>>, u32) = if len <= SMALL_MEMBERS_MAX {
@@ -571,6 +575,7 @@ pub(crate) fn scan(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Reply, 
             sequence.iter(end..len).next().map_or(0, code_of),
         )
     };
+
     draft.spend(
         MATCH_WORK_BYTES * pattern.len() * page.iter().map(|(name, _)| name.len()).sum::<usize>(),
     )?;
@@ -599,6 +604,7 @@ pub(crate) fn sample(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Reply
         (4, Kind::SortedSet, "withscores") => Layout::Scores,
         _ => return Err(Error::SYNTAX),
     };
+
     let collection = Collection::open(draft, call, kind)?;
     let chosen = match count {
         None => {

@@ -630,6 +630,7 @@ impl Row {
         if self.version.is_none() {
             return ReplySize::default();
         }
+
         let content_type = self
             .entry
             .as_ref()
@@ -641,6 +642,7 @@ impl Row {
                 .delta
                 .as_ref()
                 .map_or(0, |delta| SPLICE_BYTES * delta.splices.len());
+
         let bytes = self.entry.as_ref().map_or(0, |entry| entry.value.len());
         match (&self.entry, &self.delta) {
             // A tree shares all but the changed leaves with its stored version.
@@ -689,6 +691,7 @@ mod tests {
         for number in 0..300 {
             keyspace.expect(&format!("ZADD zset 1 m{number} => 1"));
         }
+
         for line in [
             "SETRANGE text 2000 x",
             "APPEND text y",

@@ -60,6 +60,7 @@ impl Edit {
                 delta: None,
             });
         };
+
         if let Some(stored) = stored.as_ref().filter(|_| self.keeps_expiry) {
             entry.expiry = stored.expiry;
         }
@@ -70,6 +71,7 @@ impl Edit {
             };
             entry.value = delta.apply(entry.kind, base, value_bytes_max)?;
         }
+
         Some(KeyUpdate {
             key,
             entry: Some(entry),

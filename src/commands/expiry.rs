@@ -129,6 +129,7 @@ fn expire(draft: &mut Draft, call: &Call, unit: Unit) -> Result<Reply, Error> {
         let unsupported = || Error::new(format!("Unsupported option {}", excerpt(call.get(index))));
         given[option.ok_or_else(unsupported)?] = true;
     }
+
     let [nx, xx, gt, lt] = given;
     if nx && (xx || gt || lt) {
         return Err(Error::new(
@@ -140,6 +141,7 @@ fn expire(draft: &mut Draft, call: &Call, unit: Unit) -> Result<Reply, Error> {
             "GT and LT options at the same time are not compatible",
         ));
     }
+
     let new = Deadline::parse(call, 2, unit, draft.wall())?.expiry(draft);
     let is_allowed = match draft.get(call.key()).map(|entry| entry.expiry) {
         None => false,
@@ -153,6 +155,7 @@ fn expire(draft: &mut Draft, call: &Call, unit: Unit) -> Result<Reply, Error> {
             !nx && (!gt || order == Ordering::Greater) && (!lt || order == Ordering::Less)
         }
     };
+
     if is_allowed {
         draft.expire(call.key(), Some(new));
     }

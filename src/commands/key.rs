@@ -174,6 +174,7 @@ fn memory(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
             return Err(Error::SYNTAX);
         }
     }
+
     let value_bytes = |value: &Value| {
         if let Value::Tree(tree) = value {
             tree.memory_bytes()

@@ -119,6 +119,7 @@ fn lpos(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
             _ => return Err(Error::SYNTAX),
         }
     }
+
     let (list, search) = (
         open(draft, call)?,
         Search {
@@ -128,6 +129,7 @@ fn lpos(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     );
     let found = search.run(draft, &list, call.get(2))?;
     draft.spend_on_reply(found.len())?;
+
     let mut found = found.into_iter().map(Reply::count);
     Ok(if count.is_some() {
         Reply::Array(found.collect())

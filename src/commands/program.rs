@@ -250,15 +250,18 @@ impl Program {
                     .and_then(|()| draft.execute(call))
                     .unwrap_or_else(Reply::Error),
             };
+
             // A reply may be a slice of a value. A small one must not keep the whole value in
             // memory.
             let reply_bytes = draft.count_reply(&reply);
             if reply_bytes < stored_bytes / 2 && draft.spend(reply_bytes).is_ok() {
                 reply.for_each_value(&mut |value| *value = Bytes::copy_from_slice(value));
             }
+
             draft.check_size()?;
             replies.push(reply);
         }
+
         draft.tally.value_bytes = draft.get(self.key()).map_or(0, |entry| entry.value.len());
         Ok(replies)
     }
@@ -397,6 +400,7 @@ mod tests {
             bytes: 2000,
             ..Allowance::UNLIMITED
         });
+
         assert!(
             keyspace
                 .run(&program(&[
@@ -407,6 +411,7 @@ mod tests {
                 ]))
                 .is_ok()
         );
+
         for line in [
             "SETRANGE new 9000 x",
             "APPEND text x",
@@ -439,6 +444,7 @@ mod tests {
             "SADD s{names} => 500\nHSET h{pairs} => 500\nZADD z{pairs} => 500\nRPUSH l{} => 1000",
             " a b".repeat(500)
         ));
+
         let time = Elapsed {
             cpu: Duration::from_millis(4),
             ..Elapsed::MAX
@@ -447,6 +453,7 @@ mod tests {
             time,
             ..Allowance::UNLIMITED
         });
+
         let by_name = [
             "SADD s",
             "SREM s",
@@ -468,6 +475,7 @@ mod tests {
             .map(String::from),
         );
         lines.push(format!("SINTER{names}"));
+
         for line in &lines {
             assert_eq!(
                 keyspace.run(&program(&[line])),

@@ -91,10 +91,12 @@ impl Sources {
                     decode_score(value)
                 }
         };
+
         let mut sources = Vec::from_iter(&self.weighted);
         if operator != Difference {
             sources.sort_by_key(|(source, _)| source.len());
         }
+
         if operator == Union {
             let mut union = BTreeMap::new();
             for (source, weight) in sources {
@@ -112,6 +114,7 @@ impl Sources {
             }
             return Ok(union.into_iter().collect());
         }
+
         let (first, weight) = sources[0];
         draft.spend(collection::VISIT_WORK_BYTES * first.len())?;
         let mut result = Vec::from_iter(
@@ -119,6 +122,7 @@ impl Sources {
                 .all()
                 .map(|(name, value)| (name, number(weigh(value, *weight)))),
         );
+
         for (other, weight) in &sources[1..] {
             draft.spend(
                 result
@@ -244,6 +248,7 @@ fn spop(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
         draft.delete(call.key());
         return Ok(members);
     }
+
     let chosen = before.choose(draft, count.unwrap_or(1))?;
     let names = || chosen.iter().map(|(name, _)| *name);
     let reply = if count.is_some() {
@@ -251,6 +256,7 @@ fn spop(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     } else {
         bulk(draft, names().next())?
     };
+
     for name in names() {
         draft.check_time()?;
         set.remove(name);

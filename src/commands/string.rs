@@ -142,6 +142,7 @@ fn set(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
             returns_old_value,
         },
     ) = (call.key(), SetOptions::parse(call, 3)?);
+
     let expiry = match ttl {
         None => None,
         Some(Ttl::Remove) => return Err(Error::SYNTAX),
@@ -155,6 +156,7 @@ fn set(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     } else {
         None
     };
+
     let is_allowed = match guard {
         None => true,
         Some(Guard::Absent) => draft.get(key).is_none(),
@@ -183,6 +185,7 @@ impl Call {
             "psetex" => (self.get(3), expiring(PX)),
             _ => return None,
         };
+
         let condition = match options.guard {
             _ if options.returns_old_value => return None,
             None => Condition::Always,

@@ -99,6 +99,7 @@ impl Keyspace {
             total_bytes_max,
             clock,
         };
+
         let mut draft = Draft::new(
             program
                 .keys()
@@ -111,6 +112,7 @@ impl Keyspace {
             self.allowance.unwrap_or(Allowance::UNLIMITED),
             &mut |_, _| unreachable!(),
         )?;
+
         self.last_writes = draft.finish().0.into_vec();
         assert!(self.last_writes.is_empty() || !matches!(replies[..], [Reply::Error(_)]));
         for KeyUpdate { key, entry, delta } in &self.last_writes {

@@ -247,6 +247,7 @@ impl Workspace {
         {
             return Ok(None);
         }
+
         indexes.sort_unstable_by_key(|index| &self.rows[*index].key);
         indexes.dedup();
         self.bytes -= indexes
@@ -257,8 +258,10 @@ impl Workspace {
             .iter()
             .map(|index| self.rows[*index].lend(&self.draft))
             .collect();
+
         self.draft.swap_rows(lent);
         let mut reply = self.draft.execute(call).unwrap_or_else(Reply::Error);
+
         let written = call.written_keys();
         for (index, lent) in indexes
             .into_iter()
@@ -275,6 +278,7 @@ impl Workspace {
                 *part = Bytes::copy_from_slice(part);
             }
         }
+
         self.draft.check_work()?;
         self.check_size(0).map(|()| Some(reply))
     }
@@ -493,6 +497,7 @@ impl Workspace {
                 return;
             };
             row.rent_bytes += 2 * (edit.value_bytes() + edit.overhead_bytes());
+
             let Edit {
                 mut entry,
                 delta,
@@ -530,8 +535,10 @@ impl Workspace {
             Some(Reply::Error(error)) => return Err(Abort::TooLarge(error.message.into())),
             _ => return Ok(()),
         };
+
         _ = self.draft.spend(bytes.len());
         self.draft.check_work()?;
+
         let mut value = Value::Flat(bytes);
         self.update(key, |row| {
             let Some(stored) = &mut row.stored.entry else {
@@ -540,6 +547,7 @@ impl Workspace {
             if stored.kind != Kind::String {
                 value = value.to_sequence().into();
             }
+
             if let Some(Changed {
                 entry: Some(entry),
                 delta: Some(delta),
@@ -549,6 +557,7 @@ impl Workspace {
                     .apply(entry.kind, value.clone(), usize::MAX)
                     .unwrap_or_default();
             }
+
             stored.value = value;
             row.stored.omitted_bytes = 0;
         });
@@ -564,6 +573,7 @@ impl Workspace {
         let by_end = |index, names: [&'static str; 2]| {
             Some(names[usize::from(call.choice(index, ENDS).ok()?)])
         };
+
         let (kind, take, put) = match call.spec.name {
             "lmpop" | "zmpop" => {
                 let first = call.keys().iter().find(|key| kind_of(key).is_some())?;
@@ -581,6 +591,7 @@ impl Workspace {
             "smove" => (Kind::Set, "srem", "sadd"),
             _ => return None,
         };
+
         let take = Call::new(
             take,
             call.key().clone(),
@@ -601,6 +612,7 @@ impl Workspace {
     pub fn lookups(&mut self, call: &Call) -> Option<Vec<Call>> {
         let name = call.spec.name;
         let sources = call.read_keys();
+
         // Scores are combined in the order of the sets' sizes. That matters for three, and if a
         // weight can make one NaN.
         let has_plain_weights = || {
@@ -614,6 +626,7 @@ impl Workspace {
             "sdiff" | "sdiffstore" | "zdiff" | "zdiffstore" => &sources[..1],
             _ => return None,
         };
+
         let is_small = |key: &&Key| {
             !self.is_omitted(key)
                 && self
@@ -622,6 +635,7 @@ impl Workspace {
                     .is_none_or(|entry| entry.value.len() <= COPIED_BYTES_MAX)
         };
         let members = self.members(bounds.iter().find(is_small)?)?;
+
         let lookup = |key: &Key| {
             let command = match self.row(key).entry(&self.draft)?.kind {
                 _ if call.written_keys().contains(key) => return None,
@@ -661,6 +675,7 @@ impl Workspace {
                     _ => {}
                 }
             }
+
             self.update(lookup.key(), |row| {
                 originals.push((row.changed.replace(Changed::deleted()), row.is_written));
             });
@@ -673,6 +688,7 @@ impl Workspace {
                 self.run(&Call::new(add, lookup.key().clone(), arguments))?;
             }
         }
+
         let reply = self.run(call)?.expect("no source should be omitted");
         for (lookup, original) in lookups.iter().zip(originals) {
             self.update(lookup.key(), |row| (row.changed, row.is_written) = original);

@@ -151,6 +151,7 @@ fn remove_from_index(
             .members(ranks.clone(), is_reversed)
             .map(|(name, score)| (score, name))
     };
+
     let kept_bytes = set.sequence.packed_bytes() / len * (len - ranks.len());
     if ranks.len() > REBUILD_SHARE.max(len / REBUILD_SHARE) && draft.fits_in_frame(kept_bytes) {
         draft.spend(VISIT_WORK_BYTES * len + set.sequence.packed_bytes())?;
@@ -180,6 +181,7 @@ fn zadd(draft: &mut Draft, call: &Call, is_increment: bool) -> Result<Reply, Err
     {
         (options[option], first) = (true, first + 1);
     }
+
     let [nx, xx, gt, lt, counts_changes, is_increment] = options;
     match call.len() - first {
         left if left == 0 || left % 2 == 1 => return Err(Error::SYNTAX),
@@ -200,6 +202,7 @@ fn zadd(draft: &mut Draft, call: &Call, is_increment: bool) -> Result<Reply, Err
         }
         _ => {}
     }
+
     let scores: Option<Vec<f64>> = call
         .from(first)
         .step_by(2)
@@ -207,6 +210,7 @@ fn zadd(draft: &mut Draft, call: &Call, is_increment: bool) -> Result<Reply, Err
         .collect();
     let (scores, mut set, mut count, mut last) =
         (scores.ok_or(NOT_FLOAT)?, open(draft, call)?, 0, Reply::Null);
+
     for (name, score) in call.from(first + 1).step_by(2).zip(scores) {
         draft.check_time()?;
         let old = set.get(name).map(decode_score);
@@ -217,6 +221,7 @@ fn zadd(draft: &mut Draft, call: &Call, is_increment: bool) -> Result<Reply, Err
         if score.is_nan() {
             return Err(Error::new("resulting score is not a number (NaN)"));
         }
+
         last = Reply::Double(score);
         if old != Some(score) {
             if let Some(old) = old {
@@ -228,6 +233,7 @@ fn zadd(draft: &mut Draft, call: &Call, is_increment: bool) -> Result<Reply, Err
             }
         }
     }
+
     set.save(draft, call.key()).map(|()| {
         if is_increment {
             last
@@ -259,6 +265,7 @@ fn zrank(draft: &mut Draft, call: &Call, is_reversed: bool) -> Result<Reply, Err
         (4, _) => return Err(Error::SYNTAX),
         _ => return Err(call.wrong_arity()),
     };
+
     let (set, name) = (open(draft, call)?, call.get(2));
     let Some(score) = set.get(name).map(decode_score) else {
         return Ok(if has_score {
@@ -267,6 +274,7 @@ fn zrank(draft: &mut Draft, call: &Call, is_reversed: bool) -> Result<Reply, Err
             Reply::Null
         });
     };
+
     let rank = rank_of(&set, (name, score));
     let rank = Reply::count(if is_reversed {
         set.len().saturating_sub(rank + 1)
@@ -334,6 +342,7 @@ impl Interval<'_> {
                 }
             })
         };
+
         let by_name = |end: &[u8], is_min| match end {
             b"-" => 0,
             b"+" => set.len(),
@@ -345,6 +354,7 @@ impl Interval<'_> {
                 }
             }),
         };
+
         let (start, end) = match *self {
             Interval::Ranks(ends) => return index_range(ends, set.len()),
             Interval::Scores([min, max]) => (by_score(min, true), by_score(max, false)),
@@ -381,6 +391,7 @@ impl Selection<'_> {
                 _ => return Err(Error::SYNTAX),
             }
         }
+
         let (by, is_reversed) = (by.unwrap_or(By::Rank), is_reversed == Some(true));
         let ends = match by {
             By::Rank if limit[1] != -1 => {
@@ -396,6 +407,7 @@ impl Selection<'_> {
             By::Score | By::Name if is_reversed => [first + 1, first],
             _ => [first, first + 1],
         };
+
         Ok(Selection {
             interval: Interval::parse(call, by, ends)?,
             is_reversed,
@@ -511,6 +523,7 @@ fn zmpop(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
 fn combine(draft: &mut Draft, call: &Call, operator: Operator) -> Result<Reply, Error> {
     let is_store = call.flags().contains(Flags::WRITE);
     let mut sources = Sources::open(draft, call, is_store.into(), SOURCES)?;
+
     let (mut layout, mut indexes) = (Layout::Array, 2 + call.keys().len()..call.len());
     while let Some(index) = indexes.next() {
         match &*call.keyword(index) {
@@ -532,10 +545,12 @@ fn combine(draft: &mut Draft, call: &Call, operator: Operator) -> Result<Reply, 
             _ => return Err(Error::SYNTAX),
         }
     }
+
     let mut members = sources.combine(draft, operator)?;
     if is_store {
         return set::store(draft, call.key(), SortedSet, members);
     }
+
     sort_by_score(&mut members);
     let strings = |(name, score): Scored<'_>| {
         [

@@ -151,6 +151,7 @@ fn resolve_explicit(address: &HostPort, listen: SocketAddr) -> Result<SocketAddr
             ),
         ));
     };
+
     if usable.ip().is_unspecified() || usable.port() == 0 {
         return Err(invalid_flag(
             "advertise",
@@ -172,6 +173,7 @@ fn detect_address(listen: SocketAddr, seeds: &[String]) -> Result<IpAddr, Config
     if !listen.ip().is_unspecified() {
         return Ok(listen.ip());
     }
+
     let known = seeds
         .iter()
         .filter_map(|seed| seed.to_socket_addrs().ok())
@@ -179,6 +181,7 @@ fn detect_address(listen: SocketAddr, seeds: &[String]) -> Result<IpAddr, Config
     // Advertise a loopback address only as a last resort, because other machines cannot reach it. A
     // seed can resolve to loopback if, for example, the seed is this node's own host name.
     let (loopback_seeds, seeds): (Vec<_>, Vec<_>) = known.partition(|seed| seed.ip().is_loopback());
+
     let route_probes = ROUTE_PROBES.map(|ip| SocketAddr::new(ip, DEFAULT_PORT));
     let mut own: Vec<_> = (host_name(), DEFAULT_PORT)
         .to_socket_addrs()
@@ -188,6 +191,7 @@ fn detect_address(listen: SocketAddr, seeds: &[String]) -> Result<IpAddr, Config
         .collect();
     // Prefer IPv4, so that all nodes in a dual-stack network choose the same family.
     own.sort_by_key(IpAddr::is_ipv6);
+
     let mut routes = seeds
         .into_iter()
         .chain(route_probes)
@@ -260,6 +264,7 @@ mod tests {
             advertised(Some(&text.parse().unwrap()), listen(at), &[])
                 .map_err(|error| error.to_string())
         };
+
         assert_eq!(
             resolve("10.0.0.5:7", "0.0.0.0:8001").unwrap(),
             Some(listen("10.0.0.5:7"))
@@ -268,6 +273,7 @@ mod tests {
             resolve("10.0.0.5:7", "[::]:8001").unwrap(),
             Some(listen("10.0.0.5:7"))
         );
+
         let error = resolve("[fd00::5]:7", "0.0.0.0:8001").unwrap_err();
         assert!(
             error.contains(
@@ -280,6 +286,7 @@ mod tests {
                 .unwrap_err()
                 .contains("or use \"auto\"")
         );
+
         assert_eq!(
             resolve("fd00::5", "[::]:8001").unwrap(),
             Some(listen("[fd00::5]:0"))

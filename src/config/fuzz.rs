@@ -20,6 +20,7 @@ pub(crate) fn config(bytes: &[u8]) {
             assert!((5..=500).contains(&number.get()));
         }
     }
+
     if let Ok(keyring) = Keyring::parse(&text) {
         assert!(keyring.ids().count() > 0);
     }

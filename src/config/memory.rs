@@ -81,6 +81,7 @@ impl MemoryFlags {
         let body_bytes = self
             .body_bytes
             .unwrap_or_else(|| bodies(available, self.entries));
+
         let others = without_buffers(entry_bytes, body_bytes, self.value_bytes_max);
         let spare = if available.is_limited {
             available.bytes.saturating_sub(others)
@@ -89,6 +90,7 @@ impl MemoryFlags {
         };
         let wanted = buffers(body_bytes, self.value_bytes_max);
         let allowance_bytes = spare.clamp(self.value_bytes_max, wanted);
+
         let container_bytes = available.is_limited.then_some(available.bytes);
         let buffers = BufferLimits {
             allowance_bytes,
@@ -144,6 +146,7 @@ pub(super) fn process(
 ) -> Result<EntryMemory, ConfigError> {
     let process_bytes = without_buffers(entries, bodies, max_value_bytes)
         .saturating_add(buffers(bodies, max_value_bytes));
+
     if available.is_limited
         && process_bytes > available.bytes
         && bodies > self::bodies(available, given)
@@ -160,6 +163,7 @@ pub(super) fn process(
             reason,
         ));
     }
+
     let Some(given) = given else {
         let process_bytes = if available.is_limited {
             process_bytes.min(available.bytes)
@@ -172,6 +176,7 @@ pub(super) fn process(
             derived_from: Some(available),
         });
     };
+
     if available.is_limited
         && process_bytes > available.bytes
         && entries > default_entry_bytes(available)
@@ -184,6 +189,7 @@ pub(super) fn process(
         );
         return Err(invalid_flag("max-memory", &given.to_string(), reason));
     }
+
     Ok(EntryMemory {
         bytes: entries,
         process_bytes,
@@ -290,6 +296,7 @@ mod tests {
             is_limited: false,
             ..container(mib)
         };
+
         assert_eq!(memory(container(128), None), Ok([85, 128]));
         assert_eq!(memory(container(4096), None), Ok([2744, 3278]));
         assert_eq!(
@@ -298,8 +305,10 @@ mod tests {
             "the rest is process overhead"
         );
         assert_eq!(memory(container(8), None), Ok([1, 8]));
+
         assert_eq!(memory(machine(24 << 10), None), Ok([256, 790]));
         assert_eq!(memory(machine(256), None), Ok([171, 300]));
+
         assert_eq!(
             [8, 128, 4096].map(|mib| bodies(container(mib), None) / MIB),
             [8, 14, 384]
@@ -364,6 +373,7 @@ mod tests {
             ),
             Ok([1024, 1344])
         );
+
         assert_eq!(
             memory(container(128), Some("100MiB")).unwrap_err(),
             "--max-memory \"100MiB\": too large for the available memory (the container allows 128MiB): the \

@@ -314,6 +314,7 @@ impl TryFrom<&NodeArgs> for Config {
             .map(|seed| seed.as_str().into())
             .collect();
         let advertise = addresses::advertised(args.advertise.as_ref(), listen, &seeds)?;
+
         let available = AvailableMemory::read();
         let body_bytes = args.limits.max_body_memory.map(Size::bytes);
         let value_bytes_max = args
@@ -324,6 +325,7 @@ impl TryFrom<&NodeArgs> for Config {
             body_bytes,
             value_bytes_max,
         };
+
         let memory_limits @ MemoryLimits {
             entry_bytes,
             body_bytes,
@@ -339,6 +341,7 @@ impl TryFrom<&NodeArgs> for Config {
             limits.body_memory_bytes,
             value_bytes_max,
         )?;
+
         let detection = match args.detection {
             DetectionArg::Lan => Detection::Lan,
             DetectionArg::Fast => Detection::Fast,
@@ -346,6 +349,7 @@ impl TryFrom<&NodeArgs> for Config {
         };
         let mut random = rand::rng();
         let seed = random.random();
+
         Ok(Config {
             listen,
             advertise,

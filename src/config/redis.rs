@@ -92,6 +92,7 @@ impl RedisArgs {
         };
         let sentinel = resolve(&self.redis_sentinel_listen, "redis-sentinel-listen")?;
         let cluster = resolve(&self.redis_cluster_listen, "redis-cluster-listen")?;
+
         match (&self.redis_advertise, sentinel, cluster) {
             (Some(RedisAdvertise { host, .. }), None, None) => {
                 let reason = "requires --redis-sentinel-listen or --redis-cluster-listen";
@@ -114,6 +115,7 @@ impl RedisArgs {
             }
             _ => {}
         }
+
         let sentinel_name = self.redis_sentinel_name.as_str().into();
         Ok(RedisConfig {
             sentinel,

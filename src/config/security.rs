@@ -78,12 +78,14 @@ impl SecurityArgs {
             .clone()
             .or_else(|| credential(API_KEYS_CREDENTIAL));
         check_is_path("--api-keys-file", self.api_keys_file.as_ref())?;
+
         if secret.is_none() && !self.insecure && !listen.ip().is_loopback() {
             let reason = "a non-loopback address requires a cluster secret. Generate one with `shoal secret` \
                           and pass it to every node with --cluster-secret-file. On a trusted network, you \
                           can use --insecure instead";
             return Err(invalid_flag("listen", &listen.to_string(), reason));
         }
+
         if let (Some(path), None) = (&api_keys, &secret) {
             let reason = "API keys require a cluster secret to protect /internal and node-to-node links: \
                           generate one with `shoal secret` and pass it to every node with --cluster-secret-file";
@@ -101,6 +103,7 @@ impl SecurityArgs {
                 reason,
             ));
         }
+
         Ok(SecurityConfig {
             secret,
             tls: self.tls()?,
@@ -152,6 +155,7 @@ impl SecurityArgs {
         let given = all
             .iter()
             .find_map(|(flag, path)| Some((*flag, path.as_ref()?.display().to_string())));
+
         let (Some(cert), Some(key), Some(ca)) = (&self.tls_cert, &self.tls_key, &self.tls_ca)
         else {
             return match given {
@@ -170,6 +174,7 @@ impl SecurityArgs {
                 }
             };
         };
+
         Ok(Some(TlsConfig {
             cert: cert.clone(),
             key: key.clone(),

@@ -92,6 +92,7 @@ impl<const MIN: usize, const MAX: usize> FromStr for Size<MIN, MAX> {
             .ok()
             .zip(factor)
             .and_then(|(number, unit)| number.checked_mul(unit));
+
         let accepted = "must be a size in bytes, with an optional unit: KiB, MiB, GiB, TiB (or Ki, Mi, Gi, Ti), KB, MB, GB or TB";
         match bytes {
             Some(bytes) if (MIN..=MAX).contains(&bytes) => Ok(Size(bytes)),
@@ -149,6 +150,7 @@ impl<const MIN_MS: u64, const MAX_MS: u64> FromStr for Span<MIN_MS, MAX_MS> {
             .ok()
             .zip(unit_ms)
             .and_then(|(number, unit)| number.checked_mul(unit));
+
         match ms.filter(|ms| (MIN_MS..=MAX_MS).contains(ms)) {
             Some(ms) => Ok(Span(Duration::from_millis(ms))),
             None => {

@@ -36,6 +36,7 @@ impl<'a> Connection<'a> {
             "rediss:// requires CA certificates (--tls-ca)",
         ));
         let tls = server.uses_tls.then_some(tls).transpose()?;
+
         let redis = timeout(TIMEOUT, connect(server, tls))
             .await
             .unwrap_or_else(|late| Err(late.into()));
@@ -45,6 +46,7 @@ impl<'a> Connection<'a> {
             redis,
             database: 0,
         };
+
         if !server.password.is_empty() {
             let user = Some(&server.user).filter(|user| !user.is_empty());
             // The reply is not shown, because "unknown command" repeats the arguments.
@@ -56,6 +58,7 @@ impl<'a> Connection<'a> {
                 return Err(connection.refused("authentication failed"));
             }
         }
+
         connection.query::<()>(&cmd("PING")).await?;
         Ok(connection)
     }

@@ -67,6 +67,7 @@ impl Server {
         let (credentials, address) = authority.rsplit_once('@').unwrap_or((":", authority));
         let (user, password) = credentials.split_once(':')?;
         let host = uri.host().filter(|host| !host.is_empty())?;
+
         Some(Server {
             uses_tls: match uri.scheme_str()? {
                 "redis" => false,

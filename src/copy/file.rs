@@ -52,6 +52,7 @@ impl<'a> Writer<'a> {
             }
             _ => {}
         }
+
         let partial = path.with_extension(format!("{:08x}.partial", rand::random::<u32>()));
         let file = File::options()
             .write(true)
@@ -60,6 +61,7 @@ impl<'a> Writer<'a> {
             .open(&partial)
             .await;
         let file = file.map_err(at(path))?;
+
         let mut writer = Writer {
             path,
             partial,
@@ -129,11 +131,13 @@ pub(crate) async fn read(
     let mut file = File::open(path).await?;
     let (record_bytes, keys) = verify(&mut file).await?;
     progress.start(keys);
+
     file.seek(SeekFrom::Start(HEADER.len() as u64)).await?;
     let mut records = BufReader::with_capacity(BUFFER_BYTES, file).take(record_bytes);
     let pattern = options.pattern.as_ref().map(String::as_bytes);
     let matches =
         |entry: &Entry| pattern.is_none_or(|pattern| glob::matches(pattern, &entry.key.name));
+
     while records.limit() > 0 {
         let length = records.read_u64().await?;
         if length > records.limit() {
@@ -142,6 +146,7 @@ pub(crate) async fn read(
         let mut bytes = vec![0; length as usize];
         records.read_exact(&mut bytes).await?;
         let mut record = decode(&bytes).ok_or_else(corrupt)?;
+
         match &mut record {
             Record::Batch(entries) => entries.retain(matches),
             Record::Page(entry) | Record::Commit(entry) if !matches(entry) => continue,
@@ -164,6 +169,7 @@ async fn verify(file: &mut File) -> io::Result<(u64, u64)> {
             "not a file that `shoal copy` has written",
         ));
     }
+
     let file_bytes = file.metadata().await?.len();
     let record_bytes = file_bytes
         .checked_sub(HEADER.len() as u64 + TRAILER_BYTES)
@@ -175,6 +181,7 @@ async fn verify(file: &mut File) -> io::Result<(u64, u64)> {
         buffer.clear();
         records.read_buf(&mut buffer).await?;
     }
+
     let keys = file.read_u64().await?;
     checksum.update(&keys.to_be_bytes());
     if file.read_u64().await? != checksum.finalize() {
@@ -219,6 +226,7 @@ fn decode(mut input: &[u8]) -> Option<Record> {
                 .collect::<Option<_>>()?,
         });
     }
+
     match (tag, entries.len()) {
         (b'B', _) => Some(Record::Batch(entries)),
         (b'P', 1) => entries.pop().map(Record::Page),

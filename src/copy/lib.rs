@@ -112,6 +112,7 @@ pub async fn copy(
             "the target URL can name a database only if the source URL does",
         ));
     }
+
     let (sender, records) = mpsc::channel(1);
     let read = async {
         let queue = Queue(sender);
@@ -127,6 +128,7 @@ pub async fn copy(
                 .map_err(file::at(path)),
         }
     };
+
     match target {
         Endpoint::Server(server) => {
             transfer(

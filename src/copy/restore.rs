@@ -52,15 +52,18 @@ impl<'a> Restorer<'a> {
                 "the target must not be in cluster mode; for shoal, use its --listen port",
             ));
         }
+
         // A server that refuses `MULTI` would run the commands after it one by one.
         let reply = connection.exec(&mut multi()).await?;
         connection.parse::<()>(reply)?;
+
         let probe = connection.send(cmd("UNLINK").arg(TEMPORARY_SUFFIX)).await?;
         let prefix_bytes = if matches!(probe, Value::Int(_)) {
             0
         } else {
             PREFIX_BYTES_MAX
         };
+
         let evictions_before = connection.info("stats", "evicted_keys").await?;
         Ok(Restorer {
             connection,
@@ -113,6 +116,7 @@ impl<'a> Restorer<'a> {
             upload.outcome = Some(Outcome::Exists);
             return Ok(());
         }
+
         let mut commands = multi();
         commands
             .cmd(page.kind.add_command())
@@ -127,6 +131,7 @@ impl<'a> Restorer<'a> {
             .arg(&upload.temporary);
         let reply = self.connection.exec(&mut commands).await?;
         let (added, (), length): (usize, (), usize) = self.connection.parse(reply)?;
+
         upload.length += match page.kind {
             Kind::String => page.items.iter().map(Vec::len).sum(),
             Kind::List => page.items.len(),

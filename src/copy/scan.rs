@@ -56,6 +56,7 @@ impl<'a> Scanner<'a> {
         let databases = self.databases().await?;
         self.progress
             .start(databases.iter().map(|(_, keys)| keys).sum());
+
         for (database, _) in databases.into_iter().filter(|(_, keys)| *keys > 0) {
             self.connection.select(database).await?;
             let mut cursor = Some(0);
@@ -63,6 +64,7 @@ impl<'a> Scanner<'a> {
                 let mut scan = cmd("SCAN");
                 scan.arg((position, "MATCH", self.pattern, "COUNT", COUNT));
                 let (next, mut names): (u64, Vec<Vec<u8>>) = self.connection.query(&scan).await?;
+
                 names.retain(|name| !name.ends_with(TEMPORARY_SUFFIX.as_bytes()));
                 self.read_keys(
                     names
@@ -104,6 +106,7 @@ impl<'a> Scanner<'a> {
                 .add_command(memory_usage(key));
         }
         let replies = self.connection.pipeline(&commands).await?;
+
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         for (key, (kind, bytes)) in keys.into_iter().zip(pairs(replies)) {
@@ -117,6 +120,7 @@ impl<'a> Scanner<'a> {
                 self.read_alone(&key).await?;
                 continue;
             };
+
             if batch_bytes + bytes > RECORD_BYTES {
                 self.read_batch(take(&mut batch)).await?;
                 batch_bytes = 0;
@@ -124,6 +128,7 @@ impl<'a> Scanner<'a> {
             batch.push((key, kind));
             batch_bytes += bytes;
         }
+
         self.read_batch(batch).await
     }
 
@@ -139,8 +144,10 @@ impl<'a> Scanner<'a> {
             };
             commands.cmd("PTTL").arg(name);
         }
+
         let sent_ms = now_ms();
         let replies = self.connection.pipeline(&commands).await?;
+
         let mut entries = Vec::with_capacity(keys.len());
         for ((key, kind), (value, ttl)) in keys.into_iter().zip(pairs(replies)) {
             match (self.items(kind, value), ttl) {
@@ -155,6 +162,7 @@ impl<'a> Scanner<'a> {
                 _ => self.read_alone(&key).await?,
             }
         }
+
         self.queue.send(Record::Batch(entries)).await;
         Ok(())
     }
@@ -184,6 +192,7 @@ impl<'a> Scanner<'a> {
             None if name == "none" => return Ok(None),
             None => return Err(Error::Refused(format!("unsupported type {name}"))),
         };
+
         self.read_pages(key, kind).await?;
         let sent_ms = now_ms();
         let reply = self
@@ -213,6 +222,7 @@ impl<'a> Scanner<'a> {
             .query(cmd(kind.length_command()).arg(&key.name))
             .await?;
         let count = self.page_length(key, kind, length).await?;
+
         let mut cursor = Some(0);
         while let Some(position) = cursor {
             let mut command = cmd(kind.page_command());
@@ -227,6 +237,7 @@ impl<'a> Scanner<'a> {
                 cursor = (next != 0).then_some(next);
                 page
             };
+
             let items = self.items(kind, page)?;
             if !items.is_empty() {
                 self.queue

@@ -92,6 +92,7 @@ async fn damaged_file_is_refused_before_any_key_is_written() {
     let intact = write_file(&dir.path("source"), 9).await;
     let [source, target] = ["source", "target"].map(|name| Endpoint::File(dir.path(name)));
     let outcomes = Outcomes::default();
+
     for index in 0..intact.len() {
         let mut flipped = intact.clone();
         flipped[index] ^= 1;
@@ -108,6 +109,7 @@ async fn damaged_file_is_refused_before_any_key_is_written() {
             );
         }
     }
+
     assert_eq!(outcomes.0.take(), []);
     assert_eq!(fs::read_dir(dir.path("")).unwrap().count(), 1);
 }
@@ -142,6 +144,7 @@ async fn value_that_is_evicted_between_pages_is_not_committed() {
     let mut target = Restorer::open(&server, &Options::default(), &outcomes)
         .await
         .unwrap();
+
     for kind in [Kind::String, Kind::List, Kind::Set] {
         target
             .write(Record::Page(entry(kind, &["a"])))
@@ -156,6 +159,7 @@ async fn value_that_is_evicted_between_pages_is_not_committed() {
             .write(Record::Commit(entry(kind, &[])))
             .await
             .unwrap();
+
         outcomes.expect_failure("evicted");
         assert_eq!(client.query("DBSIZE").integer(), 0);
     }
@@ -170,6 +174,7 @@ async fn key_that_is_created_between_pages_is_kept() {
     let mut target = Restorer::open(&server, &Options::default(), &outcomes)
         .await
         .unwrap();
+
     target
         .write(Record::Page(entry(Kind::Set, &["a"])))
         .await
@@ -183,6 +188,7 @@ async fn key_that_is_created_between_pages_is_kept() {
         .write(Record::Commit(entry(Kind::Set, &[])))
         .await
         .unwrap();
+
     assert_eq!(outcomes.0.take(), [Outcome::Exists]);
     assert_eq!(client.query("GET k").text(), "newer");
     assert_eq!(client.query("DBSIZE").integer(), 1);

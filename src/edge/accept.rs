@@ -43,6 +43,7 @@ impl Edge {
             tasks: TaskTracker::new(),
             rejected_permits: Arc::new(Semaphore::new(REJECTED_MAX)),
         };
+
         let edge = &connections.edge;
         loop {
             let accepted = tokio::select! {
@@ -62,6 +63,7 @@ impl Edge {
                 }
             }
         }
+
         drop(listener);
         connections.tasks.close();
         if timeout(DRAIN_TIMEOUT, connections.tasks.wait())

@@ -68,6 +68,7 @@ impl BodyLimiter {
     #[cfg(test)]
     pub(crate) fn for_test(bytes_max: usize, buffer_bytes_max: usize) -> BodyLimiter {
         use crate::runtime::{AccountRules, MemoryBudget, Overdraft};
+
         let metrics = Metrics::new(&crate::types::NodeId::parse("test").unwrap());
         let budget = MemoryBudget::new(1 << 30, metrics.clone());
         let account = |bytes_max, overdraft| {
@@ -78,6 +79,7 @@ impl BodyLimiter {
                 limit: Limit::BodyMemory,
             })
         };
+
         let (buffers, requests) = (
             account(buffer_bytes_max, None),
             account(bytes_max, Some(Overdraft::default())),

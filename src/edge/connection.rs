@@ -120,10 +120,12 @@ async fn run<P: Protocol>(
     // closed, which the first read will detect.
     let _ = stream.set_nodelay(true);
     let _ = set_dead_peer_timeout(&stream, LOSS_TIMEOUT);
+
     let socket = local_socket(&stream);
     let Some((stream, session)) = accept_tls::<P>(edge, stream, address, cpu).await else {
         return;
     };
+
     let rejection = match &admission {
         Admission::Rejected(rejection, _) => Some(*rejection),
         Admission::Admitted(_) => edge
@@ -138,6 +140,7 @@ async fn run<P: Protocol>(
             &rejection.to_string(),
         );
     }
+
     let caller = Caller {
         address,
         socket,
@@ -149,6 +152,7 @@ async fn run<P: Protocol>(
     let state = ConnectionState::new(edge.node.metrics.clone());
     let heads = edge.tenants.unauthenticated.bodies.buffers.clone();
     let stream = TimeoutStream::new(stream, state.clone(), heads, P::rejection);
+
     let limits = &edge.limits;
     // Timeouts are checked periodically. The interval is a quarter of the shortest timeout.
     let check_interval = limits
@@ -157,6 +161,7 @@ async fn run<P: Protocol>(
         .min(limits.idle_timeout)
         / 4;
     let mut snapshot = state.snapshot();
+
     let mut serving = pin!(protocol.serve(stream, &caller, &state));
     let must_close = pin!(async {
         tokio::select! {
@@ -166,10 +171,12 @@ async fn run<P: Protocol>(
         }
     });
     let next_check = || sleep(check_interval).map(|()| None).right_future();
+
     // Optimization: avoid polling the timer and `must_close` on every request. `select!` polls its
     // branches on every wakeup, but `FuturesUnordered` polls a future only when that future was
     // woken.
     let mut watched = FuturesUnordered::from_iter([must_close.left_future(), next_check()]);
+
     let served = loop {
         let reason = tokio::select! {
             biased;
@@ -187,10 +194,12 @@ async fn run<P: Protocol>(
                 }
             }
         }
+
         state.check_revocation(&edge.authorizer);
         state.check(&mut snapshot, limits);
         watched.push(next_check());
     };
+
     if let Err(error) = served {
         debug!(%error, "connection closed with an error");
     }
@@ -206,6 +215,7 @@ async fn accept_tls<P: Protocol>(
     let Some(tls) = &edge.tls else {
         return Some((Stream::Plain(stream), None));
     };
+
     let (metrics, handshake_timeout) = (&edge.node.metrics, edge.limits.head_timeout);
     match timeout(handshake_timeout, peek_first_byte(&mut stream)).await {
         Ok(Ok(Some(security::FIRST_BYTE))) => {}
@@ -216,10 +226,12 @@ async fn accept_tls<P: Protocol>(
         }
         _ => return None,
     }
+
     // A handshake takes a millisecond of CPU time. Links must not wait behind a flood of them.
     if !edge.node.membership.is_member(address.ip().to_canonical()) {
         edge.tenants.unauthenticated.turn(cpu).await;
     }
+
     match timeout(handshake_timeout, tls.accept(stream)).await {
         Ok(Ok((stream, session))) => Some((stream, Some(session))),
         Ok(Err(error)) => {

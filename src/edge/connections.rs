@@ -90,6 +90,7 @@ impl ConnectionLimiter {
     ) -> Result<ConnectionPermit, Rejection> {
         let address = limit_key(address);
         let reserve = if is_member { RESERVED_FOR_MEMBERS } else { 0 };
+
         let mut open = self.0.open.lock();
         if open.by_address.get(&address).map_or(0, BTreeMap::len)
             >= self.0.per_address_max + reserve
@@ -99,6 +100,7 @@ impl ConnectionLimiter {
         if open.total - open.closing >= self.0.total_max + reserve && !open.evict_for(address) {
             return Err(Rejection::Connections);
         }
+
         open.total += 1;
         open.last_number += 1;
         let (number, evicted) = (open.last_number, self.0.stopping.child_token());
@@ -107,6 +109,7 @@ impl ConnectionLimiter {
             .or_default()
             .insert(number, Some(evicted.clone()));
         self.0.metrics.set_connections(open.total);
+
         Ok(ConnectionPermit {
             limiter: self.clone(),
             address,
@@ -130,6 +133,7 @@ impl Open {
         if self.closing >= CLOSING_MAX {
             return false;
         }
+
         let mut sites = BTreeMap::<IpAddr, usize>::new();
         for (address, connections) in &self.by_address {
             *sites.entry(prefix(*address, SITE_SEGMENTS)).or_default() += connections.len();
@@ -145,6 +149,7 @@ impl Open {
         else {
             return false;
         };
+
         let addresses = self
             .by_address
             .iter_mut()
@@ -160,6 +165,7 @@ impl Open {
         let Some((number, evicted)) = latest else {
             return false;
         };
+
         busiest.remove(&number);
         evicted.cancel();
         self.closing += 1;
@@ -249,10 +255,12 @@ mod tests {
     fn busiest_site_is_evicted_at_the_connection_limit() {
         let limiter = limiter(4, 4);
         let admit = |address: &str| limiter.admit(ip(address), false);
+
         // One client opens connections from two /64 networks in the same /48.
         let greedy = ["2001:db8:1:1::1", "2001:db8:1:2::1", "2001:db8:1:2::2"]
             .map(|address| admit(address).ok().unwrap());
         let _modest = admit("10.0.0.1").ok().unwrap();
+
         let _newcomer = admit("10.0.0.2").ok().unwrap();
         assert_eq!(
             greedy
@@ -260,6 +268,7 @@ mod tests {
                 .map(|permit| permit.evicted.is_cancelled()),
             [false, false, true]
         );
+
         assert_eq!(
             admit("2001:db8:1:3::1").err(),
             Some(Rejection::Connections),
@@ -274,6 +283,7 @@ mod tests {
             limiter.admit(ip("10.0.0.1"), true).is_ok(),
             "a member should be admitted"
         );
+
         drop(greedy);
         assert_eq!(limiter.0.open.lock().closing, 0);
         assert!(admit("10.0.0.1").is_ok());

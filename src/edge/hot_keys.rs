@@ -57,6 +57,7 @@ impl HotKeys {
     pub(crate) fn record(&mut self, key: &Key, value_bytes: usize, requests: f64, now: UptimeMs) {
         let weight = requests * self.weight(now);
         let (hash, value_bytes) = (u64::from(key.position()), value_bytes as u32);
+
         let known = self
             .counters
             .iter_mut()
@@ -66,12 +67,14 @@ impl HotKeys {
             counter.value_bytes = value_bytes;
             return;
         }
+
         let mut inherited = 0.0;
         while self.counters.len() == COUNTERS_MAX
             || self.key_bytes + key.as_bytes().len() > KEY_BYTES_MAX
         {
             inherited = self.drop_smallest();
         }
+
         self.key_bytes += key.as_bytes().len();
         let key = key.as_bytes().into();
         self.counters.push(Counter {
@@ -154,6 +157,7 @@ mod tests {
     #[test]
     fn hottest_keys_are_found_among_one_off_keys() {
         let mut hot = HotKeys::default();
+
         // Simulate 100 s of traffic: 40 requests/s for one key, 20 requests/s for another, and
         // about 300 requests/s for keys that are each requested once.
         for tick in 0..100_000_u64 {
@@ -168,6 +172,7 @@ mod tests {
                 hot.record(&key(&format!("cold-{tick}")), 9, 1.0, now);
             }
         }
+
         let top = hot.top(2, UptimeMs(100_000));
         assert_eq!(
             top.iter()

@@ -63,6 +63,7 @@ impl Edge {
         let result = self.run(tenant, operation, routing).await;
         let mut at = self.node.clock.now();
         self.record_key_access(operation, result.as_ref().ok().map(|done| &done.outcome));
+
         let is_forwarded = result
             .as_ref()
             .is_ok_and(|done| done.node_id != *self.node.id());
@@ -72,8 +73,10 @@ impl Edge {
             Route::Local
         };
         traces::record_route(route);
+
         let mut done = result?;
         self.node.metrics.record_operations(route, 1);
+
         let is_sent = if let Outcome::Hit(entry) = &done.outcome {
             will_send(entry)
         } else {
@@ -83,6 +86,7 @@ impl Edge {
             done = Box::pin(self.reserve_read(tenant, operation, routing, done)).await?;
             at = self.node.clock.now();
         }
+
         Ok(Completed {
             done,
             at,

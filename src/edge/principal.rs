@@ -326,13 +326,16 @@ mod tests {
             tokens: TokenIssuer::default(),
             clock: NodeClock::simulated(WallClock::system()),
         };
+
         let token = authorizer
             .token_for(&authorizer.client(Some(&key), || true).unwrap())
             .unwrap();
+
         tokio::time::advance(Duration::from_secs(7 * 3600)).await;
         let holder = authorizer.token_holder(&token).unwrap();
         let renewed = authorizer.token_for(&holder).unwrap();
         assert!(authorizer.is_still_valid(&holder));
+
         tokio::time::advance(Duration::from_secs(3600)).await;
         assert!(authorizer.token_holder(&token).is_none());
         assert!(authorizer.token_holder(&renewed).is_none());
@@ -350,6 +353,7 @@ mod tests {
         let file = Arc::new(ArcSwap::from_pointee(keys(&format!(
             "{metrics_grant}\n{operator}"
         ))));
+
         let authorizer = Authorizer {
             api_keys: Some(file.clone()),
             open_to: OpenTo::OwnMachine,
@@ -357,11 +361,13 @@ mod tests {
             clock: NodeClock::system(),
         };
         let call = |key: &str, right| authorizer.operator(Some(key), || true, right);
+
         assert!(call(&metrics, Right::Metrics).is_ok() && call(&admin, Right::Metrics).is_ok());
         assert!(matches!(
             call(&metrics, Right::Operate),
             Err(Denial::Right { .. })
         ));
+
         let admitted = call(&admin, Right::Operate).unwrap();
         assert!(admitted.check_any(Right::Read).is_err() && authorizer.is_still_valid(&admitted));
         file.store(Arc::new(keys(&metrics_grant.to_string())));

@@ -61,6 +61,7 @@ impl Edge {
         } = *answered;
         // A longer key has been refused.
         let key = &key[..key.len().min(Key::STORED_BYTES_MAX)];
+
         let stats = self.node.metrics.commands.of(sender.protocol, command);
         stats.add_lookups(lookups.hits, lookups.misses);
         if !result.is_err_and(|failure| failure.is_rejected) {
@@ -70,6 +71,7 @@ impl Edge {
             stats.add_errors(failure.code, 1, failure.is_rejected);
             self.report(sender.tenant, Some(sender.address), command.name, failure);
         }
+
         if elapsed >= self.limits.slow_log_threshold {
             self.node.metrics.slow_commands.inc();
             sender
@@ -90,6 +92,7 @@ impl Edge {
                     api_key: sender.tenant.name.clone(),
                 });
         }
+
         if self.has_access_log.load(Ordering::Relaxed) {
             info!(
                 target: ACCESS_LOG,
@@ -127,6 +130,7 @@ impl Edge {
             }
             self.node.metrics.refused_commands.inc();
         }
+
         let message = format!("{message:.300}");
         let problem = Problem {
             cause,
@@ -141,6 +145,7 @@ impl Edge {
             .lock()
             .add(problem, self.node.clock.uptime_ms())
             .cloned();
+
         if let Some(Problem {
             message, api_key, ..
         }) = due

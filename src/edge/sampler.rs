@@ -88,6 +88,7 @@ mod tests {
                 .find(|hot_key| &*hot_key.key == name.as_bytes())
                 .map_or(0.0, |hot_key| hot_key.rate)
         };
+
         for tick in 0..10 {
             get("few", 60_000 + 100 * tick);
         }
@@ -96,6 +97,7 @@ mod tests {
             "{}",
             rate("few", 61_000)
         );
+
         for tick in 0..60_000 {
             get("many", 61_000 + tick);
         }
@@ -104,6 +106,7 @@ mod tests {
             "{}",
             rate("many", 121_000)
         );
+
         assert_eq!(rate("later", 200_000), 0.0);
         for tick in 0..10 {
             get("later", 200_000 + 100 * tick);

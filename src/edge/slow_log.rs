@@ -118,6 +118,7 @@ mod tests {
             log.add(command, address, elapsed, || entry);
             log.iter().any(|entry| entry.command == "keys")
         };
+
         add("keys", 500, 0);
         assert!((10..400).all(|ms| add("get", ms, 1)));
         assert!(!add("get", 10, RETENTION_MS));

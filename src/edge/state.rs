@@ -92,6 +92,7 @@ impl Edge {
         let shared = node.clone();
         let make_room =
             Arc::new(move |bytes| shared.store().make_room(bytes, shared.clock.uptime_ms()));
+
         Edge(Arc::new(Inner {
             authorizer: Authorizer::new(security, node.clock.clone()),
             tls: security.tls(),

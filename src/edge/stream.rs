@@ -123,6 +123,7 @@ impl AsyncRead for TimeoutStream {
             }
             Phase::Closed => return Poll::Ready(Ok(())),
         }
+
         if !self.unread.is_empty() {
             let bytes = self.unread.len().min(buf.remaining());
             buf.put_slice(&self.unread[..bytes]);
@@ -130,6 +131,7 @@ impl AsyncRead for TimeoutStream {
             self.unread = self.unread.slice(bytes..);
             return Poll::Ready(Ok(()));
         }
+
         let before = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
         let bytes = buf.filled().len() - before;

@@ -164,6 +164,7 @@ impl Resources {
             make_room,
             metrics,
         } = self;
+
         let budget = budget.for_holder();
         let account = |bytes_max, overdraft| {
             budget.account(AccountRules {
@@ -177,6 +178,7 @@ impl Resources {
             .clone()
             .map(|overdraft| account(usize::MAX, Some(overdraft)));
         let buffers = account(buffer_bytes_max, None);
+
         let bytes_max = limits.requests * OPERATION_BYTES;
         let batch_bytes_max = bytes_max
             .min(limits.body_memory_bytes / 8)
@@ -189,6 +191,7 @@ impl Resources {
             overdraft: None,
             limit: Limit::Requests,
         };
+
         Arc::new(Tenant {
             name: (!name.is_empty()).then(|| name.into()),
             requests: metrics.requests_of(name),
@@ -322,6 +325,7 @@ mod tests {
             operators,
             ..
         } = Tenants::new(&limits, Arc::new(drop), metrics.clone());
+
         let batch = anonymous
             .begin(1000)
             .await
@@ -331,6 +335,7 @@ mod tests {
             error.contains("--max-requests") && metrics.refused(Limit::Requests) == 1,
             "{error}"
         );
+
         assert!(operators.begin(1).await.is_ok());
         drop(batch);
         assert!(anonymous.begin(1).await.is_ok());
@@ -352,6 +357,7 @@ mod tests {
             Arc::new(drop),
             Metrics::new(&NodeId::parse("test").unwrap()),
         );
+
         let exhaust = |account: &Account| {
             Vec::from_iter(std::iter::from_fn(|| account.try_reserve(32 << 10)))
         };
@@ -363,6 +369,7 @@ mod tests {
             &greedy.operations,
         ]
         .map(exhaust);
+
         // The tenant also gets what each of its accounts is guaranteed.
         let guaranteed = greedy.batch_bytes_max + 4 * GUARANTEED_BYTES;
         assert!(

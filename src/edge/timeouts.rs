@@ -201,6 +201,7 @@ impl ConnectionState {
     pub(super) fn check(&self, previous: &mut Snapshot, limits: &Limits) {
         let now = self.snapshot();
         self.probes.store(0, Ordering::Relaxed);
+
         // Receiving part of a request head or sending part of a response does not reset the
         // timeout. Otherwise a client could keep the connection open forever by trickling bytes.
         if (now.phase, now.events) != (previous.phase, previous.events) {
@@ -209,6 +210,7 @@ impl ConnectionState {
         if now.blocked != previous.blocked {
             (previous.blocked, previous.blocked_since) = (now.blocked, now.blocked_since);
         }
+
         let waited = now.since.duration_since(previous.since);
         let (limit, next) = match previous.phase {
             Phase::HeadTimedOut | Phase::Closed => return,
@@ -223,6 +225,7 @@ impl ConnectionState {
             Phase::Head if waited >= limits.head_timeout => (Limit::HeadTime, Phase::HeadTimedOut),
             Phase::Idle | Phase::Head | Phase::Busy => return,
         };
+
         self.metrics.refuse(limit);
         self.enter(next);
     }

@@ -64,11 +64,13 @@ impl Buckets {
         } else {
             group
         };
+
         if now.duration_since(self.swept_at) > IDLE_TIMEOUT {
             self.swept_at = now;
             self.sources
                 .retain(|_, bucket| now.duration_since(bucket.filled_at) <= IDLE_TIMEOUT);
         }
+
         let has_capacity = self.sources.len() < SOURCES_MAX;
         match self.sources.get_mut(&group) {
             Some(bucket) => bucket.take(now),

@@ -50,11 +50,13 @@ pub fn start(
     let is_encrypted = encryption.keyring.is_some();
     let envelope = Envelope::new(&config.cluster, encryption.keyring, encryption.nonce_seed);
     let machine = Machine::new(config, envelope, identity.clone(), liveness, now);
+
     let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
     let (publish, view) = watch::channel(Arc::new(machine.members().clone()));
     let (events, _) = broadcast::channel(EVENT_CAPACITY);
     let buckets = Buckets::new(now.instant);
     metrics.init_rejection_counters(&Rejected::KINDS);
+
     let driver = Driver {
         socket,
         machine,
@@ -106,17 +108,20 @@ impl Driver {
                 },
                 () = sleep_until(deadline) => {}
             }
+
             // If the process stalled, postpone the timer deadlines. Do this before reading
             // datagrams, because a datagram may start a new timer that must not be postponed.
             if let Some(lateness) = stalled_for(deadline, Instant::now(), STALL_THRESHOLD) {
                 self.machine.postpone_deadlines(lateness);
             }
             self.drain(&mut buffer);
+
             // Check for a command explicitly. During a datagram flood the socket is always
             // readable, so the biased `select!` above never polls the command channel.
             if command.is_none() {
                 command = self.inbox.try_recv().ok();
             }
+
             let now = self.now();
             self.machine.run_timers(now);
             if let Some(command) = command {

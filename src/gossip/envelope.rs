@@ -147,6 +147,7 @@ impl Envelope {
             out.extend_from_slice(payload);
             return;
         };
+
         let (keys, mut nonce) = (keyring.first(), [0; NONCE_BYTES]);
         self.nonces.fill_bytes(&mut nonce);
         let header = header(ENCRYPTED, keys.id.0);
@@ -155,6 +156,7 @@ impl Envelope {
         let ciphertext_start = out.len();
         out.extend_from_slice(&now.0.to_be_bytes());
         out.extend_from_slice(payload);
+
         let associated_data = self.associated_data(header);
         let tag = keys.gossip.encrypt_inout_detached(
             &XNonce::from(nonce),
@@ -214,6 +216,7 @@ impl Envelope {
         let (ciphertext, tag) = rest
             .split_last_chunk::<TAG_BYTES>()
             .ok_or(Rejected::Forged)?;
+
         out.extend_from_slice(ciphertext);
         let tag = Tag::<XChaCha20Poly1305>::from(*tag);
         let decrypted = keys.gossip.decrypt_inout_detached(
@@ -223,6 +226,7 @@ impl Envelope {
             &tag,
         );
         decrypted.map_err(|_| Rejected::Forged)?;
+
         let sent_at = out.first_chunk::<TIME_BYTES>().ok_or(Rejected::Forged)?;
         let sent_at = u64::from_be_bytes(*sent_at);
         out.drain(..TIME_BYTES);

@@ -59,6 +59,7 @@ pub fn gossip(bytes: &[u8]) {
     let _ = plain.decode(bytes, NOW, &mut out);
     let _ = encrypted.decode(bytes, NOW, &mut out);
     let _ = live_identities(bytes);
+
     let start = Instant::now();
     let at = |ms: u64| ClockReading {
         instant: start + Duration::from_millis(ms),
@@ -67,6 +68,7 @@ pub fn gossip(bytes: &[u8]) {
     };
     let mut machine = machine(1, at(0));
     machine.announce(&[identity(2).address], at(0));
+
     for (index, payload) in bytes
         .chunks(usize::from(bytes.first().copied().unwrap_or(0)).max(16))
         .enumerate()
@@ -83,6 +85,7 @@ pub fn gossip(bytes: &[u8]) {
         machine.refresh(now);
         machine.outbox.clear();
     }
+
     live_identities(&machine.list()).expect("an encoded member list should decode");
     for (_, datagram) in &machine.outbox {
         plain
@@ -120,6 +123,7 @@ pub fn corpus() -> Vec<Vec<u8>> {
     };
     let (mut first, mut second) = (machine(1, now), machine(2, now));
     second.announce(&[identity(1).address], now);
+
     let mut corpus = Vec::new();
     for _ in 0..4 {
         let (to_first, to_second) = (
@@ -139,6 +143,7 @@ pub fn corpus() -> Vec<Vec<u8>> {
             corpus.push(datagram);
         }
     }
+
     let (mut plain, mut encrypted, mut payload, mut datagram) =
         (envelope(false), envelope(true), Vec::new(), Vec::new());
     for index in 0..corpus.len() {
@@ -149,6 +154,7 @@ pub fn corpus() -> Vec<Vec<u8>> {
         corpus.push(payload.clone());
         corpus.push(datagram.clone());
     }
+
     corpus.push(first.list());
     corpus
 }

@@ -88,6 +88,7 @@ impl Detection {
                 num_members: NonZeroUsize::MIN.saturating_add(members - 1),
             })
         };
+
         foca::Config {
             probe_period,
             probe_rtt,
@@ -258,6 +259,7 @@ impl Gossip {
                     }
                 }
             });
+
             // On timeout, move on to the next attempt.
             let _ = echoed.await;
             if status == PathStatus::Open {

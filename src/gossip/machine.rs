@@ -227,6 +227,7 @@ impl Machine {
             // over TCP either, its timer fires and foca declares it dead.
             _ => {}
         }
+
         let result = self.foca.handle_timer(timer, &mut self.runtime);
         self.collect_output(step, result, now);
     }
@@ -248,12 +249,14 @@ impl Machine {
             Ok(members) => members,
             Err(error) => return debug!(%error, "ignoring invalid member list"),
         };
+
         let me = self.foca.identity();
         // While this node receives no UDP responses, do not refute a peer's suspicion of it. This
         // node would only fail the next probe, and flap between healthy and suspect.
         if self.health.is_isolated() {
             members.retain(|member| member.id() != me || member.state() != State::Suspect);
         }
+
         let previous = members
             .iter()
             .map(foca::Member::id)
@@ -271,6 +274,7 @@ impl Machine {
                 .change_identity(me.superseding(epoch), &mut self.runtime);
             self.collect_output("supersede previous identity", result, now);
         }
+
         // Foca deletes a dead member after an hour, but the peer may still list it. To avoid adding
         // it back, ignore dead members that foca does not know.
         let mut known: BTreeSet<SocketAddr> = BTreeSet::from([self.foca.identity().address]);
@@ -281,6 +285,7 @@ impl Machine {
         );
         members
             .retain(|member| member.state() != State::Down || known.contains(&member.id().address));
+
         let result = self
             .foca
             .apply_many(members.into_iter(), true, &mut self.runtime);
@@ -382,6 +387,7 @@ impl Machine {
         if let Err(error) = result {
             debug!(%error, step, "gossip step failed");
         }
+
         while let Some((to, payload)) = self.runtime.to_send() {
             if step == PROBE {
                 self.record_ping(&payload, now);
@@ -391,6 +397,7 @@ impl Machine {
         while let Some((after, timer)) = self.runtime.to_schedule() {
             self.timers.submit(now.instant + after, timer);
         }
+
         while let Some(notification) = self.runtime.to_notify() {
             match notification {
                 OwnedNotification::Active => self.is_active = true,

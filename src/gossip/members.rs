@@ -221,6 +221,7 @@ impl Members {
                 seen.insert(peer.node_id.clone(), peer);
             }
         }
+
         let mut changes = Vec::new();
         self.update_missing(&seen, absence, now, &mut changes);
         for peer in seen.into_values() {
@@ -241,6 +242,7 @@ impl Members {
             if node_id == me || seen.contains_key(node_id) {
                 return true;
             }
+
             let absence = if leaving.contains_key(node_id) {
                 Absence::Left
             } else {
@@ -254,6 +256,7 @@ impl Members {
                 Absence::Unconfirmed => return true,
                 Absence::Dead => {}
             }
+
             if member.status != Status::Unhealthy {
                 member.status = Status::Unhealthy;
                 member.since = now;
@@ -282,6 +285,7 @@ impl Members {
             status,
             since: now,
         };
+
         let change = match self.members.get(&seen.node_id) {
             None => Change::Up,
             Some(known) if known.boot_id != seen.boot_id => Change::Restarted,

@@ -309,6 +309,7 @@ mod tests {
             paths.buffer(&[7; 8], address(2), address(1), now).is_none(),
             "a challenge should never be larger than the datagram"
         );
+
         let challenges = (0..100).filter(|_| {
             paths
                 .buffer(&[7; 100], address(3), address(1), now)
@@ -323,11 +324,13 @@ mod tests {
             paths.paths.peek(&address(3)).unwrap().buffered.len(),
             BUFFERED_MAX
         );
+
         for number in 0..10_000_u32 {
             let from = (std::net::Ipv4Addr::from(number), 1).into();
             paths.buffer(&[7; 100], from, address(1), now);
         }
         assert_eq!(paths.paths.len(), PATHS_MAX.get());
+
         let v6 = SocketAddr::from((std::net::Ipv6Addr::LOCALHOST, 8001));
         let challenge = paths.challenge(address(2), address(1), None, now).unwrap();
         let message = Message::decode(&challenge).unwrap();
@@ -357,6 +360,7 @@ mod tests {
                 bytes
             );
         }
+
         assert_eq!(
             remote.largest_challenge_from(address(1), now + CHALLENGE_RETENTION),
             1350

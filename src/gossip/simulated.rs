@@ -101,6 +101,7 @@ impl World {
                 world.run(Duration::from_millis(100));
             }
         }
+
         let list = {
             world.run(Duration::from_millis(500));
             world.hosts[&1].machine.list()
@@ -109,6 +110,7 @@ impl World {
             world.with(port, |machine, now| machine.apply(&list, now));
         }
         world.run(Duration::from_secs(2));
+
         for port in 1..=count {
             assert_eq!(
                 world.healthy_at(port),
@@ -150,6 +152,7 @@ impl World {
             self.liveness_check(port),
             now,
         );
+
         self.links.lock().running.insert(port);
         self.hosts.insert(
             port,

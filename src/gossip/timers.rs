@@ -108,10 +108,12 @@ mod tests {
             },
         );
         timers.submit(start, Timer::ProbeRandomMember(2));
+
         let mut fired = Vec::new();
         while let Some(timer) = timers.pop_due(start) {
             fired.push(timer);
         }
+
         assert!(matches!(
             fired[..],
             [

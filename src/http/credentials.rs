@@ -91,11 +91,13 @@ impl AccessRules {
         if is_probe || path == OPENAPI {
             return Ok(Admitted::Public);
         }
+
         let decrypted = self.decrypt_api_key(request, fields, edge)?;
         let token = decrypted
             .as_deref()
             .or_else(|| credential(fields, "bearer"));
         let token = token.or_else(|| fields.api_key?.to_str().ok());
+
         let token_holder = |denial| {
             token
                 .and_then(|token| edge.authorizer.token_holder(token))
@@ -113,6 +115,7 @@ impl AccessRules {
                 .or_else(token_holder)?;
             principal.check_any(right).map(|()| principal)
         };
+
         let principal = if path.starts_with(PREFIX) {
             client()?
         } else if path == crate::link::PATH && self.keyring.is_some() {
@@ -134,6 +137,7 @@ impl AccessRules {
         } else {
             client()?
         };
+
         if let Principal::Anonymous = principal {
             self.check_site(fields, edge)?;
         }
@@ -151,6 +155,7 @@ impl AccessRules {
         let Some(encrypted) = credential(fields, encrypted_key::SCHEME) else {
             return Ok(None);
         };
+
         let target = request
             .uri()
             .path_and_query()
@@ -165,6 +170,7 @@ impl AccessRules {
         let Some((api_key, at_ms, nonce)) = decrypted else {
             return Ok(Some(String::new()));
         };
+
         let mut replays = self.key_replays.lock();
         let admitted = replays.entry(hash(api_key.as_bytes())).or_default().admit(
             UnixMs(at_ms),

@@ -62,6 +62,7 @@ pub(crate) fn request(bytes: &[u8]) {
         assert!((1..=1024).contains(&key.as_bytes().len()));
         assert!(key.slot().index() < 16384);
     }
+
     let mut headers = HeaderMap::new();
     for (name, line) in HEADERS.into_iter().cycle().zip(lines) {
         // Skip lines that are not valid header values, since the HTTP parser would reject them.
@@ -73,6 +74,7 @@ pub(crate) fn request(bytes: &[u8]) {
         let _ = NodeId::parse(line);
         let _ = request::target_key("", Some(line));
         let _ = ttl::in_query(Some(line));
+
         let keyring = Keyring::parse(&secret()).expect("secret should be valid");
         CALL.verify(
             &keyring,
@@ -82,6 +84,7 @@ pub(crate) fn request(bytes: &[u8]) {
         )
         .expect_err("fuzz input should not be a valid signature");
     }
+
     let _ = request::format(&headers);
     let _ = request::check_is_json(&headers);
     let mut http_request = Request::new(());
@@ -90,6 +93,7 @@ pub(crate) fn request(bytes: &[u8]) {
     if let Err(error) = headers::check(&http_request) {
         assert!(!error.message.is_empty());
     }
+
     let _ = condition::for_put(&headers);
     let _ = condition::for_delete(&headers);
     if let Ok(Some(conditions)) = ReadConditions::from_headers(&headers) {

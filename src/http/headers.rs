@@ -76,6 +76,7 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<Fields<'_>, ApiError> {
             _ => {}
         }
     }
+
     if has_accepted_codings {
         check_identity(headers)?;
     }
@@ -83,6 +84,7 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<Fields<'_>, ApiError> {
         check_duplicates(headers)?;
     }
     check_target(request)?;
+
     let from_header = match host {
         Some(value) => Some(Host::from_header(value).ok_or_else(|| bad_host(value))?),
         None if request.version() >= Version::HTTP_11 => {
@@ -133,6 +135,7 @@ fn check_transfer_coding(value: &HeaderValue) -> Result<(), ApiError> {
         .map(str::trim)
         .filter(|coding| !coding.is_empty())
         .collect();
+
     match codings.as_slice() {
         [only] if only.eq_ignore_ascii_case(CHUNKED) => Ok(()),
         all if !all.is_empty()

@@ -59,6 +59,7 @@ impl<'a> Host<'a> {
                 (name, rest, is_address)
             }
         };
+
         let port = if rest.is_empty() {
             rest
         } else {
@@ -128,6 +129,7 @@ mod tests {
                 "{text}"
             );
         }
+
         for text in [
             "a b",
             "a/b",
@@ -165,6 +167,7 @@ mod tests {
                 "{text}"
             );
         }
+
         for text in [
             "",
             "evil.example",

@@ -198,6 +198,7 @@ impl Http {
     ) -> Result<HttpResponse, Infallible> {
         let _serving = state.begin();
         let fields = headers::check(&request);
+
         // To prevent request smuggling, close the connection after any request that has
         // `Transfer-Encoding`. A proxy might ignore that header and use `Content-Length`. The proxy
         // and this node would then disagree about where the next request starts.
@@ -209,12 +210,14 @@ impl Http {
             ),
         };
         let console_origin = console::member_origin(&self.edge.node, origin);
+
         if state.may_have_large_head() && head_bytes(&request) > SMALL_VALUE_BYTES {
             state.keep_head();
             should_close = true;
         }
         should_close |= caller.rejection.is_some()
             || self.edge.node.lifecycle().readiness() == Readiness::Stopping;
+
         if caller.rejection.is_none()
             && let Some(mut response) =
                 self.handle_console(caller, &request, console_origin.as_ref())
@@ -228,6 +231,7 @@ impl Http {
             }
             return Ok(response.map(Either::Right));
         }
+
         let admitted =
             fields.and_then(|fields| self.access.admit(&request, &fields, caller, &self.edge));
         let tenant = match &admitted {
@@ -235,11 +239,13 @@ impl Http {
             Ok(Admitted::Signed(_)) => self.edge.tenants.operators.clone(),
             Ok(Admitted::Public) | Err(_) => self.edge.tenants.unauthenticated.clone(),
         };
+
         // A health probe or a link does not wait behind other clients, unless its connection floods
         // the node.
         if !matches!(admitted, Ok(Admitted::Public)) || state.count_probe() {
             tenant.turn(&caller.cpu).await;
         }
+
         let has_body = !request.body().is_end_stream();
         let requester = Requester {
             caller,
@@ -251,6 +257,7 @@ impl Http {
         let recorded = record::name_of_request(request.method(), request.uri().path())
             .filter(|_| !is_for_key)
             .map(|command| (command, self.edge.node.clock.now()));
+
         let (mut response, unread) = match admitted {
             Ok(Admitted::As(principal)) if is_for_key => {
                 let (head, mut body) = request.into_parts();
@@ -289,6 +296,7 @@ impl Http {
                 )
             }
         };
+
         if let Some((command, started)) = recorded {
             let result = response.extensions().get().map_or(Ok(record::OK), Err);
             requester.record(
@@ -299,12 +307,14 @@ impl Http {
                 result,
             );
         }
+
         should_close |= match unread {
             Some(body) => !body.is_end_stream() && !Box::pin(drain_body(body)).await,
             // The body was moved into the handler, so it cannot be drained here. If the handler
             // failed, it may have left part of the body unread, so close the connection.
             None => has_body && !response.status().is_success(),
         };
+
         count_failure(&self.edge, &response);
         if let Some(console_origin) = console_origin {
             console::add_cors_headers(response.headers_mut(), console_origin);
@@ -370,6 +380,7 @@ impl Http {
             bytes_max,
         )
         .await;
+
         match read.map(|(body, _)| body) {
             Ok(body) if security::hash(&body) == expected => {
                 let request = Request::from_parts(head, Full::new(body));
@@ -398,6 +409,7 @@ impl Http {
         if request.uri().path().starts_with(INTERNAL_PREFIX) {
             return Ok(internal::cache::serve(&self.edge, caller, &principal, request).await);
         }
+
         // Single-key requests never get this far. Of the remaining endpoints, only `/api/v1/ring`
         // accepts conditional requests.
         if request.uri().path() != RING
@@ -405,6 +417,7 @@ impl Http {
         {
             return Ok(error.to_response().map(Either::Left));
         }
+
         match proxy::target_member(&self.edge, &request) {
             Ok(None) => {}
             Ok(Some(member)) => {
@@ -415,6 +428,7 @@ impl Http {
             }
             Err(error) => return Ok(error.to_response().map(Either::Left)),
         }
+
         // Write an audit log line for requests that change the cluster. Such requests are rare, and
         // only operators and members can send them.
         let path = request.uri().path();
@@ -427,6 +441,7 @@ impl Http {
             .key_name()
             .map(ToString::to_string)
             .filter(|_| action.is_some());
+
         request.extensions_mut().insert(principal);
         request.extensions_mut().insert(caller.clone());
         let response = self.router.clone().call(request).await?.map(Either::Right);

@@ -225,6 +225,7 @@ impl Inbox {
                 if let Some(ticket) = self.arriving.ticket() {
                     ticket.advance(received.len());
                 }
+
                 let frame = frame::decode(received, self.bytes_max, &mut self.transit)?;
                 self.arriving.resize(if frame.is_some() {
                     bytes
@@ -236,6 +237,7 @@ impl Inbox {
                     return Ok(frame);
                 }
             }
+
             let Some(decryptor) = &mut self.decryptor else {
                 return Ok(None);
             };
@@ -290,11 +292,13 @@ mod tests {
                 assert!(queue.push(Tag::for_reply(1), &Message(value.clone()), NOW, BYTES_MAX));
                 assert!(!queue.push(Tag::for_reply(2), &oversized, NOW, BYTES_MAX));
             }
+
             queue
                 .write_to(&mut sent, Some(&mut encryptor))
                 .now_or_never()
                 .unwrap()
                 .unwrap();
+
             let (mut inbox, mut buffer) = (
                 Inbox::new(Some(decryptor), BYTES_MAX, FrameMemory::default(), None),
                 BytesMut::new(),
@@ -306,6 +310,7 @@ mod tests {
                     received.push(frame.message.0);
                 }
             }
+
             assert!(
                 received == values && !inbox.is_mid_frame(&buffer),
                 "{step} bytes at a time"

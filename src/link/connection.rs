@@ -92,6 +92,7 @@ impl<M: Message> Connection<M> {
             protocol,
             peer_frame_bytes_max,
         } = upgraded;
+
         let (encryptor, decryptor) = ciphers.unzip();
         let out = FrameQueue::default();
         let connection = Arc::new(Connection {
@@ -116,6 +117,7 @@ impl<M: Message> Connection<M> {
             protocol,
             probe: Mutex::default(),
         });
+
         let inbox = Inbox::new(
             decryptor,
             config.frame_bytes_max(),
@@ -273,6 +275,7 @@ impl<M: Message> Connection<M> {
         if request.protocol() > self.protocol {
             return Err(LinkError::Unsupported(self.address));
         }
+
         let trace = request.span().and_then(|_| traces::current());
         // The peer computes the deadline as `now + left_ms`. Read `now` first, so that a pause
         // between these two lines cannot extend the deadline.
@@ -285,6 +288,7 @@ impl<M: Message> Connection<M> {
             return Err(LinkError::DeadlineExceeded(self.address));
         }
         let deadline_ms = left_ms.unwrap_or_default();
+
         let mut queue = self.queue.lock();
         // Check for a closed connection while holding the queue lock. Otherwise a concurrent
         // `close` could miss this request and leave it pending.
@@ -297,6 +301,7 @@ impl<M: Message> Connection<M> {
         {
             return Err(LinkError::Overloaded(self.address));
         }
+
         let bytes_max = if is_call && self.lane == Lane::Requests {
             BULK_BYTES
         } else {
@@ -315,6 +320,7 @@ impl<M: Message> Connection<M> {
         ) {
             return Err(LinkError::TooLarge);
         }
+
         if let Some(reply_sender) = reply_sender {
             queue.outstanding.insert(id, reply_sender);
         } else {

@@ -135,6 +135,7 @@ impl<M: Message> Connector<M> {
         {
             return Ok(connection);
         }
+
         liveness.expect_response(lane);
         if let Some(failed) = backoff
             .as_ref()
@@ -142,6 +143,7 @@ impl<M: Message> Connector<M> {
         {
             return Err(failed.error.clone());
         }
+
         let change = config.security_change();
         let (attempt, ()) = tokio::join!(
             timeout(CONNECT_TIMEOUT, upgrade(target, lane, &config)),
@@ -154,6 +156,7 @@ impl<M: Message> Connector<M> {
                 format!("connection timed out after {} s", CONNECT_TIMEOUT.as_secs()),
             )),
         };
+
         match upgraded {
             Ok(upgraded) => {
                 metrics.link_connects.inc();

@@ -126,10 +126,12 @@ pub(super) fn encode<T: Serialize + DeserializeOwned>(
     if let Some(TraceContext(trace)) = &tag.trace {
         out.put_slice(trace);
     }
+
     let head_start = out.len();
     let trace_bytes = head_start - start - HEADER_BYTES;
     let values = append_head(out, message, now.into());
     let head_bytes = out.len() - head_start;
+
     let value_bytes = values.as_ref().map_or(0, total);
     let fits = trace_bytes + head_bytes + value_bytes <= bytes_max.min(u32::MAX as usize)
         && (head_bytes <= HEAD_BYTES_GUARANTEED
@@ -138,6 +140,7 @@ pub(super) fn encode<T: Serialize + DeserializeOwned>(
         out.truncate(start);
         return None;
     };
+
     let mut header = &mut out[start..start + HEADER_BYTES];
     header.put_u32_le((trace_bytes + head_bytes + value_bytes) as u32);
     header.put_u32_le(tag.id);
@@ -168,6 +171,7 @@ pub(super) fn decode<T: DeserializeOwned>(
         TraceContext::BYTES
     };
     let head_end = trace_bytes + (head_bytes & !TRACED) as usize;
+
     if bytes > bytes_max {
         return Err(FrameError::TooLarge {
             bytes,
@@ -180,10 +184,12 @@ pub(super) fn decode<T: DeserializeOwned>(
             bytes,
         });
     }
+
     let Some(frame) = payload.get(..bytes) else {
         reserve(buffer, HEADER_BYTES + bytes);
         return Ok(None);
     };
+
     let trace = frame[..trace_bytes]
         .first_chunk()
         .copied()
@@ -191,6 +197,7 @@ pub(super) fn decode<T: DeserializeOwned>(
     let delay_ms = transit.delay_ms(sent_ms);
     let sent_at = transit.now - u64::from(delay_ms);
     let (frame_bytes, value_bytes) = (HEADER_BYTES + bytes, bytes - head_end);
+
     // Copy small values, so that they do not keep the whole receive buffer alive. A large value is
     // not copied: it keeps the buffer's allocation, and the unread bytes move to a new buffer.
     let message = if value_bytes < BULK_BYTES || value_bytes < buffer.len() - frame_bytes {
@@ -207,6 +214,7 @@ pub(super) fn decode<T: DeserializeOwned>(
             sent_at,
         )?
     };
+
     Ok(Some(Frame {
         tag: Tag {
             id,
@@ -400,6 +408,7 @@ mod tests {
             },
             &messages[1],
         );
+
         let (mut buffer, mut frames) = (BytesMut::new(), Vec::new());
         for byte in sent {
             buffer.put_u8(byte);
@@ -412,6 +421,7 @@ mod tests {
                 frames.push((id, deadline_ms, trace, frame.message));
             }
         }
+
         let [a, b] = messages;
         assert_eq!(frames, [(7, 2000, None, a), (8, 50, trace, b)]);
     }

@@ -111,6 +111,7 @@ fn handshake(head: &str) {
         );
     }
     let _ = identity::is_target(head, &me);
+
     let config = LinkConfig {
         cluster: "fuzz".into(),
         ring: shoal_ring::RingSettings::default(),

@@ -184,6 +184,7 @@ impl<'a> Initiator<'a> {
             (TO_HEADER, target.to_string()),
             (NONCE_HEADER, encode_hash(nonce.as_hash())),
         ];
+
         let keyring = config
             .keyring
             .as_ref()
@@ -197,6 +198,7 @@ impl<'a> Initiator<'a> {
             ]);
             (keys.id, handshake)
         });
+
         let headers: String = headers
             .iter()
             .map(|(name, value)| format!("{name}: {value}\r\n"))
@@ -256,6 +258,7 @@ impl<'a> Initiator<'a> {
             has_tls,
             ..
         } = self;
+
         let protocol = config
             .protocols
             .negotiate(header(PROTOCOLS_HEADER).unwrap_or_default().parse()?)?;
@@ -265,6 +268,7 @@ impl<'a> Initiator<'a> {
                 ..Established::default()
             });
         };
+
         if config
             .keyring
             .as_ref()
@@ -272,6 +276,7 @@ impl<'a> Initiator<'a> {
         {
             return Err(ResponderError::SecretRemoved);
         }
+
         let (payload, (mut encryptor, decryptor)) = handshake.finish(&noise_message(&header))?;
         let identity = payload
             .strip_prefix(repeated_headers(header).as_bytes())
@@ -283,6 +288,7 @@ impl<'a> Initiator<'a> {
                 target: target.to_string(),
             });
         }
+
         let confirmation = encryptor.encrypt(&[])?.to_vec();
         let ciphers = (!has_tls).then_some((encryptor, decryptor));
         Ok(Established {
@@ -342,6 +348,7 @@ pub fn respond<'a>(
     if nonce.is_some_and(|nonce| config.nonces.mark_if_own(&nonce)) {
         return Err(LinkRejection::SelfConnection.into());
     }
+
     let mut headers = vec![
         (PROTOCOLS_HEADER, protocol.to_string()),
         (FRAME_HEADER, config.frame_bytes_max().to_string()),
@@ -351,6 +358,7 @@ pub fn respond<'a>(
     let state = mismatch
         .as_ref()
         .map(|_| if is_member { RING_MEMBER } else { "joining" });
+
     let ciphers = match (
         config
             .keyring
@@ -383,6 +391,7 @@ pub fn respond<'a>(
                 ),
                 Some(reason) => format!("{REJECTED}{}\n{reason}", state.unwrap_or_default()),
             };
+
             let responded = Handshake::respond(
                 keys,
                 &prologue(&header, channel),
@@ -392,6 +401,7 @@ pub fn respond<'a>(
             let (second, ciphers) =
                 responded.map_err(|NoiseError| LinkRejection::Unauthenticated)?;
             let second = (NOISE_HEADER, BASE64.encode(second));
+
             if let Some(reason) = rejection {
                 let message = "the reason is encrypted with the cluster secret".into();
                 return Err(Box::new(Rejected {
@@ -404,6 +414,7 @@ pub fn respond<'a>(
             Some(ciphers)
         }
     };
+
     Ok(Responder {
         headers,
         unconfirmed: Accepted { key, ciphers },
@@ -510,6 +521,7 @@ impl Responder {
         let Some((_, decryptor)) = &mut accepted.ciphers else {
             return Ok(accepted);
         };
+
         let confirm = async {
             while !decryptor.decrypt(buffered, &mut BytesMut::new())? {
                 if stream
@@ -523,6 +535,7 @@ impl Responder {
             }
             Ok(())
         };
+
         timeout(CONFIRMATION_TIMEOUT, confirm)
             .await
             .unwrap_or(Err(InitiatorAuthError::Timeout))?;

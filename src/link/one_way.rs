@@ -128,18 +128,21 @@ impl<M: Message> Pool<M> {
         if is_first && let Some(connection) = peer.open(lane, target) {
             return log_loss(connection.send_one_way(&request));
         }
+
         if backlog.bytes >= QUEUED_BYTES_MAX {
             return log_loss(Err(LinkError::Overloaded(peer.address)));
         }
         backlog.bytes += bytes + size_of::<M>();
         backlog.requests.push(request);
         drop(backlog);
+
         if is_first {
             let connecting = self.connect(&peer, target, lane);
             spawn(async move {
                 let connected = connecting
                     .await
                     .unwrap_or(Err(LinkError::Broken(peer.address)));
+
                 // The lock keeps later requests from overtaking these.
                 let mut backlog = peer.backlogs[lane as usize].lock();
                 let requests = std::mem::take(&mut *backlog).requests;

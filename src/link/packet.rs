@@ -121,16 +121,19 @@ impl Packet {
         let mut messages = Vec::with_capacity(32);
         let mut heads_bytes = 0;
         let mut total = 0;
+
         while !unread.is_empty() {
             let mut take = |bytes: usize| unread.split_off(..bytes).ok_or(PacketError::Truncated);
             let mut prefix = take(PREFIX_BYTES)?;
             let head = take(prefix.get_u32_le() as usize)?;
             let values = take(prefix.get_u32_le() as usize)?;
+
             heads_bytes += head.len();
             total += 1;
             if total > MESSAGES_MAX || heads_bytes > HEADS_BYTES_MAX {
                 return Err(PacketError::TooLarge);
             }
+
             // A small part is copied, so that it does not keep the whole packet alive.
             let values = if values.len() < bytes.len() / 2 {
                 Bytes::copy_from_slice(values)
@@ -302,11 +305,13 @@ mod tests {
             packet(vec![255; 9]).decode::<()>(),
             Err(PacketError::Truncated)
         ));
+
         let many = packet(vec![0; PREFIX_BYTES * (MESSAGES_MAX + 1)]);
         assert!(matches!(
             many.decode_in_parts::<()>(32, Vec::clear),
             Err(PacketError::TooLarge)
         ));
+
         let mut forged_length = Packet::new(UptimeMs(0));
         forged_length.push(&(1_u64 << 40));
         assert!(matches!(

@@ -55,6 +55,7 @@ impl<M: Message> Peer<M> {
         let mut response = pin!(response);
         let mut alive_at = Instant::now();
         let mut now = alive_at;
+
         loop {
             let until = if waits_for_deadline {
                 deadline
@@ -64,6 +65,7 @@ impl<M: Message> Peer<M> {
             if let Ok(output) = timeout_at(until, &mut response).await {
                 return Ok(output);
             }
+
             now = Instant::now();
             alive_at = if stalled_for(until, now, STALL_THRESHOLD).is_some() {
                 now
@@ -74,12 +76,14 @@ impl<M: Message> Peer<M> {
             if is_silent {
                 self.liveness.mark_silent(now);
             }
+
             if now >= deadline {
                 return Err(LinkError::DeadlineExceeded(self.address));
             }
             if is_silent {
                 return Err(LinkError::Silent(self.address));
             }
+
             let probed =
                 [Lane::Control, Lane::Requests].map(|lane| self.lanes[lane as usize].open());
             for connection in probed.into_iter().flatten() {

@@ -108,6 +108,7 @@ impl<M: Message> Pool<M> {
             // rare, so the allocation does not matter.
             return Box::pin(self.call_via_relay(&relay, target, request, deadline)).await;
         }
+
         let peer = self.peer(target.address);
         if request.lane() == Lane::Requests {
             match self
@@ -119,6 +120,7 @@ impl<M: Message> Pool<M> {
                 result => return result,
             }
         }
+
         let lane = match request.lane() {
             Lane::Requests if request.is_idempotent() => Lane::Bulk,
             Lane::Requests => Lane::Writes,
@@ -368,6 +370,7 @@ impl<M: Message> Pool<M> {
                 "peer recently stopped responding",
             ));
         }
+
         let connection = match peer.open(lane, target) {
             Some(connection) => connection,
             None => {
@@ -380,6 +383,7 @@ impl<M: Message> Pool<M> {
                 connected.map_err(|_| LinkError::Broken(peer.address))??
             }
         };
+
         let outstanding = connection.send(request, deadline)?;
         peer.wait_for(outstanding.reply(), waits_for_deadline, deadline)
             .await?

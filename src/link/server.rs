@@ -152,6 +152,7 @@ pub async fn serve<S: Service>(
         config.frame_memory_of(lane),
         Flow::of_requests(lane),
     );
+
     let out = FrameQueue::default();
     let clock = config.clock.clone();
     let now = clock.now().ms();
@@ -166,6 +167,7 @@ pub async fn serve<S: Service>(
         out,
         now,
     };
+
     let mut buffer = BytesMut::with_capacity(16 << 10);
     buffer.extend_from_slice(buffered);
     loop {
@@ -173,6 +175,7 @@ pub async fn serve<S: Service>(
         while connection.serve_some(&mut buffer, &mut inbox)? {
             connection.flush(&mut stream, metrics).await?;
         }
+
         while let Ok(completed) = finished.try_recv() {
             connection.finish(completed);
             if connection.out.is_full(&connection.memory) {
@@ -180,10 +183,12 @@ pub async fn serve<S: Service>(
             }
         }
         connection.flush(&mut stream, metrics).await?;
+
         // A transfer or a burst of elections can keep the socket readable for seconds.
         if lane != Lane::Requests && clock.now().ms() > connection.now {
             tokio::task::yield_now().await;
         }
+
         tokio::select! {
             biased;
             read = inbox.receive(&mut stream, &mut buffer) => match read {
@@ -251,12 +256,14 @@ impl<S: Service> ServerConnection<S> {
         if tag.deadline_ms > 0 && delay_ms >= tag.deadline_ms {
             return;
         }
+
         let deadline =
             Instant::now() + Duration::from_millis(tag.deadline_ms.saturating_sub(delay_ms).into());
         let info = RequestInfo {
             id: tag.id,
             is_idempotent: message.is_idempotent(),
         };
+
         let is_small_write =
             self.lane == Lane::Requests && !info.is_idempotent && tag.id != ONE_WAY_ID;
         // After this long, the sender may have given up, and run the write on its own side of a
@@ -268,6 +275,7 @@ impl<S: Service> ServerConnection<S> {
         if let Some(None) = small_write {
             return self.send_reply(info, &LinkReply::RetryOnBulk.into());
         }
+
         // The ticket of a request to relay must time out, because two relays can wait for each
         // other's windows.
         if let Some(ticket) = memory
@@ -277,6 +285,7 @@ impl<S: Service> ServerConnection<S> {
         {
             ticket.keep();
         }
+
         let span = tag
             .trace
             .zip(message.span())
@@ -290,6 +299,7 @@ impl<S: Service> ServerConnection<S> {
                 response => response,
             },
         };
+
         let memory = (memory, small_write.flatten());
         match response {
             ServiceReply::Ready(reply) => self.send_reply(info, &reply),
@@ -348,6 +358,7 @@ impl<S: Service> ServerConnection<S> {
         if id == ONE_WAY_ID {
             return;
         }
+
         let can_retry_on_bulk = self.lane == Lane::Requests && is_idempotent;
         let bytes_max = if can_retry_on_bulk {
             BULK_BYTES
@@ -360,6 +371,7 @@ impl<S: Service> ServerConnection<S> {
         {
             return;
         }
+
         let fallback = if can_retry_on_bulk {
             LinkReply::RetryOnBulk
         } else {

@@ -141,6 +141,7 @@ async fn echo_peer() -> (SocketAddr, Arc<[AtomicUsize; 2]>) {
     let address = listener.local_addr().unwrap();
     let connects: Arc<[AtomicUsize; 2]> = Arc::default();
     let counters = connects.clone();
+
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let counters = counters.clone();
@@ -160,6 +161,7 @@ async fn echo_peer() -> (SocketAddr, Arc<[AtomicUsize; 2]>) {
             });
         }
     });
+
     (address, connects)
 }
 

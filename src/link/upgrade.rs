@@ -47,6 +47,7 @@ pub(super) async fn upgrade(
     let address = target.address;
     let io_error = |error: io::Error| LinkError::unreachable(address, error.to_string());
     let (mut stream, session) = connect(address, lane, config).await?;
+
     let channel = session.as_ref().map(Session::channel_binding);
     let (initiator, request) = Initiator::new(config, target, lane, channel);
     stream
@@ -54,6 +55,7 @@ pub(super) async fn upgrade(
         .await
         .map_err(io_error)?;
     stream.flush().await.map_err(io_error)?;
+
     let (head, buffered) = read_head(&mut stream, address).await?;
     if !head.starts_with("HTTP/1.1 101 ") {
         if initiator.looped_back() {
@@ -65,6 +67,7 @@ pub(super) async fn upgrade(
             |name| header(&head, name),
             message.as_deref().unwrap_or(status),
         );
+
         let reason = format!("link rejected: {reason}");
         if let Some(is_member) = is_member {
             return Err(LinkError::Incompatible {
@@ -80,6 +83,7 @@ pub(super) async fn upgrade(
             _ => LinkError::Foreign { address, reason },
         });
     }
+
     let Established {
         protocol,
         authenticated,
@@ -90,6 +94,7 @@ pub(super) async fn upgrade(
         .map_err(|error| LinkError::rejected(address, error.to_string()))?;
     stream.write_all(&confirmation).await.map_err(io_error)?;
     stream.flush().await.map_err(io_error)?;
+
     let peer_frame_bytes_max = config.peer_frame_bytes_max(header(&head, FRAME_HEADER));
     Ok(Upgraded {
         stream,

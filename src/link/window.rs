@@ -200,6 +200,7 @@ mod tests {
         assert!(
             !fitting.iter().any(Ticket::is_waiting) && oversized.is_waiting() && small.is_waiting()
         );
+
         for ticket in &fitting {
             ticket.keep();
         }
@@ -208,9 +209,11 @@ mod tests {
                 .await
                 .is_err()
         );
+
         drop(fitting);
         oversized.admitted().await;
         assert_eq!(started.elapsed(), 3 * STALL_TIMEOUT);
+
         for bytes in [PROGRESS_BYTES, 2 * PROGRESS_BYTES, 2 * PROGRESS_BYTES + 1] {
             sleep(STALL_TIMEOUT / 2).await;
             oversized.advance(bytes);

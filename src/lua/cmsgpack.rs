@@ -54,6 +54,7 @@ fn write(out: &mut Vec<u8>, budget: &Budget, value: &Value, depth: usize) -> Res
                 .as_string()
                 .map_or(0, |string| string.as_bytes().len()),
     )?;
+
     match (value, number(value)) {
         (_, Some(number))
             if number.fract() == 0.0 && (i64::MIN as f64..i64::MAX as f64).contains(&number) =>
@@ -82,6 +83,7 @@ fn write(out: &mut Vec<u8>, budget: &Budget, value: &Value, depth: usize) -> Res
                 }
                 return Ok(());
             }
+
             encode::write_map_len(out, count as u32).into_lua_err()?;
             table.for_each(|key: Value, value: Value| {
                 for part in &[key, value] {
@@ -99,6 +101,7 @@ fn read(rest: &mut &[u8], lua: &Lua, budget: &Budget, depth: usize) -> Result<Va
     if depth > DEPTH_MAX {
         return Err(Error::runtime("Too many nested data structures in input."));
     }
+
     Ok(
         match decode::read_marker(&mut &**rest).map_err(truncated)? {
             Marker::Null => decode::read_nil(rest)

@@ -20,6 +20,7 @@ pub(crate) fn to_lua(vm: &Vm, reply: &Reply, is_resp3: bool) -> mlua::Result<Val
     let (lua, convert) = (&vm.lua, |reply| to_lua(vm, reply, is_resp3));
     let string = |bytes: &[u8]| lua.create_string(bytes).map(Value::String);
     let tagged = |tag: &str, value: Value| lua.create_table_from([(tag, value)]).map(Value::Table);
+
     match reply {
         Reply::Status(status) => tagged("ok", string(status.as_bytes())?),
         Reply::Error(error) => tagged("err", string(error.to_string().as_bytes())?),
@@ -56,6 +57,7 @@ fn unpack(vm: &Vm, layout: Layout, strings: &[u8], is_resp3: bool) -> mlua::Resu
             ),
             string => lua.create_string(string).map(Value::String),
         };
+
         match (layout, Value::String(lua.create_string(first)?)) {
             (Layout::Set, member) if is_resp3 => table.raw_set(member, true)?,
             (Layout::Map, field) if is_resp3 => table.raw_set(field, second()?)?,
@@ -65,6 +67,7 @@ fn unpack(vm: &Vm, layout: Layout, strings: &[u8], is_resp3: bool) -> mlua::Resu
             (_, string) => table.raw_push(string)?,
         }
     }
+
     match layout {
         Layout::Set if is_resp3 => lua.create_table_from([("set", table)]),
         Layout::Map if is_resp3 => lua.create_table_from([("map", table)]),
@@ -152,6 +155,7 @@ impl Encoder<'_> {
                 _ => {}
             }
         }
+
         // An array ends at its first nil.
         let length = table
             .sequence_values::<Value>()
@@ -268,10 +272,12 @@ pub(crate) fn format_number(number: f64, digits: usize) -> String {
     if number == 0.0 || number.is_infinite() {
         return number.to_string();
     }
+
     let integer = number as i64;
     if integer as f64 == number && integer.unsigned_abs() < 10_u64.pow(digits.min(15) as u32) {
         return integer.to_string();
     }
+
     let trim = |text: &str| {
         if text.contains('.') {
             text.trim_end_matches('0').trim_end_matches('.')
@@ -280,6 +286,7 @@ pub(crate) fn format_number(number: f64, digits: usize) -> String {
         }
         .to_owned()
     };
+
     let scientific = format!("{number:.*e}", digits - 1);
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or_default();
     match exponent.parse().unwrap_or_default() {

@@ -182,6 +182,7 @@ impl Execution {
             if let Some((command, arguments)) = self.pending.take() {
                 self.tally.add_script_call(command, arguments, &reply);
             }
+
             let (thread, arguments) = match self.thread.take() {
                 Some(thread) => (
                     thread,
@@ -206,10 +207,12 @@ impl Execution {
                     }
                 },
             };
+
             let (value, protocol, error_line): (Value, u8, Option<i64>) =
                 thread.resume(arguments)?;
             self.is_resp3 = protocol == 3;
             let thread = self.thread.insert(thread);
+
             let Some(list) = value.as_table().filter(|_| thread.is_resumable()) else {
                 return self.finish(&value, error_line).map(Step::Done);
             };
@@ -271,6 +274,7 @@ impl Execution {
                 "too many arguments: limit is {ARGUMENTS_MAX} in a script"
             ))));
         }
+
         let mut arguments = Vec::with_capacity(count);
         for index in 1..=count {
             let value = list.raw_get(index)?;
@@ -283,6 +287,7 @@ impl Execution {
                     )));
                 }
             };
+
             self.command_bytes += argument.len() + size_of::<Bytes>();
             self.vm.budget.check_bytes(self.command_bytes)?;
             arguments.push(argument);
@@ -312,6 +317,7 @@ impl Execution {
             None if PUBLISH.contains(&name) => self.check_publish(&arguments).map(|()| None)?,
             None => return self.answer(name, &arguments[1..]).map(Step::Done),
         };
+
         let is_write = call.as_ref().map_or(name.starts_with("flush"), |call| {
             call.flags().contains(Flags::WRITE)
         });
@@ -321,6 +327,7 @@ impl Execution {
         if let Some(call) = &call {
             self.invocation.rights.check(call)?;
         }
+
         Ok(Step::Request(Request {
             database: self.database,
             arguments,

@@ -15,11 +15,13 @@ pub(crate) fn pack(
 ) -> Result<LuaString> {
     let (format, mut out, mut index) = (format.as_bytes(), Vec::new(), 0_usize);
     let mut layout = Layout::new(&format, budget);
+
     while let Some(Field { kind, start, bytes }) = layout.next(out.len())? {
         out.resize(start, 0);
         if kind != Kind::Padding {
             index += 1;
         }
+
         match kind {
             Kind::Padding => out.push(0),
             Kind::Signed | Kind::Unsigned | Kind::Float => {
@@ -60,6 +62,7 @@ pub(crate) fn unpack(
         .checked_sub(1)
         .filter(|offset| *offset <= data.len())
         .ok_or_else(too_short)?;
+
     let mut layout = Layout::new(&format, budget);
     while let Some(Field { kind, start, bytes }) = layout.next(end)? {
         let rest = data.get(start..).ok_or_else(too_short)?;
@@ -75,6 +78,7 @@ pub(crate) fn unpack(
             }
             _ => bytes,
         };
+
         let field = rest.get(..bytes).ok_or_else(too_short)?;
         match kind {
             Kind::Padding => {}
@@ -85,6 +89,7 @@ pub(crate) fn unpack(
         }
         end = start + bytes + usize::from(kind == Kind::Terminated);
     }
+
     values.raw_push(end + 1)?;
     Ok(values)
 }
@@ -142,6 +147,7 @@ impl<'a> Layout<'a> {
             self.budget.check_bytes(end)?;
             let invalid =
                 || Error::runtime(format!("invalid format option '{}'", option.escape_ascii()));
+
             match option {
                 b' ' => {}
                 b'<' | b'>' => self.is_big_endian = option == b'>',

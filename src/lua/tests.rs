@@ -118,6 +118,7 @@ fn limits_cannot_be_caught() {
                     AMPLE
                 },
             );
+
             let (result, mut vm) = run_in(Vm::new(BYTES_MAX), time, &source, &[]);
             assert_eq!(result, Err(limit), "{source}");
             if vm.reset() {
@@ -129,6 +130,7 @@ fn limits_cannot_be_caught() {
             }
         }
     }
+
     assert_eq!(
         run_in(
             Vm::new(BYTES_MAX),
@@ -166,6 +168,7 @@ fn time_limit_holds_without_a_loop_or_a_call() {
             let source = wrapper.replace("BODY", &format!("{setup} {}", step.repeat(count)));
             let mut vm = Vm::new(BYTES_MAX);
             vm.check(&source.clone().into()).unwrap();
+
             let started = cpu_time();
             assert_eq!(
                 run_in(vm, TIME_MAX, &source, &[]).0,
@@ -196,6 +199,7 @@ fn script_cannot_turn_on_the_optimizer() {
             "{start}: {reply}"
         );
     }
+
     for attribute in [
         "@native",
         "@[native]",
@@ -207,6 +211,7 @@ fn script_cannot_turn_on_the_optimizer() {
             "{reply}"
         );
     }
+
     assert_eq!(
         run("--!native @\nreturn '@native' .. [[$@]]", &[]),
         "$9 @native$@"

@@ -78,16 +78,19 @@ impl Vm {
             Lua::new_with(libraries, LuaOptions::new())?,
             Budget::new(bytes_max),
         );
+
         let prelude = lua
             .load(&PRELUDE[..])
             .set_mode(ChunkMode::Binary)
             .set_name("=prelude");
         let (globals, run) = prelude.call(native_functions(&lua, &budget)?)?;
+
         let checked = budget.clone();
         lua.set_interrupt(move |_| checked.check().map(|()| VmState::Continue));
         ffi::enable_step_hook(&lua)?;
         ffi::hide_addresses(&lua)?;
         lua.set_memory_limit(bytes_max)?;
+
         Ok(Vm {
             budget,
             globals,
@@ -117,6 +120,7 @@ impl Vm {
         if let Some(script) = self.compiled.get(source) {
             return Ok(script.clone());
         }
+
         let (is_read_only, body) = shebang(source)?;
         let loaded = to_bytecode(body, &self.budget).and_then(|bytecode| {
             let chunk = self
@@ -132,6 +136,7 @@ impl Vm {
                 "Error compiling script (new function): user_script:{reason:.1000}"
             ))
         })?;
+
         self.compiled_bytes += source.len();
         if self.compiled_bytes > COMPILED_BYTES_MAX {
             (self.compiled, self.compiled_bytes) = (HashMap::new(), source.len());
@@ -229,6 +234,7 @@ fn compile_unoptimized(source: &[u8]) -> mlua::Result<Vec<u8>> {
             .set_optimization_level(0)
             .compile([b"do end ", source].concat())
     };
+
     // An attribute such as `@native` is the only use of `@` outside of strings and comments, and
     // `$` has none.
     if source.contains(&b'@') {
@@ -253,6 +259,7 @@ fn shebang(source: &[u8]) -> Result<(bool, &[u8]), Error> {
     if !source.starts_with(b"#!") {
         return Ok((false, source));
     }
+
     let end = source
         .iter()
         .position(|byte| *byte == b'\n')
@@ -264,6 +271,7 @@ fn shebang(source: &[u8]) -> Result<(bool, &[u8]), Error> {
             "Unexpected engine in script shebang: {engine}"
         )));
     }
+
     for option in words {
         let unknown = || Error::new(format!("Unknown lua shebang option: {option}"));
         for flag in option
@@ -299,6 +307,7 @@ fn native_functions(lua: &Lua, budget: &Budget) -> mlua::Result<Table> {
         }
         budget.check()
     };
+
     lua.create_table_from([
         ("log", function(lua, budget, log)?),
         ("exceed", function(lua, budget, exceed)?),

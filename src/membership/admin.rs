@@ -84,6 +84,7 @@ impl<M: Message> Membership<M> {
         } else {
             self.health.contact(&member.node_id)
         };
+
         // `last_seen` is normally the time of the last direct contact. Use the time of the member's
         // last status change instead in two cases:
         // - There has been no direct contact.
@@ -94,6 +95,7 @@ impl<M: Message> Membership<M> {
             .max(use_gossip_time.then_some(member.since))
             .unwrap_or_default();
         let round_trip = contact.round_trip.unwrap_or_default();
+
         MemberView {
             node_id: member.node_id.clone(),
             address: member.address,
@@ -148,6 +150,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         }
         let unknown = || MembershipError::NodeNotFound(format!("{node_id} is not a member"));
         let member = self.members().get(node_id).cloned().ok_or_else(unknown)?;
+
         if member.status == Status::Unhealthy {
             return self
                 .lifecycle
@@ -157,6 +160,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 .then_some(())
                 .ok_or_else(unknown);
         }
+
         self.call(
             (node_id, member.address).into(),
             Request::Leave,

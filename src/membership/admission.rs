@@ -164,6 +164,7 @@ impl Bootstrapper {
         if is_injected("hasty-bootstrap") {
             return Verdict::Bootstrap;
         }
+
         let mut incompatible = observation
             .round
             .into_iter()
@@ -181,6 +182,7 @@ impl Bootstrapper {
             (self.member_seen_at, self.ready_at) = (now, None);
             return Verdict::Join(reason);
         }
+
         let alone_for = now.duration_since(self.member_seen_at);
         let Some(round) = observation.round else {
             return Verdict::default();
@@ -194,6 +196,7 @@ impl Bootstrapper {
                     .map_or(waiting.clone(), |reason| format!("{reason}; {waiting}")),
             );
         }
+
         let is_other = |(address, result): &&(SocketAddr, Option<JoinResult>)| {
             *address != observation.me && *result != Some(JoinResult::Itself)
         };
@@ -207,6 +210,7 @@ impl Bootstrapper {
             !observation.is_peer(peer_address)
         });
         let all_are_peers = round.unresolved.is_empty() && missing.count() == 0;
+
         // Ignore seeds that point to this node itself, because they cannot lead to an existing
         // cluster.
         let has_other_seeds = self.has_seeds && others.count() > 0;
@@ -223,6 +227,7 @@ impl Bootstrapper {
                 timeout.as_secs()
             ));
         }
+
         let ready_at = *self.ready_at.get_or_insert(now);
         // A node without seeds starts the cluster without waiting for its peers to be ready. The
         // peers join afterward.
@@ -265,6 +270,7 @@ fn possible_member(observation: &Observation<'_>) -> Option<String> {
             }
             _ => None,
         });
+
     let peer_reason = observation
         .peers
         .iter()
@@ -277,6 +283,7 @@ fn possible_member(observation: &Observation<'_>) -> Option<String> {
             )),
             Some(Admission::Joining | Admission::Bootstrapping) => None,
         });
+
     // Nodes that start at the same time with different ring settings must not form two clusters.
     // This node therefore starts a cluster only if it and its peers outnumber the seeds with
     // incompatible settings.
@@ -400,12 +407,14 @@ impl<M: Message> Membership<M> {
             Instant::now(),
         );
         let mut resumed_at = self.resumed_at();
+
         while !self.lifecycle.is_admitted() {
             // A stalled process hears from no member, so the stall must not count toward the
             // timeouts.
             if std::mem::replace(&mut resumed_at, self.resumed_at()) != resumed_at {
                 (bootstrapper.member_seen_at, bootstrapper.ready_at) = (Instant::now(), None);
             }
+
             let verdict = self.evaluate_admission(&mut bootstrapper);
             if verdict == Verdict::Bootstrap {
                 if bootstrapper.has_seeds {

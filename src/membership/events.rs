@@ -122,6 +122,7 @@ impl<M: Message> Membership<M> {
             members,
             recent,
         };
+
         (
             Event {
                 id,
@@ -242,12 +243,14 @@ mod tests {
                     }
                 });
             }
+
             for _ in 0..20 {
                 let (last_id, recent, mut later) = log.subscribe();
                 assert!(
                     recent.len() <= RECENT_EVENTS_MAX
                         && recent.last().is_none_or(|last| last.data.id == last_id)
                 );
+
                 std::thread::yield_now();
                 let ids: Vec<_> = std::iter::from_fn(|| later.try_recv().ok())
                     .map(|event| event.id)

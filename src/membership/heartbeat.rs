@@ -169,6 +169,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         self.reachability
             .lock()
             .receive(member, &heartbeat.unreachable, current_at);
+
         self.health.record_vote(member, heartbeat.vote);
         self.health.record_state(
             member,
@@ -180,6 +181,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         if !has_same_ring {
             self.health.record_ring_mismatch(member);
         }
+
         let echo = Echo {
             boot_id: heartbeat.boot_id,
             sent_us: heartbeat.sent_us,
@@ -189,6 +191,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             .lock()
             .owed
             .insert(member.clone(), (echo, self.clock.uptime_us()));
+
         let Some(&address) = view.addresses.get(member) else {
             return;
         };
@@ -212,11 +215,13 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             .iter()
             .any(|entry| entry.member == self.id.hash64());
         self.links.record_response(address, may_be_relayed);
+
         let elapsed_us = self.clock.uptime_us().saturating_sub(echo.sent_us);
         let round_trip = Duration::from_micros(elapsed_us.saturating_sub(echo.queued_us));
         if round_trip >= SILENCE_TIMEOUT {
             self.links.record_late_response(address);
         }
+
         self.exchange
             .lock()
             .echoed_us
@@ -245,6 +250,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         self.exchange.lock().last_round = Some(self.clock.uptime_ms());
         let multiplier = self.measure_overload(view);
         dependents.before_heartbeat(multiplier);
+
         let overdue_us = (SILENT_AFTER * multiplier.timeouts()).as_micros() as u64;
         let now_us = self.clock.uptime_us();
         let echoed_us = |member: &NodeId| {
@@ -259,6 +265,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         let skipped = schedule.tick(now_us, |member| {
             echoed_us(member).filter(|_| !troubled.contains(member))
         });
+
         for (member, address) in view
             .others()
             .filter(|(member, _)| skipped.contains(*member))
@@ -266,6 +273,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             self.record_skipped(member, address);
         }
         self.check_reachability(view, since, view.others().count() - skipped.len());
+
         for (member, address) in view
             .others()
             .filter(|(member, _)| !skipped.contains(*member))
@@ -279,6 +287,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 dependents,
             );
         }
+
         let mut exchange = self.exchange.lock();
         exchange
             .owed
@@ -297,11 +306,13 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         let votes = view
             .others()
             .map(|(member, _)| self.health.contact(member).vote);
+
         let overload = &mut self.exchange.lock().overload;
         let before = overload.median.timeouts();
         overload.update(self.clock.uptime_ms(), late, votes);
         self.links
             .set_timeout_multiplier(overload.vote.max(overload.median).timeouts());
+
         match (before, overload.median.timeouts()) {
             (1, 2..) => warn!(
                 late_members = late,
@@ -356,6 +367,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         let vote = self.exchange.lock().overload.vote;
         let unreachable = self.reachability.lock().report().to_vec();
         let sent_us = self.clock.uptime_us();
+
         let request = M::embed(Request::Heartbeat(Heartbeat {
             node_id: self.id.clone(),
             boot_id: self.boot_id,
@@ -374,6 +386,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             wants_reply,
             vote,
         }));
+
         if self.links.has_relay(address)
             || self
                 .links

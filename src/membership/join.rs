@@ -84,6 +84,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         let mut other_ring = self.health.other_ring.subscribe();
         let (mut pause, mut mismatch_delay) = (UNADMITTED_INTERVAL, MISMATCH_BACKOFF[0]);
         let (mut differing, mut differed_at): (Option<NodeId>, Option<Instant>) = (None, None);
+
         loop {
             let mut peers: Vec<_> = members.borrow_and_update().peers().cloned().collect();
             if peers.is_empty() {
@@ -93,6 +94,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 }
                 continue;
             }
+
             peers.shuffle(&mut random);
             // Pull first from the member that reported a different ring. The other peers may be as
             // out of date as this node.
@@ -106,12 +108,14 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 peers.retain(|peer| peer.node_id != differing.node_id);
                 peers.insert(0, differing);
             }
+
             for peer in peers {
                 // If the pull fails, the peer may have just died, so try the next peer.
                 if self.pull(peer.address).await.is_ok() {
                     break;
                 }
             }
+
             pause = pause.min(if self.lifecycle.is_admitted() {
                 PULL_INTERVAL_MAX
             } else {
@@ -148,10 +152,12 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             let found = incompatible
                 .borrow_and_update()
                 .filter(|_| is_alone || !self.lifecycle.is_admitted());
+
             let round = self.join_round(found, &peers).await;
             if let Some(reason) = round.failure().filter(|_| is_alone) {
                 self.log_join_failure(reason);
             }
+
             let pause = match (is_alone, self.lifecycle.is_admitted()) {
                 // Retry slowly, because each attempt makes the seed spend half a second probing
                 // UDP.
@@ -161,6 +167,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 (false, true) => SLOW_INTERVAL,
             };
             self.lifecycle.admission.record_round(round);
+
             let first_peer =
                 members.wait_for(|members| is_alone && members.peers().next().is_some());
             tokio::select! {
@@ -195,6 +202,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 "failed to fetch the member list from {address}: {reason}"
             ))
         };
+
         let reply = self
             .call(
                 address.into(),
@@ -206,6 +214,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             return Err(missing("unexpected response".into()));
         };
         let identities = live_identities(&list).map_err(|error| missing(error.to_string()))?;
+
         let duplicate = identities
             .iter()
             .find(|id| id.node_id == self.id && id.address != self.address);
@@ -221,6 +230,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             );
             return Err(JoinResult::Rejected(reason));
         }
+
         self.lifecycle.gossip.apply(list.into()).await;
         Ok(())
     }
@@ -315,6 +325,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 error.into()
             }
         };
+
         if let JoinResult::Accepted(advertised) = result {
             if let Err(failed) = self.pull(address).await {
                 return failed;
@@ -336,6 +347,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 Err(failed) => (true, failed.to_string()),
             },
         };
+
         Reply::JoinChecked(if !self.lifecycle.is_admitted() {
             JoinResult::Isolated(format!(
                 "{here} has not joined a cluster yet and cannot reach this node: {reason}"

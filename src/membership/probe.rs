@@ -74,10 +74,12 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 }
             }
         }
+
         self.metrics
             .unreachable_members
             .set(output.unreachable_members as i64);
         self.links.set_relays(output.relays.into_iter().collect());
+
         if **self.health.excluded.borrow() != output.excluded {
             if !output.excluded.is_subset(&self.health.excluded())
                 && self.log_limiter.should_log("excluded")

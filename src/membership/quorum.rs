@@ -85,11 +85,13 @@ impl<M: Message> Membership<M> {
             // Ignore the error. It only means that `reached` is already set.
             let _ = state.reached.set(());
         }
+
         if state.is_below.swap(is_below, Ordering::Relaxed) == is_below
             || self.lifecycle.is_leaving()
         {
             return;
         }
+
         match (is_below, state.reached.initialized()) {
             (false, _) => info!(members, quorum, "quorum reached"),
             (true, false) => info!(members, quorum, "waiting for quorum"),

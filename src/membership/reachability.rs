@@ -207,6 +207,7 @@ impl Reachability {
         let mut output = Output::default();
         let (mut reachable, mut cut_off) = (Vec::new(), Vec::new());
         self.unreachable.clear();
+
         for (member, address) in tick.view.others() {
             let known = tick
                 .members
@@ -219,6 +220,7 @@ impl Reachability {
             output
                 .actions
                 .extend(actions.map(|action| (member.clone(), address, action)));
+
             match path.reachable_since {
                 Some(_) => reachable.push((member, address)),
                 None => cut_off.push((member, address)),
@@ -230,9 +232,11 @@ impl Reachability {
                 });
             }
         }
+
         let relay = |(member, address)| Some((address, self.relay(member, &reachable, tick.now)?));
         output.relays = cut_off.into_iter().filter_map(relay).collect();
         output.excluded = self.excluded(tick, links);
+
         let suspects = tick
             .members
             .peers()
@@ -282,6 +286,7 @@ impl Reachability {
         if failed.is_empty() {
             return BTreeSet::new();
         }
+
         // If this node is leaving, do not count it as a member, because the other members no longer
         // count it either.
         let live = tick
@@ -292,6 +297,7 @@ impl Reachability {
             .filter(|(member, _)| *member != me || !tick.is_leaving)
             .collect();
         let members = live.keys().copied().collect();
+
         let mut excluded = isolated_minority(&members, &failed);
         let is_silent = |member: &u64| {
             let address = live
@@ -299,6 +305,7 @@ impl Reachability {
                 .and_then(|member| tick.view.addresses.get(member));
             *member != me && address.is_none_or(|address| !links.is_alive(*address, REPORT_AFTER))
         };
+
         // `excluded` now holds the members that have lost most of their links, if they are a
         // minority. Suspect a network partition in two cases:
         // - `excluded` is empty, for example because the cluster has split in half.
@@ -312,6 +319,7 @@ impl Reachability {
             excluded = disconnected_from(me, &members, &failed);
             excluded.retain(is_silent);
         }
+
         excluded
             .iter()
             .filter_map(|member| live.get(member).copied().cloned())
@@ -373,6 +381,7 @@ impl Conditions {
         } else {
             Duration::ZERO
         };
+
         let is_late =
             |address| links.lateness(address).is_some() && links.silence(address) < RELAY_AFTER;
         let late = tick
@@ -381,6 +390,7 @@ impl Conditions {
             .filter(|(_, address)| is_late(*address))
             .count();
         let is_reliable = late <= (tick.contacted / 10).max(1);
+
         // Ignore late responses from before the last ring change. A ring change triggers data
         // transfers, which slow down even healthy members.
         //
@@ -433,6 +443,7 @@ impl Path {
         if !self.is_reported {
             links.truncate_lateness(address, conditions.lateness_window);
         }
+
         let is_slow = conditions.is_reliable && links.lateness(address) >= Some(SLOW_AFTER);
         let silence = if is_slow {
             SLOW_AFTER
@@ -440,6 +451,7 @@ impl Path {
             links.silence(address)
         }
         .min(conditions.running_for);
+
         // Report a member as unreachable only if gossip considers it healthy. Gossip already
         // handles members that are suspect or have left, but needs time to notice. This check does
         // not affect whether requests use a relay.

@@ -54,12 +54,14 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             self.lifecycle.members.clone(),
             self.health.excluded.subscribe(),
         );
+
         loop {
             let (started, members) = (Instant::now(), gossiped.borrow_and_update().clone());
             excluded.mark_unchanged();
             self.apply_members(&members, &dependents, &mut reported);
             self.update_member_metrics(&members);
             self.observe_quorum();
+
             // The earliest time for the next rebuild. The interval counts from the end of this
             // rebuild, so time spent waiting for the next membership change counts toward it.
             let earliest = Instant::now() + (DEBOUNCE_FACTOR * started.elapsed()).min(DEBOUNCE_MAX);
@@ -95,6 +97,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             .map(|member| (member.node_id.clone(), member.zone.clone()))
             .collect();
         let owners: Addresses = owners.into_iter().map(address).collect();
+
         // Leaving and excluded nodes own no slots, but may still have replicas to hand off.
         let mut departed: Addresses = members
             .leaving()
@@ -109,12 +112,14 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                     .values()
                     .any(|owner_address| owner_address == address)
         });
+
         // Building a ring of 100 members takes at most a few milliseconds.
         let ring = if previous.ring.is_built_from(&zones) {
             previous.ring.clone()
         } else {
             Arc::new(Ring::with_zones(&zones, self.config.copies))
         };
+
         let has_suspect = members
             .peers()
             .any(|member| member.status == Status::Suspect);
@@ -126,6 +131,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             dependents.change_view(current.nodes.clone(), &ring, has_suspect);
             *reported = current;
         }
+
         let addresses: Addresses = owners.into_iter().chain(departed).collect();
         if !Arc::ptr_eq(&ring, &previous.ring) || addresses != previous.addresses {
             self.install(
@@ -156,6 +162,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 replication::Status::Dead
             }
         };
+
         let mut nodes = BTreeMap::new();
         for Member {
             node_id,
@@ -169,6 +176,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 (peer(node_id, *boot_id, *address), status(node_id)),
             );
         }
+
         for (node_id, member) in members
             .leaving()
             .iter()
@@ -282,6 +290,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             self.health
                 .record_up(&member.node_id, self.clock.uptime_ms());
         }
+
         let (kind, detail) = match change {
             Change::Up => ("member_up", None),
             Change::Restarted => ("member_up", Some("restarted")),
@@ -295,12 +304,14 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         } else {
             member.status.as_str()
         };
+
         let (message, address) = (kind.replace('_', " "), member.address);
         if change == Change::Down {
             warn!(member = %member.node_id, %address, detail, "{message}");
         } else {
             info!(member = %member.node_id, %address, detail, "{message}");
         }
+
         self.publish(
             kind,
             EventPayload::Member {

@@ -42,6 +42,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         if passage == PathStatus::Open {
             return Ok(());
         }
+
         let request = Request::UdpReceived {
             address: self.address,
         };
@@ -54,6 +55,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             }
             _ => None,
         };
+
         let is_encrypted = self.lifecycle.gossip.is_encrypted();
         Err(UdpFailure {
             here: self.address,
@@ -74,6 +76,7 @@ impl fmt::Display for UdpFailure {
                 "TCP works, but UDP from {here} to {there} gets no response; check the firewall"
             );
         };
+
         if self.is_encrypted && skew_ms > WINDOW_MS {
             let (skew, window) = ((skew_ms + 500) / 1000, WINDOW_MS / 1000);
             return write!(
@@ -81,6 +84,7 @@ impl fmt::Display for UdpFailure {
                 "the clocks of {here} and {there} differ by {skew} s; encrypted datagrams allow at most {window} s of clock skew"
             );
         }
+
         let (large_arrived, small_echoed) = (
             received >= PAYLOAD_BYTES_MAX,
             self.passage == PathStatus::SmallOnly,

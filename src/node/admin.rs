@@ -207,6 +207,7 @@ impl Node {
         let store = self.store();
         let ring = self.ring();
         let placement = self.replicas.placement();
+
         NodeSnapshot {
             joined: self.membership.why_joining().is_none().into(),
             ready: self.why_not_ready().is_empty().into(),

@@ -151,6 +151,7 @@ impl Node {
             clock.clone(),
             metrics.clone(),
         ));
+
         let settings = ReplicasConfig {
             me: Instance::new(&identity.node_id, identity.boot_id),
             copies: config.copies,
@@ -167,6 +168,7 @@ impl Node {
             metrics.clone(),
             tasks,
         ));
+
         let engine = Engine::new(
             links.threads().clone(),
             config.store.memory_bytes_max,
@@ -183,6 +185,7 @@ impl Node {
             clock: clock.clone(),
             read_bytes_max: read_bytes_max(&config.store),
         });
+
         let coordinator = Arc::new(Coordinator {
             id: identity.node_id,
             replicas: replicas.clone(),
@@ -191,6 +194,7 @@ impl Node {
             membership: membership.clone(),
             metrics: metrics.clone(),
         });
+
         let node = Node(Arc::new(Components {
             pubsub: Arc::new(PubSub::new(
                 Broker::new(clock.clone(), metrics.clone()),
@@ -214,6 +218,7 @@ impl Node {
             coordinator,
             admin_requests,
         }));
+
         node.replicas.set_quorum(node.config.quorum);
         node.spawn_tasks(tasks);
         node
@@ -229,10 +234,12 @@ impl Node {
             "membership",
             membership().watch_events(),
         )));
+
         let heartbeats = critical_forever("heartbeats", membership().send_heartbeats(self.clone()));
         self.links
             .threads()
             .on_control(|| tasks.spawn(task(heartbeats)));
+
         tasks.spawn(task(critical_forever("joining", membership().join())));
         tasks.spawn(task(critical_forever(
             "sync",
@@ -242,11 +249,13 @@ impl Node {
             "transactions",
             recover_orphans(self.coordinator.clone()),
         )));
+
         // This task returns once the channels for keyring and certificate updates have both closed.
         let links = self.links.clone();
         tasks.spawn(task(critical("links", async move {
             links.watch_credentials().await
         })));
+
         let node = self.clone();
         tasks.spawn(task(async move {
             node.lifecycle().until_admitted().await;

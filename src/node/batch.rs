@@ -47,6 +47,7 @@ impl Batch<'_> {
         self.coordinator
             .replicas
             .prefetch(self.operations.iter().map(Operation::slot));
+
         // Allocated with the first result, so that it takes no room in the CPU's cache while the
         // batch waits.
         let mut results = Vec::new();
@@ -60,6 +61,7 @@ impl Batch<'_> {
             let runs_alone = |operation: &Operation| {
                 operation.is_write() && (related.len() > 1 || operation.returns_data())
             };
+
             if related
                 .iter()
                 .any(|index| runs_alone(&self.operations[*index]))
@@ -67,6 +69,7 @@ impl Batch<'_> {
                 chains.push(self.run_in_order(related));
                 continue;
             }
+
             for &index in related {
                 let operation = &self.operations[index];
                 let slot = operation.slot();
@@ -84,6 +87,7 @@ impl Batch<'_> {
             }
         }
         drop(deferred);
+
         let ((), chains) = Box::pin(join(
             self.run_together(&together, &mut results),
             join_all(chains),
@@ -92,6 +96,7 @@ impl Batch<'_> {
         for (index, result) in chains.into_iter().flatten() {
             self.set(&mut results, index, result);
         }
+
         results
             .into_iter()
             .map(|result| result.expect("each operation should have run"))
@@ -169,6 +174,7 @@ fn by_key(operations: &[Operation]) -> (Vec<usize>, impl Fn(usize, usize) -> boo
         .iter()
         .filter(|operation| has_writes && operation.has_several_keys());
     let joined: BTreeSet<Slot> = joined.map(Operation::slot).collect();
+
     // Slots come first, because they are cheaper to compare and usually differ.
     let group = move |index: usize| {
         let key = operations[index].key();
@@ -180,6 +186,7 @@ fn by_key(operations: &[Operation]) -> (Vec<usize>, impl Fn(usize, usize) -> boo
     if has_writes {
         indexes.sort_by_cached_key(|index| group(*index));
     }
+
     let share_a_slot =
         |left: usize, right: usize| operations[left].slot() == operations[right].slot();
     (indexes, move |left, right| {

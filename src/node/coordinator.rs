@@ -114,6 +114,7 @@ impl Coordinator {
             .zip(operations)
             .map(|(index, operation)| Pending::new(operation, numbers.as_ref(), index))
             .collect();
+
         let mut backoff = Backoff::until(deadline);
         for attempt in 0.. {
             if batch.len() == 1 {
@@ -126,12 +127,14 @@ impl Coordinator {
                 // Boxed to keep the future of a single operation small.
                 Box::pin(self.send_all(&mut batch, attempt, budget, deadline)).await;
             }
+
             let Some(unfinished) = batch.iter().position(Pending::needs_retry) else {
                 break;
             };
             if let Some(numbers) = &mut numbers {
                 numbers.finish_before(unfinished);
             }
+
             // A healthy primary refuses reads too, while a write is in flight.
             let failover_attempt = if batch[unfinished].is_write { 0 } else { 1 };
             if attempt == failover_attempt {
@@ -141,6 +144,7 @@ impl Coordinator {
                 break;
             }
         }
+
         batch.into_iter().map(Pending::finish).collect()
     }
 
@@ -194,6 +198,7 @@ impl Coordinator {
                     indexes.push(index);
                 }
             }
+
             if blocked.is_empty()
                 || !backoff.wait().await
                 || locks.wait_for(self, &blocked, &mut deadline).await.is_err()
@@ -201,6 +206,7 @@ impl Coordinator {
                 return;
             }
             backoff.extend(deadline);
+
             let repeated = Vec::from_iter(indexes.iter().map(|index| operations[*index]));
             let repeated = self.try_run(&repeated, budget, deadline).await;
             for (index, result) in indexes.into_iter().zip(repeated) {
@@ -297,6 +303,7 @@ impl Coordinator {
             )
         };
         let mut executed = execute().await;
+
         // Other requests have displaced the operations meanwhile.
         for pending in &*frame {
             prefetch(&**pending);
@@ -309,12 +316,14 @@ impl Coordinator {
                 prefetch(program);
             }
         }
+
         if let Some(budget) = budget.filter(|_| !frame[0].is_write) {
             executed = budget
                 .hold_or_repeat(executed, execute, reply_bytes)
                 .await
                 .unwrap_or_else(|error| Err(Failure::Permanent(error)));
         }
+
         match executed {
             Ok((node_id, attempts)) => {
                 for (pending, attempt) in frame.iter_mut().zip(attempts) {

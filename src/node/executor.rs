@@ -92,6 +92,7 @@ impl Executor {
                 answer,
             }
         };
+
         let mut items = items.into_iter();
         while let [first, ..] = items.as_slice() {
             let (count, bytes) = self.adjacent_writes(items.as_slice());
@@ -101,6 +102,7 @@ impl Executor {
                 }
                 continue;
             }
+
             let mut shard = self.replicas.lock(first.operation.slot(), bytes);
             let writes = items.as_slice()[..count].iter().map(|item| &item.operation);
             shard.prefetch(
@@ -127,6 +129,7 @@ impl Executor {
             drop(shard);
             return Ok(Ok(first_page(entry)));
         };
+
         // A dry run names the version that it needs, so any copy of that will do.
         let mut read = |key| {
             if program.is_dry_run() {
@@ -144,6 +147,7 @@ impl Executor {
         };
         let mut draft = Draft::new(entries, self.context(shard.now()));
         drop(shard);
+
         Ok(
             match self
                 .run(program, &mut draft, UNUSED_VERSION, &mut |_, _| {
@@ -215,6 +219,7 @@ impl Executor {
             };
             return shard.wait(slot, Box::new(resume));
         }
+
         let (permit, version) = match shard.admit(job.request) {
             Ok(admitted) => admitted,
             Err(retry) => return job.answer.send(Err(retry)),
@@ -224,6 +229,7 @@ impl Executor {
         {
             return shard.commit(permit, locked.into(), job.answer);
         }
+
         let evaluated = match job.operation {
             Operation::Put(key, new, condition) => {
                 let entry = new.into_entry(version, shard.now());
@@ -301,6 +307,7 @@ impl Executor {
         if job.is_late() || self.throttle.is_suspended(program) {
             return job.answer.send(Err(Retry::Busy));
         }
+
         let since = self.replicas.activations();
         let mut shard = self.replicas.lock(slot, bytes);
         let admitted = if job.operation.is_write() {
@@ -312,6 +319,7 @@ impl Executor {
             Ok(admitted) => admitted,
             Err(retry) => return job.answer.send(Err(retry)),
         };
+
         let draft = shard
             .check_unlocked(program.keys(), admitted.is_some())
             .map(|()| self.load(&mut shard, program));
@@ -345,6 +353,7 @@ impl Executor {
             self.throttle
                 .charge(program, Duration::from_millis(shard.now().since(started)));
         }
+
         if let Some((permit, _)) = admitted {
             job.answer.set_default(Retry::Interrupted);
             shard.commit(permit, evaluated, job.answer);
@@ -375,6 +384,7 @@ impl Executor {
             Ok(replies) => replies,
             Err(refusal) => return refusal.into(),
         };
+
         // Once a write is committed, its coordinator can no longer refuse it for lack of memory.
         if program.has(Flags::DATA) && program.has(Flags::WRITE) && !program.is_dry_run() {
             let bytes = ReplySize::of(&replies).memory_bytes();
@@ -382,6 +392,7 @@ impl Executor {
                 return Refusal::NeedsMemory(bytes).into();
             }
         }
+
         let tally = std::mem::take(&mut draft.tally);
         let (writes, unchanged) = draft.finish();
         let outcome = Outcome::Ran {
@@ -450,6 +461,7 @@ fn replace(
                 degraded: false,
             },
         });
+
     if result.is_ok() && (entry.is_some() || current.is_some()) {
         Evaluated {
             result,

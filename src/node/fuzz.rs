@@ -43,6 +43,7 @@ pub(crate) fn corpus() -> Vec<Vec<u8>> {
             items: operations.iter().map(item).collect(),
         })
     };
+
     let mut packet = Packet::new(UptimeMs(0));
     let key = |text: &str| Key::parse(text).expect("key should be valid");
     let new = NewValue::string("value".into(), Some(std::time::Duration::from_secs(1)));
@@ -54,6 +55,7 @@ pub(crate) fn corpus() -> Vec<Vec<u8>> {
     let get = Operation::Get(key("key"));
     let put = Operation::Put(key("{tag}key"), new.into(), Condition::Always);
     packet.push(&DataMessage::Used(key("key")));
+
     let requests = [
         execute(std::slice::from_ref(&get)),
         execute(&[
@@ -70,6 +72,7 @@ pub(crate) fn corpus() -> Vec<Vec<u8>> {
         Request::Membership(membership::Request::Members),
         Request::Membership(membership::Request::Ping),
     ];
+
     let mut corpus: Vec<Vec<u8>> = requests.iter().map(frame).collect();
     corpus.push(corpus.concat());
     let replies = [

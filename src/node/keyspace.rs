@@ -136,10 +136,12 @@ impl Keyspace {
                 "prefix too long: {bytes} bytes (limit {PREFIX_BYTES_MAX})"
             )));
         }
+
         let start_by = deadline - (deadline - Instant::now()) / 2;
         let _turn = timeout_at(start_by, self.flushing.lock())
             .await
             .map_err(|_| NodeError::behind("flushes"))?;
+
         let scopes: Arc<[Scope]> = scopes.into();
         let numbers = self.replicas.numbers().reserve(1);
         let query = |slots: SlotSet| Query::Flush {
@@ -151,6 +153,7 @@ impl Keyspace {
             origin: self.coordinator.origin(),
             number: numbers.number(0),
         };
+
         self.gather(&SlotSet::full(), deadline, query, drop)
             .await
             .map_err(|failure| {
@@ -225,6 +228,7 @@ impl Keyspace {
                 primaries,
             )
             .await;
+
         let listed: SlotSet = filter
             .slots
             .within(scan::slots_between(first, page.end()))
@@ -232,6 +236,7 @@ impl Keyspace {
         let (sink, passed) = Successes::channel();
         self.replicas.barrier(&listed, since, &sink);
         drop(sink);
+
         let mut done = filter.slots;
         done.subtract(&listed);
         done.add(&passed.await.unwrap_or_default());
@@ -284,6 +289,7 @@ impl Keyspace {
             let asked = Vec::from_iter(
                 groups.map(|(primary, slots)| self.ask(primary, query(slots), deadline)),
             );
+
             let mut failure = Failure::from(Retry::NotServing(None));
             for reply in join_all(asked).await {
                 match reply {
@@ -294,6 +300,7 @@ impl Keyspace {
                     Err(error) => failure = error,
                 }
             }
+
             if remaining.is_empty() {
                 return Ok(());
             }

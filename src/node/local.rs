@@ -37,6 +37,7 @@ impl LocalTable {
             .get(operation.key())
             .filter(|entry| !entry.is_expired(now));
         let version = current.map(|entry| entry.version);
+
         match operation {
             Operation::Get(_) => Ok(first_page(current.cloned())),
             Operation::Put(key, new, condition) => {

@@ -155,12 +155,14 @@ impl ReadBudget {
         if !operation.returns_data() {
             return self.run(coordinator, operation, deadline).await;
         }
+
         // Ignore the result: `acquire` fails only on a closed semaphore, and this one is never
         // closed.
         let _permit = self.in_flight.acquire().await;
         if self.bytes.load(Ordering::Relaxed) > self.bytes_max {
             return Err(self.too_large());
         }
+
         // A write must not fail once it is applied, so its memory is reserved first. This covers a
         // small reply. The primary refuses a larger one until `retry_refused` has reserved that
         // too.
@@ -173,6 +175,7 @@ impl ReadBudget {
         {
             self.charge(SMALL_VALUE_BYTES).await?;
         }
+
         let done = self.run(coordinator, operation, deadline).await?;
         let bytes = done.outcome.memory_bytes();
         if operation.is_write() {
@@ -181,6 +184,7 @@ impl ReadBudget {
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             return Ok(done);
         }
+
         let read = || self.run(coordinator, operation, coordinator.membership.deadline());
         let bytes =
             |found: &Result<Done, _>| found.as_ref().map_or(0, |done| done.outcome.memory_bytes());
@@ -227,6 +231,7 @@ impl ReadBudget {
         let Operation::Run(mut program) = operation.clone() else {
             return Err(error);
         };
+
         // The value may grow in the meantime, so the later attempts reserve more than the last one
         // needed.
         let mut factors = [1, 2, 4].into_iter();
@@ -257,6 +262,7 @@ impl ReadBudget {
                 }
                 _ => return Err(error),
             }
+
             let _turn = match program.turn {
                 Some(_) => Some((self.queued.lock().await, self.turn.take(deadline()).await?)),
                 None => None,

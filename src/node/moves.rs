@@ -128,6 +128,7 @@ impl Moves {
         let mut progress = Progress::new(self);
         let mut has_resigned = false;
         let mut view = self.membership.watch_view();
+
         while !(self.is_last() || self.has_left_ring() && self.replicas.is_drained()) {
             // Repeated, because a member starts its delay only when it sees the new ring.
             if self.membership.lifecycle().is_decommissioned() {
@@ -144,6 +145,7 @@ impl Moves {
                 self.replicas.resign();
                 has_resigned = true;
             }
+
             // A new ring can end the wait at once.
             let _ = tokio::time::timeout(POLL_PERIOD, view.changed()).await;
         }
@@ -171,6 +173,7 @@ impl Moves {
         let log_limiter = LogLimiter::default();
         let node_id = self.membership.view().me.clone();
         self.membership.lifecycle().until_admitted().await;
+
         loop {
             let mut progress = Progress::new(&self);
             self.replicas.changed().await;
@@ -180,6 +183,7 @@ impl Moves {
                 sleep(POLL_PERIOD * self.membership.multiplier().timeouts()).await;
                 continue;
             }
+
             *self.moving_since.lock() = Some(progress.started);
             let ring = self.membership.view().ring.fingerprint();
             self.membership.publish(
@@ -190,10 +194,12 @@ impl Moves {
                     slots,
                 },
             );
+
             while self.replicas.placement().unsettled() > 0 {
                 let period = ANNOUNCE_PERIOD * self.membership.multiplier().timeouts();
                 tokio::join!(sleep(period), self.replicas.changed());
             }
+
             let report = progress.report();
             self.record_end();
             // A flapping member causes many small syncs.
@@ -205,6 +211,7 @@ impl Moves {
                     "sync complete"
                 );
             }
+
             self.membership.publish(
                 "sync_done",
                 EventPayload::SyncDone {

@@ -52,6 +52,7 @@ impl Scanner {
         // Until its first yield, a request runs on the task of its link, where it would delay the
         // others.
         tokio::task::yield_now().await;
+
         // Excess keys must be read again for the next page, so aim for a little less than an equal
         // share.
         let wanted = (page.keys_max() - page.keys_max() / 8)
@@ -70,6 +71,7 @@ impl Scanner {
             candidates: Vec::new(),
             page,
         };
+
         let started = Instant::now();
         loop {
             let mut owed = self.owed.lock().await;
@@ -78,6 +80,7 @@ impl Scanner {
             while has_more && slice_started.elapsed() < TIME_SLICE {
                 has_more = scan.step(started);
             }
+
             *owed += slice_started.elapsed();
             if *owed >= TIME_SLICE {
                 sleep(std::mem::take(&mut *owed)).await;
@@ -126,6 +129,7 @@ impl Scan<'_> {
         } else if let Some(at) = self.at {
             self.read_list(at);
         }
+
         let Some(next) = self
             .candidates
             .last()
@@ -134,6 +138,7 @@ impl Scan<'_> {
         else {
             return false;
         };
+
         let is_range_done =
             self.candidates.is_empty() && self.until.is_some_and(|until| next >= until);
         let has_enough = is_range_done && 2 * self.page.len() >= self.wanted;

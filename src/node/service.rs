@@ -92,6 +92,7 @@ impl Node {
             self.replicas
                 .prefetch(operations.clone().map(Operation::slot));
         }
+
         if operations
             .clone()
             .all(|operation| !operation.is_write() && !operation.is_slow())
@@ -102,6 +103,7 @@ impl Node {
                 executor.read_bytes_max,
             )));
         }
+
         let executor = executor.clone();
         ServiceReply::Later(Box::new(move |reply| {
             executor.execute(execute, deadline, |attempts| {
@@ -140,6 +142,7 @@ pub(super) fn fit_in_frame(
             "batch too large: the responses exceed {bytes_max} bytes in total"
         ))
     };
+
     attempts
         .map(|attempt| {
             if !is_batch || frame.try_reserve(size(&attempt)) {

@@ -88,6 +88,7 @@ fn assert_written_and_read(entries: Vec<(Key, NewValue)>) {
             .unwrap()
             .into()
     }));
+
     let hit = |(_, new): &(Key, NewValue)| {
         Ok(Ok(Outcome::Hit(
             new.clone().into_entry(VERSION, UptimeMs(0)),
@@ -101,6 +102,7 @@ fn assert_written_and_read(entries: Vec<(Key, NewValue)>) {
     let Some(Reply::Executed(read)) = reply else {
         panic!("the reply should fit in a frame")
     };
+
     let is_too_large = entries
         .iter()
         .map(|(_, new)| new.value.len())
@@ -110,6 +112,7 @@ fn assert_written_and_read(entries: Vec<(Key, NewValue)>) {
     for (read, hit) in read.iter().zip(&hits) {
         assert!(read == hit || is_too_large && matches!(read, Ok(Err(Refusal::TooLarge(_)))));
     }
+
     assert_sent(
         entries
             .into_iter()

@@ -177,6 +177,7 @@ impl Broker {
         let (mut state, inbox) = (self.0.lock(), Arc::<Mutex<Inbox>>::default());
         state.last_id += 1;
         let id = state.last_id;
+
         let empty = Audience {
             ledger: Ledger::new(&accounts.messages),
             subscription_ledger: Ledger::new(&accounts.subscriptions),
@@ -188,6 +189,7 @@ impl Broker {
         let audience = state.audiences.entry(tenant.into()).or_insert(empty);
         audience.all.insert(id, inbox.clone());
         let ledger = audience.subscription_ledger.clone();
+
         Subscriber {
             broker: self.clone(),
             tenant: tenant.into(),
@@ -401,6 +403,7 @@ impl Audience {
         if count == 0 {
             return 0;
         }
+
         if self.ledger.charge(message.memory_bytes(), 0) {
             let charge = Charge(self.ledger.clone(), message.memory_bytes());
             self.backlog.push_back(Deferred {
@@ -410,6 +413,7 @@ impl Audience {
             });
             return count;
         }
+
         // The patterns cannot keep up. Without them, the backlog is quick to deliver.
         self.close_patterns(metrics);
         while self.deliver_deferred(clock, metrics) {}
@@ -506,6 +510,7 @@ impl Audience {
         if count == 0 {
             return 0;
         }
+
         let text = [&message.channel[..], &message.payload]
             .concat()
             .into_boxed_slice();
@@ -523,6 +528,7 @@ impl Audience {
             }
             return 0;
         };
+
         let stored = Arc::new(Stored {
             text,
             channel_bytes: message.channel.len() as u16,
@@ -530,6 +536,7 @@ impl Audience {
             charged_bytes,
             ledger: self.ledger.clone(),
         });
+
         let mut shared: Option<Arc<Bytes>> = None;
         let push = |(pattern, inbox): &(Option<&Bytes>, &Mutex<Inbox>)| {
             if shared.as_deref() != *pattern {
@@ -676,6 +683,7 @@ impl Subscriber {
             .get_mut(&self.tenant)
             .expect("a subscriber should have an audience");
         let topics = &mut topics[namespace as usize];
+
         let new = BTreeSet::from_iter(
             names
                 .iter()
@@ -694,6 +702,7 @@ impl Subscriber {
                 "too many patterns: an API key may have {PATTERNS_MAX} on one node"
             )));
         }
+
         if !self.ledger.charge(
             new.iter()
                 .map(|name| subscription_bytes(namespace, name))
@@ -704,6 +713,7 @@ impl Subscriber {
                 "no memory for more subscriptions (--max-body-memory)".into(),
             ));
         }
+
         for name in new {
             let topic = topics.entry(name.into());
             own.insert(topic.key().clone());
@@ -1006,6 +1016,7 @@ mod tests {
                 &Vec::from_iter(hidden.chain(["a/1".into()])),
             )
             .unwrap();
+
         let census = |name: &str, is_glob| {
             let names = packed::from_iter([name]).into();
             let prefixes = vec!["a/1".into(), "a/".into()];
@@ -1016,6 +1027,7 @@ mod tests {
                 prefixes,
             })
         };
+
         let nothing = Reply::Subscriptions(Bytes::new(), Vec::new());
         assert_eq!(census(&format!("b/*[{}", "x".repeat(1000)), true), nothing);
         assert_eq!(census(&format!("b/{:01000}", 1), false), nothing);

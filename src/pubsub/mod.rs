@@ -83,6 +83,7 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
                 .call(member, Request::Subscriptions(census.clone()), deadline)
         };
         let replies = join_all(others.map(call)).await;
+
         let mut totals = BTreeMap::new();
         for reply in replies.into_iter().flatten().chain([own]) {
             match reply {

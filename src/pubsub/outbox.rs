@@ -136,6 +136,7 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
             .check_admitted(deadline)
             .await
             .map_err(PublishError::NotAdmitted)?;
+
         let admitted = timeout_at(deadline, async {
             let own = window.0.acquire_many(bytes.min(WINDOW_BYTES) as u32).await;
             (
@@ -144,6 +145,7 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
             )
         });
         let _admitted = admitted.await.map_err(|_| PublishError::Overloaded)?;
+
         let (receipt, mut receipts) = mpsc::unbounded_channel();
         let first = self.enqueue(&Vec::from_iter(messages.iter().map(Message::detached)), &{
             receipt
@@ -152,6 +154,7 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
             .iter()
             .map(|message| self.broker.deliver(message))
             .collect();
+
         while let Ok(Some((number, count))) = timeout_at(deadline, receipts.recv()).await {
             counts[(number - first) as usize] += count as usize;
         }
@@ -167,6 +170,7 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
         let (view, mut state) = (self.peers.view(), self.outboxes.state.lock());
         let first = state.next_number;
         state.next_number += messages.len() as u64;
+
         for (member, _) in view.others() {
             let outbox = state.outboxes.entry(member.clone()).or_insert_with(|| {
                 spawn(self.clone().send_all(member.clone()));
@@ -181,6 +185,7 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
                     receipt,
                 });
             }
+
             while outbox
                 .pop_if(|outbox, _| outbox.bytes > BACKLOG_BYTES_MAX)
                 .is_some()
@@ -206,6 +211,7 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
             } else {
                 Vec::new()
             };
+
             if let Some(outbox) = self.outboxes.state.lock().outboxes.get_mut(&member) {
                 outbox.is_failing = counts.is_empty();
                 if outbox.is_failing {
@@ -224,6 +230,7 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
                     }
                 }
             }
+
             if counts.is_empty() {
                 sleep(RETRY_INTERVAL).await;
             }

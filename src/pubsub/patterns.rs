@@ -99,6 +99,7 @@ impl Patterns {
                     found.push(pattern.clone());
                 }
             }
+
             // Any shorter prefix of the channel in the index is also a prefix of the previous
             // entry.
             let Some((previous, _)) = self.index.range(..&first).next_back() else {

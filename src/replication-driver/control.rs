@@ -76,10 +76,12 @@ impl ControlPlane {
     /// Handles the inputs from other threads, and the ticks.
     pub(crate) async fn run(self: Arc<Self>, mut inputs: UnboundedReceiver<Input>) {
         self.started.notified().await;
+
         // The views from before the admission do not have the cluster's nodes.
         let mut batch: Vec<Input> = std::iter::from_fn(|| inputs.try_recv().ok()).collect();
         batch.retain(|input| !matches!(input, Input::View(_)));
         batch.push(Input::Multiplier(*self.context.multiplier.lock()));
+
         let Context {
             config,
             clock,
@@ -94,6 +96,7 @@ impl ControlPlane {
             &mut outputs,
         ));
         self.carry_out(outputs);
+
         loop {
             self.handle(&mut batch);
             let due = self.inspect(wake_time).unwrap_or_default();

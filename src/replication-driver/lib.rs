@@ -138,6 +138,7 @@ impl Replicas {
             repair_delay_ms: repair_delay.as_millis() as u64,
             ..Config::new(me, copies)
         };
+
         let (to_control, inputs) = unbounded_channel();
         let (to_shards, commands) = unbounded_channel();
         let (to_transfers, fetches) = unbounded_channel();
@@ -159,8 +160,10 @@ impl Replicas {
             clock,
             metrics,
         });
+
         let shards = Arc::new(Shards::new(context.clone(), to_transfers));
         let control = Arc::new(ControlPlane::new(context.clone(), to_shards));
+
         threads.on_control(|| {
             tasks.spawn(task(critical_forever(
                 "elections",
@@ -185,6 +188,7 @@ impl Replicas {
             "expiry",
             maintenance::run(shards.clone()),
         )));
+
         Replicas {
             context,
             shards,
@@ -217,6 +221,7 @@ impl Replicas {
         } else {
             view.without_suspects()
         });
+
         let members = ring.members().iter().map(|id| instances[id]);
         let successor = members
             .clone()
@@ -226,6 +231,7 @@ impl Replicas {
             .next();
         self.successor
             .store(successor.unwrap_or(self.me()).0, Relaxed);
+
         self.context
             .outbox
             .set_peers(nodes.into_iter().map(|(peer, _)| peer));

@@ -28,23 +28,28 @@ pub(crate) async fn run(shards: Arc<Shards>) {
     let Context { store, clock, .. } = &*shards.context;
     let mut next_shard = 0;
     let mut lock_bytes = 0;
+
     loop {
         let next_tick = Instant::now() + PERIOD * shards.context.multiplier.lock().periods();
         store.tick(clock.uptime_ms());
+
         let old_bytes = std::mem::take(&mut lock_bytes);
         for mut shard in shards.iter() {
             shard.tick();
             lock_bytes += shard.lock_bytes();
         }
         store.resize_buffer(old_bytes, lock_bytes, clock.uptime_ms());
+
         maintain_transactions(&shards);
         shards.memory.measure();
+
         repeat(next_tick, || store.resize(clock.uptime_ms()).then_some(1)).await;
         repeat(next_tick, || {
             sweep(&shards, &mut next_shard, Sweep::Dense, STEP_VISITS).then_some(1)
         })
         .await;
         sweep(&shards, &mut next_shard, Sweep::All, SPARSE_VISITS_PER_TICK);
+
         // Even a small flush makes this visit the whole store.
         repeat(next_tick, || {
             store
@@ -52,6 +57,7 @@ pub(crate) async fn run(shards: Arc<Shards>) {
                 .map(|freed| if freed < FEW_ENTRIES { 9 } else { 1 })
         })
         .await;
+
         record_statistics(&shards.context);
         sleep_until(next_tick).await;
     }
@@ -68,6 +74,7 @@ fn maintain_transactions(shards: &Shards) {
         has_orphans,
         ..
     } = &*shards.context;
+
     let coordinators = std::mem::take(&mut *polls.lock());
     for coordinator in coordinators {
         if coordinator == config.me {
@@ -76,6 +83,7 @@ fn maintain_transactions(shards: &Shards) {
             outbox.send(coordinator, Lane::Requests, &DataMessage::Poll);
         }
     }
+
     if !orphans.lock().is_empty() {
         has_orphans.notify_one();
     }

@@ -119,6 +119,7 @@ impl Prefixes {
             missing,
             piece_bytes,
         } = self.0.entry(key.clone()).or_insert(empty);
+
         if replace(version, entry.version) != entry.version {
             *elements = Sequence::default();
         }
@@ -129,10 +130,12 @@ impl Prefixes {
                 packed::split_at(&new, known).1,
             );
         }
+
         let before = replace(missing, len.saturating_sub(elements.len()));
         if before.saturating_sub(*missing) <= packed::iter(&new).count() / 2 {
             *piece_bytes = PIECE_BYTES[1].min(2 * *piece_bytes);
         }
+
         (elements.len() == *len).then(|| Entry {
             value: elements.clone().into(),
             ..entry.without_value()
@@ -203,6 +206,7 @@ mod tests {
             value: Sequence::new(&items(200).into()).into(),
             ..Entry::empty(Kind::List, version)
         };
+
         let splices = vec![
             Splice::new(0..8, <_>::default()),
             Splice::new(192..192, items(8).into()),
@@ -211,6 +215,7 @@ mod tests {
             base: Some(version),
             splices,
         };
+
         let mut prefixes = Prefixes::default();
         assert!((0..20).any(|_| {
             let wanted = prefixes
@@ -235,12 +240,14 @@ mod tests {
                 value,
                 ..Entry::empty(Kind::List, Version::new(0, 0))
             };
+
             let mut prefixes = Prefixes::default();
             let received = (1000..1200_u64).find_map(|time| {
                 let known = prefixes
                     .wanted(key.slot())
                     .first()
                     .map_or(0, |(_, wanted)| wanted.known);
+
                 let start = below(entry.value.to_sequence().len() + 1);
                 let inserted = packed::from_iter(vec![time.to_le_bytes(); below(9)]);
                 let splices = vec![Splice::new(start..start + below(9), inserted.into())];
@@ -250,6 +257,7 @@ mod tests {
                 };
                 entry.value = delta.apply(Kind::List, entry.value.clone(), 0).unwrap();
                 entry.version = Version::new(time, 0);
+
                 if below(30) > 0 {
                     prefixes.apply(&key, &delta, entry.version);
                 }
@@ -262,6 +270,7 @@ mod tests {
                     ))
                 })?
             });
+
             assert_eq!(received, Some(entry), "seed {seed}");
         }
     }

@@ -147,6 +147,7 @@ impl Shards {
             })
         };
         let states = (0..context.store.shards()).map(state).collect();
+
         Shards {
             memory: MemoryState::new(context.clone()),
             activations: 0.into(),
@@ -211,15 +212,18 @@ impl Shards {
         } = &*self.context;
         let now = clock.uptime_ms();
         let shard_of = |message: &DataMessage| store.shard_of(message.slot());
+
         // Only the order within a shard matters.
         messages.sort_by_cached_key(shard_of);
         let mut messages = messages.drain(..);
         let mut renewals = Vec::new();
+
         while let Some(number) = messages.as_slice().first().map(shard_of) {
             let next = messages.as_slice().iter().take(MESSAGES_PER_LOCK);
             let count = next
                 .take_while(|message| shard_of(message) == number)
                 .count();
+
             let mut shard = self.lock_at(number, now);
             let next = messages.as_slice()[..count].iter();
             let steps = next
@@ -232,6 +236,7 @@ impl Shards {
             for step in steps {
                 shard.state.logs.prefetch_backlog(step.slot());
             }
+
             for message in messages.by_ref().take(count) {
                 match message {
                     DataMessage::Protocol(message) => shard.receive(from, message),
@@ -246,6 +251,7 @@ impl Shards {
                 }
             }
         }
+
         for ids in &renewals {
             self.renew(ids);
         }
@@ -396,6 +402,7 @@ impl LockedShard<'_> {
             Ok(adds_data) => adds_data,
             Err(refusal) => return self.commit(permit, refusal.into(), answer),
         };
+
         for key in &unchanged {
             self.touch(key);
         }
@@ -406,8 +413,10 @@ impl LockedShard<'_> {
                 self.computed.push(entry.value.clone());
             }
         }
+
         let keys = writes.iter().map(|write| &write.key).chain(&unchanged);
         let keys = Keys::Hashes(keys.map(|key| key_hash(key.position())).collect());
+
         // An effect is large, and `collect` would copy it several times.
         let mut effects = SmallVec::with_capacity(writes.len());
         for write in writes.drain(..) {
@@ -418,6 +427,7 @@ impl LockedShard<'_> {
         } else {
             Some(Effects::Writes(effects))
         };
+
         self.order(
             permit,
             logs::Write {
@@ -479,6 +489,7 @@ impl LockedShard<'_> {
         {
             return answer.send(Err(Retry::Busy));
         }
+
         self.report_evictions(slot);
         let state = &mut *self.state;
         state.last_barrier += 1;
@@ -486,6 +497,7 @@ impl LockedShard<'_> {
             coordinator: Instance(0),
             number: state.last_barrier,
         };
+
         if state
             .logs
             .barrier(
@@ -499,6 +511,7 @@ impl LockedShard<'_> {
         {
             state.answers.insert((id, slot), answer);
         }
+
         self.settle();
     }
 
@@ -694,6 +707,7 @@ impl LockedShard<'_> {
             &mut state.outputs,
         );
         self.settle();
+
         if let Ok(Grant::Held(_)) = grant {
             for Claim { key, mode, is_read } in claims {
                 if self.store.has_deferred() {
@@ -724,6 +738,7 @@ impl LockedShard<'_> {
             &mut state.outputs,
         );
         self.settle();
+
         let verdict = Ok(Outcome::Verdict(if has_lasted {
             Verdict::Committed
         } else {
@@ -758,10 +773,12 @@ impl LockedShard<'_> {
                 "an intent has a key of another slot".into(),
             ))));
         }
+
         let (permit, version) = match self.admit(request) {
             Ok(admitted) => admitted,
             Err(retry) => return answer.send(Err(retry)),
         };
+
         let has_same_versions = accesses
             .iter()
             .all(|access| self.version(&access.key) == access.version);
@@ -769,6 +786,7 @@ impl LockedShard<'_> {
             Ok(Some(intent)) => intent,
             failed => return answer.send(Ok(failed.map(|_| Outcome::Verdict(Verdict::Aborted)))),
         };
+
         let State { logs, outputs, .. } = &mut *self.state;
         let evidence = Evidence {
             token,
@@ -814,6 +832,7 @@ impl LockedShard<'_> {
         let mut locks = SmallVec::with_capacity(accesses.len());
         let mut hashes = SmallVec::new();
         let mut writes = SmallVec::<[KeyUpdate; 1]>::new();
+
         for (
             index,
             Access {
@@ -835,6 +854,7 @@ impl LockedShard<'_> {
             if is_written {
                 hashes.push(key_hash(key.position()));
             }
+
             let Some(edit) = edit else { continue };
             let stored = if edit.needs_stored() {
                 self.peek(&key)
@@ -849,6 +869,7 @@ impl LockedShard<'_> {
             else {
                 return Ok(None);
             };
+
             let bytes = write.entry.as_ref().map_or(0, |entry| entry.value.len());
             write
                 .delta
@@ -859,6 +880,7 @@ impl LockedShard<'_> {
             }
             writes.push(write);
         }
+
         let adds_data = self.check(slot, &writes)?;
         let effects: SmallVec<_> = writes.into_iter().map(Effect::from).collect();
         let cost = |Effect { key, entry, delta }: &Effect| {
@@ -867,6 +889,7 @@ impl LockedShard<'_> {
                     + delta.as_ref().map_or(0, |delta| delta.value_bytes()),
             )
         };
+
         Ok(Some(Intent {
             commit,
             locks,
@@ -914,6 +937,7 @@ impl LockedShard<'_> {
         // A backlog that clients keep long must not defer evictions forever.
         self.store.recall_some();
         self.settle();
+
         let spare = if self.state.logs.is_idle() {
             SPARE_OUTPUTS
         } else {
@@ -921,6 +945,7 @@ impl LockedShard<'_> {
             SPARE_ANSWERS
         };
         self.state.answers.shrink_to(spare);
+
         let Context {
             view,
             config,
@@ -931,6 +956,7 @@ impl LockedShard<'_> {
         prefixes
             .retain(|key| logs.has_replica(key.slot()) && !routes.read().is_serving(key.slot()));
         self.store.set_partial(prefixes.memory_bytes());
+
         for slot in mem::take(&mut self.state.released).iter() {
             match (
                 self.state.logs.has_replica(slot),
@@ -943,6 +969,7 @@ impl LockedShard<'_> {
                 (false, _) => self.store.clear(slot),
             }
         }
+
         self.state.outputs.shrink_to(SPARE_OUTPUTS);
         self.state.dropped.shrink_to(SPARE_OUTPUTS);
     }
@@ -952,6 +979,7 @@ impl LockedShard<'_> {
         self.report_evictions(fetch.slot);
         let mut chunk = transfer::read(&mut self.store, fetch, self.now);
         let outbox = &self.shards.context.outbox;
+
         // The learner would evict such an entry at once.
         let too_large = chunk.entries.new.extract_if(.., |(_, entry, _)| {
             outbox.is_too_large(fetch.learner, entry.value.len())
@@ -962,6 +990,7 @@ impl LockedShard<'_> {
                 piece.entry.value.len().saturating_sub(PIECE_BYTES[1]),
             )
         });
+
         for (key, entry, idle_ms) in
             too_large.chain(pieces.map(|piece| (piece.key, piece.entry, piece.idle_ms)))
         {
@@ -974,6 +1003,7 @@ impl LockedShard<'_> {
                 },
             ));
         }
+
         chunk.entries.version_time = self.state.version_time;
         let bytes: usize = chunk
             .entries
@@ -986,6 +1016,7 @@ impl LockedShard<'_> {
             .sync_keys
             .inc_by(chunk.entries.new.len() as u64);
         self.shards.context.metrics.sync_bytes.inc_by(bytes as u64);
+
         let cost = transfer::cost(&chunk);
         self.step(Input::Chunk(fetch.slot, fetch.learner, chunk));
         cost
@@ -1057,12 +1088,14 @@ impl LockedShard<'_> {
                 outputs.append(&mut self.state.outputs);
                 self.state.outputs = outputs;
             }
+
             if self.store.has_deferred()
                 && self.has_room_for_deletes()
                 && !is_injected("late-evictions")
             {
                 self.store.recall_some();
             }
+
             let State {
                 logs,
                 outputs,
@@ -1073,6 +1106,7 @@ impl LockedShard<'_> {
             if dropped.is_empty() {
                 return self.store.set_reserved(logs.reserved_bytes());
             }
+
             for Dropped {
                 key,
                 version,
@@ -1140,12 +1174,14 @@ impl LockedShard<'_> {
             }
             Output::Install(slot, chunk) => {
                 self.observe(chunk.entries.version_time);
+
                 let is_ahead =
                     |key: &Key| chunk.next.is_some_and(|next| next <= key.position().into());
                 self.state
                     .prefixes
                     .retain(|key| key.slot() != slot || is_ahead(key));
                 self.store.set_partial(self.state.prefixes.memory_bytes());
+
                 transfer::install(&mut self.store, slot, &chunk, self.now);
                 let too_large = |Piece { key, entry, .. }| Dropped {
                     key,
@@ -1239,6 +1275,7 @@ impl LockedShard<'_> {
         let Some(delta) = delta else {
             return self.store.put(key, entry, false, self.now.into(), self.now);
         };
+
         self.state.prefixes.apply(key, delta, entry.version);
         let value = self.computed.pop().or_else(|| {
             let base = match delta.base {
@@ -1255,6 +1292,7 @@ impl LockedShard<'_> {
                 base,
                 self.shards.context.store.value_bytes_max(),
             );
+
             // The value is too large for this node, which counts as an eviction.
             if value.is_none() {
                 self.state.dropped.push(Dropped {
@@ -1265,6 +1303,7 @@ impl LockedShard<'_> {
             }
             value
         });
+
         match value {
             Some(value) => {
                 self.store.put(

@@ -56,6 +56,7 @@ pub(crate) async fn serve(
             .queued_bytes(fetch.learner, Lane::Replication)
             < CHUNK_BYTES
     };
+
     let mut due = Instant::now();
     let mut waiting = VecDeque::new();
     while let Some(first) = fetches.recv().await {
@@ -76,6 +77,7 @@ pub(crate) async fn serve(
             } else {
                 sleep(PAUSE).await;
             }
+
             if due > Instant::now() + PAUSE {
                 sleep_until(due - PAUSE).await;
             }
@@ -119,6 +121,7 @@ pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> 
     let mut entries = Box::<Entries>::default();
     let mut bytes = 0;
     let mut last = None;
+
     for Listed {
         key,
         version,
@@ -129,6 +132,7 @@ pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> 
         if end.is_some_and(|end| position >= end) {
             break;
         }
+
         // A cursor cannot point between two keys with the same position.
         if bytes >= CHUNK_BYTES && last < Some(position) {
             end = Some(position);
@@ -157,6 +161,7 @@ pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> 
             }
         }
     }
+
     entries.kept.sort_unstable();
     Chunk {
         cursor: fetch.cursor,
@@ -200,6 +205,7 @@ pub(crate) fn install(store: &mut ShardGuard<'_>, slot: Slot, chunk: &Chunk<Cach
             .ok()?;
         Some(kept[index].1)
     };
+
     store.retain(
         first,
         chunk.next.map(|next| start(slot, next)),
@@ -207,6 +213,7 @@ pub(crate) fn install(store: &mut ShardGuard<'_>, slot: Slot, chunk: &Chunk<Cach
             kept_idle_ms(position, version).is_some() || is_injected("chunk-keeps-keys")
         },
     );
+
     // This node has missed the reads of the entries that it keeps, and would evict hot ones first.
     for own in if kept.is_empty() {
         Vec::new()
@@ -220,6 +227,7 @@ pub(crate) fn install(store: &mut ShardGuard<'_>, slot: Slot, chunk: &Chunk<Cach
             store.put(&own.key, &entry, false, Moment::from(now) - idle_ms, now);
         }
     }
+
     for (key, entry, idle_ms) in &chunk.entries.new {
         store.put(key, entry, false, Moment::from(now) - *idle_ms, now);
     }
@@ -296,6 +304,7 @@ impl MemoryState {
     ) -> bool {
         let reserved = self.context.store.bytes_max() / RESERVED_SHARE;
         let is_volatile = self.context.store.policy() == EvictionPolicy::VolatileLru;
+
         let whole = chunk
             .entries
             .new
@@ -309,6 +318,7 @@ impl MemoryState {
                 .map(|piece| (&piece.entry, piece.cost)),
         );
         let arrived: usize = chunk.entries.pieces.iter().map(Piece::arrived_cost).sum();
+
         let protected = costs
             .clone()
             .filter(|(entry, _)| is_volatile && entry.expiry.is_none());
@@ -324,6 +334,7 @@ impl MemoryState {
         } else {
             return true;
         };
+
         let mut state = self.state.lock();
         if let Memory::Free | Memory::Evicting = state.memory {
             state.shortage = (needed, now + SHORTAGE_MS);

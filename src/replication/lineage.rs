@@ -112,11 +112,13 @@ impl Lineage {
                         .filter(|base| !self.history.contains(*base)),
                 );
             }
+
             // A gap stays out of the history: nothing has fenced it, so it may still accept writes.
             self.bases.extend_from_slice(gaps);
             self.bases.sort_unstable();
             self.bases.dedup();
         }
+
         if self.bases.len() > config.history_epochs {
             // No history can have them all.
             self.bases.clear();
@@ -125,6 +127,7 @@ impl Lineage {
         if self.history.0.is_empty() || !gaps.is_empty() || !cost.is_empty() {
             self.whole_since = epoch;
         }
+
         let history = self.history.merge(epoch, others, config.history_epochs);
         let places = self
             .tail()
@@ -135,6 +138,7 @@ impl Lineage {
             .copied()
             .or(self.emptied_for)
             .filter(|gap| !history.contains(*gap));
+
         Lineage {
             history,
             tail,

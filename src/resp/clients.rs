@@ -147,6 +147,7 @@ impl Client {
             output_peak,
             blocked,
         } = buffers;
+
         let ([sub, psub, ssub], (messages, message_bytes)) = subscriptions
             .as_ref()
             .map(|(counts, backlog)| (*counts, backlog.size()))
@@ -157,6 +158,7 @@ impl Client {
             (Some(_), None) => "P",
             (Some(_), Some(_)) => "Px",
         };
+
         format!(
             "id={id} addr={addr} laddr={laddr} fd={fd} name={name} age={age} idle={idle} flags={flags} db={database} \
              sub={sub} psub={psub} ssub={ssub} multi={multi} qbuf={input} qbuf-free={input_free} argv-mem={arguments} \

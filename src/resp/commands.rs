@@ -409,12 +409,14 @@ pub(super) fn validate(
             .any(|word| command.get(0).eq_ignore_ascii_case(word.as_bytes()));
         return Err(unknown(command));
     };
+
     if !accepts_arity(spec.arity, command.len()) {
         return Err(Error::wrong_arity(spec.name));
     }
     if command.is_truncated && session.transaction.is_open() {
         return Err(data::value_too_large(session));
     }
+
     if session.is_listening()
         && !spec.name.ends_with("subscribe")
         && !["ping", "quit", "reset"].contains(&spec.name)
@@ -430,6 +432,7 @@ pub(super) fn validate(
             spec.name
         )));
     }
+
     if spec.class != Class::NoAuth {
         let requester = session.requester()?;
         // Inside a transaction, check permissions before queuing the command, so that a denial

@@ -166,6 +166,7 @@ impl<'a> Connection<'a> {
             subscriptions,
             ..
         } = &self.session;
+
         let now = self.now();
         let mut state = client.state.lock();
         state.activity = Activity {
@@ -200,17 +201,20 @@ impl<'a> Connection<'a> {
                 Box::pin(subscriptions.send_messages(self.session.resp_version, &mut self.wire))
                     .await?;
             }
+
             self.wire.read_rest()?;
             let processed = self.process_all().await;
             self.count_requests();
             processed?;
             self.wire.has_new_input = false;
+
             self.flush_pipeline().await?;
             self.update_client();
             self.wire.flush().await?;
             if self.wire.shrink(self.session.transaction.bytes()) {
                 self.update_client();
             }
+
             self.session.is_closing |= self.state.take_closing() || self.session.client.is_killed();
             let has_more = self.wire.has_new_input || self.wire.shed.is_some();
             if !has_more && self.wire.input.is_empty() && !self.session.transaction.is_large()
@@ -218,6 +222,7 @@ impl<'a> Connection<'a> {
             {
                 return Ok(());
             }
+
             if std::mem::replace(&mut last_processed, self.processed) != self.processed
                 && !self.wire.has_overdraft()
             {
@@ -239,6 +244,7 @@ impl<'a> Connection<'a> {
             Ok(_) => (edge.limits.body_timeout, Limit::BodyTime),
             Err(_) => (edge.limits.head_timeout, Limit::HeadTime),
         };
+
         let transaction = &mut self.session.transaction;
         let deadline = if transaction.is_large() {
             &mut transaction.deadline
@@ -246,6 +252,7 @@ impl<'a> Connection<'a> {
             deadline
         };
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + timeout);
+
         if let Err(error) = self.wire.count(self.session.transaction.bytes()).await {
             if !self.session.transaction.is_large() {
                 return self.refuse_partial(error.into()).await;
@@ -254,6 +261,7 @@ impl<'a> Connection<'a> {
             self.session.transaction.abandon();
             return Ok(());
         }
+
         let Some(read) = timeout_at(deadline, self.wire.read())
             .await
             .ok()
@@ -274,6 +282,7 @@ impl<'a> Connection<'a> {
                 Box::pin(self.refuse_shed()).await?;
                 continue;
             }
+
             if self.turn_left == 0 && !self.wire.input.is_empty() {
                 if self.processed != first {
                     self.update_client();
@@ -281,6 +290,7 @@ impl<'a> Connection<'a> {
                 self.wire.turn().await;
                 self.turn_left = COMMANDS_PER_TURN;
             }
+
             let is_greeting = self.processed == 0 && self.wire.input.first() != Some(&b'*');
             match self
                 .wire
@@ -326,6 +336,7 @@ impl<'a> Connection<'a> {
                     return Box::pin(self.close_with_error(error.into())).await;
                 }
             }
+
             (self.processed, self.turn_left) =
                 (self.processed + 1, self.turn_left.saturating_sub(1));
         }
@@ -412,6 +423,7 @@ impl<'a> Connection<'a> {
         let spec = Spec::find(command.get(0));
         let name = spec.map_or("", Spec::name);
         let execution_bytes = commands::execution_bytes(&self.session, spec, &command);
+
         // `WAIT` reports on the earlier writes.
         if name == "wait"
             || !self.pipeline.try_reserve(
@@ -421,6 +433,7 @@ impl<'a> Connection<'a> {
         {
             Box::pin(self.flush_pipeline()).await?;
         }
+
         let bytes = command.memory_bytes() + execution_bytes + self.session.transaction.bytes();
         if bytes > SMALL_VALUE_BYTES
             && self.session.requester.is_ok()
@@ -429,9 +442,11 @@ impl<'a> Connection<'a> {
         {
             return Box::pin(self.refuse(names::of(spec, &command), error)).await;
         }
+
         let database = self.session.database;
         let (plan, received) = self.plan(spec, command, execution_bytes);
         let mode = self.session.next_reply_mode(received);
+
         let may_log_in = |name: &str| matches!(name, "auth" | "hello" | "reset");
         let mut queued = mode.received.iter().flat_map(|received| &received.queued);
         if may_log_in(name) || queued.any(|queued| may_log_in(queued.command.name)) {
@@ -442,6 +457,7 @@ impl<'a> Connection<'a> {
             self.adopt_identity();
         }
         self.count_unauthenticated();
+
         match plan {
             // The first two cases spare most pipelined commands the future of `dispatch`.
             Ok(Plan::Reply(reply @ Reply::Status(_)))
@@ -498,12 +514,14 @@ impl<'a> Connection<'a> {
                 return (Err(error), Some(received));
             }
         };
+
         if commands::is_queued(&self.session, spec) {
             self.session
                 .transaction
                 .queue(spec, command, execution_bytes);
             return (Ok(Plan::Reply(Reply::status("QUEUED"))), None);
         }
+
         let queued = if spec.name() == "exec" {
             self.session.transaction.received()
         } else {
@@ -511,6 +529,7 @@ impl<'a> Connection<'a> {
         };
         let started = spec.is_immediate().then(|| self.update_client());
         let plan = commands::plan(&mut self.session, spec, &command);
+
         let mut received = Received::new(Some(spec), command);
         received.queued = queued;
         received.elapsed = started

@@ -98,6 +98,7 @@ impl Eval {
     pub(super) async fn route(&mut self) -> Result<Route, Error> {
         let is_new = self.sha.is_none();
         self.load().await?;
+
         let invocation = self.invocation.clone();
         let Requester {
             edge,
@@ -114,12 +115,14 @@ impl Eval {
                     invocation.source.clone(),
                 ));
             }
+
             let mut execution = Execution::new(vm, invocation.clone());
             engine.time_limit().start();
             execution.renew(scripts.reserve_times(1).take_us());
             let step = execution.resume(Reply::Null);
             let tally = std::mem::take(&mut execution.tally);
             engine.release(tenant, execution.into_vm());
+
             Ok(
                 match step.map_err(|limit| NodeError::from(Refusal::from(Abort::from(limit))))? {
                     Step::Request(Request {

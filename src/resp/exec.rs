@@ -234,6 +234,7 @@ impl Exec {
         if let Some(Err(error)) = admitted {
             return Some(Err(error.into()));
         }
+
         let wall = if has_scripts {
             edge.node.scripts.clock().wall()
         } else {
@@ -241,6 +242,7 @@ impl Exec {
         };
         let mut program = Program::of(self.route().await?, wall).ok()?;
         self.watched.guard(&mut program);
+
         let operations = [program.into()];
         let Executed { results, .. } = Executed::execute(&edge, &tenant, &operations).await;
         match results[0] {
@@ -251,6 +253,7 @@ impl Exec {
         if let Err(error) = check_results(&edge, operations.iter().zip(&results)) {
             return Some(Err(error));
         }
+
         let mut ran = results.into_iter().flatten().flatten();
         let mut replies = Vec::new();
         for item in self.items.drain(..) {
@@ -270,6 +273,7 @@ impl Exec {
             |item: &Item| matches!(item, Item::Calls(_) | Item::Script(_) | Item::Ready(_));
         let mut calls =
             (self.items.iter().all(is_simple) && self.is_in_one_slot(&self.calls)).then(Vec::new);
+
         for index in 0..self.items.len() {
             let route = match &mut self.items[index] {
                 Item::Script(eval) => match eval.find_cached() {
@@ -284,6 +288,7 @@ impl Exec {
                 }
                 _ => continue,
             };
+
             match route {
                 Ok(Route::Slot(call)) => {
                     if let Some(calls) = &mut calls {
@@ -299,6 +304,7 @@ impl Exec {
                 Ok(Route::Transaction) | Err(_) => calls = None,
             }
         }
+
         calls.filter(|calls| self.is_in_one_slot(calls))
     }
 
@@ -313,9 +319,11 @@ impl Exec {
             Ok(in_flight) => in_flight,
             Err(error) => return Finished::new(Err(error.into()), MemoryPermit::default()),
         };
+
         self.deadline = Some(edge.node.deadline());
         let is_simple = |item: &Item| !matches!(item, Item::Keyspace(_) | Item::Job(_));
         let mut may_join = self.watched.is_empty() && self.items.iter().all(is_simple);
+
         loop {
             let alone = std::slice::from_mut(&mut self);
             let mut run = Run::new(alone, gone);
@@ -324,6 +332,7 @@ impl Exec {
             let Some(Err(name)) = run.busy.take() else {
                 return run.finish(alone, result).remove(0);
             };
+
             drop(run);
             edge.node.metrics.lock_waits.inc();
             match self.groups.clone().join(&name, Box::new(self)).await {
@@ -374,9 +383,11 @@ impl Exec {
             mode,
             is_read,
         };
+
         claims.reserve(self.calls.len());
         claims.extend(self.likely.iter().map(|key| claim(key, mode, true)));
         claims.extend(self.watched.keys().map(|key| claim(key, mode, false)));
+
         for call in &self.calls {
             let read = call.read_keys().iter().map(|key| claim(key, mode, true));
             let written = call
@@ -423,6 +434,7 @@ impl<'a> Run<'a> {
         let may_write =
             |item: &Item| matches!(item, Item::Script(eval) if eval.invocation.may_write());
         let deadline = members[0].deadline.unwrap_or_else(|| edge.node.deadline());
+
         Run {
             transaction: edge.begin_transaction(tenant, principal, deadline, members.len() > 1),
             mode: if members.iter().flat_map(|exec| &exec.items).any(may_write) {
@@ -458,10 +470,12 @@ impl<'a> Run<'a> {
         for exec in &*members {
             exec.claim(self.mode, &mut claims);
         }
+
         loop {
             if self.must_join(&mut members[0], &claims) {
                 return Ok(false);
             }
+
             self.replies.clear();
             self.messages.clear();
             self.transaction.begin_run(claims).await?;
@@ -473,6 +487,7 @@ impl<'a> Run<'a> {
                     self.execute(item, calls).await?;
                 }
             }
+
             let workspace = &mut self.transaction.workspace;
             // Without keys, there is no commit to wait for, so the script can learn the number of
             // receivers.
@@ -485,6 +500,7 @@ impl<'a> Run<'a> {
             } else if !workspace.is_trial() {
                 break;
             }
+
             claims = workspace
                 .rewind()
                 .into_iter()
@@ -495,6 +511,7 @@ impl<'a> Run<'a> {
                 })
                 .collect();
         }
+
         if let [Item::Script(eval)] = &members[0].items[..] {
             eval.set_spans_slots(
                 self.has_left_slot
@@ -573,6 +590,7 @@ impl<'a> Run<'a> {
             }
             Item::Ready(reply) => reply.clone(),
         };
+
         if !self.transaction.workspace.is_trial() {
             self.transaction.count_output(reply.size().memory_bytes())?;
             self.replies.push(reply);
@@ -591,6 +609,7 @@ impl<'a> Run<'a> {
             .begin_script(invocation.clone(), self.published.is_none());
         let mut reply = Reply::Null;
         let mut sent = 0;
+
         let reply = loop {
             let request = match self
                 .transaction
@@ -600,6 +619,7 @@ impl<'a> Run<'a> {
                 Step::Request(request) => request,
                 Step::Done(reply) => break reply,
             };
+
             self.has_left_slot = true;
             reply = match self.published.as_mut().filter(|_| request.is_publish()) {
                 Some(published) => {
@@ -620,6 +640,7 @@ impl<'a> Run<'a> {
                 }
             };
         };
+
         if !self.transaction.workspace.is_trial() {
             for request in script.messages.iter().flatten() {
                 self.messages.push((message_of(client, request)?, None));
@@ -655,6 +676,7 @@ impl<'a> Run<'a> {
             Ok(_) => Err(Error::new("internal error: unexpected plan")),
             Err(error) => return Ok(Reply::Error(error)),
         };
+
         self.transaction.extend_deadline();
         match result {
             Err(error) if error.code == Error::TOO_LARGE => {
@@ -676,12 +698,14 @@ impl<'a> Run<'a> {
             let Requester { edge, tenant, .. } = requester.clone();
             async move { _ = sender.send(tenant.publish(&edge.node, &messages).await) }.boxed()
         });
+
         let is_degraded = self.transaction.commit(publish).await?;
         if is_degraded {
             tenant.degraded_writes.fetch_add(1, Ordering::Relaxed);
         }
         record_tally(edge, tenant, self.transaction.workspace.tally());
         edge.record_transaction(&self.transaction.workspace);
+
         let mut counts = counts.try_recv().unwrap_or_default().into_iter();
         for place in places {
             match (place, receivers(&mut counts)) {

@@ -81,6 +81,7 @@ impl Drop for Busy {
             };
             let members = queue.drain(..queue.len().min(MEMBERS_MAX)).collect();
             drop(queues);
+
             let groups = self.groups.clone();
             // The node may be stopping.
             if tokio::runtime::Handle::try_current().is_ok() {

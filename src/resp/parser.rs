@@ -195,6 +195,7 @@ impl Parser {
         if self.is_skipping && !self.discard(input)? {
             return Ok(None);
         }
+
         while self.remaining == 0 {
             match input.first() {
                 None => return Ok(None),
@@ -220,6 +221,7 @@ impl Parser {
                 },
             }
         }
+
         while self.remaining > 0 {
             let range = match bulk(input, self.read, limits) {
                 Err(ParseError::ArgumentLength(_)) if self.is_at_value(input) => {
@@ -236,6 +238,7 @@ impl Parser {
                 return Err(ParseError::CommandLength(limits.command_bytes));
             }
         }
+
         let Parser {
             read,
             arguments,
@@ -357,6 +360,7 @@ fn length(input: &[u8], error: ParseError) -> Result<Option<(i64, usize)>, Parse
         }
         _ => {}
     }
+
     let Some(end) = input
         .iter()
         .take(LENGTH_BYTES_MAX)
@@ -430,6 +434,7 @@ fn words(mut line: &[u8]) -> Result<Command, ParseError> {
                 is_truncated: false,
             });
         }
+
         let start = bytes.len() as u32;
         while let [first, rest @ ..] = line
             && !first.is_ascii_whitespace()
@@ -474,6 +479,7 @@ fn quoted<'a>(mut line: &'a [u8], quote: u8, bytes: &mut Vec<u8>) -> Option<&'a 
             (_, [b'\\', b'\'', rest @ ..]) => (b'\'', rest),
             (_, [first, rest @ ..]) => (*first, rest),
         };
+
         bytes.push(byte);
         line = rest;
     }

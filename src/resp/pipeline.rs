@@ -133,6 +133,7 @@ impl Pipeline {
                     .iter()
                     .any(|read| may_overlap(read, write) && is_data_read(read))
         };
+
         // A batch that runs out of memory discards the values it has read, and reads them again
         // later. A write that returns data, such as `GETDEL`, cannot be repeated, so it runs in a
         // batch by itself.
@@ -141,6 +142,7 @@ impl Pipeline {
                 .first()
                 .is_some_and(|first| first.returns_data() && first.is_write())
         };
+
         (earlier.is_empty() || !needs_own_batch(new) && !needs_own_batch(earlier))
             && self.pending.len() < OPERATIONS_MAX
             && self.batch.pushed() + new.len() <= OPERATIONS_MAX
@@ -200,14 +202,17 @@ impl Pipeline {
         };
         let is_mergeable =
             |operation: &Operation| !operation.returns_data() && !operation.has_several_keys();
+
         self.batch.reserve(operations.len());
         if self.pending.is_empty() {
             self.pending.reserve(self.previous_length);
         }
+
         for operation in operations {
             self.has_updates =
                 self.has_updates || writes(&operation).any(|write| write == WriteKind::Update);
             self.has_reads = self.has_reads || is_data_read(&operation);
+
             let mut candidates = self
                 .batch
                 .candidates_for(&operation)
@@ -231,6 +236,7 @@ impl Pipeline {
                 _ => self.batch.push(operation),
             }
         }
+
         self.pending
             .push((PendingReply::Keys(first..self.batch.pushed(), finish), mode));
         if let Some(next) = self.pending.spare_capacity_mut().first() {
@@ -244,6 +250,7 @@ impl Pipeline {
         let started = edge.node.clock.now();
         let batch = &self.batch;
         let mut executed = Executed::execute(edge, &wire.tenant, &batch.operations).await;
+
         let retries_reads =
             self.pending.len() > 1 && batch.operations.len() > 1 && !executed.fits_in_memory();
         if retries_reads {
@@ -257,6 +264,7 @@ impl Pipeline {
                 *result = Ok(Replies::new());
             }
         }
+
         let mut published = match std::mem::take(&mut self.messages) {
             messages if messages.is_empty() => Vec::new().into_iter(),
             messages => Box::pin(wire.tenant.publish(&edge.node, &messages))
@@ -264,11 +272,13 @@ impl Pipeline {
                 .into_iter(),
         };
         let elapsed = edge.node.clock.now().since(started);
+
         self.previous_length = self.pending.len();
         for (pending, mut mode) in self.pending.drain(..) {
             if !matches!(pending, PendingReply::Ready(_)) {
                 mode.add_time(elapsed);
             }
+
             // Holds the memory of a repeated read until its reply is sent.
             let mut retried = None;
             let result = match pending {
@@ -294,10 +304,12 @@ impl Pipeline {
                     }
                 }
             };
+
             if let Some(reply) = &mode.finish(session, &wire.tenant, result) {
                 wire.send(reply, mode.resp_version).await?;
             }
         }
+
         if self.pending.capacity() > RETAINED_CAPACITY {
             self.pending = Vec::new();
         }

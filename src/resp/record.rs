@@ -135,6 +135,7 @@ impl Received {
             _ if is_script && is_from_lua => None,
             _ => cause,
         };
+
         // The error for an unknown command quotes its arguments, which can be values.
         let message = error
             .message
@@ -186,11 +187,13 @@ pub(super) fn record_tally(edge: &Edge, tenant: &Tenant, tally: &Tally) {
             },
             command,
         );
+
         stats.add_lookups(lookups.hits, lookups.misses);
         let is_rejected = matches!(error.as_deref(), Some(Error::UNSUPPORTED | "NOPERM"));
         if *script_calls > 0 && !is_rejected {
             stats.add_calls((*script_calls).into(), Duration::ZERO);
         }
+
         if let Some((code, cause)) = error.as_deref().map(classify) {
             stats.add_errors(code, (*script_calls).into(), is_rejected);
             let message = &format!("'{name}' was called from a script");

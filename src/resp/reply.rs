@@ -142,6 +142,7 @@ impl Output {
                 return self.begin(&Reply::Null, resp_version);
             }
         }
+
         if let Reply::Array(all) | Reply::Map(all) = reply {
             Some(Elements::Replies(all))
         } else {

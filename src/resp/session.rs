@@ -157,6 +157,7 @@ impl<'a> Session<'a> {
         let name_matches = |requester: &Requester| {
             name == b"default" || requester.principal.key_name().map(str::as_bytes) == Some(name)
         };
+
         match identify(self.shared, self.caller, Some(&api_key)) {
             Ok(requester)
                 if self

@@ -136,6 +136,7 @@ impl Subscriptions {
             }
             wire.flush().await
         };
+
         tokio::select! {
             biased;
             error = poll_fn(|context| self.poll_closed(context)) => {
@@ -178,6 +179,7 @@ impl Subscriptions {
         if names.is_empty() {
             names.extend(subscriber.names(namespace));
         }
+
         let mut count = match namespace {
             Namespace::Sharded => subscriber.names(namespace).len(),
             _ => {
@@ -190,6 +192,7 @@ impl Subscriptions {
                 .iter()
                 .filter(|name| subscriber.has(namespace, name) == is_removal),
         );
+
         if is_removal {
             for name in &names {
                 subscriber.unsubscribe(namespace, name);
@@ -198,6 +201,7 @@ impl Subscriptions {
         } else if let Err(error) = subscriber.subscribe(namespace, &names) {
             return Ok(Err(NodeError::from(error).into()));
         }
+
         for name in names
             .iter()
             .map(Some)

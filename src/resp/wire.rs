@@ -262,6 +262,7 @@ impl Wire {
                     written
                 }
             };
+
             match written {
                 Err(error) if matches!(error.kind(), BrokenPipe | ConnectionReset) => {
                     self.is_disconnected = true;
@@ -269,6 +270,7 @@ impl Wire {
                 written => written?,
             }
         }
+
         self.output_permit = MemoryPermit::default();
         if self.is_disconnected {
             self.output = Output::default();
@@ -312,6 +314,7 @@ impl Wire {
                 }
                 Poll::Pending => Poll::Pending,
             });
+
             match progress.await? {
                 Progress::Written => return Ok(()),
                 Progress::Read { is_eof } => expects_input = !is_eof,
@@ -327,6 +330,7 @@ impl Wire {
                     Some(true) => self.shed = Some(Shed::default()),
                 },
             }
+
             if let Some(shed) = &mut self.shed {
                 shed.discard(&mut self.parser, &mut self.input, self.limits);
             }

@@ -121,6 +121,7 @@ impl Matching {
                     unmatched.push(slot);
                     break;
                 };
+
                 let node = usize::from(score.node());
                 self.owners[slot.index() * self.width + rank] = score.node();
                 held[node].push(Reverse((score, slot)));

@@ -247,6 +247,7 @@ fn print_how_many_slots_a_change_leaves_without_an_old_owner() {
                     *sum += without_an_old_owner(&before, &ring(after, copies));
                 }
             }
+
             let [join, death, two] = slots;
             println!(
                 "{count} nodes, {copies} replicas, {rounds} clusters: {join} slots after a join, {death} after one failure, {two} after two failures"

@@ -331,6 +331,7 @@ mod tests {
         if let Ok(mode) = std::env::var(CHILD) {
             return run_child(&mode);
         }
+
         let name = "critical_task_failure_is_logged_and_exits_process";
         for (mode, expected) in [
             ("panics", "panicked: out of order"),
@@ -339,6 +340,7 @@ mod tests {
         ] {
             let child = child(name, mode).output().unwrap();
             assert_eq!(child.status.code(), Some(PANIC_EXIT_CODE), "{mode}");
+
             let log = String::from_utf8(child.stderr).unwrap();
             let lines: Vec<serde_json::Value> = log
                 .lines()
@@ -358,6 +360,7 @@ mod tests {
         if let Ok(mode) = std::env::var(CHILD) {
             return run_child(&mode);
         }
+
         let name = "critical_task_failure_exits_even_if_logging_fails";
         let full = || {
             std::fs::File::options()
@@ -365,12 +368,14 @@ mod tests {
                 .open("/dev/full")
                 .unwrap()
         };
+
         for mode in ["panics", "returns"] {
             let (reader, writer) = io::pipe().unwrap();
             drop(reader);
             let (stalled, mut stuck) = io::pipe().unwrap();
             let other = stuck.try_clone().unwrap();
             std::thread::spawn(move || while stuck.write_all(&[b'\n'; 4096]).is_ok() {});
+
             for log in [Stdio::from(full()), writer.into(), other.into()] {
                 let mut child = child(name, mode)
                     .stdout(Stdio::null())
@@ -381,6 +386,7 @@ mod tests {
                     std::thread::sleep(Duration::from_millis(20));
                     child.try_wait().unwrap()
                 });
+
                 // Ignore the result, because the child has normally exited by now.
                 let _ = child.kill();
                 assert_eq!(

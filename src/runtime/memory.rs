@@ -235,12 +235,14 @@ impl Account {
         if bytes > share.budget.permit_bytes_max() {
             return false;
         }
+
         let bytes = bytes.next_multiple_of(GRANULARITY_BYTES);
         let is_own = permit
             .account
             .as_ref()
             .is_some_and(|account| Arc::ptr_eq(&account.0, &self.0));
         let more = if is_own { bytes - permit.bytes } else { bytes };
+
         let admit = |total: usize| {
             let (held, free) = (
                 self.reserved_bytes() + more,
@@ -255,6 +257,7 @@ impl Account {
         if totals.reserved.fetch_update(SeqCst, SeqCst, admit).is_err() {
             return false;
         }
+
         share.reserved.fetch_add(more, SeqCst);
         share.budget.held.fetch_add(more, SeqCst);
         if !is_own {
@@ -272,6 +275,7 @@ impl Account {
             if bytes > share.budget.permit_bytes_max() {
                 return std::future::pending().await;
             }
+
             let _waiting = [Waiting::new(&share.waiting), Waiting::new(&totals.waiting)];
             let _first = share.queue.lock().await;
             loop {
@@ -283,6 +287,7 @@ impl Account {
                 released.await;
             }
         };
+
         let overdraft = async {
             share
                 .rules
@@ -294,6 +299,7 @@ impl Account {
                 .await
                 .ok()
         };
+
         let overdraft = tokio::select! {
             biased;
             () = within_budget => return Ok(()),
@@ -303,6 +309,7 @@ impl Account {
                 return Err(BudgetExhausted(share.rules.limit));
             }
         };
+
         permit.release(0);
         permit.overdraft = Some(overdraft);
         Ok(())

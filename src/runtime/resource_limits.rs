@@ -136,6 +136,7 @@ mod tests {
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             fs::write(file, text).unwrap();
         };
+
         write("pod/memory.max", "1000\n");
         write("pod/node/memory.max", "max\n");
         write("memory/memory.limit_in_bytes", "500\n");
@@ -143,6 +144,7 @@ mod tests {
             "memory/docker/memory.limit_in_bytes",
             "9223372036854771712\n",
         );
+
         let limit = |groups| cgroup_limit(groups, &mount_point).unwrap();
         assert_eq!(limit("0::/pod/node\n"), Some(1000));
         assert_eq!(limit("0::/elsewhere\n"), None);
@@ -151,6 +153,7 @@ mod tests {
             Some(500)
         );
         assert_eq!(limit("4:memory:/\n0::/pod\n"), Some(500));
+
         fs::remove_dir_all(mount_point).unwrap();
     }
 }

@@ -79,6 +79,7 @@ impl Standby {
         let Some(mut load) = self.load.try_lock() else {
             return;
         };
+
         let mut was_waiting = false;
         while load.is_moderate() {
             let is_alert = load.measured_at < load.alert_until;
@@ -87,6 +88,7 @@ impl Standby {
             } else {
                 CHECK_INTERVAL
             });
+
             let is_waiting = self.running.load(SeqCst) == 0
                 && Handle::current().metrics().global_queue_depth() > 0;
             // Scripts and elections wake many tasks from outside. A heartbeat wakes one, which can

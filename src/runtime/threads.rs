@@ -226,6 +226,7 @@ mod tests {
                 }
             })
         });
+
         // Runs `polls` polls of `work`, and returns the longest pause of the control thread
         // meanwhile.
         let longest_pause = |polls: usize, work: fn()| {
@@ -239,6 +240,7 @@ mod tests {
             }
             longest
         };
+
         let second = Duration::from_secs(1);
         assert!(
             longest_pause(3000, || thread::sleep(Duration::from_micros(500))) < second,
@@ -252,6 +254,7 @@ mod tests {
             longest_pause(1, || spin(Duration::from_secs(2))) < second,
             "a long poll"
         );
+
         assert!(
             longest_pause(1, || thread::sleep(Duration::from_secs(2))) > second,
             "a deadlock"

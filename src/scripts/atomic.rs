@@ -42,6 +42,7 @@ impl AtomicRun<'_> {
             time_limit.start();
         }
         execution.renew(time_us);
+
         let mut reply = Ok(Reply::Null);
         let mut deletes = 0;
         let mut has_large_reply = false;

@@ -105,6 +105,7 @@ impl Cache {
         if partition.scripts.get(&sha).is_some() {
             return;
         }
+
         partition.bytes += OVERHEAD_BYTES + script.source.len();
         // Copy the text, because it may be a slice of a large request.
         partition.scripts.put(
@@ -114,6 +115,7 @@ impl Cache {
                 ..script
             },
         );
+
         while tenants
             .values()
             .flatten()

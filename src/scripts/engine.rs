@@ -145,10 +145,12 @@ impl Engine {
             tenant,
             number,
         };
+
         if start == Start::AtOnce {
             let queues = self.queues.clone();
             self.threads.spawn_blocking(move || drain(&queues));
         }
+
         let result = match timeout_at(deadline, &mut result).await {
             Ok(result) => result,
             Err(_) if start == Start::Later && place.leave().is_some() => {
@@ -329,6 +331,7 @@ mod tests {
             start == Start::AtOnce
         });
         assert_eq!(started, [true, false, false, true, false]);
+
         let next = |previous: Option<&str>| {
             queues
                 .next(previous.map(String::from))

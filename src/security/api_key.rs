@@ -353,6 +353,7 @@ mod tests {
         let keys = ApiKeys::parse(&format!("# clients\n{web_grant}\n\n{batch_grant}\n")).unwrap();
         assert_eq!(keys.grant(&web).as_deref(), Some(&web_grant));
         assert_eq!(keys.grant(&batch).as_deref(), Some(&batch_grant));
+
         let swapped = format!("web.1.{}", batch.rsplit_once('.').unwrap().1);
         for wrong in [
             "",
@@ -366,8 +367,10 @@ mod tests {
         ] {
             assert_eq!(keys.grant(wrong), None, "{wrong}");
         }
+
         let secret = web.rsplit_once('.').unwrap().1;
         assert!(!format!("{web_grant} {keys:?}").contains(secret));
+
         let reordered = ApiKeys::parse(&format!("{batch_grant}\n{web_grant}")).unwrap();
         assert_eq!(keys.fingerprint(), reordered.fingerprint());
         assert_ne!(
@@ -376,6 +379,7 @@ mod tests {
                 .unwrap()
                 .fingerprint()
         );
+
         assert!(
             keys.is_current(&web_grant) && !keys.is_current(&issue(3, "web.1", &[]).unwrap().1)
         );
@@ -426,6 +430,7 @@ mod tests {
             let actual = ApiKeys::parse(&text).unwrap_err();
             assert!(actual.to_string().starts_with(error), "{actual}");
         }
+
         assert!(
             issue(1, "a b", &[]).is_err()
                 && issue(1, "ab", &["p q"]).is_err()

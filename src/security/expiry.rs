@@ -18,6 +18,7 @@ pub(super) fn parse(certificate: &[u8]) -> Option<UnixMs> {
     if fields.first() == Some(&VERSION) {
         fields = element(fields)?.2;
     }
+
     // Skip the serial number, signature algorithm and issuer.
     for _ in 0..3 {
         fields = element(fields)?.2;
@@ -25,6 +26,7 @@ pub(super) fn parse(certificate: &[u8]) -> Option<UnixMs> {
     let (_, validity, _) = element(fields)?;
     let (_, _, not_after) = element(validity)?;
     let (tag, text, _) = element(not_after)?;
+
     let text = std::str::from_utf8(text).ok()?;
     let century = match tag {
         // Two-digit years cover 1950 to 2049.
@@ -32,6 +34,7 @@ pub(super) fn parse(certificate: &[u8]) -> Option<UnixMs> {
         UTC_TIME => "19",
         _ => "",
     };
+
     let text = format!("{century}{text}");
     let (date, time) = text.strip_suffix('Z')?.split_at_checked(8)?;
     let time = format!("{date}T{time}Z").parse::<Timestamp>().ok()?;

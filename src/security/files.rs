@@ -161,6 +161,7 @@ pub(super) fn read(path: &Path, access: Access) -> Result<String, FileError> {
     };
     let user = User::current();
     check_path(path, &user)?;
+
     let file = File::open(path).map_err(unreadable)?;
     // Stat the open file, not the path, to avoid a TOCTOU race.
     let metadata = file.metadata().map_err(unreadable)?;
@@ -168,6 +169,7 @@ pub(super) fn read(path: &Path, access: Access) -> Result<String, FileError> {
     if !is_mounted_read_only {
         check_owner(path, &metadata, &user)?;
     }
+
     let (mode, untrusted_bits) = (metadata.mode() & 0o777, user.untrusted_bits(&metadata));
     let insecure = |verb, remedy| FileError::InsecurePermissions {
         path: path.into(),
@@ -187,6 +189,7 @@ pub(super) fn read(path: &Path, access: Access) -> Result<String, FileError> {
         }
         _ => {}
     }
+
     let mut text = String::new();
     file.take(BYTES_MAX + 1)
         .read_to_string(&mut text)
@@ -227,6 +230,7 @@ fn check_path(path: &Path, user: &User) -> Result<(), FileError> {
     let absolute = path::absolute(path).map_err(unreadable)?;
     let mut remaining = reversed_components(&absolute);
     let (mut current, mut links) = (PathBuf::from("/"), 0);
+
     while let Some(component) = remaining.pop() {
         let is_writable = !is_read_only(statvfs(&current));
         if is_writable {
@@ -241,16 +245,19 @@ fn check_path(path: &Path, user: &User) -> Result<(), FileError> {
                 });
             }
         }
+
         if component == ".." {
             current.pop();
             continue;
         }
+
         let next = current.join(&component);
         let metadata = next.symlink_metadata().map_err(unreadable)?;
         if !metadata.is_symlink() {
             current = next;
             continue;
         }
+
         if current.starts_with(PROC_DIR) {
             return Ok(());
         }
@@ -259,6 +266,7 @@ fn check_path(path: &Path, user: &User) -> Result<(), FileError> {
         if is_writable {
             check_owner(&next, &metadata, user)?;
         }
+
         links += 1;
         if links > SYMLINKS_MAX {
             return Err(unreadable(io::Error::other(

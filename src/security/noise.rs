@@ -168,6 +168,7 @@ impl Decryptor {
             received.reserve(end - received.len());
             return Ok(false);
         };
+
         // Without room for the tag, snow decrypts into a temporary buffer. That is still cheaper
         // than growing the buffer of a large frame at its last message.
         let (start, spare) = (plaintext.len(), plaintext.capacity() - plaintext.len());
@@ -180,6 +181,7 @@ impl Decryptor {
             .read_message(self.nonce, message, &mut plaintext[start..]);
         plaintext.truncate(start + decrypted.as_ref().unwrap_or(&0));
         decrypted?;
+
         self.nonce += 1;
         received.advance(end);
         Ok(true)

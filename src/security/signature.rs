@@ -238,6 +238,7 @@ mod tests {
             REQUEST.verify(&keyring(1), Some(&header), &mut replay_guard, UnixMs(NOW)),
             Err(SignatureError::Stale(ReplayError::Replayed))
         );
+
         for other in [
             SignedRequest {
                 method: "DELETE",
@@ -270,6 +271,7 @@ mod tests {
                 "{other:?}"
             );
         }
+
         let late = NOW + 30_001;
         assert_eq!(
             REQUEST.verify(
@@ -280,6 +282,7 @@ mod tests {
             ),
             Err(SignatureError::Stale(ReplayError::OutsideWindow(30_001)))
         );
+
         assert_eq!(
             REQUEST.verify(
                 &keyring(2),

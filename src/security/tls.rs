@@ -229,6 +229,7 @@ impl TlsState {
         let chain = certificates(&config.cert)?;
         let key = private_key(&config.key)?;
         let invalid_cert = |error| FileError::contents(&config.cert, error);
+
         let server = ServerConfig::builder_with_provider(provider());
         let server = server
             .with_safe_default_protocol_versions()
@@ -246,6 +247,7 @@ impl TlsState {
             .with_single_cert(chain.clone(), key.clone_key())
             .map_err(invalid_cert)?;
         server.alpn_protocols = vec![b"http/1.1".to_vec()];
+
         let peers = peer_verifier(&config.ca)?;
         let ca_certificates = certificates(&config.ca)?;
         let ca_expiry = ca_certificates
@@ -257,6 +259,7 @@ impl TlsState {
             .filter_map(|certificate| expiry::parse(certificate))
             .chain(ca_expiry)
             .min();
+
         let client =
             client_config(peers.clone(), Some((chain.clone(), key))).map_err(invalid_cert)?;
         Ok(TlsState {

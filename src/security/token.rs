@@ -72,9 +72,11 @@ mod tests {
         let keys = ApiKeys::parse(&grant.to_string()).unwrap();
         let issuer = TokenIssuer::default();
         let now = UptimeMs(5);
+
         let token = issuer.issue(&grant, now, rng);
         let verified = issuer.verify(&token, &keys, now).unwrap();
         assert_eq!(verified.to_string(), grant.to_string());
+
         assert_eq!(
             issuer.verify(&TokenIssuer::default().issue(&grant, now, rng), &keys, now),
             None
@@ -82,6 +84,7 @@ mod tests {
         assert!(
             (0..token.len()).all(|length| issuer.verify(&token[..length], &keys, now).is_none())
         );
+
         assert_eq!(issuer.verify(&token, &ApiKeys::default(), now), None);
         let reduced = ApiKeys::parse(&grant.to_string().replace("operate", "read")).unwrap();
         assert!(
@@ -90,6 +93,7 @@ mod tests {
                 .unwrap()
                 .has(Right::Operate)
         );
+
         let mut extended = URL_SAFE_NO_PAD.decode(&token).unwrap();
         extended[PREFIX_BYTES] = 1;
         assert_eq!(

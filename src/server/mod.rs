@@ -124,6 +124,7 @@ pub async fn bind(config: &Config, threads: Threads) -> Result<BoundSockets, Sta
         .threads
         .move_udp_to_control(&mut bound.udp)
         .map_err(|error| start_error(bound.address, "UDP", "listen", error))?;
+
     let extra_ports = [
         (
             Port::Sentinel,
@@ -206,11 +207,13 @@ pub fn start(
         ..Identity::new(node_id, advertised, clock.wall(), random.random())
     };
     info!(id = %identity.node_id, address = %advertised, zone = %identity.effective_zone(), "starting node");
+
     let local = PeerIdentity {
         address: advertised,
         node_id: identity.node_id.clone(),
         boot_id: identity.boot_id,
     };
+
     let mut tasks = JoinSet::new();
     let link = LinkConfig {
         cluster: config.gossip.cluster.clone(),
@@ -227,6 +230,7 @@ pub fn start(
         frame_memory: FrameMemory::default(),
     };
     let links = Arc::new(Pool::new(link.clone(), Arc::clone(&metrics)));
+
     let encryption = GossipEncryption {
         keyring: security.keyring(),
         nonce_seed: random.random(),
@@ -246,6 +250,7 @@ pub fn start(
         // Ignore the join error: if the gossip task panics, the process exits anyway.
         let _ = gossip_task.await;
     }));
+
     let address_of = |port| {
         bound
             .redis
@@ -259,6 +264,7 @@ pub fn start(
         address_of(Port::Cluster),
     );
     config.node.endpoints = (!bound.redis.is_empty()).then(|| Arc::new(endpoints.clone()));
+
     let (admin_sender, admin_receiver) = mpsc::channel(1);
     let node = Node::start(
         config.node,
@@ -271,6 +277,7 @@ pub fn start(
     );
     node.count_frames();
     node.limit_buffers(config.memory_limits.buffers);
+
     let edge = Edge::new(
         node,
         config.limits,
@@ -290,6 +297,7 @@ pub fn start(
         "admin requests",
         http.serve_admin_requests(admin_receiver),
     ));
+
     let extra_ports = bound.redis.into_iter().map(|(port, listener, address)| {
         info!(%address, mode = port.mode(), "listening for Redis clients");
         if port == Port::Cluster {
@@ -300,12 +308,14 @@ pub fn start(
     let extra_ports = join_all(extra_ports);
     let shared = edge.clone().serve(bound.tcp, SharedPort { http, resp });
     let serving = spawn_critical("clients", async { drop(tokio::join!(shared, extra_ports)) });
+
     if security.tls().is_some() {
         tasks.spawn(critical_forever(
             "certificates",
             warn_on_certificate_expiry(edge.clone()),
         ));
     }
+
     let (stop_delay, drain_timeout) = (config.stop_delay, config.drain_timeout);
     Server {
         edge,

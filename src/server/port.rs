@@ -39,6 +39,7 @@ impl Protocol for SharedPort {
             if stream.read_buf(&mut (&mut first).limit(READ_BYTES)).await? == 0 {
                 break true;
             }
+
             // Skip leading empty lines, which both protocols ignore.
             first.advance(
                 first
@@ -50,6 +51,7 @@ impl Protocol for SharedPort {
                 break is_http;
             }
         };
+
         stream.unread(first.freeze());
         if is_http {
             return self.http.serve(stream, caller, state).await;
@@ -79,6 +81,7 @@ fn is_http(first: &[u8], searched: usize) -> Option<bool> {
         security::FIRST_BYTE => return Some(true),
         _ => {}
     }
+
     match first[searched..].iter().position(|byte| *byte == b'\n') {
         Some(end) => Some(
             first[..searched + end]

@@ -60,6 +60,7 @@ async fn script_holds_no_slot_while_it_waits_for_its_thread() {
             ..Invocation::default()
         }),
     );
+
     let mut waiting = pin!(run(node, script, Some(1)));
     assert!((&mut waiting).now_or_never().is_none());
     assert_eq!(
@@ -68,6 +69,7 @@ async fn script_holds_no_slot_while_it_waits_for_its_thread() {
             .unwrap(),
         Reply::Integer(1)
     );
+
     drop(unblock);
     assert_eq!(waiting.await.unwrap(), Reply::Encoded(":2\r\n".into()));
 }
@@ -80,6 +82,7 @@ async fn script_holds_no_slot_while_it_waits_for_its_thread() {
 async fn tenant_whose_program_has_kept_others_waiting_lets_them_go_first() {
     let server = start_alone(Threads::default()).await;
     let node = server.node();
+
     // This set is too small for an index, so each lookup passes over all of its members.
     let set = Key::parse("{key}set").unwrap();
     let members = (0..128).map(|number| format!("{number:0200}").into());
@@ -91,17 +94,20 @@ async fn tenant_whose_program_has_kept_others_waiting_lets_them_go_first() {
         Call::new("srem", set, vec![Bytes::new(); 500_000]),
         Some(1),
     );
+
     let append = |turn| run(node, Call::new("append", key(), ["x".into()]), turn);
     let until = async |condition: fn(&LockedShard<'_>, Slot) -> bool| {
         while !condition(&node.replicas.lock(key().slot(), 0), key().slot()) {
             tokio::task::yield_now().await;
         }
     };
+
     let expensive = until(|shard, slot| shard.is_held(slot)).then(|()| append(Some(1)));
     let cheap = until(|shard, slot| shard.has_waiters(slot)).then(|()| append(None));
     let (_, expensive, cheap) = timeout(AMPLE, async { tokio::join!(long, expensive, cheap) })
         .await
         .unwrap();
+
     assert_eq!(cheap.unwrap(), Reply::Integer(1));
     assert!(
         matches!(

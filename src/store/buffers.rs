@@ -147,6 +147,7 @@ impl Store {
             let shortage = (self.bytes_max() + others + bytes).saturating_sub(container_bytes);
             let before = self.budget.buffers.shortage_bytes.swap(shortage, Relaxed);
             self.displace_entries(shortage.saturating_sub(before), now);
+
             // Small entries return their memory only once it is defragmented, which can take a
             // second.
             let is_short = |resident| resident + KERNEL_BYTES + bytes > container_bytes;

@@ -114,6 +114,7 @@ impl Item {
             Layout::Buffer(_) | Layout::Tree(_) => large(entry.value.clone()),
             Layout::NewTree(packed) => large(Sequence::new(packed).into()),
         };
+
         let expires_at = entry
             .expiry
             .map_or(UptimeMs::NEVER, |expiry| expiry.at.min(UptimeMs::NEVER - 1));
@@ -375,11 +376,13 @@ fn pack(key: &[u8], entry: &Entry, value: &[u8]) -> Box<[u8]> {
     if content_type.is_some() {
         tag |= HAS_CONTENT_TYPE;
     }
+
     let length = packed_bytes(key, entry);
     let mut header = [0; HEADER];
     header[TIME..TIEBREAKER].copy_from_slice(&entry.version.time().to_le_bytes());
     header[TIEBREAKER..TAG].copy_from_slice(&entry.version.tiebreaker().to_le_bytes());
     header[TAG..].copy_from_slice(&tag.to_le_bytes());
+
     let mut packed = Vec::with_capacity(length);
     packed.extend_from_slice(&header);
     packed.extend_from_slice(key);
@@ -391,6 +394,7 @@ fn pack(key: &[u8], entry: &Entry, value: &[u8]) -> Box<[u8]> {
         packed.extend_from_slice(text.as_bytes());
     }
     packed.extend_from_slice(value);
+
     debug_assert_eq!(packed.len(), length);
     // The length equals the capacity, so this does not reallocate.
     packed.into_boxed_slice()

@@ -161,12 +161,14 @@ impl Store {
             hash_seed,
             policy,
         } = config;
+
         let wanted = value_bytes_max
             .saturating_add(Key::BYTES_MAX)
             .saturating_mul(ENTRIES_PER_SHARD_MIN);
         let shards = (memory_bytes_max / wanted).clamp(1, SHARDS_MAX);
         let budget = Arc::new(Budget::new(memory_bytes_max, shards));
         let defrag = Arc::<Defrag>::default();
+
         // Each shard gets its own hash seed, which it uses for all of its hash tables.
         let shard = |number| {
             let hash_seed = splitmix::mix(hash_seed.wrapping_add(number as u64));
@@ -182,6 +184,7 @@ impl Store {
                 defrag.clone(),
             ))
         };
+
         Store {
             shards: (0..shards).map(shard).collect(),
             bytes_max: memory_bytes_max.into(),

@@ -80,6 +80,7 @@ impl Store {
 /// `parent`.
 fn prefix<'a>(key: &'a [u8], parent: &[u8]) -> Option<&'a [u8]> {
     let rest = key.strip_prefix(parent)?;
+
     // Django's keys start with `:1:`, which says nothing about them. After a name, a number is an
     // ID.
     let is_filler = |byte: &&u8| parent.is_empty() && !byte.is_ascii_alphabetic();
@@ -88,6 +89,7 @@ fn prefix<'a>(key: &'a [u8], parent: &[u8]) -> Option<&'a [u8]> {
         .take(PART_BYTES_MAX)
         .take_while(is_filler)
         .count();
+
     let end = |separators: &[u8]| {
         rest[skipped..]
             .iter()
@@ -98,6 +100,7 @@ fn prefix<'a>(key: &'a [u8], parent: &[u8]) -> Option<&'a [u8]> {
         .into_iter()
         .find_map(end)
         .map_or(0, |end| skipped + end + 1);
+
     // A row for each UUID or hash would hide their total.
     let is_id = length > ID_DIGITS_MIN
         && rest[..length - 1]

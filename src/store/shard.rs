@@ -191,6 +191,7 @@ impl Shard {
         let mut adds_data = false;
         let mut has_space = true;
         let mut total_bytes = self.total(Usage::Protected) + self.total(Usage::Reserved);
+
         for (key, entry) in writes {
             let cost = Item::cost_of(key, entry);
             self.check_size(entry, cost)?;
@@ -205,6 +206,7 @@ impl Shard {
                 has_space &= total_bytes - replaced <= self.client_bytes_max();
             }
         }
+
         if has_space {
             Ok(adds_data)
         } else {
@@ -234,9 +236,11 @@ impl Shard {
         } else {
             self.budget.reads.record_shared(&item);
         }
+
         if self.flushes.hides(&item) {
             self.finish_flushes(key.slot());
         }
+
         let older = self.take(key);
         let grown_bytes = item.allocated_beside(older.as_ref());
         self.grown_bytes += grown_bytes;
@@ -244,6 +248,7 @@ impl Shard {
             Some(older) => item.set_used_at(item.used_at().max(older.used_at())),
             None => self.dropped.cancel(key),
         }
+
         if self.check_size(entry, item.cost()).is_ok() {
             self.insert(key, item, now);
             self.budget.reads.advance(
@@ -476,6 +481,7 @@ impl Shard {
         let table = if is_evictable { EVICTABLE } else { PROTECTED };
         let cost = item.cost();
         let used_at = item.used_at();
+
         let budget = self.budget.entry_bytes_max();
         while self.total(Usage::Entries) + cost + self.tables[table].growth_at(key.position())
             > budget
@@ -488,11 +494,13 @@ impl Shard {
                 break;
             }
         }
+
         self.slots.add(&item);
         let sweep_at = self.tables[table].insert(key.position(), item);
         if is_evictable {
             self.budget.note_use(self.number, used_at, sweep_at);
         }
+
         // Check the budget again, because a hash table may have grown unexpectedly. hashbrown marks
         // the buckets of removed items as deleted, and these markers can force a table to grow
         // before it is full.

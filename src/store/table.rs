@@ -308,6 +308,7 @@ impl Table {
         if left > 0 && next().is_some_and(|(item, ())| item.used_at() <= self.evicting_until) {
             return Some(last);
         }
+
         // Start the search just after the previously chosen list, so that ties are broken in
         // round-robin order.
         let (count, lists) = (self.lists.len(), &self.lists);
@@ -315,12 +316,14 @@ impl Table {
         let (list, _) = turns
             .filter_map(|list| Some((list, lists[list].oldest?)))
             .min_by_key(|pair| pair.1)?;
+
         let hash_seed = self.hash_seed;
         if !self.lists[list].is_sorted {
             self.change(list, |list| {
                 *list = List::of(list.drain().collect(), hash_seed)
             });
         }
+
         self.evicting = (list, self.lists[list].lru.len().div_ceil(EVICTED_SHARE));
         let List { lru, oldest, .. } = &self.lists[list];
         let (oldest, newest) = ((*oldest)?.as_ms(), lru.peek_mru()?.0.used_at().as_ms());
@@ -511,11 +514,13 @@ impl List {
         self.is_sorted &= self.lru.is_empty() || self.newest - JITTER_MS <= used_at;
         self.newest = used_at;
         self.oldest = Some(self.oldest.map_or(used_at, |oldest| oldest.min(used_at)));
+
         track(
             &mut self.expiries,
             &mut self.first_expiry,
             item.expires_at(),
         );
+
         let hashed = hashed_keys();
         self.lru.put(item, ());
         // Detect a rehash by counting hash computations. A normal `put` computes only two hashes:
@@ -638,6 +643,7 @@ mod tests {
                 list.lru.pop_entry(key.as_bytes()).unwrap();
                 reference.remove(key.as_bytes()).unwrap();
             }
+
             if let Some(number) = insert {
                 let key = Key::parse(number.to_string()).unwrap();
                 let entry = Entry {
@@ -650,6 +656,7 @@ mod tests {
                 list.push(Item::new(&key, &entry, false, Moment::EARLIEST));
                 reference.insert(key.as_bytes().into(), ());
             }
+
             let (tracked, real) = (capacity(list.buckets), reference.capacity());
             assert!(
                 (tracked / 2 + 1..=tracked).contains(&real),
@@ -657,6 +664,7 @@ mod tests {
             );
             grown_by_markers |= list.buckets > buckets_for(list.lru.len());
         };
+
         for number in 0..28_000 {
             step(&mut list, Some(number), None);
         }

@@ -311,6 +311,7 @@ fn live_keys_are_listed_by_slot_and_prefix() {
     }
     delete(&store, 1, NOW);
     put(&store, 2, &until(NOW + 1, entry(2, 10)));
+
     let listed = |prefix: &str, slots: &SlotSet, now| {
         let (mut listing, mut at) = (Listing::new(Position::START, 1000), Some(Position::START));
         while let Some(position) = at {
@@ -329,6 +330,7 @@ fn live_keys_are_listed_by_slot_and_prefix() {
         keys.sort_unstable_by(|one, other| one.as_bytes().cmp(other.as_bytes()));
         keys
     };
+
     let mut all: Vec<Key> = (0..100).filter(|number| *number != 1).map(key).collect();
     all.sort_unstable_by(|one, other| one.as_bytes().cmp(other.as_bytes()));
     assert_eq!(listed("", &SlotSet::full(), NOW), all);
@@ -348,11 +350,13 @@ fn listing_reads_bounded_number_of_keys_per_lock() {
     const KEYS: usize = 100_000;
     let store = Store::new(config(96 << 20, 8 << 20));
     assert_eq!(store.shards(), 2);
+
     // Half of the keys share one slot.
     let key = |number| Key::parse(format!("{}{number}", ["", "{tag}"][number % 2])).unwrap();
     for number in 0..KEYS {
         put_key(&store, &key(number), &entry(1, 1), NOW);
     }
+
     let (mut at, mut listed) = (Some(Position::START), Vec::new());
     while let Some(position) = at {
         let before = listed.len();
@@ -360,6 +364,7 @@ fn listing_reads_bounded_number_of_keys_per_lock() {
         at = store.keys_at((position, None), &Scope::default().into(), NOW, visitor);
         assert!(listed.len() - before < 4000);
     }
+
     let tagged = self::listed(&store, Slot::of(b"tag"), NOW);
     let in_slot = (0..KEYS).filter(|number| key(*number).slot() == Slot::of(b"tag"));
     assert_eq!(
@@ -367,6 +372,7 @@ fn listing_reads_bounded_number_of_keys_per_lock() {
         in_slot.count(),
         "a slot that spans many lists should be read completely"
     );
+
     listed.sort_unstable_by(|one, other| one.as_bytes().cmp(other.as_bytes()));
     listed.dedup();
     assert_eq!(listed.len(), KEYS);
@@ -377,6 +383,7 @@ fn entries_stay_readable_while_store_grows_and_shrinks() {
     const KEYS: usize = 20_000;
     let store = Store::new(config(64 << 20, 8 << 20));
     let mut held = vec![false; KEYS];
+
     for step in 0..300_000_u64 {
         let random = splitmix::mix(step) as usize;
         // Alternate between phases of mostly writes and mostly removals.
@@ -392,6 +399,7 @@ fn entries_stay_readable_while_store_grows_and_shrinks() {
         }
         held[number] = is_write;
     }
+
     assert_eq!(store.len(), held.iter().filter(|held| **held).count());
     for (number, held) in held.into_iter().enumerate() {
         assert_eq!(peek(&store, number, NOW).is_some(), held, "{number}");

@@ -118,6 +118,7 @@ impl Commands {
                 "# HELP {name} {help}\n# TYPE {name} counter\n{name}{{node=\"{node}\"}} {count}"
             )?;
         }
+
         for Family {
             name,
             kind,

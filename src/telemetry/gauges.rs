@@ -103,9 +103,11 @@ impl Gauges {
         ] {
             family.reset();
         }
+
         if let Some(ring) = &snapshot.ring {
             self.ring.with_label_values(&[&ring.to_string()]).set(1.0);
         }
+
         for peer in &snapshot.peers {
             let set = |family: &GaugeVec, value: Option<f64>| {
                 if let Some(value) = value {

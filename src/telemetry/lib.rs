@@ -175,6 +175,7 @@ impl Metrics {
         let counters = |name: &str, help: &str, labels: &[&str]| {
             register(&registry, IntCounterVec::new(Opts::new(name, help), labels))
         };
+
         let operations = counters(
             "shoal_operations_total",
             "Operations on keys that this node has completed for its clients, by route.",
@@ -184,6 +185,7 @@ impl Metrics {
             "shoal_evicted_age_seconds",
             "How long the most recently evicted entry had not been read or written, in seconds.",
         );
+
         let errors = counters(
             "shoal_errors_total",
             "Requests that failed with a 5xx status other than 501, by error code.",
@@ -193,17 +195,20 @@ impl Metrics {
         for error in ERRORS {
             errors.with_label_values(&[error]);
         }
+
         let build = Opts::new(
             "shoal_build_info",
             "Always 1, labeled with the shoal version that this node is running.",
         );
         let build = register(&registry, IntGaugeVec::new(build, &["version"]));
         build.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
+
         let members = Opts::new(
             "shoal_members",
             "Members known to this node, including itself, by status.",
         );
         register(&registry, Ok(logs::dropped().clone()));
+
         Arc::new(Metrics {
             counters: Counters::register(&registry),
             node_id: node_id.clone(),
@@ -359,6 +364,7 @@ mod tests {
         );
         get.add_lookups(1, 0);
         get.add_calls(1, std::time::Duration::from_millis(2));
+
         let text = String::from_utf8(metrics.render(&NodeSnapshot::default())).unwrap();
         assert!(
             text.contains("cache_hits_total{node=\"node1\"} 1\n"),

@@ -96,6 +96,7 @@ impl Logs {
         } else {
             LogFormat::Json
         });
+
         let lines = fmt::layer()
             .with_writer(MakeLineWriter)
             .log_internal_errors(false);
@@ -114,12 +115,14 @@ impl Logs {
                 )
             }
         };
+
         let (filter, handle) = reload::Layer::new(filter.0.clone());
         let started = tracing_subscriber::registry()
             .with(filter)
             .with(lines)
             .try_init();
         started.map_err(|error| LogsError(error.into()))?;
+
         let _ = FILTER.set(handle);
         // Cannot fail: a second initialization would have returned an error above.
         let _ = FORMATTER.set(formatter);
@@ -176,6 +179,7 @@ impl FromStr for LogFilter {
                     .chars()
                     .all(|c| c.is_ascii_alphanumeric() || "_-:".contains(c))
         };
+
         let mut filter = Targets::new();
         for part in text.split(',').map(str::trim) {
             let (module, module_level) = part.split_once('=').unwrap_or((part, "trace"));
@@ -326,6 +330,7 @@ mod tests {
                 );
             }
         }
+
         let off: LogFilter = "off".parse().unwrap();
         assert!(!off.0.would_enable("shoal", &Level::ERROR));
     }

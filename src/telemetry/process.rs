@@ -158,6 +158,7 @@ mod tests {
         let text = TextEncoder::new()
             .encode_to_string(&registry.gather())
             .unwrap();
+
         let (comments, values): (Vec<_>, Vec<_>) =
             text.lines().partition(|line| line.starts_with('#'));
         let expected = "\
@@ -176,6 +177,7 @@ mod tests {
 # HELP process_virtual_memory_bytes Virtual memory size in bytes.
 # TYPE process_virtual_memory_bytes gauge";
         assert_eq!(comments.join("\n"), expected);
+
         let value = |name: &str| -> u64 {
             let line = values
                 .iter()
@@ -193,6 +195,7 @@ mod tests {
             "{text}"
         );
         assert!(value("process_threads") >= 1, "{text}");
+
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
         assert!(
             (now - 3600..=now + 1).contains(&value("process_start_time_seconds")),

@@ -74,6 +74,7 @@ impl Traces {
                 endpoint.to_string().trim_end_matches('/')
             ))
             .build()?;
+
         let resource = Resource::builder()
             .with_service_name("shoal")
             .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
@@ -83,6 +84,7 @@ impl Traces {
             .with_batch_exporter(exporter)
             .with_resource(resource)
             .build();
+
         TRACER.get_or_init(|| provider.tracer("shoal"));
         Ok(Traces(provider))
     }
@@ -141,6 +143,7 @@ async fn send(request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
     );
     head.headers.insert(HOST, collector.as_str().parse()?);
     head.uri = head.uri.path().parse()?;
+
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(TcpStream::connect(address).await?)).await?;
     let exchange = async move {
@@ -154,6 +157,7 @@ async fn send(request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
             .to_bytes();
         Ok(Response::from_parts(head, body))
     };
+
     // Drive the connection alongside the request. The connection closes when `exchange` finishes
     // and drops `sender`.
     let (response, _) = tokio::join!(exchange, connection);
@@ -237,6 +241,7 @@ pub fn client_request_span(
     let tracer = TRACER.get()?;
     let extracted = TraceContextPropagator::new()
         .extract_with_context(&Context::new(), &HeaderExtractor(headers));
+
     // Keep only the IDs and flags from the client's trace context, and drop `tracestate`. Spans
     // stay in memory until they are exported, so a client could waste memory by sending a large
     // `tracestate`.
@@ -244,6 +249,7 @@ pub fn client_request_span(
     let parent = parent.map_or_else(Context::new, |parent| {
         Context::new().with_remote_span_context(parent)
     });
+
     let method = METHODS
         .into_iter()
         .find(|known| method == known)
@@ -252,6 +258,7 @@ pub fn client_request_span(
         KeyValue::new("http.request.method", method),
         KeyValue::new("http.route", route),
     ];
+
     let span = tracer
         .span_builder(format!("{method} {route}"))
         .with_kind(SpanKind::Server);

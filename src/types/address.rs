@@ -46,6 +46,7 @@ mod tests {
         ] {
             assert_eq!(host_port(text).as_deref(), Some(text));
         }
+
         for (text, normalized) in [
             ("tcp://[fd00::5]:1", "[fd00::5]:1"),
             ("[10.0.0.5]:1", "10.0.0.5:1"),
@@ -53,6 +54,7 @@ mod tests {
         ] {
             assert_eq!(host_port(text).as_deref(), Some(normalized));
         }
+
         for text in [
             "::1:8001",
             "[::1:8001",

@@ -33,6 +33,7 @@ pub fn matches_within(mut pattern: &[u8], mut key: &[u8], steps: &mut usize) -> 
         } else {
             1
         })?;
+
         if pattern == b"*" {
             return Some(true);
         }
@@ -40,6 +41,7 @@ pub fn matches_within(mut pattern: &[u8], mut key: &[u8], steps: &mut usize) -> 
             (pattern, star) = (rest, Some((rest, key)));
             continue;
         }
+
         let Some((byte, key_rest)) = key.split_first() else {
             return Some(pattern.is_empty());
         };

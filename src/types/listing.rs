@@ -273,6 +273,7 @@ mod tests {
                 for key in &keys {
                     page.add(Slot::of(key.as_bytes()), key.as_bytes());
                 }
+
                 assert!(page.keys().count() <= keys_max);
                 for key in page.keys() {
                     assert!(
@@ -281,6 +282,7 @@ mod tests {
                         String::from_utf8_lossy(key)
                     );
                 }
+
                 (first, pages) = (page.end(), pages + 1);
                 if keys_max == 1 && pages > 100 {
                     break;
@@ -288,6 +290,7 @@ mod tests {
             }
             assert_eq!(seen.len(), if keys_max == 1 { 101 } else { keys.len() });
         }
+
         let mut page = Listing::new(Position::START, usize::MAX);
         for number in 0..2000 {
             let key = format!("{{tag}}{number:01000}");

@@ -193,6 +193,7 @@ impl Sequence {
                     &inserted[..bytes],
                     packed::split_at(rest, range.len()).1,
                 ];
+
                 // Joining the parts first would copy a large insertion twice.
                 if bytes > Sequence::LEAF_BYTES_MAX {
                     return parts.into_iter().flat_map(leaves).collect();
@@ -210,6 +211,7 @@ impl Sequence {
                 let (first, start) = child_at(&children, range.start);
                 let (last, last_start) =
                     child_at(&children, range.end.saturating_sub(1).max(range.start));
+
                 let mut affected = children.drain(first..=last);
                 if let Some(child) = affected.next() {
                     let own = range.start - start..child.len.min(range.end - start);
@@ -222,6 +224,7 @@ impl Sequence {
                         .flat_map(|child| child.spliced(0..range.end - last_start, &[])),
                 );
                 drop(affected);
+
                 let seams = first.max(1)..=first + changed.len();
                 children.splice(first..first, changed);
                 for right in seams.rev() {

@@ -108,6 +108,7 @@ fn clock_skew_is_reported_and_does_not_affect_ttls() {
     if !is_in_private_network("clocks::clock_skew_is_reported_and_does_not_affect_ttls") {
         return;
     }
+
     let net = Net::start(
         3,
         NetOptions {
@@ -115,6 +116,7 @@ fn clock_skew_is_reported_and_does_not_affect_ttls() {
             ..NetOptions::default()
         },
     );
+
     for ahead in [20, -20] {
         net.set_clock(ahead);
         let is_near = |offset: Option<i64>, expected: i64| {
@@ -126,12 +128,14 @@ fn clock_skew_is_reported_and_does_not_affect_ttls() {
                     && is_near(offset_ms(&net, SKEWED_NODE, 1), (-ahead).into())
             });
         assert_eq!(offset_ms(&net, SKEWED_NODE, SKEWED_NODE), Some(0));
+
         let doctor = run(&["doctor", "--node", &net.address(SKEWED_NODE).to_string()]);
         assert!(
             doctor.stdout.contains("s ahead of n") && doctor.stdout.contains("NTP"),
             "{}",
             doctor.stdout
         );
+
         // Use a TTL shorter than the clock skew, so that uncorrected skew would fail the test.
         let keys = put_with_ttl(&net, &format!("off-by-{ahead}"), 6);
         assert_ttls(&net, "immediately", &keys);
@@ -139,12 +143,14 @@ fn clock_skew_is_reported_and_does_not_affect_ttls() {
         assert_ttls(&net, "after four seconds", &keys);
         sleep(Duration::from_secs(4));
         assert_ttls(&net, "after all keys expired", &keys);
+
         net.set_clock(0);
         net.cluster
             .wait_until("the clocks agree again", WAIT_TIMEOUT, || {
                 is_near(offset_ms(&net, 1, SKEWED_NODE), 0)
             });
     }
+
     let log = net.cluster[1].log();
     for direction in [r#""direction":"ahead""#, r#""direction":"behind""#] {
         let is_match = |line: &&str| line.contains(r#""member":"n3""#) && line.contains(direction);
@@ -155,6 +161,7 @@ fn clock_skew_is_reported_and_does_not_affect_ttls() {
             log.text()
         );
     }
+
     let metrics = net.cluster[1].get("/metrics").text();
     assert!(
         metrics.contains(r#"shoal_clock_offset_seconds{member="n3",node="n1"}"#),
@@ -167,6 +174,7 @@ fn clock_jump_does_not_affect_ttls() {
     if !is_in_private_network("clocks::clock_jump_does_not_affect_ttls") {
         return;
     }
+
     // Run without a cluster secret. A secret enables timestamp checks on messages, and those checks
     // would fail after the clock jumps.
     let net = Net::start(
@@ -177,14 +185,17 @@ fn clock_jump_does_not_affect_ttls() {
             ..NetOptions::default()
         },
     );
+
     for (name, ahead) in [("forward", 120), ("back", -3600)] {
         net.set_clock(0);
         sleep(CLOCK_CHANGE_DELAY);
         let mut keys = put_with_ttl(&net, &format!("long-{name}"), 60);
         keys.extend(put_with_ttl(&net, &format!("short-{name}"), 6));
+
         net.set_clock(ahead);
         sleep(CLOCK_CHANGE_DELAY);
         assert_ttls(&net, &format!("after the clock jumped {name}"), &keys);
+
         sleep(Duration::from_secs(6));
         assert_ttls(
             &net,

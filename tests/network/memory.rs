@@ -136,6 +136,7 @@ impl Workload<'_> {
                 )
             })
             .collect();
+
         let mut nodes: Vec<Node> = Vec::new();
         for (number, cgroup) in cgroups.iter().enumerate() {
             let first = nodes.first().map(|node| node.address.to_string());
@@ -143,6 +144,7 @@ impl Workload<'_> {
             let flags: Vec<&str> = self.flags.iter().copied().chain(join).collect();
             nodes.push(cgroup.start(&format!("n{}", number + 1), &flags));
         }
+
         let addresses: Vec<SocketAddr> = nodes.iter().map(|node| node.address).collect();
         let has_all = |node: &Node| {
             node.view()
@@ -152,6 +154,7 @@ impl Workload<'_> {
             nodes.iter().all(|node| has_all(node) && node.is_ready())
         });
         assert!(formed, "cluster should form");
+
         let refused = self.fill(&addresses);
         if self.value_bytes < OVERHEAD_BYTES {
             // Each of these values displaces about 28,000 entries at once.
@@ -167,6 +170,7 @@ impl Workload<'_> {
             }
             .fill(&addresses);
         }
+
         let estimate_mib = memory_limit_mib(&nodes[0].log().text());
         let mut outcome = Outcome {
             refused,
@@ -185,6 +189,7 @@ impl Workload<'_> {
             outcome.counted_mib += stat("total_bytes") / MIB;
             node.process().kill();
         }
+
         outcome.held_bytes /= self.nodes;
         outcome.counted_mib /= self.nodes;
         outcome
@@ -197,6 +202,7 @@ impl Workload<'_> {
         let batch_size = (self.request_bytes / (self.value_bytes + OVERHEAD_BYTES)).clamp(1, BATCH);
         let requests = self.sent_mib * MIB / batch_size / (self.value_bytes + OVERHEAD_BYTES);
         let (next, refused) = (AtomicUsize::new(0), AtomicUsize::new(0));
+
         let send = |node: usize, method: &str, path: &str, body: &[u8]| {
             let to = nodes[node % nodes.len()];
             // Retry on 503, and ignore I/O errors. An I/O error means that the node was killed, and
@@ -207,6 +213,7 @@ impl Workload<'_> {
                 sleep(Duration::from_millis(10));
             }
         };
+
         let write_until = |end: usize| {
             let numbers = iter::from_fn(|| Some(next.fetch_add(1, Ordering::Relaxed)));
             for number in numbers.take_while(|number| *number < end) {
@@ -215,12 +222,14 @@ impl Workload<'_> {
                 } else {
                     number
                 };
+
                 if batch_size == 1 {
                     let path = key_path(&key.to_string());
                     send(number, "PUT", &path, value.as_bytes());
                     send(number + 1, "GET", &path, b"");
                     continue;
                 }
+
                 let batch = |operation: &dyn Fn(String) -> serde_json::Value| {
                     let operations: Vec<_> = (0..batch_size)
                         .map(|index| operation(format!("{key}-{index}")))
@@ -233,6 +242,7 @@ impl Workload<'_> {
                 send(number + 1, "POST", "/api/v1/batch", gets.as_bytes());
             }
         };
+
         thread::scope(|scope| {
             for _ in 0..self.writers {
                 scope.spawn(|| write_until(requests));
@@ -259,6 +269,7 @@ fn run(workload: &Workload) -> Outcome {
         killed,
         estimate_mib,
     } = outcome;
+
     let held_mib = held_bytes as f64 / MIB as f64;
     let Workload {
         nodes,
@@ -286,6 +297,7 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
     /// This limit guards against a past bug. Full nodes spent all their time syncing a few missed
     /// writes, became overloaded, and rejected client requests.
     const MAX_REFUSED: usize = 600;
+
     print_header();
     let mut failures = Vec::new();
     for nodes in [1, 3] {
@@ -321,6 +333,7 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
                 refused,
                 ..
             } = run(&workload);
+
             // Check that the store makes good use of the memory limit. Tiny entries are mostly
             // overhead, so use the store size that the node reports. For larger entries, sum the
             // value sizes, and add one value because a full store can have almost that much space
@@ -340,6 +353,7 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
             }
         }
     }
+
     assert!(
         failures.is_empty(),
         "node was killed, used less than {MIN_USED_PERCENT}% of its limit, or was overloaded for (nodes, value size) in {failures:?}"
@@ -375,11 +389,13 @@ fn full_node_survives_connection_flood_in_a_container() {
     const LIMIT_MIB: usize = 128;
     /// The number of connections to open. It exceeds the node's connection limit.
     const CONNECTIONS: usize = 8192;
+
     let files = format!("--nofile={}", 2 * CONNECTIONS);
     let raised = Command::new("prlimit")
         .args(["--pid", &std::process::id().to_string(), &files])
         .status();
     assert!(raised.expect("prlimit should run").success());
+
     let cgroup = Cgroup::new("connections", Some(LIMIT_MIB * MIB));
     let node = cgroup.start("n1", &["--max-connections-per-address", "8192"]);
     let full = Workload {
@@ -393,6 +409,7 @@ fn full_node_survives_connection_flood_in_a_container() {
         hot_from: None,
     };
     full.fill(&[node.address]);
+
     // Send a large header to maximize memory usage. The HTTP parser keeps its buffer until the
     // connection closes.
     let request = format!(
@@ -410,6 +427,7 @@ fn full_node_survives_connection_flood_in_a_container() {
             Some(stream)
         })
         .collect();
+
     println!(
         "{} connections, peak memory {} MiB",
         connections.len(),
@@ -464,6 +482,7 @@ fn busy_subscriber_of_many_channels_gets_a_whole_burst() {
     let cgroup = Cgroup::new("subscriber", Some(512 * MIB));
     let node = cgroup.start("n1", &[]);
     assert!(poll(WAIT_TIMEOUT, || node.is_ready()));
+
     let channel = |number: usize| format!("user:{:015}", number % 100_000);
     let mut subscriber = Client::connect(node.address);
     for names in Vec::from_iter((0..100_000).map(channel)).chunks(1000) {
@@ -472,6 +491,7 @@ fn busy_subscriber_of_many_channels_gets_a_whole_burst() {
             assert_eq!(subscriber.reply().array()[1].text(), name);
         }
     }
+
     let mut publisher = Client::connect(node.address);
     let burst = Vec::from_iter(
         (0..150_000).map(|number| format!("PUBLISH {} {number:024}", channel(number))),
@@ -479,6 +499,7 @@ fn busy_subscriber_of_many_channels_gets_a_whole_burst() {
     for commands in burst.chunks(1000) {
         publisher.set_up(commands);
     }
+
     for number in 0..150_000 {
         assert_eq!(
             subscriber.reply().array()[2].text(),

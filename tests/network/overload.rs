@@ -176,6 +176,7 @@ impl Load {
         };
         let mut locking = vec![send(48, command(&["EVAL", hold, "0"]), 1)];
         locking.extend((0..6).map(|writer: usize| send(3, wide(writer), 1)));
+
         vec![
             load("optimizer", optimized.into()),
             load("queued-arguments", queued),
@@ -209,11 +210,13 @@ impl Load {
                 nodes: 1,
             }
         };
+
         let gets = (0..512)
             .map(|number| format!("GET none:{number}\r\n"))
             .collect();
         let hscan = format!("HSCAN fields 0 MATCH *{}x\r\n", "a".repeat(1000));
         let http = "GET /api/v1/stats HTTP/1.1\r\nhost: localhost\r\n\r\n";
+
         vec![
             load(
                 "unauthenticated-redis",
@@ -294,12 +297,14 @@ impl Load {
         socket.bind(([127, 0, 0, source], 0).into())?;
         socket.set_zero_linger()?;
         let (mut stream, mut buffer) = (socket.connect(node).await?, [0; 4096]);
+
         if let Some(api_key) = &self.api_key {
             stream
                 .write_all(format!("AUTH {api_key}\r\n").as_bytes())
                 .await?;
             stream.read_exact(&mut buffer[..5]).await?;
         }
+
         loop {
             stream.write_all(sender.requests.as_bytes()).await?;
             let Some(mut lines) = sender.reply_lines else {
@@ -384,12 +389,14 @@ fn no_load_affects_the_ring_or_another_api_key() {
         "Bearer {}",
         api_keys.issue(&["monitor", "--rights", "metrics"])
     );
+
     let count_elections = |nodes: &[Node]| -> u64 {
         nodes
             .iter()
             .map(|node| node.metric_with(&[("authorization", &monitor)], ELECTIONS))
             .sum()
     };
+
     let cgroups =
         [1, 2, 3].map(|number| Cgroup::new(&format!("overload-{number}"), Some(LIMIT_MIB << 20)));
     let mut nodes = vec![cgroups[0].start("n1", &api_keys.flags())];
@@ -399,6 +406,7 @@ fn no_load_affects_the_ring_or_another_api_key() {
         cgroups[1].start("n2", &flags),
         cgroups[2].start("n3", &flags),
     ]);
+
     let has_all = |node: &Node| {
         node.log()
             .with_message("ring changed")
@@ -422,12 +430,14 @@ fn no_load_affects_the_ring_or_another_api_key() {
         "\n{:22} requests  errors  p50 ms  p99 ms  ring changes  elections  peak MiB",
         "load"
     );
+
     let elections_before = count_elections(&nodes);
     let (rings, mut failed) = (ring_changes(nodes.iter()), Vec::new());
     let rounds = |group: &'static [Load]| {
         let together = (group.len() > 1).then(|| group.iter().collect());
         group.iter().map(|load| vec![load]).chain(together)
     };
+
     for loads in groups.into_iter().flat_map(rounds) {
         let name = if let [only] = loads[..] {
             only.name
@@ -437,6 +447,7 @@ fn no_load_affects_the_ring_or_another_api_key() {
         let addresses = Vec::from_iter(nodes.iter().map(|node| node.address));
         let applied = thread::spawn(move || apply(&loads, &addresses));
         let (took_ms, errors) = behave(&mut client, || applied.is_finished());
+
         let (changes, peak_mib) = (
             ring_changes(nodes.iter()) - rings,
             cgroups
@@ -446,6 +457,7 @@ fn no_load_affects_the_ring_or_another_api_key() {
                 .unwrap_or_default()
                 >> 20,
         );
+
         let (requests, p50, p99) = (took_ms.len(), took_ms.median(), took_ms.quantile(0.99));
         assert!(
             nodes
@@ -458,11 +470,13 @@ fn no_load_affects_the_ring_or_another_api_key() {
             "{name:22}{requests:9}{:8}{p50:8.1}{p99:8.1}{changes:14}{elections:11}{peak_mib:10}",
             errors.len()
         );
+
         let has_failed = changes > 0 || elections > 0 || !errors.is_empty();
         if has_failed {
             failed.push((name, errors.first().cloned()));
         }
     }
+
     assert!(
         failed.is_empty(),
         "{failed:?}\n{}",
@@ -482,6 +496,7 @@ fn ring_stays_while_one_client_fills_nodes_on_a_busy_machine() {
         AtomicBool::new(true),
     );
     let busy_loops = 4 * thread::available_parallelism().map_or(2, usize::from);
+
     let p99_ms = || {
         let started = Instant::now();
         let (took_ms, errors) = behave(&mut Client::connect(address), || {
@@ -490,9 +505,11 @@ fn ring_stays_while_one_client_fills_nodes_on_a_busy_machine() {
         assert_eq!(errors, []);
         took_ms.quantile(0.99)
     };
+
     let (before_ms, mut written, mut errors) = (p99_ms(), 0, 0);
     let elections = total(&cluster, ELECTIONS);
     let until = Instant::now() + 2 * duration();
+
     thread::scope(|scope| {
         for _ in 0..busy_loops {
             scope.spawn(|| {
@@ -501,6 +518,7 @@ fn ring_stays_while_one_client_fills_nodes_on_a_busy_machine() {
                 }
             });
         }
+
         let filling = scope.spawn(|| {
             let (mut client, value) = (Client::connect(address), "v".repeat(1000));
             while Instant::now() < until {
@@ -517,15 +535,18 @@ fn ring_stays_while_one_client_fills_nodes_on_a_busy_machine() {
                 written += 5000;
             }
         });
+
         let filled = filling.join();
         is_busy.store(false, Ordering::Relaxed);
         filled.expect("client should not panic");
     });
+
     sleep(Duration::from_secs(2));
     let (after_ms, changes) = (p99_ms(), ring_changes(cluster.running()) - rings);
     println!(
         "{written} writes, {errors} errors, {changes} ring changes; p99 {before_ms:.1} ms before, {after_ms:.1} ms after"
     );
+
     assert_eq!(
         changes,
         0,
@@ -552,6 +573,7 @@ fn stalls_shorter_than_a_lease_cause_no_election() {
                 cluster[*number].signal(signal);
             }
         };
+
         let elections_before = total(&cluster, ELECTIONS);
         let mut workload = Workload::new("", &[GET, INCR, LOCK, CHURN]);
         workload.during(&cluster.addresses(), || {
@@ -560,6 +582,7 @@ fn stalls_shorter_than_a_lease_cause_no_election() {
                 sleep(STALL);
                 signal(Signal::CONT);
                 sleep(Duration::from_secs(1) - STALL);
+
                 let elections = total(&cluster, ELECTIONS) - elections_before;
                 if stalled.len() == 1 && count > 2 && total(&cluster, "shoal_excluded_members") > 0
                 {

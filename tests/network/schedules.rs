@@ -75,6 +75,7 @@ fn peers_sync_an_owner_that_a_leaving_node_could_not_reach() {
     {
         return;
     }
+
     // With a short drain timeout, n1 cannot wait for its link to n2.
     let mut net = Net::start(
         4,
@@ -87,15 +88,18 @@ fn peers_sync_an_owner_that_a_leaving_node_could_not_reach() {
     for key in &keys {
         put(&net.cluster[3], key, "former");
     }
+
     inject(&mut net, DropPackets(1, Both, Tcp, &[2]));
     for key in &keys {
         put(&net.cluster[3], key, "latter");
     }
+
     net.cluster.terminate(1);
     net.cluster
         .wait_until("every slot is at its owners", WAIT_TIMEOUT, || {
             net.cluster.is_replicated()
         });
+
     let is_hidden = |key: &&String| (2..=4).any(|node| value(&net.cluster[node], key) != "latter");
     assert_no_violations(
         &keys.iter().filter(is_hidden).collect::<Vec<_>>(),
@@ -109,9 +113,11 @@ fn key_is_created_once_while_its_owners_are_partitioned() {
     if !is_in_private_network("schedules::key_is_created_once_while_its_owners_are_partitioned") {
         return;
     }
+
     let mut net = Net::start(3, NetOptions::default());
     let keys = keys_owned_by_n1_n2(&net.cluster, 10);
     inject(&mut net, DropPackets(1, Both, All, &[2]));
+
     let first: Vec<_> = keys
         .iter()
         .map(|key| create(&net.cluster[3], key, "first").status)
@@ -121,6 +127,7 @@ fn key_is_created_once_while_its_owners_are_partitioned() {
         .iter()
         .map(|key| create(&net.cluster[2], key, "second").status)
         .collect();
+
     let twice: Vec<_> = (0..keys.len())
         .filter(|index| (first[*index], second[*index]) == (204, 204))
         .collect();
@@ -139,11 +146,13 @@ fn key_is_created_once_while_its_primary_drops_inbound_connections() {
     ) {
         return;
     }
+
     let mut net = Net::start(3, NetOptions::default());
     let keys = keys_owned_by_n1_n2(&net.cluster, 24);
     inject(&mut net, DropPackets(1, In, ToListener, &[2, 3]));
     // This request never reaches n1. n2 takes over its slots, while clients still reach n1.
     create(&net.cluster[3], "scheduled", "before");
+
     let cluster = &net.cluster;
     let mut attempts = 0;
     let is_created_twice = |key: &&String| {
@@ -162,6 +171,7 @@ fn key_is_created_once_while_its_primary_drops_inbound_connections() {
             ) == (204, 204)
         })
     };
+
     assert_no_violations(
         &keys.iter().filter(is_created_twice).collect::<Vec<_>>(),
         &keys,
@@ -174,10 +184,12 @@ fn key_is_created_once_while_its_primary_pauses_briefly() {
     if !is_in_private_network("schedules::key_is_created_once_while_its_primary_pauses_briefly") {
         return;
     }
+
     let net = Net::start(3, NetOptions::default());
     let cluster = &net.cluster;
     let keys = keys_owned_by_n1_n2(cluster, 24);
     let (keys, others) = keys.split_at(12);
+
     let mut attempts = 0;
     let is_created_twice = |(key, other): &(&String, &String)| {
         attempts += 1;
@@ -186,6 +198,7 @@ fn key_is_created_once_while_its_primary_pauses_briefly() {
             "{}",
             cluster[1].log().tail(5)
         );
+
         cluster[1].signal(Signal::STOP);
         std::thread::scope(|scope| {
             // n1 is paused, so this write stalls, and n3 finds n1 unresponsive before the next one.
@@ -202,6 +215,7 @@ fn key_is_created_once_while_its_primary_pauses_briefly() {
             ) == (204, 204)
         })
     };
+
     let twice: Vec<_> = keys
         .iter()
         .zip(others)
@@ -218,8 +232,10 @@ fn conditional_write_succeeds_when_the_primary_response_is_lost() {
     ) {
         return;
     }
+
     let mut net = Net::start(3, NetOptions::default());
     let keys = keys_owned_by_n1_n2(&net.cluster, 6);
+
     let is_refused = |key: &&String| {
         let mut etag = None;
         (0..3).any(|number| {
@@ -228,6 +244,7 @@ fn conditional_write_succeeds_when_the_primary_response_is_lost() {
                 "{}",
                 net.cluster[1].log().tail(5)
             );
+
             // n1 applies the write and replicates it to n2, but its response to n3 is dropped.
             inject(&mut net, DropPackets(1, Out, FromListener, &[3]));
             let condition = match &etag {
@@ -238,11 +255,13 @@ fn conditional_write_succeeds_when_the_primary_response_is_lost() {
             let response =
                 net.cluster[3].request("PUT", &key_path(key), &[condition], value.as_bytes());
             net.clear_rules();
+
             etag = response.header("etag").map(str::to_owned);
             println!("{} {}", response.status, response.text());
             response.status != 204
         })
     };
+
     assert_no_violations(
         &keys.iter().filter(is_refused).collect::<Vec<_>>(),
         &keys,
@@ -255,11 +274,13 @@ fn owner_that_refuses_connections_is_not_considered_dead() {
     if !is_in_private_network("schedules::owner_that_refuses_connections_is_not_considered_dead") {
         return;
     }
+
     let mut net = Net::start(3, NetOptions::default());
     let keys = keys_owned_by_n1_n2(&net.cluster, 24);
     for key in &keys {
         put(&net.cluster[1], key, "former");
     }
+
     inject(&mut net, Refuse(2, &[1, 3]));
     let has_stale_read = |key: &&String| {
         put(&net.cluster[1], key, "latter");
@@ -271,6 +292,7 @@ fn owner_that_refuses_connections_is_not_considered_dead() {
         }
         false
     };
+
     assert_no_violations(
         &keys.iter().filter(has_stale_read).collect::<Vec<_>>(),
         &keys,
@@ -283,6 +305,7 @@ fn quorum_protects_counters_and_locks_during_a_partition() {
     if !is_in_private_network("schedules::quorum_protects_counters_and_locks_during_a_partition") {
         return;
     }
+
     let mut net = Net::start(
         3,
         NetOptions {
@@ -290,6 +313,7 @@ fn quorum_protects_counters_and_locks_during_a_partition() {
             ..NetOptions::default()
         },
     );
+
     let [counters, locks] = ["counter", "lock"].map(|kind| {
         (0..90)
             .map(|number| format!("{kind}-{number}"))
@@ -299,8 +323,10 @@ fn quorum_protects_counters_and_locks_during_a_partition() {
         put(&net.cluster[2], counter, "1000");
         assert_eq!(create(&net.cluster[2], lock, "holder").status, 204);
     }
+
     inject(&mut net, DropPackets(1, Both, All, &[2, 3]));
     let (cluster, until) = (&net.cluster, Instant::now() + Duration::from_secs(4));
+
     // Runs a client that increments `counter` and tries to acquire `lock`. Returns the highest
     // acknowledged count, and whether the client acquired the lock.
     let contend = |node: &Node, counter: &str, lock: &str| {
@@ -329,6 +355,7 @@ fn quorum_protects_counters_and_locks_during_a_partition() {
         }
         (count, is_granted)
     };
+
     let results: Vec<[(u64, bool); 2]> = std::thread::scope(|scope| {
         let start = |key: usize| {
             let (counter, lock) = (&counters[key], &locks[key]);
@@ -340,6 +367,7 @@ fn quorum_protects_counters_and_locks_during_a_partition() {
             .map(|pair| pair.map(|client| client.join().expect("client thread should not panic")))
             .collect()
     });
+
     assert!(
         cluster[1].log().wait_for("quorum lost"),
         "{}",
@@ -353,6 +381,7 @@ fn quorum_protects_counters_and_locks_during_a_partition() {
             503
         );
     }
+
     net.clear_rules();
     cluster.wait_until("the partition has healed", WAIT_TIMEOUT, || {
         cluster.is_replicated()
@@ -386,10 +415,12 @@ fn excluded_node_is_reported_by_the_log_the_cli_and_a_metric() {
     ) {
         return;
     }
+
     let net = Net::start(3, NetOptions::default());
     for peer in [1, 2] {
         net.drop_packets(3, In, &["-p", "tcp"], peer);
     }
+
     assert!(
         net.cluster[1]
             .log()

@@ -23,6 +23,7 @@ fn eighty_nodes_form_a_cluster_and_suspect_no_member() {
     for (number, address) in (1..).zip(addresses) {
         cluster.adopt(Node::launch(&format!("n{number}"), address, &[&seeds]));
     }
+
     let wait = |timeout, condition: fn(&Cluster) -> bool| {
         assert!(poll_every(Duration::from_secs(1), timeout, || condition(
             &cluster
@@ -30,6 +31,7 @@ fn eighty_nodes_form_a_cluster_and_suspect_no_member() {
     };
     wait(MINUTE, Cluster::has_one_ring);
     let formed = started.elapsed();
+
     let suspicions = || {
         cluster
             .running()
@@ -38,6 +40,7 @@ fn eighty_nodes_form_a_cluster_and_suspect_no_member() {
     };
     let before = suspicions();
     wait(MINUTE, |cluster| cluster.running().all(Node::is_ready));
+
     println!(
         "one ring after {formed:.0?}; all slots at their owners after {:.0?}",
         started.elapsed()

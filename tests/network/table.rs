@@ -47,6 +47,7 @@ fn sustained_faults_stay_within_the_slo() {
     if !is_in_private_network("table::sustained_faults_stay_within_the_slo") {
         return;
     }
+
     let chosen: Vec<String> = std::env::var("ONLY")
         .map(|names| names.split_whitespace().map(str::to_owned).collect())
         .unwrap_or_default();
@@ -55,6 +56,7 @@ fn sustained_faults_stay_within_the_slo() {
         .filter(|fault| chosen.is_empty() || chosen.iter().any(|name| name == fault.name))
         .collect();
     assert!(!faults.is_empty(), "no fault matches {chosen:?}");
+
     let (next, measurements) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..CONCURRENCY {
@@ -67,6 +69,7 @@ fn sustained_faults_stay_within_the_slo() {
             });
         }
     });
+
     let measurements = measurements.into_inner();
     println!("{HEADER}");
     let mut violations = Vec::new();
@@ -84,6 +87,7 @@ fn sustained_faults_stay_within_the_slo() {
             }
         }
     }
+
     assert!(
         violations.is_empty(),
         "SLO violated under faults {violations:?}"
@@ -119,6 +123,7 @@ fn measure(fault: &'static Fault) -> Measurement {
     let keys = Keys::store(KEYS, nodes[0]);
     let load = Load::start(&keys, &nodes, PER_SECOND * nodes.len() as f64, ALL_KINDS);
     sleep(BASELINE);
+
     let logs = |net: &Net| -> Vec<Vec<String>> {
         let lines = |node| {
             net.cluster[node]
@@ -131,6 +136,7 @@ fn measure(fault: &'static Fault) -> Measurement {
         net.numbers().map(lines).collect()
     };
     let before = logs(&net);
+
     if !fault.reaches_majority {
         load.isolate(fault.affected.iter().map(|node| net.address(*node)));
     }
@@ -138,17 +144,20 @@ fn measure(fault: &'static Fault) -> Measurement {
     let active = fault.inject(&mut net);
     sleep(FAULT_DURATION);
     let ended = load.now();
+
     let logs = logs(&net)
         .into_iter()
         .zip(before)
         .map(|(mut all, before)| all.split_off(before.len()))
         .collect();
     let packets = net.blocked_packets();
+
     active.heal(&net);
     let samples = load.stop();
     let healing = Instant::now();
     let recovery_time =
         poll(RECOVERY_TIMEOUT, || net.cluster.is_replicated()).then(|| healing.elapsed());
+
     let slot = |key| Slot::of(name(key).as_bytes());
     let diverged: HashSet<Slot> = keys.written_in_isolation().into_iter().map(slot).collect();
     let may_miss = |key| fault.is_partition() && diverged.contains(&slot(key));
@@ -156,6 +165,7 @@ fn measure(fault: &'static Fault) -> Measurement {
         .iter()
         .map(|node| keys.wrong_at(*node, may_miss).len())
         .collect();
+
     Measurement {
         fault,
         samples,
@@ -241,6 +251,7 @@ impl Measurement {
                 histogram.quantile(0.99)
             )
         };
+
         let lines = group
             .nodes
             .iter()
@@ -251,6 +262,7 @@ impl Measurement {
         let recovery = self.recovery_time.map_or("timed out".into(), |after| {
             format!("{:.1} s", after.as_secs_f64())
         });
+
         let mut row = format!("| {} | {} ", self.fault.name, group.name);
         let all = count(self.started, self.ended, |_| true);
         let _ = write!(
@@ -259,6 +271,7 @@ impl Measurement {
             count(self.started, transient_end, failed),
             count(transient_end, self.ended, failed)
         );
+
         let stale = count(self.started, self.ended, |outcome| {
             matches!(outcome, Outcome::Stale(_))
         });
@@ -276,6 +289,7 @@ impl Measurement {
             span(self.started, transient_end),
             span(transient_end, self.ended)
         );
+
         let bad_reads: usize = group
             .nodes
             .iter()
@@ -286,6 +300,7 @@ impl Measurement {
             "| {:.0} | {recovery} | {bad_reads} ",
             lines as f64 / minutes
         );
+
         let slo = match (group.has_slo, self.meets_slo(group)) {
             (false, _) => "",
             (true, true) => "met",
@@ -302,6 +317,7 @@ impl Measurement {
             "{name}: {requests} requests, {} packets dropped or rejected",
             self.packets
         );
+
         let failures = self
             .samples
             .iter()
@@ -317,6 +333,7 @@ impl Measurement {
             let since = sample.due.as_secs_f64() - self.started.as_secs_f64();
             let _ = write!(details, "\n  at n{} {since:+.2} s: {reason}", sample.node);
         }
+
         if self
             .groups()
             .iter()

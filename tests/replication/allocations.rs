@@ -68,6 +68,7 @@ impl Cluster {
         let owners: Vec<Instance> = (0..copies.get().into()).map(Instance).collect();
         let known = owners.iter().map(|node| (*node, Status::Alive)).collect();
         let view = Arc::new(View::new(known, owners.repeat(SLOTS.into()), owners.len()));
+
         let mut cluster = Cluster {
             now: UptimeMs(0),
             nodes: Vec::new(),
@@ -76,6 +77,7 @@ impl Cluster {
             shard_outputs: Vec::new(),
             replies: 0,
         };
+
         for me in owners {
             let config = Config {
                 slots: SLOTS.into(),
@@ -135,6 +137,7 @@ impl Cluster {
                     },
                 )
                 .expect("a permit");
+
             let write = Write {
                 keys: Keys::one(number as u16),
                 effects: Some(()),
@@ -145,6 +148,7 @@ impl Cluster {
                 .write(self.now, routes, permit, write, &mut self.shard_outputs)
                 .expect("no refusal");
         }
+
         self.flush_shard(Instance(0));
         self.inputs
             .push_back((Instance(0), Input::Shard(logs::Input::Tick)));

@@ -171,6 +171,7 @@ impl Client {
                 Some(connection) => connection,
                 None => connect(node).await?,
             };
+
             let mut request = Request::builder()
                 .method(&method)
                 .uri(path)
@@ -197,12 +198,14 @@ impl Client {
                     call.sign(keyring, body.as_bytes(), UnixMs(clock_ms()), self.nonce),
                 );
             }
+
             for (name, value) in headers {
                 request = request.header(name, value);
             }
             let request = request
                 .body(Full::from(body.to_string()))
                 .map_err(unknown)?;
+
             let response = connection.send_request(request).await.map_err(unknown)?;
             let status = response.status().as_u16();
             let etag = response
@@ -219,6 +222,7 @@ impl Client {
                 .to_bytes();
             Ok((connection, HttpResponse { status, etag, body }))
         };
+
         let timed_out = |_| Failure::Unknown(format!("no answer within {} s", TIMEOUT.as_secs()));
         let (connection, response) = timeout(TIMEOUT, exchange).await.map_err(timed_out)??;
         self.connections.insert(node, connection);
@@ -250,6 +254,7 @@ pub(crate) async fn redis_pipeline(
             .collect();
         request += &format!("*{}\r\n{}", arguments.len(), arguments.concat());
     }
+
     let exchange = async {
         let mut stream = BufReader::new(
             TcpStream::connect(node)
@@ -260,6 +265,7 @@ pub(crate) async fn redis_pipeline(
             .write_all(request.as_bytes())
             .await
             .map_err(unknown)?;
+
         let mut lines = stream.lines();
         let mut next_line = async || {
             lines
@@ -268,6 +274,7 @@ pub(crate) async fn redis_pipeline(
                 .map_err(unknown)?
                 .ok_or_else(|| unknown("connection closed"))
         };
+
         let mut replies = vec![Vec::new(); commands.len()];
         for reply in &mut replies {
             let mut pending = 1;

@@ -165,6 +165,7 @@ impl History {
                     .map(|op| (key, check_availability(op, &anomalies))),
             );
         }
+
         let violation = |(key, verdict)| {
             used.record(verdict)
                 .err()
@@ -183,6 +184,7 @@ impl History {
             operations: self.operations.len(),
             ..OpCounts::default()
         };
+
         for (key, operations) in self.operations_by_key() {
             let anomalies = self.allowed_anomalies(schedule, key, operations.iter().copied());
             let recency = Recency::new(&operations, &self.written, schedule);
@@ -193,6 +195,7 @@ impl History {
                 if is_up && matches!(read.outcome(), Some(Outcome::Unknown(_))) {
                     count.errors += 1;
                 }
+
                 if read.action == Action::Get {
                     count.reads += 1;
                     let must_see = |write: &&&Operation| {

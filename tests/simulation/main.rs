@@ -76,6 +76,7 @@ fn run_seed(
         };
         return (None, AnomalyCounts::default(), Some(failed));
     };
+
     failures.extend(panics);
     let count = (ScheduleKind::of(&schedule), history.count(&schedule));
     (
@@ -154,6 +155,7 @@ fn promises_hold_under_random_faults() {
         }
         return assert!(failed.is_none(), "seed {seed} fails");
     }
+
     let until_failure = std::env::var_os("UNTIL_FAILURE").is_some();
     let step = env_u64("STEP").map_or(1, |step| step.max(1) as usize);
     let seeds = seeds::choose(env_u64("FIRST"), env_u64("SEEDS"), step);
@@ -162,6 +164,7 @@ fn promises_hold_under_random_faults() {
         Mutex::new(Results::default()),
         Instant::now(),
     );
+
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
@@ -172,6 +175,7 @@ fn promises_hold_under_random_faults() {
                     if until_failure && !results.lock().failed.is_empty() {
                         return;
                     }
+
                     let (count, anomalies, failure) = run_seed(*seed);
                     let mut results = results.lock();
                     results.seeds += 1;
@@ -187,6 +191,7 @@ fn promises_hold_under_random_faults() {
             });
         }
     });
+
     summarize(&results.into_inner(), started.elapsed());
 }
 
@@ -203,6 +208,7 @@ fn summarize(results: &Results, elapsed: Duration) {
             seeds_by_kind.entry(kind).or_default().push(failure.seed);
         }
     }
+
     eprintln!(
         "{seeds} seeds in {:.0} s, {} failed",
         elapsed.as_secs_f64(),
@@ -217,6 +223,7 @@ fn summarize(results: &Results, elapsed: Duration) {
         );
     }
     eprintln!("{counts}\n{anomalies}");
+
     assert!(
         failed.is_empty(),
         "{} of {seeds} seeds failed",
@@ -237,8 +244,10 @@ fn same_seed_produces_same_history() {
     let seed = env_u64("SEED")
         .or_else(|| (0..).find(|seed| is_hard(Schedule::generate(*seed, WORKLOAD_MS))));
     let seed = seed.expect("some seed should pause a node repeatedly");
+
     let runs = [(); 2].map(|()| std::thread::spawn(move || run::run(seed).history));
     let [first, second] = runs.map(|run| run.join().unwrap());
+
     // tokio's `watch` wakes its waiters in random order, so events in the same millisecond may be
     // ordered differently in each run. Compare the operations as strings, which omit the event
     // order.

@@ -90,10 +90,12 @@ pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> RunResult {
     if schedule.load == Load::SlowTransfers {
         world.slow_down_transfers();
     }
+
     // Half of the runs of each kind use a cluster secret. Runs with clock skew never do, because a
     // node rejects encrypted messages whose timestamp is too far from its own clock.
     let access = Access::new(seed, seed / 16 % 2 == 1 && !schedule.has_skew());
     world.set_secret(&access);
+
     let healed_ms = schedule
         .events
         .iter()
@@ -119,9 +121,11 @@ pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> RunResult {
         failures: RefCell::default(),
         anomalies: RefCell::default(),
     });
+
     world.run_clients(workload.clone().run(seed));
     let result = drive(&mut world, &workload);
     drop(world);
+
     let schedule = workload.injected.take();
     let (history, mut anomalies) = (workload.history.take(), workload.anomalies.take());
     let mut failures: Vec<String> = result.err().into_iter().collect();
@@ -146,6 +150,7 @@ fn drive(world: &mut World, workload: &Workload) -> Result<(), String> {
     for node in 0..*nodes {
         world.start(node, *nodes);
     }
+
     let cpu_seconds = || clock_gettime(ClockId::ThreadCPUTime).tv_sec;
     let (mut applied, started) = (vec![false; events.len()], cpu_seconds());
     loop {
@@ -155,6 +160,7 @@ fn drive(world: &mut World, workload: &Workload) -> Result<(), String> {
                 world.now_ms() / 1000
             ));
         }
+
         let (now_ms, mut schedule) = (
             world.now_ms().checked_sub(FORM_MS),
             workload.injected.borrow_mut(),
@@ -164,6 +170,7 @@ fn drive(world: &mut World, workload: &Workload) -> Result<(), String> {
                 workload.history.borrow().is_forwarded(key, nodes, now_ms)
             });
         }
+
         for (number, event) in schedule.events.iter().enumerate() {
             let is_active = now_ms.is_some_and(|now| (event.start_ms..event.end_ms).contains(&now));
             if is_active != applied[number] {
@@ -241,6 +248,7 @@ fn set_network<'a>(
             _ => {}
         }
     }
+
     world.set_network_faults(faults);
     world.set_datagram_faults(datagrams);
 }
@@ -277,6 +285,7 @@ impl Workload {
             self.fail(format!("cluster failed to form: {reason}"));
             return Ok(());
         }
+
         let clients = if self.schedule.is_full_cache() {
             CLIENTS_FULL_CACHE
         } else {
@@ -287,6 +296,7 @@ impl Workload {
             tokio::task::spawn_local(self.clone().run_client(client, random))
         });
         let mut clients: Vec<_> = clients.collect();
+
         let (mut appenders, mut transferrers) = (Vec::new(), Vec::new());
         if rmw::is_enabled(seed, &self.schedule) {
             let random = |number: usize| StdRng::seed_from_u64(seed ^ ((number as u64 + 1) << 50));
@@ -301,6 +311,7 @@ impl Workload {
                     .map(|number| tokio::task::spawn_local(self.clone().transfer(random(number)))),
             );
         }
+
         if self.schedule.load != Load::Light
             || self.schedule.is_planned() && !self.schedule.is_full_cache()
         {
@@ -309,6 +320,7 @@ impl Workload {
                 self.clone().increment_counters(random),
             ));
         }
+
         // In a full cache, a list could be evicted while a paused node holds up its clients.
         let has_ledger =
             (seed % 5 < 3 || self.schedule.quorum > 0) && !self.schedule.is_full_cache();
@@ -321,12 +333,14 @@ impl Workload {
                 ));
             }
         }
+
         let messages = (seed % 3 == 1 || self.schedule.is_planned()).then(|| {
             tokio::task::spawn_local(
                 self.clone()
                     .exchange_messages(StdRng::seed_from_u64(seed ^ (1 << 59))),
             )
         });
+
         let locks = match self.schedule.is_protected_by_quorum() {
             true => self.contend_for_locks(StdRng::seed_from_u64(!seed)).await,
             false => Vec::new(),
@@ -339,9 +353,11 @@ impl Workload {
             );
         }
         keys.extend(self.add_load(StdRng::seed_from_u64(seed ^ (1 << 61))).await);
+
         for client in clients {
             client.await?;
         }
+
         self.await_recovery().await;
         if let Err(reason) = self.check_agreement(self.schedule.total_nodes()).await {
             self.fail(format!("membership did not converge: {reason}"));
@@ -349,22 +365,26 @@ impl Workload {
         if let Some(messages) = messages {
             messages.await?;
         }
+
         let mut appends = Vec::new();
         for client in appenders {
             appends.extend(client.await?);
         }
         self.check_appends(&appends).await;
+
         let mut transfers = Vec::new();
         for client in transferrers {
             transfers.extend(client.await?);
         }
         self.check_transfers(transfers).await;
+
         let mut requests = Vec::new();
         for client in ledger {
             requests.extend(client.await?);
         }
         self.check_ledger(requests).await;
         self.check_locks(&locks).await;
+
         let mut client = Client::new(self.access.clone());
         for key in keys {
             if let Err(reason) = self.check_replicas(&mut client, key).await {
@@ -402,6 +422,7 @@ impl Workload {
             if now_ms() >= self.until_ms {
                 return;
             }
+
             let node = random.random_range(0..self.schedule.total_nodes());
             let keys = if random.random() {
                 HOT_KEYS
@@ -413,6 +434,7 @@ impl Workload {
                 Some(target) if random.random_bool(TARGETED) => target,
                 _ => key,
             };
+
             let conditional = if self.schedule.target_key == Some(key) {
                 CONDITIONAL_TARGETED
             } else {
@@ -433,12 +455,14 @@ impl Workload {
                 55..82 => Action::Put(value),
                 _ => Action::Delete,
             };
+
             if self.is_started(node) {
                 let outcome = self.perform(&mut client, number, node, key, action).await;
                 if let Outcome::Found { version, .. } | Outcome::Stored { version } = outcome {
                     versions.insert(key, version);
                 }
             }
+
             let think_ms = if self.schedule.targets_writes() {
                 SHORT_THINK_MS
             } else {

@@ -110,6 +110,7 @@ fn serve_during_partition(drops: Traffic) {
             "seed {seed}, {nodes} nodes: {}",
             failures[0]
         );
+
         let during_fault = history
             .operations
             .iter()
@@ -140,10 +141,12 @@ fn quorum_protects_locks_and_counters_from_an_isolated_node() {
             events: vec![isolation],
             ..Schedule::default()
         };
+
         let RunResult {
             history, failures, ..
         } = run_schedule(seed, schedule);
         assert!(failures.is_empty(), "seed {seed}: {}", failures[0]);
+
         let isolated = |op: &&Operation| op.node == 0 && (4_500..5_900).contains(&op.start.ms);
         let isolated: Vec<_> = history.operations.iter().filter(isolated).collect();
         assert!(
@@ -174,12 +177,14 @@ fn node_that_stalls_while_joining_starts_no_second_cluster() {
         cluster.wait(3_000);
         let [first, second] = [0, 1].map(|node| cluster.world.addresses()[node]);
         cluster.call(first, "SET k0 1");
+
         cluster.world.pause(0, true);
         cluster.world.start(1, 2);
         cluster.wait(1_200);
         cluster.world.pause(1, true);
         cluster.world.pause(0, false);
         cluster.wait(6_000);
+
         let increment = cluster
             .run(async move |_| Box::new(tokio::task::spawn_local(redis(second, "INCR k0"))));
         cluster.wait(20);
@@ -243,6 +248,7 @@ fn slow_node_stops_delaying_other_nodes_after_five_seconds() {
     let late = vec![(Fault::Slow { node: SLOW, ms: 60 }, 1_000..WORKLOAD_MS)];
     let stall = |start_ms| (Fault::Pause { node: SLOW }, start_ms..start_ms + 200);
     let stalling = (1_000..WORKLOAD_MS).step_by(1_000).map(stall).collect();
+
     for (seed, faults) in seeds().flat_map(|seed| [(seed, &late), (seed, &stalling)]) {
         let RunResult { history, .. } = run_workload(seed, 4, faults.clone());
         let others = history
@@ -253,6 +259,7 @@ fn slow_node_stops_delaying_other_nodes_after_five_seconds() {
             .map(Operation::span)
             .map(|(start, end)| end - start)
             .collect();
+
         let (late, all) = (
             latencies.iter().filter(|ms| **ms > 50).count(),
             latencies.len(),
@@ -387,10 +394,12 @@ fn conditional_write_commits_before_deadline_when_an_owner_loses_tcp() {
             ..Schedule::default()
         }
         .owners(0);
+
         cluster.block_tcp(owners[1], direction);
         let started_ms = cluster.world.now_ms();
         let outcome = cluster.perform(owners[0], 0, Action::Create("lock".into()));
         let elapsed_ms = cluster.world.now_ms() - started_ms;
+
         let is_in_time = matches!(outcome, Outcome::Stored { .. }) && elapsed_ms <= 1_700;
         assert!(
             is_in_time,
@@ -443,6 +452,7 @@ fn distant_writer_is_not_starved_on_a_hot_key() {
         cluster.start(0..3);
         cluster.world.set_latency(distant, 5);
         let addresses = cluster.world.addresses();
+
         let put = async move |address, times| {
             let mut client = Client::new(Access::new(seed, false));
             for _ in 0..times {
@@ -456,6 +466,7 @@ fn distant_writer_is_not_starved_on_a_hot_key() {
                 );
             }
         };
+
         let clients = repeat_n((addresses[primary], 100), 8).chain([(addresses[distant], 10)]);
         cluster.run(async move |_| {
             join_all(clients.map(|(address, times)| put(address, times))).await
@@ -469,6 +480,7 @@ fn a_degraded_write_is_visible_after_its_only_holder_has_left() {
         let (mut cluster, [leaving, lagging, successor]) = (Cluster::new(seed, 3), nodes_by_role());
         cluster.start(0..3);
         cluster.put(successor, 0..1, "old");
+
         // Make `lagging` miss the write: block its links to `leaving` and to `successor`, which
         // could relay the write. The link to `successor` is restored soon, so that `lagging` stays
         // in the ring.
@@ -483,12 +495,14 @@ fn a_degraded_write_is_visible_after_its_only_holder_has_left() {
             .world
             .set_network_faults(blocked(&[leaving, successor]));
         cluster.put(leaving, 0..1, "new");
+
         cluster.world.leave(leaving);
         // Give the leaving node time to hand off to the successor.
         cluster.wait(200);
         cluster.world.kill(leaving);
         cluster.world.set_network_faults(blocked(&[leaving]));
         cluster.wait(3_000);
+
         let outcome = cluster.perform(lagging, 0, Action::Get);
         let is_new = matches!(&outcome, Outcome::Found { value, .. } if value == "new");
         assert!(is_new, "seed {seed}: {outcome:?}");
@@ -501,6 +515,7 @@ fn flush_survives_partition_join_crash_and_restart() {
         let mut cluster = Cluster::new(seed, 5);
         cluster.start(0..4);
         cluster.put(0, KEYS, "old");
+
         let pairs = [0, 1]
             .into_iter()
             .flat_map(|left| [(left, 2), (2, left), (left, 3), (3, left)]);
@@ -511,9 +526,11 @@ fn flush_survives_partition_join_crash_and_restart() {
         cluster.wait(5_000);
         cluster.flush(0);
         cluster.assert_value(0..2, None);
+
         cluster.world.set_network_faults(NetworkFaults::default());
         cluster.wait(14_000);
         cluster.assert_value(0..4, None);
+
         cluster.start(4..5);
         cluster.world.kill(0);
         cluster.assert_value(1..5, None);
@@ -544,6 +561,7 @@ fn read_modify_write_carries_no_old_value_past_a_flush() {
         cluster.start(0..3);
         cluster.world.set_latency(third, 5);
         let addresses = cluster.world.addresses();
+
         // An append that races with the flush must not preserve the old value. To provoke the race,
         // clients keep appending on the primary, which receives the flush last. In the final round,
         // the link between the flush's coordinator and the primary is also broken.
@@ -556,6 +574,7 @@ fn read_modify_write_carries_no_old_value_past_a_flush() {
                 cluster.run(async move |_| call(near, "SET k0 old").await),
                 "+OK"
             );
+
             if round == 5 {
                 cluster.block_link(third, primary);
             }
@@ -573,6 +592,7 @@ fn read_modify_write_carries_no_old_value_past_a_flush() {
                 assert_eq!(flushed.get().map(String::as_str), Some("+OK"));
                 call(near, "GET k0").await
             });
+
             assert!(
                 !value.contains("old"),
                 "seed {seed}, round {round}: {value:.20}"
@@ -588,6 +608,7 @@ fn distant_increment_is_not_starved_on_a_hot_counter() {
         cluster.start(0..3);
         cluster.world.set_latency(distant, 5);
         let addresses = cluster.world.addresses();
+
         let count = async move |address, times| {
             for _ in 0..times {
                 let started = Instant::now();
@@ -603,6 +624,7 @@ fn distant_increment_is_not_starved_on_a_hot_counter() {
                 );
             }
         };
+
         let clients = repeat_n((addresses[primary], 100), 8).chain([(addresses[distant], 10)]);
         cluster.run(async move |_| {
             join_all(clients.map(|(address, times)| count(address, times))).await

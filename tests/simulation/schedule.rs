@@ -211,6 +211,7 @@ impl Fault {
             let pairs = (0..nodes).flat_map(|a| (0..nodes).map(move |b| (a, b)));
             pairs.filter(|(a, b)| left(*a) != left(*b)).collect()
         };
+
         match self {
             Fault::Partition { left, .. } => across(&|node| left.contains(&node)),
             Fault::Isolate { node } => across(&|other| other == *node),
@@ -381,6 +382,7 @@ impl fmt::Display for Schedule {
             has_short_drain,
             ..
         } = self;
+
         let target_key = target_key
             .map(|key| format!(", target key k{key}"))
             .unwrap_or_default();
@@ -393,6 +395,7 @@ impl fmt::Display for Schedule {
             ""
         };
         let zones = if self.zones == 0 { *nodes } else { self.zones };
+
         write!(
             out,
             "{nodes} nodes in {zones} zones, {copies} copies, quorum {quorum}, memory {memory:?}"
@@ -402,6 +405,7 @@ impl fmt::Display for Schedule {
             ", load {:?}{hot_reader}{short_drain}{target_key}",
             self.load
         )?;
+
         for Event {
             fault,
             start_ms,

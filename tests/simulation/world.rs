@@ -120,10 +120,12 @@ impl World {
             .udp_capacity(SOCKET_CAPACITY)
             .enable_random_order();
         let mut sim = builder.build();
+
         let hosts = (1..=nodes)
             .map(|number| Host::new(&mut sim, &format!("node{number}")))
             .collect();
         let clients = sim.lookup("clients");
+
         World {
             sim,
             seed,
@@ -215,6 +217,7 @@ impl World {
         let now_ms = self.now_ms();
         let host = &mut self.hosts[node];
         host.launched += 1;
+
         let mut random =
             StdRng::seed_from_u64(self.seed ^ ((node as u64 + 1) << 48) ^ (host.launched << 32));
         let (process, skew_ms) = (Process::new(random.random()), host.skew_ms.clone());
@@ -222,6 +225,7 @@ impl World {
             process: process.clone(),
             leave: CancellationToken::new(),
         };
+
         let mut config = config(
             node,
             host.address,
@@ -234,6 +238,7 @@ impl World {
             config.node.transfer_bytes_per_second = SLOW_TRANSFER_BYTES_PER_SECOND;
         }
         config.zone = self.zones.get(node).cloned();
+
         let launch = Launch {
             process,
             config,
@@ -248,6 +253,7 @@ impl World {
             fatal_errors: self.fatal_errors.clone(),
             is_immediate_restart: host.killed_at_ms == Some(now_ms),
         };
+
         host.process = Some(running);
         // The send fails only if the host has been dropped, which happens when the simulation ends.
         let _ = host.launches.send(launch);
@@ -350,6 +356,7 @@ async fn run(launch: Launch) {
         ..
     } = launch;
     let report_fatal = |reason: String| fatal_errors.borrow_mut().push(reason);
+
     let bound = match server::bind(&config, Threads::default()).await {
         Ok(bound) => bound,
         Err(error) => return report_fatal(error.to_string()),
@@ -361,6 +368,7 @@ async fn run(launch: Launch) {
         NodeClock::simulated(wall),
         &mut StdRng::seed_from_u64(seed),
     );
+
     tokio::select! {
         biased;
         () = leave.cancelled() => {}
@@ -411,6 +419,7 @@ fn config(
     if !join.is_empty() {
         flags.extend(["--join", &join]);
     }
+
     let args = Flags::parse_from(flags).node;
     let mut config = Config::try_from(&args).expect("flags should be valid");
     // By default, the config takes its RNG seeds from the OS. Override them to keep the run

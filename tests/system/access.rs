@@ -41,6 +41,7 @@ fn api_key_allows_only_granted_operations() {
     let dir = TempDir::new();
     let (flags, [admin, _]) = init(&dir);
     let flags = flags.each_ref().map(String::as_str);
+
     let add = |arguments: &[&str]| {
         let result = run(&[&["key", "--file", flags[3]], arguments].concat());
         assert_eq!(result.code, 0, "{}", result.stderr);
@@ -50,6 +51,7 @@ fn api_key_allows_only_granted_operations() {
     let report = add(&[
         "report", "--rights", "read", "--prefix", "sales/", "--prefix", "report/",
     ]);
+
     let file = fs::read_to_string(flags[3]).expect("file should be readable");
     assert!(
         !file.contains(
@@ -59,6 +61,7 @@ fn api_key_allows_only_granted_operations() {
         ),
         "key file should not contain the plaintext key"
     );
+
     let result = run(&[
         "node",
         "--listen",
@@ -71,6 +74,7 @@ fn api_key_allows_only_granted_operations() {
         "{}",
         result.stderr
     );
+
     let mut cluster = Cluster::start(0);
     cluster.adopt(Node::start("n1", &flags));
     let seed = cluster[1].address.to_string();
@@ -78,6 +82,7 @@ fn api_key_allows_only_granted_operations() {
         "n2",
         &[&flags[..], &["--join", &seed]].concat(),
     ));
+
     let members = || {
         cluster[1].request(
             "GET",
@@ -92,6 +97,7 @@ fn api_key_allows_only_granted_operations() {
     cluster.wait_until("both nodes are ready", WAIT_TIMEOUT, || {
         (1..=2).all(|number| cluster[number].is_healthy())
     });
+
     let send = |method: &str, path: &str, key: &str, body: &[u8]| {
         cluster[1].request(method, path, &[("authorization", &bearer(key))], body)
     };
@@ -111,6 +117,7 @@ fn api_key_allows_only_granted_operations() {
                 .contains("is not allowed to write")
         );
     }
+
     let outside_prefix =
         send("GET", "/api/v1/cache/page%2F1", &report, b"").expect_error(403, "forbidden");
     assert!(
@@ -154,6 +161,7 @@ fn api_key_allows_only_granted_operations() {
         response.expect_error(401, "unauthorized");
         assert_eq!(response.header("www-authenticate"), Some("Bearer"));
     }
+
     let last = if web.ends_with('A') { 'B' } else { 'A' };
     let unknown = format!("{}{last}", &web[..web.len() - 1]);
     let hash = file
@@ -170,6 +178,7 @@ fn api_key_allows_only_granted_operations() {
     ] {
         send("GET", "/api/v1/cache/report%2F1", wrong, b"").expect_error(401, "unauthorized");
     }
+
     for other in [format!("Basic {web}"), web.clone()] {
         let response = cluster[1].request(
             "GET",
@@ -179,6 +188,7 @@ fn api_key_allows_only_granted_operations() {
         );
         response.expect_error(401, "unauthorized");
     }
+
     assert_eq!(cluster[1].get("/api/v1/health").status, 200);
     for path in ["/admin/nodes", "/metrics"] {
         cluster[1].get(path).expect_error(401, "unauthorized");
@@ -203,17 +213,20 @@ fn sighup_reloads_api_keys_unless_file_is_invalid() {
         "--cluster-secret-file",
         &cluster_secret,
     ];
+
     let mut cluster = Cluster::start(0);
     cluster.adopt(Node::start("n1", &flags));
     cluster.wait_until("the node is ready", WAIT_TIMEOUT, || {
         cluster[1].is_healthy()
     });
+
     let status = |cluster: &Cluster, key: &str| {
         cluster[1]
             .request("GET", "/api/v1/stats", &[("x-api-key", key)], b"")
             .status
     };
     assert_eq!([status(&cluster, &old), status(&cluster, &new)], [200, 401]);
+
     dir.write("keys", &format!("{new_line}and something else"));
     cluster.node(1).process().signal(Signal::HUP);
     cluster.wait_until("the node logs the failed reload", WAIT_TIMEOUT, || {
@@ -225,12 +238,14 @@ fn sighup_reloads_api_keys_unless_file_is_invalid() {
         cluster[1].log().tail(3)
     );
     assert_eq!([status(&cluster, &old), status(&cluster, &new)], [200, 401]);
+
     dir.write("keys", &new_line);
     cluster.node(1).process().signal(Signal::HUP);
     cluster.wait_until("the new API key is accepted", WAIT_TIMEOUT, || {
         status(&cluster, &new) == 200
     });
     assert_eq!(status(&cluster, &old), 401);
+
     dir.set_mode("keys", 0o666);
     let result = run(&[&["node", "--listen", "127.0.0.1:0"], &flags[..]].concat());
     assert!(
@@ -274,6 +289,7 @@ fn init_is_idempotent_and_creates_scoped_keys() {
     let send = |method: &str, path: &str, key: &str| {
         node.request(method, path, &[("authorization", &bearer(key))], b"")
     };
+
     for path in [
         "/admin/cluster",
         "/admin/nodes",
@@ -291,10 +307,12 @@ fn init_is_idempotent_and_creates_scoped_keys() {
             "{path}"
         );
     }
+
     send("GET", "/api/v1/cache/a", &metrics).expect_error(403, "forbidden");
     send("POST", "/admin/cluster/rebalance", &metrics).expect_error(403, "forbidden");
     assert_eq!(send("POST", "/admin/cluster/rebalance", &admin).status, 200);
     assert_eq!(send("PUT", "/api/v1/cache/a", &admin).status, 204);
+
     let log = node.log();
     log.only("request rejected: missing or invalid credentials");
     let entry = log.only("admin request completed");
@@ -384,6 +402,7 @@ fn node_without_api_keys_serves_only_local_clients() {
     {
         return;
     }
+
     let dir = TempDir::new();
     let cluster_secret = dir.write("secret", &secret());
     let secret_flags = ["--cluster-secret-file", &cluster_secret];
@@ -400,6 +419,7 @@ fn node_without_api_keys_serves_only_local_clients() {
         node.address.set_ip([192, 0, 2, host].into());
         node
     };
+
     let calls = [
         ("GET", "/api/v1/cache/a"),
         ("PUT", "/api/v1/cache/a"),
@@ -410,6 +430,7 @@ fn node_without_api_keys_serves_only_local_clients() {
         ("POST", "/admin/cluster/rebalance"),
         ("GET", "/metrics"),
     ];
+
     let mut cluster = Cluster::start(0);
     cluster.adopt(start(1, 8001, &secret_flags));
     cluster.adopt(start(
@@ -420,6 +441,7 @@ fn node_without_api_keys_serves_only_local_clients() {
     cluster.wait_until("n1 sees the second node", WAIT_TIMEOUT, || {
         cluster[1].log().wait_for("n8002")
     });
+
     let local: SocketAddr = ([127, 0, 0, 1], 8001).into();
     for (method, path) in calls {
         let message = cluster[1]
@@ -429,6 +451,7 @@ fn node_without_api_keys_serves_only_local_clients() {
             message.contains("shoal key NAME") && message.contains("--api-keys-file"),
             "{message}"
         );
+
         // A local request with a proxy header is rejected, because it may have come from a remote
         // client.
         for header in ["forwarded", "via", "x-forwarded-for", "x-real-ip"] {
@@ -439,6 +462,7 @@ fn node_without_api_keys_serves_only_local_clients() {
         }
     }
     assert_eq!(cluster[1].get("/livez").status, 200);
+
     // The CLI connects to the local node, which forwards requests to the remote node. The CLI can
     // therefore access keys on both nodes, even though the remote node would reject a direct
     // request.
@@ -451,6 +475,7 @@ fn node_without_api_keys_serves_only_local_clients() {
             result.stderr
         );
     }
+
     let result = run(&[
         "bench",
         "--duration",
@@ -466,6 +491,7 @@ fn node_without_api_keys_serves_only_local_clients() {
         result.stdout,
         result.stderr
     );
+
     let result = run(&["get", "a", "--node", "192.0.2.1:8001"]);
     assert!(
         result.code == 1 && result.stderr.contains("shoal key NAME"),
@@ -494,6 +520,7 @@ fn node_without_api_keys_serves_only_local_clients() {
         );
     }
     assert!(clients.log().wait_for("--anonymous-clients") && insecure.log().wait_for("--insecure"));
+
     // Health probes are unauthenticated, so responses to remote probes must not reveal cluster
     // addresses.
     let unjoined = start(1, 8006, &["--insecure", "--join", "192.0.2.9:1"]);
@@ -505,6 +532,7 @@ fn node_without_api_keys_serves_only_local_clients() {
             response.text()
         );
     }
+
     let keys = dir.write("keys", &issue_key(&["web"]).0);
     let result = run(&[
         "node",
@@ -569,6 +597,7 @@ fn event_stream_closes_when_api_key_is_revoked() {
     let flags = ["--api-keys-file", &file, "--cluster-secret-file", &secret];
     let mut cluster = Cluster::start(0);
     cluster.adopt(Node::start("n1", &flags));
+
     let mut stream = http::connect(cluster[1].address).expect("connect should succeed");
     let request = format!(
         "GET /admin/events HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {old}\r\n\r\n"
@@ -576,6 +605,7 @@ fn event_stream_closes_when_api_key_is_revoked() {
     stream
         .write_all(request.as_bytes())
         .expect("write should succeed");
+
     let mut read_until = |end: &str| {
         let (mut seen, started) = (Vec::new(), Instant::now());
         while !String::from_utf8_lossy(&seen).contains(end) {
@@ -591,6 +621,7 @@ fn event_stream_closes_when_api_key_is_revoked() {
         String::from_utf8_lossy(&seen).into_owned()
     };
     read_until("event: snapshot");
+
     dir.write("keys", &new_line);
     cluster.node(1).process().signal(Signal::HUP);
     let admin = |key: &str| {
@@ -607,6 +638,7 @@ fn event_stream_closes_when_api_key_is_revoked() {
         admin(&new) == 200
     });
     assert_eq!(admin(&old), 401);
+
     let seed = cluster[1].address.to_string();
     let _second = Node::start("n2", &["--join", &seed, flags[2], flags[3]]);
     let rest = read_until("0\r\n\r\n");
@@ -618,6 +650,7 @@ fn cross_site_requests_are_rejected_unless_authenticated() {
     let dir = TempDir::new();
     let open = Node::start("n1", &[]);
     let own = format!("http://{}", open.address);
+
     let calls = [
         ("PUT", "/api/v1/cache/a"),
         ("GET", "/api/v1/cache/a"),
@@ -628,6 +661,7 @@ fn cross_site_requests_are_rejected_unless_authenticated() {
         ("GET", "/metrics"),
         ("GET", "/nothing"),
     ];
+
     for (method, path) in calls {
         for header in [
             ("origin", "http://evil.example"),
@@ -646,6 +680,7 @@ fn cross_site_requests_are_rejected_unless_authenticated() {
         }
     }
     assert_eq!(open.value("a"), None);
+
     for header in [
         ("origin", &*own),
         ("sec-fetch-site", "same-origin"),
@@ -658,11 +693,13 @@ fn cross_site_requests_are_rejected_unless_authenticated() {
             "{header:?}"
         );
     }
+
     assert_eq!(
         open.request("GET", "/api/v1/health", &[("origin", "null")], b"")
             .status,
         200
     );
+
     // A cross-origin request is allowed if it has a valid API key, because a malicious web page
     // does not know the API key.
     let (flags, [admin, _]) = init(&dir);
@@ -688,6 +725,7 @@ fn dns_rebinding_is_rejected_on_unauthenticated_nodes() {
         );
         http::exchange(to, request.as_bytes()).expect("node should respond")
     };
+
     let evil = format!("evil.example:{port}");
     for (method, path) in [
         ("PUT", "/api/v1/cache/a"),
@@ -718,16 +756,19 @@ fn dns_rebinding_is_rejected_on_unauthenticated_nodes() {
                 "{host}: {message}"
             );
         }
+
         // If the request target is an absolute URI, its host takes precedence over the `Host`
         // header.
         let absolute = format!("http://{evil}{path}");
         send(to, method, &absolute, "localhost", "").expect_error(403, "forbidden");
     }
+
     assert!(
         cluster.node(1).process().exit_status().is_none(),
         "the leave request should have been rejected"
     );
     assert_eq!(cluster[1].value("a"), None);
+
     for host in [
         &*format!("127.0.0.1:{port}"),
         "127.0.0.1",
@@ -748,6 +789,7 @@ fn dns_rebinding_is_rejected_on_unauthenticated_nodes() {
             "{host}"
         );
     }
+
     assert_eq!(
         send(
             to,
@@ -784,6 +826,7 @@ fn dns_rebinding_is_rejected_on_unauthenticated_nodes() {
             200
         );
     }
+
     let listen = unused_address();
     let advertised = format!("localhost:{}", listen.port());
     let named = Node::start_at("n3", listen, &["--advertise", &advertised]);
@@ -803,6 +846,7 @@ fn cli_never_reveals_its_api_key() {
         .local_addr()
         .expect("listener should have an address")
         .to_string();
+
     let impostor = std::thread::spawn(move || {
         let mut connection = listener.accept().expect("connect should succeed").0;
         let receive = |stream: &mut TcpStream| {
@@ -812,6 +856,7 @@ fn cli_never_reveals_its_api_key() {
                 .expect("client should send a request");
             String::from_utf8_lossy(&request[..bytes]).into_owned()
         };
+
         // The CLI requests the node ID before it sends the actual request.
         let first_request = receive(&mut connection);
         let name = "HTTP/1.1 200 OK\r\ncontent-length: 16\r\n\r\n{\"node_id\":\"n1\"}";
@@ -820,6 +865,7 @@ fn cli_never_reveals_its_api_key() {
             .expect("write should succeed");
         first_request + &receive(&mut connection)
     });
+
     assert_ne!(
         run(&["nodes", "--node", &address, "--key-file", &key_file]).code,
         0
@@ -829,6 +875,7 @@ fn cli_never_reveals_its_api_key() {
         request.to_lowercase().contains("shoal-key ") && !request.contains(&admin),
         "{request}"
     );
+
     // If the user passes an API key instead of a file path, the error must not reveal the key.
     for arguments in [
         ["nodes", "--key-file", &admin],

@@ -57,6 +57,7 @@ fn replacement_node_never_grants_a_held_lock() {
         for key in &locks {
             assert_eq!(lock(cluster[1].address, key), 200);
         }
+
         let responses = replace_immediately(&mut cluster, &locks);
         for (number, (locked, read)) in responses.iter().enumerate() {
             assert!(
@@ -68,6 +69,7 @@ fn replacement_node_never_grants_a_held_lock() {
                 "round {round}, read {number}: {responses:?}"
             );
         }
+
         cluster.wait_until("the replacement node joins", WAIT_TIMEOUT, || {
             cluster.is_converged()
         });
@@ -93,6 +95,7 @@ fn duplicate_id_cannot_join_while_original_is_unreachable() {
         cluster.is_converged()
     });
     cluster[1].put("key", "kept");
+
     // Gossip over UDP still works, so n1 continues to consider the original n2 alive.
     proxy.blackhole_tcp();
     let duplicate = Node::start("n2", &["--join", &seed]);
@@ -106,6 +109,7 @@ fn duplicate_id_cannot_join_while_original_is_unreachable() {
         "{}",
         duplicate.get("/api/v1/health").text()
     );
+
     let health = duplicate.get("/api/v1/health");
     assert_eq!(
         (health.status, &health.json()["status"]),
@@ -117,6 +121,7 @@ fn duplicate_id_cannot_join_while_original_is_unreachable() {
         (duplicate.read("key").status, lock(duplicate.address, "key")),
         (503, 503)
     );
+
     // The second n2 must not start its own cluster when the five-second join timeout expires.
     assert!(
         !poll(Duration::from_secs(6), || duplicate.is_healthy()),
@@ -139,6 +144,7 @@ fn joining_node_rejects_requests_immediately(timing: Timing) {
         "{}",
         node.get("/api/v1/health").text()
     );
+
     let sent_at = Instant::now();
     let batch = json!({"operations": [{"op": "get", "key": "a"}]});
     for response in [
@@ -156,6 +162,7 @@ fn joining_node_rejects_requests_immediately(timing: Timing) {
         assert_eq!(response.header("retry-after"), Some("1"));
     }
     timing.assert_below(sent_at.elapsed(), Duration::from_secs(1));
+
     let health = node.get("/api/v1/health");
     assert_eq!(
         (health.status, health.header("retry-after")),
@@ -220,6 +227,7 @@ fn assert_rejected(cluster: &Cluster, outsider: &Node) {
         "has not joined: ",
         "the same --copies"
     )));
+
     cluster.wait_until("the other nodes share one ring", WAIT_TIMEOUT, || {
         cluster.is_replicated()
     });

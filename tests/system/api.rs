@@ -121,6 +121,7 @@ fn status_endpoints_keep_the_fields_clients_rely_on() {
         ],
     );
     assert_eq!(nodes["count"], 3);
+
     for number in 1..=3 {
         let node = &nodes["nodes"][format!("n{number}")];
         assert_node_fields(node);
@@ -130,6 +131,7 @@ fn status_endpoints_keep_the_fields_clients_rely_on() {
             if number == 3 { "unhealthy" } else { "healthy" }
         );
     }
+
     let other = &nodes["nodes"]["n2"];
     assert_eq!(
         (&other["reachable_from"], &other["copies"]),
@@ -195,6 +197,7 @@ fn internal_cache_api_uses_only_the_local_store() {
     let cluster = Cluster::start_with(2, &["--copies", "1"]);
     let key = cluster.key_owned_by(2);
     cluster[1].put(&key, "value");
+
     let path = format!("/internal/cache/{key}");
     let miss = cluster[1].get(&path).expect(404);
     assert_eq!(
@@ -203,6 +206,7 @@ fn internal_cache_api_uses_only_the_local_store() {
     );
     let hit = cluster[2].get(&path).expect(200);
     assert_eq!([&hit["value"], &hit["node_id"]], ["value", "n2"]);
+
     assert_eq!(
         cluster[1].request("DELETE", &path, &[], b"").expect(200)["found"],
         false
@@ -213,6 +217,7 @@ fn internal_cache_api_uses_only_the_local_store() {
         true
     );
     assert_eq!(cluster[1].value(&key), None);
+
     let json = [("content-type", "application/json")];
     cluster[2]
         .request("PUT", &path, &json, br#"{"value": "direct"}"#)
@@ -229,6 +234,7 @@ fn internal_cache_write_is_replicated_at_an_owner_and_private_elsewhere() {
         .find(is_placed)
         .expect("n1 and n2 should share a slot");
     let path = format!("/internal/cache/{key}");
+
     let put = |at: usize, value: &str| {
         cluster[at]
             .request("PUT", &path, &[], value.as_bytes())
@@ -304,6 +310,7 @@ fn locate_reports_slot_owners_and_holders() {
         locate(&cluster[1])["owners"][0],
         json!({"node_id": "n2", "holds": false})
     );
+
     cluster[3].put(&key, "value");
     let seen = [1, 2, 3].map(|number| locate(&cluster[number]));
     for located in &seen {
@@ -322,6 +329,7 @@ fn locate_reports_slot_owners_and_holders() {
             "the default replication factor should be 2"
         );
     }
+
     cluster[1]
         .get(&format!("/admin/locate/{}", "k".repeat(1025)))
         .expect_error(400, "invalid_request");
@@ -371,6 +379,7 @@ fn leave_request_removes_live_and_dead_members() {
     let leave_admin = |node: &Node, id: &str| {
         node.request("POST", &format!("/admin/cluster/leave?node={id}"), &[], b"")
     };
+
     assert!(
         leave_internal(&cluster[1], "n9")
             .expect_error(500, "remove_node_error")
@@ -393,6 +402,7 @@ fn leave_request_removes_live_and_dead_members() {
     for key in &keys {
         cluster[1].put(key, "value");
     }
+
     leave_internal(&cluster[1], "n5").expect(200);
     assert!(
         cluster.wait_for_exit(5).success(),
@@ -408,6 +418,7 @@ fn leave_request_removes_live_and_dead_members() {
         cluster.wait_for_exit(3).success(),
         "n3 should exit after an admin leave request sent to n1"
     );
+
     let left = run(&["leave", "--node", &cluster[2].address.to_string()]);
     assert_eq!(
         (left.code, &*left.stdout),
@@ -415,6 +426,7 @@ fn leave_request_removes_live_and_dead_members() {
         "{}",
         left.stderr
     );
+
     // `shoal leave` returns only after the handoff has finished, so every key must be readable now.
     for key in &keys {
         assert_eq!(cluster[1].value(key).as_deref(), Some("value"), "{key}");
@@ -436,6 +448,7 @@ fn access_log_has_standard_and_request_fields() {
     cluster.wait_until("the requests are logged", WAIT_TIMEOUT, || {
         cluster[1].log().with_message("request").len() == 4
     });
+
     let lines = cluster[1].log().with_message("request");
     let logged: Vec<_> = lines
         .iter()
@@ -450,6 +463,7 @@ fn access_log_has_standard_and_request_fields() {
             ["DELETE", "key", "deleted"]
         ]
     );
+
     for line in &lines {
         assert_fields(
             line,
@@ -492,6 +506,7 @@ fn admin_requests_can_target_any_member() {
             );
         }
     }
+
     let metrics = cluster[1].get("/metrics?node=n2");
     assert!(metrics.text().contains("node=\"n2\""), "{}", metrics.text());
     cluster[1]
@@ -519,6 +534,7 @@ fn hottest_and_largest_keys_are_reported_cluster_wide() {
     for number in 0..400 {
         cluster[1 + number % 2].read("hot").expect(200);
     }
+
     let first = |path: &str| cluster[1].get(path).expect(200)["keys"][0].clone();
     let hot = first("/admin/hot-keys?cluster=true&limit=1");
     assert!(
@@ -527,6 +543,7 @@ fn hottest_and_largest_keys_are_reported_cluster_wide() {
     );
     let large = first("/admin/largest-keys?cluster=true");
     assert!(large["key"] == "large" && large["bytes"] == 5000, "{large}");
+
     let printed = run(&["hot", "--node", &cluster[2].address.to_string()]);
     assert!(
         printed
@@ -540,6 +557,7 @@ fn hottest_and_largest_keys_are_reported_cluster_wide() {
     cluster[1]
         .get("/admin/hot-keys?limit=0")
         .expect_error(400, "invalid_request");
+
     let all = cluster[1].get("/metrics?cluster=true").text();
     assert!(
         all.contains("shoal_copies{node=\"n1\"} 2") && all.contains("shoal_copies{node=\"n2\"} 2"),
@@ -557,6 +575,7 @@ fn openapi_paths_match_the_routes() {
         .keys()
         .cloned()
         .collect();
+
     let source = concat!(
         include_str!("../../src/http/routes.rs"),
         include_str!("../../src/http/shared/paths.rs")
@@ -566,6 +585,7 @@ fn openapi_paths_match_the_routes() {
         .skip(1)
         .step_by(2)
         .filter(|text| text.starts_with('/'));
+
     // In the Rust source, a path that ends with a slash is a prefix to which a key is appended. The
     // OpenAPI document writes such a path with a trailing `{key}`, so append `{key}` here too.
     let to_template = |path: &str| {
@@ -591,11 +611,13 @@ fn null_fields_are_accepted_where_openapi_allows_them() {
         ("PATCH", &patches[1], json!({"op": "expire", "ttl": 600})),
         ("PATCH", &patches[2], json!({"op": "persist"})),
     ];
+
     let allows_null = |property: &Value| match &property["type"] {
         Value::Null => true,
         Value::Array(types) => types.contains(&json!("null")),
         single => single == "null",
     };
+
     for (method, schema, valid) in requests {
         for field in
             "value ttl by encoding key key_encoding found node_id message degraded".split(' ')
@@ -609,6 +631,7 @@ fn null_fields_are_accepted_where_openapi_allows_them() {
                 &headers,
                 body.to_string().as_bytes(),
             );
+
             let expected = if schema["properties"].get(field).is_some_and(allows_null) {
                 200
             } else {

@@ -77,12 +77,14 @@ fn slot_that_changes_both_owners_under_heavy_deletes_loses_no_write() {
         let flags = Vec::from_iter(flags.iter().map(String::as_str));
         cluster.adopt(Node::start(&format!("node{index}"), &flags))
     };
+
     let mut cluster = Cluster::default();
     for index in 0..4 {
         add(&mut cluster, index);
     }
     wait_until_ready(&cluster);
     full::fill(&cluster);
+
     let owners = |cluster: &Cluster| BTreeSet::from_iter(cluster.owners_of(TAG));
     let former_owners = owners(&cluster);
     let mut workload = Workload::new(TAG, HEAVY_DELETES);
@@ -234,6 +236,7 @@ fn transfers_across_slots_keep_their_sum_through_kills_joins_and_leaves() {
         let doomed = cluster[victim].address;
         let others = cluster.addresses_except(victim).repeat(2);
         let is_done = std::sync::OnceLock::new();
+
         thread::scope(|scope| {
             let start = |(address, seed)| {
                 scope.spawn({
@@ -243,6 +246,7 @@ fn transfers_across_slots_keep_their_sum_through_kills_joins_and_leaves() {
             };
             let [doomed, others] = [vec![doomed; 2], others]
                 .map(|addresses| Vec::from_iter(addresses.into_iter().zip(0..).map(start)));
+
             let change = AssertUnwindSafe(|| {
                 cluster.wait_until("the victim coordinates", READY_TIMEOUT, || {
                     cluster[victim].metric("shoal_transactions_total") > 50
@@ -258,6 +262,7 @@ fn transfers_across_slots_keep_their_sum_through_kills_joins_and_leaves() {
                 rejoin(&mut cluster, victim, NODE_MIB);
             });
             assert!(is_done.get_or_init(|| catch_unwind(change).is_ok()));
+
             // They have lost their connections.
             for client in doomed {
                 drop(client.join());
@@ -271,6 +276,7 @@ fn transfers_across_slots_keep_their_sum_through_kills_joins_and_leaves() {
             }
         });
     }
+
     println!("  the slowest transfer took {slowest:.2?}");
     assert!(slowest < Duration::from_secs(2));
 }
@@ -281,6 +287,7 @@ fn transfer(address: SocketAddr, seed: u64, goes_on: impl Fn() -> bool) -> Durat
     const SUM: &str = "local sum = 0 for i = 0, 9 do sum = sum + (redis.call('get', 'account' .. i) or 0) end return sum";
     let mut client = Client::connect(address);
     let mut random = StdRng::seed_from_u64(seed);
+
     let request = |count: usize| {
         let started = Instant::now();
         let [from, to] = [(); 2].map(|()| format!("account{}", random.random_range(0..10)));
@@ -305,6 +312,7 @@ fn transfer(address: SocketAddr, seed: u64, goes_on: impl Fn() -> bool) -> Durat
         }
         started.elapsed()
     };
+
     (0..)
         .take_while(|_| goes_on())
         .map(request)

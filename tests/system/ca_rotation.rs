@@ -85,6 +85,7 @@ fn removing_a_ca_closes_its_client_connections(timing: Timing) {
     flags.extend(["--tls-client-ca".into(), both]);
     let mut nodes = start(1, &flags, &trusted_client);
     let to = nodes[0].address;
+
     let open = |config| {
         let mut connection = KeepAlive::open(config, to);
         assert_eq!(
@@ -95,6 +96,7 @@ fn removing_a_ca_closes_its_client_connections(timing: Timing) {
         );
         connection
     };
+
     let (mut good, idle, mut busy, mut streaming) = (
         open(&trusted_client),
         open(&revoked_client),
@@ -104,6 +106,7 @@ fn removing_a_ca_closes_its_client_connections(timing: Timing) {
     streaming
         .send("/admin/events")
         .expect("write should succeed");
+
     // Renewing the node's own certificate does not close any connection.
     let (cert, key) = ours.issue(&["127.0.0.1", "localhost"]);
     dir.write("cert", &cert);
@@ -120,6 +123,7 @@ fn removing_a_ca_closes_its_client_connections(timing: Timing) {
         idle.closes_within(timing.timeout(Duration::from_secs(3))),
         "idle connection should be closed"
     );
+
     // An active connection may get one more response, but is then closed.
     assert!(
         !matches!(busy.get("/api/v1/stats"), Ok((_, false))),
@@ -129,6 +133,7 @@ fn removing_a_ca_closes_its_client_connections(timing: Timing) {
         streaming.closes_within(timing.timeout(Duration::from_secs(5))),
         "event stream should be closed"
     );
+
     KeepAlive::open(&revoked_client, to)
         .get("/api/v1/stats")
         .expect_err("new connection should be rejected");
@@ -157,6 +162,7 @@ fn removing_a_ca_closes_its_peer_links(timing: Timing) {
     let (old, new) = (TestCa::new("old"), TestCa::new("new"));
     let client = client(&[&old, &new], Some(new.issue(&["client"])));
     let secret = dirs[0].write("secret", &secret());
+
     let configure_tls = |ca: &TestCa, dir: &TempDir, trusted: &[&TestCa]| {
         let mut flags = ca.write_node_files(dir);
         let trusted: String = trusted.iter().map(|ca| &*ca.pem).collect();
@@ -165,6 +171,7 @@ fn removing_a_ca_closes_its_peer_links(timing: Timing) {
         flags.extend(["--cluster-secret-file".into(), secret.clone()]);
         flags
     };
+
     let first = Node::start("n1", &strs(&configure_tls(&old, &dirs[0], &[&old, &new])));
     let mut flags = configure_tls(&old, &dirs[1], &[&old, &new]);
     flags.push(format!("--join={}", first.address));
@@ -177,12 +184,14 @@ fn removing_a_ca_closes_its_peer_links(timing: Timing) {
         "{}",
         nodes[1].log().tail(5)
     );
+
     // n1 switches to trusting only the new CA. n2 plays an attacker with a stolen private key, and
     // keeps using its certificate from the old CA.
     let before = local_addresses_connected_to(nodes[1].address);
     assert!(!before.is_empty(), "n1 should have links to n2");
     configure_tls(&new, &dirs[0], &[&new]);
     reload(&mut nodes[..1]);
+
     let closed = || {
         let closed = nodes[0].log().with_message("link closed");
         closed.iter().any(|line| {
@@ -196,6 +205,7 @@ fn removing_a_ca_closes_its_peer_links(timing: Timing) {
         "{}",
         nodes[0].log().tail(5)
     );
+
     // The links that n1 opened to n2 are closed too.
     assert!(
         poll(WAIT_TIMEOUT, || local_addresses_connected_to(
@@ -205,6 +215,7 @@ fn removing_a_ca_closes_its_peer_links(timing: Timing) {
         "{}",
         nodes[0].log().tail(5)
     );
+
     // n2 rejoins once it has a certificate from the trusted CA.
     configure_tls(&new, &dirs[1], &[&new]);
     reload(&mut nodes[1..]);
@@ -231,25 +242,30 @@ fn mutual_tls_rotation_under_load_fails_no_request() {
         dir.write("ca", &nodes);
         dir.write("client-ca", &format!("{}{nodes}", clients.pem))
     };
+
     let client = client(&[&old, &new], Some(clients.issue(&["client"])));
     let mut flags = old.write_node_files(&dir);
     flags.extend(["--tls-client-ca".into(), trust(&[&old])]);
     let mut nodes = start(3, &flags, &client);
+
     let _heavy = crate::run_as_heavy();
     let load = Load::start(&nodes, &client);
     sleep(Duration::from_millis(500));
+
     trust(&[&old, &new]);
     reload(&mut nodes);
     let (cert, key) = new.issue(&["127.0.0.1", "localhost"]);
     dir.write("cert", &cert);
     dir.write("key", &key);
     reload(&mut nodes);
+
     // Wait for the connections between nodes to switch to the new certificates. Each connection
     // switches once it has no requests in flight.
     sleep(Duration::from_millis(1500));
     trust(&[&new]);
     reload(&mut nodes);
     sleep(Duration::from_millis(1500));
+
     let (done, failures) = load.finish();
     println!("{done} requests, {} failed", failures.len());
     assert!(
@@ -259,6 +275,7 @@ fn mutual_tls_rotation_under_load_fails_no_request() {
         &failures[..failures.len().min(5)]
     );
     assert!(done > 500, "{done} requests");
+
     let closed_links: Vec<_> = nodes
         .iter()
         .flat_map(|node| node.log().with_message("link closed"))

@@ -29,6 +29,7 @@ fn large_collection_is_changed_and_read_in_place_and_survives_its_primary() {
     full::fill(&cluster);
     let (key, mut client) = (cluster.key_owned_by(2), Client::connect(cluster[1].address));
     fill(&mut client, &format!("ZADD {key}"), "1 ", 100_000);
+
     let before = full::total(&cluster, SENT);
     for number in 0..20 {
         let replies = client.pipeline(&[
@@ -42,6 +43,7 @@ fn large_collection_is_changed_and_read_in_place_and_survives_its_primary() {
         full::total(&cluster, SENT) - before < 500_000,
         "the 5 MB of the set should stay where they are"
     );
+
     cluster.kill(2);
     for node in cluster.running() {
         assert_eq!(
@@ -51,6 +53,7 @@ fn large_collection_is_changed_and_read_in_place_and_survives_its_primary() {
             20
         );
     }
+
     cluster.wait_until("the set has two replicas", WAIT_TIMEOUT, || {
         cluster.is_replicated()
     });
@@ -217,6 +220,7 @@ fn collection_larger_than_a_frame_survives_a_join_and_a_kill_while_it_changes() 
         "ZADD tag",
         (0..MEMBERS).map(|number| format!("{number} {number:073}")),
     );
+
     let mut first = 0;
     cluster.add(&["--max-memory", "2GiB"]);
     thread::scope(|scope| {
@@ -229,6 +233,7 @@ fn collection_larger_than_a_frame_survives_a_join_and_a_kill_while_it_changes() 
             first += 1;
         }
     });
+
     cluster.kill(1);
     let mut client = Client::connect(cluster[2].address);
     assert_eq!(client.query("ZCARD tag").integer(), MEMBERS as i64);

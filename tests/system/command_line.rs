@@ -118,15 +118,18 @@ fn put_get_and_delete_report_outcome_in_exit_code() {
     assert_eq!((miss.code, &*miss.stdout), (1, ""));
     assert!(miss.stderr.contains("not found"), "{}", miss.stderr);
     assert_eq!(shoal("delete", &["key"], &cluster).code, 1);
+
     assert_eq!(shoal("put", &["a key/🐟", "some text"], &cluster).code, 0);
     let hit = shoal("get", &["a key/🐟"], &cluster);
     assert_eq!((hit.code, &*hit.stdout), (0, "some text"));
     assert_eq!(cluster[2].value("a key/🐟").as_deref(), Some("some text"));
+
     assert_eq!(shoal("put", &["b", "text"], &cluster).code, 0);
     let listed = shoal("list", &["a "], &cluster);
     assert_eq!((listed.code, &*listed.stdout), (0, "a key/🐟"));
     assert_eq!(shoal("delete", &["a key/🐟"], &cluster).code, 0);
     assert_eq!(shoal("delete", &["a key/🐟"], &cluster).code, 1);
+
     assert_eq!(
         shoal("put", &["key", "value", "--ttl", "60"], &cluster).code,
         0
@@ -136,6 +139,7 @@ fn put_get_and_delete_report_outcome_in_exit_code() {
             .as_u64()
             .is_some_and(|ttl| ttl <= 60)
     );
+
     assert_eq!(
         shoal("put", &["key", "value", "--ttl", "0"], &cluster).code,
         2
@@ -292,6 +296,7 @@ fn watch_reports_node_death_and_fails_over(timing: Timing) {
     cluster.wait_until("both watchers print the members", WAIT_TIMEOUT, || {
         has_printed(&watch, "n1 sees 3 members") && has_printed(&orphan, "n3 sees 3 members")
     });
+
     cluster.kill(3);
     cluster.wait_until(
         "watch reports the dead node and the new ring",

@@ -26,12 +26,14 @@ fn bytes_between_nodes_follow_the_request_and_not_the_value() {
         format!("SET {text} {large}"),
         format!("HSET {hash} first 1 large {large} last 1"),
     ]);
+
     let sent = || {
         cluster
             .running()
             .map(|node| node.metric("shoal_link_sent_bytes_total"))
             .sum::<u64>()
     };
+
     let commands = "TTL text,TYPE text,EXISTS text,STRLEN text,GETRANGE text 5 9,WATCH text,EXPIRE text 600,\
         APPEND text x,SETRANGE text 7 x,HGET hash last,HSET hash first 22 last 22";
     for command in commands
@@ -46,6 +48,7 @@ fn bytes_between_nodes_follow_the_request_and_not_the_value() {
         println!("{command}: {bytes} bytes");
         assert!(bytes <= 1000, "{command}: {bytes} bytes");
     }
+
     let expected = client.pipeline(&[format!("GET {text}"), format!("HGETALL {hash}")]);
     cluster.kill(2);
     assert!(
@@ -93,6 +96,7 @@ fn rename_across_slots_loses_no_concurrent_update() {
         ("TTL new", ":600"),
         ("RENAME old new", "-ERR no such key"),
     ]);
+
     let (increments, renamed) = thread::scope(|scope| {
         let counting = scope.spawn(|| {
             let mut client = Client::connect(cluster[2].address);
@@ -104,6 +108,7 @@ fn rename_across_slots_loses_no_concurrent_update() {
             }
             increments
         });
+
         let mut rename = |name: &String| {
             let reply = redis.query(&format!("RENAME visits {name}"));
             assert!(reply == "OK" || reply == "-ERR no such key", "{reply}");
@@ -117,9 +122,11 @@ fn rename_across_slots_loses_no_concurrent_update() {
             }
             renamed.len() == 40
         });
+
         is_done.store(true, Ordering::Relaxed);
         (counting.join().unwrap(), renamed)
     });
+
     let count = |key: &str| {
         cluster[3]
             .value(key)
@@ -155,6 +162,7 @@ fn refusals_have_their_own_codes_and_are_counted_by_command() {
     let node = Node::start("n1", &["--max-value-size", "1KiB"]);
     let mut redis = Redis::connect(node.address);
     assert!(poll(WAIT_TIMEOUT, || redis.query("SET k v") == "OK"));
+
     redis.expect(&[
         ("BLPOP s 0", "-UNSUPPORTED…"),
         ("JSON.GET k", "-UNSUPPORTED…"),
@@ -168,6 +176,7 @@ fn refusals_have_their_own_codes_and_are_counted_by_command() {
         ("CLIENT MAINT_NOTIFICATIONS on", "-ERR unknown subcommand…"),
         ("SENTINEL MASTERS", "-ERR unknown command…"),
     ]);
+
     let metrics = String::from_utf8(node.get("/metrics").body).unwrap();
     let counted: Vec<&str> = metrics
         .lines()
@@ -176,6 +185,7 @@ fn refusals_have_their_own_codes_and_are_counted_by_command() {
                 && (line.contains("UNSUPPORTED") || line.contains("TOOLARGE"))
         })
         .collect();
+
     let is_counted = |name| {
         counted
             .iter()
@@ -214,6 +224,7 @@ fn scan_on_the_cluster_port_survives_a_join_and_a_leave() {
     let _heavy = crate::run_with_all_slots();
     let flags = ["--redis-cluster-listen", "127.0.0.1:0"];
     let (mut cluster, stored) = (Cluster::start_with(3, &flags), keys("key", 0..10_000));
+
     let connect =
         |cluster: &Cluster, number: usize| Client::connect(redis_port(&cluster[number], "cluster"));
     let wait_for_masters = |cluster: &Cluster, count: usize| {
@@ -229,6 +240,7 @@ fn scan_on_the_cluster_port_survives_a_join_and_a_leave() {
             (1..=count).all(lists_all)
         });
     };
+
     let page = |client: &mut Client, cursor: &str, found: &mut BTreeSet<String>| {
         let page = client.retrying([format!("SCAN {cursor}")]).remove(0);
         found.extend(
@@ -239,6 +251,7 @@ fn scan_on_the_cluster_port_survives_a_join_and_a_leave() {
         );
         page.array()[0].text().to_owned()
     };
+
     shoal_kit::full::wait_until_replicated(&cluster);
     Client::connect(cluster[1].address).set_all(&stored, "v");
 

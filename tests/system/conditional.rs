@@ -36,6 +36,7 @@ fn conditional_writes_check_existence_and_version() {
         }
         let refused = put_if(&cluster[2], &key, "other", ("if-none-match", "*"));
         assert_eq!(refused.json()["error"], "precondition_failed");
+
         let found = cluster[3].get(&key_path(&key));
         let version = etag(&found);
         assert_eq!(found.expect(200)["value"], "first");
@@ -46,6 +47,7 @@ fn conditional_writes_check_existence_and_version() {
             put_if(&cluster[2], &key, "third", ("if-match", &version)).status,
             412
         );
+
         let delete =
             |tag: &str| cluster[3].request("DELETE", &key_path(&key), &[("if-match", tag)], b"");
         assert_eq!(delete(&version).status, 412);
@@ -57,6 +59,7 @@ fn conditional_writes_check_existence_and_version() {
                 node.id
             );
         }
+
         assert_eq!(delete(&etag(&second)).status, 200);
         assert_eq!(
             put_if(&cluster[1], &key, "fourth", ("if-match", "*")).status,
@@ -116,6 +119,7 @@ fn concurrent_compare_and_swap_loses_no_update() {
     const STEPS: usize = 50;
     let cluster = Cluster::start(3);
     cluster[1].put("counter", "0");
+
     thread::scope(|scope| {
         for client in 0..CLIENTS {
             let node = &cluster[1 + client % 3];
@@ -142,6 +146,7 @@ fn concurrent_compare_and_swap_loses_no_update() {
             });
         }
     });
+
     let count = cluster[2].get(&key_path("counter")).expect(200)["value"].clone();
     assert_eq!(count, (CLIENTS * STEPS).to_string());
 }
@@ -158,6 +163,7 @@ fn batch_conditions_are_evaluated_independently() {
             .expect("results should be an array")
             .clone()
     };
+
     let keys: Vec<String> = (0..9).map(|number| format!("batched {number}")).collect();
     let create: Vec<_> = keys
         .iter()
@@ -168,12 +174,14 @@ fn batch_conditions_are_evaluated_independently() {
         created.iter().all(|result| result["status"] == 200),
         "{created:?}"
     );
+
     for result in batch(json!(create)) {
         assert_eq!(
             [&result["status"], &result["error"]],
             [&json!(412), &json!("precondition_failed")]
         );
     }
+
     let update: Vec<_> = keys
         .iter()
         .zip(&created)
@@ -194,6 +202,7 @@ fn batch_conditions_are_evaluated_independently() {
             "{result}"
         );
     }
+
     let gets: Vec<_> = keys
         .iter()
         .map(|key| json!({"op": "get", "key": key}))
@@ -205,6 +214,7 @@ fn batch_conditions_are_evaluated_independently() {
             "{result}"
         );
     }
+
     let bad = batch(
         json!([{"op": "get", "key": "a", "if_match": "*"}, {"op": "put", "key": "a", "value": "",
         "if_none_match": "x"}]),

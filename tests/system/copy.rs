@@ -49,6 +49,7 @@ fn keys_survive_a_round_trip_through_shoal_and_a_file() {
     let Some([first, last]) = redis_servers() else {
         return;
     };
+
     let keys = std::env::var("COPY_KEYS").map_or(20_000, |keys| keys.parse().unwrap());
     let databases = [(0, keys / 10 * 9), (15, keys / 10)];
     for (database, keys) in databases {
@@ -60,6 +61,7 @@ fn keys_survive_a_round_trip_through_shoal_and_a_file() {
             keys,
         );
     }
+
     let dir = TempDir::new();
     let file = dir.path("keys").display().to_string();
     for (source, target) in [(&url(first.address), &file), (&file, &url(last.address))] {
@@ -67,11 +69,13 @@ fn keys_survive_a_round_trip_through_shoal_and_a_file() {
         copy_in_bounded_memory(source, &url(cluster[1].address));
         copy_in_bounded_memory(&url(cluster[2].address), target);
     }
+
     assert_eq!(
         fs::metadata(file).unwrap().permissions().mode() & 0o777,
         0o600
     );
     assert_eq!(digest(&first), digest(&last));
+
     for (database, keys) in databases {
         let mut commands = vec![format!("SELECT {database}"), "PEXPIRETIME hash".into()];
         commands.extend((1..=keys).map(|number| format!("PEXPIRETIME key:{number}")));
@@ -110,10 +114,12 @@ fn existing_keys_are_overwritten_only_on_request() {
     let Some([redis]) = redis_servers() else {
         return;
     };
+
     eval(&mut redis.client(), &[SMALL_KEYS, LARGE_KEYS].concat(), 5);
     let node = Node::start("node", &[]);
     let mut client = Client::connect(node.address);
     client.query("MSET key:1 kept key:5 kept list kept");
+
     let [source, target] = [redis.address, node.address].map(url);
     copy(
         &[&source, &target],
@@ -127,6 +133,7 @@ fn existing_keys_are_overwritten_only_on_request() {
             .iter()
             .all(|value| value.text() == "kept")
     );
+
     copy(&[&source, &target, "--replace"], 0, "10 copied");
     assert_eq!(
         client.pipeline(&["LLEN key:1", "STRLEN key:5", "LLEN list"]),
@@ -140,6 +147,7 @@ fn keys_that_cannot_be_copied_are_named_and_counted() {
     let Some([redis]) = redis_servers() else {
         return;
     };
+
     eval(&mut redis.client(), &[SMALL_KEYS, LARGE_KEYS].concat(), 50);
     let long = "k".repeat(1025);
     redis.client().pipeline(&[
@@ -148,10 +156,12 @@ fn keys_that_cannot_be_copied_are_named_and_counted() {
         "SELECT 16",
         "SET high v",
     ]);
+
     let node = Node::start(
         "node",
         &["--max-value-size", "300KiB", "--max-memory", "2400KiB"],
     );
+
     let summary = "50 copied, 0 already in the target, 0 expired, 8 failed";
     let output = copy(&[&url(redis.address), &url(node.address)], 1, summary);
     for text in [
@@ -230,6 +240,7 @@ fn eviction_and_cluster_mode_are_reported() {
     let Some([redis]) = redis_servers() else {
         return;
     };
+
     redis
         .client()
         .retrying((0..2000).map(|key| format!("SETRANGE {key} 10000 v")));
@@ -243,6 +254,7 @@ fn eviction_and_cluster_mode_are_reported() {
         ],
     );
     let cluster_port = url(redis_port(&node, "cluster"));
+
     copy(
         &[&url(redis.address), &url(node.address)],
         1,
@@ -261,6 +273,7 @@ fn copy_uses_tls_and_restricted_api_keys_without_printing_them() {
     let Some([redis]) = redis_servers() else {
         return;
     };
+
     eval(
         &mut redis.client(),
         &[
@@ -271,6 +284,7 @@ fn copy_uses_tls_and_restricted_api_keys_without_printing_them() {
         .concat(),
         5,
     );
+
     let keys = ApiKeys::new();
     let dir = TempDir::new();
     let writer = dir.write("writer", &keys.issue(&["writer", "--prefix", "key:"]));
@@ -278,9 +292,11 @@ fn copy_uses_tls_and_restricted_api_keys_without_printing_them() {
     let tls = TestCa::new("private").write_node_files(&dir);
     let flags: Vec<_> = tls.iter().map(String::as_str).chain(keys.flags()).collect();
     let node = Node::start("node", &flags);
+
     let ca = format!("--tls-ca={}", dir.path("ca").display());
     let plain = url(redis.address);
     let secure = |credentials: &str| format!("rediss://{credentials}{}", node.address);
+
     copy(
         &[
             &plain,
@@ -294,6 +310,7 @@ fn copy_uses_tls_and_restricted_api_keys_without_printing_them() {
         0,
         "6 copied",
     );
+
     copy(
         &[
             &secure(&format!("reader:{reader}@")),
@@ -304,6 +321,7 @@ fn copy_uses_tls_and_restricted_api_keys_without_printing_them() {
         0,
         "6 copied",
     );
+
     copy(&[&plain, &secure(""), &ca], 1, "NOAUTH");
     let other_ca = dir.write("other", &TestCa::new("other").pem);
     for output in [
@@ -375,6 +393,7 @@ fn copy_in_bounded_memory(source: &str, target: &str) {
         peak_kib = field.and_then(|kib| kib.parse().ok()).unwrap_or(peak_kib);
         process.exit_status().is_some()
     });
+
     assert!(
         process.wait(WAIT_TIMEOUT).success(),
         "{}",

@@ -36,6 +36,7 @@ fn proxied(flags: &[&str], cluster: &mut Cluster) -> [Proxy; 2] {
     let listen = [(); 2].map(|()| unused_address());
     let proxies = listen.map(Proxy::start);
     let seed = proxies[0].address.to_string();
+
     for number in [1, 2] {
         let advertised = proxies[number - 1].address.to_string();
         let join = if number == 2 {
@@ -50,6 +51,7 @@ fn proxied(flags: &[&str], cluster: &mut Cluster) -> [Proxy; 2] {
             &flags,
         ));
     }
+
     cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || {
         cluster.is_converged()
     });
@@ -83,6 +85,7 @@ fn send_all(cluster: &Cluster, number: usize, datagrams: &[Vec<u8>], counter: &s
 #[test]
 fn forged_datagrams_change_nothing() {
     let dir = TempDir::new();
+
     // Capture real join and leave messages from two other clusters: one with no secret and one with
     // a different secret. These are the most realistic forgeries that an attacker can produce.
     let mut forged = Vec::new();
@@ -93,9 +96,11 @@ fn forged_datagrams_change_nothing() {
         donor.terminate(2);
         forged.extend(proxies.iter().flat_map(Proxy::captured));
     }
+
     let mut cluster = Cluster::default();
     let file = dir.write("secret", &secret());
     let proxies = proxied(&["--cluster-secret-file", &file], &mut cluster);
+
     // Add genuine datagrams with one bit flipped.
     let real = proxies.iter().flat_map(Proxy::captured);
     forged.extend(real.enumerate().map(|(index, mut datagram)| {
@@ -104,6 +109,7 @@ fn forged_datagrams_change_nothing() {
         datagram
     }));
     assert!(forged.len() > 100, "{} datagrams", forged.len());
+
     for number in [1, 2] {
         send_all(&cluster, number, &forged, REJECTED);
         let log_lines = cluster[number]
@@ -144,6 +150,7 @@ fn replayed_datagrams_are_rejected() {
     let file = dir.write("secret", &secret());
     let mut cluster = Cluster::default();
     let proxies = proxied(&["--cluster-secret-file", &file], &mut cluster);
+
     // Stop n2 gracefully, so that the proxy captures its leave notice. The test replays the notice
     // after n2 has rejoined.
     cluster.terminate(2);
@@ -154,8 +161,10 @@ fn replayed_datagrams_are_rejected() {
     });
     let captured = proxies[0].captured();
     assert!(captured.len() > 10, "{} datagrams", captured.len());
+
     cluster.restart(2);
     cluster.wait_until("the node rejoins", WAIT_TIMEOUT, || cluster.is_converged());
+
     send_all(&cluster, 1, &captured, REJECTED);
     // The captured datagrams were addressed to n1. Now send them to n2, where they must also have
     // no effect.
@@ -172,6 +181,7 @@ fn datagram_flood_does_not_block_join_or_leave() {
     let file = dir.write("secret", &secret());
     let mut cluster = Cluster::start_with(2, &["--cluster-secret-file", &file]);
     let _heavy = crate::run_as_heavy();
+
     /// Stops the flood on drop, even if the test panics.
     struct SetOnDrop<'a>(&'a AtomicBool);
     impl Drop for SetOnDrop<'_> {
@@ -179,6 +189,7 @@ fn datagram_flood_does_not_block_join_or_leave() {
             self.0.store(true, Ordering::Relaxed);
         }
     }
+
     let stop = AtomicBool::new(false);
     let to = cluster[1].address;
     std::thread::scope(|scope| {
@@ -192,6 +203,7 @@ fn datagram_flood_does_not_block_join_or_leave() {
                 }
             });
         }
+
         let _flood = SetOnDrop(&stop);
         let started = Instant::now();
         cluster.add(&["--cluster-secret-file", &file]);
@@ -199,6 +211,7 @@ fn datagram_flood_does_not_block_join_or_leave() {
             cluster.is_converged()
         });
         println!("joined after {:?}", started.elapsed());
+
         let started = Instant::now();
         let status = cluster.terminate(1);
         assert!(status.success(), "{status}");

@@ -66,6 +66,7 @@ impl Terminal {
             .parent()
             .expect("binary should have a parent directory")
             .display();
+
         let output = Command::new(program)
             // Makes redis-cli format its output as it does on a TTY.
             .env("FAKETTY", "1")
@@ -82,6 +83,7 @@ impl Terminal {
             .env("GOCACHE", self.dir.with_file_name("go"))
             .output()
             .expect("program should start");
+
         let stderr_text = String::from_utf8_lossy(&output.stderr);
         assert!(
             output.status.success(),
@@ -165,6 +167,7 @@ fn assert_output_matches(page: &Path, command: &str, printed: &str, expected: &s
         expected.push_str("pid …");
         expected.push_str(part.trim_start_matches(|c: char| c.is_ascii_digit()));
     }
+
     let mut parts: Vec<_> = expected.split('…').collect();
     let last = parts.pop().expect("split should yield at least one part");
     let mut rest = Some(printed.trim());
@@ -181,6 +184,7 @@ fn assert_output_matches(page: &Path, command: &str, printed: &str, expected: &s
             rest.ends_with(last)
         }
     });
+
     assert!(
         is_match,
         "{}: {command}\nactual output:\n{printed}\ndocumented output:\n{expected}",
@@ -194,6 +198,7 @@ fn documented_commands_print_the_documented_output() {
     if skip_if_missing(&[Tool("curl"), Tool("redis-cli")]) {
         return;
     }
+
     let terminal = Terminal::open();
     let port = terminal.first_port.to_string();
     let mut demo = Demo(Process::spawn(["demo", "--port", &port]));
@@ -211,6 +216,7 @@ fn documented_commands_print_the_documented_output() {
         .map(|entry| entry.unwrap().path());
     pages.extend(docs.filter(|path| path.extension().is_some_and(|extension| extension == "md")));
     pages[2..].sort_unstable();
+
     let mut commands_run = 0;
     for page in &pages {
         let text = fs::read_to_string(page).unwrap();
@@ -233,6 +239,7 @@ fn documented_commands_print_the_documented_output() {
             }
         }
     }
+
     assert!(
         commands_run > 15,
         "found only {commands_run} commands in the docs"
@@ -263,6 +270,7 @@ fn documented_commands_print_the_documented_output() {
         })
         .collect();
     assert_eq!(nodes.len(), 2);
+
     let waited = run(&[
         "wait",
         "--healthy",

@@ -48,6 +48,7 @@ fn doctor_reports_mismatched_settings_and_low_limits() {
     if skip_if_missing(&[Tool("prlimit")]) {
         return;
     }
+
     let mut cluster = Cluster::start(1);
     cluster.add(&["--max-value-size", "1KiB"]);
     let seed = cluster[1].address.to_string();
@@ -58,6 +59,7 @@ fn doctor_reports_mismatched_settings_and_low_limits() {
         unused_address(),
         &["--join", &seed],
     ));
+
     let found = |problem: &str, remedy: &str| {
         poll(WAIT_TIMEOUT, || finds(cluster[1].address, problem, remedy))
     };
@@ -77,12 +79,14 @@ fn doctor_explains_why_a_node_cannot_join() {
     let (ours, theirs) = (dir.write("ours", &secret()), dir.write("theirs", &secret()));
     let member = Node::start("n1", &["--cluster-secret-file", &ours]);
     let seed = member.address.to_string();
+
     let wrong_secret = Node::start("n2", &["--join", &seed, "--cluster-secret-file", &theirs]);
     assert!(poll(WAIT_TIMEOUT, || finds(
         wrong_secret.address,
         "has not joined: ",
         "the same cluster secret file"
     )));
+
     let closed = unused_address().to_string();
     let flags = [
         "--join",
@@ -143,6 +147,7 @@ fn doctor_does_not_blame_a_firewall_for_a_rejected_certificate() {
         flags.extend(["--cluster-secret-file".into(), dir.write("secret", &secret)]);
         flags
     };
+
     let mut nodes = tls::start(2, &flags(&dir), &client);
     let join = format!("--join={}", nodes[0].address);
     nodes.push(Node::start(
@@ -150,6 +155,7 @@ fn doctor_does_not_blame_a_firewall_for_a_rejected_certificate() {
         &[&tls::strs(&flags(&n3_dir))[..], &[&join]].concat(),
     ));
     assert!(poll(WAIT_TIMEOUT, || tls::members(&nodes[1], &client) == Some(3)));
+
     let (cert, key) = TestCa::new("theirs").issue(&["127.0.0.1", "localhost"]);
     n3_dir.write("cert", &cert);
     n3_dir.write("key", &key);
@@ -157,6 +163,7 @@ fn doctor_does_not_blame_a_firewall_for_a_rejected_certificate() {
     // Existing connections keep using n3's old certificate, so restart n2 to force a new handshake
     // with n3.
     nodes[1].restart();
+
     let (node, ca) = (nodes[1].address.to_string(), dir.path("ca"));
     let doctor = [
         "doctor",
@@ -165,6 +172,7 @@ fn doctor_does_not_blame_a_firewall_for_a_rejected_certificate() {
         "--tls-ca",
         ca.to_str().expect("path should be UTF-8"),
     ];
+
     let mut found = String::new();
     let is_found = poll(WAIT_TIMEOUT, || {
         let result = run(&doctor);
@@ -182,6 +190,7 @@ fn doctor_and_the_log_name_refused_commands_and_a_full_memory() {
         "--max-value-size=64KiB",
     ];
     let cluster = Cluster::start_with(2, &flags);
+
     let mut client = Client::connect(cluster[2].address);
     client.pipeline(&[
         "PING",
@@ -198,12 +207,14 @@ fn doctor_and_the_log_name_refused_commands_and_a_full_memory() {
         "CLIENT MAINT_NOTIFICATIONS on",
         "CLUSTER SLOTS",
     ]);
+
     let value = "v".repeat(50_000);
     assert!((0..400).any(|number| {
         client
             .query(&format!("SET {number} {value}"))
             .is_out_of_memory()
     }));
+
     let expected = [
         (
             "BRPOP was refused with UNSUPPORTED 2 times on n2",
@@ -221,6 +232,7 @@ fn doctor_and_the_log_name_refused_commands_and_a_full_memory() {
             .iter()
             .all(|(problem, remedy)| finds(cluster[1].address, problem, remedy))
     );
+
     let problems = &cluster[2].get("/admin/diagnosis").expect(200)["problems"];
     assert_eq!(
         problems.as_array().map(Vec::len),

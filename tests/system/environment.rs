@@ -38,6 +38,7 @@ fn variables_are_accepted_in_orchestrator_formats() {
         ],
         &ANY_PORT_ARGS,
     );
+
     let non_loopback = [
         "node",
         "--listen",
@@ -53,6 +54,7 @@ fn variables_are_accepted_in_orchestrator_formats() {
             &non_loopback,
         );
     }
+
     // Kubernetes injects these variables for a Service named `shoal`.
     assert_starts(
         &[
@@ -125,6 +127,7 @@ fn node_advertises_an_address_it_listens_on() {
     if !is_inside_of(name, &["--map-root-user", "--net", "--mount"], DUAL_STACK) {
         return;
     }
+
     for (flags, expected_ip) in [
         (&["--listen", ":0"][..], "10.77.0.5"),
         (
@@ -155,6 +158,7 @@ fn node_advertises_an_address_it_listens_on() {
     ] {
         assert_eq!(advertised(flags), expected_ip, "{flags:?}");
     }
+
     let refused = run(&[
         "node",
         "--insecure",
@@ -187,12 +191,14 @@ fn long_host_names_give_distinct_ids_without_procfs() {
     ) {
         return;
     }
+
     let id_on = |host: &str| {
         let status = std::process::Command::new("hostname")
             .arg(host)
             .status()
             .expect("hostname should run");
         assert!(status.success(), "{host}: {status}");
+
         let process = Process::spawn(ANY_PORT_ARGS);
         assert!(
             poll(WAIT_TIMEOUT, || process.log().address().is_some()),
@@ -205,6 +211,7 @@ fn long_host_names_give_distinct_ids_without_procfs() {
             .expect("node ID should be a string")
             .to_string()
     };
+
     // Use long host names. Linux allows up to 64 characters.
     let pods = ["7d4b9", "x2k8q"].map(|suffix| {
         format!(
@@ -212,6 +219,7 @@ fn long_host_names_give_distinct_ids_without_procfs() {
             "a-deployment-with-a-name-that-fills-all-there-is-room-for"
         )
     });
+
     let [first, second] = pods.each_ref().map(|pod| id_on(pod));
     let [first, second] = [first, second].map(|id| {
         id.rsplit_once('-')
@@ -235,6 +243,7 @@ fn cli_accepts_multiple_addresses_in_kubernetes_formats() {
         let mut process = Process::spawn_with(&[("SHOAL_NODE", &nodes)], command);
         (process.wait(WAIT_TIMEOUT).code(), process.log().text())
     };
+
     for command in [
         &["put", "key", "value"][..],
         &["get", "key"],
@@ -244,6 +253,7 @@ fn cli_accepts_multiple_addresses_in_kubernetes_formats() {
     ] {
         assert_eq!(code(command), (Some(0), String::new()), "{command:?}");
     }
+
     let (refused, reason) = code(&["leave"]);
     assert!(
         refused == Some(2) && reason.contains("choose one with --node"),

@@ -68,6 +68,7 @@ fn event_stream_sends_a_snapshot_then_membership_and_ring_changes(timing: Timing
     cluster.wait_until("the snapshot arrives", WAIT_TIMEOUT, || {
         !stream.all().is_empty()
     });
+
     let (kind, snapshot) = stream.all().remove(0);
     assert_eq!(kind, "snapshot");
     assert_eq!(snapshot["node_id"], "n1");
@@ -90,16 +91,19 @@ fn event_stream_sends_a_snapshot_then_membership_and_ring_changes(timing: Timing
     cluster.wait_until("all nodes agree on the membership", WAIT_TIMEOUT, || {
         cluster.is_converged()
     });
+
     cluster.kill(3);
     cluster.wait_until(
         "member_suspect and member_down arrive for n3",
         timing.timeout(Duration::from_secs(5)),
         || stream.has("member_suspect", Some("n3")) && stream.has("member_down", Some("n3")),
     );
+
     cluster.terminate(2);
     cluster.wait_until("member_left arrives for n2", WAIT_TIMEOUT, || {
         stream.has("member_left", Some("n2"))
     });
+
     cluster.wait_until(
         "the last ring_changed matches the current ring",
         WAIT_TIMEOUT,
@@ -149,6 +153,7 @@ fn event_stream_sends_a_snapshot_then_membership_and_ring_changes(timing: Timing
         !stream.has("member_down", Some("n2")),
         "a graceful leave should not emit member_down"
     );
+
     let mut announced_ring = Value::Null;
     for (kind, data) in &events {
         match kind.as_str() {

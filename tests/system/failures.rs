@@ -57,6 +57,7 @@ fn keys_lost_in_a_crash_are_misses_and_can_be_rewritten() {
     for (key, value) in pairs(60) {
         cluster[1].put(&key, &value);
     }
+
     let holder = |cluster: &Cluster, key: &str| {
         cluster[1].get(&format!("/admin/locate/{key}")).expect(200)["owners"][0]["node_id"].clone()
     };
@@ -68,6 +69,7 @@ fn keys_lost_in_a_crash_are_misses_and_can_be_rewritten() {
         "n2 holds {} of 60",
         lost.len()
     );
+
     cluster.kill(2);
     cluster.wait_until("the survivors declare the node dead", WAIT_TIMEOUT, || {
         cluster.agrees_on(&[("n1", "healthy"), ("n2", "unhealthy"), ("n3", "healthy")])
@@ -78,6 +80,7 @@ fn keys_lost_in_a_crash_are_misses_and_can_be_rewritten() {
             assert_eq!(node.value(&key), expected, "{key} at {}", node.id);
         }
     }
+
     for (key, _) in lost {
         cluster[1].put(&key, "again");
         assert_eq!(cluster[3].value(&key).as_deref(), Some("again"));
@@ -87,6 +90,7 @@ fn keys_lost_in_a_crash_are_misses_and_can_be_rewritten() {
 with_timing!(paused_node_is_declared_dead_and_rejoins_on_resume);
 fn paused_node_is_declared_dead_and_rejoins_on_resume(timing: Timing) {
     let mut cluster = Cluster::start(3);
+
     cluster.stop(2);
     cluster.wait_until(
         "the paused node is declared dead",
@@ -94,12 +98,14 @@ fn paused_node_is_declared_dead_and_rejoins_on_resume(timing: Timing) {
         || cluster.agrees_on(&[("n1", "healthy"), ("n2", "unhealthy"), ("n3", "healthy")]),
     );
     cluster[1].put("meanwhile", "written");
+
     cluster.resume(2);
     cluster.wait_until(
         "all three nodes share one ring again",
         timing.timeout(Duration::from_secs(3)),
         || cluster.is_converged(),
     );
+
     for node in cluster.running() {
         assert_eq!(
             node.value("meanwhile").as_deref(),
@@ -118,6 +124,7 @@ fn keys_stay_readable_while_a_node_leaves(timing: Timing) {
     for (key, value) in pairs(300) {
         cluster[1].put(&key, &value);
     }
+
     let reader = crate::handoff::Reader::start(cluster[3].address, pairs(300).collect());
     let status = cluster.terminate(2);
     assert!(status.success(), "{status}");
@@ -126,12 +133,14 @@ fn keys_stay_readable_while_a_node_leaves(timing: Timing) {
         timing.timeout(Duration::from_secs(1)),
         || cluster.agrees_on(&[("n1", "healthy"), ("n3", "healthy")]),
     );
+
     let (reads, failures) = reader.finish();
     assert!(
         failures.is_empty(),
         "{} of {reads} reads failed: {failures:?}",
         failures.len()
     );
+
     for node in cluster.running() {
         let deaths = node.log().with_message("member down").len();
         assert_eq!(
@@ -158,10 +167,12 @@ fn node_that_leaves_and_rejoins_is_not_reported_unreachable() {
     cluster.wait_until("no node counts n4 as unreachable", WAIT_TIMEOUT, || {
         !any_unreachable(&cluster)
     });
+
     // Wait long enough for an unresponsive member to be reported as unreachable.
     std::thread::sleep(Duration::from_secs(3));
     cluster.restart(4);
     cluster.wait_until("the node rejoins", WAIT_TIMEOUT, || cluster.is_converged());
+
     // Nodes check reachability on each heartbeat, so wait for one or two heartbeats.
     std::thread::sleep(Duration::from_millis(500));
     assert!(!any_unreachable(&cluster));

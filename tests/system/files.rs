@@ -27,10 +27,12 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
     if skip_if_missing(&[Root]) {
         return;
     }
+
     let dir = TempDir::new();
     let cluster_secret = dir.write("cluster-secret", &secret());
     fs::create_dir_all(dir.path("open/inner")).expect("mkdir should succeed");
     fs::create_dir_all(dir.path("away/inner")).expect("mkdir should succeed");
+
     let assert_rejected = |file: &str, words: &[&str]| {
         // The node checks the config file's permissions too, because that file holds the paths of
         // the secret files.
@@ -44,10 +46,12 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
             );
         }
     };
+
     // Rejected: the file is owned by another user.
     let owned = dir.write("owned", &secret());
     chown(&owned, Some(NOBODY), Some(NOBODY)).expect("chown should succeed");
     assert_rejected(&owned, &["owned is owned by user 65534", "chown 0 "]);
+
     // Rejected: an ancestor directory is writable by everyone, or by a group other than the node's.
     chown(dir.path("open"), None, Some(NOBODY)).expect("chown should succeed");
     for mode in [0o777, 0o775, 0o757] {
@@ -64,10 +68,12 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
             );
         }
     }
+
     // Rejected: an ancestor directory is owned by another user.
     let foreign = dir.write("away/inner/secret", &secret());
     chown(dir.path("away"), Some(NOBODY), Some(NOBODY)).expect("chown should succeed");
     assert_rejected(&foreign, &["away is owned by user 65534"]);
+
     // For a symlink, both its location and its target are checked.
     let safe = dir.write("safe", &secret());
     symlink(&safe, dir.path("open/link")).expect("symlink should succeed");
@@ -84,6 +90,7 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
             &["open has insecure permissions "],
         );
     }
+
     // Rejected: the symlink is owned by another user. That user could replace the symlink, even in
     // a sticky directory.
     dir.set_mode("open", 0o1777);
@@ -101,6 +108,7 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
 fn secrets_mounted_by_orchestrators_are_accepted() {
     let dir = TempDir::new();
     let (text, own) = (secret(), dir.write("own", &secret()));
+
     // Recreate the layout of a Kubernetes secret volume. The mount is a sticky directory. The
     // secret is a symlink into `..data`, which is itself a symlink to the directory that holds the
     // current version.
@@ -114,6 +122,7 @@ fn secrets_mounted_by_orchestrators_are_accepted() {
         .to_str()
         .expect("path should be UTF-8")
         .to_string();
+
     for file in [&mounted, &own] {
         let node = crate::node::Node::start("n1", &["--cluster-secret-file", file]);
         assert!(
@@ -150,6 +159,7 @@ fn secret_checks_consider_permissions_and_mount_options() {
     ) {
         return;
     }
+
     // Put the binary where another user can run it.
     fs::copy(binary(), "/mnt/shoal").expect("binary should be copied");
     let docker = SecretMount {
@@ -171,6 +181,7 @@ fn secret_checks_consider_permissions_and_mount_options() {
         directory_mode: 0o2777,
         ..kubernetes
     };
+
     for (mounted, expected_error) in [
         (&docker, None),
         (&kubernetes, None),
@@ -276,6 +287,7 @@ fn start_as_pod(mounted: &SecretMount) -> CommandOutput {
             "{arguments:?}"
         );
     };
+
     mount(&[
         "-t",
         "tmpfs",
@@ -283,6 +295,7 @@ fn start_as_pod(mounted: &SecretMount) -> CommandOutput {
         &format!("mode={:o}", mounted.directory_mode),
         "tmpfs",
     ]);
+
     fs::create_dir_all(mount_point.join("..2026_11_25")).expect("mkdir should succeed");
     symlink("..2026_11_25", mount_point.join("..data")).expect("symlink should succeed");
     let file = mount_point.join(mounted.file);
@@ -292,6 +305,7 @@ fn start_as_pod(mounted: &SecretMount) -> CommandOutput {
     if mounted.is_read_only {
         mount(&["-o", "remount,ro"]);
     }
+
     let [user, group] = [NOBODY, POD_GROUP].map(|id| id.to_string());
     let output = std::process::Command::new("setpriv")
         .args([
@@ -311,10 +325,12 @@ fn start_as_pod(mounted: &SecretMount) -> CommandOutput {
         .arg(&file)
         .output()
         .expect("setpriv should run (Debian package: util-linux)");
+
     let status = std::process::Command::new("umount")
         .arg(&mount_point)
         .status();
     assert!(status.expect("umount should run").success());
+
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let code = output.status.code().unwrap_or(-1);
     CommandOutput {
@@ -329,14 +345,17 @@ fn paths_owned_by_root_or_the_node_user_are_accepted() {
     if skip_if_missing(&[Root, Tool("setpriv")]) {
         return;
     }
+
     let dir = TempDir::new();
     let file = dir.write("secret", &secret());
     let own = dir.write("own", &secret());
     chown(&own, Some(NOBODY), Some(NOBODY)).expect("chown should succeed");
+
     // Copy the binary, because `nobody` may not have access to the build directory.
     let shoal = PathBuf::from(&own).with_file_name("shoal");
     fs::copy(binary(), &shoal).expect("binary should be copied");
     let shoal = shoal.to_str().expect("path should be UTF-8");
+
     // Run shoal as a non-root user. It should accept a file that this user owns, even though root
     // owns the parent directories.
     let sign = |file: &str| {
@@ -367,6 +386,7 @@ fn paths_owned_by_root_or_the_node_user_are_accepted() {
             String::from_utf8_lossy(&result.stderr).into_owned(),
         )
     };
+
     let (code, errors) = sign(&own);
     assert_eq!(code, Some(0), "{errors}");
     let (code, errors) = sign(&file);

@@ -22,10 +22,12 @@ fn node_with_blocked_udp_cannot_join_and_logs_why_once() {
     if !namespace::is_inside() {
         return;
     }
+
     let mut cluster = Cluster::start(3);
     let (listen, seed) = (unused_address(), cluster[1].address.to_string());
     namespace::block_udp_to(listen);
     let before: usize = cluster.running().map(log_lines).sum();
+
     let outsider = Node::start_at("n4", listen, &["--join", &seed]);
     let reason =
         format!("TCP works, but UDP from {seed} to {listen} does not arrive; check the firewall");
@@ -36,6 +38,7 @@ fn node_with_blocked_udp_cannot_join_and_logs_why_once() {
             .is_some_and(|why| why.contains(&reason))
     };
     assert!(poll(WAIT_TIMEOUT, reports_reason), "{}", health().text());
+
     let deadline = Instant::now() + OBSERVATION_PERIOD;
     while Instant::now() < deadline {
         assert_eq!(
@@ -45,6 +48,7 @@ fn node_with_blocked_udp_cannot_join_and_logs_why_once() {
         assert!(cluster.is_converged());
         std::thread::sleep(Duration::from_millis(50));
     }
+
     let written = cluster.running().map(log_lines).sum::<usize>() - before;
     assert_eq!(written, 1, "the seed should log the rejection once");
     assert!(
@@ -69,12 +73,14 @@ fn member_with_blocked_udp_stays_and_suspects_no_peer() {
     if !namespace::is_inside() {
         return;
     }
+
     let mut cluster = Cluster::start(3);
     let count = |cluster: &Cluster, number: usize, message| {
         cluster[number].log().with_message(message).len()
     };
     // Ignore earlier "member suspect" log lines. A busy machine can cause them during startup.
     let suspected_before = count(&cluster, 3, "member suspect");
+
     namespace::block_udp_to(cluster[3].address);
     let is_suspect = |at: usize| {
         cluster[at]
@@ -84,6 +90,7 @@ fn member_with_blocked_udp_stays_and_suspects_no_peer() {
     cluster.wait_until("the other nodes suspect n3", WAIT_TIMEOUT, || {
         (1..=2).all(is_suspect)
     });
+
     cluster.add(&[]);
     // n3 must keep serving while slots move to n4.
     let deadline = Instant::now() + OBSERVATION_PERIOD;
@@ -94,12 +101,14 @@ fn member_with_blocked_udp_stays_and_suspects_no_peer() {
         }
         std::thread::sleep(Duration::from_millis(20));
     }
+
     assert!(
         cluster[3]
             .view()
             .is_some_and(|view| view.members["n4"].0 == "healthy"),
         "n3 should learn of the new member"
     );
+
     for number in 1..=4 {
         let log = cluster[number].log();
         assert_eq!(
@@ -121,6 +130,7 @@ fn member_with_blocked_udp_stays_and_suspects_no_peer() {
         "{}",
         cluster[3].log().tail(30)
     );
+
     namespace::unblock_udp_to(cluster[3].address);
     cluster.wait_until("no member is suspect", WAIT_TIMEOUT, || {
         cluster.is_converged()

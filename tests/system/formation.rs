@@ -52,6 +52,7 @@ fn node_starts_alone_and_merges_when_its_seed_comes_up(timing: Timing) {
         black_hole.2.to_string(),
         "nobody.invalid:8001".into(),
     ];
+
     let mut cluster = Cluster::default();
     let started = Instant::now();
     cluster.adopt(Node::start("early", &["--join", &join.join(",")]));
@@ -62,8 +63,10 @@ fn node_starts_alone_and_merges_when_its_seed_comes_up(timing: Timing) {
     cluster[1]
         .log()
         .only("no existing member responded; starting a new cluster");
+
     cluster[1].put("key", "kept");
     assert_eq!(cluster[1].value("key").as_deref(), Some("kept"));
+
     cluster.adopt(Node::start_at("late", seed, &[]));
     cluster.wait_until(
         "the node joins its seed",
@@ -89,6 +92,7 @@ fn bad_seed_addresses_do_not_block_bootstrap(timing: Timing) {
             let _ = stream.write_all(b"HTTP/1.0 404 Not Found\r\n\r\nno such page");
         }
     });
+
     let outsider = Node::start("x1", &["--cluster", "other"]);
     let listen = unused_address();
     let proxy = Proxy::start(listen);
@@ -102,6 +106,7 @@ fn bad_seed_addresses_do_not_block_bootstrap(timing: Timing) {
         listen,
         &[&flags[..], &["--advertise", &join[2]]].concat(),
     );
+
     let mut cluster = Cluster::default();
     cluster.adopt(Node::start_at("n1", first, &flags));
     cluster.adopt(Node::start_at("n2", second, &flags));
@@ -110,6 +115,7 @@ fn bad_seed_addresses_do_not_block_bootstrap(timing: Timing) {
         timing.timeout(Duration::from_secs(10)),
         || cluster.is_converged(),
     );
+
     cluster[1].put("key", "kept");
     assert_eq!(cluster[2].value("key").as_deref(), Some("kept"));
     assert_eq!(
@@ -127,11 +133,13 @@ fn bootstrap_tolerates_address_aliases_and_a_seed_with_another_secret(timing: Ti
     let outsider = Node::start("x1", &["--cluster-secret-file", &other]);
     let ports = [(); 2].map(|()| unused_address().port());
     let at = |ip: &str| ports.map(|port| format!("{ip}:{port}"));
+
     // Use seed addresses that differ from the advertised addresses. The nodes advertise 127.0.0.1,
     // but are also reachable at the loopback address 127.0.0.2.
     let join = [&at("127.0.0.2")[..], &[outsider.address.to_string()]]
         .concat()
         .join(",");
+
     let mut cluster = Cluster::default();
     for (number, advertised) in at("127.0.0.1").iter().enumerate() {
         let listen = SocketAddr::from(([0, 0, 0, 0], ports[number]));
@@ -145,6 +153,7 @@ fn bootstrap_tolerates_address_aliases_and_a_seed_with_another_secret(timing: Ti
         ];
         cluster.adopt(Node::start_at(&format!("n{}", number + 1), listen, &flags));
     }
+
     cluster.wait_until(
         "the two nodes form a cluster",
         timing.timeout(Duration::from_secs(10)),
@@ -156,17 +165,20 @@ with_timing!(unreachable_node_cannot_join_and_logs_why);
 fn unreachable_node_cannot_join_and_logs_why(timing: Timing) {
     let mut cluster = Cluster::start(3);
     cluster[1].put("key", "kept");
+
     let listen = unused_address();
     let proxy = Proxy::start(listen);
     proxy.blackhole_tcp();
     let (seed, advertised) = (cluster[1].address.to_string(), proxy.address.to_string());
     let outside = Node::start_at("n4", listen, &["--join", &seed, "--advertise", &advertised]);
+
     let logs_reason = || outside.log().tail(8).contains("cannot reach this node");
     cluster.wait_until(
         "the node logs why it cannot join",
         WAIT_TIMEOUT,
         logs_reason,
     );
+
     let deadline = Instant::now() + Duration::from_secs(2);
     while Instant::now() < deadline {
         assert!(
@@ -177,6 +189,7 @@ fn unreachable_node_cannot_join_and_logs_why(timing: Timing) {
         assert_eq!(cluster[2].value("key").as_deref(), Some("kept"));
         timing.assert_below(sent_at.elapsed(), Duration::from_millis(500));
     }
+
     proxy.heal();
     cluster.adopt(outside);
     cluster.wait_until("the node joins once it is reachable", WAIT_TIMEOUT, || {
@@ -215,6 +228,7 @@ fn nodes_of_different_clusters_never_mix() {
         WAIT_TIMEOUT,
         || refused(&cluster[1]),
     );
+
     // A node from another cluster is also rejected when it is added through the join endpoint.
     let join = serde_json::json!({"node_id": "x1", "address": outsider.address});
     cluster[1]
@@ -228,6 +242,7 @@ fn nodes_of_different_clusters_never_mix() {
         [("x1", "healthy")]
     );
     assert!(cluster.is_converged());
+
     cluster.add(&[]);
     cluster.wait_until(
         "a node of the same cluster still joins",
@@ -243,6 +258,7 @@ fn duplicate_node_id_error_shows_both_addresses() {
     let mut duplicate = Node::launch("n2", ([127, 0, 0, 1], 0).into(), &["--join", &seed]);
     let status = duplicate.process().wait(WAIT_TIMEOUT);
     assert_eq!(status.code(), Some(2));
+
     let duplicate_address = duplicate
         .log()
         .address()
@@ -258,6 +274,7 @@ fn duplicate_node_id_error_shows_both_addresses() {
     ] {
         assert!(last.contains(word), "{word} is missing in {last:?}");
     }
+
     cluster.wait_until("the original n2 remains a member", WAIT_TIMEOUT, || {
         cluster.is_converged()
     });

@@ -104,6 +104,7 @@ fn keys_stay_readable_while_a_node_joins() {
     let pairs = pairs(KEYS);
     let mut cluster = Cluster::start(3);
     write_all(&cluster[1], &pairs);
+
     let readers = [1, 3].map(|number| Reader::start(cluster[number].address, pairs.clone()));
     let newcomer = cluster.add(&[]);
     cluster.wait_until("the new node joins", WAIT_TIMEOUT, || {
@@ -120,6 +121,7 @@ fn keys_stay_readable_while_a_node_joins() {
                 .is_some_and(|held| held > KEYS as u64 / 5)
         },
     );
+
     for reader in readers.into_iter().chain([newcomer_reader]) {
         let (reads, failures) = reader.finish();
         assert!(
@@ -129,6 +131,7 @@ fn keys_stay_readable_while_a_node_joins() {
             failures.first()
         );
     }
+
     for node in cluster.running() {
         assert_eq!(
             read_all(node.address, &pairs).expect("node should respond"),
@@ -137,6 +140,7 @@ fn keys_stay_readable_while_a_node_joins() {
             node.id
         );
     }
+
     let moved: u64 = [1, 2, 3]
         .map(|number| moved_keys(&cluster[number]))
         .iter()
@@ -154,6 +158,7 @@ fn no_key_is_lost_when_three_of_five_nodes_leave_concurrently() {
     // Run exclusively, because a node that is starved of CPU would miss request deadlines.
     let _heavy = crate::run_as_heavy();
     write_all(&cluster[1], &pairs);
+
     let leavers = [1, 3, 5];
     for number in leavers {
         cluster.request_shutdown(number);
@@ -165,6 +170,7 @@ fn no_key_is_lost_when_three_of_five_nodes_leave_concurrently() {
             cluster[number].log().tail(8)
         );
     }
+
     for number in [2, 4] {
         let wrong = read_all(cluster[number].address, &pairs).expect("node should respond");
         assert!(
@@ -182,18 +188,21 @@ fn rebalance_waits_for_handoff_and_reports_moved_keys(timing: Timing) {
     let mut cluster = Cluster::start_with(1, &["--copies", "1"]);
     let pairs = pairs(50);
     write_all(&cluster[1], &pairs);
+
     cluster.add(&["--copies", "1"]);
     cluster.wait_until("n2 is in n1's ring", WAIT_TIMEOUT, || {
         cluster[1]
             .view()
             .is_some_and(|view| view.healthy().len() == 2 && view.is_settled())
     });
+
     let report = cluster[1]
         .request("POST", "/admin/cluster/rebalance", &[], b"")
         .expect(200);
     assert_eq!(report["message"], "rebalance completed");
     assert_eq!(report["node_id"], "n1");
     assert!(http::is_time(&report["timestamp"]), "{report}");
+
     let moved = Vec::from_iter(
         pairs
             .iter()
@@ -209,6 +218,7 @@ fn rebalance_waits_for_handoff_and_reports_moved_keys(timing: Timing) {
         report["moved"]["keys"].as_u64() <= Some(moved.len() as u64),
         "{report}"
     );
+
     for (key, value) in &moved {
         assert_eq!(
             cluster[2]
@@ -218,6 +228,7 @@ fn rebalance_waits_for_handoff_and_reports_moved_keys(timing: Timing) {
             "{key}"
         );
     }
+
     let stats = cluster[1].get("/admin/metrics").expect(200)["migration_stats"].clone();
     assert_eq!(stats["MigratedKeys"], moved.len(), "{stats}");
     assert!(http::is_time(&stats["LastMigration"]), "{stats}");
@@ -242,6 +253,7 @@ fn node_joining_during_a_handoff_misses_no_key() {
     for path in &paths {
         assert_eq!(cluster[1].request("PUT", path, &[], &value).status, 204);
     }
+
     // n2 holds about half of the keys, so its handoff takes a second or two. The new node joins
     // during that time.
     cluster.request_shutdown(2);
@@ -249,6 +261,7 @@ fn node_joining_during_a_handoff_misses_no_key() {
     cluster.wait_until("the new node is ready", WAIT_TIMEOUT, || {
         cluster[newcomer].is_healthy()
     });
+
     let statuses: Vec<_> = paths
         .iter()
         .map(|path| cluster[newcomer].request("HEAD", path, &[], b"").status)

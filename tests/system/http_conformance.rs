@@ -60,6 +60,7 @@ fn request_fields_are_honored_or_rejected_with_the_right_status() {
         b"pixels",
     );
     assert_eq!(stored.status, 204);
+
     let (put, get, delete) = (
         "PUT /api/v1/cache/a",
         "GET /api/v1/cache/png",
@@ -72,6 +73,7 @@ fn request_fields_are_honored_or_rejected_with_the_right_status() {
     );
     let gets = r#"{"operations":[{"op":"get","key":"png"}]}"#;
     let chunked = "1\r\nv\r\n0\r\n\r\n";
+
     for (line, fields, body, status) in [
         // Transfer and content encodings.
         (put, "transfer-encoding: chunked", chunked, 204),
@@ -442,6 +444,7 @@ fn request_fields_are_honored_or_rejected_with_the_right_status() {
         );
         node.request("DELETE", &key_path("a"), &[], b"").expect(200);
     }
+
     let json = [("content-type", "application/json")];
     let invalid_utf8 = node.request("PUT", &key_path("a"), &json, b"{\"value\":\"\xff\"}");
     invalid_utf8.expect_error(400, "invalid_request");
@@ -458,6 +461,7 @@ fn error_message_lists_accepted_values() {
     let cluster = Cluster::start(1);
     let node = &cluster[1];
     let put = "PUT /api/v1/cache/a";
+
     for (line, fields, body, expected) in [
         (
             put,
@@ -517,6 +521,7 @@ fn error_message_lists_accepted_values() {
             .to_string();
         assert!(message.contains(expected), "{line} | {fields}: {message}");
     }
+
     let gzip = send(node, put, "content-encoding: gzip", "v");
     assert_eq!(gzip.header("accept-encoding"), Some("identity"));
     // The error response must not echo a huge field name in full.
@@ -545,6 +550,7 @@ fn json_content_type_is_case_insensitive() {
             .request("DELETE", &key_path("a"), &[], b"")
             .expect(200);
     }
+
     let put = cluster[1].request(
         "PUT",
         "/api/v1/cache/a?ttl=90",
@@ -568,12 +574,14 @@ fn batch_operation_rejects_unused_fields() {
         {"op": "delete", "key": "a", "value": "v"},
         {"op": "get", "key": "a", "more": [1, 2]},
     ]});
+
     let response = cluster[1].post("/api/v1/batch", &operations).expect(200);
     let results = response["results"]
         .as_array()
         .expect("results should be an array");
     let statuses: Vec<_> = results.iter().map(|result| &result["status"]).collect();
     assert_eq!(statuses, [200, 400, 400, 400, 400], "{response}");
+
     assert!(
         results[1]["message"]
             .as_str()
@@ -590,6 +598,7 @@ fn batch_operation_rejects_unused_fields() {
 fn json_array_is_rejected_in_place_of_an_object() {
     let node = Node::start("n1", &[]);
     let json = [("content-type", "application/json")];
+
     for (method, path, body) in [
         (
             "PUT",
@@ -647,6 +656,7 @@ fn request_requires_one_valid_host_header() {
             .expect("node should respond")
             .status
     };
+
     for (version, hosts, status) in [
         ("1.1", "host: localhost\r\n", 200),
         ("1.1", "Host: [::1]:8001\r\n", 200),
@@ -673,6 +683,7 @@ fn every_response_has_browser_security_headers() {
     let path = key_path("page");
     let json = [("content-type", "application/json")];
     let page = b"<script>1</script>";
+
     let responses = [
         node.request("PUT", &path, &html, page),
         node.request("GET", &path, &html, b""),
@@ -697,6 +708,7 @@ fn every_response_has_browser_security_headers() {
         node.request("GET", "/metrics", &[], b""),
         exchange(node.address, b"GET / HTTP/\r\n\r\n").expect("node should respond"),
     ];
+
     for response in &responses {
         assert_eq!(
             response.header("x-content-type-options"),
@@ -716,6 +728,7 @@ fn every_response_has_browser_security_headers() {
             "{response:?}"
         );
     }
+
     assert_eq!(
         (responses[1].header("content-type"), &responses[1].body[..]),
         (Some("text/html"), &page[..])
@@ -731,6 +744,7 @@ fn http_caches_cannot_serve_responses_without_revalidation() {
         .put_json("lent", &json!({"value": "v", "ttl": 60}))
         .expect(200);
     cluster[1].put("kept", "v");
+
     for (path, control) in [
         (key_path("lent"), "private, no-cache, max-age="),
         (key_path("kept"), "private, no-cache"),

@@ -54,6 +54,7 @@ fn any_node_can_read_and_delete_any_key() {
             let expected = json!({"key": key, "value": value, "found": true, "node_id": stored["node_id"],
                 "message": "success"});
             assert_eq!(stored, expected);
+
             let hit = cluster[reader].read(&key);
             assert!(hit.header("etag").is_some());
             let read = hit.expect(200);
@@ -65,9 +66,11 @@ fn any_node_can_read_and_delete_any_key() {
                     .is_some_and(|id| id.starts_with('n')),
                 "{read}"
             );
+
             let head = cluster[reader].request("HEAD", &key_path(&key), &[], b"");
             assert_eq!((head.status, head.body.len()), (200, 0));
             assert_eq!(head.header("etag"), hit.header("etag"));
+
             let delete = |found: bool| {
                 let deleted = cluster[reader]
                     .request("DELETE", &key_path(&key), &[], b"")
@@ -78,6 +81,7 @@ fn any_node_can_read_and_delete_any_key() {
             };
             delete(true);
             delete(false);
+
             let miss = cluster[writer].read(&key).expect(404);
             assert_eq!(
                 [&miss["key"], &miss["message"]],
@@ -107,6 +111,7 @@ fn batch_results_keep_request_order_across_owners() {
     operations.insert(19, json!({"op": "shout", "key": "what"}));
     operations.push(json!({"op": "get", "key": keys[3]}));
     operations.push(json!({"op": "delete", "key": keys[4]}));
+
     let response = cluster[2]
         .post("/api/v1/batch", &json!({"operations": operations}))
         .expect(200);
@@ -115,6 +120,7 @@ fn batch_results_keep_request_order_across_owners() {
         .as_array()
         .expect("results should be an array");
     assert_eq!(results.len(), operations.len());
+
     let mut primaries = std::collections::BTreeSet::new();
     for (operation, result) in operations.iter().zip(results) {
         if operation["op"] == "shout" {
@@ -124,6 +130,7 @@ fn batch_results_keep_request_order_across_owners() {
             );
             continue;
         }
+
         assert_eq!(result["key"], operation["key"]);
         let status = if operation["key"] == "absent" {
             404
@@ -131,6 +138,7 @@ fn batch_results_keep_request_order_across_owners() {
             200
         };
         assert_eq!(result["status"], status, "{result}");
+
         // Accept a response from any owner. Right after nodes join, the primary may not have
         // received its keys yet, so another owner may respond instead.
         let owners = cluster.owners_of(operation["key"].as_str().expect("key should be a string"));
@@ -140,6 +148,7 @@ fn batch_results_keep_request_order_across_owners() {
         );
         primaries.extend(owners.into_iter().next());
     }
+
     assert_eq!(
         primaries.len(),
         3,
@@ -193,6 +202,7 @@ fn values_round_trip_up_to_the_size_limit() {
                     node.id
                 );
             }
+
             let text = "x".repeat(bytes);
             assert_eq!(
                 cluster[1]
@@ -208,6 +218,7 @@ fn values_round_trip_up_to_the_size_limit() {
                 );
             }
         }
+
         cluster[1].put(key, "kept");
         let long = vec![b'x'; VALUE_BYTES_MAX + 1];
         let raw = cluster[1].request("PUT", &key_path(key), &[], &long);
@@ -254,6 +265,7 @@ fn binary_values_are_base64_in_json() {
 fn content_type_round_trips_and_accept_selects_the_format() {
     let (cluster, keys) = local_and_forwarded();
     let png = ("content-type", "image/png; note=\"a b\"");
+
     for key in &keys {
         put_raw(&cluster[1], key, "", &[png], b"pixels");
         for (accept, raw) in [
@@ -279,6 +291,7 @@ fn content_type_round_trips_and_accept_selects_the_format() {
                 assert_eq!(read.json()["value"], "pixels");
             }
         }
+
         // A JSON string is stored as text. A body without `Content-Type` is stored as
         // `application/octet-stream`.
         cluster[1].put(key, "text");
@@ -287,6 +300,7 @@ fn content_type_round_trips_and_accept_selects_the_format() {
             (read.header("content-type"), &*read.text()),
             (Some("text/plain; charset=utf-8"), "text")
         );
+
         put_raw(&cluster[1], key, "", &[], b"octets");
         let read = cluster[1].request("GET", &key_path(key), OCTETS, b"");
         assert_eq!(
@@ -311,6 +325,7 @@ fn client_without_a_preference_gets_a_value_as_it_was_stored() {
             }
             get
         };
+
         for accept in [&[][..], &[("accept", "*/*")]] {
             put_raw(node, key, "", &[], b"\xff\0");
             assert_eq!(expect(accept, "application/octet-stream").body, b"\xff\0");
@@ -322,6 +337,7 @@ fn client_without_a_preference_gets_a_value_as_it_was_stored() {
                 b"1,2"
             );
         }
+
         // The last is the default of axios.
         for accept in [
             &[][..],
@@ -350,9 +366,11 @@ fn ccache_gets_hits() {
     if skip_if_missing(&[Need::Tool("ccache"), Need::Tool("cc")]) {
         return;
     }
+
     let cluster = Cluster::start(2);
     let dir = TempDir::new();
     dir.write("main.c", "int main(void) { return 0; }");
+
     // Each node has its own local cache, so the second compilation can only get a remote hit.
     let ccache = |node: &Node, arguments: &[&str]| {
         let mut command = Command::new("ccache");
@@ -368,9 +386,11 @@ fn ccache_gets_hits() {
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
+
     for node in cluster.running() {
         ccache(node, &["cc", "-c", "main.c"]);
     }
+
     let statistics = ccache(&cluster[2], &["--print-stats"]);
     assert!(
         statistics.lines().any(|line| line == "cache_miss\t0"),
@@ -403,6 +423,7 @@ fn ttl_is_reported_and_expires_the_entry(timing: Timing) {
             age.and_then(|text| text.parse().ok())
                 .is_some_and(|age: u32| (80..=90).contains(&age))
         );
+
         let sent_at = Instant::now();
         put_raw(&cluster[1], key, "?ttl=0.4", &[], b"briefer");
         let value = cluster[2].value(key);
@@ -414,11 +435,13 @@ fn ttl_is_reported_and_expires_the_entry(timing: Timing) {
                 .map_or(may_have_expired, |value| value == "briefer"),
             "{value:?}"
         );
+
         cluster.wait_until(
             "the entry expires",
             timing.timeout(Duration::from_secs(2)),
             || cluster[1].value(key).is_none(),
         );
+
         cluster[1].put(key, "for ever");
         let read = cluster[1].read(key);
         assert!(read.expect(200)["ttl"].is_null());
@@ -444,6 +467,7 @@ fn keys_may_be_any_text_of_1_to_1024_bytes() {
         &longest,
         &fish,
     ];
+
     for (index, key) in keys.into_iter().enumerate() {
         cluster[1].put(key, &index.to_string());
         let read = cluster[2].read(key).expect(200);
@@ -452,12 +476,14 @@ fn keys_may_be_any_text_of_1_to_1024_bytes() {
             [&json!(key), &json!(index.to_string())]
         );
     }
+
     // A slash in a key does not have to be percent-encoded, and `+` is not decoded as a space.
     assert_eq!(
         cluster[1].get("/api/v1/cache/a/b/c").expect(200)["key"],
         "a/b/c"
     );
     assert_eq!(cluster[1].get("/api/v1/cache/+%26?x").status, 404);
+
     let slot = |key: &str| {
         let path = format!("/admin/locate/{}", crate::http::encode(key));
         cluster[1].get(&path).expect(200)["slot"].as_u64()

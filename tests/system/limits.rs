@@ -30,6 +30,7 @@ fn oversized_headers_and_paths_are_rejected() {
     exchange(cluster[1].address, long.as_bytes())
         .expect("node should respond")
         .expect_error(431, "too_large");
+
     let many = format!(
         "GET / HTTP/1.1\r\nhost: localhost\r\n{}\r\n",
         "x: y\r\n".repeat(21)
@@ -37,6 +38,7 @@ fn oversized_headers_and_paths_are_rejected() {
     exchange(cluster[1].address, many.as_bytes())
         .expect("node should respond")
         .expect_error(431, "too_large");
+
     // Send requests that never end. As soon as a request exceeds the size limit, the node must
     // return an error or close the connection.
     for (endless, expected_prefixes) in [
@@ -63,6 +65,7 @@ fn oversized_headers_and_paths_are_rejected() {
         );
     }
     assert!(refused(&cluster[1], "head_size") >= 2);
+
     let fits = format!(
         "GET /api/v1/stats HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\nx: {}\r\n\r\n",
         "y".repeat(8 << 10)
@@ -73,6 +76,7 @@ fn oversized_headers_and_paths_are_rejected() {
             .status,
         200
     );
+
     let result = crate::process::run(&["node", "--max-header-size", "1KiB"]);
     assert!(
         result.code == 2 && result.stderr.contains("from 8KiB to 1MiB"),
@@ -92,6 +96,7 @@ fn slow_clients_are_timed_out(timing: Timing) {
         "2s",
     ];
     let cluster = Cluster::start_with(1, &flags);
+
     let started = Instant::now();
     let slow = |bytes: &[u8]| {
         let mut stream = http::connect(cluster[1].address).expect("connect should succeed");
@@ -108,6 +113,7 @@ fn slow_clients_are_timed_out(timing: Timing) {
     let is_timeout = |response: &str| {
         response.starts_with("HTTP/1.1 408 ") && response.contains(r#""error":"timeout""#)
     };
+
     // This client requests more data than the socket buffers can hold, and never reads the
     // response.
     let value = vec![b'x'; 7 << 20];
@@ -117,6 +123,7 @@ fn slow_clients_are_timed_out(timing: Timing) {
             .status,
         204
     );
+
     let stalled_reader =
         slow(&b"GET /api/v1/cache/long HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(4));
     let mut events = slow(b"GET /admin/events HTTP/1.1\r\nhost: localhost\r\n\r\n");
@@ -125,23 +132,27 @@ fn slow_clients_are_timed_out(timing: Timing) {
         slow(b"PUT /api/v1/cache/a HTTP/1.1\r\nhost: localhost\r\ncontent-length: 10\r\n\r\nhalf");
     let idle = slow(b"");
     let keep_alive = slow(b"GET /api/v1/stats HTTP/1.1\r\nhost: localhost\r\n\r\n");
+
     for response in [read_all(head), read_all(body)] {
         assert!(is_timeout(&response), "{response}");
     }
     assert_eq!(read_all(idle), "");
     assert!(read_all(keep_alive).starts_with("HTTP/1.1 200 "));
     timing.assert_below(started.elapsed(), Duration::from_secs(5));
+
     cluster.wait_until(
         "the client that never reads is disconnected",
         WAIT_TIMEOUT,
         || refused(&cluster[1], "response_time") == 1,
     );
     drop(stalled_reader);
+
     // The idle timeout does not apply to an event stream, even if it carries no events.
     assert!(
         events.read(&mut [0; 1 << 16]).is_ok_and(|bytes| bytes > 0),
         "event stream should still be open"
     );
+
     for (reason, count) in [
         ("head_time", 1),
         ("body_time", 1),
@@ -198,6 +209,7 @@ fn oversized_requests_are_rejected_before_buffering(timing: Timing) {
             r#"{"op":"get","key":"a"},"#.repeat(count)
         )
     };
+
     for (body, status, code) in [
         (bomb(800_000), 413, "too_large"),
         (
@@ -236,6 +248,7 @@ fn oversized_requests_are_rejected_before_buffering(timing: Timing) {
         }
     }
     assert_eq!(refused(&cluster[1], "batch_size"), 1);
+
     // Send a small batch that reads the same large value 500 times.
     let value = vec![b'x'; 8 << 20];
     assert_eq!(
@@ -244,6 +257,7 @@ fn oversized_requests_are_rejected_before_buffering(timing: Timing) {
             .status,
         204
     );
+
     let gets = json!({"operations": vec![json!({"op": "get", "key": "long"}); 500]});
     let response = cluster[1].post("/api/v1/batch", &gets);
     assert!(
@@ -259,11 +273,13 @@ fn oversized_requests_are_rejected_before_buffering(timing: Timing) {
         .collect();
     assert!(statuses[0] == 200 && statuses[499] == 413, "{statuses:?}");
     drop(response);
+
     let deep = format!(r#"{{"value":{}"#, "[".repeat(100_000));
     cluster[1]
         .request("PUT", &key_path("a"), &[JSON], deep.as_bytes())
         .expect_error(400, "invalid_request");
     assert_eq!(cluster[1].value("a"), None);
+
     let after = resident_bytes(cluster.node(1));
     assert!(
         after < before + (128 << 20),
@@ -282,9 +298,11 @@ fn batch_fetches_remote_values_only_up_to_the_response_limit() {
             .status,
         204
     );
+
     let before = resident_bytes(cluster.node(1));
     let gets = json!({"operations": vec![json!({"op": "get", "key": key}); 200]});
     let response = cluster[1].post("/api/v1/batch", &gets).expect(200);
+
     let statuses: Vec<_> = response["results"]
         .as_array()
         .expect("results should be an array")
@@ -299,6 +317,7 @@ fn batch_fetches_remote_values_only_up_to_the_response_limit() {
         statuses[4..].iter().all(|status| **status == 413),
         "{statuses:?}"
     );
+
     let peak = peak_bytes(cluster.node(1));
     assert!(
         peak < before + (160 << 20),
@@ -325,6 +344,7 @@ fn slow_clients_use_bounded_memory_and_do_not_block_small_requests() {
             .status,
         204
     );
+
     let address = cluster[1].address;
     let start_request = |bytes: &[u8]| {
         let mut stream = http::connect(address).expect("connect should succeed");
@@ -332,6 +352,7 @@ fn slow_clients_use_bounded_memory_and_do_not_block_small_requests() {
         let _ = stream.write_all(bytes);
         stream
     };
+
     let before = resident_bytes(cluster.node(1));
     // Start 20 uploads (160 MB in total), and withhold the end of each body.
     let body = [
@@ -343,17 +364,20 @@ fn slow_clients_use_bounded_memory_and_do_not_block_small_requests() {
     cluster.wait_until("the body memory limit is reached", WAIT_TIMEOUT, || {
         refused(&cluster[1], "body_memory") >= 1
     });
+
     let during = resident_bytes(cluster.node(1));
     assert!(
         during < before + (160 << 20),
         "RSS grew by {} MiB",
         (during - before) >> 20
     );
+
     // Small requests still succeed, because slow uploads do not count toward `--max-requests`.
     // Large responses are also unaffected, because they have a separate memory budget.
     cluster[1].put("short", "value");
     assert_eq!(cluster[1].value("short").as_deref(), Some("value"));
     assert_eq!(cluster[1].read("long").status, 200);
+
     cluster.wait_until("the slow uploads time out", WAIT_TIMEOUT, || {
         refused(&cluster[1], "body_time") >= 10
     });
@@ -367,11 +391,13 @@ fn slow_clients_use_bounded_memory_and_do_not_block_small_requests() {
         refused(&cluster[1], "body_memory") > rejected_before
     });
     assert_eq!(cluster[1].value("short").as_deref(), Some("value"));
+
     cluster.wait_until(
         "the clients that never read are disconnected",
         WAIT_TIMEOUT,
         || refused(&cluster[1], "response_time") >= 5,
     );
+
     let response =
         http::request(address, "GET", &key_path("long"), &[], b"").expect("node should respond");
     assert_eq!(response.status, 200, "memory should have been released");
@@ -389,6 +415,7 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
     if skip_if_missing(&[OpenFiles(4096)]) {
         return;
     }
+
     let head = [
         &b"GET /api/v1/health HTTP/1.1\r\nhost: localhost\r\nx: "[..],
         &vec![b'y'; 58_000],
@@ -399,6 +426,7 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
         &vec![b'y'; 16_000],
     ]
     .concat();
+
     // Request heads (the request line and headers) and bodies have separate memory budgets. Count
     // the rejections for both, because body bytes that arrive together with the head are charged to
     // the head budget.
@@ -411,6 +439,7 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
         let mut cluster = Cluster::start_with(1, &["--max-body-memory", memory]);
         cluster[1].put("key", "value");
         let (to, before) = (cluster[1].address, resident_bytes(cluster.node(1)));
+
         let mut streams = Vec::new();
         for _ in 0..1000 {
             let mut stream = http::connect(to).expect("connect should succeed");
@@ -421,6 +450,7 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
         cluster.wait_until("a memory limit is reached", WAIT_TIMEOUT, || {
             memory_rejections(&cluster[1]) >= 1
         });
+
         let peak = peak_bytes(cluster.node(1)) - before;
         let count = memory_rejections(&cluster[1]);
         println!(
@@ -433,6 +463,7 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
             peak >> 20
         );
         assert!(count <= 1000 - kept_at_least, "{count} {what} rejected");
+
         // While the partial requests hold the memory, the node still serves requests that are small
         // or that arrive in one piece.
         cluster[1].put("short", "value");
@@ -442,6 +473,7 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
             cluster[1].get(&format!("/api/v1/cache/{long_key}")).status,
             404
         );
+
         drop(streams);
         let accepts_large_requests = |cluster: &Cluster| {
             let long = [("x", &*"y".repeat(40_000))];
@@ -494,6 +526,7 @@ fn request_stream_and_batch_limits_are_enforced() {
     let mut cluster = Cluster::start_with(2, &flags);
     let is_healthy = |cluster: &Cluster| cluster[1].get("/api/v1/health").status == 200;
     cluster.wait_until("the node is ready", WAIT_TIMEOUT, || is_healthy(&cluster));
+
     // Pause an owner so that writes stay in flight.
     cluster.stop(2);
     let to = cluster[1].address;
@@ -505,6 +538,7 @@ fn request_stream_and_batch_limits_are_enforced() {
             })
         })
         .collect();
+
     while !writing.iter().all(JoinHandle::is_finished) {
         assert!(
             is_healthy(&cluster),
@@ -512,6 +546,7 @@ fn request_stream_and_batch_limits_are_enforced() {
         );
         sleep(Duration::from_millis(5));
     }
+
     let responses: Vec<_> = writing
         .into_iter()
         .map(|thread| thread.join().expect("thread should not panic"))
@@ -577,6 +612,7 @@ fn memory_stays_within_the_estimate_when_clients_never_read() {
         "8000",
     ];
     let mut cluster = Cluster::start_with(1, &flags);
+
     let node = &cluster[1];
     for number in 0..40 {
         let stored = node.request(
@@ -591,6 +627,7 @@ fn memory_stays_within_the_estimate_when_clients_never_read() {
         json!({"op": "put", "key": format!("{number}{}", "k".repeat(1000)), "value": "v"})
     }).collect::<Vec<_>>()});
     assert_eq!(node.post("/api/v1/batch", &long_keys).status, 200);
+
     let wanted = node.get("/admin/diagnosis").json()["memory"]["wanted"]
         .as_u64()
         .expect("value should be a number");
@@ -598,6 +635,7 @@ fn memory_stays_within_the_estimate_when_clients_never_read() {
         serde_json::from_str(include_str!("../../src/http/openapi.json"))
             .expect("openapi.json should parse");
     let gets = json!({"operations": vec![json!({"op": "get", "key": "long-1"}); 60]}).to_string();
+
     let mut connections = Vec::new();
     for (path, methods) in openapi["paths"]
         .as_object()
@@ -607,6 +645,7 @@ fn memory_stays_within_the_estimate_when_clients_never_read() {
         if path.ends_with("/leave") {
             continue;
         }
+
         let methods = methods
             .as_object()
             .expect("path item should be an object")
@@ -626,6 +665,7 @@ fn memory_stays_within_the_estimate_when_clients_never_read() {
                      {length}{extra_headers}\r\n{body}"
                 )
             };
+
             // Send two kinds of load: many pipelined requests, and one request whose headers are
             // near the size limit.
             let (many, long) = (
@@ -644,8 +684,10 @@ fn memory_stays_within_the_estimate_when_clients_never_read() {
             }
         }
     }
+
     sleep(Duration::from_secs(1));
     assert_eq!(node.get("/livez").status, 200);
+
     let peak = peak_bytes(cluster.node(1));
     println!(
         "{} connections: peak RSS {} MiB, estimate {} MiB",
@@ -684,6 +726,7 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
     if skip_if_missing(&[OpenFiles(4096)]) {
         return;
     }
+
     let flags = [
         "--max-connections",
         "500",
@@ -693,6 +736,7 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
     let cluster = Cluster::start_with(2, &flags);
     let _heavy = crate::run_as_heavy();
     let (to, greedy, modest) = (cluster[1].address, [127, 0, 0, 2], [127, 0, 0, 3]);
+
     runtime().block_on(async {
         let mut idle = Vec::new();
         for _ in 0..400 {
@@ -702,6 +746,7 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
                     .expect("connect should succeed"),
             );
         }
+
         let mut rejected = 0;
         for _ in 0..1000 {
             let response = get_from(greedy, to, "/api/v1/stats").await;
@@ -713,6 +758,7 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
             rejected > 990,
             "only {rejected} of 1000 rejections gave the reason"
         );
+
         let mut others = Vec::new();
         for _ in 0..200 {
             others.push(
@@ -721,6 +767,7 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
                     .expect("connect should succeed"),
             );
         }
+
         // The node is now at its connection limit, and `greedy` has the most connections. The node
         // makes room for a new client by closing one of those, and rejects new connections from
         // `greedy`.
@@ -737,6 +784,7 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
             .await
             .expect("node should respond");
         assert_eq!(&status, b"HTTP/1.1 200");
+
         // Keep `another` open, so that the node stays at its connection limit.
         others.push(another);
         others.push(
@@ -749,10 +797,12 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
             refused.starts_with("HTTP/1.1 503 ") && refused.contains("overloaded"),
             "{refused}"
         );
+
         for path in ["/livez", "/api/v1/health"] {
             let probe = get_from(greedy, to, path).await;
             assert!(probe.starts_with("HTTP/1.1 200 "), "{probe}");
         }
+
         let mut closed = 0;
         for stream in &mut idle {
             let read = tokio::time::timeout(Duration::from_millis(1), stream.read_u8()).await;
@@ -764,6 +814,7 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
             (100..=110).contains(&closed),
             "{closed} idle connections were closed"
         );
+
         for mut stream in others {
             // Expect a timeout or data, but not EOF or an error. Data is possible because one
             // connection still has part of a response unread.
@@ -775,6 +826,7 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
             );
         }
     });
+
     assert!(refused(&cluster[1], "connections_per_address") >= 1000);
     assert!(cluster.is_converged());
 }
@@ -786,9 +838,11 @@ fn tcp_keepalive_detects_a_dead_client_within_a_minute() {
     if skip_if_missing(&[Tool("ss")]) {
         return;
     }
+
     let node = Node::start("n1", &[]);
     let _idle = http::connect(node.address).expect("connect should succeed");
     let port = format!("sport = :{}", node.address.port());
+
     let ss_output = || {
         let listed = std::process::Command::new("ss")
             .args(["-Htno", "state", "established", &port])
@@ -805,6 +859,7 @@ fn tcp_keepalive_detects_a_dead_client_within_a_minute() {
             .ok()
             .filter(|seconds| *seconds <= 45)
     };
+
     assert!(
         crate::process::poll(WAIT_TIMEOUT, || keepalive_seconds().is_some()),
         "{}",
@@ -817,11 +872,13 @@ fn tcp_keepalive_detects_a_dead_client_within_a_minute() {
 fn node_keeps_serving_during_stop_delay() {
     let mut cluster = Cluster::start_with(2, &["--stop-delay", "2s"]);
     cluster[1].put("key", "value");
+
     let signaled_at = Instant::now();
     cluster[2].signal(Signal::TERM);
     cluster.wait_until("the health check fails", WAIT_TIMEOUT, || {
         cluster[2].get("/api/v1/health").status == 503
     });
+
     while signaled_at.elapsed() < Duration::from_millis(1500) {
         let response = cluster[2].request(
             "GET",
@@ -844,6 +901,7 @@ fn node_keeps_serving_during_stop_delay() {
         );
         sleep(Duration::from_millis(100));
     }
+
     assert!(cluster.node(2).process().wait(WAIT_TIMEOUT).success());
     assert!(signaled_at.elapsed() > Duration::from_secs(2));
 }
@@ -853,8 +911,10 @@ fn slowloris_attack_does_not_affect_other_clients(timing: Timing) {
     if skip_if_missing(&[OpenFiles(4096)]) {
         return;
     }
+
     let cluster = Cluster::start_with(2, &["--header-timeout", "1s"]);
     let to = cluster[1].address;
+
     let slowloris = std::thread::spawn(move || {
         runtime().block_on(async move {
             let mut streams = Vec::new();
@@ -868,6 +928,7 @@ fn slowloris_attack_does_not_affect_other_clients(timing: Timing) {
                     .expect("write should succeed");
                 streams.push(stream);
             }
+
             let started = Instant::now();
             while started.elapsed() < Duration::from_secs(2) {
                 for stream in &mut streams {
@@ -876,6 +937,7 @@ fn slowloris_attack_does_not_affect_other_clients(timing: Timing) {
                 }
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
+
             let mut timed_out = 0;
             for stream in &mut streams {
                 let mut response = Vec::new();
@@ -887,6 +949,7 @@ fn slowloris_attack_does_not_affect_other_clients(timing: Timing) {
             timed_out
         })
     });
+
     let mut latencies = Vec::new();
     for number in 0.. {
         let sent_at = Instant::now();
@@ -899,6 +962,7 @@ fn slowloris_attack_does_not_affect_other_clients(timing: Timing) {
         }
         sleep(Duration::from_millis(2));
     }
+
     // Some clients may not receive the 408 response. A client that sends more data after the
     // timeout gets a TCP reset instead.
     let timed_out: usize = slowloris.join().expect("thread should not panic");

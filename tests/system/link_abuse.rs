@@ -45,6 +45,7 @@ fn expect_closed(cluster: &Cluster, bytes: &[u8], reason: &str) {
     let mut stream = open_link(&cluster[1]);
     // The node may close the link before it has read everything.
     let _ = stream.write_all(bytes);
+
     let mut rest = Vec::new();
     let closed = stream.read_to_end(&mut rest);
     let timed_out = closed.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
@@ -53,6 +54,7 @@ fn expect_closed(cluster: &Cluster, bytes: &[u8], reason: &str) {
         "link is still open; received {} bytes",
         rest.len()
     );
+
     let logged = || {
         let closed = cluster[1].log().with_message("link closed");
         closed.iter().any(|line| {
@@ -66,6 +68,7 @@ fn expect_closed(cluster: &Cluster, bytes: &[u8], reason: &str) {
         WAIT_TIMEOUT,
         logged,
     );
+
     cluster[1].put("key", "value");
     assert_eq!(cluster[2].value("key").as_deref(), Some("value"));
 }
@@ -99,6 +102,7 @@ fn malformed_frame_closes_only_its_link() {
     ] {
         expect_closed(&cluster, &bytes, reason);
     }
+
     // A Park-Miller generator with a fixed seed keeps failures reproducible.
     let mut state: u64 = 20_261_123;
     for _ in 0..20 {
@@ -116,6 +120,7 @@ fn malformed_frame_closes_only_its_link() {
             "link is still open"
         );
     }
+
     cluster[1].put("key", "value");
     assert_eq!(cluster[2].value("key").as_deref(), Some("value"));
 }
@@ -167,6 +172,7 @@ fn link_rejects_other_clusters_and_invalid_upgrades() {
         ("upgrade", "shoal-link"),
         ("shoal-cluster", "other"),
     ];
+
     let refused = |headers| cluster[1].request("GET", "/internal/link", headers, b"");
     let message = refused(&upgrade).expect_error(403, "forbidden");
     assert!(
@@ -177,6 +183,7 @@ fn link_rejects_other_clusters_and_invalid_upgrades() {
     refused(&[]).expect_error(400, "invalid_request");
     refused(&[("connection", "upgrade"), ("upgrade", "websocket")])
         .expect_error(400, "invalid_request");
+
     // The error for a protocol version mismatch includes both versions.
     let other_version = refused(&[
         ("connection", "upgrade"),

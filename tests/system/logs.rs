@@ -102,9 +102,11 @@ fn nodes_keep_working_when_logs_are_unwritable(timing: Timing) {
     cluster.wait_until("all nodes agree on the membership", WAIT_TIMEOUT, || {
         cluster.is_converged()
     });
+
     for index in 0..KEYS {
         cluster[1 + index % 4].put(&format!("key-{index}"), "value");
     }
+
     let late = cluster.add(&[]);
     cluster.wait_until("the new node joins", WAIT_TIMEOUT, || {
         cluster.is_converged()
@@ -114,6 +116,7 @@ fn nodes_keep_working_when_logs_are_unwritable(timing: Timing) {
         let alive = ["n1", "n2", "n3", "n4"].map(|id| (id, "healthy"));
         cluster.agrees_on(&[&alive[..], &[("n5", "unhealthy")]].concat())
     });
+
     for node in cluster.running() {
         for index in 0..KEYS {
             assert_eq!(
@@ -124,6 +127,7 @@ fn nodes_keep_working_when_logs_are_unwritable(timing: Timing) {
             );
         }
     }
+
     let long_key = "k".repeat(900);
     for number in faulty_nodes.clone() {
         cluster.wait_until("the node counts dropped log lines", WAIT_TIMEOUT, || {
@@ -133,6 +137,7 @@ fn nodes_keep_working_when_logs_are_unwritable(timing: Timing) {
             cluster[number].metric(DROPPED_LINES) > 0
         });
     }
+
     for number in faulty_nodes {
         cluster.request_shutdown(number);
         let node = cluster.node(number);
@@ -144,6 +149,7 @@ fn nodes_keep_working_when_logs_are_unwritable(timing: Timing) {
             faults[number - HEALTHY - 1]
         );
     }
+
     for index in 0..KEYS {
         assert_eq!(
             cluster[HEALTHY].value(&format!("key-{index}")).as_deref(),
@@ -162,6 +168,7 @@ fn dropped_log_lines_are_reported_when_the_reader_resumes() {
         unused_address(),
         &["--access-log"],
     ));
+
     let key = "k".repeat(900);
     let mut requests = 0;
     cluster.wait_until("log lines are dropped", WAIT_TIMEOUT, || {
@@ -171,12 +178,14 @@ fn dropped_log_lines_are_reported_when_the_reader_resumes() {
         requests += 100;
         cluster[1].metric(DROPPED_LINES) > 0
     });
+
     // Add a node, so that n1 has something to log besides requests. n1 must write those log lines
     // even while it is dropping access log lines.
     let other = cluster.add(&[]);
     cluster.wait_until("the new node joins", WAIT_TIMEOUT, || {
         cluster.is_converged()
     });
+
     let dropped = cluster[1].metric(DROPPED_LINES);
     let reading = std::thread::spawn(move || {
         let mut text = String::new();
@@ -185,9 +194,11 @@ fn dropped_log_lines_are_reported_when_the_reader_resumes() {
             .expect("log should be UTF-8");
         text
     });
+
     // Let the reader catch up before stopping the node, so that the shutdown lines are not dropped.
     std::thread::sleep(Duration::from_millis(500));
     assert!(cluster.terminate(1).success());
+
     let text = reading.join().expect("log reader should not panic");
     let parsed = text
         .lines()
@@ -199,11 +210,13 @@ fn dropped_log_lines_are_reported_when_the_reader_resumes() {
             .filter(|line| line["message"] == message)
             .collect::<Vec<_>>()
     };
+
     assert_eq!(
         with("request").len() as u64 + dropped,
         requests,
         "every line should be written or counted as dropped"
     );
+
     let warnings = with("log lines dropped");
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert_eq!(
@@ -241,6 +254,7 @@ fn startup_failure_sets_exit_code_even_if_log_is_unwritable(timing: Timing) {
             "--cluster",
             &*name,
         ];
+
         for arguments in [&["node", "--listen", &*taken][..], &other] {
             let (log, _reader) = faulty_stderr(fault);
             let mut command = Command::new(binary());
@@ -307,8 +321,10 @@ fn node_under_a_thread_limit_runs_or_exits_cleanly(timing: Timing) {
     if skip_if_missing(&[Tool("prlimit")]) {
         return;
     }
+
     let dir = TempDir::new();
     std::fs::copy(binary(), dir.path("shoal")).expect("binary should be copied");
+
     let mut failed_starts = 0;
     for limit in 1..=8 {
         let mut node = spawn_with_nproc_limit(limit, &dir);
@@ -316,6 +332,7 @@ fn node_under_a_thread_limit_runs_or_exits_cleanly(timing: Timing) {
             node.exit_status().is_some() || node.log().address().is_some()
         });
         assert!(started, "limit {limit}: {}", node.log().text());
+
         if node.log().address().is_some() {
             let is_joining = || {
                 !node
@@ -349,12 +366,14 @@ fn node_under_a_thread_limit_runs_or_exits_cleanly(timing: Timing) {
             );
             failed_starts += 1;
         }
+
         assert!(
             !node.log().text().contains("panicked"),
             "limit {limit}: {}",
             node.log().text()
         );
     }
+
     assert!(
         failed_starts > 0,
         "some limits should be too low to start a node"
@@ -387,6 +406,7 @@ fn command_fails_when_stdout_is_unwritable() {
         &["node", "--help"],
         &["--version"],
     ];
+
     for command in commands {
         let (code, errors) = run_with_output(faulty_stderr(LogFault::FullDisk).0, command);
         assert_eq!(
@@ -397,6 +417,7 @@ fn command_fails_when_stdout_is_unwritable() {
             )
         );
     }
+
     for command in [&["get", "key", "--node", &node][..], &["secret"]] {
         let (code, errors) = run_with_output(faulty_stderr(LogFault::ReaderGone).0, command);
         assert_eq!(
@@ -424,6 +445,7 @@ fn failed_command_sets_exit_code_when_stderr_is_unwritable() {
                 .stdout(Stdio::piped())
                 .stderr(faulty_stderr(fault).0);
             let mut process = Process::of(&mut command);
+
             assert_eq!(
                 process.wait(WAIT_TIMEOUT).code(),
                 Some(code),

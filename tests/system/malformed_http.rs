@@ -62,6 +62,7 @@ fn malformed_http_is_rejected_with_a_standard_error_body() {
         let response = response.unwrap_or_else(|error| panic!("{request:?}: {error}"));
         response.expect_error(400, "invalid_request");
     }
+
     assert!(refused(&cluster[1], "malformed") >= 10);
     assert_eq!(cluster[1].value("a"), None);
 }
@@ -114,6 +115,7 @@ fn crlf_and_nul_in_a_key_are_treated_as_data() {
         let message = cluster[1].read(&format!("{key}-absent")).expect(404);
         assert_eq!(message["key"], format!("{key}-absent"));
     }
+
     // The HTTP parser must reject a NUL or CR in the path unless it is percent-encoded.
     for bytes in [
         "GET /api/v1/cache/a\0b HTTP/1.1\r\nhost: localhost\r\n\r\n",
@@ -123,6 +125,7 @@ fn crlf_and_nul_in_a_key_are_treated_as_data() {
             .expect("node should respond")
             .expect_error(400, "invalid_request");
     }
+
     // The node must reject an invalid content type, because it would later send that content type
     // in a response header.
     let types = [("content-type", "text/plain; x=\u{e9}")];
@@ -145,6 +148,7 @@ fn client_headers_are_not_forwarded_to_peers() {
     cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || {
         cluster.is_converged()
     });
+
     let headers = [
         ("content-type", "text/x-visible"),
         ("x-needle", "hidden-needle"),
@@ -164,6 +168,7 @@ fn client_headers_are_not_forwarded_to_peers() {
         let path = path.trim_end_matches("?ttl=60");
         assert_eq!(cluster[1].request("GET", path, &headers, b"").status, 200);
     }
+
     let traffic = proxy.tcp_bytes();
     let has = |text: &str| {
         traffic

@@ -20,11 +20,13 @@ fn memory_stays_bounded_as_large_values_replace_small_ones() {
     );
     // The slot table is not part of the entries, and it grows until the first elections have ended.
     assert!(poll(WAIT_TIMEOUT, || node.is_ready()));
+
     // Measure `RssAnon` to exclude the binary's own pages, which are loaded on demand.
     let resident = || status_bytes(node.pid(), "RssAnon:");
     let empty = resident();
     let key = |value_bytes: usize, number: usize| format!("{value_bytes:06}{number:010}");
     let mut hot_keys = Vec::new();
+
     for (value_bytes, percent, ratio_max) in
         [(64, 150, 1.10), (5000, 60, 1.20), (100_000, 60, 1.20)]
     {
@@ -40,12 +42,14 @@ fn memory_stays_bounded_as_large_values_replace_small_ones() {
             .expect("batch should succeed");
             peak = peak.max(resident());
         }
+
         let ratio = (peak - empty) as f64 / MAX_MEMORY_BYTES as f64;
         println!("{value_bytes}-byte values use {ratio:.3} times --max-memory");
         assert!(
             ratio <= ratio_max,
             "{value_bytes}-byte values use {ratio:.3} times --max-memory"
         );
+
         // These keys outlive their neighbors, so they would keep the allocator from freeing any
         // pages.
         hot_keys.extend(

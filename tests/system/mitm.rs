@@ -101,6 +101,7 @@ fn call(stream: &mut (impl Read + Write), request: &Request) -> io::Result<Reply
     let encode = || bincode::serde::encode_to_vec(request, config);
     let (head, values) = wire::write(UptimeMs::default(), encode);
     let (head, values) = (head.map_err(io::Error::other)?, values.concat());
+
     let header = [
         (head.len() + values.len()) as u32,
         7,
@@ -113,6 +114,7 @@ fn call(stream: &mut (impl Read + Write), request: &Request) -> io::Result<Reply
         .flat_map(|field| field.to_le_bytes())
         .collect();
     stream.write_all(&[header, head, values].concat())?;
+
     loop {
         let mut header = [[0; 4]; 5];
         stream.read_exact(header.as_flattened_mut())?;
@@ -120,6 +122,7 @@ fn call(stream: &mut (impl Read + Write), request: &Request) -> io::Result<Reply
         if bytes > 1 << 20 || head > bytes {
             return Err(io::Error::other("invalid frame"));
         }
+
         let mut frame = vec![0; bytes];
         stream.read_exact(&mut frame)?;
         // Skip responses to earlier requests.
@@ -160,12 +163,14 @@ fn assert_relay_attack_fails(nodes: usize, to: usize) {
         &["--cluster-secret-file", &dir.write("secret", &secret())],
     );
     cluster[1].put("balance", "100");
+
     let address = cluster[nodes].address;
     cluster.kill(nodes);
     let listener = TcpListener::bind(address).expect("address should be free");
     listener
         .set_nonblocking(true)
         .expect("socket option should be accepted");
+
     let (mut attempts, started) = (0, Instant::now());
     while started.elapsed() < ATTACK_DURATION {
         let Ok((mut initiator, _)) = listener.accept() else {
@@ -178,6 +183,7 @@ fn assert_relay_attack_fails(nodes: usize, to: usize) {
         initiator
             .set_read_timeout(Some(RESPONSE_TIMEOUT))
             .expect("socket option should be accepted");
+
         let (to, rewrite) = (cluster[to].address, REWRITES[attempts % REWRITES.len()]);
         let mut responder = connect(to);
         let relayed = relay(&mut initiator, &mut responder, |head| rewrite(head, to));
@@ -185,6 +191,7 @@ fn assert_relay_attack_fails(nodes: usize, to: usize) {
         if relayed.is_err() {
             continue;
         }
+
         // Close `initiator` only after the handshake has finished. Closing it earlier would abort
         // the handshake.
         drop(initiator);
@@ -194,6 +201,7 @@ fn assert_relay_attack_fails(nodes: usize, to: usize) {
             "attacker got responses on attempt {attempts}: {responses:#?}"
         );
     }
+
     assert!(
         attempts >= REWRITES.len(),
         "only {attempts} connection attempts"
@@ -220,6 +228,7 @@ fn join_through_a_proxy_works_and_traffic_is_encrypted() {
     let dir = TempDir::new();
     let flags = ["--cluster-secret-file", &*dir.write("secret", &secret())];
     let mut cluster = Cluster::start_with(1, &flags);
+
     // Use this proxy only as the `--join` address. n1 still advertises its real address.
     let seed = Proxy::start(cluster[1].address);
     let listen = unused_address();
@@ -233,9 +242,11 @@ fn join_through_a_proxy_works_and_traffic_is_encrypted() {
     cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || {
         cluster.is_converged()
     });
+
     for number in 0..20 {
         cluster[1].put(&format!("visible-{number}"), "visible-value");
     }
+
     let traffic = [seed.tcp_bytes(), proxy.tcp_bytes()].concat();
     assert!(
         traffic.len() > 1000,
@@ -251,12 +262,14 @@ fn authenticated_link_rejects_forged_and_replayed_frames() {
     let flags = ["--cluster-secret-file", &*dir.write("secret", &secret())];
     let cluster = Cluster::start_with(1, &flags);
     cluster[1].put("balance", "100");
+
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind should succeed");
     let join = listener
         .local_addr()
         .expect("listener should have an address")
         .to_string();
     let joining = Node::start("n2", &[&flags[..], &["--join", &join]].concat());
+
     let rejected = || cluster[1].metric("shoal_link_rejected_total");
     for round in 0..3 {
         let (mut initiator, _) = listener.accept().expect("node should open a link");
@@ -264,6 +277,7 @@ fn authenticated_link_rejects_forged_and_replayed_frames() {
         // Relay the handshake from n2 to n1. A joining node does not know its seed's node ID, so n2
         // cannot tell that the handshake was redirected.
         relay(&mut initiator, &mut responder, str::to_string).expect("handshake should succeed");
+
         let mut sent = [0; 1024];
         let length = initiator.read(&mut sent).expect("node should send a frame");
         match round {
@@ -280,12 +294,14 @@ fn authenticated_link_rejects_forged_and_replayed_frames() {
                 .write_all(&sent[..length].repeat(2))
                 .expect("write should succeed"),
         }
+
         assert!(
             poll(WAIT_TIMEOUT, || rejected() > before),
             "round {round}: {}",
             cluster[1].log().tail(5)
         );
     }
+
     drop(joining);
     assert_eq!(cluster[1].value("balance").as_deref(), Some("100"));
 }
@@ -297,12 +313,14 @@ fn certificate_without_the_secret_cannot_relay_a_link() {
     let secret = dir.write("secret", &secret());
     let flags = [&strs(&flags)[..], &["--cluster-secret-file", &secret]].concat();
     let first = Node::start("n1", &flags);
+
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind should succeed");
     let join = listener
         .local_addr()
         .expect("listener should have an address")
         .to_string();
     let joining = Node::start("n2", &[&flags[..], &["--join", &join]].concat());
+
     // The attacker terminates TLS on both sides, with a certificate that is valid for this address.
     let server = TestCa::server(ca.issue(&["127.0.0.1"]));
     let client = ca.client(None);
@@ -316,6 +334,7 @@ fn certificate_without_the_secret_cannot_relay_a_link() {
         let connection =
             ClientConnection::new(client.clone(), name).expect("TLS client config should be valid");
         let mut responder = StreamOwned::new(connection, connect(first.address));
+
         let relayed = relay(&mut initiator, &mut responder, str::to_string);
         assert!(
             relayed.is_err(),
@@ -323,6 +342,7 @@ fn certificate_without_the_secret_cannot_relay_a_link() {
             call(&mut responder, &Request::Membership(Members))
         );
     }
+
     let logs_error = || first.log().text().contains("link handshake failed");
     assert!(poll(WAIT_TIMEOUT, logs_error), "{}", first.log().tail(5));
     drop(joining);

@@ -39,6 +39,7 @@ impl Nginx {
         let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
             .map(|module| format!("{module}_temp_path {module};"))
             .concat();
+
         // Without a master process, no worker outlives the test.
         let config = format!(
             "daemon off; master_process off; pid pid; events {{}}
@@ -48,6 +49,7 @@ impl Nginx {
                 server {{ listen {address}; {location} }}
             }}"
         );
+
         let mut command = Command::new("nginx");
         command
             .args([
@@ -64,6 +66,7 @@ impl Nginx {
             "{}",
             process.log().text()
         );
+
         Nginx {
             address,
             _process: process,
@@ -77,6 +80,7 @@ fn events_pass_nginx_at_once() {
     if skip_if_missing(&[Need::Tool("nginx")]) {
         return;
     }
+
     let cluster = Cluster::start(1);
     for location in [DEFAULT, TUNED] {
         let nginx = Nginx::start(cluster[1].address, location);
@@ -89,6 +93,7 @@ fn events_pass_nginx_at_once() {
             let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
             let mut receives = |kind: &str| lines.any(|line| line == format!("event: {kind}"));
             assert!(receives(first), "{path} with {location}");
+
             if first == "subscribed" {
                 http::request(
                     nginx.address,
@@ -128,11 +133,13 @@ fn keys_of_the_cli_survive_the_normalization_of_paths() {
     if skip_if_missing(&[Need::Tool("nginx")]) {
         return;
     }
+
     let keys = ApiKeys::new();
     let api_key = keys.issue(&["app"]);
     let node = Node::start("n1", &keys.flags());
     assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
     let nginx = Nginx::start(node.address, TUNED);
+
     let dir = TempDir::new();
     // The CLI encrypts its API key for the exact request target.
     let flags = [
@@ -141,6 +148,7 @@ fn keys_of_the_cli_survive_the_normalization_of_paths() {
         "--key-file",
         &dir.write("key", &api_key),
     ];
+
     let mut redis = Client::login(node.address, &api_key);
     for key in ["user:7", "https://example.org/a/../b", "..", "a+b&c=%"] {
         let put = run(&[&["put", key, key], &flags[..]].concat());
@@ -154,6 +162,7 @@ fn console_loads_under_a_path_prefix() {
     if skip_if_missing(&[Need::Tool("nginx")]) {
         return;
     }
+
     let cluster = Cluster::start(1);
     let nginx = Nginx::start(
         cluster[1].address,
@@ -167,6 +176,7 @@ fn console_loads_under_a_path_prefix() {
         };
         http::request(nginx.address, "GET", &path, &[], b"").unwrap()
     };
+
     let page = follow(follow("").header("location").unwrap()).text();
     let urls = Vec::from_iter(page.split('"').filter(|text| text.contains("console/")));
     assert!(urls.len() >= 3, "{page}");

@@ -72,6 +72,7 @@ fn bulk_jobs_succeed_with_the_default_limits() {
     let (mut client, key) = (Client::connect(node.address), |number| {
         format!("page:{number:055}")
     });
+
     let value = "v".repeat(200);
     let sets = (0..100_000).map(|number| encode(&["SET", &key(number), &value]));
     client.send(
@@ -82,6 +83,7 @@ fn bulk_jobs_succeed_with_the_default_limits() {
         ]
         .concat(),
     );
+
     for _ in 0..=100_000 {
         assert!(matches!(client.reply().text(), "OK" | "QUEUED"));
     }
@@ -136,12 +138,14 @@ fn command_over_a_limit_fails_alone() {
             "EXEC",
             "GET k",
         ]);
+
         for index in [1, 4] {
             assert_error(&replies[index], "TOOLARGE", flag);
         }
         assert_error(&replies[5], "EXECABORT", "");
         assert_eq!(replies[6].text(), "kept");
     }
+
     let replies = client.pipeline(&[&["MULTI"][..], &["DEL k"; 5000], &["EXEC", "GET k"]].concat());
     let errors: Vec<_> = replies
         .iter()
@@ -180,11 +184,13 @@ fn pipeline_that_does_not_fit_is_refused_instead_of_hanging() {
     ]
     .map(encode)
     .concat();
+
     // The pipeline ends in the middle of a transaction.
     client.send(&[transaction.repeat(TRANSACTIONS), encode(&["MULTI"])].concat());
     // The kernel can buffer most of it, and what the node reads after the client has caught up is
     // not refused.
     assert!(poll(WAIT_TIMEOUT, || has_read_everything(node.address)));
+
     let replies: Vec<Reply> = (0..=4 * TRANSACTIONS).map(|_| client.reply()).collect();
     assert_error(&replies[4 * TRANSACTIONS], "TOOLARGE", "--max-body-memory");
     let later = client.pipeline(&["INCR n", "EXEC", "GET n"]);
@@ -220,6 +226,7 @@ fn write_is_not_applied_without_memory_for_its_reply() {
     let node = start(&[&keys.flags()[..], &["--max-body-memory", "32MiB"]].concat());
     let [mut same, mut other] = [&greedy, &modest].map(|key| Client::login(node.address, key));
     same.set_up(&["SETRANGE large 8388607 x", "SETRANGE taken 8388607 x"]);
+
     // Two unread replies fill the share of this API key, and a third takes the overdraft.
     let unread = [(); 3].map(|()| {
         let mut stream = connect(node.address);
@@ -231,6 +238,7 @@ fn write_is_not_applied_without_memory_for_its_reply() {
             .expect("node should start replying");
         stream
     });
+
     assert_error(&same.query("GETDEL taken"), "TRYAGAIN", "--max-body-memory");
     let in_transaction = same.pipeline(&["MULTI", "GETDEL taken", "GET none", "EXEC"]);
     assert_error(&in_transaction[3], "TRYAGAIN", "--max-body-memory");
@@ -274,6 +282,7 @@ fn expensive_commands_are_applied_once_and_in_order() {
             "GETDEL b",
             "EXEC",
         ]);
+
         assert_eq!(
             [1, 2, 4].map(|index| replies[index].integer()),
             [1, 5_000_001, 6_000_002]
@@ -319,6 +328,7 @@ fn scans_take_turns_and_end_with_their_clients() {
         "v",
     );
     other.set_all(&["large".into()], &"v".repeat(20_000));
+
     let keys = format!("KEYS *{}x\r\n", "[ab]".repeat(500));
     let in_transaction = format!("MULTI\r\n{}EXEC\r\n", keys.repeat(5));
     let scans = [[&keys, &in_transaction]; 32]
@@ -331,6 +341,7 @@ fn scans_take_turns_and_end_with_their_clients() {
             client
         });
     let scans = Vec::from_iter(scans);
+
     let cpu_share = || {
         let (before, started) = (cpu_seconds(&[node.pid()]), Instant::now());
         sleep(Duration::from_secs(1));
@@ -342,6 +353,7 @@ fn scans_take_turns_and_end_with_their_clients() {
         other.query("GET large").text().len() == 20_000
             && started.elapsed() < Duration::from_secs(1)
     );
+
     drop(scans);
     assert!(
         poll(Duration::from_secs(5), || cpu_share() < 0.05),
@@ -380,6 +392,7 @@ fn statistics_do_not_count_what_others_have() {
     let [mut narrow, mut all] = issued
         .each_ref()
         .map(|key| Client::login(node.address, key));
+
     let mut subscriber = Client::login(node.address, &issued[1]);
     subscriber.pipeline(&[
         "SET k v",
@@ -388,6 +401,7 @@ fn statistics_do_not_count_what_others_have() {
         "PSUBSCRIBE p",
         "SSUBSCRIBE s",
     ]);
+
     for field in [
         "number_of_cached_scripts",
         "pubsub_channels",
@@ -396,6 +410,7 @@ fn statistics_do_not_count_what_others_have() {
     ] {
         assert_eq!([narrow.info(field), all.info(field)], ["0", "1"], "{field}");
     }
+
     let entries = issued.map(|key| {
         let stats = node
             .request("GET", "/api/v1/stats", &[("x-api-key", &key)], b"")
@@ -511,6 +526,7 @@ fn memory_stays_within_the_estimate_for_every_command() {
     if skip_if_missing(&[OpenFiles(4096)]) {
         return;
     }
+
     // With one copy, every value crosses a link, so each reply has a buffer of its own.
     let cluster = Cluster::start_with(
         2,
@@ -523,6 +539,7 @@ fn memory_stays_within_the_estimate_for_every_command() {
             "1MiB",
         ],
     );
+
     let (mut client, tag) = (
         Client::connect(cluster[1].address),
         format!("{{{}}}", cluster.key_owned_by(2)),
@@ -537,6 +554,7 @@ fn memory_stays_within_the_estimate_for_every_command() {
         .iter()
         .map(|name| name.text().into())
         .collect();
+
     for name in names
         .iter()
         .filter(|name| !["flushall", "flushdb"].contains(&name.as_str()))
@@ -551,6 +569,7 @@ fn memory_stays_within_the_estimate_for_every_command() {
             format!("SADD {tag}set {large}"),
             format!("ZADD {tag}zset 1 {}", &large[MIB / 2..]),
         ]);
+
         let [restore, command] = accepted_commands(cluster[1].address, &tag, name);
         let mut pipeline = [&restore[..], &command].concat().repeat(20);
         // The same command with large arguments, whether or not they are valid.
@@ -563,6 +582,7 @@ fn memory_stays_within_the_estimate_for_every_command() {
                 .repeat(3),
             batch,
         ];
+
         let open = |pipeline: &Vec<u8>| {
             let mut stream = connect(cluster[1].address);
             stream
@@ -579,6 +599,7 @@ fn memory_stays_within_the_estimate_for_every_command() {
             .collect();
         sleep(Duration::from_millis(300));
         drop(streams);
+
         for node in cluster.running() {
             let peak_mib = status_bytes(node.pid(), "VmHWM:") >> 20;
             assert!(
@@ -605,6 +626,7 @@ fn accepted_commands(address: SocketAddr, tag: &str, name: &str) -> [Vec<u8>; 2]
         " 0",
         " - +",
     ];
+
     let candidates = ["string", "hash", "tiny", "list", "set", "zset"]
         .into_iter()
         .flat_map(|kind| {
@@ -615,6 +637,7 @@ fn accepted_commands(address: SocketAddr, tag: &str, name: &str) -> [Vec<u8>; 2]
                 ]
             })
         });
+
     let reply_bytes = |commands: &[String; 2]| match &Client::connect(address).pipeline(commands)[1]
     {
         Reply::Error(_) => 0,

@@ -53,6 +53,7 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring(timing: Timing) {
     };
     let slowest = read_all(1, "before");
     timing.assert_below(slowest, Duration::from_secs(1));
+
     let newcomer = Node::start("n5", &["--join", &seed]);
     for number in 1..=3 {
         cluster.wait_until("n5 joins", WAIT_TIMEOUT, || {
@@ -61,6 +62,7 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring(timing: Timing) {
                 .is_some_and(|view| view.members.contains_key("n5"))
         });
     }
+
     // Give the nodes time to exclude n4, which none of them reaches over TCP.
     sleep(Duration::from_secs(3));
     for key in &keys {
@@ -70,6 +72,7 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring(timing: Timing) {
         let slowest = read_all(number, "after");
         timing.assert_below(slowest, Duration::from_millis(400));
     }
+
     proxy.heal();
     cluster.adopt(newcomer);
     cluster.wait_until("all nodes share one ring again", WAIT_TIMEOUT, || {
@@ -104,6 +107,7 @@ fn partitioned_pair_serves_on_both_sides_and_heals(timing: Timing) {
     cluster.wait_until("each node declares the other dead", WAIT_TIMEOUT, || {
         sees_as_dead(1, "n2") && sees_as_dead(2, "n1")
     });
+
     for node in cluster.running() {
         let key = format!("written at {}", node.id);
         node.put(&key, "alone");
@@ -125,6 +129,7 @@ fn partitioned_pair_serves_on_both_sides_and_heals(timing: Timing) {
     cluster.wait_until("the two sides have merged", WAIT_TIMEOUT, || {
         cluster.is_replicated()
     });
+
     for node in cluster.running() {
         let values = ["before", "deleted", "contested"].map(|key| node.value(key));
         assert_eq!(
@@ -134,6 +139,7 @@ fn partitioned_pair_serves_on_both_sides_and_heals(timing: Timing) {
             node.id
         );
     }
+
     // A side wins the merge of each slot to which only it has written.
     for key in ["written at n1", "written at n2"] {
         for node in cluster.running() {

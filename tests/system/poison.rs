@@ -73,10 +73,12 @@ fn long_content_types_lose_no_key_across_join_leave_and_crash() {
     let keys = ordinary(3000);
     poison(&cluster[1], 300);
     write_all(&cluster[1], &keys);
+
     let third = cluster.add(&flags);
     cluster.wait_until("n3 is in sync", WAIT_TIMEOUT, || {
         cluster.is_converged() && cluster.is_replicated()
     });
+
     assert!(
         cluster.terminate(1).success(),
         "{}",
@@ -87,10 +89,12 @@ fn long_content_types_lose_no_key_across_join_leave_and_crash() {
         WAIT_TIMEOUT,
         || cluster.is_converged() && cluster.is_replicated(),
     );
+
     cluster.kill(2);
     cluster.wait_until("the survivors declare the node dead", WAIT_TIMEOUT, || {
         cluster.agrees_on(&[("n2", "unhealthy"), ("n3", "healthy")])
     });
+
     assert_eq!(lost(&cluster[third], &keys), 0);
     assert_eq!(lost(&cluster[third], &poisoned(300).collect::<Vec<_>>()), 0);
     assert_eq!(cluster[third].metric("shoal_link_rejected_total"), 0);
@@ -109,6 +113,7 @@ fn oversized_content_type_is_rejected_on_every_endpoint() {
                 format!("Content-Type too long: {bytes} bytes (limit 256)")
             );
         }
+
         let longest = format!("a/{}", "x".repeat(TYPE_BYTES - 2));
         assert_eq!(
             cluster[1]
@@ -130,6 +135,7 @@ fn value_too_large_for_a_peer_does_not_block_sync() {
     cluster.add(&["--max-value-size", "64MiB", "--max-memory", "512MiB"]);
     let keys = ordinary(500);
     write_all(&cluster[1], &keys);
+
     // The frames that n2 accepts have no room for every message with this value.
     let long = vec![b'x'; 40 << 20];
     assert_eq!(
@@ -138,6 +144,7 @@ fn value_too_large_for_a_peer_does_not_block_sync() {
             .status,
         204
     );
+
     cluster.add(&["--max-value-size", "1MiB"]);
     cluster.wait_until("n2 is in sync", WAIT_TIMEOUT, || {
         cluster.is_converged() && cluster.is_replicated()
@@ -163,6 +170,7 @@ fn value_too_large_for_a_peer_does_not_block_sync() {
         413
     );
     assert_eq!(cluster[2].value(&key).as_deref(), Some("old"));
+
     // This one fits in a frame, and n2 evicts it.
     assert_eq!(
         cluster[1]
@@ -170,11 +178,13 @@ fn value_too_large_for_a_peer_does_not_block_sync() {
             .status,
         204
     );
+
     cluster.wait_until("n2 is in sync", WAIT_TIMEOUT, || {
         cluster.is_converged() && cluster.is_replicated()
     });
     assert_eq!(status_on_n2(&key), 404);
     assert_ne!(cluster[2].read(&key).status, 200);
+
     let metrics = |name| [1, 2].map(|number| cluster[number].metric(name));
     let before = metrics("shoal_link_connects_total");
     for _ in 0..5 {
@@ -217,9 +227,11 @@ fn batch_read_of_long_content_types_causes_no_reconnect() {
     poison(&cluster[1], 300);
     let _heavy = crate::run_as_heavy();
     let keys: Vec<String> = poisoned(300).collect();
+
     // Warm up the link between the nodes first, because it opens its two TCP connections on first
     // use.
     assert_eq!(lost(&cluster[coordinator], &keys), 0);
+
     let metrics = |name| [1, 2].map(|number| cluster[number].metric(name));
     let (before, received) = (
         metrics("shoal_link_connects_total"),
@@ -228,6 +240,7 @@ fn batch_read_of_long_content_types_causes_no_reconnect() {
     for _ in 0..10 {
         assert_eq!(lost(&cluster[coordinator], &keys), 0);
     }
+
     assert_eq!(metrics("shoal_link_connects_total"), before);
     let moved =
         metrics("shoal_link_received_bytes_total")[coordinator - 1] - received[coordinator - 1];

@@ -35,6 +35,7 @@ fn messages_reach_every_node_in_order_from_pipelines_transactions_and_scripts() 
         assert_eq!(client.query(command).array()[2].integer(), 1);
         client
     });
+
     let mut publisher = Client::connect(cluster[1].address);
     assert_eq!(
         publisher.query("PUBSUB NUMSUB news").array()[1].integer(),
@@ -43,6 +44,7 @@ fn messages_reach_every_node_in_order_from_pipelines_transactions_and_scripts() 
     assert!(
         format!("{:?}", publisher.query("PSUBSCRIBE __keyevent@0__:*")).contains("UNSUPPORTED")
     );
+
     // The first script runs twice at its primary, and the second is abandoned there.
     let script = |other: &str, number: usize| {
         format!(
@@ -65,6 +67,7 @@ fn messages_reach_every_node_in_order_from_pipelines_transactions_and_scripts() 
         "EXEC",
         "SPUBLISH news never",
     ]);
+
     cluster.kill(4);
     let padded = |number: usize| {
         format!(
@@ -76,6 +79,7 @@ fn messages_reach_every_node_in_order_from_pipelines_transactions_and_scripts() 
         (4..500).map(|number| format!("PUBLISH news {}", padded(number))),
     ));
     assert!(replies.iter().all(|reply| reply.integer() > 0));
+
     for subscriber in &mut subscribers {
         for number in 0..500 {
             assert_eq!(payload(subscriber), padded(number));
@@ -145,6 +149,7 @@ fn channels_follow_the_prefixes_of_an_api_key_until_it_is_revoked() {
         Client::login(node.address, &all),
     );
     other.query("SUBSCRIBE secret");
+
     assert_eq!(
         node.request(
             "GET",
@@ -155,6 +160,7 @@ fn channels_follow_the_prefixes_of_an_api_key_until_it_is_revoked() {
         .status,
         403
     );
+
     redis.expect(&[
         (&format!("AUTH {narrow}"), "OK"),
         ("PUBLISH secret x", "-NOPERM…"),
@@ -171,6 +177,7 @@ fn channels_follow_the_prefixes_of_an_api_key_until_it_is_revoked() {
         ),
         ("PSUBSCRIBE a/*", "[psubscribe a/* :1]"),
     ]);
+
     keys.revoke_all();
     node.signal(Signal::HUP);
     assert_eq!(redis.reply(), "closed");
@@ -180,6 +187,7 @@ fn channels_follow_the_prefixes_of_an_api_key_until_it_is_revoked() {
 fn sentinels_name_one_successor_when_a_master_dies() {
     let mut cluster = Cluster::start_with(3, &["--redis-sentinel-listen", "127.0.0.1:0"]);
     let mut sentinels = [1, 3].map(|node| Client::connect(redis_port(&cluster[node], "sentinel")));
+
     for sentinel in &mut sentinels {
         assert!(poll(WAIT_TIMEOUT, || sentinel
             .query("SENTINEL SENTINELS cache")
@@ -194,9 +202,11 @@ fn sentinels_name_one_successor_when_a_master_dies() {
         sentinel.query("SUBSCRIBE +switch-master");
     }
     Client::connect(cluster[1].address).query("PUBLISH +switch-master forged");
+
     let [one, dead, other] =
         [1, 2, 3].map(|node| cluster[node].address.to_string().replace(':', " "));
     cluster.kill(2);
+
     let messages = sentinels.each_mut().map(payload);
     assert!(
         [one, other].iter().any(|living| messages

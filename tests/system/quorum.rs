@@ -34,17 +34,20 @@ fn node_is_not_ready_until_it_sees_a_quorum() {
     cluster.wait_until("the slots are at their owners", WAIT_TIMEOUT, || {
         cluster[1].is_ready()
     });
+
     let key = cluster.key_owned_by(1);
     cluster[1].put(&key, "1");
     cluster.wait_until("the second node is admitted", WAIT_TIMEOUT, || {
         cluster[2].read(&key).status == 200
     });
     assert!(!cluster[2].is_healthy());
+
     // A write needs the quorum of both its coordinator and its primary.
     let refused = "-TRYAGAIN no quorum…";
     let [at_n1, at_n2] = [1, 2].map(|primary| format!("INCR {}", cluster.key_owned_by(primary)));
     Redis::connect(cluster[2].address).expect(&[(&at_n1, refused)]);
     Redis::connect(cluster[1].address).expect(&[(&at_n2, refused), (&at_n1, ":2")]);
+
     cluster.add(&["--quorum", "2"]);
     cluster.wait_until("all nodes are ready", WAIT_TIMEOUT, || {
         cluster.is_converged()
@@ -78,6 +81,7 @@ fn below_quorum_only_reads_are_served_until_a_reload() {
     ] {
         redis.expect(&[(command, refused)]);
     }
+
     let (multi, set) = (("MULTI", "OK"), ("SET plain 1", "QUEUED"));
     redis.expect(&[multi, set, ("INCR counter", "QUEUED"), ("EXEC", refused)]);
     redis.expect(&[("WATCH plain", "OK"), multi, set, ("EXEC", refused)]);
@@ -88,12 +92,14 @@ fn below_quorum_only_reads_are_served_until_a_reload() {
         ("GET counter", "1"),
         ("PING", "PONG"),
     ]);
+
     node.request("PUT", &key_path("plain"), &[], b"1")
         .expect_error(503, "undecided");
     node.request("PUT", &key_path("lock"), &[("if-none-match", "*")], b"me")
         .expect_error(503, "undecided");
     node.post("/api/v1/flush?prefix=", &json!({}))
         .expect_error(503, "undecided");
+
     assert!(node.log().wait_for("quorum lost") && node.is_healthy());
     assert!(finds(
         node.address,

@@ -34,6 +34,7 @@ fn assert_all_checks_report(node: &Node, role: &str) {
         redis_port(node, "cluster"),
     ];
     let [mut plain, mut sentinel, mut cluster] = ports.map(Redis::connect);
+
     let checks = [
         ("HTTP health", node.is_healthy()),
         (
@@ -63,11 +64,13 @@ fn assert_all_checks_report(node: &Node, role: &str) {
             cluster.query("CLUSTER NODES").contains("myself"),
         ),
     ];
+
     let wrong: Vec<_> = checks
         .iter()
         .filter(|(_, passes)| *passes != serves)
         .collect();
     assert!(wrong.is_empty(), "{role}: {wrong:?}");
+
     assert!(
         plain
             .query("INFO replication")
@@ -154,10 +157,12 @@ fn haproxy_example_routes_only_to_ready_nodes() {
     if skip_if_missing(&[Tool("haproxy")]) {
         return;
     }
+
     let files = TempDir::new();
     let keys = files.path("api-keys").display().to_string();
     let password = run(&["key", "web", "--file", &keys]).stdout;
     let flags = ["--api-keys-file", &keys, "--stop-delay", "1m"];
+
     let mut cluster = Cluster::default();
     let [ours, other] = ["ours", "other"].map(|name| files.write(name, &secret()));
     // The third node has a different secret, so it never joins.
@@ -181,6 +186,7 @@ fn haproxy_example_routes_only_to_ready_nodes() {
     {
         config = config.replace(documented, &node.to_string());
     }
+
     let mut command = Command::new("haproxy");
     command
         .args(["-db", "-f", &files.write("haproxy.cfg", &config)])
@@ -204,12 +210,14 @@ fn haproxy_example_routes_only_to_ready_nodes() {
             "{nodes:?}"
         );
     };
+
     assert!(
         haproxy.log().wait_for("shoal/node3 is DOWN"),
         "{}",
         haproxy.log().text()
     );
     assert_served_by(&["n1", "n2"]);
+
     // The CLI asks for the node's ID, then sends the API key encrypted for that node. Check that
     // both requests reach the same node through the load balancer.
     let key_file = files.write("web-key", &password);
@@ -224,6 +232,7 @@ fn haproxy_example_routes_only_to_ready_nodes() {
         ])
     };
     assert_eq!([front; 4].map(|front| get(front).stderr), [""; 4]);
+
     cluster.request_shutdown(2);
     assert!(
         haproxy.log().wait_for("shoal/node2 is DOWN"),

@@ -191,6 +191,7 @@ fn pipeline_keeps_order_and_reads_its_writes_across_owners() {
             )
         })
         .collect();
+
     redis.send(lines.as_bytes());
     for n in 0..300 {
         let before = if n < 20 {
@@ -215,6 +216,7 @@ fn each_read_counts_once_as_a_hit_or_a_miss() {
     let mut redis = Redis::connect(node.address);
     let long = "v".repeat(100_000);
     assert!(poll(WAIT_TIMEOUT, || redis.query("HSET hash field v") == ":1"));
+
     assert_eq!(
         redis.call(&[
             b"MSET",
@@ -227,6 +229,7 @@ fn each_read_counts_once_as_a_hit_or_a_miss() {
         ]),
         "OK"
     );
+
     redis.expect(&[
         ("DEL gone", ":1"),
         ("GET short", "v"),
@@ -238,6 +241,7 @@ fn each_read_counts_once_as_a_hit_or_a_miss() {
         ("GET never", "nil"),
         ("MGET short gone never", "[v nil nil]"),
     ]);
+
     assert_eq!(
         (
             node.metric("cache_hits_total"),
@@ -260,11 +264,13 @@ fn pipeline_can_read_more_data_than_fits_in_memory() {
             "1MiB",
         ],
     );
+
     let (mut redis, key) = (Redis::connect(cluster[1].address), cluster.key_owned_by(2));
     assert_eq!(
         redis.call(&[b"SET", key.as_bytes(), &vec![b'v'; MIB / 2]]),
         "OK"
     );
+
     let gets = format!("GET {key}\r\n").repeat(30);
     redis.send(format!("{gets}INCRBYFLOAT other 1.5\r\n{gets}DEL {key}\r\n").as_bytes());
     for after in ["1.5", ":1"] {
@@ -281,6 +287,7 @@ fn small_commands_with_large_results_use_bounded_memory() {
     let node = Node::start("n1", &["--max-memory", "32MiB", "--max-value-size", "1MiB"]);
     let mut redis = Redis::connect(node.address);
     assert_eq!(redis.call(&[b"HSET", b"hash", b"f", &[b'v'; 16_000]]), ":1");
+
     let before = process::status_bytes(node.pid(), "VmHWM:");
     let mut non_readers: Vec<_> = (0..20).map(|_| Redis::connect(node.address)).collect();
     for redis in &mut non_readers {
@@ -293,6 +300,7 @@ fn small_commands_with_large_results_use_bounded_memory() {
             1
         );
     }
+
     redis.send(
         (0..200)
             .map(|key| format!("SETRANGE {key} 1000000 x\r\n"))
@@ -306,6 +314,7 @@ fn small_commands_with_large_results_use_bounded_memory() {
             .all(|reply| reply == ":1000001" || reply.starts_with("-TRYAGAIN")),
         "{replies:?}"
     );
+
     let growth = process::status_bytes(node.pid(), "VmHWM:") - before;
     assert!(growth < 100 << 20, "peak RSS grew by {} MiB", growth >> 20);
 }
@@ -320,6 +329,7 @@ fn databases_are_isolated_including_scans_and_flushes() {
         ("GET k", "nil"),
         ("MSET k one other one", "OK"),
     ]);
+
     redis.expect(&[
         ("DBSIZE", ":2"),
         ("SELECT 16", "-ERR DB index is out of range"),
@@ -331,6 +341,7 @@ fn databases_are_isolated_including_scans_and_flushes() {
         ("FLUSHDB", "OK"),
         ("DBSIZE", ":0"),
     ]);
+
     redis.expect(&[
         ("SELECT 1", "OK"),
         ("SCAN 0 MATCH ?", "[0 [k]]"),
@@ -346,6 +357,7 @@ fn absolute_expiry_round_trips_on_every_node() {
         .running()
         .map(|node| Redis::connect(node.address))
         .collect();
+
     let commands = [
         "SET k 1 PXAT",
         "SET k 1 XX PXAT",
@@ -364,6 +376,7 @@ fn absolute_expiry_round_trips_on_every_node() {
             ("PEXPIRETIME k", &format!(":{expires_at}")),
         ]);
     }
+
     nodes[0].expect(&[("PEXPIRE k 100000", ":1"), ("TTL k", ":100")]);
     assert!(
         nodes[0].query("PEXPIRETIME k").len() < ":33177117420000".len(),
@@ -382,6 +395,7 @@ fn concurrent_incr_and_watch_lose_no_update() {
         assert!(["[OK]", "nil"].contains(&&*reply), "{reply}");
         reply == "[OK]"
     };
+
     let count = |address| {
         let mut redis = Redis::connect(address);
         let sums: Vec<String> = (0..100).map(|_| redis.query("INCR counter")).collect();
@@ -390,6 +404,7 @@ fn concurrent_incr_and_watch_lose_no_update() {
         }
         sums
     };
+
     let mut sums: Vec<String> = thread::scope(|scope| {
         let clients = cluster
             .addresses()
@@ -402,6 +417,7 @@ fn concurrent_incr_and_watch_lose_no_update() {
             .flat_map(|client| client.join().unwrap())
             .collect()
     });
+
     sums.sort_by_key(|sum| sum[1..].parse::<u32>().ok());
     assert_eq!(
         sums,
@@ -423,6 +439,7 @@ fn owner_crash_neither_loses_nor_repeats_increments() {
             );
         }
     };
+
     thread::scope(|scope| {
         for client in 0..8 {
             scope.spawn(move || count(client));
@@ -432,6 +449,7 @@ fn owner_crash_neither_loses_nor_repeats_increments() {
                 .value("counter-7")
                 .is_some_and(|sum| sum.len() > 1)
         });
+
         cluster.kill(3);
         let is_repaired = poll(WAIT_TIMEOUT, || cluster.is_replicated());
         thread::sleep(Duration::from_millis(300));
@@ -452,8 +470,10 @@ fn api_key_permissions_apply_until_the_key_is_revoked() {
         issue(&["all", "--rights", "read,write,operate"]),
         issue(&["writer", "--rights", "write"]),
     );
+
     let node = Node::start("n1", &keys.flags());
     assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
+
     let mut redis = Redis::connect(node.address);
     redis.expect(&[
         ("PING", "-NOAUTH Authentication required."),
@@ -471,18 +491,21 @@ fn api_key_permissions_apply_until_the_key_is_revoked() {
             "OK",
         ),
     ]);
+
     redis.expect(&[
         (&format!("HELLO 2 AUTH default {reader}"), "[server…"),
         ("GET secret", "b"),
         ("INCR n", "-NOPERM…"),
         ("FLUSHDB", "-NOPERM…"),
     ]);
+
     redis.expect(&[
         (&format!("AUTH {writer}"), "OK"),
         ("SET secret b XX EXAT 33177117420", "OK"),
         ("SET secret b GET", "-NOPERM…"),
         ("SET secret b IFEQ b", "-NOPERM…"),
     ]);
+
     redis.expect(&[
         (&format!("AUTH web {web}"), "OK"),
         (
@@ -503,6 +526,7 @@ fn api_key_permissions_apply_until_the_key_is_revoked() {
         ("SET secret c", "-NOPERM…"),
         ("EXEC", "-EXECABORT…"),
     ]);
+
     redis.expect(&[
         ("FLUSHALL", "OK"),
         ("RESET", "RESET"),
@@ -510,12 +534,14 @@ fn api_key_permissions_apply_until_the_key_is_revoked() {
         (&format!("AUTH {all}"), "OK"),
         ("KEYS [^h]*", "[secret]"),
     ]);
+
     let mut unauthenticated = Redis::connect(node.address);
     unauthenticated.send(format!("{}\r\n", "a ".repeat(11)).as_bytes());
     assert_eq!(
         unauthenticated.reply(),
         "-ERR Protocol error: unauthenticated inline length"
     );
+
     let headers = [("x-api-key", &*web)];
     node.request("POST", "/api/v1/flush?prefix=page", &headers, b"")
         .expect_error(403, "forbidden");
@@ -526,6 +552,7 @@ fn api_key_permissions_apply_until_the_key_is_revoked() {
     );
     node.request("GET", "/api/v1/cache/%003%00secret", &headers, b"")
         .expect_error(403, "forbidden");
+
     keys.revoke_all();
     node.signal(process::Signal::HUP);
     assert!(poll(WAIT_TIMEOUT, || redis
@@ -547,6 +574,7 @@ fn client_may_idle_between_commands_but_not_within_one() {
         ],
     );
     assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
+
     let [mut silent, mut idle, mut slow, mut long] = [(); 4].map(|()| Redis::connect(node.address));
     idle.expect(&[("PING", "PONG")]);
     slow.send(b"*2\r\n$3\r\nGET\r\n");
@@ -554,12 +582,14 @@ fn client_may_idle_between_commands_but_not_within_one() {
         ("MULTI", "OK"),
         (&format!("DEL{}", " key".repeat(1000)), "QUEUED"),
     ]);
+
     for late in [&mut slow, &mut long] {
         assert_eq!(
             [late.reply(), late.reply()],
             ["-ERR timed out reading the request", "closed"]
         );
     }
+
     thread::sleep(Duration::from_millis(700));
     silent.expect(&[("PING", "PONG")]);
     thread::sleep(Duration::from_millis(2500));
@@ -589,6 +619,7 @@ fn oversized_commands_and_excess_connections_are_rejected() {
         assert_eq!(redis.reply(), "PONG");
         assert!(redis.reply().starts_with(reason) && redis.reply() == "closed");
     }
+
     // The limit is 8 connections, but the node may still be counting the three that were closed
     // above. It therefore accepts between 5 and 8 new clients.
     let connect = |_| Redis::connect(node.address);
@@ -596,6 +627,7 @@ fn oversized_commands_and_excess_connections_are_rejected() {
         .map(connect)
         .map(|mut redis| (redis.query("PING"), redis))
         .collect();
+
     let count = |expected: &str| open.iter().filter(|(reply, _)| reply == expected).count();
     let (served, refused) = (count("PONG"), count("-ERR max number of clients reached"));
     assert!(
@@ -614,6 +646,7 @@ fn client_that_never_reads_gets_backpressure_and_is_disconnected() {
         b"long",
         &vec![b'v'; MIB]
     ]) == "OK"));
+
     let before = node.metric("process_resident_memory_bytes");
     let sending = thread::spawn(move || {
         let gets = encode(&[b"GET", b"long"]).repeat(10_000);
@@ -624,6 +657,7 @@ fn client_that_never_reads_gets_backpressure_and_is_disconnected() {
         other.expect(&[("STRLEN long", ":1048576")]);
         peak = peak.max(node.metric("process_resident_memory_bytes"));
     }
+
     assert!(
         sending.is_finished() && !sending.join().unwrap(),
         "node should disconnect the client before accepting ten million commands"
@@ -645,6 +679,7 @@ fn sentinel_reports_its_own_node_and_other_sentinels() {
             "cache",
         ],
     );
+
     let mut sentinel = Redis::connect(redis_port(&cluster[1], "sentinel"));
     let master = format!("[127.0.0.1 {}]", cluster[1].address.port());
     sentinel.expect(&[
@@ -655,10 +690,12 @@ fn sentinel_reports_its_own_node_and_other_sentinels() {
         ("ROLE", "[sentinel [cache]]"),
         ("GET k", "-ERR unknown command…"),
     ]);
+
     let other = format!("port {} ", redis_port(&cluster[2], "sentinel").port());
     assert!(poll(WAIT_TIMEOUT, || sentinel
         .query("SENTINEL SENTINELS cache")
         .contains(&other)));
+
     Redis::connect(cluster[1].address).expect(&[
         ("SENTINEL MASTERS", "-ERR unknown command…"),
         (
@@ -666,6 +703,7 @@ fn sentinel_reports_its_own_node_and_other_sentinels() {
             "-ERR This instance has cluster support disabled",
         ),
     ]);
+
     sentinel.send(b"POST / HTTP/1.1\r\nPING\r\n");
     assert!(
         sentinel.reply().starts_with("-ERR") && sentinel.reply() == "closed",
@@ -682,6 +720,7 @@ fn cluster_mode_lists_the_primaries() {
     cluster.wait_until("every node lists three masters", WAIT_TIMEOUT, || {
         ports.map(masters) == [3; 3]
     });
+
     let mut nodes = ports.map(Redis::connect);
     let tables = nodes.each_mut().map(|node| node.query("CLUSTER SLOTS"));
     assert!(tables[1..] == tables[..2]);
@@ -696,6 +735,7 @@ fn cluster_mode_lists_the_primaries() {
             .map(|node| ports[usize::from(*node)])
             .eq(listed)
     );
+
     for key in 0..90 {
         nodes[0].expect(&[(&format!("SET k{key} v"), "OK")]);
     }
@@ -707,6 +747,7 @@ fn cluster_mode_lists_the_primaries() {
         "{sizes:?}"
     );
     nodes[0].expect(&[("SELECT 1", "-ERR SELECT is not allowed in cluster mode")]);
+
     cluster.kill(3);
     shoal_kit::full::wait_until_replicated(&cluster);
     cluster.wait_until("n1 lists two masters", WAIT_TIMEOUT, || {
@@ -725,6 +766,7 @@ fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
     ];
     let mut cluster = Cluster::start_with(1, &flags);
     let old = redis_port(&cluster[1], "cluster");
+
     let [mut client, mut pipelining, mut silent, mut subscriber] = [old; 4].map(Redis::connect);
     silent.send(b"CLIENT REPLY OFF\r\n");
     for redis in [&mut client, &mut pipelining, &mut subscriber] {
@@ -732,10 +774,12 @@ fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
     }
     let mut unnamed = Redis::connect(old);
     unnamed.query("CLUSTER SLOTS");
+
     cluster.add(&flags);
     let new = redis_port(&cluster[2], "cluster");
     shoal_kit::resp::slot_table(old, 2);
     shoal_kit::full::wait_until_replicated(&cluster);
+
     let [kept, gone] = [1, 2].map(|number| cluster.key_owned_by(number));
     let moved = format!("-MOVED {} {new}", Slot::of(gone.as_bytes()));
     let is_redirected = || {
@@ -764,11 +808,13 @@ fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
         [":1", ":2"],
         "a pipeline starts no redirect"
     );
+
     let subscribed = subscriber.query(&format!("SSUBSCRIBE {gone}"));
     assert!(
         subscribed.contains("ssubscribe"),
         "subscribers follow no redirect"
     );
+
     silent.send(format!("SET {gone} unanswered\r\n").as_bytes());
     let mut fresh = Redis::connect(old);
     fresh.query("CLIENT SETINFO LIB-NAME test");
@@ -788,10 +834,12 @@ fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
     };
     let [known, newest] =
         [new, redis_port(&cluster[3], "cluster")].map(|master| key_of(master).unwrap());
+
     assert!(poll(WAIT_TIMEOUT, || fresh
         .query(&format!("GET {newest}"))
         .starts_with("-MOVED")));
     fresh.expect(&[(&format!("GET {known}"), "nil")]);
+
     cluster.request_shutdown(1);
     let is_sent_away = || fresh.query(&format!("GET {known}")).starts_with("-MOVED");
     assert!(
@@ -820,6 +868,7 @@ fn probes_of_clients_find_one_server_with_a_replica() {
         run_id(redis_port(&cluster[1], "cluster")),
         run_id(redis_port(&cluster[2], "cluster"))
     );
+
     let mut redis = Redis::connect(cluster[1].address);
     redis.expect(&[
         ("WAIT 0 0", ":1"),
@@ -832,6 +881,7 @@ fn probes_of_clients_find_one_server_with_a_replica() {
         ),
         ("CLIENT NO-TOUCH ON", "-UNSUPPORTED…"),
     ]);
+
     assert!(
         (0..20).any(|_| !redis.query("TIME").ends_with("000]")),
         "TIME should have microseconds"

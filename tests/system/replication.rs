@@ -84,6 +84,7 @@ fn owner_crash_fails_no_request_and_loses_no_value(timing: Timing) {
     fill(&cluster[1]);
     let _heavy = crate::run_as_heavy();
     let survivors = [cluster[1].address, cluster[2].address, cluster[4].address];
+
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let clients: Vec<_> = survivors
@@ -97,6 +98,7 @@ fn owner_crash_fails_no_request_and_loses_no_value(timing: Timing) {
                         if stop.load(Ordering::Relaxed) {
                             return (turn, written);
                         }
+
                         // Each client uses a disjoint set of keys, so every read has a single
                         // expected value.
                         let number = (turn * 3 + client) % KEYS;
@@ -132,6 +134,7 @@ fn owner_crash_fails_no_request_and_loses_no_value(timing: Timing) {
                 })
             })
             .collect();
+
         // The guard stops the clients even if an assertion fails.
         let stop_guard = StopOnDrop(&stop);
         std::thread::sleep(Duration::from_millis(500));
@@ -144,6 +147,7 @@ fn owner_crash_fails_no_request_and_loses_no_value(timing: Timing) {
                 ("n4", "healthy"),
             ])
         });
+
         drop(stop_guard);
         for client in clients {
             let (turns, written) = client.join().expect("no request should fail");
@@ -156,6 +160,7 @@ fn owner_crash_fails_no_request_and_loses_no_value(timing: Timing) {
             }
         }
     });
+
     wait_until_replicated(&cluster);
 }
 
@@ -167,6 +172,7 @@ fn owner_crash_delays_writes_by_one_lease_at_most() {
     for key in &keys {
         cluster[1].put(key, "before");
     }
+
     cluster.kill(2);
     let killed = Instant::now();
     let latencies: Vec<_> = keys
@@ -177,12 +183,14 @@ fn owner_crash_delays_writes_by_one_lease_at_most() {
             sent_at.elapsed()
         })
         .collect();
+
     // n2's read lease outlives the crash by up to 600 ms, and writes wait for the lease to expire.
     // The rest of the time limit is slack for a busy machine.
     assert!(
         killed.elapsed() < Duration::from_millis(1500),
         "all writes took {latencies:?}"
     );
+
     // The lease expires only once, so at most one write should be slow. Ignore delays of up to 300
     // ms, because a busy machine can cause those.
     let waited = latencies
@@ -199,6 +207,7 @@ with_timing!(write_missed_by_a_paused_owner_is_degraded_and_never_read_stale);
 fn write_missed_by_a_paused_owner_is_degraded_and_never_read_stale(timing: Timing) {
     let mut cluster = Cluster::start(3);
     fill(&cluster[1]);
+
     cluster.stop(2);
     let mut degraded = 0;
     for number in 0..KEYS {
@@ -221,6 +230,7 @@ fn write_missed_by_a_paused_owner_is_degraded_and_never_read_stale(timing: Timin
         degraded > 0,
         "no write was degraded while an owner was paused"
     );
+
     cluster.resume(2);
     // Read immediately, while the resumed node still has its stale state.
     for number in 0..KEYS {
@@ -232,6 +242,7 @@ fn write_missed_by_a_paused_owner_is_degraded_and_never_read_stale(timing: Timin
             key(number)
         );
     }
+
     cluster.wait_until("all nodes are in sync", WAIT_TIMEOUT, || {
         cluster.is_converged() && cluster.is_replicated()
     });
@@ -247,6 +258,7 @@ fn write_missed_by_a_paused_owner_is_degraded_and_never_read_stale(timing: Timin
 fn restarted_node_is_refilled_and_misses_no_key() {
     let mut cluster = Cluster::start(3);
     fill(&cluster[1]);
+
     cluster.kill(2);
     cluster.restart(2);
     // n2 serves no requests until it has rejoined. After that, every read must be a hit.
@@ -259,16 +271,19 @@ fn restarted_node_is_refilled_and_misses_no_key() {
             key(number)
         );
     }
+
     wait_until_replicated(&cluster);
     cluster.wait_until("all three nodes share one ring again", WAIT_TIMEOUT, || {
         cluster.is_converged()
     });
+
     cluster[2].put("afterwards", "value");
     assert!(
         [1, 3]
             .iter()
             .all(|number| cluster[*number].value("afterwards").as_deref() == Some("value"))
     );
+
     let held = cluster[2].get("/api/v1/stats").expect(200)["cache_stats"]["total_Size"].as_u64();
     assert!(
         held.is_some_and(|held| held > KEYS as u64 / 2),

@@ -71,6 +71,7 @@ fn pathological_requests_use_bounded_cpu_time(timing: Timing) {
         format!("{line} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{fields}\r\n")
             .into_bytes()
     };
+
     let mut kinds: Vec<(String, Vec<Vec<u8>>)> = Vec::new();
     for name in HEADER_NAMES {
         let field = |element: &str| {
@@ -91,6 +92,7 @@ fn pathological_requests_use_bounded_cpu_time(timing: Timing) {
         });
         kinds.push(((*name).into(), heads.collect()));
     }
+
     for (path, element) in [
         ("GET /api/v1/cache/", "%25"),
         ("GET /api/v1/cache/a?", "ttl&"),
@@ -106,6 +108,7 @@ fn pathological_requests_use_bounded_cpu_time(timing: Timing) {
         let target = format!("{path}{}", element.repeat((60 << 10) / element.len()));
         kinds.push((format!("{path}{element}"), vec![head(&target, ""); 4]));
     }
+
     let body = |line: &str, body: &str| {
         let fields = format!(
             "content-type: application/json\r\ncontent-length: {}\r\n",
@@ -132,6 +135,7 @@ fn pathological_requests_use_bounded_cpu_time(timing: Timing) {
             [requests.clone(), requests].concat(),
         ));
     }
+
     for (kind, requests) in kinds {
         let (seconds, longest) = cost(node, &requests);
         eprintln!("{:5.1} ms, {longest} bytes: {kind}", seconds * 1e3);
@@ -155,6 +159,7 @@ fn key_listing_barely_delays_other_clients() {
         )
         .expect("batch should succeed");
     }
+
     let written = AtomicUsize::new(0);
     let (mut latencies, lists) = (Measurements::default(), AtomicUsize::new(0));
     thread::scope(|scope| {
@@ -174,6 +179,7 @@ fn key_listing_barely_delays_other_clients() {
             latencies.add(started.elapsed().as_secs_f64() * 1e3);
         }
     });
+
     let (p99, lists) = (latencies.quantile(0.99), lists.into_inner());
     println!(
         "{lists} pages listed; write latency: median {:.1} ms, p99 {p99:.1} ms",
@@ -206,12 +212,14 @@ fn rejected_request_keeps_connection_usable_or_announces_close() {
         stream
             .write_all(head.as_bytes())
             .expect("write should succeed");
+
         // Mimic clients that send the body separately from the headers.
         thread::sleep(Duration::from_millis(20));
         let _ = stream.write_all(&vec![b'x'; bytes]);
         let mut response = vec![0; 64 << 10];
         let read = stream.read(&mut response).expect("node should respond");
         let response = String::from_utf8_lossy(&response[..read]).to_ascii_lowercase();
+
         if !response.contains("connection: close") {
             let next =
                 b"GET /api/v1/health HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";

@@ -37,6 +37,7 @@ fn read_modify_write_returns_the_entry_or_changes_nothing() {
         )
         .expect(200);
         assert_eq!((&first["value"], &first["ttl"]), (&json!("5"), &json!(60)));
+
         assert_eq!(
             patch(node, &key, &json!({"op": "expire", "ttl": 9})).expect(200)["ttl"],
             9
@@ -45,11 +46,13 @@ fn read_modify_write_returns_the_entry_or_changes_nothing() {
             patch(node, &key, &json!({"op": "persist"})).expect(200)["ttl"],
             Value::Null
         );
+
         patch(node, &key, &json!({"op": "increment", "by": i64::MAX}))
             .expect_error(409, "wrong_value");
         let wrong =
             patch(node, &key, &json!({"op": "double"})).expect_error(400, "invalid_request");
         assert!(wrong.contains("\"increment\""), "{wrong}");
+
         assert_eq!(
             patch(node, &key, &json!({"op": "take"})).expect(200)["value"],
             "5"
@@ -65,6 +68,7 @@ async fn client_supports_single_and_batch_read_modify_write() {
     let cluster = Cluster::start(2);
     let cache = Client::new([cluster[1].address.to_string()]);
     cache.put("text", "no number").await.unwrap();
+
     let sums = cache
         .batch_increment([("a", 1), ("b", 2), ("a", 3), ("text", 1)], None)
         .await;
@@ -80,11 +84,13 @@ async fn client_supports_single_and_batch_read_modify_write() {
         ),
         "{sums:?}"
     );
+
     let found = cache
         .batch_expire(["a", "none"], Some(Duration::from_secs(9)))
         .await;
     assert!(matches!(found[..], [Ok(true), Ok(false)]), "{found:?}");
     assert!(cache.expire("b", None).await.unwrap() && !cache.expire("none", None).await.unwrap());
+
     let taken = cache.batch_take(["a", "b", "a"]).await.into_iter();
     let taken: Vec<_> = taken
         .map(|hit| hit.unwrap().map(|hit| (hit.value, hit.ttl.is_some())))
@@ -104,9 +110,11 @@ fn flush_removes_a_prefix_on_all_nodes_and_frees_memory() {
         .collect();
     batch(cluster[1].address, &puts).unwrap();
     cluster[1].put("page:1", "kept");
+
     for query in ["", "?prefx=user:", "?prefix=user:&all=1"] {
         flush(&cluster[1], query).expect_error(400, "invalid_request");
     }
+
     let flushed = process::run(&["flush", "user:", "--node", &cluster[2].address.to_string()]);
     assert_eq!(flushed.code, 0, "{}", flushed.stderr);
     for node in cluster.running() {
@@ -119,6 +127,7 @@ fn flush_removes_a_prefix_on_all_nodes_and_frees_memory() {
             json!(["page:1"])
         );
     }
+
     let entries = || {
         cluster
             .running()
@@ -130,6 +139,7 @@ fn flush_removes_a_prefix_on_all_nodes_and_frees_memory() {
         WAIT_TIMEOUT,
         || entries() == 2,
     );
+
     cluster[3].put("user:7", "new");
     assert_eq!(cluster[1].value("user:7").as_deref(), Some("new"));
 }

@@ -29,6 +29,7 @@ fn is_error(reply: &Reply, code: &str) -> bool {
 fn script_in_one_slot_is_atomic_in_a_full_cluster() {
     let cluster = Cluster::start_with(3, &["--max-memory", "16MiB", "--max-value-size", "1MiB"]);
     full::fill(&cluster);
+
     // It declares no key, and computes the name of one from the value of another.
     let take_ticket = "local n = (redis.call('get', '{t}last') or 0) + 1
         redis.call('set', '{t}last', n)
@@ -38,6 +39,7 @@ fn script_in_one_slot_is_atomic_in_a_full_cluster() {
         "EVALSHA {} 1 not-a-key",
         load(&mut Client::connect(cluster[1].address), take_ticket)
     );
+
     thread::scope(|scope| {
         for address in cluster.addresses().repeat(2) {
             let (mut client, run) = (Client::connect(address), &*run);
@@ -55,6 +57,7 @@ fn script_in_one_slot_is_atomic_in_a_full_cluster() {
             });
         }
     });
+
     assert_eq!(
         Client::connect(cluster[1].address)
             .query("GET {t}last")
@@ -71,6 +74,7 @@ fn scripts_share_a_busy_slot_with_commands_while_their_thread_is_busy() {
     let other = (0..)
         .map(|number| format!("other{number}"))
         .find(|key| cluster.owners_of(key)[0] == "n1");
+
     // Unless its second key is declared, the script runs twice.
     let check_time = "local t=redis.call('time')t=t[1]*1e6+t[2]local last='{'..KEYS[1]..'}time'\
         assert(t>tonumber(redis.call('getset',last,t)or(0)))return(redis.call('incr',KEYS[1]))"
@@ -84,6 +88,7 @@ fn scripts_share_a_busy_slot_with_commands_while_their_thread_is_busy() {
             other.unwrap()
         ),
     ];
+
     thread::scope(|scope| {
         for command in commands.iter().cycle().take(12) {
             let mut client = Client::connect(cluster[1].address);
@@ -94,6 +99,7 @@ fn scripts_share_a_busy_slot_with_commands_while_their_thread_is_busy() {
             });
         }
     });
+
     assert_eq!(
         Client::connect(cluster[2].address)
             .query(&format!("GET {key}"))
@@ -118,6 +124,7 @@ fn script_that_leaves_its_slot_runs_once_and_is_counted() {
     let cluster = Cluster::start(3);
     let mut client = Client::connect(cluster[1].address);
     client.set_all(&full::keys("group", 0..1200), "v");
+
     let flush = "redis.call('incr', 'flushes')
         local cursor, deleted = 0, 0
         repeat
@@ -126,6 +133,7 @@ fn script_that_leaves_its_slot_runs_once_and_is_counted() {
           for _, key in ipairs(page[2]) do deleted = deleted + redis.call('del', key) end
         until cursor == 0
         return deleted";
+
     assert_eq!(client.eval(flush).integer(), 1200);
     assert_eq!(
         (
@@ -135,6 +143,7 @@ fn script_that_leaves_its_slot_runs_once_and_is_counted() {
         ("1", 1)
     );
     assert_eq!(cluster[1].metric(CROSS_SLOT_METRIC), 1);
+
     let run = format!("EVALSHA {} 0", load(&mut client, flush));
     let replies = client.pipeline(&["WATCH flushes", "MULTI", &run, "EXEC", "GET flushes"]);
     assert!(
@@ -150,6 +159,7 @@ fn loaded_script_survives_a_rolling_restart() {
         "EVALSHA {} 0",
         load(&mut Client::connect(cluster[1].address), "return 7")
     );
+
     for number in [1, 2] {
         cluster.kill(number);
         cluster.restart(number);
@@ -158,6 +168,7 @@ fn loaded_script_survives_a_rolling_restart() {
                 && Client::connect(cluster[number].address).info("number_of_cached_scripts") == "1"
         });
     }
+
     let [mut first, mut second] = [1, 2].map(|number| Redis::connect(cluster[number].address));
     first.expect(&[(&run, ":7"), ("EVAL return(8) 0", ":8")]);
     second.expect(&[
@@ -183,6 +194,7 @@ fn script_has_only_the_rights_and_the_cache_of_its_api_key() {
     assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
     let [mut all, mut narrow, mut reader] = issued.map(|key| Client::login(node.address, &key));
     all.query("SET {t}secret kept");
+
     // The three stages of a script: finding its slot, at the primary, and across slots.
     for start in ["", "redis.call('get', 'own/{t}')", "redis.call('dbsize')"] {
         assert!(is_error(
@@ -194,6 +206,7 @@ fn script_has_only_the_rights_and_the_cache_of_its_api_key() {
             "NOPERM"
         ));
     }
+
     assert!(is_error(&reader.eval("redis.call('flushall')"), "NOPERM"));
     assert_eq!(
         narrow
@@ -201,6 +214,7 @@ fn script_has_only_the_rights_and_the_cache_of_its_api_key() {
             .array(),
         []
     );
+
     let run = format!(
         "EVALSHA {} 0",
         load(&mut reader, "return redis.call('get', '{t}secret')")
@@ -313,6 +327,7 @@ fn script_that_outgrows_a_worker_runs_exactly_once() {
                 "local count = redis.call('incr', KEYS[1]) if count % 5 == 0 then {rare} end return count"
             ),
         );
+
         for count in 1..=20 {
             assert_eq!(
                 client.query(&format!("EVALSHA {sha} 1 {key}")),

@@ -24,6 +24,7 @@ fn client_for(cluster: &Cluster) -> Client {
 async fn batch_results_keep_key_order_across_owners() {
     let cluster = Cluster::start(3);
     let client = client_for(&cluster);
+
     let keys: Vec<String> = (0..2500).map(|number| format!("key-{number}")).collect();
     let entries = keys.iter().map(|key| (key, format!("value of {key}")));
     for stored in client
@@ -38,6 +39,7 @@ async fn batch_results_keep_key_order_across_owners() {
         .await
         .remove(0)
         .unwrap();
+
     let wanted = keys.iter().map(String::as_str).chain(["binary", "missing"]);
     let found: Vec<_> = client
         .batch_get(wanted)
@@ -55,6 +57,7 @@ async fn batch_results_keep_key_order_across_owners() {
     }
     assert_eq!(found[2500].as_ref().unwrap().value, binary);
     assert_eq!(found[2501], None);
+
     let removed = client
         .batch_delete(["key-0", "missing", &"k".repeat(2000)])
         .await;
@@ -79,6 +82,7 @@ async fn every_key_is_listed_once_while_the_ring_changes() {
     {
         stored.unwrap();
     }
+
     let (mut found, mut cursor, mut pages) = (Vec::new(), json!(0), 0);
     while !cursor.is_null() {
         let page = cluster[1]
@@ -90,6 +94,7 @@ async fn every_key_is_listed_once_while_the_ring_changes() {
             keys.iter()
                 .map(|key| key.as_str().expect("key should be a string").to_string()),
         );
+
         (cursor, pages) = (page["cursor"].clone(), pages + 1);
         match pages {
             2 => drop(cluster.add(&[])),
@@ -97,9 +102,11 @@ async fn every_key_is_listed_once_while_the_ring_changes() {
             _ => {}
         }
     }
+
     found.sort_unstable();
     assert_eq!(found, (0..3000).map(number).collect::<Vec<_>>());
     assert!(pages >= 12, "{pages}");
+
     let mut listed = Vec::new();
     let mut keys = client.keys("b-");
     while let Some(key) = keys.next().await.unwrap() {
@@ -125,6 +132,7 @@ async fn callers_share_a_single_connection_to_each_node() {
         })),
         ..ClientConfig::default()
     });
+
     for round in 0..20 {
         let keys = (0..100).map(|number| format!("key-{round}-{number}"));
         let missing =
@@ -135,6 +143,7 @@ async fn callers_share_a_single_connection_to_each_node() {
                 .all(|missing| missing.unwrap().is_none())
         );
     }
+
     assert_eq!(
         *failed.lock().expect("mutex should not be poisoned"),
         [""; 0]
@@ -146,6 +155,7 @@ async fn requests_go_to_the_owner_of_their_key_once_the_ring_is_known() {
     crate::process::use_all_slots();
     let cluster = Cluster::start(3);
     let client = Client::new([cluster[1].address.to_string()]);
+
     let forwarded = || -> Vec<String> {
         let counts = |node: &Node| {
             let text = node.get("/metrics").text();
@@ -157,6 +167,7 @@ async fn requests_go_to_the_owner_of_their_key_once_the_ring_is_known() {
         };
         cluster.running().map(counts).collect()
     };
+
     client.put("key", "value").await.unwrap();
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
@@ -177,6 +188,7 @@ fn client_hides_crashes_pauses_restarts_and_joins(timing: Timing) {
     let runtime = tokio::runtime::Runtime::new().expect("runtime should start");
     let client = client_for(&cluster);
     let _heavy = run_as_heavy();
+
     let (stop, calls) = (
         Arc::new(AtomicBool::new(false)),
         Arc::new(AtomicUsize::new(0)),
@@ -190,6 +202,7 @@ fn client_hides_crashes_pauses_restarts_and_joins(timing: Timing) {
                     if stop.load(Ordering::Relaxed) {
                         break;
                     }
+
                     let (key, value) = (format!("{caller}-{}", number % KEYS), number.to_string());
                     let started = Instant::now();
                     client
@@ -209,6 +222,7 @@ fn client_hides_crashes_pauses_restarts_and_joins(timing: Timing) {
             })
         })
         .collect();
+
     // Each change must meet calls, however fast the cluster converges. A caller that has failed is
     // reported below.
     let settle = |cluster: &Cluster, what: &str, is_settled: &dyn Fn(&Cluster) -> bool| {
@@ -219,23 +233,28 @@ fn client_hides_crashes_pauses_restarts_and_joins(timing: Timing) {
                 || callers.iter().any(tokio::task::JoinHandle::is_finished)
         });
     };
+
     let without_second = [("n1", "healthy"), ("n2", "unhealthy"), ("n3", "healthy")];
     cluster.kill(2);
     settle(&cluster, "the other nodes declare n2 dead", &|cluster| {
         cluster.agrees_on(&without_second)
     });
+
     cluster.restart(2);
     settle(&cluster, "the node rejoins", &Cluster::is_converged);
+
     cluster.stop(2);
     settle(&cluster, "the other nodes declare n2 dead", &|cluster| {
         cluster.agrees_on(&without_second)
     });
     cluster.resume(2);
     settle(&cluster, "the resumed node rejoins", &Cluster::is_converged);
+
     cluster.add(&[]);
     settle(&cluster, "the new node joins", &Cluster::is_converged);
     cluster.terminate(1);
     settle(&cluster, "n1 leaves", &Cluster::is_converged);
+
     stop.store(true, Ordering::Relaxed);
     for caller in callers {
         let slowest = runtime.block_on(caller).expect("no call should fail");
@@ -249,6 +268,7 @@ async fn concurrent_misses_compute_the_value_once() {
     let cluster = Cluster::start(1);
     let client = client_for(&cluster);
     let computed = Arc::new(AtomicUsize::new(0));
+
     let callers: Vec<_> = (0..64)
         .map(|_| {
             let (client, computed) = (client.clone(), computed.clone());
@@ -264,6 +284,7 @@ async fn concurrent_misses_compute_the_value_once() {
             })
         })
         .collect();
+
     for caller in callers {
         assert_eq!(caller.await.unwrap().unwrap(), "value");
     }

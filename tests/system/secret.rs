@@ -51,6 +51,7 @@ fn non_loopback_listener_requires_a_secret_or_insecure_flag() {
         "--advertise",
         "127.0.0.1:9",
     ];
+
     let refused = run(&flags);
     assert_eq!(refused.code, 2);
     for word in [
@@ -61,6 +62,7 @@ fn non_loopback_listener_requires_a_secret_or_insecure_flag() {
     ] {
         assert!(refused.stderr.contains(word), "{}", refused.stderr);
     }
+
     for extra_flags in [&["--cluster-secret-file", &file][..], &["--insecure"]] {
         let process = Process::spawn([&flags, extra_flags, &["--log-format", "json"]].concat());
         let started = poll(WAIT_TIMEOUT, || process.log().address().is_some());
@@ -73,6 +75,7 @@ fn exposed_or_invalid_secret_is_rejected_and_not_echoed() {
     let dir = TempDir::new();
     let text = secret();
     let file = dir.write("secret", &text);
+
     for mode in [0o644, 0o604, 0o602, 0o666] {
         dir.set_mode("secret", mode);
         let result = run(&[
@@ -89,6 +92,7 @@ fn exposed_or_invalid_secret_is_rejected_and_not_echoed() {
             result.stderr
         );
     }
+
     for (wrong, expected) in [
         (
             "hunter2hunter2hunter2",
@@ -111,6 +115,7 @@ fn exposed_or_invalid_secret_is_rejected_and_not_echoed() {
             result.stderr
         );
     }
+
     let result = run(&["node", "--cluster-secret-file", "/nowhere/secret"]);
     assert!(
         result.code == 2 && result.stderr.contains("cannot read /nowhere/secret"),
@@ -122,6 +127,7 @@ fn exposed_or_invalid_secret_is_rejected_and_not_echoed() {
         2,
         "no flag should accept the secret itself"
     );
+
     let result = run(&["node", "--cluster-secret-file", &text]);
     assert!(
         result.code == 2 && result.stderr.contains("path of a file"),
@@ -144,6 +150,7 @@ fn secret_can_come_from_environment_or_systemd_credential() {
     // systemd controls who can read the file.
     dir.set_mode("shoal-cluster-secret", 0o440);
     let credentials = dir.path("").display().to_string();
+
     // Create an invalid systemd credential: a directory in place of the secret file.
     std::fs::create_dir_all(dir.path("wrong/shoal-cluster-secret")).expect("mkdir should succeed");
     let invalid_credentials = dir.path("wrong").display().to_string();
@@ -156,6 +163,7 @@ fn secret_can_come_from_environment_or_systemd_credential() {
         "--id",
         "n1",
     ];
+
     for variable in [
         ("SHOAL_CLUSTER_SECRET", &text),
         ("CREDENTIALS_DIRECTORY", &credentials),
@@ -174,6 +182,7 @@ fn secret_can_come_from_environment_or_systemd_credential() {
             .expect("node should respond");
         response.expect_error(401, "unauthorized");
     }
+
     for (variables, expected) in [
         (
             vec![("SHOAL_CLUSTER_SECRET", "hunter2hunter2hunter2")],
@@ -213,6 +222,7 @@ fn secured_cluster_works_and_never_leaks_its_secret() {
     let mut cluster = start_with_secret(3, &dir.write("secret", &text));
     cluster[1].put("key", "value");
     assert!((1..=3).all(|number| cluster[number].value("key").as_deref() == Some("value")));
+
     cluster.kill(3);
     cluster.wait_until("the survivors declare the node dead", WAIT_TIMEOUT, || {
         cluster.agrees_on(&[("n1", "healthy"), ("n2", "healthy"), ("n3", "unhealthy")])
@@ -220,10 +230,12 @@ fn secured_cluster_works_and_never_leaks_its_secret() {
     cluster.restart(3);
     cluster.wait_until("the node rejoins", WAIT_TIMEOUT, || cluster.is_converged());
     assert_eq!(cluster[3].value("key").as_deref(), Some("value"));
+
     cluster.node(1).process().signal(Signal::HUP);
     cluster.wait_until("the node reloads its secret", WAIT_TIMEOUT, || {
         cluster[1].log().text().contains("configuration reloaded")
     });
+
     let secret = text
         .strip_prefix("shoal-secret-")
         .expect("secret should have the shoal-secret- prefix");
@@ -247,6 +259,7 @@ fn node_with_wrong_secret_or_cluster_name_cannot_join() {
     let [ours, theirs] = ["ours", "theirs"].map(|name| dir.write(name, &secret()));
     let cluster = start_with_secret(2, &ours);
     let seed = cluster[1].address.to_string();
+
     let outsiders = [
         (
             vec!["--cluster-secret-file", &*theirs],
@@ -266,6 +279,7 @@ fn node_with_wrong_secret_or_cluster_name_cannot_join() {
             (Node::start(&format!("x{index}"), &flags), reason)
         })
         .collect();
+
     // Ask a member to add an outsider through the join endpoint. This must fail too.
     let body = dir.write(
         "join",
@@ -283,6 +297,7 @@ fn node_with_wrong_secret_or_cluster_name_cannot_join() {
     let join_response =
         cluster[1].request("POST", "/internal/cluster/join", &[(&name, &value)], &text);
     join_response.expect_error(500, "add_node_error");
+
     // The outsiders keep retrying, and none of them joins.
     cluster.wait_until(
         "the outsiders are rejected repeatedly",
@@ -304,6 +319,7 @@ fn node_with_wrong_secret_or_cluster_name_cannot_join() {
             cluster[1].metric("shoal_link_rejected_total") >= 30
         },
     );
+
     for (outsider, reason) in &outsiders {
         assert!(
             outsider.log().wait_for(reason),
@@ -311,6 +327,7 @@ fn node_with_wrong_secret_or_cluster_name_cannot_join() {
             outsider.log().tail(9)
         );
     }
+
     // The member also logs the rejections, once per reason.
     for (_, reason) in &outsiders {
         assert!(
@@ -319,6 +336,7 @@ fn node_with_wrong_secret_or_cluster_name_cannot_join() {
             cluster[1].log().tail(9)
         );
     }
+
     let refused = cluster[1].log().with_message("link rejected");
     let reasons: Vec<_> = refused
         .iter()
@@ -344,9 +362,11 @@ fn internal_api_requires_a_single_use_request_signature() {
     let path = "/internal/cache/key";
     let put =
         |headers: &[(&str, &str)], body: &[u8]| cluster[1].request("PUT", path, headers, body);
+
     let message = put(&[], b"value").expect_error(401, "unauthorized");
     assert!(message.contains("shoal proof"), "{message}");
     put(&[("shoal-proof", "v1 x")], b"value").expect_error(401, "unauthorized");
+
     let body = dir.write("body", "value");
     let sign = |method: &str, target: &str, file: &str| {
         signature_header(&[
@@ -359,6 +379,7 @@ fn internal_api_requires_a_single_use_request_signature() {
         ])
         .1
     };
+
     let wrong = [
         sign("PUT", path, &theirs),
         sign("GET", path, &ours),
@@ -385,11 +406,13 @@ fn internal_api_requires_a_single_use_request_signature() {
     for value in wrong {
         put(&[("shoal-proof", &value)], b"value").expect_error(401, "unauthorized");
     }
+
     let good = sign("PUT", path, &ours);
     put(&[("shoal-proof", &good)], b"other").expect_error(401, "unauthorized");
     assert_eq!(cluster[1].value("key"), None);
     // A signature is valid only once. The rejected request above has already used up `good`.
     put(&[("shoal-proof", &good)], b"value").expect_error(401, "unauthorized");
+
     let good = sign("PUT", path, &ours);
     assert_eq!(put(&[("shoal-proof", &good)], b"value").status, 204);
     assert!(
@@ -397,6 +420,7 @@ fn internal_api_requires_a_single_use_request_signature() {
             .expect_error(401, "unauthorized")
             .contains("replay")
     );
+
     for (method, path) in [
         ("GET", "/internal/cache/key"),
         ("HEAD", "/internal/cache/key"),
@@ -425,6 +449,7 @@ fn unauthenticated_link_is_closed_before_any_frame_is_read() {
             cluster_name()
         )
     };
+
     // Ask the node to close the connection after the response, because `exchange` reads to EOF.
     let refused = http::exchange(
         cluster[1].address,
@@ -432,12 +457,14 @@ fn unauthenticated_link_is_closed_before_any_frame_is_read() {
     )
     .expect("node should respond");
     refused.expect_error(401, "unauthorized");
+
     let unknown = upgrade(
         "connection: close\r\nshoal-key: 00000000\r\nshoal-nonce: AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA\r\n",
     );
     let refused =
         http::exchange(cluster[1].address, unknown.as_bytes()).expect("node should respond");
     refused.expect_error(401, "unauthorized");
+
     let names = "shoal-from: 127.0.0.1:9 x1 0000000000000007\r\nshoal-to: 127.0.0.1:8\r\n";
     // Assume that the attacker knows the key ID. The node omits the ID from its error responses,
     // but the ID is not secret.
@@ -450,6 +477,7 @@ fn unauthenticated_link_is_closed_before_any_frame_is_read() {
     let known = upgrade(&format!(
         "connection: close\r\nshoal-key: {key}\r\nshoal-noise: {guess}\r\n{names}"
     ));
+
     let refused =
         http::exchange(cluster[1].address, known.as_bytes()).expect("node should respond");
     assert!(
@@ -457,6 +485,7 @@ fn unauthenticated_link_is_closed_before_any_frame_is_read() {
             .expect_error(401, "unauthorized")
             .contains("handshake failed")
     );
+
     cluster[1].put("key", "value");
     assert_eq!(cluster[2].value("key").as_deref(), Some("value"));
 }

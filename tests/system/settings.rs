@@ -30,6 +30,7 @@ fn flags_override_variables_which_override_the_file() {
     let file = dir.write("shoal.toml", text);
     let variables = [("SHOAL_DETECTION", "fast"), ("SHOAL_COPIES", "2")];
     let printed = config(&variables, &["--config", &file, "--copies", "1"]);
+
     for (key, value, source) in [
         ("copies", "1", "--copies"),
         ("detection", "\"fast\"", "SHOAL_DETECTION"),
@@ -51,6 +52,7 @@ fn flags_override_variables_which_override_the_file() {
             "{key} depends on the machine"
         );
     }
+
     let again = dir.write("again.toml", &printed);
     assert!(
         config(&[], &["--check", &again]).contains("is valid"),

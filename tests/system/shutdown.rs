@@ -47,17 +47,20 @@ fn whole_cluster_shuts_down_within_three_seconds() {
     if !namespace::is_inside() {
         return;
     }
+
     // The nodes receive SIGTERM one after another. The last node has no peer to hand off to, so it
     // exits immediately.
     for (nodes, pause_ms) in [(2, 0), (3, 0), (3, 5), (3, 40), (3, 200), (5, 20)] {
         let mut cluster = Cluster::start(nodes);
         fill(&cluster, 2000);
+
         let pause = Duration::from_millis(pause_ms);
         let elapsed = stop(&mut cluster, &(1..=nodes).collect::<Vec<_>>(), pause);
         assert!(
             elapsed <= Duration::from_secs(3),
             "{nodes} nodes, {pause:?} apart, took {elapsed:?}"
         );
+
         let log = |number: usize, message: &str| cluster[number].log().with_message(message).len();
         let outcomes: Vec<_> = (1..=nodes)
             .map(|node| (log(node, NO_MEMBER_LEFT), log(node, "handoff complete")))

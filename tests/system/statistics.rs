@@ -123,9 +123,11 @@ fn calls_hits_and_misses_agree_with_redis() {
     if skip_if_missing(&[Tool("redis-server"), Tool(EXPORTER), Tool("curl")]) {
         return;
     }
+
     let (redis, cluster) = (Server::start(), Cluster::start(3));
     let nodes = cluster.addresses();
     redis.client().query("CONFIG RESETSTAT");
+
     for round in 0..24 {
         let prefix = if round % 2 == 0 {
             format!("{round}:")
@@ -144,6 +146,7 @@ fn calls_hits_and_misses_agree_with_redis() {
             }
         }
     }
+
     for field in [":calls=", "rejected_calls=", "failed_calls="] {
         assert_eq!(
             from_info(&nodes, field),
@@ -151,6 +154,7 @@ fn calls_hits_and_misses_agree_with_redis() {
             "{field}"
         );
     }
+
     let expected = from_info(&[redis.address], ":calls=");
     assert!(expected.len() > 40, "{expected:?}");
     let metrics = cluster[1].get("/metrics?cluster=true").text();
@@ -164,6 +168,7 @@ fn calls_hits_and_misses_agree_with_redis() {
             expected
         );
     }
+
     assert_eq!(from_exporter(&[redis.address]), expected);
     assert_eq!(from_exporter(&nodes), expected);
     assert_eq!(
@@ -182,6 +187,7 @@ fn cli_shows_every_lookup_and_write() {
     let cluster = Cluster::start(1);
     let node = &cluster[1];
     let mut client = Client::connect(node.address);
+
     client.pipeline(&[
         "INCRBY n 12345",
         "HGETALL a",
@@ -190,6 +196,7 @@ fn cli_shows_every_lookup_and_write() {
     ]);
     node.put("b", "v");
     batch(node.address, &[json!({"op": "get", "key": "b"})]).unwrap();
+
     let stats = cli(node, &["stats"]);
     for row in [
         "n1 7 25.0 %",
@@ -199,6 +206,7 @@ fn cli_shows_every_lookup_and_write() {
     ] {
         assert!(stats.contains(row), "{row} is missing from\n{stats}");
     }
+
     assert!(
         node.get("/metrics")
             .text()
@@ -271,6 +279,7 @@ fn logs_name_the_client_and_hide_values_and_other_api_keys() {
     let api_keys = ApiKeys::new();
     let (node, [mut app, mut other, mut admin], password) =
         start_with_api_keys(&api_keys, &["--slow-log-threshold=0s", "--access-log"]);
+
     app.pipeline(&[
         "SETBIT k hunter2",
         "HGETALL none",
@@ -280,12 +289,14 @@ fn logs_name_the_client_and_hide_values_and_other_api_keys() {
     for _ in 0..200 {
         other.query("GET o/1");
     }
+
     let newest = app.query("SLOWLOG GET 1");
     assert_eq!(
         Vec::from_iter(newest.array()[0].array()[3].array().iter().map(Reply::text)),
         ["HSET", "private"]
     );
     assert_eq!(other.query("SLOWLOG LEN").integer(), 128);
+
     let has_key = |client: &mut Client| {
         let log = client.query("SLOWLOG GET -1");
         log.array()
@@ -304,6 +315,7 @@ fn logs_name_the_client_and_hide_values_and_other_api_keys() {
     assert!(
         read("/metrics").contains(r#"shoal_api_key_requests_total{api_key="app",node="n1"} 7"#)
     );
+
     assert!(node.log().wait_for("SLOWLOG|RESET"));
     let lines = node.log().with_message("request");
     for (operation, status) in [
@@ -321,6 +333,7 @@ fn logs_name_the_client_and_hide_values_and_other_api_keys() {
             "{line}"
         );
     }
+
     let all = node.log().text() + &read("/admin/diagnosis");
     assert!(!all.contains("hunter2") && !all.contains(&password));
 }
@@ -329,10 +342,12 @@ fn logs_name_the_client_and_hide_values_and_other_api_keys() {
 fn operator_finds_and_kills_clients() {
     let api_keys = ApiKeys::new();
     let (node, [mut app, mut other, mut admin], _) = start_with_api_keys(&api_keys, &[]);
+
     assert!(
         matches!(app.query("CLIENT KILL USER other"), Reply::Error(error) if error.starts_with("NOPERM"))
     );
     assert_eq!(app.query("CLIENT LIST").text().lines().count(), 1);
+
     other.query("SUBSCRIBE o/news");
     app.pipeline(&vec![
         format!("PUBLISH o/news {}", "m".repeat(100_000));
@@ -341,6 +356,7 @@ fn operator_finds_and_kills_clients() {
     app.pipeline(&["SELECT 3", "MULTI", "SET a b"]);
     let mut idle = connect(node.address);
     std::io::Write::write_all(&mut idle, b"PING\r\n").unwrap();
+
     for fields in [
         "user=app flags=x db=3 multi=1 cmd=set sub=0 omem=0 tot-cmds=156",
         "user=other flags=P sub=1 multi=-1 cmd=subscribe events=rw",
@@ -367,6 +383,7 @@ fn operator_finds_and_kills_clients() {
             admin.query("CLIENT LIST").text()
         );
     }
+
     assert_eq!(admin.query("CLIENT KILL TYPE pubsub USER app").integer(), 0);
     assert_eq!(
         admin
@@ -376,6 +393,7 @@ fn operator_finds_and_kills_clients() {
     );
     idle.read_to_end(&mut Vec::new())
         .expect("connection should be closed");
+
     assert_eq!(admin.query("CLIENT KILL MAXAGE 1").integer(), 2);
     assert_eq!(admin.query("CLIENT LIST").text().lines().count(), 1);
     assert!(poll(WAIT_TIMEOUT, || admin.info("pubsub_channels") == "0"));
@@ -407,12 +425,14 @@ fn full_cache_shows_its_greedy_prefix_and_the_age_of_evicted_entries() {
     let mut client = Client::connect(cluster[1].address);
     client.set_all(&keys("app:report", 0..400), &"v".repeat(50_000));
     client.set_all(&keys("app:session", 0..10_000), "v");
+
     assert!(
         cli(&cluster[2], &["memory"])
             .lines()
             .nth(1)
             .is_some_and(|line| line.ends_with(" app:"))
     );
+
     let ranking = cluster[2]
         .get("/admin/largest-prefixes?cluster=true&prefix=app:")
         .expect(200);
@@ -425,6 +445,7 @@ fn full_cache_shows_its_greedy_prefix_and_the_age_of_evicted_entries() {
         (19_000..21_000).contains(&second["entries"].as_u64().unwrap()),
         "{second}"
     );
+
     let stats = cli(&cluster[1], &["stats"]);
     let row = stats.lines().nth(1).unwrap();
     assert!(

@@ -113,12 +113,14 @@ pub(crate) fn client(trusted: &[&TestCa], identity: Option<(String, String)>) ->
             .add(certificate)
             .expect("CA certificate should be valid");
     }
+
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config
         .expect("provider should support the default TLS versions")
         .with_root_certificates(roots);
+
     Arc::new(match identity {
         None => config.with_no_client_auth(),
         Some((cert, key)) => {
@@ -149,11 +151,13 @@ pub(crate) fn request(
     let name = ServerName::from(to.ip());
     let connection = ClientConnection::new(config.clone(), name).map_err(io::Error::other)?;
     let mut stream = StreamOwned::new(connection, http::connect(to)?);
+
     let head = format!(
         "{method} {path} HTTP/1.1\r\nhost: {to}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
         body.len()
     );
     stream.write_all(&[head.as_bytes(), body].concat())?;
+
     let mut response = Vec::new();
     let read = stream.read_to_end(&mut response);
     let server_cert = stream
@@ -165,6 +169,7 @@ pub(crate) fn request(
         read.err()
             .unwrap_or_else(|| io::Error::other("no response"))
     })?;
+
     Ok((
         response,
         server_cert
@@ -188,6 +193,7 @@ pub(crate) fn start(nodes: usize, flags: &[String], config: &Arc<ClientConfig>) 
             .collect::<Vec<_>>();
         started.push(Node::start(&format!("n{number}"), &flags));
     }
+
     let serves = |node: &Node| {
         request(config, node.address, "GET", "/readyz", b"")
             .is_ok_and(|(response, _)| response.status == 200)
@@ -226,12 +232,14 @@ fn certificate_expiry_is_logged_and_exported_as_a_metric() {
     let (cert, key) = ca.issue_for(&["127.0.0.1"], 5 * DAY + DAY / 2);
     dir.write("cert", &cert);
     dir.write("key", &key);
+
     let client = ca.client(None);
     let nodes = start(1, &flags, &client);
     let warnings = nodes[0]
         .log()
         .with_message("node or CA certificate expires soon; renew it (no restart required)");
     assert_eq!(warnings[0]["days"], 5, "{warnings:?}");
+
     let (metrics, _) =
         request(&client, nodes[0].address, "GET", "/metrics", b"").expect("node should respond");
     let text = metrics.text();
@@ -241,6 +249,7 @@ fn certificate_expiry_is_logged_and_exported_as_a_metric() {
     let expires_at: u64 = line
         .and_then(|line| line.rsplit(' ').next()?.parse().ok())
         .expect("value should be a number");
+
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .expect("clock should be after 1970")
@@ -261,6 +270,7 @@ fn tls_cluster_serves_any_key_from_any_node() {
         dir.write("secret", &secret()),
     ]);
     let nodes = start(3, &flags, &client);
+
     for number in 0..30 {
         let path = format!("/api/v1/cache/key-{number}");
         let (put, _) = request(&client, nodes[number % 3].address, "PUT", &path, b"value")
@@ -276,6 +286,7 @@ fn tls_cluster_serves_any_key_from_any_node() {
             );
         }
     }
+
     // Nodes send large values to each other on a separate TCP connection. Test that connection too.
     let long = vec![7; 1 << 20];
     request(
@@ -291,6 +302,7 @@ fn tls_cluster_serves_any_key_from_any_node() {
             .expect("node should respond");
         assert!(read.body == long);
     }
+
     let plain = http::request(nodes[0].address, "GET", "/api/v1/health", &[], b"")
         .expect("node should respond");
     assert!(
@@ -298,6 +310,7 @@ fn tls_cluster_serves_any_key_from_any_node() {
             .expect_error(400, "invalid_request")
             .contains("https://")
     );
+
     // The CLI works over TLS too.
     let ca_file = dir.path("ca");
     let node = [
@@ -319,6 +332,7 @@ fn tls_cluster_serves_any_key_from_any_node() {
         run(&["get", "greeting", "--node", &nodes[1].address.to_string()]).code,
         0
     );
+
     let other = TestCa::new("other").client(None);
     let refused = request(&other, nodes[0].address, "GET", "/api/v1/health", b"")
         .expect_err("client should reject the untrusted CA");
@@ -334,15 +348,18 @@ fn node_with_an_untrusted_certificate_cannot_join() {
         flags.extend(["--cluster-secret-file".into(), secret.clone()]);
         flags
     };
+
     let nodes = start(
         2,
         &with_secret(ours.write_node_files(&dir)),
         &ours.client(None),
     );
+
     let join = format!("--join={}", nodes[0].address);
     let flags = with_secret(theirs.write_node_files(&their_dir));
     let untrusted = Node::start("x1", &[&strs(&flags)[..], &[&join]].concat());
     let plaintext = Node::start("x2", &["--cluster-secret-file", &secret, &join]);
+
     let has_logged = |node: &Node, text: &str| node.log().text().contains(text);
     let logged_errors = poll(WAIT_TIMEOUT, || {
         has_logged(&untrusted, "UnknownIssuer") && has_logged(&plaintext, "requires TLS")
@@ -358,6 +375,7 @@ fn node_with_an_untrusted_certificate_cannot_join() {
         "{}",
         nodes[0].log().tail(5)
     );
+
     // The untrusted node has the cluster secret and can gossip over UDP, but its TLS connections
     // must fail.
     sleep(Duration::from_secs(3));
@@ -373,6 +391,7 @@ fn client_ca_makes_client_certificates_mandatory() {
     let mut flags = ca.write_node_files(&dir);
     flags.extend(["--tls-client-ca".into(), dir.write("client-ca", &ca.pem)]);
     let nodes = start(2, &flags, &client);
+
     assert_eq!(
         request(&client, nodes[0].address, "GET", "/api/v1/stats", b"")
             .expect("node should respond")
@@ -380,6 +399,7 @@ fn client_ca_makes_client_certificates_mandatory() {
             .status,
         200
     );
+
     let anonymous = ca.client(None);
     // Health endpoints do not require a client certificate, because orchestrator probes do not have
     // one.
@@ -394,10 +414,12 @@ fn client_ca_makes_client_certificates_mandatory() {
             .0;
         assert_eq!(response.status, status, "{path}: {}", response.text());
     }
+
     let other = TestCa::new("other");
     let foreign = ca.client(Some(other.issue(&["client"])));
     request(&foreign, nodes[0].address, "GET", "/api/v1/stats", b"")
         .expect_err("node should reject the untrusted client certificate");
+
     // Fail a second handshake for a different reason. The node must log both failures, because each
     // reason has its own log rate limit.
     let junk = TcpStream::connect(nodes[0].address)
@@ -415,6 +437,7 @@ fn client_ca_makes_client_certificates_mandatory() {
         "{}",
         nodes[0].log().tail(8)
     );
+
     let (cert, key) = (
         dir.write("client-cert", &identity.0),
         dir.write("client-key", &identity.1),
@@ -445,6 +468,7 @@ fn invalid_tls_files_are_reported_at_startup() {
         write("ca", &ca.pem),
     );
     let (other_key, nothing) = (write("other-key", &other_key), write("nothing", "nothing"));
+
     for (flags, expected) in [
         (
             vec!["--tls-cert", &*cert],
@@ -506,6 +530,7 @@ fn invalid_tls_files_are_reported_at_startup() {
             result.stderr
         );
     }
+
     dir.set_mode("key", 0o644);
     let flags = [
         "node",
@@ -535,6 +560,7 @@ impl Load {
             Arc::new(AtomicU64::new(0)),
         );
         let addresses: Vec<SocketAddr> = nodes.iter().map(|node| node.address).collect();
+
         let threads = (0..3).map(|number: usize| {
             let (stop, done, config, addresses) = (
                 stop.clone(),
@@ -548,6 +574,7 @@ impl Load {
                     if stop.load(Ordering::Relaxed) {
                         break;
                     }
+
                     let path = format!("/api/v1/cache/load-{number}-{}", round % 50);
                     let (put_at, get_at) = (addresses[round % 3], addresses[(round + 1) % 3]);
                     for (method, to) in [("PUT", put_at), ("GET", get_at)] {
@@ -567,6 +594,7 @@ impl Load {
                 failures
             })
         });
+
         let threads = threads.collect();
         Load {
             stop,
@@ -614,6 +642,7 @@ fn secret_and_certificate_rotation_under_load_fails_no_request() {
     ]);
     let client = client(&[&old_ca, &new_ca], None);
     let mut nodes = start(3, &flags, &client);
+
     let server_cert = |nodes: &[Node]| {
         request(&client, nodes[0].address, "GET", "/api/v1/stats", b"")
             .expect("node should respond")
@@ -636,6 +665,7 @@ fn secret_and_certificate_rotation_under_load_fails_no_request() {
         // switches once it has no requests in flight.
         sleep(Duration::from_millis(1500));
     }
+
     // Rotate the CA in three steps: trust both CAs, switch to a certificate from the new CA, then
     // remove the old CA.
     dir.write("ca", &format!("{}{}", old_ca.pem, new_ca.pem));
@@ -647,6 +677,7 @@ fn secret_and_certificate_rotation_under_load_fails_no_request() {
     dir.write("ca", &new_ca.pem);
     reload(&mut nodes);
     sleep(Duration::from_millis(500));
+
     let (done, failures) = load.finish();
     println!("{done} requests, {} failed", failures.len());
     assert!(
@@ -670,6 +701,7 @@ fn secret_and_certificate_rotation_under_load_fails_no_request() {
         flags.push(format!("--join={}", nodes[0].address));
         Node::start(id, &strs(&flags))
     };
+
     let outdated = late(&new_ca, &old_secret, "x1");
     let refused = poll(WAIT_TIMEOUT, || {
         outdated.log().text().contains("unknown cluster secret")
@@ -719,11 +751,13 @@ fn all_nodes_can_share_one_server_name() {
         "--tls-server-name",
         "shoal.internal",
     ];
+
     let first = Node::start("n1", &flags);
     let join = format!("--join={}", first.address);
     let second = Node::start("n2", &[&flags[..], &[&join]].concat());
     let joined = poll(WAIT_TIMEOUT, || second.log().text().contains("member up"));
     assert!(joined, "{}", second.log().tail(4));
+
     let target = [
         "--node",
         &first.address.to_string(),

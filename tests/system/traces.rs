@@ -17,6 +17,7 @@ type Batches = Arc<Mutex<Vec<Bytes>>>;
 fn collector() -> (String, Batches) {
     let batches = Batches::default();
     let received = batches.clone();
+
     let socket = std::net::TcpListener::bind("127.0.0.1:0").expect("bind should succeed");
     let endpoint = format!(
         "http://{}",
@@ -27,6 +28,7 @@ fn collector() -> (String, Batches) {
     socket
         .set_nonblocking(true)
         .expect("socket option should be accepted");
+
     std::thread::spawn(move || {
         let handler = post(async move |batch: Bytes| received.lock().push(batch));
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -52,6 +54,7 @@ fn request_has_one_trace_across_coordinator_and_owner() {
     let (endpoint, batches) = collector();
     let mut cluster = Cluster::start_with(2, &["--copies", "1", "--otlp-endpoint", &endpoint]);
     let key = cluster.key_owned_by(2);
+
     let (trace_id, span) = ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331");
     // The second request is marked as not sampled.
     for (trace_id, flags) in [(trace_id, "01"), ("11111111111111111111111111111111", "00")] {
@@ -60,12 +63,14 @@ fn request_has_one_trace_across_coordinator_and_owner() {
             .request("GET", &key_path(&key), &[("traceparent", &parent)], b"")
             .expect(404);
     }
+
     // Pending spans are flushed on shutdown.
     assert!(
         [1, 2]
             .iter()
             .all(|number| cluster.terminate(*number).success())
     );
+
     let id = u128::from_str_radix(trace_id, 16)
         .expect("trace ID should be hex")
         .to_be_bytes();
@@ -82,6 +87,7 @@ fn request_has_one_trace_across_coordinator_and_owner() {
         let missing = texts.iter().find(|text| !contains(batch, text.as_bytes()));
         assert_eq!(missing, None, "text missing from the span of {node}");
     }
+
     assert!(
         !batches.iter().any(|batch| contains(batch, &[0x11; 16])),
         "an unsampled trace was exported"

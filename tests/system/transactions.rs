@@ -70,6 +70,7 @@ fn watched_key_loses_no_update_whatever_else_the_transaction_does() {
             };
             (0..100).filter(|_| step()).count()
         });
+
         let mut client = Client::connect(cluster[1].address);
         assert_eq!(
             number(&client.query(&format!("HGET {key} n"))),
@@ -90,6 +91,7 @@ fn watch_across_slots_aborts_before_any_write() {
         Redis::connect(cluster[1].address),
         Redis::connect(cluster[2].address),
     );
+
     let mut run = |watched: &str, meanwhile: &str, commands: &[&str], expected: &str| {
         redis.expect(&[
             ("FLUSHALL", "OK"),
@@ -103,6 +105,7 @@ fn watch_across_slots_aborts_before_any_write() {
         redis.expect(&[("EXEC", expected)]);
         redis.query("MGET a b c")
     };
+
     assert_eq!(
         run(
             "a b",
@@ -134,6 +137,7 @@ fn watch_across_slots_aborts_before_any_write() {
         ),
         "[1 nil 1]"
     );
+
     // The transaction's own writes are not a conflict.
     assert_eq!(
         run("a", "PING", &["MSETNX a 1 b 1", "SET a 2"], "[:1 OK]"),
@@ -261,6 +265,7 @@ fn last_write_and_pipelined_delete_become_visible_after_earlier_writes() {
             AtomicBool::new(false),
         );
         writer.query(&format!("SET {lock} held"));
+
         thread::scope(|scope| {
             scope.spawn(|| {
                 while reader.query(&format!("GET {lock}")) == Reply::Text("held".into()) {
@@ -272,6 +277,7 @@ fn last_write_and_pipelined_delete_become_visible_after_earlier_writes() {
                     "round {round}"
                 );
             });
+
             assert!(poll(WAIT_TIMEOUT, || is_reading.load(Ordering::Relaxed)));
             match round % 3 {
                 0 => drop(exec(&mut writer, &[&set, &format!("SET {lock} done")])),
@@ -328,16 +334,19 @@ fn transaction_that_reads_more_than_its_limit_changes_nothing() {
         shoal_kit::full::keys("key", 0..30),
     );
     client.set_all(&keys, &"v".repeat(300_000));
+
     let gets: Vec<String> = keys
         .iter()
         .map(|key| format!("GET {key}"))
         .chain(["INCR reads".into()])
         .collect();
+
     let replies = exec(
         &mut client,
         &gets.iter().map(String::as_str).collect::<Vec<_>>(),
     );
     assert!(matches!(&replies, Reply::Error(error) if error.starts_with("TOOLARGE")));
+
     let replies = exec(
         &mut client,
         &gets[20..].iter().map(String::as_str).collect::<Vec<_>>(),
@@ -356,6 +365,7 @@ fn large_transaction_on_one_slot_commits_in_a_full_cluster_or_changes_nothing() 
     let cluster = Cluster::start_with(3, &["--max-memory", "16MiB", "--max-value-size", "1MiB"]);
     shoal_kit::full::fill(&cluster);
     shoal_kit::full::wait_until_replicated(&cluster);
+
     let mut client = Client::connect(cluster[1].address);
     let mut for_each_key = |count: usize, command: &str| {
         let commands: Vec<_> = (0..count)
@@ -366,10 +376,12 @@ fn large_transaction_on_one_slot_commits_in_a_full_cluster_or_changes_nothing() 
             &commands.iter().map(String::as_str).collect::<Vec<_>>(),
         )
     };
+
     assert_eq!(
         for_each_key(1000, "INCR {tag}#").array(),
         vec![Reply::Integer(1); 1000]
     );
+
     let refused = for_each_key(5, "SETRANGE {tag}# 1000000 x");
     assert!(
         matches!(&refused, Reply::Error(error) if error.starts_with("TOOLARGE")),
@@ -427,6 +439,7 @@ fn intersection_with_a_small_set_does_not_move_the_large_one() {
         &format!("ZADD {remote}sorted"),
         (0..20_000).map(|number| format!("{number}.1 {number:040}")),
     );
+
     let received = || cluster[1].metric("shoal_link_received_bytes_total");
     let before = received();
     let [across, within] = ["", &remote].map(|tag| {
@@ -439,6 +452,7 @@ fn intersection_with_a_small_set_does_not_move_the_large_one() {
         let commands = commands.replace('~', tag).replace('@', &remote);
         exec(&mut client, &Vec::from_iter(commands.split(',')))
     });
+
     assert_eq!(across, within);
     assert!(received() - before < 400_000);
 }

@@ -48,10 +48,12 @@ fn rolling_upgrade_under_load_fails_no_request() {
     let mut cluster = Cluster::start_with_binary(&old, 3, &flags);
     fill(&cluster);
     let (keys, old_protocols) = (Keys::store(500, cluster[1].address), protocols(&cluster[1]));
+
     for number in 1..=3 {
         let mut others = cluster.addresses();
         let address = others.remove(number - 1);
         let load = Load::start(&keys, &others, 150.0, ALL_KINDS);
+
         assert!(cluster.terminate(number).success());
         let join = format!("--join={}", others[0]);
         let node = Node::start_with_command(
@@ -62,12 +64,14 @@ fn rolling_upgrade_under_load_fails_no_request() {
         );
         cluster.replace(number, node);
         wait_until_replicated(&cluster);
+
         assert_eq!(
             Vec::from_iter(load.stop().iter().filter_map(Sample::fault)),
             [""; 0]
         );
         assert_eq!(keys.stale_at(address), [0; 0]);
         assert_ne!(protocols(&cluster[number]), old_protocols);
+
         let counters = [
             "HINCRBY hash field 1",
             "RPUSH list item",

@@ -21,17 +21,20 @@ fn assert_survives_loss_of_last_zone(mut cluster: Cluster) {
         ["shoal_zones", "shoal_single_zone_slots"].map(|name| cluster[1].metric(name)),
         [3, 0]
     );
+
     fill(&cluster);
     // These keys are the most recently used, and take a fifth of the survivors' memory, so none may
     // be evicted.
     let keys = Keys::store(6000, cluster[1].address);
     wait_until_replicated(&cluster);
+
     let survivors = &cluster.addresses()[..4];
     let load = Load::start(&keys, survivors, 200.0, &[Kind::Get, Kind::Get, Kind::Put]);
     for number in 5..=6 {
         cluster.kill(number);
     }
     wait_until_replicated(&cluster);
+
     let samples = load.stop();
     assert_eq!(
         Vec::from_iter(samples.iter().filter_map(Sample::fault)),

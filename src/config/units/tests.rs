@@ -15,6 +15,7 @@ fn sizes_have_units_and_bounds() {
     ] {
         assert_eq!(text.parse::<Any>().ok().map(Any::bytes), bytes, "{text}");
     }
+
     for (size, text) in [
         (0, "0B"),
         (1500, "1500B"),
@@ -23,6 +24,7 @@ fn sizes_have_units_and_bounds() {
     ] {
         assert_eq!(Size::<0, { usize::MAX }>(size).to_string(), text);
     }
+
     let error = |result: Result<Size<1, { 1 << 30 }>, ValueError>| result.unwrap_err().to_string();
     assert_eq!(error("2GiB".parse()), "must be from 1B to 1GiB");
     assert_eq!(

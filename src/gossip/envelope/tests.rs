@@ -44,6 +44,7 @@ fn datagram_requires_matching_cluster_and_version() {
     let mut datagram = encode(&mut ours, b"hello");
     assert_eq!(decode(&mut ours, &datagram), Ok(b"hello".to_vec()));
     assert_eq!(decode(&mut theirs, &datagram), Err(Rejected::Cluster));
+
     for byte in HEADER_BYTES..datagram.len() {
         let mut corrupted = datagram.clone();
         corrupted[byte] ^= 1;
@@ -57,6 +58,7 @@ fn datagram_requires_matching_cluster_and_version() {
         decode(&mut ours, &datagram[..datagram.len() - 1]),
         Err(Rejected::Corrupted)
     );
+
     datagram[2] = 200;
     assert!(decode(&mut ours, &datagram).is_ok(), "the ranges overlap");
     datagram[1] = 200;
@@ -64,6 +66,7 @@ fn datagram_requires_matching_cluster_and_version() {
         decode(&mut ours, &datagram),
         Err(Rejected::Version(_))
     ));
+
     assert_eq!(decode(&mut ours, b"GET / HTTP/1.1"), Err(Rejected::Foreign));
     assert_eq!(decode(&mut ours, b""), Err(Rejected::Foreign));
 }
@@ -75,6 +78,7 @@ fn encrypted_datagram_rejects_tampering_and_replay() {
     let datagram = encode(&mut sender, b"hello");
     assert_eq!(datagram.len(), b"hello".len() + OVERHEAD_BYTES);
     assert!(!datagram.windows(5).any(|five| five == b"hello"));
+
     for byte in 0..datagram.len() {
         let mut changed = datagram.clone();
         changed[byte] ^= 1;
@@ -84,11 +88,13 @@ fn encrypted_datagram_rejects_tampering_and_replay() {
             "{byte} bytes"
         );
     }
+
     assert_eq!(decode(&mut receiver, &datagram), Ok(b"hello".to_vec()));
     assert_eq!(
         decode(&mut receiver, &datagram),
         Err(ReplayError::Replayed.into())
     );
+
     let late = encode(&mut sender, b"hello");
     assert_eq!(
         decode_at(&mut receiver, &late, UnixMs(NOW + 30_001)),

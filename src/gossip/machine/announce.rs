@@ -36,6 +36,7 @@ impl Machine {
         if self.has_left || self.is_active {
             return;
         }
+
         let former = self
             .foca
             .iter_membership_state()
@@ -47,6 +48,7 @@ impl Machine {
         for address in addresses {
             self.announce_to(address, now);
         }
+
         let is_alone = !self
             .foca
             .iter_members()

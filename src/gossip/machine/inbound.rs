@@ -25,6 +25,7 @@ impl Machine {
         if let Some(message) = Message::decode(payload) {
             return self.handle_path_message(&message, payload.len(), now);
         }
+
         // If the header cannot be decoded, pass the payload to foca, which rejects it.
         let Ok(header) = codec::decode_item::<foca::Header<Identity>>(payload) else {
             return self.pass_to_foca(payload, now);
@@ -34,10 +35,12 @@ impl Machine {
                 .events
                 .push(GossipEvent::Incompatible(header.src.address));
         }
+
         if is_response(&header) {
             self.record_response(now);
         }
         self.announce_if_misaddressed(&header, now);
+
         match self.unvalidated_sender(&header.src, now) {
             Some(sender) => {
                 let me = self.foca.identity().address;

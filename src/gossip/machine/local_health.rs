@@ -187,9 +187,11 @@ impl Machine {
         if !self.health.is_alive(target.address) {
             return;
         }
+
         if self.health.silent_probes == OUTAGE_AFTER_PROBES {
             self.events.push(GossipEvent::UdpLost);
         }
+
         let known = self
             .foca
             .iter_members()
@@ -197,6 +199,7 @@ impl Machine {
         let Some(src_incarnation) = known.map(foca::Member::incarnation) else {
             return;
         };
+
         let (dst, message) = (self.foca.identity().clone(), Message::Ack(number));
         let ack = foca::Header {
             src: target,
@@ -222,11 +225,13 @@ impl Machine {
         let Message::Ping(number) = header.message else {
             return;
         };
+
         self.health.ping = Some(Ping {
             target: header.dst.clone(),
             number,
             at: now.instant,
         });
+
         let is_suspect = |member: &&foca::Member<Identity>| {
             *member.id() == header.dst && member.state() == State::Suspect
         };

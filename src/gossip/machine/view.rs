@@ -28,6 +28,7 @@ impl Machine {
         if self.has_left || is_unchanged && self.unconfirmed_deaths.is_empty() {
             return false;
         }
+
         let seen = self.foca.iter_members().map(|member| ActiveMember {
             node_id: member.id().node_id.clone(),
             address: member.id().address,
@@ -38,6 +39,7 @@ impl Machine {
         });
         let before = (self.members.counts(), self.members.leaving().clone());
         let leave_notices = &self.leave_notices;
+
         let mut is_unconfirmed = self
             .unconfirmed_deaths
             .start_pass(&self.health, now.instant);
@@ -51,6 +53,7 @@ impl Machine {
             }
         };
         let changes = self.members.observe(seen, absence, now.uptime);
+
         for (change, member) in &changes {
             self.lost.retain(|address| *address != member.address);
             if *change == Change::Down {
@@ -58,6 +61,7 @@ impl Machine {
                 self.lost.push_front(member.address);
             }
         }
+
         let after = (self.members.counts(), self.members.leaving());
         let changed = !changes.is_empty() || (before.0, &before.1) != after;
         // Gossip the changes now, without waiting for the next round. A membership change alters
@@ -69,6 +73,7 @@ impl Machine {
             let result = self.foca.gossip(&mut self.runtime);
             self.collect_output("membership change", result, now);
         }
+
         self.events.extend(
             changes
                 .into_iter()

@@ -7,11 +7,13 @@ fn timely_refutation_prevents_down_notification() {
     let mut suspected = 0;
     for seed in 0..20 {
         let mut world = World::formed(3, seed * 100);
+
         // Pause node 2 until its peers suspect it. Resume it before they declare it dead.
         world.pause(2);
         world.run(Duration::from_millis(700));
         world.resume(2);
         world.run(Duration::from_secs(5));
+
         let changes = world.changes_at(1, 2);
         if changes.contains(&Change::Suspected) {
             suspected += 1;
@@ -23,6 +25,7 @@ fn timely_refutation_prevents_down_notification() {
             "seed {seed}: unnecessary identity renewal"
         );
     }
+
     assert!(
         suspected >= 10,
         "too few runs led to a suspicion: {suspected} of 20"
@@ -36,8 +39,10 @@ fn paused_node_declares_no_member_dead() {
         world.pause(2);
         world.run(Duration::from_secs(10));
         assert_eq!(world.status_at(1, 2), Some(Status::Unhealthy));
+
         world.resume(2);
         world.run(Duration::from_secs(3));
+
         for other in [1, 3, 4, 5] {
             assert!(
                 !world.changes_at(2, other).contains(&Change::Down),
@@ -49,6 +54,7 @@ fn paused_node_declares_no_member_dead() {
                 "seed {seed}: the paused node did not rejoin"
             );
         }
+
         assert_eq!(
             world.count(2, |event| matches!(event, GossipEvent::Stalled(_))),
             1
@@ -170,6 +176,7 @@ fn death_is_detected_everywhere_within_two_seconds() {
         }
         times.push(world.now - killed_at);
     }
+
     times.sort();
     assert!(
         times[20] <= Duration::from_millis(1300),
@@ -185,9 +192,11 @@ fn membership_change_reaches_all_nodes_immediately() {
         let mut world = World::formed(6, seed * 100);
         world.kill(6);
         world.run(Duration::from_secs(3));
+
         world.start_node(7, 0);
         world.with(7, |machine, now| machine.announce(&[address(1)], now));
         world.run(Duration::from_secs(1));
+
         for (expected, of) in [(Change::Down, 6), (Change::Up, 7)] {
             let is_expected = |event: &GossipEvent| match event {
                 GossipEvent::Member(change, member) => {
@@ -204,6 +213,7 @@ fn membership_change_reaches_all_nodes_immediately() {
                 })
                 .map(|(at, _)| *at)
                 .collect();
+
             let spread = *known.iter().max().unwrap() - *known.iter().min().unwrap();
             assert_eq!(known.len(), 5, "seed {seed}, {expected:?}");
             assert!(
@@ -231,12 +241,14 @@ fn slower_profile_detects_later_and_tolerates_longer_pauses() {
         times.sort();
         times[5]
     };
+
     let [fast, lan, relaxed] =
         [Detection::Fast, Detection::Lan, Detection::Relaxed].map(median_detection_time);
     assert!(
         fast < Duration::from_millis(700) && fast < lan && lan < relaxed,
         "{fast:?} {lan:?} {relaxed:?}"
     );
+
     // A pause as long as the profile's suspicion timeout must not get a node declared dead, because
     // the timeout starts only after the node misses a probe.
     for (detection, pause) in [

@@ -40,6 +40,7 @@ fn agree_on_deaths(count: u16, messages_max: u64) {
     };
     cluster.expect_ring();
     cluster.run_heartbeat();
+
     for dead in [vec![5], (10..=count).step_by(10).collect()] {
         let before = cluster.run_one_second();
         for port in &dead {
@@ -47,6 +48,7 @@ fn agree_on_deaths(count: u16, messages_max: u64) {
         }
         cluster.expect_ring();
         let (killed_at, sent, datagrams) = (cluster.world.now, cluster.sent(), cluster.world.sent);
+
         while !cluster.run_heartbeat() {
             assert!(
                 cluster.world.now - killed_at < Duration::from_secs(3),
@@ -54,6 +56,7 @@ fn agree_on_deaths(count: u16, messages_max: u64) {
                 dead.len()
             );
         }
+
         let (took, nodes) = (
             cluster.world.now - killed_at,
             cluster.exchanges.len() as u64,
@@ -64,6 +67,7 @@ fn agree_on_deaths(count: u16, messages_max: u64) {
             dead.len()
         );
         assert!(before.max(after) <= messages_max);
+
         cluster
             .world
             .run(killed_at + Duration::from_secs(5) - cluster.world.now);
@@ -140,6 +144,7 @@ impl Cluster {
             .map(|(port, host)| (*port, ring_of(host)))
             .collect();
         let expected = hosts.keys().fold(0, |sum, port| sum ^ name(*port).hash64());
+
         let mut pulls = BTreeMap::new();
         for (
             port,
@@ -158,12 +163,14 @@ impl Cluster {
             if let Some(next) = next.take_if(|_| rings[port] == expected) {
                 (*heartbeat, *ring) = (next, expected);
             }
+
             let view = hosts[port].machine.members();
             let skipped = heartbeat.tick(now_us, |member| {
                 view.get(member)
                     .filter(|member| member.status == Status::Healthy)?;
                 responded_us.get(member).copied()
             });
+
             for member in view
                 .peers()
                 .filter(|member| !skipped.contains(&member.node_id))
@@ -182,6 +189,7 @@ impl Cluster {
                 }
             }
         }
+
         for (port, list) in pulls {
             self.frames += 2;
             self.world

@@ -107,6 +107,7 @@ fn node_without_inbound_udp_stays_member_and_suspects_no_peer() {
             let list = world.hosts[&1].machine.list();
             world.with(4, |machine, now| machine.apply(&list, now));
         }
+
         for port in 1..=3 {
             assert_eq!(
                 world.status_at(port, 4),
@@ -123,6 +124,7 @@ fn node_without_inbound_udp_stays_member_and_suspects_no_peer() {
                 "seed {seed}: node 4 suspected node {port}"
             );
         }
+
         assert_eq!(
             count_suspicions(&world, &[1, 2, 3]),
             0,
@@ -132,6 +134,7 @@ fn node_without_inbound_udp_stays_member_and_suspects_no_peer() {
             world.count(4, |event| matches!(event, GossipEvent::UdpLost)),
             1
         );
+
         world.heal();
         world.run(Duration::from_secs(5));
         assert!(
@@ -151,6 +154,7 @@ fn node_without_inbound_udp_rejoins_through_member_lists() {
         let mut world = World::formed(4, seed * 100);
         world.drop_inbound(4, 1..=3);
         world.run(Duration::from_secs(5));
+
         // Also block the TCP link between nodes 1 and 4, until node 1 declares node 4 dead.
         world.links.lock().blocked.insert((1, 4));
         world.run(Duration::from_secs(5));
@@ -160,11 +164,13 @@ fn node_without_inbound_udp_rejoins_through_member_lists() {
             Some(Status::Unhealthy),
             "seed {seed}"
         );
+
         for (from, to) in [(1, 4), (4, 1)] {
             let list = world.hosts[&from].machine.list();
             world.with(to, |machine, now| machine.apply(&list, now));
         }
         world.run(Duration::from_secs(10));
+
         for port in 1..=3 {
             let status = world.status_at(port, 4);
             assert!(
@@ -184,6 +190,7 @@ fn udp_only_partition_declares_no_member_dead() {
             world.drop_inbound(node, [other]);
             world.drop_inbound(other, [node]);
         }
+
         let mut sent_in = |seconds| {
             let before = world.sent;
             world.run(Duration::from_secs(seconds));
@@ -194,6 +201,7 @@ fn udp_only_partition_declares_no_member_dead() {
             later < initial * 3 / 2,
             "seed {seed}: traffic grew from {initial} to {later} datagrams per 10 s"
         );
+
         // Add node 6, with UDP blocked to and from nodes 3 to 5. Simulate an exchange of member
         // lists over TCP, so that all nodes still discover each other.
         world.start_node(6, 0);
@@ -208,6 +216,7 @@ fn udp_only_partition_declares_no_member_dead() {
             world.with(to, |machine, now| machine.apply(&list, now));
         }
         world.run(Duration::from_secs(10));
+
         let is_live = |at, of| {
             matches!(
                 world.status_at(at, of),
@@ -220,6 +229,7 @@ fn udp_only_partition_declares_no_member_dead() {
             None,
             "seed {seed}"
         );
+
         world.heal();
         world.run(Duration::from_secs(5));
         assert!(
@@ -283,6 +293,7 @@ fn node_with_one_way_udp_cannot_join() {
         for port in 1..=3 {
             world.drop_inbound(port, [5]);
         }
+
         for _ in 0..10 {
             for port in [4, 5] {
                 world.with(port, |machine, now| {
@@ -296,6 +307,7 @@ fn node_with_one_way_udp_cannot_join() {
             }
             world.run(Duration::from_secs(1));
         }
+
         for (port, other) in (1..=3).flat_map(|port| [(port, 4), (port, 5), (4, port), (5, port)]) {
             assert_eq!(
                 world.changes_at(port, other),
@@ -303,6 +315,7 @@ fn node_with_one_way_udp_cannot_join() {
                 "seed {seed}: node {port} admitted node {other}"
             );
         }
+
         world.heal();
         world.run(Duration::from_secs(2));
         assert!(

@@ -18,11 +18,13 @@ fn cluster_survives_simultaneous_renewal_of_all_nodes() {
         foca::Codec::encode_header(&mut BincodeCodec::default(), &header, &mut declared_down)
             .unwrap();
         envelope().encode(&declared_down, UnixMs(0), &mut datagram);
+
         world.with(port, |machine, now| {
             machine.receive(&datagram, now).unwrap()
         });
         assert_eq!(world.count(port, renewed), 1);
     }
+
     // Every node now has a new identity, but knows only the old identities of its peers.
     world.run(Duration::from_secs(1));
     let identities: Vec<_> = (1..=4).map(|port| world.identity(port)).collect();
@@ -35,6 +37,7 @@ fn cluster_survives_simultaneous_renewal_of_all_nodes() {
             );
         }
     }
+
     world.kill(1);
     world.run(Duration::from_secs(3));
     assert_eq!(world.status_at(2, 1), Some(Status::Unhealthy));
@@ -102,13 +105,16 @@ fn duplicate_node_id_is_reported_on_both_nodes() {
             events: Vec::new(),
         },
     );
+
     world.with(77, |machine, now| machine.announce(&[address(2)], now));
     world.run(Duration::from_secs(2));
+
     let is_conflict = |event: &GossipEvent| matches!(event, GossipEvent::IdConflict(_));
     assert_eq!(
         (world.count(1, is_conflict), world.count(77, is_conflict)),
         (1, 1)
     );
+
     let visible_address = world.hosts[&2]
         .machine
         .members()

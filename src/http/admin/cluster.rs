@@ -121,8 +121,10 @@ pub(crate) async fn locate(
             .unwrap_or_default(),
         uri.query(),
     )?;
+
     let _in_flight = edge.tenants.operators.begin(1).await?;
     let location = edge.node.locate(&key).await;
+
     let owners: Vec<_> = location
         .owners
         .iter()

@@ -24,6 +24,7 @@ pub(crate) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
     let clocks: BTreeMap<_, _> = offsets
         .filter_map(|(member, offset)| Some((member, offset?)))
         .collect();
+
     let secrets = edge
         .link
         .keyring
@@ -34,16 +35,19 @@ pub(crate) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
         .flat_map(|keyring| keyring.ids())
         .map(|id| id.to_string())
         .collect();
+
     let memory = AvailableMemory::read();
     let slowest = edge
         .slow_commands()
         .into_iter()
         .max_by_key(|slow| slow.elapsed);
+
     let store = node.store();
     let percent = |bytes| 100 * bytes / store.bytes_max();
     let scanning = edge.tenants.operators.begin_scan().await.ok();
     let tag =
         scanning.and_then(|_scanning| block_in_place(|| store.largest_tag(node.clock.uptime_ms())));
+
     Json(json!({
         "node_id": node.id(),
         "version": env!("CARGO_PKG_VERSION"),

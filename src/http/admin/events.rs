@@ -35,6 +35,7 @@ pub(crate) async fn serve(
             edge.node.metrics.refuse(Limit::EventStreams);
             ApiError::overloaded("too many open event streams (--max-event-streams)")
         })?;
+
     let (snapshot, updates) = edge.node.membership.events();
     // Send keep-alives often enough that the server does not close the connection as idle.
     let keep_alive = KEEP_ALIVE.min(edge.limits.idle_timeout / 3);
@@ -48,6 +49,7 @@ pub(crate) async fn serve(
             Ok::<_, Infallible>(render(&event))
         })
         .take_until(async move { stopping.cancelled().await });
+
     Ok((
         UNBUFFERED,
         Sse::new(events).keep_alive(KeepAlive::new().interval(keep_alive).text("alive")),

@@ -31,6 +31,7 @@ pub(crate) async fn serve(
     let Query(Params { cluster }) = params.map_err(|error| {
         ApiError::invalid(format!("{error}; use cluster=true or cluster=false"))
     })?;
+
     let local = edge.node.metrics.render(&edge.readings());
     let mut texts = vec![String::from_utf8_lossy(&local).into_owned()];
     if cluster {
@@ -49,6 +50,7 @@ pub(crate) async fn serve(
         });
         texts.extend(join_all(requests).await.into_iter().flatten());
     }
+
     let text = if texts.len() == 1 {
         texts.swap_remove(0)
     } else {
@@ -69,6 +71,7 @@ fn merge(texts: &[String]) -> String {
                 let mut words = comment.split(' ').skip(1);
                 name = words.next().unwrap_or_default();
             }
+
             let (header, samples) = metrics.entry(name).or_default();
             let part = if line.starts_with('#') {
                 header
@@ -82,6 +85,7 @@ fn merge(texts: &[String]) -> String {
             }
         }
     }
+
     metrics
         .into_values()
         .map(|(header, samples)| header + &samples)

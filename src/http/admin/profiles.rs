@@ -66,6 +66,7 @@ impl Profiles {
                 .get(&member.node_id)
                 .is_some_and(|(boot_id, _)| *boot_id == member.boot_id)
         };
+
         let requests = members
             .peers()
             .filter(|member| !is_cached(member))
@@ -81,9 +82,11 @@ impl Profiles {
                 Some((member.node_id.clone(), (member.boot_id, profile)))
             });
         let responses = join_all(requests).await;
+
         let mut cached = self.0.lock();
         cached.extend(responses.into_iter().flatten());
         cached.retain(|node_id, _| members.get(node_id).is_some());
+
         let cached = cached
             .iter()
             .map(|(node_id, (_, profile))| (node_id.clone(), profile.clone()));

@@ -118,9 +118,11 @@ pub(crate) async fn prefixes(
     let params = parse_params(&uri, true)?;
     let node = &edge.node;
     let parent = params.prefix.as_deref().unwrap_or_default().as_bytes();
+
     let scanning = edge.tenants.operators.begin_scan().await?;
     let local = block_in_place(|| node.store().usage_by_prefix(parent, node.clock.uptime_ms()));
     drop(scanning);
+
     let local = local.into_iter().map(|(prefix, usage)| PrefixUsage {
         prefix: KeyText(&prefix).to_string(),
         bytes: usage.bytes as u64,
@@ -129,6 +131,7 @@ pub(crate) async fn prefixes(
     let mut prefixes =
         Vec::from_iter(local.chain(from_peers(node, uri.path(), &params, "prefixes").await));
     prefixes.sort_by(|left, right| left.prefix.cmp(&right.prefix));
+
     let total = |same: &[PrefixUsage]| PrefixUsage {
         prefix: same[0].prefix.clone(),
         bytes: same.iter().map(|usage| usage.bytes).sum(),
@@ -141,6 +144,7 @@ pub(crate) async fn prefixes(
     );
     totals.sort_by_key(|usage| Reverse(usage.bytes));
     totals.truncate(params.limit.unwrap_or(DEFAULT_LIMIT));
+
     Ok(Json(
         json!({"prefixes": totals, "timestamp": rfc3339(node.clock.wall())}),
     ))
@@ -228,6 +232,7 @@ async fn rank(
     by: fn(&Ranked) -> f64,
 ) -> Vec<Ranked> {
     let others = from_peers(node, path, params, "keys").await;
+
     let mut keys: BTreeMap<(String, bool), (Ranked, f64)> = BTreeMap::new();
     for entry in local.into_iter().chain(others) {
         let (score, name) = (
@@ -245,6 +250,7 @@ async fn rank(
             }
         }
     }
+
     let mut keys: Vec<Ranked> = keys.into_values().map(|(key, _)| key).collect();
     keys.sort_by(|a, b| by(b).total_cmp(&by(a)));
     keys.truncate(params.limit.unwrap_or(DEFAULT_LIMIT));

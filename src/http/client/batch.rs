@@ -160,6 +160,7 @@ impl<'de> Deserialize<'de> for Item {
                         }
                     }
                 }
+
                 Ok(Item {
                     op: op.ok_or_else(|| A::Error::missing_field("op"))?,
                     key: key.ok_or_else(|| A::Error::missing_field("key"))?,
@@ -174,6 +175,7 @@ impl<'de> Deserialize<'de> for Item {
                 })
             }
         }
+
         deserializer.deserialize_map(ItemVisitor)
     }
 }
@@ -204,6 +206,7 @@ pub(crate) async fn serve(
         edge.tenants.of(&principal),
         BODY_BYTES_MAX.min(edge.limits.body_memory_bytes / 2),
     );
+
     let (body, _held) = bodies::read(&tenant.bodies, &head.headers, body, bytes_max).await?;
     // Wait before parsing, because the parsed operations take more memory than the body.
     let _in_flight = tenant
@@ -212,6 +215,7 @@ pub(crate) async fn serve(
     let (parsed, count) = parse_body(&body, edge.value_bytes_max, &principal)?;
     // Free the raw body, but keep its memory reservation (`_held`) to cover the parsed operations.
     drop(body);
+
     let limit = edge.limits.batch_operations;
     if count > limit {
         edge.node.metrics.refuse(Limit::BatchSize);
@@ -219,6 +223,7 @@ pub(crate) async fn serve(
             "batch too large: {count} operations, limit is {limit} (--max-batch-size)"
         )));
     }
+
     // Execute only the valid operations. `positions` has one element per requested operation: `Ok`
     // or a parse error. It is used later to put results and errors back in request order.
     let (mut operations, mut positions) = (
@@ -234,10 +239,12 @@ pub(crate) async fn serve(
             Err(error) => positions.push(Err(error)),
         }
     }
+
     let budget = tenant.read_budget(&edge.node);
     let started = edge.node.clock.now();
     let done = edge.perform_all(&operations, &budget).await?;
     let elapsed = edge.node.clock.now().since(started);
+
     let requester = Requester {
         caller: &caller,
         tenant: &tenant,
@@ -249,6 +256,7 @@ pub(crate) async fn serve(
             "internal error: missing result for a batch operation",
         )
     };
+
     let results = positions.into_iter().map(|position| {
         position.inspect_err(|error| {
             requester.record(&edge, &record::OTHER, b"", elapsed, Err(error))
@@ -259,6 +267,7 @@ pub(crate) async fn serve(
             .inspect_err(|error| edge.count_failure(error))
             .map_err(ApiError::from)
             .and_then(|mut done| rmw::convert_to_read(&mut done).map(|()| done));
+
         let effect = done
             .as_ref()
             .map(|done| record::effect(operation, &done.outcome));
@@ -269,6 +278,7 @@ pub(crate) async fn serve(
             elapsed,
             effect,
         );
+
         Ok(Served {
             operation,
             done: done?,
@@ -276,6 +286,7 @@ pub(crate) async fn serve(
         })
     });
     let results: Vec<Result<Served<'_>, ApiError>> = results.collect();
+
     let body = response_body(&edge, results, &budget).await?;
     Ok(response::json(StatusCode::OK, body).map(Into::into))
 }
@@ -309,6 +320,7 @@ async fn response_body(
             NodeError::Overloaded(reason)
         })
     };
+
     let (bytes_max, now) = (budget.bytes_max(), edge.node.clock.uptime_ms());
     let body_bytes = |result: &Result<Served<'_>, ApiError>| match result {
         Ok(Served {
@@ -318,6 +330,7 @@ async fn response_body(
     };
     let bytes = results.iter().map(body_bytes).sum();
     budget.hold(bytes).await.map_err(out_of_memory)?;
+
     let mut out = Vec::with_capacity(bytes);
     out.extend_from_slice(b"{\"results\":[");
     for (index, result) in results.into_iter().enumerate() {
@@ -360,9 +373,11 @@ async fn response_body(
             Err(error) => write_error(&mut out, &error),
         }
     }
+
     out.extend_from_slice(b"],\"node_id\":\"");
     out.extend_from_slice(edge.node.id().as_str().as_bytes());
     out.extend_from_slice(b"\"}");
+
     budget
         .hold(out.len().saturating_sub(bytes))
         .await
@@ -401,6 +416,7 @@ fn parse(item: Item, bytes_max: usize, principal: &Principal) -> Result<Operatio
         encoding,
         unknown,
     } = item;
+
     let key = request::json_key(&key, key_encoding.as_deref())?;
     let condition = condition::for_batch_item(if_match.as_deref(), if_none_match.as_deref())?;
     principal.check(
@@ -411,11 +427,13 @@ fn parse(item: Item, bytes_max: usize, principal: &Principal) -> Result<Operatio
         },
         &key,
     )?;
+
     if let Some(name) = unknown {
         return Err(ApiError::invalid(format!(
             "unknown field {name} in operation; expected \"op\", \"key\", \"key_encoding\", \"value\", \"ttl\", \"encoding\", \"by\", \"if_match\" or \"if_none_match\""
         )));
     }
+
     let has_value = value.is_some() || ttl.is_some() || encoding.is_some();
     match op {
         Op::Get | Op::Put | Op::Delete if by.is_some() => {

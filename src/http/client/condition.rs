@@ -239,6 +239,7 @@ mod tests {
         let ours = format!("\"{TEXT}\"");
         let list = format!("\"other\", {ours},W/\"other\"");
         let weak = format!("W/{ours}");
+
         for (name, value, condition) in [
             (IF_MATCH, "*", Condition::Present),
             (IF_MATCH, &*ours, Condition::Versions(vec![VERSION])),
@@ -257,6 +258,7 @@ mod tests {
                 "{name}: {value}"
             );
         }
+
         assert_eq!(for_put(&HeaderMap::new()).unwrap(), Condition::Always);
         assert_eq!(
             for_delete(&headers(&[(IF_MATCH, "*")])).unwrap(),
@@ -280,6 +282,7 @@ mod tests {
                 error.message
             );
         }
+
         let both = headers(&[(IF_MATCH, "*"), (IF_NONE_MATCH, "*")]);
         assert!(
             for_put(&both)
@@ -338,12 +341,14 @@ mod tests {
                 Condition::Versions(vec![VERSION])
             );
         }
+
         assert_eq!(
             for_batch_item(Some("other"), None).unwrap(),
             Condition::Versions(vec![])
         );
         assert_eq!(for_batch_item(Some("*"), None).unwrap(), Condition::Present);
         assert_eq!(for_batch_item(None, Some("*")).unwrap(), Condition::Absent);
+
         assert!(
             for_batch_item(None, Some("x"))
                 .unwrap_err()

@@ -111,6 +111,7 @@ pub(crate) fn write_body(
             }
         }
     }
+
     object.node_id(&done.node_id);
     if is_degraded {
         object.field("degraded", &true);
@@ -121,6 +122,7 @@ pub(crate) fn write_body(
         }
         object.field("status", &status);
     }
+
     object.close();
 }
 
@@ -141,6 +143,7 @@ pub(crate) fn write_page(out: &mut Vec<u8>, kind: Kind, page: Page<'_>) -> bool 
             BASE64.encode(string).into()
         }
     };
+
     let (pairs, json) = (
         strings().map(text).zip(strings().skip(1)).step_by(2),
         &mut serde_json::Serializer::new(out),
@@ -441,6 +444,7 @@ mod tests {
                 object.close();
                 Bytes::from(body)
             };
+
             let mut gap = 0;
             let streamed = StreamingJson::new(&write(Some(&mut gap)), gap, value.clone());
             assert_eq!(streamed.size_hint().exact(), Some(write(None).len() as u64));

@@ -51,6 +51,7 @@ where
     };
     let command = record::name_of_method(&head.method);
     let key = request::target_key(&head.uri.path()[prefix.len()..], head.uri.query());
+
     let mut effect = record::OK;
     let result = match &key {
         Ok(key) => match check_rights(principal, &head.method, key) {
@@ -69,6 +70,7 @@ where
         },
         Err(error) => Err(error.clone()),
     };
+
     let elapsed = edge.node.clock.now().since(started);
     requester.record(
         edge,
@@ -108,14 +110,17 @@ where
     let is_wanted = |entry: &Entry| {
         conditions.is_none_or(|expected| expected.evaluate(entry.version) == Verdict::Send)
     };
+
     let mut performed = edge.perform(tenant, &operation, reach, is_wanted).await?;
     let is_degraded = is_degraded(&performed.done.outcome);
     rmw::convert_to_read(&mut performed.done)?;
     *effect = record::effect(&operation, &performed.done.outcome);
+
     let (done, now) = (&performed.done, performed.at.ms());
     if let Some(response) = check_preconditions(done, conditions, now)? {
         return Ok(response);
     }
+
     Ok(match (&done.outcome, response_format) {
         (Outcome::Hit(entry), response_format) if entry.kind != Kind::String => {
             Box::pin(page_response(
@@ -168,11 +173,13 @@ async fn page_response(
     } else {
         Choice::Json
     };
+
     let held = tenant
         .responses
         .reserve(json::page_bytes_max(entry))
         .await
         .map_err(NodeError::from)?;
+
     let (encoded, mut body) = (entry.value.clone().into_bytes(), Vec::new());
     let (page, mut is_base64) = (Page::decode(&encoded), false);
     match choice {
@@ -184,6 +191,7 @@ async fn page_response(
             ));
         }
     }
+
     let mut response = reply::with_headers(held.attach_to(body.into()), entry, now);
     response
         .headers_mut()
@@ -348,6 +356,7 @@ fn read(key: Key, query: Option<&str>) -> Result<Operation, ApiError> {
             "there is no offset parameter; pass the next_cursor of the previous page as cursor",
         ));
     }
+
     let Some(text) = query.and_then(|query| {
         query
             .split('&')
@@ -355,6 +364,7 @@ fn read(key: Key, query: Option<&str>) -> Result<Operation, ApiError> {
     }) else {
         return Ok(Operation::Get(key));
     };
+
     let cursor: u64 = text
         .parse()
         .ok()
@@ -368,6 +378,7 @@ fn read(key: Key, query: Option<&str>) -> Result<Operation, ApiError> {
     if cursor == 0 {
         return Ok(Operation::Get(key));
     }
+
     let calls = [
         Call::new("metadata", key.clone(), []),
         Call::new("page", key, [cursor.to_string().into()]),

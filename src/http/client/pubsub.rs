@@ -47,6 +47,7 @@ pub(crate) async fn publish(
         ));
     };
     principal.check_name(Right::Write, &channel)?;
+
     let (payload, _memory) = bodies::read(
         &edge.tenants.of(&principal).bodies,
         &head.headers,
@@ -62,6 +63,7 @@ pub(crate) async fn publish(
             payload,
         },
     )?;
+
     let receivers = edge
         .tenants
         .of(&principal)
@@ -86,6 +88,7 @@ pub(crate) async fn subscribe(
             .subscribe(namespace, &[name])
             .map_err(NodeError::from)?;
     }
+
     let first = event("subscribed", &json!({"node_id": edge.node.id()}));
     let rest = stream::unfold(
         Some(Listener {
@@ -101,6 +104,7 @@ pub(crate) async fn subscribe(
             })
         },
     );
+
     let body = Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>));
     Ok((
         [
@@ -146,6 +150,7 @@ impl Listener {
             caller,
             subscriber,
         } = self;
+
         let next = poll_fn(|context| match subscriber.poll_closed(context) {
             Poll::Ready(closed) => Poll::Ready(Err(closed.to_string())),
             Poll::Pending => subscriber.pop().map(Ok).map_or(Poll::Pending, Poll::Ready),
@@ -153,6 +158,7 @@ impl Listener {
         let next = edge
             .stopping
             .run_until_cancelled(timeout(KEEP_ALIVE.min(edge.limits.idle_timeout / 3), next));
+
         let delivery = match next.await.ok_or("the node is shutting down")? {
             _ if !edge.authorizer.is_still_valid(principal) => {
                 return Err("the API key has changed".into());
@@ -167,6 +173,7 @@ impl Listener {
             })?,
             Err(_) => return Ok(": alive\n\n".into()),
         };
+
         let tenant = edge.tenants.of(principal);
         tenant.turn(&caller.cpu).await;
         let memory = tenant
@@ -191,6 +198,7 @@ fn render(delivery: &Delivery) -> Value {
         .pattern
         .as_ref()
         .map(|pattern| ("pattern", "pattern_encoding", pattern));
+
     for (field, encoding, bytes) in [
         ("channel", "channel_encoding", channel),
         ("data", "encoding", payload),

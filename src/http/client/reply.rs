@@ -60,6 +60,7 @@ pub(crate) fn to_response(
         None,
         value.map(|_| &mut gap),
     );
+
     let response = match &done.outcome {
         Outcome::Hit(entry) => with_headers(body.into(), entry, now),
         outcome => {
@@ -70,6 +71,7 @@ pub(crate) fn to_response(
             response
         }
     };
+
     response.map(|body| match value {
         Some(value) => Either::Right(axum::body::Body::new(StreamingJson::new(
             &body,

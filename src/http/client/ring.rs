@@ -45,6 +45,7 @@ pub(crate) async fn serve(
     if let Some(reason) = node.lifecycle().why_not_admitted() {
         return Err(ApiError::joining(reason));
     }
+
     let deadline = Instant::now() + wait_duration(&headers);
     let mut changes = node.watch_ring();
     loop {
@@ -53,6 +54,7 @@ pub(crate) async fn serve(
         if !condition::is_not_modified(&headers, &version)? {
             return Ok(ring_response(node, &routes, &version).map(Into::into));
         }
+
         let is_new = tokio::select! {
             biased;
             // `changed()` cannot fail, because the node keeps the watch sender alive.
@@ -96,6 +98,7 @@ fn ring_response(node: &Node, routes: &Routes, version: &str) -> Response<Bytes>
     let primaries: Vec<u8> = Slot::all()
         .map(|slot| primary_index(slot).unwrap_or(UNKNOWN_PRIMARY))
         .collect();
+
     let members = routes.members.iter();
     let members = members.map(|(node_id, address)| json!({"node_id": node_id, "address": address}));
     let body = json!({
@@ -104,6 +107,7 @@ fn ring_response(node: &Node, routes: &Routes, version: &str) -> Response<Bytes>
         "primaries": BASE64.encode(primaries),
         "node_id": node.id(),
     });
+
     with_version(
         response::json(StatusCode::OK, body.to_string().into_bytes()),
         version,

@@ -78,6 +78,7 @@ impl JsonRmw {
             |name, arguments: &[Bytes]| Call::new(name, key.clone(), arguments.iter().cloned());
         let ms = |ttl: Duration| Bytes::from(ttl.as_millis().max(1).to_string());
         let metadata = call("metadata", &[]);
+
         let calls = match (&*self.op, self.by, ttl) {
             ("increment", by, ttl) => {
                 let increment = call("incrby", &[by.map_or(1, |by| by.0).to_string().into()]);
@@ -102,6 +103,7 @@ impl JsonRmw {
                 )));
             }
         };
+
         // No argument is a Unix time, so the wall clock does not matter.
         let mut program = Program::of(calls, UnixMs::default()).expect("calls should have one key");
         if condition != Condition::Always {

@@ -47,6 +47,7 @@ pub(crate) async fn serve(
         ))
     })?;
     principal.check_prefix(Right::Read, prefix.as_bytes())?;
+
     let first = Position::new(cursor).ok_or_else(|| {
         ApiError::invalid(format!(
             "invalid cursor {cursor}: use the cursor returned with the previous page"
@@ -58,6 +59,7 @@ pub(crate) async fn serve(
             "invalid limit {limit}: must be between 1 and {KEYS_MAX}"
         )));
     }
+
     let tenant = edge.tenants.of(&principal);
     let _scanning = tenant.begin_scan().await?;
     // Reserve memory for two full pages of keys: one for the members' responses, one for the merged
@@ -67,11 +69,13 @@ pub(crate) async fn serve(
         .reserve(2 * Listing::BYTES_MAX)
         .await
         .map_err(NodeError::from)?;
+
     let page = edge
         .node
         .keyspace
         .scan(&Scope::new(prefix.as_bytes()).into(), first, limit)
         .await?;
+
     let body = block_in_place(|| {
         // Clients expect `keys` to be a list of strings, so non-UTF-8 keys go in a separate list.
         let (texts, binary_keys): (Vec<_>, Vec<_>) = page
@@ -89,6 +93,7 @@ pub(crate) async fn serve(
         }
         Bytes::from(body.to_string())
     });
+
     let held = held.shrink_to(body.len());
     Ok(response::json(StatusCode::OK, held.attach_to(body)).map(Body::from))
 }

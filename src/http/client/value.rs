@@ -50,6 +50,7 @@ where
                 }
                 (in_body, in_query) => in_body.or(in_query),
             };
+
             // The parsed value outlives the body. Attach the body's memory reservation to the
             // value, so that the value still counts against the memory limit.
             Ok(NewValue {
@@ -70,6 +71,7 @@ where
                 ContentType::parse(stored.unwrap_or(ContentType::OCTETS))
                     .map_err(|error| invalid_content_type(&error))?,
             );
+
             let (value, held) = bodies::read(bodies, headers, body, bytes_max).await?;
             Ok(NewValue {
                 value: held.attach_to(value),

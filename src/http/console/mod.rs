@@ -51,6 +51,7 @@ pub(crate) fn serve<B>(node: &Node, request: &Request<B>, is_tls: bool) -> Optio
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return None;
     }
+
     let path = request.uri().path();
     if path == "/" {
         let mut response = Response::new(Body::empty());
@@ -62,6 +63,7 @@ pub(crate) fn serve<B>(node: &Node, request: &Request<B>, is_tls: bool) -> Optio
             .insert(LOCATION, HeaderValue::from_static(&PAGE[1..]));
         return Some(response);
     }
+
     let name = path.strip_prefix(PAGE)?;
     let (kind, bytes) = match name {
         "" => (
@@ -73,6 +75,7 @@ pub(crate) fn serve<B>(node: &Node, request: &Request<B>, is_tls: bool) -> Optio
             .find(|file| file.0 == name)
             .map(|file| (file.1, file.2))?,
     };
+
     let mut response = Response::new(Body::from(bytes));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));

@@ -51,6 +51,7 @@ pub(crate) async fn join(
         node_id, address, ..
     } = read_json_body(&edge, request, "{\"node_id\", \"address\"}").await?;
     let _in_flight = edge.tenants.operators.begin(1).await?;
+
     let node_id = parse_node_id(&node_id)?;
     let resolved = resolve(&host_port(&address).unwrap_or_default())
         .await
@@ -61,6 +62,7 @@ pub(crate) async fn join(
             "invalid value {address:?} for \"address\": must be host:port, and the host must be resolvable"
         ))
     })?;
+
     edge.node
         .lifecycle()
         .meet(&node_id, resolved)

@@ -53,6 +53,7 @@ fn try_upgrade(
         );
         return Err(ApiError::invalid(reason));
     }
+
     let lane = Lane::parse(header(headers, Lane::HEADER));
     let frame_bytes = edge
         .link
@@ -61,6 +62,7 @@ fn try_upgrade(
         .session
         .as_ref()
         .map(|session| session.channel_binding());
+
     let handshake = link::respond(
         &edge.link,
         channel,
@@ -71,6 +73,7 @@ fn try_upgrade(
         Ok(handshake) => handshake,
         Err(rejected) => return rejection_response(&edge, &caller, &rejected),
     };
+
     let mut response = StatusCode::SWITCHING_PROTOCOLS.into_response();
     response
         .headers_mut()
@@ -79,6 +82,7 @@ fn try_upgrade(
         .headers_mut()
         .insert(UPGRADE, HeaderValue::from_static(link::PROTOCOL));
     add_headers(&mut response, &handshake.headers)?;
+
     caller.exempt_from_eviction();
     spawn_critical(
         "link",
@@ -110,6 +114,7 @@ fn rejection_response(
             refused,
         );
     }
+
     let error = match refused {
         LinkRejection::NoSecret
         | LinkRejection::UnknownSecret(_)
@@ -121,6 +126,7 @@ fn rejection_response(
         | LinkRejection::WrongTarget { .. }
         | LinkRejection::SelfConnection => ApiError::forbidden,
     };
+
     let mut response = error(rejected.message.clone()).into_response();
     add_headers(&mut response, &rejected.headers).map(|()| response)
 }
@@ -172,9 +178,11 @@ async fn run_link(
     let Some(mut stream) = parts.io.into_inner().into_inner() else {
         return;
     };
+
     // Ignore the error: it means that the connection is already closed, so the first read will fail
     // too.
     let _ = link::configure_socket(stream.tcp(), lane, &edge.link);
+
     let mut buffered = BytesMut::from(&parts.read_buf[..]);
     let accepted = match handshake.authenticate(&mut stream, &mut buffered).await {
         Ok(accepted) => accepted,
@@ -187,11 +195,13 @@ async fn run_link(
             );
         }
     };
+
     if lane == Lane::Control
         && let Err(error) = edge.link.threads.move_to_control(stream.tcp_mut())
     {
         return log_rejected_link(&edge, &caller, LogKind::Upgrade, &error);
     }
+
     let serving = serve_link(
         edge.clone(),
         caller,
@@ -213,6 +223,7 @@ async fn serve_link(
         edge.node.metrics.link_rejected.inc();
         warn!(peer = %caller.address, reason, "link closed");
     };
+
     let Accepted { key, ciphers } = accepted;
     let service = Arc::new(edge.node.clone());
     let serving = link::serve(
@@ -224,6 +235,7 @@ async fn serve_link(
         &edge.link,
         &edge.node.metrics,
     );
+
     tokio::select! {
         biased;
         () = edge.stopping.cancelled() => {}

@@ -71,12 +71,14 @@ where
     let mut rest = BytesMut::new();
     let mut bytes = 0;
     let mut permit = BodyPermit::default();
+
     while let Some(frame) = body.frame().await {
         let frame = frame
             .map_err(|error| ApiError::invalid(format!("incomplete request body: {error}")))?;
         let Ok(data) = frame.into_data() else {
             continue;
         };
+
         bytes += data.len();
         if bytes > drain_bytes_max(bytes_max) {
             break;
@@ -85,6 +87,7 @@ where
             (first, rest, permit) = (None, BytesMut::new(), BodyPermit::default());
             continue;
         }
+
         bodies
             .count(&mut permit, bytes, body.is_end_stream())
             .await?;
@@ -92,6 +95,7 @@ where
             first = Some(data);
             continue;
         }
+
         if let Some(start) = first.take() {
             // For a small body, allocate the full `Content-Length` now. For a large body, allocate
             // only what has arrived, because the client may never send the rest.
@@ -102,6 +106,7 @@ where
             );
             rest.extend_from_slice(&start);
         }
+
         if let Some(whole) =
             content_length.filter(|whole| bytes >= PREALLOCATE_AFTER_BYTES && *whole <= bytes_max)
         {
@@ -111,10 +116,12 @@ where
         }
         rest.extend_from_slice(&data);
     }
+
     if bytes > bytes_max {
         bodies.count_too_large();
         return Err(too_large(content_length.unwrap_or(bytes), bytes_max));
     }
+
     let whole = if rest.is_empty() {
         first.unwrap_or_default()
     } else {
@@ -157,6 +164,7 @@ mod tests {
             let pending = futures_util::stream::iter([chunk(12 << 10)]);
             StreamBody::new(pending.chain(futures_util::stream::pending()))
         };
+
         // Start four incomplete bodies of 12 KiB each. The first fills the 12 KiB memory budget for
         // small bodies. The other three spill over into the 40 KiB budget for large bodies.
         let mut pending = Vec::from_iter((0..4).map(|_| Box::pin(read_whole(&bodies, slow()))));
@@ -172,11 +180,13 @@ mod tests {
             .map(|bytes| bytes >> 10)
         };
         assert_eq!(held(), [12, 36]);
+
         let whole = read_whole(&bodies, Full::new(Bytes::from(vec![1; 12 << 10]))).await;
         assert!(
             whole.is_ok(),
             "a fully received body should need no reservation"
         );
+
         // One body at a time may exceed the budget, so the fifth incomplete body is accepted. The
         // sixth waits briefly and is then rejected.
         let mut over_limit = Box::pin(read_whole(&bodies, slow()));
@@ -185,6 +195,7 @@ mod tests {
             read_whole(&bodies, slow()).await.unwrap_err().code,
             "overloaded"
         );
+
         // Free some of the budget, then read a small chunked body. Its reservation should be
         // released once the stream ends.
         pending.pop();
@@ -197,6 +208,7 @@ mod tests {
             [12, 24],
             "a complete small body should not be counted"
         );
+
         drop((pending, over_limit, whole));
         assert_eq!(held(), [0, 0]);
     }

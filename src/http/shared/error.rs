@@ -198,6 +198,7 @@ impl ApiError {
             }
             _ => None,
         };
+
         if let Some((name, value)) = &self.hint {
             headers.insert(name, HeaderValue::from_static(value));
         }
@@ -328,6 +329,7 @@ mod tests {
         ] {
             let error = ApiError::from(failure);
             let (body, response) = (error.body(), error.to_response());
+
             assert_eq!(
                 (&body["error"], &body["message"]),
                 (&code.into(), &"why".into())

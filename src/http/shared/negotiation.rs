@@ -68,6 +68,7 @@ pub(crate) fn choose(accept: Option<&str>, stored: Option<&str>) -> Choice {
     let Some(accept) = accept.filter(|accept| *accept != "*/*") else {
         return as_stored;
     };
+
     let stored = essence(stored.unwrap_or(TEXT));
     let mut raw = Weight::default();
     let mut json = Weight::default();
@@ -82,6 +83,7 @@ pub(crate) fn choose(accept: Option<&str>, stored: Option<&str>) -> Choice {
         );
         json.update(specificity(&range, JSON), weight);
     }
+
     match raw.cmp(&json) {
         _ if raw.value.unwrap_or(0) == 0 && json.value == Some(0) => Choice::Neither,
         _ if raw.value.unwrap_or(0) == 0 => Choice::Json,
@@ -214,6 +216,7 @@ mod tests {
                 "{accept}"
             );
         }
+
         for (accept, choice) in [
             ("text/plain", Choice::Raw),
             ("text/*", Choice::Raw),

@@ -130,6 +130,7 @@ pub(crate) fn format(headers: &HeaderMap) -> Result<Format, ApiError> {
         .to_str()
         .map_err(|_| ApiError::invalid("the Content-Type header is not ASCII"))?;
     ContentType::check(text).map_err(|error| invalid_content_type(&error))?;
+
     let mut parts = text.split(';').map(str::trim);
     let essence = parts.next().unwrap_or_default();
     if essence.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
@@ -138,6 +139,7 @@ pub(crate) fn format(headers: &HeaderMap) -> Result<Format, ApiError> {
     if !essence.eq_ignore_ascii_case(JSON) {
         return Ok(Format::Other);
     }
+
     let charset = parts
         .filter_map(|parameter| parameter.split_once('='))
         .find_map(|(name, value)| {

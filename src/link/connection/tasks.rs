@@ -88,6 +88,7 @@ impl<M: Message> Connection<M> {
             if batch.is_empty() {
                 return;
             }
+
             self.drained.notify_waiters();
             metrics.link_sent_bytes.inc_by(batch.len() as u64);
             // The write can block forever if the peer has stalled, so abort it when the connection
@@ -134,6 +135,7 @@ impl<M: Message> Connection<M> {
     ) {
         let mut closing = pin!(self.closed.cancelled());
         let mut unyielded_bytes = 0;
+
         let reason = loop {
             match self.deliver(&mut buffer, &mut inbox, self.clock.now().ms()) {
                 // A reply takes memory until its caller runs, so do not get far ahead of the
@@ -148,6 +150,7 @@ impl<M: Message> Connection<M> {
                     break error.to_string();
                 }
             }
+
             tokio::select! {
                 biased;
                 read = inbox.receive(&mut stream, &mut buffer) => match read {
@@ -163,6 +166,7 @@ impl<M: Message> Connection<M> {
                 () = &mut closing => break "closed locally".to_string(),
             }
         };
+
         debug!(peer = %self.address, reason, "link closed");
         self.close();
     }

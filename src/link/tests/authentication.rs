@@ -80,6 +80,7 @@ async fn impostor_never_receives_a_request() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer = listener.local_addr().unwrap();
         let (_, recorded) = reply(&theirs, &initiate(&ours, peer).1).unwrap();
+
         let impostor = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             let request = read_upgrade_request(&mut stream).await;
@@ -92,12 +93,14 @@ async fn impostor_never_receives_a_request() {
                     upgrade::header(&request, "shoal-noise").unwrap(),
                 ),
             };
+
             stream.write_all(response.as_bytes()).await.unwrap();
             let mut more = Vec::new();
             // The initiator must close the connection without sending anything else.
             let _ = stream.read_to_end(&mut more).await;
             more
         });
+
         let error = Pool::new(ours.clone(), metrics())
             .call(peer, &get("a"), test_deadline())
             .await
@@ -118,6 +121,7 @@ async fn replayed_request_opens_no_link() {
         b"frame",
     ]
     .concat();
+
     let mut buffered = BytesMut::new();
     assert!(
         first
@@ -126,10 +130,12 @@ async fn replayed_request_opens_no_link() {
             .is_ok()
     );
     assert_eq!(&buffered[..], b"frame");
+
     let replayed = second
         .authenticate(&mut &sent[..], &mut BytesMut::new())
         .await;
     assert!(matches!(replayed, Err(InitiatorAuthError::Unconfirmed(_))));
+
     let (_silent, mut stream) = tokio::io::duplex(1);
     let late = third.authenticate(&mut stream, &mut BytesMut::new()).await;
     assert!(matches!(late, Err(InitiatorAuthError::Timeout)));
@@ -247,6 +253,7 @@ fn both_ends_negotiate_a_version_and_detect_a_downgrade() {
         let forged = forged.map(|version| with_header(&response, "shoal-protocols", version));
         finish(initiator, &forged.unwrap_or(response)).map(|established| established.protocol)
     };
+
     assert_eq!(
         [negotiate("6-8", "6-7", None), negotiate("7", "6-9", None)],
         [Ok(7), Ok(7)]

@@ -44,6 +44,7 @@ async fn one_way_requests_start_in_order_and_never_open_a_connection() {
         )
         .await
     });
+
     let pool = Pool::new(config(), metrics());
     assert!(
         matches!(
@@ -52,6 +53,7 @@ async fn one_way_requests_start_in_order_and_never_open_a_connection() {
         ),
         "no connection is open yet"
     );
+
     let count = async || pool.call(peer, &get("key"), test_deadline()).await.unwrap();
     assert_eq!(count().await, TestReply::Count(0));
     pool.send_one_way(peer, &TestRequest::Notification).unwrap();
@@ -121,6 +123,7 @@ async fn write_with_a_large_reply_is_not_retried() {
     let peer = listener.local_addr().unwrap();
     let service = Arc::new(LargeReplies(AtomicUsize::new(0)));
     let served = service.clone();
+
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let bulk = accept(&mut stream).await;
@@ -139,6 +142,7 @@ async fn write_with_a_large_reply_is_not_retried() {
             });
         }
     });
+
     let pool = Pool::new(config(), metrics());
     for (request, times) in [(get("key"), 2), (TestRequest::Write, 1)] {
         service.0.store(0, Ordering::SeqCst);
@@ -177,6 +181,7 @@ async fn frame_over_the_peer_limit_is_not_sent() {
             });
         }
     });
+
     let metrics = metrics();
     let pool = Pool::new(config(), metrics.clone());
     let large = Bytes::from(vec![7; FRAME_BYTES_MIN]);
@@ -188,6 +193,7 @@ async fn frame_over_the_peer_limit_is_not_sent() {
         )
         .await;
     assert!(matches!(result, Err(LinkError::TooLarge)), "{result:?}");
+
     // The next request reuses the existing connection.
     assert!(
         pool.call(
@@ -283,6 +289,7 @@ async fn large_frames_are_reported_until_they_are_served() {
         });
         observed
     });
+
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (peer, service) = (
         listener.local_addr().unwrap(),
@@ -293,6 +300,7 @@ async fn large_frames_are_reported_until_they_are_served() {
         accept(&mut stream).await;
         serve(stream, b"", lane(true), service, None, &server, &metrics()).await
     });
+
     let (pool, request) = (
         Pool::new(caller, metrics()),
         TestRequest::Replicate(vec![7; BYTES].into()),
@@ -303,6 +311,7 @@ async fn large_frames_are_reported_until_they_are_served() {
         .unwrap()
         .value()
         .len();
+
     assert!(
         (BYTES..BYTES + 100).contains(&while_served),
         "{while_served}"
@@ -347,6 +356,7 @@ async fn writes_beyond_the_memory_limit_wait_without_blocking_replication() {
             });
         }
     });
+
     let pool = Pool::new(config(), metrics());
     let writes = join_all([(); 3].map(|()| pool.call(peer, &TestRequest::Write, test_deadline())));
     let (replies, ()) = tokio::join!(writes, async {
@@ -357,6 +367,7 @@ async fn writes_beyond_the_memory_limit_wait_without_blocking_replication() {
         drop(one_per_lane);
         started.recv().await;
     });
+
     assert!(
         replies
             .into_iter()
@@ -398,6 +409,7 @@ async fn reply_sender_works_on_any_thread_and_frees_its_slot_on_drop() {
         )
         .await
     });
+
     let pool = Pool::new(config(), metrics());
     for _ in 0..4 {
         assert_eq!(

@@ -29,6 +29,7 @@ async fn broken_connection_fails_in_flight_calls_and_reconnects() {
         accept(&mut first).await;
         let _ = first.read_u8().await;
         drop(first);
+
         let (mut second, _) = listener.accept().await.unwrap();
         let bulk = accept(&mut second).await;
         let _ = serve(
@@ -42,6 +43,7 @@ async fn broken_connection_fails_in_flight_calls_and_reconnects() {
         )
         .await;
     });
+
     let pool = Pool::new(config(), metrics());
     let broken = pool.call(peer, &get("a"), test_deadline()).await;
     assert!(matches!(broken, Err(LinkError::Broken(_))), "{broken:?}");
@@ -55,9 +57,11 @@ async fn connection_to_a_dropped_peer_serves_its_caller_then_closes() {
     let pool = Arc::new(Pool::new(config(), metrics()));
     let caller = pool.clone();
     let call = tokio::spawn(async move { caller.call(address, &get("a"), test_deadline()).await });
+
     let (mut stream, _) = listener.accept().await.unwrap();
     pool.retain(|_, is_in_use| !is_in_use);
     accept(&mut stream).await;
+
     let (ours, metrics) = (config(), metrics());
     let serving = serve(
         stream,
@@ -68,6 +72,7 @@ async fn connection_to_a_dropped_peer_serves_its_caller_then_closes() {
         &ours,
         &metrics,
     );
+
     assert!(
         matches!(timeout_at(test_deadline(), serving).await, Ok(Ok(()))),
         "connection should close cleanly between frames"
@@ -87,10 +92,12 @@ async fn refused_connection_is_retried_only_after_backoff() {
         let refused = pool.call(peer, &get("a"), test_deadline()).await;
         assert!(matches!(refused, Err(LinkError::Refused(_))), "{refused:?}");
     }
+
     // Start listening on the port. The next call must still fail, because the pool does not
     // reconnect until the backoff ends.
     let listener = TcpListener::bind(peer).await.unwrap();
     assert!(pool.call(peer, &get("a"), test_deadline()).await.is_err());
+
     sleep(Duration::from_millis(60)).await;
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
@@ -130,6 +137,7 @@ async fn calls_to_a_silent_peer_fail_fast_until_it_responds() {
         )
         .await;
     });
+
     let pool = Pool::new(config(), metrics());
     let started = Instant::now();
     let silent = pool.call(peer, &get("a"), test_deadline()).await;
@@ -139,6 +147,7 @@ async fn calls_to_a_silent_peer_fail_fast_until_it_responds() {
         "{:?}",
         started.elapsed()
     );
+
     let started = Instant::now();
     let silent = pool.call(peer, &get("a"), test_deadline()).await;
     assert!(
@@ -150,6 +159,7 @@ async fn calls_to_a_silent_peer_fail_fast_until_it_responds() {
         "{:?}",
         started.elapsed()
     );
+
     resume.send(()).unwrap();
     assert!(
         pool.call(peer, &TestRequest::Ping, test_deadline())
@@ -170,6 +180,7 @@ async fn full_queue_rejects_calls_immediately() {
         // Read everything and never reply.
         let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
     });
+
     let pool = Arc::new(Pool::new(config(), metrics()));
     let mut calls = tokio::task::JoinSet::new();
     for _ in 0..OUTSTANDING_MAX + 100 {
@@ -178,6 +189,7 @@ async fn full_queue_rejects_calls_immediately() {
         // if the peer does not respond, and then the queue would never fill up.
         calls.spawn(async move { pool.call(peer, &TestRequest::Ping, test_deadline()).await });
     }
+
     let started = Instant::now();
     for _ in 0..100 {
         let refused = calls.join_next().await.unwrap().unwrap();
@@ -243,6 +255,7 @@ async fn garbage_closes_the_connection_with_a_reason() {
             &metrics(),
         )
         .await;
+
         assert!(
             closed
                 .as_ref()
@@ -268,11 +281,13 @@ async fn upgrade_does_not_follow_redirects() {
         );
         stream.write_all(response.as_bytes()).await.unwrap();
     });
+
     let error = Pool::new(config(), metrics())
         .call(peer, &get("a"), test_deadline())
         .await
         .unwrap_err();
     assert!(error.to_string().contains("307"), "{error}");
+
     let followed =
         tokio::time::timeout(Duration::from_millis(200), redirect_listener.accept()).await;
     assert!(followed.is_err(), "redirect should not be followed");

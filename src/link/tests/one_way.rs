@@ -26,6 +26,7 @@ async fn recording_peer(mut stall: Duration) -> (SocketAddr, UnboundedReceiver<u
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (numbers, received) = unbounded_channel();
+
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             assert_eq!(accept_lane(&mut stream).await, Lane::Requests);
@@ -46,6 +47,7 @@ async fn recording_peer(mut stall: Duration) -> (SocketAddr, UnboundedReceiver<u
             });
         }
     });
+
     (address, received)
 }
 

@@ -37,6 +37,7 @@ pub(super) async fn relay_to(member: SocketAddr) -> SocketAddr {
         pool: Arc::new(Pool::new(config(), metrics())),
         member,
     });
+
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let service = service.clone();
@@ -55,6 +56,7 @@ pub(super) async fn relay_to(member: SocketAddr) -> SocketAddr {
             });
         }
     });
+
     address
 }
 

@@ -79,6 +79,7 @@ async fn serve_encrypted(
             return stream.write_all(head.as_bytes()).await.unwrap();
         }
     };
+
     let fields: String = responder
         .headers
         .iter()
@@ -86,6 +87,7 @@ async fn serve_encrypted(
         .collect();
     let head = format!("HTTP/1.1 101 Switching Protocols\r\n{fields}\r\n");
     stream.write_all(head.as_bytes()).await.unwrap();
+
     let (config, opened) = (config.clone(), opened.clone());
     tokio::spawn(async move {
         let mut buffered = BytesMut::new();
@@ -141,6 +143,7 @@ async fn request_never_uses_a_link_to_a_different_member() {
     let mut keys = encrypted_peer(listener, &ours, "n2");
     let pool = Pool::new(ours, metrics());
     let [present, absent] = ["n2", "n3"].map(|name| NodeId::parse(name).unwrap());
+
     // If the call specifies no node ID, the pool accepts whichever node is at the address.
     pool.call(address, &get("a"), test_deadline())
         .await
@@ -148,6 +151,7 @@ async fn request_never_uses_a_link_to_a_different_member() {
     pool.call((&present, address), &get("a"), test_deadline())
         .await
         .unwrap();
+
     let error = pool
         .call((&absent, address), &get("a"), test_deadline())
         .await
@@ -156,6 +160,7 @@ async fn request_never_uses_a_link_to_a_different_member() {
         error.to_string().contains("n2") && error.to_string().contains("n3"),
         "{error}"
     );
+
     // The existing link is unaffected.
     pool.call((&present, address), &get("a"), test_deadline())
         .await
@@ -185,8 +190,10 @@ async fn links_rotate_to_the_first_secret_without_failing_calls() {
         let pool = pool.clone();
         async move { pool.watch_credentials().await }
     });
+
     pool.call(peer, &get("a"), test_deadline()).await.unwrap();
     assert_eq!(keys.recv().await, Some(first));
+
     sender.send_replace(both);
     let moved = async {
         loop {
@@ -200,6 +207,7 @@ async fn links_rotate_to_the_first_secret_without_failing_calls() {
         tokio::time::timeout(Duration::from_secs(5), moved).await,
         Ok(second)
     );
+
     watcher.abort();
 }
 

@@ -108,6 +108,7 @@ impl Scenario {
             Ms(0),
         );
         members.observe(active, |_| Absence::Dead, now);
+
         for n in (2..=5).filter(|n| !self.quiet.contains(n)) {
             let own = self.reports.iter().filter(|(reporter, _)| *reporter == n);
             state.receive(
@@ -117,6 +118,7 @@ impl Scenario {
                 now,
             );
         }
+
         let ago = |ms: Option<u64>| Ms(ms.map_or(0, |ms| now.0 - ms));
         let addresses = (1..=5).map(|n| (id(n), address(n))).collect();
         let view = &View::without_zones(&id(1), &addresses, NonZeroU8::MIN);
@@ -147,6 +149,7 @@ fn link_statistics_decide_reports_and_probes() {
     const CONTINUOUS: Action = Action::Probe {
         is_continuous: true,
     };
+
     let base = Scenario::default;
     let silent = || Scenario {
         silent: &[(2, 900)],
@@ -161,6 +164,7 @@ fn link_statistics_decide_reports_and_probes() {
         late: &[(2, 2500)],
         ..base()
     };
+
     let table: [(&str, Scenario, &[Action]); 16] = [
         ("healthy", base(), &[]),
         (
@@ -260,6 +264,7 @@ fn link_statistics_decide_reports_and_probes() {
             &[],
         ),
     ];
+
     for (name, scenario, expected) in table {
         let expected: Vec<_> = expected
             .iter()
@@ -277,6 +282,7 @@ fn reports_decide_which_members_are_excluded() {
         reports,
         ..Scenario::default()
     };
+
     let table: [(&str, Scenario, &[usize]); 6] = [
         ("one failed link", case(&[(5, 900)], &[]), &[]),
         (
@@ -305,6 +311,7 @@ fn reports_decide_which_members_are_excluded() {
             &[3, 4, 5],
         ),
     ];
+
     for (name, scenario, expected) in table {
         assert_eq!(scenario.run().excluded, ids(expected), "{name}");
     }
@@ -419,6 +426,7 @@ fn a_partition_disconnects_the_other_side_but_a_chain_of_relays_does_not() {
             &disconnected_from(id(me).hash64(), &hashes(members), &failed(pairs)),
         )
     };
+
     let halves = [(1, 3), (1, 4), (2, 3), (2, 4)];
     assert_eq!(
         [1, 2].map(|me| disconnected(me, 4, &halves)),
@@ -428,6 +436,7 @@ fn a_partition_disconnects_the_other_side_but_a_chain_of_relays_does_not() {
         [3, 4].map(|me| disconnected(me, 4, &halves)),
         [[id(1), id(2)], [id(1), id(2)]]
     );
+
     // These links fail, which leaves only the chain 1-2-3-4.
     let chain = [(1, 3), (1, 4), (2, 4)];
     assert!(

@@ -88,6 +88,7 @@ impl Proposal {
                 .max(locked_in)
                 .unwrap_or_default(),
         };
+
         let first = if numbers.is_some() {
             Step::Prepare
         } else {
@@ -103,6 +104,7 @@ impl Proposal {
             accesses,
             deadline: self.deadline,
         };
+
         let mut report = Some(report);
         // Sending fails only if the client has gone.
         let mut tell = |result| {
@@ -110,6 +112,7 @@ impl Proposal {
                 let _ = report.send(result);
             }
         };
+
         let mut failures = 0;
         while failures < TIMEOUTS_MAX {
             let step = committer.commit.step();
@@ -120,10 +123,12 @@ impl Proposal {
                 publish.await;
                 committer.deadline = coordinator.membership.deadline();
             }
+
             if let Some(outcome) = committer.commit.outcome() {
                 committer.locks.asked.clear();
                 return tell(Ok(outcome));
             }
+
             if let Err(failure) = committer.run_step().await {
                 let is_aborted = matches!(
                     step,
@@ -231,6 +236,7 @@ impl Committer<'_> {
                     return Ok(());
                 }
             }
+
             let before = std::mem::replace(&mut slots, self.commit.unanswered().collect()).len();
             if before > slots.len() && self.locks.is_large {
                 self.deadline = self.coordinator.membership.deadline();
@@ -270,6 +276,7 @@ impl Committer<'_> {
                 accesses,
             });
         }
+
         let mut frames = Vec::new();
         let mut sent = Vec::new();
         for (to, parts) in groups {
@@ -279,6 +286,7 @@ impl Committer<'_> {
             }
         }
         let replies = join_all(sent).await;
+
         for (slots, reply) in frames.into_iter().zip(replies) {
             let attempts = match reply {
                 Ok(attempts) => attempts,
@@ -327,6 +335,7 @@ impl Committer<'_> {
             is_large: self.locks.is_large,
             parts,
         };
+
         if to == replicas.me() {
             let (sender, attempts) = oneshot::channel();
             request.serve(executor, |attempts| _ = sender.send(attempts));
@@ -336,6 +345,7 @@ impl Committer<'_> {
                 .and_then(Result::ok)
                 .ok_or(Retry::Interrupted.into());
         }
+
         match self
             .coordinator
             .call(to, &Request::Commit(request), deadline)

@@ -92,6 +92,7 @@ impl Locks {
             }));
         }
         merge(&mut claims);
+
         let mut chunks = claims.chunks(CLAIMS_AT_ONCE);
         while let Some(chunk) = chunks.next() {
             match self.acquire(coordinator, chunk, deadline).await {
@@ -119,11 +120,13 @@ impl Locks {
         let mut backoff = Backoff::until(*deadline);
         let mut has_waited = false;
         let started = Instant::now();
+
         loop {
             if coordinator.replicas.has_bulk_script() && started.elapsed() < BULK_WAIT_MAX {
                 *deadline = coordinator.membership.deadline();
                 backoff.extend(*deadline);
             }
+
             match self
                 .ask_all(coordinator, &mut missing, &mut found, *deadline)
                 .await
@@ -139,6 +142,7 @@ impl Locks {
                 Err(failure) if failure.is_transient() && backoff.wait().await => {}
                 Err(failure) => return Err(failure.of_write(false).into()),
             }
+
             while let Ok((slot, signal)) = self.open.signals.try_recv() {
                 self.locking.signal(slot, signal);
             }
@@ -191,10 +195,12 @@ impl Locks {
                 result = Err(Retry::NotServing(None).into());
             }
         }
+
         let asked = groups
             .iter()
             .map(|(to, slots)| self.ask(coordinator, *to, slots.concat(), deadline));
         let replies = join_all(Vec::from_iter(asked)).await;
+
         for (slots, reply) in groups.into_values().zip(replies) {
             let LockReply {
                 grants,
@@ -208,6 +214,7 @@ impl Locks {
                     continue;
                 }
             };
+
             coordinator.executor.scripts.clock().observe(time_us);
             let mut snapshots = snapshots.into_iter();
             for (claims, grant) in slots.into_iter().zip(grants) {

@@ -80,6 +80,7 @@ impl LockRequest {
             if self.is_large {
                 shard.check_lock_memory()?;
             }
+
             shard.prefetch(
                 claims.iter().map(|claim| claim.key.slot()),
                 claims.iter().map(|claim| &claim.key),
@@ -87,6 +88,7 @@ impl LockRequest {
             grants
                 .extend(by_slot(claims).map(|claims| shard.lock(self.id, claims, &mut snapshots)));
         }
+
         Ok(LockReply {
             grants,
             snapshots,
@@ -112,6 +114,7 @@ impl CommitRequest {
         } = self;
         let replicas = &executor.replicas;
         executor.scripts.clock().observe(time_us);
+
         let sink = collector(parts.len(), reply);
         for (
             index,

@@ -130,17 +130,20 @@ impl Transaction {
                 "transaction aborted after its flush, by a conflict or for lack of memory".into(),
             ));
         }
+
         self.coordinator.metrics.transaction_restarts.inc();
         self.locks = None;
         self.workspace = empty_workspace(&self.coordinator, &self.limits);
         self.script_time = Duration::ZERO;
         self.heap_bytes = 0;
         self.output_bytes = 0;
+
         if Instant::now() >= self.deadline.min(self.limits.deadline) {
             return Err(NodeError::Overloaded(
                 "transaction timed out after conflicts with others (--request-timeout)".into(),
             ));
         }
+
         self.memory = MemoryPermit::default();
         self.limits
             .memory
@@ -149,6 +152,7 @@ impl Transaction {
         if self.wanted_bytes > 0 {
             self.extend_deadline();
         }
+
         tokio::task::yield_now().await;
         self.locks = Some(Locks::new(
             &self.coordinator,
@@ -221,6 +225,7 @@ impl Transaction {
             futures_util::future::OptionFuture::from(publish).await;
             return Ok(false);
         }
+
         let has_quorum = self
             .coordinator
             .membership
@@ -237,6 +242,7 @@ impl Transaction {
         if let Some(accesses) = &accesses {
             check_intents(accesses)?;
         }
+
         let locks = self.locks.take().expect("an attempt should commit once");
         let deadline = self.limits.deadline.max(Instant::now() + COMMIT_TIME_MIN);
         match (Proposal { locks, slots, accesses, publish, deadline })
@@ -295,6 +301,7 @@ impl Transaction {
             self.is_expensive |= call.keys().len() > CHEAP_KEYS_MAX;
             return self.run_alone(call).await;
         }
+
         if let Some(lookups) = self
             .compute(1, |workspace| Ok(workspace.lookups(call)))
             .await?
@@ -306,6 +313,7 @@ impl Transaction {
                 })
                 .await;
         }
+
         let Some(steps) = self
             .workspace
             .as_move(call)
@@ -314,6 +322,7 @@ impl Transaction {
             self.fetch(omitted).await?;
             return self.run_alone(call).await;
         };
+
         let reply = self.run_alone(&steps.take).await?;
         if let Some(put) = steps.put(&reply) {
             self.run_alone(&put)
@@ -349,6 +358,7 @@ impl Transaction {
             Ok(())
         };
         self.compute(calls.len(), run_local).await?;
+
         if !remote.is_empty() {
             // Boxed to keep the common future small.
             Box::pin(self.dry_run(calls, remote, &mut replies)).await?;
@@ -370,12 +380,14 @@ impl Transaction {
                 .filter(|key| self.workspace.is_worth_fetching(key))
                 .cloned(),
         );
+
         let own_calls =
             |indexes: &Vec<usize>| indexes.iter().map(|index| calls[*index].clone()).collect();
         let programs = remote
             .values()
             .map(|indexes| self.workspace.dry_run(own_calls(indexes)).into());
         let programs: Vec<Arc<Program>> = programs.collect();
+
         for ((program, indexes), mut own) in programs
             .iter()
             .zip(remote.values())
@@ -386,6 +398,7 @@ impl Transaction {
                 replies[*index] = reply;
             }
         }
+
         self.fetch(due).await
     }
 
@@ -422,6 +435,7 @@ impl Transaction {
             .starting_with(mem::take(&mut self.memory));
         let operations = &Vec::from_iter(programs.iter().cloned().map(Operation::Run));
         let deadline = self.limits.deadline;
+
         let results = Batch {
             coordinator: &self.coordinator,
             operations,
@@ -431,6 +445,7 @@ impl Transaction {
         .run()
         .await;
         self.memory = budget.keep(*bytes_max.max(&self.wanted_bytes));
+
         // The reads may have waited for memory or for their turn.
         if results
             .iter()
@@ -439,6 +454,7 @@ impl Transaction {
         {
             self.extend_deadline();
         }
+
         let replies = results
             .into_iter()
             .map(|result| match result.map(|done| done.outcome) {
@@ -466,6 +482,7 @@ impl Transaction {
             self.workspace.allow(allowance);
             (work(&mut self.workspace), self.workspace.work_bytes())
         };
+
         let result = if self.is_expensive {
             let _turn = self
                 .limits
@@ -476,6 +493,7 @@ impl Transaction {
         } else {
             throttle.cheap(calls, run)
         };
+
         if self.is_expensive {
             self.extend_deadline();
         }

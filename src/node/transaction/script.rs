@@ -84,20 +84,24 @@ impl Transaction {
             {
                 return Err(NodeError::CrossSlot.into());
             }
+
             if let Some(locks) = &self.locks
                 && is_bulk
             {
                 locks.open.set_bulk();
             }
+
             script.pauses += 1;
             if script.pauses > SHORT_PAUSES_MAX {
                 self.extend_deadline();
             }
+
             self.output_bytes += mem::take(&mut script.message_bytes);
             self.heap_bytes = script.execution.as_ref().map_or(0, Execution::memory_bytes);
             if script.execution.is_some() {
                 self.reserve()?;
             }
+
             reply = match pause {
                 Pause::Preempted(reply) => reply,
                 Pause::Step(Step::Request(Request {
@@ -127,6 +131,7 @@ impl Transaction {
             ))
             .into());
         }
+
         let invocation = script.invocation.clone();
         let executor = self.coordinator.executor.clone();
         let mut workspace = mem::replace(
@@ -139,6 +144,7 @@ impl Transaction {
             let pause = own.advance(&executor, &mut workspace, reply);
             Box::new((own, workspace, pause, executor.clock.uptime() - started))
         };
+
         let ran = self
             .coordinator
             .executor
@@ -152,6 +158,7 @@ impl Transaction {
                 "internal error while running the script; see the node's log".into(),
             ),
         })?;
+
         *script = own;
         self.workspace = workspace;
         self.script_time += time;
@@ -172,6 +179,7 @@ impl Transaction {
                 return Ok(reply);
             }
         }
+
         let unlocked = call
             .keys()
             .iter()
@@ -201,6 +209,7 @@ impl Transaction {
             keys.into_iter()
                 .map(|key| Operation::Delete(key, Condition::Always)),
         );
+
         for batch in Vec::from_iter(&deletes).chunks(BULK_DELETES) {
             for result in Box::pin(self.coordinator.try_run(
                 batch,
@@ -221,6 +230,7 @@ impl Transaction {
                 }
             }
         }
+
         if !deletes.is_empty() {
             self.extend_deadline();
         }
@@ -260,6 +270,7 @@ impl ScriptRun {
             .execution
             .take()
             .unwrap_or_else(|| Execution::new(engine.vm(tenant), invocation.clone()));
+
         let pause = match self.run(executor, &mut execution, workspace, reply) {
             // The error may be due to an assumption.
             Ok(Pause::Step(_)) | Err(_) if workspace.is_trial() => {
@@ -268,6 +279,7 @@ impl ScriptRun {
             Err(Abort::OverAllowance) => Err(Abort::TooLarge(Limit::Time.to_string())),
             pause => pause,
         };
+
         if let Ok(Pause::Step(Step::Done(_))) | Err(_) = pause {
             workspace.tally().append(mem::take(&mut execution.tally));
             let mut vm = execution.into_vm();
@@ -291,12 +303,14 @@ impl ScriptRun {
         let preempt_at = executor.clock.uptime() + SHORT_TIME;
         workspace.allow(executor.throttle.allowance_max());
         executor.scripts.engine().time_limit().start();
+
         loop {
             execution.renew(self.time_us);
             let request = match execution.resume(reply)? {
                 Step::Request(request) => request,
                 done => return Ok(Pause::Step(done)),
             };
+
             reply = match (&request.call, &mut self.messages) {
                 (Some(call), _) => match workspace.run_for_script(call)? {
                     Some(reply) => reply,
@@ -320,6 +334,7 @@ impl ScriptRun {
                     return Ok(Pause::Step(Step::Request(request)));
                 }
             };
+
             if executor.clock.uptime() >= preempt_at
                 || reply.size().memory_bytes() >= LARGE_REPLY_BYTES
             {

@@ -99,6 +99,7 @@ impl Acceptor {
         if epoch != self.table.promised(slot) {
             return self.refusal(slot);
         }
+
         let row = self.table.row(slot).map(|row| {
             let remaining = cluster.remaining(&row.isr);
             let has_ended = replica
@@ -112,6 +113,7 @@ impl Acceptor {
                 if has_ended { Arc::default() } else { remaining },
             )
         });
+
         let members = replica
             .iter()
             .flat_map(|replica| replica.row.others(cluster.me()));
@@ -121,6 +123,7 @@ impl Acceptor {
         let avoided = failed
             .chain(self.is_resigning.then_some(cluster.me()))
             .collect();
+
         Step::Promise(Promise {
             row,
             replica,
@@ -142,6 +145,7 @@ impl Acceptor {
                     cluster.send_lease(node, true);
                 }
             }
+
             self.leave(cluster, slot);
             let history = plan.lineage.history().clone();
             self.members.get_or_insert_with(slot, || Member {
@@ -151,6 +155,7 @@ impl Acceptor {
                 ready: Vec::new(),
             });
         }
+
         if epoch == self.table.promised(slot) {
             Step::Started
         } else {

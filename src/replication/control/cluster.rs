@@ -80,6 +80,7 @@ impl Cluster {
     pub(super) fn set_view(&mut self, view: &Arc<View>) {
         let old = std::mem::replace(&mut self.view, view.clone());
         let now = self.now;
+
         // Check a death at once, so that a later election need not wait for the silence.
         for node in old
             .nodes()
@@ -94,12 +95,14 @@ impl Cluster {
                 .and_modify(|peer| peer.restart_silence(now));
             self.next_comparison = UptimeMs::default();
         }
+
         if view.fingerprint() != old.fingerprint() {
             self.ring_settles = now + self.multiplier.period_ms(RING_SETTLE_MS);
         }
         if view.nodes().count() > old.nodes().count() {
             self.growth_settles = now + self.multiplier.period_ms(RING_SETTLE_MS);
         }
+
         self.state.ring = view.fingerprint();
         self.publish(Update::Quorum(self.has_quorum()));
     }
@@ -404,6 +407,7 @@ impl Cluster {
     pub(super) fn heartbeat(&mut self) {
         self.last_heartbeat = Some(self.now);
         self.renew_own_lease();
+
         let others = self.view.running().filter(|node| *node != self.me());
         let next = others
             .clone()
@@ -413,6 +417,7 @@ impl Cluster {
         self.polled = next.unwrap_or(self.me());
         self.is_polling = true;
         self.expect(self.polled);
+
         // A leaving node waits for all tables to equal its own. An overloaded one needs the leases
         // of a majority.
         if self.view.is_leaving(self.me()) || self.multiplier.periods() > 1 {
@@ -420,6 +425,7 @@ impl Cluster {
                 self.expect(node);
             }
         }
+
         self.send_leases();
         if self.now >= self.next_sweep {
             self.sweep();
@@ -553,6 +559,7 @@ mod tests {
             );
             let now = UptimeMs::default();
             let mut cluster = Cluster::new(Config::new(me, NonZeroU8::MIN), now, view.into());
+
             let state = NodeState {
                 table_hash,
                 ..NodeState::default()
@@ -566,6 +573,7 @@ mod tests {
                     ..lease
                 },
             );
+
             cluster.heartbeat();
             let Some(Output::Send(_, Message::Lease(poll))) = cluster.outputs.pop() else {
                 panic!("no poll")

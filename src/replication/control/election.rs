@@ -101,6 +101,7 @@ impl Election {
         step: Step,
     ) -> Option<Outcome> {
         let place = self.round.waiting.binary_search(&from).ok()?;
+
         let mut members = None;
         match (&self.phase, step) {
             (_, Step::Refuse(promised)) => return Some(Outcome::Failed(promised)),
@@ -118,14 +119,17 @@ impl Election {
             (Phase::Start(_), Step::Started) | (Phase::Commit(..), Step::Committed) => {}
             _ => return None,
         }
+
         self.round.waiting.remove(place);
         insert(&mut self.round.replied, from);
         self.round.votes += cluster.view.votes(from);
+
         if let Phase::Fence = self.phase {
             self.phase = Phase::Prepare;
             self.round.began = cluster.now;
             self.follow_view(cluster);
         }
+
         self.involve(cluster, members.as_deref().unwrap_or_default());
         self.advance(cluster)
     }
@@ -171,6 +175,7 @@ impl Election {
                 {
                     return self.check_start(cluster);
                 }
+
                 self.enter(
                     cluster,
                     Phase::Commit(plan.row.clone(), plan.lineage.history().newest(ANCESTORS)),

@@ -28,6 +28,7 @@ impl Join {
         for (node, _) in &missing {
             cluster.expect(*node);
         }
+
         missing.retain(|(node, _)| !cluster.is_silent(*node));
         if !self.is_parallel {
             missing.sort_by_key(|(node, block)| {
@@ -39,6 +40,7 @@ impl Join {
             });
             missing.truncate(1);
         }
+
         missing.retain(|(node, _)| {
             self.asked
                 .get(node)

@@ -237,6 +237,7 @@ impl Control {
         if self.cluster.check_silence() {
             self.schedule_held_slots();
         }
+
         let is_heartbeat = is_heartbeat || self.cluster.is_heartbeat_due();
         self.join.take_if(|join| join.is_complete(&self.cluster));
         self.cluster.state.is_starting = self.join.is_some();
@@ -248,6 +249,7 @@ impl Control {
             }
             self.transfers.start_queued(&mut self.cluster);
         }
+
         if is_heartbeat {
             if let Some(join) = &mut self.join {
                 join.fetch(&mut self.cluster, self.acceptor.table());
@@ -268,10 +270,12 @@ impl Control {
             Some(row) if is_missing => self.transfers.pursue(&mut self.cluster, slot, row),
             _ => self.transfers.stop(&mut self.cluster, slot),
         }
+
         if let Some(election) = self.elections.get_mut(&slot) {
             let outcome = election.advance(&mut self.cluster);
             return self.conclude(slot, outcome);
         }
+
         let is_window_full = self.is_window_full();
         let is_batch_full = self.elections.len() >= self.batch_slots();
         let item = self.agenda.get_or_insert_with(slot, Item::default);
@@ -350,6 +354,7 @@ impl Control {
         self.elections.remove(&slot);
         let item = self.agenda.get_or_insert_with(slot, Item::default);
         item.back_off(&self.cluster);
+
         match outcome {
             Outcome::Activated => {}
             Outcome::Yielded(best) => {
@@ -368,6 +373,7 @@ impl Control {
                 self.review(slot);
             }
         }
+
         if self.elections.is_empty() {
             self.call_next_batch();
         }
@@ -388,6 +394,7 @@ impl Control {
             Message::Probe => self.cluster.peer(sender).receive_probe(now, multiplier),
             _ => self.cluster.peer(sender).hear(now),
         }
+
         match message {
             Message::Probe => self.cluster.send_lease(sender, true),
             Message::Lease(lease) => self.on_lease(sender, &lease),

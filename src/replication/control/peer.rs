@@ -158,6 +158,7 @@ impl Peer {
         if wants_reply {
             self.expect(now);
         }
+
         let revoked = self
             .revoked
             .iter()
@@ -169,6 +170,7 @@ impl Peer {
         } else {
             multiplier
         };
+
         Lease {
             sent: now,
             echo: self.stamp,

@@ -47,12 +47,14 @@ impl Promises {
                 insert(&mut self.remaining, (epoch, *member));
             }
         }
+
         if let Some(replica) = promise.replica {
             self.holders.insert(
                 self.holders.partition_point(|(node, _)| *node < from),
                 (from, replica),
             );
         }
+
         for node in promise.avoided {
             insert(&mut self.conflicts, [from, node]);
             insert(&mut self.conflicts, [node, from]);
@@ -115,6 +117,7 @@ impl Promises {
         let mut lineage = own
             .and_then(|replica| replica.lineage.clone())
             .unwrap_or_default();
+
         let lineages = self.lineages();
         let is_gap = |epoch: &Epoch| {
             !lineages
@@ -129,10 +132,12 @@ impl Promises {
         } else {
             WriteSet::default()
         };
+
         // A holder that has not promised may be on the other side of a partition.
         if involved.iter().any(|node| !self.has(*node)) {
             lineage.rebase(&self.epochs);
         }
+
         Plan {
             proposer: config.me,
             row: Row {
@@ -156,6 +161,7 @@ impl Promises {
             .holders
             .iter()
             .filter(|(node, replica)| follows(replica.position) && !cluster.has_failed(*node));
+
         let owners = cluster.view.owners(slot);
         let mut candidates: SmallVec<[Instance; 4]> = eligible.map(|(node, _)| *node).collect();
         candidates.sort_by_key(|node| {
@@ -164,6 +170,7 @@ impl Promises {
                 .position(|owner| owner == node)
                 .unwrap_or(usize::MAX)
         });
+
         // The first candidate can be the very node that all others avoid.
         let choices = (0..candidates.len())
             .map(|first| self.compatible(cluster, owners, &candidates[first..]));

@@ -116,6 +116,7 @@ impl Item {
                 Need::None
             };
         };
+
         if config.has(Condition::ElectOnFailure)
             && member
                 .row
@@ -172,6 +173,7 @@ fn need_to_move(cluster: &Cluster, member: &Member, slot: Slot) -> Need {
             Need::Planned
         };
     }
+
     let is_complete = |owner| isr.contains(owner) || member.ready.contains(owner);
     let is_draining = isr.iter().any(|node| cluster.view.is_leaving(*node));
     if owners.is_empty()
@@ -180,6 +182,7 @@ fn need_to_move(cluster: &Cluster, member: &Member, slot: Slot) -> Need {
     {
         return Need::None;
     }
+
     // A member with another ring would move the slot back.
     let is_agreed = member
         .row

@@ -81,6 +81,7 @@ fn no_order_of_merges_keeps_an_overwritten_value() {
             lineage: elect(&Lineage::default(), 1),
             ..Branch::default()
         }];
+
         for time in 0..40 {
             let recent = random.random_range(branches.len().saturating_sub(4)..branches.len());
             if random.random() {
@@ -108,11 +109,13 @@ fn merge(random: &mut SmallRng, branches: &mut [Branch], config: &Config) -> Bra
             .map(|_| random.random_range(0..branches.len()))
             .collect()
     };
+
     let members = pick(&[0, 1, 1, 1, 2, 2, 2, 3]);
     let rows = pick(&[0, 0, 0, 0, 1, 2]);
     for member in &members {
         branches[*member].is_fenced = true;
     }
+
     let epoch_of = |index: &usize| branches[*index].lineage.history.0[0];
     let others: Vec<&Lineage> = members
         .iter()
@@ -130,6 +133,7 @@ fn merge(random: &mut SmallRng, branches: &mut [Branch], config: &Config) -> Bra
     } else {
         WriteSet::ALL
     };
+
     for key in 0..3 {
         winner.values[key].take_if(|_| purge.contains(key as u16));
         winner.latest[key] = members
@@ -138,6 +142,7 @@ fn merge(random: &mut SmallRng, branches: &mut [Branch], config: &Config) -> Bra
             .filter_map(|index| branches[*index].latest[key])
             .max();
     }
+
     if random.random_ratio(1, 3) {
         winner
             .lineage

@@ -142,6 +142,7 @@ impl<P: Payload> Locks<P> {
             .holders
             .entry((slot, id))
             .or_insert_with(|| Holder::new(&mut self.last_serial));
+
         for (key, mode) in keys {
             let queue = self.queues.entry(key.clone()).or_default();
             let Err(place) = place_in(queue, id) else {
@@ -169,6 +170,7 @@ impl<P: Payload> Locks<P> {
                 holder.queued.push((key.clone(), mode));
             }
         }
+
         let held = Grant::Held(Token {
             epoch,
             serial: holder.serial,
@@ -176,6 +178,7 @@ impl<P: Payload> Locks<P> {
         if holder.queued.is_empty() {
             return held;
         }
+
         let Err(key) = self.try_grant(slot, id) else {
             return held;
         };
@@ -196,6 +199,7 @@ impl<P: Payload> Locks<P> {
         holder
             .granted
             .extend(holder.queued.drain(..).map(|(key, _)| key));
+
         for (key, mode) in &intent.locks {
             let claim = Claim {
                 id,
@@ -211,6 +215,7 @@ impl<P: Payload> Locks<P> {
                 }
             }
         }
+
         holder.silent_ticks = 0;
         self.added_bytes += intent.added_bytes;
         self.added_bytes -= holder
@@ -232,6 +237,7 @@ impl<P: Payload> Locks<P> {
             intent,
             ..
         } = *self.holders.remove(&(slot, id))?;
+
         let mut next = Vec::new();
         for key in granted
             .into_iter()
@@ -247,6 +253,7 @@ impl<P: Payload> Locks<P> {
                 next.extend(first_in_line(queue.get()));
             }
         }
+
         next.sort_unstable();
         next.dedup();
         for id in next {
@@ -254,6 +261,7 @@ impl<P: Payload> Locks<P> {
                 outputs.push(Output::Signal(slot, id, Signal::Dequeued));
             }
         }
+
         if let Some(intent) = &intent {
             self.added_bytes -= intent.added_bytes;
         }

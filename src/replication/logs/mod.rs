@@ -166,6 +166,7 @@ impl<P: Payload> Logs<P> {
         {
             return Err(Refusal::Full);
         }
+
         let change = write.effects.map_or(Change::None, Change::Effects);
         self.append(
             slot,

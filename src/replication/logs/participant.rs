@@ -123,6 +123,7 @@ impl<P: Payload> Logs<P> {
         if intent.added_bytes > 0 && routes.has_full_member(request.slot) {
             return Err(Refusal::Full);
         }
+
         let id = intent.commit.id;
         let shared = &self.shared;
         let is_current =
@@ -137,6 +138,7 @@ impl<P: Payload> Logs<P> {
             .is_some();
         let may_have_ended = (has_ended && shared.config.has(Condition::EndIsFinal))
             || self.may_have_lost_decision(request.slot, &intent.commit);
+
         if (is_current || !shared.config.has(Condition::PrepareValidates))
             && (is_free || !shared.config.has(Condition::PrepareLocks))
             && !may_have_ended
@@ -181,6 +183,7 @@ impl<P: Payload> Logs<P> {
             .raise_watermark(request.id.coordinator, request.watermark);
         self.primary(request.slot)?;
         routes.check_write(now, request.slot)?;
+
         let intent = self.shared.locks.intent(request.slot, commit.id);
         let may_be_decided = self.may_have_lost_decision(request.slot, commit)
             || (intent.is_none()
@@ -192,6 +195,7 @@ impl<P: Payload> Logs<P> {
             (Some(_), Step::Decide(verdict) | Step::End(verdict)) => verdict,
             _ => Verdict::Unknown,
         };
+
         let keys = match intent {
             Some(intent) if verdict != Verdict::Aborted && !intent.written.is_empty() => {
                 intent.written.clone()
@@ -199,6 +203,7 @@ impl<P: Payload> Logs<P> {
             _ if request.slot == commit.home => Keys::one(DECISION_HASH),
             _ => Keys::none(),
         };
+
         self.append(
             request.slot,
             Change::End(commit.id, verdict),

@@ -184,6 +184,7 @@ impl Primary {
                 } else {
                     1
                 });
+
             // A lane keeps its order, so progress in another slot means that this one is only
             // queued.
             if follower.is_member
@@ -192,12 +193,14 @@ impl Primary {
             {
                 turn.tell(Event::Lagging(follower.node));
             }
+
             follower.waited_ticks += 1;
             if follower.waited_ticks >= RESEND_TICKS {
                 follower.has_resent = false;
                 turn.send_on(lane, follower.node, Body::Probe(log.end()));
             }
         }
+
         let ticks_max = if turn.shared.is_crowded() {
             RESEND_TICKS
         } else {

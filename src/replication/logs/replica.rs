@@ -155,6 +155,7 @@ impl<P: Payload> Replica<P> {
         let is_at = |sequence| {
             sequence == end || (sequence > end && !turn.shared.config.has(Condition::InOrder))
         };
+
         match (&mut self.role, body) {
             (Role::Primary(primary), body) => primary.receive(turn, &mut self.log, from, body),
             (Role::Learner(learner), Body::Subscribed(transfer, position, results, intents))
@@ -341,6 +342,7 @@ impl<P: Payload> Replica<P> {
                 self.lineage.record(&completion.keys);
             }
         }
+
         turn.shared.backlog_bytes += self.log.push(record.clone());
         match &record.change {
             Change::Prepare(intent) => turn.shared.locks.prepare(turn.slot, intent.clone()),

@@ -147,8 +147,10 @@ impl Commit {
         let (true, Ok(index)) = (step == self.step, self.slots.binary_search(&(slot, true))) else {
             return;
         };
+
         self.slots[index].1 = false;
         self.unanswered -= 1;
+
         let home = self.home;
         match (step, verdict) {
             (Step::Prepare, Verdict::Prepared)

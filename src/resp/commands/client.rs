@@ -24,6 +24,7 @@ pub(super) fn client(call: &mut Call<'_, '_>) -> Planned {
         *field(&mut call.session.client.state.lock()) = name;
         Ok(())
     };
+
     match (&*call.keyword(1), &*call.keyword(2), call.len()) {
         ("id", _, 2) => return reply(Reply::Integer(call.session.client.id as i64)),
         ("getname", _, 2) => {
@@ -65,6 +66,7 @@ pub(super) fn client(call: &mut Call<'_, '_>) -> Planned {
         }
         _ => return Err(call.unknown_subcommand()),
     }
+
     reply(Reply::OK)
 }
 
@@ -100,12 +102,14 @@ fn kill(call: &Call<'_, '_>) -> Planned {
             "CLIENT KILL requires an API key with the `operate` right",
         ));
     }
+
     let has_only_address = call.len() == 3;
     let filters = if has_only_address {
         vec![filter(call, "addr", 2)?]
     } else {
         filters(call)?
     };
+
     let mut killed = session.shared.clients.all();
     killed.retain(|client| filters.iter().all(|matches| matches(client)));
     if !killed.is_empty() {
@@ -115,6 +119,7 @@ fn kill(call: &Call<'_, '_>) -> Planned {
         let key = session.tenant().name.as_deref();
         info!(peer = %session.caller.address, key, connections = killed.len(), "connections killed by client");
     }
+
     match killed.len() {
         0 if has_only_address => Err(Error::new("No such client")),
         _ if has_only_address => reply(Reply::OK),
@@ -146,6 +151,7 @@ fn filter<'a>(call: &Call<'a, '_>, name: &str, index: usize) -> Result<Filter<'a
         Ok(number @ 1..) => Ok(number as u64),
         _ => Err(Error::new(format!("{what} should be greater than 0"))),
     };
+
     Ok(match (name, &*call.keyword(index)) {
         ("id", _) => {
             let id = positive("client-id")?;

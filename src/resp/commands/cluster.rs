@@ -102,6 +102,7 @@ impl Shared {
         {
             return table.clone();
         }
+
         let (ring, serving) = (self.edge.node.ring(), self.serving());
         let table = match last.take().map(|(_, table)| table) {
             Some(table) if table.version == version(&ring, &serving) => table,
@@ -122,6 +123,7 @@ impl Shared {
                 ))
             }
         };
+
         last.insert((now, table)).1.clone()
     }
 
@@ -205,11 +207,13 @@ impl Table {
                 masters.len() - 1
             });
         }
+
         let index_of = |member| serving.get(member).map(|address| indices[address]);
         let (by_member, mut own_slots) = (
             Vec::from_iter(ring.members().iter().map(index_of)),
             SlotSet::empty(),
         );
+
         for slot in Slot::all() {
             let owner = ring
                 .owner_indices(slot)
@@ -225,6 +229,7 @@ impl Table {
                 own_slots.insert(slot);
             }
         }
+
         Table {
             masters,
             own_slots,
@@ -293,10 +298,12 @@ pub(crate) fn moved(session: &mut Session<'_>, command: &Command, is_alone: bool
     if !may_start && session.redirects.slots.is_empty() {
         return None;
     }
+
     let table = session.shared.table();
     if known.version == table.version && session.redirects.slots.is_empty() {
         return None;
     }
+
     // Subscribers read their replies asynchronously, and do not follow redirects.
     let spec =
         Spec::find(command.get(0)).filter(|spec| !spec.is_pubsub() && !session.is_listening())?;
@@ -308,10 +315,12 @@ pub(crate) fn moved(session: &mut Session<'_>, command: &Command, is_alone: bool
         .clone()
         .find(|slot| session.redirects.slots.contains(*slot))
         .or_else(|| slots.next())?;
+
     let Some(address @ (host, port)) = table.other_master(slot) else {
         session.redirects.slots.remove(slot);
         return None;
     };
+
     let is_settled = session.shared.edge.node.clock.uptime_ms() >= table.created_at + SETTLED_MS;
     if may_start && is_settled && needs_redirect(session, address) {
         session.redirects.slots.insert(slot);
@@ -347,12 +356,14 @@ pub(super) fn cluster(call: &mut Call<'_, '_>) -> Planned {
         // enabled.
         return Err(Error::new("This instance has cluster support disabled"));
     }
+
     let table = call.session.shared.table();
     let version = table.version;
     let fetch = |session: &mut Session<'_>, format| {
         session.redirects.known = Some(table.clone());
         table.reply(format, session.resp_version)
     };
+
     let result = match (&*call.keyword(1), call.len()) {
         ("slots", 2) => fetch(call.session, Format::Slots),
         ("shards", 2) => fetch(call.session, Format::Shards),
@@ -475,6 +486,7 @@ mod tests {
         let tables =
             [0, 1].map(|index| Table::new(&ring, &serving, Some(&addresses[index]), UptimeMs(0)));
         assert_eq!(tables[0].masters.len(), 2);
+
         for slot in Slot::all() {
             let [first, second] = tables
                 .each_ref()
@@ -489,6 +501,7 @@ mod tests {
                 second.then_some(&addresses[1])
             );
         }
+
         assert!(
             Table::new(&ring, &BTreeMap::new(), None, UptimeMs(0))
                 .masters

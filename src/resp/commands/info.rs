@@ -46,6 +46,7 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
         || ["all", "default", "everything"]
             .into_iter()
             .any(is_requested);
+
     let principal = &call.session.requester()?.principal;
     let mut sections = setup_sections(call);
     if call.session.port == Port::Sentinel {
@@ -58,6 +59,7 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
             .filter(|_| !principal.prefixes().is_empty());
         sections.extend(node_sections(call.session.shared, tenant));
     }
+
     let sees_all_clients = statistics::sees_all_clients(principal);
     if sees_all_clients {
         let commands = &call.session.shared.edge.node.metrics.commands;
@@ -71,6 +73,7 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
             sections.push(statistics::latencystats(commands));
         }
     }
+
     sections.retain(|(name, _)| wants_all || is_requested(name));
     if !sees_all_clients
         || call.session.port == Port::Sentinel
@@ -78,6 +81,7 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
     {
         return reply(render(&sections));
     }
+
     let (node, slots) = (call.session.shared.edge.node.clone(), keyspace::slots(call));
     Plan::sequential(async move {
         let databases = node
@@ -116,11 +120,13 @@ fn setup_sections(call: &Call<'_, '_>) -> Vec<Section> {
         shared.edge.node.clock.wall_us(),
         uptime / 86_400,
     );
+
     // No `async_loading:0`, because health checks search the reply for `loading:0`.
     let persistence = format!(
         "loading:{} rdb_bgsave_in_progress:0 aof_enabled:0 aof_rewrite_in_progress:0",
         u8::from(call.readiness() != Readiness::Serving)
     );
+
     vec![
         ("Server", server),
         ("Persistence", persistence),
@@ -159,11 +165,13 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
         .peak_bytes
         .fetch_max(used, Ordering::Relaxed)
         .max(used);
+
     let clients = format!(
         "connected_clients:{} maxclients:{} blocked_clients:0 tracking_clients:0",
         shared.clients.open.lock().len(),
         shared.edge.limits.connections
     );
+
     let sizes = [
         ("used_memory", used),
         ("used_memory_rss", usage.resident_bytes),
@@ -179,6 +187,7 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
         node.eviction_policy(),
         node.scripts.cache().len(tenant)
     );
+
     node.replicas.record_statistics();
     let commands = statistics::of_redis(&metrics.commands)
         .map(CommandStats::calls)
@@ -199,11 +208,13 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
         node.pubsub.broker().len(Namespace::Sharded, tenant),
         statistics::errors(&metrics.commands).values().sum::<u64>(),
     );
+
     let cpu = format!(
         "used_cpu_sys:{:.6} used_cpu_user:{:.6}",
         usage.system.as_secs_f64(),
         usage.user.as_secs_f64()
     );
+
     [
         ("Clients", clients),
         ("Memory", memory),

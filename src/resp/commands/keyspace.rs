@@ -45,6 +45,7 @@ pub(super) fn dbsize(call: &mut Call<'_, '_>) -> Planned {
 pub(super) fn count(call: &Call<'_, '_>, slots: SlotSet) -> Planned {
     let requester = call.requester()?;
     let scopes = scopes(&requester, Right::Read, call.session.database)?;
+
     let is_counted = |key: &Key| {
         slots.contains(key.slot()) && scopes.iter().any(|scope| scope.covers(key.as_bytes()))
     };
@@ -57,6 +58,7 @@ pub(super) fn count(call: &Call<'_, '_>, slots: SlotSet) -> Planned {
     let added: i64 = own
         .map(|(_, [before, after])| i64::from(after.is_some()) - i64::from(before.is_some()))
         .sum();
+
     Plan::sequential(async move {
         let (_in_flight, mut keys) = (requester.tenant.begin(1).await?, 0);
         for scope in scopes {
@@ -90,6 +92,7 @@ pub(super) fn scan(call: &mut Call<'_, '_>) -> Planned {
             _ => return Err(Error::SYNTAX),
         }
     }
+
     let page =
         |cursor: u64, keys| Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(keys)]);
     let mut search = Search::new(call, pattern)?;
@@ -102,6 +105,7 @@ pub(super) fn scan(call: &mut Call<'_, '_>) -> Planned {
     if let Some(age_ms) = cursor.age_ms(call) {
         search.filter.slots = call.session.shared.scanned_slots(age_ms);
     }
+
     Plan::sequential(async move {
         let (mut at, start) = (cursor.position, cursor.encode(cursor.position));
         let next = loop {
@@ -194,6 +198,7 @@ pub(super) fn randomkey(call: &mut Call<'_, '_>) -> Planned {
     Plan::sequential(async move {
         let start = Position::new(random >> 12).unwrap_or(Position::START);
         let all = search.filter.slots.clone();
+
         // In a full cache, a few slots have a key.
         for (count, keys_max) in RANDOM_ATTEMPTS {
             if !search.found.is_empty() {
@@ -211,6 +216,7 @@ pub(super) fn randomkey(call: &mut Call<'_, '_>) -> Planned {
                 }
             }
         }
+
         let index = (random as usize).checked_rem(search.found.len());
         Ok(index.map(|index| search.found.swap_remove(index)).into())
     })
@@ -300,6 +306,7 @@ impl Search {
                 glob::BYTES_MAX
             )));
         }
+
         // Narrow the scan to the pattern's literal prefix (`user:` for `user:*`). The owners must
         // match only keys that the client may read. Otherwise, the cursors would reveal something
         // about the others.
@@ -311,6 +318,7 @@ impl Search {
                 .filter(|scope| scope.prefix().starts_with(wanted.prefix()))
                 .collect(),
         };
+
         let filter = Filter {
             scopes,
             slots: slots(call),
@@ -338,6 +346,7 @@ impl Search {
         } else {
             tenant.begin_scan().await?
         };
+
         // Reserve memory for two more pages of keys: one for the members' responses, and one for
         // the merged result.
         let capacity = self.bytes + 2 * Listing::BYTES_MAX.min(keys_max * Key::STORED_BYTES_MAX);
@@ -346,12 +355,14 @@ impl Search {
             .grow(&mut self.held, capacity)
             .await
             .map_err(NodeError::from)?;
+
         let page = edge
             .node
             .keyspace
             .scan(&self.filter, first, keys_max)
             .await
             .map_err(Error::for_read)?;
+
         let own = &self.uncommitted;
         let is_own = |key: &&[u8]| {
             !own.is_empty() && Key::from_bytes(key).is_ok_and(|key| own.contains_key(&key))
@@ -369,6 +380,7 @@ impl Search {
             // A pattern can take milliseconds for each key.
             tokio::task::yield_now().await;
         }
+
         let keys = page.keys().filter(|key| !is_own(key)).chain(created);
         for name in keys.filter_map(|key| key.strip_prefix(self.database.prefix())) {
             self.bytes += name.len() + KEY_OVERHEAD_BYTES;

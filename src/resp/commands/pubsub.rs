@@ -38,6 +38,7 @@ pub(super) fn change(call: &mut Call<'_, '_>) -> Planned {
         Vec::from_iter((1..call.len()).map(|index| call.value(index))),
         command.ends_with("unsubscribe"),
     );
+
     // Such a subscriber would wait forever, and keep what it has cached.
     let is_reserved = |name: &[u8]| {
         ["__keyspace", "__keyevent", "__key*", "__redis__:"]
@@ -50,12 +51,14 @@ pub(super) fn change(call: &mut Call<'_, '_>) -> Planned {
             "shoal has no keyspace notifications and no client tracking",
         ));
     }
+
     // The Sentinel port has no data, and only its own channel.
     if !is_removal && call.session.port != Port::Sentinel {
         requester
             .edge
             .check_subscriptions::<Error>(&requester.principal, namespace, &names)?;
     }
+
     Ok(Plan::Subscribe(Box::new(Change {
         command,
         namespace,
@@ -76,6 +79,7 @@ pub(super) fn pubsub(call: &mut Call<'_, '_>) -> Planned {
         .principal
         .check_any(Right::Read)
         .map_err(|denial| requester.deny(&denial))?;
+
     let (namespace, is_glob) = match (&*subcommand, call.len()) {
         (_, length) if length > 2 + NAMES_MAX => {
             return Err(Error::too_large(format!(
@@ -89,11 +93,13 @@ pub(super) fn pubsub(call: &mut Call<'_, '_>) -> Planned {
         ("shardnumsub", _) => (Namespace::Sharded, false),
         _ => return Err(call.unknown_subcommand()),
     };
+
     if is_glob && call.get(2).len() > NAME_BYTES_MAX {
         return Err(Error::too_large(format!(
             "pattern too long: limit is {NAME_BYTES_MAX} bytes"
         )));
     }
+
     let names = packed::from_iter(
         call.command
             .from(2)
@@ -105,6 +111,7 @@ pub(super) fn pubsub(call: &mut Call<'_, '_>) -> Planned {
         is_glob,
         prefixes: requester.principal.prefixes().to_vec(),
     };
+
     Plan::sequential(async move {
         let (_scanning, names) = (requester.tenant.begin_scan().await?, census.names.clone());
         let counts = requester
@@ -114,6 +121,7 @@ pub(super) fn pubsub(call: &mut Call<'_, '_>) -> Planned {
             .count_subscribers(census, is_local)
             .await;
         let counts = counts.map_err(NodeError::from)?;
+
         let with_count = |name| {
             [
                 Reply::Bulk(names.slice_ref(name)),

@@ -25,6 +25,7 @@ pub(super) fn eval(call: &mut Call<'_, '_>) -> Planned {
             "Number of keys can't be greater than number of args",
         ));
     }
+
     let argument = |index| Argument(call.value(index));
     let invocation = Invocation {
         source: call.value(1),
@@ -44,6 +45,7 @@ pub(super) fn eval(call: &mut Call<'_, '_>) -> Planned {
         ) as u32,
         rights: rights(call)?,
     };
+
     Ok(Plan::Eval(Box::new(Eval {
         client: call.session.detach()?,
         has_source: !call.spec.name.starts_with("evalsha"),
@@ -59,6 +61,7 @@ pub(super) fn eval(call: &mut Call<'_, '_>) -> Planned {
 pub(super) fn script(call: &mut Call<'_, '_>) -> Planned {
     let (requester, Rights { tenant, .. }) = (call.requester()?, rights(call)?);
     let node = requester.edge.node.clone();
+
     match (&*call.keyword(1), call.len(), &*call.keyword(2)) {
         ("load", 3, _) => {
             let script = Script::new(tenant, true, call.value(2));

@@ -50,6 +50,7 @@ pub(super) fn sentinel(call: &mut Call<'_, '_>) -> Planned {
     if call.len() == 3 {
         call.session.master_name = Some(excerpt(call.get(2)).into());
     }
+
     let mut others = node.endpoints();
     others.retain(|(member, endpoints)| member != node.id() && endpoints.sentinel.is_some());
     let master = |name: &str| {
@@ -61,6 +62,7 @@ pub(super) fn sentinel(call: &mut Call<'_, '_>) -> Planned {
             others.len(),
         )
     };
+
     reply(match (&*call.keyword(1), call.len()) {
         ("get-master-addr-by-name", 3) if is_serving => {
             let (host, port) = &shared.endpoints.plain;
@@ -116,6 +118,7 @@ pub(crate) fn announce_failovers(
         .master_name
         .clone()
         .unwrap_or_else(|| session.shared.sentinel_name.clone());
+
     let mut before = node.endpoints();
     async move {
         loop {
@@ -126,6 +129,7 @@ pub(crate) fn announce_failovers(
             else {
                 continue;
             };
+
             for (_, gone) in before.iter().filter(|known| !serving.contains(known)) {
                 let ((old_host, old_port), (host, port)) = (&gone.plain, &successor.plain);
                 let payload = format!("{name} {old_host} {old_port} {host} {port}").into();

@@ -33,6 +33,7 @@ pub(super) fn hello(call: &mut Call<'_, '_>) -> Planned {
             ));
         }
     };
+
     let (mut index, mut new_name) = (2, None);
     while index < call.len() {
         index += match (&*call.keyword(index), call.len() - index) {
@@ -52,11 +53,13 @@ pub(super) fn hello(call: &mut Call<'_, '_>) -> Planned {
             }
         };
     }
+
     call.session.requester()?;
     call.session.resp_version = resp_version;
     if let Some(name) = new_name {
         call.session.client.state.lock().name = name;
     }
+
     reply(Reply::map([
         ("server", Reply::bulk("redis")),
         ("version", Reply::bulk(REDIS_VERSION)),
@@ -175,6 +178,7 @@ pub(super) fn command(call: &mut Call<'_, '_>) -> Planned {
             .iter()
             .filter(|spec| spec.is_available_on(call.session.port))
     };
+
     reply(match (&*call.keyword(1), call.len()) {
         (_, 1) | ("info", 2) => Reply::Array(all().map(describe).collect()),
         ("count", 2) => Reply::count(all().count()),
@@ -205,6 +209,7 @@ fn describe(spec: &Spec) -> Reply {
         Class::Write => ("write", "@write"),
         Class::Server | Class::NoAuth => ("fast", "@connection"),
     };
+
     let flags = [flag]
         .into_iter()
         .chain(spec.keys.count.map(|_| "movablekeys"));
@@ -213,6 +218,7 @@ fn describe(spec: &Spec) -> Reply {
         Reply::Array(vec![Reply::status(category)]),
     );
     let [first, last, step] = spec.keys.fixed.map(Reply::Integer);
+
     Reply::Array(vec![
         Reply::bulk(spec.name),
         Reply::Integer(spec.arity),
@@ -253,6 +259,7 @@ pub(super) fn config(call: &mut Call<'_, '_>) -> Planned {
             "CONFIG GET accepts at most {PATTERNS_MAX} patterns"
         )));
     }
+
     let shared = call.session.shared;
     let settings = [
         ("appendonly", "no".into()),
@@ -278,6 +285,7 @@ pub(super) fn config(call: &mut Call<'_, '_>) -> Planned {
         ("slowlog-max-len", SlowLog::ENTRIES_MAX.to_string()),
         ("timeout", "0".into()),
     ];
+
     let patterns: Vec<String> = (2..call.len()).map(|index| call.keyword(index)).collect();
     let is_wanted = |name: &str| {
         patterns

@@ -27,6 +27,7 @@ pub(super) fn slowlog(call: &mut Call<'_, '_>) -> Planned {
         }
     };
     let newest = |count| Reply::Array(visible().iter().take(count).map(describe).collect());
+
     reply(match (&*call.keyword(1), call.len()) {
         ("len", 2) => Reply::count(visible().len()),
         ("get", 2) => newest(DEFAULT_COUNT),
@@ -73,10 +74,12 @@ pub(super) fn latency(call: &mut Call<'_, '_>) -> Planned {
         ("histogram", _) => {}
         _ => return Err(call.unknown_subcommand()),
     }
+
     if !sees_all_clients(&call.session.requester()?.principal) {
         let reason = "LATENCY HISTOGRAM requires an API key with the `read` or `metrics` right, and no prefixes";
         return Err(Error::with_code("NOPERM", reason));
     }
+
     let is_wanted = |stats: &&CommandStats| {
         let name = stats.command.name.as_bytes();
         call.len() == 2

@@ -216,6 +216,7 @@ fn plan_all(
 ) -> Planned {
     let mut transaction = Exec::new(exec.session.shared, exec.requester()?, watched);
     let session = &mut *exec.session;
+
     for (spec, command) in queued {
         if spec.data.is_some() {
             let parsed = parse(&Call {
@@ -236,6 +237,7 @@ fn plan_all(
             transaction.push(plan(session, spec, &command))?;
         }
     }
+
     transaction.into_plan()
 }
 

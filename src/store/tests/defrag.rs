@@ -53,6 +53,7 @@ fn moved_entries_keep_their_contents_and_last_use() {
         entry(3, 20_000),
         list,
     ];
+
     for number in 0..400 {
         put_at(
             &store,
@@ -62,14 +63,17 @@ fn moved_entries_keep_their_contents_and_last_use() {
         );
     }
     delete(&store, 0, NOW);
+
     // Holds only the first leaf of a collection, because shared branches are not moved.
     let first_chunk = |number| match peek(&store, number, NOW).unwrap().value {
         Value::Flat(bytes) => bytes,
         Value::Tree(tree) => tree.chunks().next().unwrap().clone(),
     };
     let before: Vec<_> = (1..400).map(first_chunk).collect();
+
     store.set_heap(&Fragmented(100 * MIB));
     put_at(&store, 400, &entry(1, MIB), NOW + 400);
+
     for (number, old) in (1..).zip(before) {
         assert!(
             peek(&store, number, NOW).unwrap() == entries[number % entries.len()],
@@ -96,6 +100,7 @@ fn large_value_evicts_only_if_the_container_is_short_of_memory() {
             put(&store, number, &entry(1, 20_000));
         }
     };
+
     store.set_heap(&Fragmented(0));
     store.set_buffer_limits(BufferLimits {
         container_bytes: Some(120 * MIB),
@@ -106,6 +111,7 @@ fn large_value_evicts_only_if_the_container_is_short_of_memory() {
         store.make_room(value_mib * MIB, NOW);
         assert_eq!(store.bytes() / MIB, store_mib);
     }
+
     store.set_buffer_limits(BufferLimits {
         container_bytes: Some(200 * MIB),
         ..BufferLimits::default()

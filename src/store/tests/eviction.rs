@@ -52,31 +52,37 @@ fn buffers_beyond_their_allowance_displace_the_oldest_entries() {
             put_at(&store, number, &entry(1, 100), NOW + number as u64);
         }
     };
+
     fill(0..30_000);
     let before = store.len();
     store.take_statistics();
+
     store.set_buffer_limits(BufferLimits {
         allowance_bytes: MIB,
         ..BufferLimits::default()
     });
     store.resize_buffer(0, MIB, now);
     assert_eq!(store.len(), before);
+
     store.resize_buffer(MIB, 3 * MIB, now);
     assert!(store.bytes() <= 2 * MIB && holds(&store, 25_000..30_000));
     assert_eq!(
         store.take_statistics().evicted.entries,
         before - store.len()
     );
+
     fill(30_000..60_000);
     assert!(
         store.bytes() <= 2 * MIB,
         "writes should not take the memory back"
     );
+
     store.resize_buffer(3 * MIB, 100 * MIB, now + 30_000);
     assert!(
         holds(&store, 59_000..60_000),
         "a burst should not empty the store"
     );
+
     store.resize_buffer(100 * MIB, 0, now + 30_000);
     fill(60_000..90_000);
     assert!(store.bytes() > 3 * MIB, "{}", store.bytes());
@@ -115,6 +121,7 @@ fn recently_used_entries_survive_eviction() {
             store.bytes()
         );
     };
+
     fill(200_000, 100);
     // Switch to large entries. The store can hold only about 1000 of them.
     fill(4000, 16_000);
@@ -184,8 +191,10 @@ fn transferred_entries_are_evicted_by_the_time_of_their_last_use() {
             .lock(0)
             .put(&key(number), &entry(1, 100), false, used_at.into(), now);
     };
+
     send(100_000, NOW);
     assert!(dropped(&store).contains(&(key(100_000), written as u64)));
+
     // Transfer 40,000 entries, about twice the store's capacity: 1,000 that were used recently,
     // then 39,000 that were not.
     for number in 100_000..101_000 {
@@ -195,6 +204,7 @@ fn transferred_entries_are_evicted_by_the_time_of_their_last_use() {
         send(number, NOW + 20_000 + number as u64 % 1000);
     }
     assert!(holds(&store, 22_000..written) && holds(&store, 100_000..101_000));
+
     for number in 200_000..208_000 {
         put_at(&store, number, &entry(1, 100), now);
     }
@@ -228,6 +238,7 @@ fn deferred_eviction_is_reported_when_its_key_or_slot_is_needed() {
     let earlier = dropped(&store).len();
     let now = NOW + written as u64;
     put_at(&store, written, &entry(1, 1 << 20), now);
+
     let mut shard = store.lock(0);
     let mut reported_after = |step: &dyn Fn(&mut Shard)| {
         let mut reported = Vec::new();
@@ -235,11 +246,13 @@ fn deferred_eviction_is_reported_when_its_key_or_slot_is_needed() {
         shard.take_dropped(&mut reported);
         Vec::from_iter(reported.into_iter().map(|dropped| dropped.key))
     };
+
     reported_after(&|_| ());
     for key in (earlier + 2000..earlier + 2500).map(key) {
         let reported = reported_after(&|shard| assert!(shard.peek(&key, now).is_none()));
         assert_eq!(reported, [key]);
     }
+
     let mut recalled = Vec::new();
     for key in (earlier + 2500..earlier + 2600).map(key) {
         let reported = reported_after(&|shard| shard.recall_slot(key.slot()));

@@ -26,6 +26,7 @@ fn flush_hides_entries_immediately_and_frees_them_later() {
         put(&store, number, &entry(1, 10));
     }
     put(&store, 0, &entry(3, 10));
+
     for slot in Slot::all() {
         store.lock(store.shard_of(slot)).flush(
             slot,
@@ -33,6 +34,7 @@ fn flush_hides_entries_immediately_and_frees_them_later() {
             Version::new(2, 1),
         );
     }
+
     let check = || {
         assert_eq!(get(&store, &key(1), NOW), None);
         assert!(
@@ -42,12 +44,14 @@ fn flush_hides_entries_immediately_and_frees_them_later() {
         );
         assert_eq!(store.largest(10, NOW).len(), 2);
     };
+
     check();
     assert_eq!(
         store.totals(&SlotSet::full()),
         None,
         "the counters still include flushed entries"
     );
+
     assert_eq!(
         free_flushed(&store).len(),
         store.shards(),
@@ -142,6 +146,7 @@ fn retain_removes_only_within_its_range() {
     };
     let all = positions();
     assert!(all.is_sorted());
+
     store
         .lock(0)
         .retain(all[100], Some(all[7000]), |position, _| {
@@ -150,6 +155,7 @@ fn retain_removes_only_within_its_range() {
     store
         .lock(0)
         .retain(all[7100], None, |_, version| version != Version::new(1, 1));
+
     assert_eq!(
         positions(),
         [&all[..100], &[all[3000]], &all[7000..7100]].concat()

@@ -113,6 +113,7 @@ impl Pair {
             .lock(0)
             .base(&key)
             .filter(|entry| !entry.is_expired(now));
+
         match *step {
             Step::Put {
                 time,
@@ -182,6 +183,7 @@ impl Pair {
                 self.store.resize_buffer(bytes, 0, now);
             }
         }
+
         assert!(
             self.store.bytes() <= self.store.bytes_max()
                 || self.store.policy() == EvictionPolicy::VolatileLru

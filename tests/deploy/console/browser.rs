@@ -42,6 +42,7 @@ impl Browser {
         let driver = driver
             .spawn()
             .expect("chromedriver should be installed (Debian package chromium-driver)");
+
         let mut browser = Browser {
             driver,
             address: free,
@@ -51,6 +52,7 @@ impl Browser {
             poll(TIMEOUT, || http::connect(free).is_ok()),
             "chromedriver did not start listening"
         );
+
         let arguments = [
             "--headless=new".into(),
             // Tests run as root in containers, where Chromium's sandbox is unavailable.
@@ -65,6 +67,7 @@ impl Browser {
             let phone = json!({"width": width, "height": height, "pixelRatio": 1});
             options["mobileEmulation"] = json!({"deviceMetrics": phone});
         }
+
         let capabilities = json!({"capabilities": {"alwaysMatch": {
             "goog:loggingPrefs": {"browser": "ALL", "performance": "ALL"},
             "goog:chromeOptions": options,
@@ -76,6 +79,7 @@ impl Browser {
                 .as_str()
                 .expect("response should contain a session ID")
         );
+
         browser.command("POST", "/url", &json!({"url": url}));
         browser
     }
@@ -125,6 +129,7 @@ impl Browser {
         let source = fs::read_to_string(AXE)
             .unwrap_or_else(|error| panic!("{AXE}: {error}; `make test SUITE=console` fetches it"));
         self.run(&source);
+
         let script = "axe.run().then(({ violations, passes }) => arguments[0]({ passes: passes.length, violations: violations.map(\
                       (rule) => `${rule.impact} ${rule.id}: ${rule.nodes.map((node) => node.target).join(' ')}`) }))";
         let found = self.command(
@@ -136,6 +141,7 @@ impl Browser {
             found["passes"].as_u64() > Some(5),
             "too few accessibility rules were checked: {found}"
         );
+
         let violations = found["violations"]
             .as_array()
             .expect("violations should be an array");

@@ -30,6 +30,7 @@ fn console_shows_node_failure_and_fails_over() {
     for number in 0..100 {
         cluster[1].put(&format!("key-{number}"), "value");
     }
+
     let page = open(&cluster, 1);
     page.wait_for("#members", "n3");
     page.screenshot("1-healthy");
@@ -52,11 +53,13 @@ fn console_shows_node_failure_and_fails_over() {
     late.wait_for("#events", "n3 is dead");
     late.screenshot("3-opened-later");
     drop(late);
+
     cluster.kill(1);
     page.wait_for("#events", "Lost connection to n1; switched to");
     page.wait_for("#health", "n1 is dead");
     page.screenshot("4-other-node");
     assert_eq!(page.console_errors(), [""; 0]);
+
     let is_member = |url: &String| {
         cluster_addresses(&cluster)
             .iter()
@@ -90,6 +93,7 @@ fn console_shows_hits_writes_slow_commands_and_prefixes() {
     for (name, window) in [("wide", (1440, 1900)), ("narrow", (390, 3800))] {
         let page = Browser::open(&format!("http://{}/", cluster[1].address), window);
         page.wait_for("#members", " of ");
+
         let is_drawn = r"const text = document.querySelector('#charts').textContent;
             return /writes [1-9]/.test(text) && /Hit ratio2[4-6] %/.test(text) && /\d:\d\d:/.test(text)";
         assert!(poll(WAIT_TIMEOUT, || {
@@ -102,9 +106,11 @@ fn console_shows_hits_writes_slow_commands_and_prefixes() {
             ]);
             page.run(is_drawn) == true
         }));
+
         page.wait_for("#slow", "n2");
         page.run("document.querySelector('#measure').click()");
         page.wait_for("#prefixes", "rate:");
+
         page.screenshot(&format!("10-statistics-{name}"));
         assert_eq!(
             page.run("return document.documentElement.scrollWidth <= innerWidth"),
@@ -143,9 +149,11 @@ fn cluster_addresses(cluster: &Cluster) -> Vec<String> {
 fn key_can_be_written_read_and_deleted_by_keyboard() {
     let cluster = Cluster::start(3);
     let page = open(&cluster, 2);
+
     page.tab_to("#key");
     page.press("user:7\u{e007}");
     page.wait_for("#found", "Key user:7 not found.");
+
     page.tab_to("#value");
     page.press("Alice");
     page.tab_to("#found form button");
@@ -155,14 +163,17 @@ fn key_can_be_written_read_and_deleted_by_keyboard() {
         cluster[1].get("/api/v1/cache/user:7").expect(200)["value"],
         "Alice"
     );
+
     page.wait_for("#found", "5 B");
     page.screenshot("5-key");
     assert_eq!(page.accessibility_violations(), [""; 0]);
+
     page.tab_to("#found .danger");
     page.press("\u{e007}");
     page.wait_for("#dialog", "This deletes user:7 on all nodes.");
     page.screenshot("6-confirmation");
     assert_eq!(page.accessibility_violations(), [""; 0]);
+
     page.tab_to("#dialog .danger");
     page.press("\u{e007}");
     page.wait_for("#found", "user:7 was deleted.");
@@ -219,10 +230,12 @@ fn console_prompts_for_api_key_and_rejects_a_wrong_one() {
         &access("api-keys"),
     ];
     let node = Node::start("n1", &flags);
+
     let [metrics, admin] = ["metrics-key", "admin-key"]
         .map(|name| fs::read_to_string(access(name)).expect("key file should be readable"));
     let page = Browser::open(&format!("http://{}/console", node.address), (400, 800));
     page.wait_for("#dialog", "This cluster requires an API key");
+
     // Enter the metrics-only API key, which the console must reject.
     page.press(&format!("{}\u{e007}", metrics.trim()));
     page.wait_for("#dialog", "The API key is invalid");
@@ -231,6 +244,7 @@ fn console_prompts_for_api_key_and_rejects_a_wrong_one() {
         "the prompt should name the recipient"
     );
     page.screenshot("7-key");
+
     page.press(&format!("{}\u{e007}", admin.trim()));
     page.wait_for("#health", "The node is healthy");
     assert_eq!(
@@ -238,6 +252,7 @@ fn console_prompts_for_api_key_and_rejects_a_wrong_one() {
         false,
         "the API key dialog should be closed"
     );
+
     page.screenshot("8-narrow");
     assert_eq!(page.accessibility_violations(), [""; 0]);
     assert_eq!(page.run("return innerWidth"), 400);
@@ -260,6 +275,7 @@ fn console_does_not_send_the_key_to_another_process_on_the_port() {
         &access("api-keys"),
     ];
     let mut node = Node::start("n1", &flags);
+
     let key = fs::read_to_string(access("admin-key")).expect("key file should be readable");
     let page = Browser::open(&format!("http://{}/console", node.address), (800, 800));
     page.wait_for("#dialog", "This cluster requires an API key");
@@ -267,6 +283,7 @@ fn console_does_not_send_the_key_to_another_process_on_the_port() {
         "const send = fetch; window.credentials = []; \
          window.fetch = (url, options) => (credentials.push(options.headers?.authorization), send(url, options))",
     );
+
     page.press(&format!("{}\u{e007}", key.trim()));
     page.wait_for("#health", "The node is healthy");
     // Any later request can be in flight when the node dies. The browser then repeats it on a new
@@ -278,6 +295,7 @@ fn console_does_not_send_the_key_to_another_process_on_the_port() {
             .count(),
         1
     );
+
     node.process().kill();
     let (impostor, (sender, requests)) = (
         TcpListener::bind(node.address).expect("port should be free"),
@@ -292,6 +310,7 @@ fn console_does_not_send_the_key_to_another_process_on_the_port() {
             let _ = sender.send(String::from_utf8_lossy(&request[..bytes]).into_owned());
         }
     });
+
     page.wait_for("#dialog", "Send your API key to");
     assert_eq!(
         requests
@@ -299,6 +318,7 @@ fn console_does_not_send_the_key_to_another_process_on_the_port() {
             .find(|request| request.contains(key.trim())),
         None
     );
+
     page.run("document.querySelector('#dialog button').click()");
     let mut later = std::iter::from_fn(|| requests.recv_timeout(WAIT_TIMEOUT).ok()).take(100);
     assert!(

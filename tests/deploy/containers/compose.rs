@@ -207,6 +207,7 @@ pub(crate) fn is_healthy(node: SocketAddr, nodes: usize) -> bool {
     else {
         return false;
     };
+
     let members = cluster["cluster_status"]["nodes"]
         .as_array()
         .cloned()
@@ -283,6 +284,7 @@ fn documented_commands_start_a_cluster() {
             &format!("rm -rf {0}; mkdir {0}; cp -r deploy {0}", dir.display()),
         ],
     );
+
     let file = dir.join("deploy/compose.yaml");
     let commands = crate::commands("Containers").replace("docker compose", "docker-compose");
     // Pass `-T` to `exec`, because tests run without a TTY.
@@ -296,6 +298,7 @@ fn documented_commands_start_a_cluster() {
             &format!("cd {}; {commands}", dir.display()),
         ],
     );
+
     output(
         "docker-compose",
         &[
@@ -307,6 +310,7 @@ fn documented_commands_start_a_cluster() {
             "1",
         ],
     );
+
     assert_eq!(stdout.matches("  healthy  ").count(), 3, "{stdout}");
     assert!(
         stdout.lines().any(|line| line.starts_with("web.")),
@@ -322,6 +326,7 @@ fn container_faults_cause_no_failed_requests_or_data_loss() {
         "three nodes formed a cluster {:.1} s after `up`",
         started.elapsed().as_secs_f64()
     );
+
     let mut report = Report::begin(compose.addresses()[0]);
     for (name, loaded_nodes, action) in STEPS {
         let containers = compose.containers();
@@ -337,6 +342,7 @@ fn container_faults_cause_no_failed_requests_or_data_loss() {
             compose.addresses()
         });
     }
+
     // Lower the memory limit of a running container, and check that `shoal doctor` reports the new
     // limit.
     let (_, limited) = compose
@@ -351,6 +357,7 @@ fn container_faults_cause_no_failed_requests_or_data_loss() {
         "100m",
         &limited,
     ]);
+
     let doctor = Command::new("docker")
         .args(["exec", &limited, "/shoal", "doctor"])
         .output()
@@ -360,6 +367,7 @@ fn container_faults_cause_no_failed_requests_or_data_loss() {
         stdout.contains("is limited to 100MiB") && stdout.contains("--max-memory"),
         "{stdout}"
     );
+
     let stopping = Instant::now();
     compose.call(&["stop"]);
     println!(

@@ -89,10 +89,12 @@ fn package_installs_upgrades_without_data_loss_and_purges() {
     let package = package.trim();
     try_docker(&["network", "create", NETWORK]);
     let machines: Vec<_> = (1..=NODES).map(Machine::start).collect();
+
     for machine in &machines {
         machine.install(package);
         machine.shell("test -s /usr/share/man/man1/shoal-node.1.gz && ! systemctl is-active shoal");
     }
+
     // Distribute the first machine's cluster secret and API keys to all machines.
     let access =
         machines[0].shell("tar --create --gzip --directory /etc/shoal access | base64 --wrap=0");
@@ -104,6 +106,7 @@ fn package_installs_upgrades_without_data_loss_and_purges() {
              chmod 644 /etc/shoal/shoal.toml"
         ));
     }
+
     // `systemctl start` blocks until the node has joined, so start all nodes concurrently.
     for machine in &machines {
         docker(&[
@@ -115,6 +118,7 @@ fn package_installs_upgrades_without_data_loss_and_purges() {
             "shoal",
         ]);
     }
+
     let nodes: Vec<_> = machines.iter().map(Machine::address).collect();
     let all_healthy = || nodes.iter().all(|node| is_healthy(*node, NODES));
     assert!(
@@ -169,9 +173,11 @@ fn package_installs_upgrades_without_data_loss_and_purges() {
         machine
             .shell("systemd-analyze security --no-pager --threshold=12 shoal.service > /dev/null");
     }
+
     machines[0].shell(
         "cd /etc/shoal && echo 'listen = \"127.0.0.1:8002\"' > b.toml && systemctl start shoal@b && rm b.toml",
     );
+
     for machine in &machines {
         machine.shell(
             "systemctl enable shoal; dpkg --purge shoal; \
@@ -198,6 +204,7 @@ fn reload_and_hang(machine: &Machine, is_cluster_healthy: impl Fn() -> bool) {
         machine.shell("journalctl --unit shoal")
     );
     machine.shell("systemctl is-active shoal");
+
     machine.shell(
         "mkdir -p /run/systemd/system/shoal.service.d; \
          printf '[Service]\\nWatchdogSec=2\\n' > /run/systemd/system/shoal.service.d/test.conf; \
@@ -214,6 +221,7 @@ fn reload_and_hang(machine: &Machine, is_cluster_healthy: impl Fn() -> bool) {
         "{}",
         machine.shell("journalctl --unit shoal")
     );
+
     assert!(
         machine
             .shell("journalctl --unit shoal")

@@ -122,6 +122,7 @@ impl Report {
         let nodes = action();
         let took = started.elapsed();
         let samples = load.stop();
+
         let reasons = |wanted: fn(&Outcome) -> Option<&String>| -> Vec<&String> {
             samples
                 .iter()
@@ -142,10 +143,12 @@ impl Report {
                 None
             }
         });
+
         let lost: usize = nodes
             .iter()
             .map(|node| lost_at(*node) + keys.stale_at(*node).len())
             .sum();
+
         println!(
             "| {name} | {:.1} s | {} | {} | {} | {:.0} ms | {lost} |",
             took.as_secs_f64(),
@@ -173,13 +176,16 @@ fn image_is_small_and_has_no_secret_shell_or_root_user() {
         .expect("image size should be a number");
     println!("image size: {:.1} MB", bytes as f64 / 1e6);
     assert!(bytes < 50_000_000);
+
     let history = docker(&["history", "--no-trunc", "--format", "{{.CreatedBy}}", IMAGE]);
     println!("{history}");
     assert!(!history.to_lowercase().contains("secret"), "{history}");
+
     assert_eq!(
         docker(&["inspect", "--format", "{{.Config.User}}", IMAGE]).trim(),
         "65532:65532"
     );
+
     let files = docker(&["create", IMAGE]);
     let listed = output(
         "sh",

@@ -78,6 +78,7 @@ fn subchart_names_do_not_collide_with_the_parent() {
         readme_yaml("As a subchart")
     );
     namespace.write("parent/Chart.yaml", &chart);
+
     for release in ["web", "shoal-web"] {
         let rendered = Rendered::new(
             &namespace,
@@ -152,6 +153,7 @@ fn the_schema_has_every_setting_that_the_chart_does_not_own() {
         .filter_map(Value::as_str)
         .chain(owned)
         .collect();
+
     let config = run(&["config"]).stdout;
     // Each setting is printed as `NAME = VALUE` or `# NAME is not set.`
     let lines = config
@@ -160,6 +162,7 @@ fn the_schema_has_every_setting_that_the_chart_does_not_own() {
     let mut settings: Vec<_> = lines
         .filter_map(|line| line.trim_start_matches("# ").split(' ').next())
         .collect();
+
     known.sort_unstable();
     settings.sort_unstable();
     assert_eq!(
@@ -182,6 +185,7 @@ fn conventional_values_reach_the_pods() {
         "affinity": affinity,
         "monitoring": {"enabled": false},
     });
+
     let rendered = Rendered::with_values(&namespace, &values.to_string());
     let (metadata, spec) = (&rendered.pod()["metadata"], &rendered.pod()["spec"]);
     assert_eq!(rendered.get("StatefulSet")["spec"]["replicas"], 4);
@@ -196,6 +200,7 @@ fn conventional_values_reach_the_pods() {
     assert_eq!(metadata["labels"]["tier"], "cache");
     assert_eq!(spec["priorityClassName"], "system-cluster-critical");
     assert_eq!(spec["affinity"], affinity);
+
     // The selectors of the Services and the PodDisruptionBudget must not match the `helm test` pod.
     let component = "app.kubernetes.io/component";
     assert_ne!(
@@ -214,6 +219,7 @@ fn labels_account_sidecars_and_source_ranges_reach_their_objects() {
         "service": {"type": "LoadBalancer", "loadBalancerSourceRanges": ["10.0.0.0/8"]},
     });
     namespace.write("values.yaml", &values.to_string());
+
     // A dry run creates no service account, so it would reject the test pod.
     let rendered = Rendered::new(
         &namespace,
@@ -226,6 +232,7 @@ fn labels_account_sidecars_and_source_ranges_reach_their_objects() {
             "{object}"
         );
     }
+
     let account = &rendered.get("ServiceAccount")["metadata"];
     assert_eq!(account["annotations"]["role"], "cache");
     assert_eq!(
@@ -320,6 +327,7 @@ fn the_service_has_the_sentinel_and_cluster_ports() {
         "helm install shoal deploy/helm/shoal {SMALL} --set replicaCount=1,sentinel.enabled=true,redisCluster.enabled=true --wait"
     ));
     namespace.wait_for_service();
+
     let (pod, password) = (
         namespace.run("kubectl get pod shoal-0 --output jsonpath={.status.podIP}"),
         namespace.password(),
@@ -329,6 +337,7 @@ fn the_service_has_the_sentinel_and_cluster_ports() {
             .and_then(|mut redis| redis.call(command))
             .expect("Redis command should succeed")
     };
+
     assert_eq!(
         call(26379, "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster"),
         [Some(pod.clone()), Some("8001".into())]
@@ -354,6 +363,7 @@ fn zone_is_the_label_of_the_pod_or_else_its_machine() {
             "helm install {name} deploy/helm/shoal {SMALL} --set replicaCount=1{values} --wait"
         ));
     }
+
     let zone = |pod| {
         namespace.run(&format!(
             "kubectl exec {pod} -- /shoal nodes | awk 'NR == 2 {{ printf $3 }}'"

@@ -183,11 +183,13 @@ impl Http {
             ("accept", "application/json"),
         ];
         let path = key_path(key);
+
         let response = within_timeout(
             &self.runtime,
             self.connection
                 .request(method, &path, &headers, body.as_bytes()),
         )?;
+
         match (response.status, method) {
             (200 | 204, _) | (404, "GET") => Ok(response),
             _ if response.json()["error"] == "forward_failed" => {
@@ -270,6 +272,7 @@ impl Clients {
             tally,
             write_once_keys,
         });
+
         let kinds = [
             (true, usize::MAX),
             (true, SHORT_LIVED),
@@ -357,6 +360,7 @@ impl Client {
                 Box::new(Http::connect(shared.http, &shared.password)?)
             })
         };
+
         let mut open = None;
         for turn in (1..).take_while(|_| !shared.stop.load(Ordering::Relaxed)) {
             let result = open
@@ -367,6 +371,7 @@ impl Client {
                     open = (turn % requests_per_connection != 0).then_some(connection);
                     Ok(())
                 });
+
             let mut tally = shared.tally.lock();
             tally.requests += 1;
             tally.errors.extend(result.err());

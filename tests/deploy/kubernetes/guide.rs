@@ -186,6 +186,7 @@ fn revoke_and_roll_back(name: &str, mode: &str) {
         "helm install shoal deploy/helm/shoal {SMALL} --set replicaCount=1 --wait {mode}"
     ));
     let service = namespace.service(8001);
+
     let printed = namespace.run(&format!("exec 2>&1{}", guide.add_key));
     let key = printed
         .split_whitespace()
@@ -201,6 +202,7 @@ fn revoke_and_roll_back(name: &str, mode: &str) {
     namespace.run(&format!(
         "helm upgrade shoal deploy/helm/shoal --reuse-values --set settings.log=warn {mode}"
     ));
+
     namespace.run(guide.revoke_key);
     namespace.run(&guide.revoke_key.replace("^web ", "^app "));
     let revoked = namespace.secret("shoal", "api-keys");
@@ -208,6 +210,7 @@ fn revoke_and_roll_back(name: &str, mode: &str) {
         !revoked.contains("web ") && !revoked.contains("app "),
         "{revoked}"
     );
+
     namespace.run(&format!(
         "helm upgrade shoal deploy/helm/shoal --reuse-values --set settings.log=info {mode}"
     ));
@@ -219,6 +222,7 @@ fn revoke_and_roll_back(name: &str, mode: &str) {
             "after the rollback to {revision}"
         );
     }
+
     let is_rejected = || matches!(Redis::connect(service, key), Err(Error::Refused(reason)) if reason.starts_with("WRONGPASS"));
     assert!(
         poll(KEY_DELIVERY, is_rejected),
@@ -236,6 +240,7 @@ fn rotating_the_key_of_the_applications_fails_no_request() {
     namespace.wait_for(3);
     namespace.wait_for_service();
     let service = namespace.service(8001);
+
     let wait_for_reloads = |count: usize| {
         let logs = || {
             namespace.run("kubectl logs --selector app.kubernetes.io/name=shoal --tail -1; sleep 1")
@@ -245,6 +250,7 @@ fn rotating_the_key_of_the_applications_fails_no_request() {
             .count()
             >= count));
     };
+
     let stop = |clients: Clients| {
         let tally = clients.take();
         println!(

@@ -108,6 +108,7 @@ impl Release<'_> {
                 >= enough),
             "{name}: clients are not making progress"
         );
+
         let (keys, lost) = self.clients.audit();
         let tally = self.clients.take();
         let closed = tally
@@ -122,6 +123,7 @@ impl Release<'_> {
             tally.errors.len() - closed,
             lost.len(),
         );
+
         let forbidden: Vec<_> = tally
             .errors
             .iter()

@@ -57,6 +57,7 @@ fn round(name: &str, replicas: usize) {
         "helm install shoal deploy/helm/shoal {SMALL} --set replicaCount={replicas} ${{HELM_FLAGS:-}}"
     ));
     let (service, password) = (namespace.service(6379), namespace.password());
+
     let mut granted_twice = 0;
     for (event, script) in [
         ("install", "true"),
@@ -67,6 +68,7 @@ fn round(name: &str, replicas: usize) {
             namespace.run(script);
             namespace.wait_for(replicas);
         });
+
         let count = |predicate: fn(usize) -> bool| {
             grants.iter().filter(|grants| predicate(**grants)).count()
         };
@@ -77,6 +79,7 @@ fn round(name: &str, replicas: usize) {
         );
         granted_twice += twice;
     }
+
     assert_eq!(
         granted_twice, 0,
         "{name}: locks were granted more than once"
@@ -98,12 +101,14 @@ fn contend_during(
         grants.push(count);
         count
     };
+
     thread::scope(|scope| {
         let event = scope.spawn(event);
         while !event.is_finished() {
             next_lock();
         }
     });
+
     let granted = (0..20 * GRANTS_AFTER)
         .filter(|_| next_lock() > 0)
         .take(GRANTS_AFTER)

@@ -33,6 +33,7 @@ fn each_release_alerts_only_on_its_own_cluster() {
             .replace("$1", team);
         (job, render(&namespace, "prometheusrule", &arguments))
     });
+
     // Each cluster has its own ring, and the same three problems.
     let series = releases.iter().enumerate().flat_map(|(index, (job, _))| {
         let labels = format!("job='{job}', instance='{index}'");
@@ -44,6 +45,7 @@ fn each_release_alerts_only_on_its_own_cluster() {
         ]
     });
     let series: Vec<_> = series.collect();
+
     for (job, rules) in &releases {
         let alerts = ["ShoalMemberDead", "ShoalNotJoined", "ShoalNodeDown"].map(
             |name| json!({"labels": format!("{{alertname='{name}', job='{job}'}}"), "value": 1}),

@@ -41,6 +41,7 @@ impl Pair {
                 .info("used_memory")
                 .parse()
                 .expect("used_memory should be an integer");
+
             let limit = format!(
                 "maxmemory {} maxmemory-policy allkeys-lru",
                 empty + total_bytes / 2
@@ -52,6 +53,7 @@ impl Pair {
                 "OK"
             );
         }
+
         pair
     }
 
@@ -111,6 +113,7 @@ impl Server {
                 &["--cluster-enabled", "yes", "--cluster-port", &bus],
             )
         });
+
         let mut create = Command::new("redis-cli");
         create
             .args(["--cluster", "create"])
@@ -118,6 +121,7 @@ impl Server {
         let output = create
             .args(["--cluster-replicas", "1", "--cluster-yes"])
             .output();
+
         let is_up = |server: &Server| {
             let mut client = server.client();
             client
@@ -130,6 +134,7 @@ impl Server {
             poll(WAIT_TIMEOUT, || servers.iter().all(is_up)),
             "cluster did not form: {output:?}"
         );
+
         servers
     }
 
@@ -150,11 +155,13 @@ impl Server {
             "",
         ]);
         command.args(["--logfile", "/dev/null", "--repl-diskless-sync-delay", "0"]);
+
         let process = Process::of(command.args(flags).arg("--dir").arg(directory.path("")));
         assert!(
             poll(WAIT_TIMEOUT, || connect(address).is_ok()),
             "redis is not listening on {address}"
         );
+
         Server {
             address,
             process,

@@ -168,9 +168,11 @@ pub fn delete_during_ring_change(
 ) -> Outcome {
     /// The number of keys that a client deletes before each pipeline of the background workload.
     const STEP: usize = 8;
+
     let (all, address) = (keys("key", 0..count), cluster[1].address);
     Client::connect(address).set_all(&all, "old");
     wait_until_replicated(cluster);
+
     let (deleted, is_done) = (AtomicUsize::new(0), AtomicBool::new(false));
     let delete_some = |client: &mut Client| {
         let claim = |next: usize| (next + STEP <= count / 2).then_some(next + STEP);
@@ -182,6 +184,7 @@ pub fn delete_during_ring_change(
             );
         }
     };
+
     let per_second = thread::scope(|scope| {
         let _stop = SetOnDrop(&is_done);
         let clients = scope.spawn(|| {
@@ -190,11 +193,13 @@ pub fn delete_during_ring_change(
                 !is_done.load(Ordering::Relaxed)
             })
         });
+
         change(cluster);
         wait_until_replicated(cluster);
         is_done.store(true, Ordering::Relaxed);
         clients.join().expect("clients should not panic")
     });
+
     let (changed, live) = all.split_at(deleted.into_inner());
     Outcome {
         per_second,
@@ -267,12 +272,14 @@ fn observe(cluster: &Cluster, changed: &[String], live: &[String]) -> Outcome {
             found.extend(keys.map(|(key, _)| key.clone()));
         }
     };
+
     cluster.wait_until("all keys are fully replicated", REPAIR_TIMEOUT, || {
         let is_replicated = cluster.is_replicated();
         read(changed, Reply::Text("old".into()), &mut stale);
         is_replicated
     });
     read(live, Reply::Nil, &mut lost);
+
     Outcome {
         changed: changed.len(),
         stale: stale.len(),

@@ -139,6 +139,7 @@ impl Keys {
                 });
             }
         }
+
         Arc::new(Keys {
             known: Mutex::new(known),
             newest: AtomicUsize::new(0),
@@ -274,12 +275,14 @@ impl Shared {
             if self.stop.load(Ordering::Relaxed) {
                 break;
             }
+
             let turn = turn as usize;
             let (index, address, kind) = {
                 let nodes = self.nodes.lock();
                 let index = turn % nodes.len();
                 (index, nodes[index], kinds[turn / nodes.len() % kinds.len()])
             };
+
             let shared = self.clone();
             requests.spawn(async move {
                 let _permit = shared.in_flight.acquire().await;
@@ -294,6 +297,7 @@ impl Shared {
             });
             while requests.try_join_next().is_some() {}
         }
+
         requests.join_all().await;
     }
 
@@ -301,6 +305,7 @@ impl Shared {
         // Pick a pseudorandom key with a multiplicative hash.
         let first = ((turn as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize;
         let count = self.keys.known.lock().len();
+
         if let Get = kind {
             // Half of the reads target the most recently written key.
             let newest = self.keys.newest.load(Ordering::Relaxed);
@@ -315,6 +320,7 @@ impl Shared {
                 )
                 .await;
         }
+
         let free = {
             let mut keys = self.keys.known.lock();
             let mut candidates = (first..first + count).map(|key| key % count);
@@ -358,14 +364,17 @@ impl Shared {
             Replace => ("PUT if-match", &[("if-match", &*etag)][..]),
             Get | Put => ("PUT", &[][..]),
         };
+
         let name = name(number);
         let response = self
             .exchange(node, "PUT", &name, condition, &value(new))
             .await;
+
         let key = &mut self.keys.known.lock()[number];
         key.is_being_written = false;
         let is_isolated = self.isolated.lock().contains(&node);
         key.is_written_in_isolation |= is_isolated;
+
         let failure = match response {
             Ok(response) if response.status == 204 => {
                 if is_isolated {
@@ -398,6 +407,7 @@ impl Shared {
             ),
             Err(error) => format!("{what} {name}: {error}"),
         };
+
         key.in_doubt.push(new);
         Outcome::Failed(failure)
     }

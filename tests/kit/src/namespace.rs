@@ -45,6 +45,7 @@ pub fn is_inside_of(name: &str, kinds: &[&str], set_up: &str) -> bool {
     if skip_if_missing(&[Tool("unshare")]) {
         return false;
     }
+
     let unshare = || {
         let mut command = Command::new("unshare");
         command
@@ -52,6 +53,7 @@ pub fn is_inside_of(name: &str, kinds: &[&str], set_up: &str) -> bool {
             .args(["sh", "-c", &format!("exec 2>&1; {set_up}"), "sh"]);
         command
     };
+
     // Do a trial run to find out whether namespaces work here. Setup can be blocked by a sysctl,
     // seccomp, AppArmor or a missing kernel module.
     let trial = unshare()
@@ -67,6 +69,7 @@ pub fn is_inside_of(name: &str, kinds: &[&str], set_up: &str) -> bool {
         ));
         return false;
     }
+
     let test = std::env::current_exe().expect("test executable should have a path");
     let mut inside = unshare()
         .arg(test)
@@ -75,6 +78,7 @@ pub fn is_inside_of(name: &str, kinds: &[&str], set_up: &str) -> bool {
         .stdout(Stdio::piped())
         .spawn()
         .expect("unshare should start");
+
     let mut is_known = true;
     let lines = BufReader::new(inside.stdout.take().expect("stdout should be piped")).lines();
     for line in lines.map_while(Result::ok) {
@@ -82,6 +86,7 @@ pub fn is_inside_of(name: &str, kinds: &[&str], set_up: &str) -> bool {
         println!("{line}");
         is_known &= !line.starts_with("test result: ok. 0 passed");
     }
+
     let status = inside
         .wait()
         .expect("waiting for the child process should succeed");

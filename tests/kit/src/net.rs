@@ -98,6 +98,7 @@ impl Net {
             cluster: Cluster::default(),
         };
         net.build();
+
         let secret = net.dir.write("secret", &secret());
         let secret = if options.without_secret {
             &[][..]
@@ -108,6 +109,7 @@ impl Net {
         for node in net.numbers() {
             net.add(node, &flags, options);
         }
+
         net.cluster
             .wait_until("the cluster is ready", WAIT_TIMEOUT, || {
                 net.cluster.is_replicated()
@@ -127,6 +129,7 @@ impl Net {
             &bridge,
         ]);
         ip(&["link", "set", &bridge, "up"]);
+
         for node in self.numbers() {
             let (namespace, veth) = (self.namespace(node), format!("wire{}-{node}", self.number));
             ip(&["netns", "add", &namespace]);
@@ -134,6 +137,7 @@ impl Net {
                 "link", "add", &veth, "type", "veth", "peer", "name", "eth0", "netns", &namespace,
             ]);
             ip(&["link", "set", &veth, "master", &bridge, "up"]);
+
             ip(&[
                 "-n",
                 &namespace,
@@ -158,6 +162,7 @@ impl Net {
         }
         let shoal = binary();
         command.push(&shoal);
+
         if let Some((_, length)) = options.backlog.filter(|(node, _)| *node == number) {
             self.exec_in(
                 number,
@@ -169,6 +174,7 @@ impl Net {
                 ],
             );
         }
+
         let seeds: Vec<String> = (1..number)
             .map(|other| self.address(other).to_string())
             .collect();
@@ -178,6 +184,7 @@ impl Net {
         } else {
             &["--join", &join]
         };
+
         let id = format!("n{number}");
         let flags = [flags, join].concat();
         self.cluster.adopt(Node::start_with_command(
@@ -204,6 +211,7 @@ impl Net {
             "faketime: {}",
             String::from_utf8_lossy(&stderr)
         );
+
         self.set_clock(0);
         vec![
             format!("LD_PRELOAD={}", String::from_utf8_lossy(&library).trim()),

@@ -81,6 +81,7 @@ impl Node {
             .args(flags)
             .stdout(Stdio::piped())
             .stderr(log);
+
         // Set a constant mmap threshold. By default, the system allocator retains freed buffers of
         // up to 32 MiB, which distorts memory measurements. Release builds use a different
         // allocator that does not have this problem.
@@ -88,6 +89,7 @@ impl Node {
         // Give each test its own cluster name, so that clusters from concurrent tests cannot merge.
         // Members keep probing a dead node's address, and another test may reuse that address.
         process.env("SHOAL_CLUSTER", cluster_name());
+
         let owned = |args: &[&str]| args.iter().map(ToString::to_string).collect();
         Node {
             id: id.into(),

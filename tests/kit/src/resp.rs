@@ -211,6 +211,7 @@ impl Client {
             .trim_end()
             .split_at_checked(1)
             .expect("connection should stay open");
+
         let length = || rest.parse::<usize>().expect("length should be an integer");
         match kind {
             "+" => Reply::Text(rest.into()),

@@ -129,6 +129,7 @@ impl Action {
                 [Memory::Free, Memory::Evicting, Memory::Full][usize::from(state)],
             )
         };
+
         let ops = scenario.ops.len() as u8;
         let is_random = !scenario.is_exhaustive;
         let groups = [
@@ -240,6 +241,7 @@ impl Action {
                 vec![Action::Heal],
             ),
         ];
+
         groups
             .into_iter()
             .filter(|(is_used, ..)| *is_used)
@@ -258,6 +260,7 @@ impl Action {
                 key_name(op.key())
             )
         };
+
         match self {
             Action::Deliver(label) => label.text(),
             Action::Lose(label) => format!("{} is lost", label.text()),

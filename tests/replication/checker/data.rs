@@ -222,6 +222,7 @@ impl Store {
                 unreachable!("a transaction runs at its coordinator")
             }
         };
+
         Write {
             keys: if let Op::Flush(_) = op {
                 Keys::All
@@ -253,6 +254,7 @@ impl Store {
                     entry.has_lost_update |= effects
                         .read
                         .is_some_and(|read| read.writes != entry.writes && !is_absent(read));
+
                     let has_base = effects.base.is_none_or(|base| base == entry.value);
                     entry.value = if has_base {
                         effects.value

@@ -78,6 +78,7 @@ fn each_condition_has_a_counterexample() {
             without: Some(*condition),
             ..scenario
         });
+
         // A trigger is there for progress. Any other condition must show harm to a client.
         let is_trigger = format!("{condition:?}").starts_with("Elect")
             || matches!(
@@ -95,6 +96,7 @@ fn each_condition_has_a_counterexample() {
                 | Condition::NoWaitBelowQuorum
         );
         let weakened = weakened.filter(|scenario| scenario.quorum == 0 || needs_quorum);
+
         // With one slot and the real length of a history, a counterexample is easier to read and to
         // believe.
         let is_transactional = *condition as usize >= Condition::WriteWaits as usize;
@@ -109,8 +111,10 @@ fn each_condition_has_a_counterexample() {
             is_plain(scenario) && scenario.history_epochs == History::EPOCHS_MAX
         });
         find_if_stale(&path, is_trigger, &weakened.collect::<Vec<_>>());
+
         let (scenario, actions) = check_file(&path, false);
         assert_eq!(scenario.without, Some(*condition));
+
         let whole = Scenario {
             without: None,
             ..scenario
@@ -155,6 +159,7 @@ fn results_of_a_crashed_coordinator_do_not_hold_up_others() {
     let mut node = World::new(&scenario).node(0).clone();
     let slot = data::slot_of(0);
     let epoch = node.routes.row(slot).unwrap().epoch;
+
     // How many requests a coordinator can finish while its oldest one is stuck.
     let mut window = |coordinator| {
         let ids = (1..10_000).map(|number| RequestId {
@@ -173,6 +178,7 @@ fn results_of_a_crashed_coordinator_do_not_hold_up_others() {
             })
             .count()
     };
+
     let crashed = window(100);
     assert!((500..1500).contains(&crashed), "{crashed}");
     assert!((crashed / 4..crashed / 2).contains(&window(101)));
@@ -193,6 +199,7 @@ fn check_each(
             .filter(|scenario| is_selected(scenario.name)),
     );
     let next = || queue.lock().expect("no panic holds the lock").next();
+
     let holds = |scenario: &Scenario| {
         let started = Instant::now();
         let result = check(scenario).map_err(|failure| failure.shrink(scenario));
@@ -206,6 +213,7 @@ fn check_each(
         }
         result.is_ok()
     };
+
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {

@@ -179,6 +179,7 @@ impl Node {
             self.control
                 .step(io.now, control::Input::Tick, &mut io.control);
         }
+
         for output in io.control.drain(..) {
             let mut send = |to, content| {
                 io.sent.push_back(Packet {
@@ -256,6 +257,7 @@ impl Node {
             commit.number
         };
         let request = commit.request(step, slot, epoch, watermark);
+
         let shard = self.shard_of(slot);
         let Node {
             shards,
@@ -265,6 +267,7 @@ impl Node {
             ..
         } = self;
         let shard = &mut shards[shard];
+
         let accepted = match (step, sender) {
             (Step::Decide(_) | Step::End(_), _) => {
                 shard.end(io.now, routes, request, &commit, step, &mut io.logs)
@@ -313,6 +316,7 @@ impl Node {
         if let Some(verdict) = decision {
             commit.record(commit.step(), id.home, verdict);
         }
+
         let slot = commit.unanswered().next()?;
         let row = self.routes.row(slot)?;
         let request = StepRequest {
@@ -346,6 +350,7 @@ impl Node {
             },
         ) = self.steps.get_mut(&(id, slot))?.pop_front()?;
         self.steps.retain(|_, waiting| !waiting.is_empty());
+
         let content = match (sender, step) {
             (Sender::Coordinator(..), _) => {
                 Content::Tell(commit.id, Tell::Verdict(step, slot, verdict?))
@@ -382,6 +387,7 @@ impl Node {
             ) {
                 self.unanswered -= 1;
             }
+
             let mut send = |to, content| {
                 io.sent.push_back(Packet {
                     from: me,
@@ -439,6 +445,7 @@ impl Node {
                 Output::Release(_) => {}
             }
         }
+
         for answer in answers {
             self.step_shard(io, shard, answer);
         }

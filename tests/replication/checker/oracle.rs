@@ -96,6 +96,7 @@ impl Oracle {
         if reply.is_stale {
             return Err(Violation::Stale);
         }
+
         let op = scenario.ops[usize::from(number)];
         if reply.has_changed && scenario.only_counts_up(op) && !self.may_lose(scenario) {
             let same = self
@@ -110,6 +111,7 @@ impl Oracle {
                 return Err(Violation::Granted);
             }
         }
+
         for key in op.keys().iter().map(usize::from) {
             if reply.has_changed || reply.count == 0 {
                 self.superseded[key] =
@@ -119,6 +121,7 @@ impl Oracle {
                 self.acknowledged[key].insert(number);
             }
         }
+
         self.done.insert(number);
         self.replies[usize::from(number)] = reply;
         Ok(())
@@ -192,6 +195,7 @@ impl Oracle {
         let may_lose = self.may_lose(scenario);
         // A merge may lose the keys that a client has written, but no others.
         let may_lose_key = scenario.may_lose || (may_lose && self.used.has(key));
+
         match entry.value {
             _ if entry.has_repeat => Err(Violation::Repeated),
             value if value != entry.expected && !node.is_primary(slot_of(key)) => {

@@ -95,6 +95,7 @@ pub(crate) fn parse(text: &str) -> Result<(Scenario, Vec<Action>, Verdict), Stri
         .filter_map(|line| line.split('|').next())
         .map(str::trim)
         .filter(is_step);
+
     let header = lines
         .next()
         .and_then(|line| line.strip_prefix("scenario "))
@@ -108,6 +109,7 @@ pub(crate) fn parse(text: &str) -> Result<(Scenario, Vec<Action>, Verdict), Stri
         without,
         ..Scenario::named(name)
     };
+
     let mut world = World::new(&scenario);
     let mut actions = Vec::new();
     let mut verdict = Ok(());
@@ -127,6 +129,7 @@ pub(crate) fn parse(text: &str) -> Result<(Scenario, Vec<Action>, Verdict), Stri
             .chain(others)
             .chain([Action::Endure, Action::Recover])
             .filter(|action| world.allows(*action));
+
         let action = possible
             .find(|action| action.text(&scenario) == line)
             .ok_or(format!("`{line}` is not possible"))?;
@@ -144,11 +147,13 @@ pub(crate) fn print(scenario: &Scenario, actions: &[Action]) -> String {
         .without
         .map(|condition| format!(" without {condition:?}"))
         .unwrap_or_default();
+
     let mut world = World::new(scenario);
     world.is_traced = is_traced;
     let mut shown = describe(&world);
     let mut text = format!("scenario {}{without}\n{:28}| {shown}\n", scenario.name, "");
     let mut outcome = "ok".to_owned();
+
     for action in actions {
         let line = action.text(scenario);
         if is_traced {
@@ -164,6 +169,7 @@ pub(crate) fn print(scenario: &Scenario, actions: &[Action]) -> String {
             writeln!(text, "{line:27} | {shown}")
         };
     }
+
     if is_traced {
         for node in world.awake() {
             println!("{:x?}\n{:x?}\n", node.control, node.shards);
@@ -197,6 +203,7 @@ fn describe(world: &World) -> String {
             parts.push(part);
         }
     }
+
     if parts.is_empty() {
         parts.push("no reads".to_owned());
     }

@@ -30,6 +30,7 @@ pub(crate) fn exhaust(scenario: &Scenario) -> Result<usize, Counterexample> {
             .filter(|action| world.allows(*action))
             .collect()
     };
+
     let start = World::new(scenario);
     let mut seen = HashSet::<u64, BuildHasherDefault<Fingerprint>>::default();
     let mut stack = vec![(options(&start), start)];
@@ -40,6 +41,7 @@ pub(crate) fn exhaust(scenario: &Scenario) -> Result<usize, Counterexample> {
             path.pop();
             continue;
         };
+
         let mut next = world.clone();
         path.push(action);
         if let Err(violation) = next.step(action) {

@@ -127,12 +127,14 @@ impl Attempt {
             self.since = if place == 0 { epoch } else { self.since };
             return Ask::Lock(self.id, key, self.mode);
         };
+
         if matches!(commit.step(), Step::Decide(_)) {
             self.decides += 1;
         }
         if self.decides > 1 {
             commit.record_silence();
         }
+
         Ask::Step(StepRequest {
             commit: CommitId {
                 id: self.id,
@@ -170,6 +172,7 @@ impl Attempt {
             }
             _ => {}
         }
+
         self.commit.as_ref().map_or(
             self.locking.must_restart().then_some(Verdict::Aborted),
             Commit::outcome,

@@ -88,6 +88,7 @@ fn assert_only_leases(
             matches!(frame, Frame::Control(Message::Lease(_))),
             "an idle node sent {frame:?}"
         );
+
         if unanswered.remove(&(sent - 1, to, from)) {
             continue;
         }
@@ -97,6 +98,7 @@ fn assert_only_leases(
             *counts.entry((from, co_owner)).or_insert(0) += 1;
         }
     }
+
     for ((from, co_owner), count) in counts {
         assert!(
             count <= IDLE_HEARTBEATS,

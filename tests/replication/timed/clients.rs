@@ -91,6 +91,7 @@ impl Counter {
             if let Operation::Write(_) = client.operation {
                 self.has_met_election |= call.epoch != epoch_at(cluster, client.host, key);
             }
+
             let Some(outcome) = cluster.world.outcomes.remove(&call.id) else {
                 continue;
             };
@@ -98,6 +99,7 @@ impl Counter {
             let count =
                 outcome.unwrap_or_else(|refusal| panic!("a request for {key:?} failed: {refusal}"));
             assert!(count <= self.issued, "a write to {key:?} was applied twice");
+
             let wait = cluster.world.now - call.sent;
             let report = &mut cluster.world.monitor.report;
             if let Operation::Read(_) = client.operation {

@@ -97,6 +97,7 @@ impl Coordinator {
         {
             pending.attempts += 1;
             pending.next_attempt = now + TIMEOUT_MS;
+
             let slot = pending.operation.slot();
             let rows = routes.row(slot).into_iter().chain(&pending.hint);
             let Some(row) = rows.max_by_key(|row| row.epoch) else {
@@ -106,6 +107,7 @@ impl Coordinator {
                 Operation::Read(_) => row.isr[(number as usize + pending.attempts) % row.isr.len()],
                 Operation::Write(_) => row.primary(),
             };
+
             let id = RequestId {
                 coordinator: self.me,
                 number,
@@ -118,6 +120,7 @@ impl Coordinator {
             };
             world.send(self.me, to, Frame::Execute(request, pending.operation));
         }
+
         self.pending
             .values()
             .map(|pending| pending.next_attempt)

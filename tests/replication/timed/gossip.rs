@@ -75,6 +75,7 @@ impl Gossip {
         if now < self.next_arrival {
             return Vec::new();
         }
+
         let mut observers = Vec::new();
         self.rumors.retain(|&(observer, subject), rumor| {
             let (belief, arrival) = *rumor;
@@ -85,12 +86,14 @@ impl Gossip {
             }
             arrival > now || is_dead(belief)
         });
+
         self.next_arrival = self
             .rumors
             .values()
             .map(|(_, arrival)| *arrival)
             .min()
             .unwrap_or(Ms::MAX);
+
         observers.dedup();
         observers
             .into_iter()

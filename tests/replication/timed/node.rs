@@ -62,11 +62,13 @@ impl Node {
         if world.now < self.started {
             return self.started;
         }
+
         while let Some(packet) = world.network.receive(world.now, host_of(self.me)) {
             if packet.to == self.me {
                 self.receive(world, packet.from, packet.frame);
             }
         }
+
         self.run_shard_timers(world);
         while let Some(input) = self.inputs.pop_front().or_else(|| self.due_tick(world.now)) {
             self.step_control(world, input);
@@ -74,6 +76,7 @@ impl Node {
         if self.control.elections() > 0 {
             world.monitor.report.last_election = world.now;
         }
+
         let next_attempt = self.coordinator.send_due(world, &self.routes);
         let next_chunk = self.chunks.front().map(|(due, ..)| *due);
         let next_tick = self
@@ -162,6 +165,7 @@ impl Node {
         let mut outputs = mem::take(&mut self.control_outputs);
         self.control
             .step(self.uptime(world.now), input, &mut outputs);
+
         for output in outputs.drain(..) {
             world
                 .monitor

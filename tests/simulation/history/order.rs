@@ -29,6 +29,7 @@ pub(super) fn check(
         .copied()
         .filter(|op| op.action != Action::Get)
         .collect();
+
     let mut verdicts = check_unique_versions(operations, &writes, anomalies);
     for operation in operations {
         let verdict = match (&operation.action, operation.outcome()) {
@@ -100,6 +101,7 @@ fn check_unique_versions(
             .chain(acknowledged)
             .map(|(_, (version, value))| (value, version)),
     );
+
     let mut values = BTreeMap::new();
     let mut verdicts = Vec::new();
     for (operation, (version, value)) in observed() {
@@ -159,6 +161,7 @@ fn check_value(
     else {
         return Err(format!("read of a value that was never written: {read}"));
     };
+
     let rejected_retry = match origin.outcome() {
         Some(Outcome::ConditionFailed) => {
             anomalies.rejected_retry(origin.context(), read.context())
@@ -168,6 +171,7 @@ fn check_value(
     if !origin.may_be_applied() && rejected_retry.is_none() {
         return Err(format!("read of a rejected write: {read}\n  {origin}"));
     }
+
     if read
         .end
         .as_ref()
@@ -178,6 +182,7 @@ fn check_value(
     if origin.must_be_expired_at(read.start.ms) {
         return Err(format!("read of an expired value: {read}\n  {origin}"));
     }
+
     // Versions order only concurrent writes here. `check_own_version` compares them with real time.
     let is_newer = |write: &Operation| {
         origin.precedes(write) || write.written_version() > Some(version) && !write.precedes(origin)
@@ -215,6 +220,7 @@ fn check_miss(
         .filter(|write| is_gone(write) && write.may_be_applied())
         .filter(|write| read.end.as_ref().is_some_and(|(end, _)| write.start < *end))
         .collect();
+
     let lost = writes
         .iter()
         .filter(|put| !is_gone(put) && should_see(read, put))
@@ -224,6 +230,7 @@ fn check_miss(
                 .rev()
                 .any(|removal| may_follow(removal, put))
         });
+
     let rule = |put: &&Operation| {
         recency
             .evicted(put, read)
@@ -246,6 +253,7 @@ fn check_rejection(
             && !std::ptr::eq(**write, rejected)
             && end.is_some_and(|end| write.start < end)
     });
+
     let anomaly = match &rejected.action {
         // Rejecting a put-if-absent is correct if the key may have had a value.
         Action::Create(_) => {
@@ -285,6 +293,7 @@ fn check_rejection(
         }
         _ => return Ok(None),
     };
+
     anomaly
         .map(Some)
         .ok_or_else(|| format!("spurious condition failure: {rejected}"))

@@ -72,11 +72,13 @@ impl<'a> Recency<'a> {
             recent_bytes,
             uses: Vec::new(),
         };
+
         let mut ended: Vec<_> = operations
             .iter()
             .filter_map(|op| Some((op.end.as_ref()?, op.start)))
             .collect();
         ended.sort_by_key(|((end, _), _)| *end);
+
         let mut hits: Vec<(u64, u64)> = Vec::new();
         for ((end, outcome), start) in ended {
             let last_ms = recency.uses.last().map_or(0, |(_, start_ms)| *start_ms);

@@ -337,6 +337,7 @@ fn one_version_has_one_value() {
         unknown(12, 13, Action::Put("a".into())),
         unknown(12, 13, Action::Put("b".into())),
     ];
+
     assert!(
         check(
             &[
@@ -349,6 +350,7 @@ fn one_version_has_one_value() {
         )
         .is_empty()
     );
+
     let torn = check(
         &[
             both[0].clone(),
@@ -477,6 +479,7 @@ fn condition_must_not_fail_spuriously() {
     );
     assert!(check(&[put(1, 2, "a"), create(5, 6)], &[]).is_empty());
     assert!(check(&[delete(1, 2), put(5, 9, "a"), create(5, 6)], &[]).is_empty());
+
     let ambiguous = [
         unknown(1, 2, Action::Put("a".into())),
         delete(3, 4),
@@ -491,6 +494,7 @@ fn condition_must_not_fail_spuriously() {
         check(&[put(1, 2, "a"), delete(3, 6), create(4, 5)], &[]).is_empty(),
         "the create may have been evaluated before the delete"
     );
+
     let put_with_ttl = (
         1,
         2,
@@ -518,6 +522,7 @@ fn condition_must_not_fail_spuriously() {
         ),
         unjustified
     );
+
     for reason in [put(3, 4, "b"), delete(3, 4), put(5, 9, "b"), put(1, 9, "b")] {
         assert!(check(&[put(1, 2, "a"), reason, replace(5, 6)], &[]).is_empty());
     }
@@ -619,6 +624,7 @@ fn anomaly_is_counted_only_if_it_prevents_a_violation() {
             .collect::<Vec<_>>()
             .join(", ")
     };
+
     assert_eq!(used(get(16, 17, "b"), &[PARTITION]), "");
     assert_eq!(used(get(16, 17, "b"), &[CRASH_0, CRASH_1]), "");
     assert_eq!(used(get(16, 17, ""), &[PARTITION]), "1  PartitionedRead");

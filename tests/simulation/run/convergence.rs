@@ -66,6 +66,7 @@ impl Workload {
             .iter()
             .filter_map(|owner| owner["node_id"].as_str())
             .collect();
+
         let mut replicas = BTreeMap::new();
         let mut reads = BTreeSet::new();
         for node in 0..self.schedule.total_nodes() {
@@ -78,6 +79,7 @@ impl Workload {
                 name,
                 (replica.status == 200).then_some((replica.etag, value)),
             );
+
             match self.perform(client, CLIENTS, node, key, Action::Get).await {
                 Outcome::Found { value, version } => drop(reads.insert(Some((version, value)))),
                 Outcome::Missing => drop(reads.insert(None)),
@@ -89,11 +91,13 @@ impl Workload {
                 }
             }
         }
+
         if reads.len() != 1 {
             return Err(format!(
                 "reads diverge after recovery: k{key}: {reads:?}; replicas: {replicas:?}"
             ));
         }
+
         let agreed = reads.pop_first().flatten();
         for (name, replica) in &replicas {
             let is_owner = owners.contains(name.as_str());

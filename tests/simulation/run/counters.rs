@@ -34,11 +34,13 @@ impl Workload {
         let mut previous = 0;
         let mut previous_ms = 0;
         let mut ambiguous = 0;
+
         while now_ms() < self.until_ms {
             sleep(Duration::from_millis(random.random_range(PAUSE_MS))).await;
             let Some(node) = self.random_node(&mut random) else {
                 continue;
             };
+
             let mut increment =
                 self.begin_unrecorded(key, node, Action::Create("increment".into()));
             let reply = redis(self.address(node), &format!("INCR k{key}")).await;

@@ -55,6 +55,7 @@ impl Workload {
             let first = FIRST_INVALIDATED_KEY + number * INVALIDATED_PER_FAULT;
             first..first + INVALIDATED_PER_FAULT
         };
+
         let faults = self.schedule.events.iter().enumerate();
         let invalidations =
             join_all(faults.map(|(number, event)| self.invalidate(event, keys_of(number), fork())));
@@ -69,6 +70,7 @@ impl Workload {
         } else {
             0..0
         };
+
         tokio::join!(
             biased;
             self.fill(fork()),
@@ -210,6 +212,7 @@ impl Workload {
                     Some(Action::Get),
                 ),
             ];
+
             let mut client = Client::new(self.access.clone());
             for (at_ms, action) in steps {
                 let Some(action) = action else { continue };
@@ -224,6 +227,7 @@ impl Workload {
                 .await;
             }
         };
+
         join_all(keys.map(|key| lifecycle(key, StdRng::seed_from_u64(random.random())))).await;
     }
 }

@@ -50,6 +50,7 @@ impl Workload {
                 } else {
                     0.6
                 };
+
                 let lists = sample(&mut random, LISTS, count);
                 let commands = lists
                     .iter()
@@ -61,6 +62,7 @@ impl Workload {
                         .await,
                 );
             }
+
             sleep(Duration::from_millis(random.random_range(PAUSE_MS))).await;
         }
         requests
@@ -75,6 +77,7 @@ impl Workload {
     ) -> Request {
         const SCRIPT: &str = "local\tr={}for\ti=2,#ARGV,2\tdo\t\
             r[i/2]=ARGV[i]=='LLEN'and(redis.call('llen',ARGV[i+1]))or(redis.call('rpush',ARGV[i+1],ARGV[1]))end\treturn(r)";
+
         let texts = commands
             .iter()
             .map(|(list, appends)| match (FIRST_KEY + list, appends) {
@@ -87,6 +90,7 @@ impl Workload {
             texts if texts.len() == 1 => texts,
             texts => [vec!["MULTI".into()], texts, vec!["EXEC".into()]].concat(),
         };
+
         let is_write = is_script || commands.iter().any(|(_, appends)| *appends);
         let action = if is_write {
             Action::Create(format!("{commands:?}"))
@@ -94,6 +98,7 @@ impl Workload {
             Action::Get
         };
         let mut operation = self.begin_unrecorded(FIRST_KEY + commands[0].0, node, action);
+
         let reply = redis_pipeline(self.address(node), &pipeline)
             .await
             .map(|mut all| all.pop().unwrap_or_default());
@@ -104,6 +109,7 @@ impl Workload {
             .and_then(|reply| reply.iter().map(length).collect());
         let (outcome, is_applied) = to_outcome(reply.map(|reply| reply.concat()));
         operation.end = Some((self.history.borrow_mut().next_time(now_ms()), outcome));
+
         Request {
             operation,
             item,
@@ -119,6 +125,7 @@ impl Workload {
         if requests.is_empty() {
             return;
         }
+
         let mut last = self.begin_unrecorded(FIRST_KEY, 0, Action::Get);
         let reads =
             Vec::from_iter((0..LISTS).map(|list| format!("LRANGE k{} 0 -1", FIRST_KEY + list)));
@@ -135,6 +142,7 @@ impl Workload {
                 format!("{lists:?}")
             ));
         }
+
         requests.sort_by_key(|request| request.operation.start);
         let schedule = self.injected.borrow();
         let appends = |list| {
@@ -149,6 +157,7 @@ impl Workload {
                 .allowed_anomalies(&schedule, FIRST_KEY + list, appends(list))
         };
         let anomalies = Vec::from_iter((0..LISTS).map(anomalies));
+
         for Request {
             operation,
             commands,
@@ -160,9 +169,11 @@ impl Workload {
                 check_availability(operation, &anomalies[commands[0].0]),
             );
         }
+
         if replay(requests.clone(), &lists).is_ok() {
             return;
         }
+
         let hidden = |list: usize, later: &Operation| {
             appends(list)
                 .find_map(|append| anomalies[list].lost_append(append.context(), later.context()))
@@ -179,6 +190,7 @@ impl Workload {
                     .iter()
                     .any(|(list, _)| hidden(*list, &read).is_some())
         };
+
         if let Err(violation) = replay(
             requests
                 .iter()
@@ -222,12 +234,14 @@ fn replay(mut requests: Vec<Request>, lists: &[Vec<String>]) -> Result<(), Strin
         }
     }
     requests.retain(|request| request.lengths.is_some());
+
     let mut dictionary = vec![Vec::new(); lists.len()];
     while let Some(oldest) = requests.first() {
         let first_end = requests
             .iter()
             .filter_map(|request| Some(request.operation.end.as_ref()?.0))
             .min();
+
         let is_unread = |list, length| {
             !requests
                 .iter()
@@ -240,6 +254,7 @@ fn replay(mut requests: Vec<Request>, lists: &[Vec<String>]) -> Result<(), Strin
                     && (!appends || is_unread(list, length - 1))
             })
         };
+
         let mut begun = requests
             .iter()
             .take_while(|request| first_end.is_none_or(|end| request.operation.start < end));
@@ -251,11 +266,13 @@ fn replay(mut requests: Vec<Request>, lists: &[Vec<String>]) -> Result<(), Strin
                 oldest.operation
             ));
         };
+
         let Request { commands, item, .. } = requests.remove(next);
         for (list, _) in commands.iter().filter(|(_, appends)| *appends) {
             dictionary[*list].push(item.clone());
         }
     }
+
     if dictionary == lists {
         Ok(())
     } else {

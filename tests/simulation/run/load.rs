@@ -74,12 +74,14 @@ impl Workload {
         let entries = (0..RESIDENT_ENTRIES).map(|number| format!("SET {prefix}f{number} x"));
         self.send_unchecked(&Vec::from_iter(entries), &mut random)
             .await;
+
         let delete = async |at_ms, mut random: StdRng| {
             sleep_until(at_ms).await;
             let keys = (0..DELETES_PER_BATCH).map(|number| format!(" {prefix}d{at_ms}:{number}"));
             self.send_unchecked(&[format!("DEL{}", String::from_iter(keys))], &mut random)
                 .await;
         };
+
         let lock = async |key, mut random: StdRng| {
             sleep_until(random.random_range(self.around_faults_ms())).await;
             let mut client = Client::new(self.access.clone());
@@ -94,6 +96,7 @@ impl Workload {
             .await;
             key
         };
+
         let mut fork = || StdRng::seed_from_u64(random.random());
         let times_ms = self.around_faults_ms().step_by(DELETE_INTERVAL_MS);
         let deletes = join_all(times_ms.map(|at_ms| delete(at_ms, fork())));

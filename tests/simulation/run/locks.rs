@@ -39,11 +39,13 @@ impl Workload {
                 .await;
             matches!(outcome, Outcome::Stored { .. }).then_some(token)
         };
+
         let contend = |(key, at_ms): (usize, u64)| {
             let start = |node| request(key, node, at_ms + random.random_range(0..SPREAD_MS));
             let requests = join_all((0..self.schedule.nodes).map(start).collect::<Vec<_>>());
             async move { (key, requests.await.into_iter().flatten().collect()) }
         };
+
         join_all(
             (FIRST_KEY..)
                 .zip((0..self.until_ms).step_by(PERIOD_MS as usize))

@@ -51,6 +51,7 @@ impl Workload {
             join_all(nodes.map(|node| self.subscribe(node))),
         )
         .await;
+
         if published.concat().is_empty()
             || subscriptions
                 .iter()
@@ -58,6 +59,7 @@ impl Workload {
         {
             self.fail("pub/sub does not work after recovery".into());
         }
+
         for subscription in subscriptions.iter().flatten() {
             for (publisher, published) in published.iter().enumerate() {
                 if let Err(reason) = self.anomalies.borrow_mut().record(self.check_messages(
@@ -136,6 +138,7 @@ impl Workload {
             .write_all(b"*2\r\n$9\r\nSUBSCRIBE\r\n$4\r\nnews\r\n")
             .await
             .ok()?;
+
         loop {
             let next = timeout(IDLE_TIMEOUT, lines.next_line()).await;
             is_pinged = next.is_err() && !is_pinged;
@@ -143,6 +146,7 @@ impl Workload {
                 lines.get_mut().write_all(b"PING\r\n").await.ok()?;
                 continue;
             }
+
             let line = next.ok()?.ok()?.filter(|line| !line.starts_with('-'))?;
             subscription.confirmed_ms.get_or_insert_with(now_ms);
             if let Some((publisher, number)) = line.split_once('/') {
@@ -168,6 +172,7 @@ impl Workload {
         if distinct.len() < own.clone().count() {
             return Err("message delivered twice".into());
         }
+
         let acknowledged = Vec::from_iter(
             own.filter_map(|number| published.iter().find(|sent| sent.number == number)),
         );
@@ -179,6 +184,7 @@ impl Workload {
             Some(sent.number) > subscription.confirmed_ms
                 && (subscription.is_open || Some(&sent.number) < distinct.last())
         };
+
         for Published { number, end_ms } in published
             .iter()
             .filter(is_due)

@@ -97,6 +97,7 @@ impl Workload {
         let covered: Vec<usize> = (0..self.keys())
             .filter(|key| format!("k{key}").starts_with(FLUSH_PREFIX))
             .collect();
+
         loop {
             sleep(Duration::from_millis(random.random_range(FLUSH_PAUSE_MS))).await;
             if now_ms() >= self.until_ms {
@@ -105,6 +106,7 @@ impl Workload {
             let Some(node) = self.random_node(&mut random) else {
                 continue;
             };
+
             let begin = |key: &usize| {
                 self.history
                     .borrow_mut()
@@ -112,6 +114,7 @@ impl Workload {
             };
             let deletes: Vec<usize> = covered.iter().map(begin).collect();
             let outcome = client.flush(self.address(node), FLUSH_PREFIX).await;
+
             let mut history = self.history.borrow_mut();
             for delete in &deletes {
                 history.end(*delete, now_ms(), outcome.clone());
@@ -134,6 +137,7 @@ impl Workload {
                     .map(|count| format!("{number}-{count}"));
                 let begin = |token| self.begin_unrecorded(APPEND_KEY, node, Action::Create(token));
                 let begun: Vec<Operation> = tokens.map(begin).collect();
+
                 let command =
                     |append: &Operation| self.log.append(append.action.value().unwrap_or_default());
                 let replies = redis_pipeline(
@@ -141,6 +145,7 @@ impl Workload {
                     &Vec::from_iter(begun.iter().map(command)),
                 )
                 .await;
+
                 for (index, mut append) in begun.into_iter().enumerate() {
                     let (outcome, is_applied) =
                         to_outcome(replies.clone().map(|replies| replies[index].concat()));
@@ -148,6 +153,7 @@ impl Workload {
                     appends.push((append, is_applied));
                 }
             }
+
             sleep(Duration::from_millis(random.random_range(APPEND_PAUSE_MS))).await;
         }
         appends
@@ -167,6 +173,7 @@ impl Workload {
             self.history.borrow_mut().next_time(now_ms()),
             Outcome::Missing,
         ));
+
         for node in 1..self.schedule.total_nodes() {
             if self.log.read(self.address(node)).await != value {
                 self.fail(format!(
@@ -175,6 +182,7 @@ impl Workload {
                 ));
             }
         }
+
         let mut counts = BTreeMap::<&str, usize>::new();
         for token in value.split(',') {
             *counts.entry(token).or_default() += 1;
@@ -184,6 +192,7 @@ impl Workload {
                 .get(append.action.value().unwrap_or_default())
                 .unwrap_or(&0)
         };
+
         // Collect the operations that can explain a lost append by having missed it: the final
         // read, and the appends that are in the final value.
         let survivors = appends
@@ -191,12 +200,14 @@ impl Workload {
             .map(|(append, _)| append)
             .filter(|append| count(append) > 0);
         let survivors: Vec<_> = once(&read).chain(survivors).collect();
+
         let schedule = self.injected.borrow();
         let writes = appends.iter().map(|(append, _)| append);
         let anomalies = self
             .history
             .borrow()
             .allowed_anomalies(&schedule, APPEND_KEY, writes);
+
         for (append, is_applied) in appends {
             let lost = || {
                 survivors
@@ -209,6 +220,7 @@ impl Workload {
                 (0, Some(true)) => lost().map(Some).ok_or("acknowledged append lost"),
                 _ => Ok(None),
             };
+
             let durability = durability.map_err(|violation| format!("{violation}: {append}"));
             let availability = check_availability(append, &anomalies)
                 .map_err(|reason| format!("append with {reason}"));

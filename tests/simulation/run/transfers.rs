@@ -88,6 +88,7 @@ impl Workload {
                 } else {
                     transfer
                 };
+
                 let commands = (0..transfers).map(|_| {
                     transfer(
                         random.random_range(0..ACCOUNTS),
@@ -99,6 +100,7 @@ impl Workload {
                         .await,
                 );
             }
+
             sleep(Duration::from_millis(random.random_range(PAUSE_MS))).await;
         }
         steps
@@ -117,6 +119,7 @@ impl Workload {
             Ok(replies) => replies.into_iter().rev().step_by(4).map(Ok).collect(),
             Err(failure) => vec![Err(failure)],
         };
+
         let step = |reply: Result<Vec<String>, _>| {
             let sum = reply.as_deref().ok().and_then(sum).filter(|_| is_read);
             // The credit comes first, because a script can fail although the debit has succeeded.
@@ -132,6 +135,7 @@ impl Workload {
                 sum,
             )
         };
+
         replies.into_iter().map(step).collect()
     }
 
@@ -142,14 +146,17 @@ impl Workload {
         if steps.is_empty() {
             return;
         }
+
         steps.extend(self.send_transfers(0, Vec::new()).await);
         steps.sort_by_key(|(step, _)| step.start);
+
         let schedule = self.injected.borrow().clone();
         let writes = steps.iter().map(|(step, _)| step);
         let anomalies = self
             .history
             .borrow()
             .allowed_anomalies(&schedule, ACCOUNTS_KEY, writes);
+
         let mut verdicts: Vec<_> = steps
             .iter()
             .map(|(step, _)| check_availability(step, &anomalies))
@@ -163,6 +170,7 @@ impl Workload {
                 "half a commit is visible: the sum is {sum:?} in {read}"
             )));
         }
+
         for verdict in verdicts {
             self.record("transfer", verdict);
         }

@@ -20,9 +20,11 @@ fn hot_counter_has_no_errors_while_its_replica_pauses_or_dies() {
     type Inject = fn(&mut World, usize);
     let pause: Inject = |world, node| world.pause(node, true);
     let faults = [(pause, 400), (pause, 3_000), (World::kill, 3_000)];
+
     for (seed, (inject, ms)) in seeds().flat_map(|seed| faults.map(|fault| (seed, fault))) {
         let (mut cluster, [primary, replica, other]) = (Cluster::new(seed, 3), nodes_by_role());
         cluster.start(0..3);
+
         let (addresses, is_done) = (cluster.world.addresses(), Rc::new(Cell::new(false)));
         let count = |(address, is_done): (_, Rc<Cell<bool>>)| async move {
             let mut replies = Vec::new();
@@ -35,18 +37,21 @@ fn hot_counter_has_no_errors_while_its_replica_pauses_or_dies() {
             }
             replies
         };
+
         let clients = [primary, other]
             .repeat(8)
             .into_iter()
             .map(|node| (addresses[node], is_done.clone()));
         let clients = join_all(clients.map(count));
         let clients = cluster.run(async move |_| Box::new(spawn_local(clients)));
+
         cluster.wait(100);
         inject(&mut cluster.world, replica);
         cluster.wait(ms);
         cluster.world.pause(replica, false);
         cluster.wait(300);
         is_done.set(true);
+
         let mut replies = cluster
             .run(async move |_| clients.await.expect("clients should not panic"))
             .concat();
@@ -68,6 +73,7 @@ fn commit_of_a_stalling_primary_is_confirmed_after_its_exclusion() {
         ..Schedule::default()
     }
     .owners(0);
+
     for (seed, after_ms) in seeds().flat_map(|seed| (0..200).step_by(40).map(move |ms| (seed, ms)))
     {
         let mut cluster = Cluster::new(seed, 4);
@@ -78,6 +84,7 @@ fn commit_of_a_stalling_primary_is_confirmed_after_its_exclusion() {
         }
         cluster.start(0..4);
         cluster.wait(after_ms);
+
         let (addresses, mut clients) = (cluster.world.addresses(), Vec::new());
         for _ in 0..5 {
             cluster.world.pause(owners[0], true);
@@ -93,6 +100,7 @@ fn commit_of_a_stalling_primary_is_confirmed_after_its_exclusion() {
             cluster.world.pause(owners[0], false);
             cluster.wait(800);
         }
+
         for reply in cluster.run(async move |_| join_all(clients).await) {
             let reply = reply
                 .expect("client should not panic")
@@ -118,6 +126,7 @@ fn write_that_ran_on_its_own_side_of_a_partition_does_not_run_again() {
     let mut cluster = Cluster::with_copies(1, 2, 1);
     cluster.start(0..2);
     cluster.put(other, 0..1, "before");
+
     let cut = |pairs| NetworkFaults {
         pairs,
         ..NetworkFaults::default()
@@ -127,10 +136,12 @@ fn write_that_ran_on_its_own_side_of_a_partition_does_not_run_again() {
         .set_network_faults(cut([(owner, other), (other, owner)].into()));
     cluster.put(other, 0..1, "first");
     cluster.put(owner, 0..1, "second");
+
     cluster
         .world
         .set_network_faults(cut([(owner, other)].into()));
     cluster.wait(50);
+
     let read = cluster.perform(owner, 0, Action::Get);
     assert!(
         matches!(&read, Outcome::Found { value, .. } if value == "second"),
@@ -279,6 +290,7 @@ fn distant_set_and_del_are_not_starved_on_a_hot_counter() {
         cluster.start(0..3);
         cluster.world.set_latency(distant, 10);
         let addresses = cluster.world.addresses();
+
         let send = move |(address, command, times): (_, &'static str, _)| async move {
             for _ in 0..times {
                 let started = Instant::now();
@@ -292,6 +304,7 @@ fn distant_set_and_del_are_not_starved_on_a_hot_counter() {
                 );
             }
         };
+
         let plain = ["SET k0 0", "DEL k0"].map(|command| (addresses[distant], command, 5));
         let clients = repeat_n((addresses[primary], "INCR k0", 300), 8).chain(plain);
         cluster.run(async move |_| join_all(clients.map(send)).await);
@@ -331,6 +344,7 @@ fn script_across_slots_grants_each_lock_once() {
     for seed in seeds() {
         let mut cluster = Cluster::new(seed, 3);
         cluster.start(0..3);
+
         let clients = cluster
             .world
             .addresses()
@@ -342,6 +356,7 @@ fn script_across_slots_grants_each_lock_once() {
             .into_iter()
             .flatten()
             .collect();
+
         replies.sort();
         assert!(
             replies.concat() == ":0:0:0:0:0:0:1:2:3",
@@ -358,12 +373,14 @@ fn scripts_across_slots_hand_out_one_permit() {
         "local free=c('sscan','k2',0)[2][1] if free then c('srem','k2',free) c('zadd','k1',1,me) return 1 end",
         "c('zadd','k1',1,me) if c('zcard','k1')==1 then return 1 end c('zrem','k1',me)",
     ];
+
     for (seed, body) in seeds().flat_map(|seed| bodies.map(|body| (seed, body))) {
         let mut cluster = Cluster::new(seed, 3);
         cluster.start(0..3);
         let script = format!("local c,me=redis.call,ARGV[1] c('get','k0') {body} return 0")
             .replace(' ', "\t");
         let addresses = cluster.world.addresses();
+
         let (replies, held) = cluster.run(async move |_| {
             redis(addresses[0], "SADD k2 permit")
                 .await
@@ -377,6 +394,7 @@ fn scripts_across_slots_hand_out_one_permit() {
                     .expect("node should respond"),
             )
         });
+
         let [refused, granted] = [":0", ":1"].map(|text| {
             replies
                 .iter()
@@ -403,6 +421,7 @@ fn primary_can_crash_at_any_moment_of_a_transfer() {
         let mut cluster = Cluster::new(seed, 3);
         cluster.start(0..3);
         cluster.world.set_latency(owners[1], 3);
+
         let [primary, successor] = [0, 1].map(|rank| cluster.world.addresses()[owners[rank]]);
         cluster.run(async move |_| {
             drop(spawn_local(async move {
@@ -412,6 +431,7 @@ fn primary_can_crash_at_any_moment_of_a_transfer() {
         cluster.wait(after_ms);
         cluster.world.kill(owners[0]);
         cluster.wait(3_000);
+
         let replies =
             cluster.run(async move |_| redis_pipeline(successor, &[read_accounts()]).await);
         let balances = replies.expect("node should respond").concat();
@@ -436,6 +456,7 @@ fn transfer_of_a_stalled_primary_is_reverted_as_a_whole() {
         .owners(ACCOUNTS_KEY);
         let mut cluster = Cluster::new(seed, 3);
         cluster.start(0..3);
+
         let [primary, successor] = [0, 1].map(|rank| cluster.world.addresses()[owners[rank]]);
         let run = |cluster: &mut Cluster, address, commands: Vec<String>| {
             let replies = cluster.run(async move |_| redis_pipeline(address, &commands).await);
@@ -448,6 +469,7 @@ fn transfer_of_a_stalled_primary_is_reverted_as_a_whole() {
             run(&mut cluster, primary, transfer(0, 1).into()),
             [":-1", ":1"]
         );
+
         cluster.block_tcp(owners[0], Direction::Both);
         cluster.run(async move |_| {
             drop(spawn_local(async move {
@@ -457,10 +479,12 @@ fn transfer_of_a_stalled_primary_is_reverted_as_a_whole() {
         cluster.wait(20);
         cluster.world.pause(owners[0], true);
         cluster.wait(3_000);
+
         assert_eq!(
             run(&mut cluster, successor, transfer(1, 100).into()),
             [":-99", ":100"]
         );
+
         cluster.world.pause(owners[0], false);
         cluster.wait(blocked_ms);
         cluster.world.set_network_faults(NetworkFaults::default());
@@ -482,12 +506,14 @@ fn commit_that_waits_for_a_replica_survives_an_overwrite_and_an_eviction() {
         cluster.world.shrink_memory();
         cluster.start(0..3);
         let primary = cluster.world.addresses()[primary];
+
         cluster.world.kill(replica);
         let increment =
             cluster.run(async move |_| Box::new(spawn_local(redis(primary, "INCR k0"))));
         cluster.wait(20);
         cluster.run(async move |_| drop(spawn_local(redis(primary, "SET k0 5"))));
         cluster.wait(20);
+
         cluster.run(async move |_| {
             let value = "v".repeat(2_000);
             for pipeline in 0..10 {
@@ -498,6 +524,7 @@ fn commit_that_waits_for_a_replica_survives_an_overwrite_and_an_eviction() {
                 ));
             }
         });
+
         let reply = cluster.run(async move |_| increment.await.expect("client should not panic"));
         assert_eq!(reply.ok().as_deref(), Some(":1"), "seed {seed}");
     }
@@ -511,6 +538,7 @@ fn commit_in_the_last_of_two_zones_survives_an_overwrite() {
         (4, "SET k0 5"),
         (4, "DEL k0"),
     ];
+
     for (seed, (nodes, overwrite)) in seeds().flat_map(|seed| cases.map(|case| (seed, case))) {
         let schedule = Schedule {
             nodes,
@@ -523,15 +551,18 @@ fn commit_in_the_last_of_two_zones_survives_an_overwrite() {
             .world
             .set_zones((0..nodes).map(|node| schedule.zone_of(node)));
         cluster.start(0..nodes);
+
         let primary = cluster.world.addresses()[owners[0]];
         let lost = (0..nodes).filter(|node| schedule.zone_of(*node) == schedule.zone_of(owners[1]));
         for node in lost {
             cluster.world.kill(node);
         }
+
         let increment =
             cluster.run(async move |_| Box::new(spawn_local(redis(primary, "INCR k0"))));
         cluster.wait(20);
         cluster.run(async move |_| drop(spawn_local(redis(primary, overwrite))));
+
         let reply = cluster.run(async move |_| increment.await.expect("client should not panic"));
         assert!(
             reply.as_deref().is_ok_and(|reply| reply == ":1"),
@@ -546,11 +577,13 @@ fn large_collection_is_changed_and_read_during_a_failover() {
         let (mut cluster, roles) = (Cluster::new(seed, 3), nodes_by_role());
         cluster.start(0..3);
         let survivors = [1 - role, 2].map(|role| cluster.world.addresses()[roles[role]]);
+
         let fill = format!(
             "SADD k0{}",
             String::from_iter((0..1000).map(|number| format!(" {number}")))
         );
         cluster.call(survivors[0], &fill);
+
         cluster.world.kill(roles[role]);
         for count in 1000..1010 {
             let replies = cluster.run(async move |_| {

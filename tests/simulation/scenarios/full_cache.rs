@@ -193,6 +193,7 @@ fn orphaned_slots_survive_the_loss_of_a_zone_under_many_deletes() {
     };
     let keys = Vec::from_iter((0..5_000).filter(is_orphaned).take(8));
     assert_eq!(keys.len(), 8);
+
     for seed in seeds() {
         let mut cluster = FullCluster {
             inner: Cluster::new(seed, 6),
@@ -203,16 +204,19 @@ fn orphaned_slots_survive_the_loss_of_a_zone_under_many_deletes() {
             .world
             .set_zones((0..6).map(|node| schedule.zone_of(node)));
         cluster.inner.start(0..6);
+
         cluster.pipeline(
             0,
             keys.iter().map(|key| format!("SET k{key} kept")).collect(),
         );
+
         for node in 0..6 {
             cluster.inner.world.set_latency(node, 20);
         }
         for node in [1, 4] {
             cluster.inner.world.kill(node);
         }
+
         // The client does not wait for replies, so that it keeps its rate during the failover.
         for _ in 0..150 {
             let absent = cluster.unused_keys(16).into_iter().zip(keys.iter().cycle());
@@ -226,6 +230,7 @@ fn orphaned_slots_survive_the_loss_of_a_zone_under_many_deletes() {
                 .run(async move |_| drop(tokio::task::spawn_local(send)));
             cluster.inner.wait(20);
         }
+
         cluster.inner.wait(RECOVERY_MS);
         for key in &keys {
             cluster.assert_values(0..1, *key..key + 1, &["kept"]);

@@ -35,6 +35,7 @@ fn interrupt_coordinator(fault: impl Fn(&mut World)) {
     let mut outcomes = Vec::new();
     for (seed, after_ms) in seeds().flat_map(|seed| (2..22).step_by(2).map(move |ms| (seed, ms))) {
         let (mut cluster, addresses) = start(seed);
+
         let write = String::from_iter((0..10).map(|key| format!(" k{key} 1")));
         cluster.run(async move |_| {
             drop(spawn_local(async move {
@@ -43,12 +44,14 @@ fn interrupt_coordinator(fault: impl Fn(&mut World)) {
         });
         cluster.wait(after_ms);
         fault(&mut cluster.world);
+
         let (replies, elapsed) = cluster.run(async move |_| {
             let started = Instant::now();
             let increments = (0..10)
                 .map(async |key| call(addresses[1 + key % 2], &format!("INCR k{key}")).await);
             (join_all(increments).await.concat(), started.elapsed())
         });
+
         assert!(
             replies == ":1".repeat(10) || replies == ":2".repeat(10),
             "seed {seed}: wrong values: {replies}"
@@ -59,6 +62,7 @@ fn interrupt_coordinator(fault: impl Fn(&mut World)) {
         );
         outcomes.push(replies);
     }
+
     assert_ne!(
         outcomes.first(),
         outcomes.last(),
@@ -71,6 +75,7 @@ fn interrupt_coordinator(fault: impl Fn(&mut World)) {
 fn keys_of_an_interrupted_commit_are_readable_below_quorum() {
     for (seed, after_ms) in seeds().flat_map(|seed| [8, 12, 16].map(|ms| (seed, ms))) {
         let (mut cluster, addresses) = start_halves(seed);
+
         cluster.run(async move |_| {
             call(addresses[0], "MSET k0 1 k1 1 k2 1").await;
             drop(spawn_local(redis(addresses[0], "MSET k0 2 k1 2 k2 2")));
@@ -78,6 +83,7 @@ fn keys_of_an_interrupted_commit_are_readable_below_quorum() {
         cluster.wait(after_ms);
         separate_halves(&mut cluster.world);
         cluster.wait(6_000);
+
         cluster.run(async move |_| {
             for address in addresses {
                 for key in ["k0", "k1", "k2"] {
@@ -129,6 +135,7 @@ fn writes_in_one_slot_wait_for_the_transactions_on_their_keys() {
         eval("redis.call('get','{k0}other') return redis.call('incr','k0')"),
         "INCR k0".into(),
     ];
+
     for seed in seeds() {
         let (mut cluster, addresses) = start(seed);
         let commands = commands.clone();
@@ -142,6 +149,7 @@ fn writes_in_one_slot_wait_for_the_transactions_on_their_keys() {
                 .expect("node should respond")
                 .concat()
         });
+
         assert!(
             counts == ["120", "60"],
             "seed {seed}: lost updates: {counts:?}"
@@ -155,6 +163,7 @@ fn messages_follow_the_commits_on_a_common_key() {
         let (mut cluster, addresses) = start(seed);
         let [primary, _, distant] = nodes_by_role();
         cluster.world.set_latency(distant, 15);
+
         let received = cluster.run(async move |_| {
             let mut subscriber = TcpStream::connect(addresses[primary])
                 .await
@@ -164,6 +173,7 @@ fn messages_follow_the_commits_on_a_common_key() {
                 .await
                 .expect("node should read");
             sleep(Duration::from_millis(50)).await;
+
             let script = eval("return redis.call('publish','bus',redis.call('incr','k0'))");
             join_all(
                 addresses
@@ -172,6 +182,7 @@ fn messages_follow_the_commits_on_a_common_key() {
                     .map(|address| repeat(5, address, &script)),
             )
             .await;
+
             let mut lines = BufReader::new(subscriber).lines();
             let mut received = Vec::new();
             while received.len() < 30 {
@@ -187,6 +198,7 @@ fn messages_follow_the_commits_on_a_common_key() {
             }
             received
         });
+
         assert!(
             received.is_sorted(),
             "seed {seed}: wrong order: {received:?}"
@@ -220,6 +232,7 @@ fn transactions_leave_the_ttl_of_a_busy_key_as_it_is() {
         let (mut cluster, addresses) = start(seed);
         let [primary, _, distant] = nodes_by_role();
         cluster.world.set_latency(distant, 5);
+
         let [before, after] = cluster.run(async move |_| {
             call(addresses[primary], "SET k0 0 EX 60").await;
             let before = repeat(1, addresses[primary], "PEXPIRETIME k0").await[0];
@@ -234,6 +247,7 @@ fn transactions_leave_the_ttl_of_a_busy_key_as_it_is() {
                 repeat(1, addresses[primary], "PEXPIRETIME k0").await[0],
             ]
         });
+
         assert!(
             (after - before).abs() <= 2,
             "seed {seed}: wrong TTL by {} ms",
@@ -253,6 +267,7 @@ fn invalidation_leaves_no_old_or_untagged_entry() {
             let keys = String::from_iter((0..entries).map(|key| format!(" e{key}")));
             call(addresses[0], &format!("MSET{}", String::from_iter((0..entries).map(|key| format!(" e{key} old"))))).await;
             call(addresses[0], &format!("SADD tag{keys}")).await;
+
             let is_done = Cell::new(false);
             let refill = async |client: usize| {
                 while !is_done.get() {
@@ -266,10 +281,12 @@ fn invalidation_leaves_no_old_or_untagged_entry() {
                 is_done.set(true);
             };
             tokio::join!(join_all((0..6).map(refill)), invalidate);
+
             let reads = [format!("MGET{keys}"), format!("SMISMEMBER tag{keys}")];
             let mut replies = redis_pipeline(addresses[1], &reads).await.expect("node should respond");
             (replies.remove(0), replies.remove(0))
         });
+
         for (value, is_tagged) in values.iter().zip(is_tagged) {
             assert!(
                 value != "old" && (value == "new") == (is_tagged == ":1"),
@@ -288,6 +305,7 @@ fn scripts_that_scan_or_delete_in_bulk_have_one_winner() {
         "local n=0 for _,key in ipairs(redis.call('keys','job*')) do n=n+redis.call('getdel',key) end return n",
         "if #redis.call('keys','{id}*')>0 then return 0 end return redis.call('incr','{id}'..redis.call('incr','id'))",
     ];
+
     for seed in seeds() {
         let (mut cluster, addresses) = start(seed);
         for script in scripts.map(eval) {

@@ -271,6 +271,7 @@ impl AllowedAnomalies<'_> {
             op.start_ms <= link.start_ms + RELAY_MS
                 || active().any(|event| event.fault.failed_node().is_some())
         };
+
         if schedule.has_overlapping_partitions(op) {
             Some(Anomaly::OverlappingFaults)
         } else if active()
@@ -496,6 +497,7 @@ impl Schedule {
             {
                 return false;
             }
+
             // If the partition drops only TCP, a node that is cut off forwards requests to any
             // member that it can still reach. Assume that these requests may run on either side.
             let has_lost_tcp = |op: OpContext| {
@@ -515,6 +517,7 @@ impl Schedule {
             });
             let is_same_side = partition.fault.side(write.node) == partition.fault.side(read.node)
                 && !is_on_either_side;
+
             if !partition.affects(read) {
                 false
             } else if write.end_ms < partition.start_ms {
@@ -634,12 +637,14 @@ impl Schedule {
                 .collect()
         };
         let (leave, down) = (nodes(&leave), nodes(&gone));
+
         // A link that breaks repeatedly counts once.
         let pairs: BTreeSet<_> = gone
             .iter()
             .filter_map(|event| event.fault.broken_link())
             .collect();
         let pairs = Vec::from_iter(pairs);
+
         let has_no_majority = |pairs: &[(usize, usize)], members: usize| {
             (0..self.nodes).any(|node| {
                 let broken_links = pairs
@@ -649,6 +654,7 @@ impl Schedule {
                 2 * (broken_links + down.iter().filter(|other| **other != node).count()) >= members
             })
         };
+
         // A leaving node remains a member until its handoff completes, so check for a majority both
         // with and without the leaving nodes.
         let stays = |node: &usize| !leave.contains(node);

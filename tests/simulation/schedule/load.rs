@@ -17,6 +17,7 @@ pub(super) fn slow_transfers(random: &mut StdRng, _end_ms: u64) -> Schedule {
         load: Load::SlowTransfers,
         ..Schedule::default()
     };
+
     let node = random.random_range(0..nodes);
     let start_ms = random.random_range(2_000..4_000);
     match random.random_range(0..5) {
@@ -55,6 +56,7 @@ pub(super) fn heavy_deletes(random: &mut StdRng, _end_ms: u64) -> Schedule {
         load,
         ..Schedule::default()
     };
+
     let node = schedule.owners(key)[random.random_range(0..2)];
     let (fault, duration_ms) = match random.random_range(0..6) {
         0 => (Fault::Join { node: nodes }, 1_500),
@@ -66,6 +68,7 @@ pub(super) fn heavy_deletes(random: &mut StdRng, _end_ms: u64) -> Schedule {
     if fault.is_planned() && random.random() {
         schedule.copies = 1;
     }
+
     let start_ms = random.random_range(2_000..6_000);
     schedule.add(fault, start_ms, duration_ms);
     schedule.add(

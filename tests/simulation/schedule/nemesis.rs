@@ -35,6 +35,7 @@ impl Target {
             target_key: Some(key),
             ..Schedule::default()
         };
+
         let (start_ms, duration_ms) = (
             random.random_range(500..4_000),
             random.random_range(2_000..9_000),
@@ -107,6 +108,7 @@ pub(super) fn fault_on_owners(random: &mut StdRng, end_ms: u64) -> Schedule {
         start_ms,
         duration_ms,
     } = Target::new(random);
+
     match random.random_range(0..13) {
         0..3 => {
             let fault = broken_link(random, &owners);
@@ -194,6 +196,7 @@ pub(super) fn leave_with_short_drain(random: &mut StdRng, _end_ms: u64) -> Sched
         ..
     } = Target::new(random);
     (schedule.has_short_drain, schedule.target_key) = (true, None);
+
     let fault = Fault::Pair {
         from: owners[0],
         to: owners[1],

@@ -18,6 +18,7 @@ pub(super) fn generate(random: &mut StdRng, end_ms: u64) -> Schedule {
         copies,
         ..Schedule::default()
     };
+
     let pattern = random.random_range(0..12);
     if pattern == 10 && nodes > 2 {
         schedule.add_leaves(random, end_ms);
@@ -28,6 +29,7 @@ pub(super) fn generate(random: &mut StdRng, end_ms: u64) -> Schedule {
         schedule.add_rolling_restart(random, start_ms, end_ms);
         return schedule;
     }
+
     // Choose one of three patterns: one fault, two faults with time to recover in between, or
     // several faults that may overlap.
     let (faults, spacing_ms) = match pattern {
@@ -35,6 +37,7 @@ pub(super) fn generate(random: &mut StdRng, end_ms: u64) -> Schedule {
         3..6 => (2, RECOVERY_MS),
         _ => (random.random_range(2..=5), 0),
     };
+
     let mut from_ms = 500;
     for _ in 0..faults {
         let start_ms = if spacing_ms == 0 {
@@ -51,6 +54,7 @@ pub(super) fn generate(random: &mut StdRng, end_ms: u64) -> Schedule {
             break;
         }
     }
+
     schedule.events.sort_by_key(|event| event.start_ms);
     schedule
 }
@@ -129,11 +133,13 @@ impl Schedule {
                 Fault::Leave { node }
             }
         };
+
         let event = Event {
             fault,
             start_ms,
             end_ms: (start_ms + duration_ms).min(end_ms),
         };
+
         let down = event.fault.down_node();
         let conflicts = |earlier: &Event| {
             down.is_some()

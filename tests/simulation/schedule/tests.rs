@@ -63,6 +63,7 @@ fn filter_drops_traffic_in_the_given_direction() {
     assert_eq!(links(Direction::In), [(0, 1), (2, 1)]);
     assert_eq!(links(Direction::Out), [(1, 0), (1, 2)]);
     assert_eq!(links(Direction::Both).len(), 4);
+
     let pair = |bidirectional| Fault::Pair {
         from: 0,
         to: 2,

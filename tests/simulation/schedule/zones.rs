@@ -17,6 +17,7 @@ pub(super) fn outage(random: &mut StdRng, memory: Memory) -> Schedule {
         memory,
         ..Schedule::default()
     };
+
     let (kind, start_ms) = (
         random.random_range(0..4),
         random.random_range(3_000..10_000),

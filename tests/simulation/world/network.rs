@@ -61,12 +61,14 @@ impl World {
             .map(|host| host.address.ip())
             .chain([self.clients])
             .collect();
+
         for &node in &faults.silent {
             let others = (0..ips.len()).filter(|other| *other != node);
             faults
                 .pairs
                 .extend(others.flat_map(|other| [(node, other), (other, node)]));
         }
+
         let nodes = self.hosts.len();
         for a in 0..ips.len() {
             for b in a + 1..ips.len() {
@@ -82,6 +84,7 @@ impl World {
                 }
             }
         }
+
         self.network_faults = faults;
         self.update_processes();
     }
@@ -96,11 +99,13 @@ impl World {
         if faults.unreachable.is_empty() && faults.tcp.is_empty() {
             return;
         }
+
         let index_of = |ip| self.hosts.iter().position(|host| host.address.ip() == ip);
         let is_black_holed = |end: SocketAddr| {
             end.port() == PORT
                 && index_of(end.ip()).is_some_and(|host| faults.unreachable.contains(&host))
         };
+
         self.sim.links(|links| {
             for link in links {
                 let (a, b) = link.pair();
@@ -110,6 +115,7 @@ impl World {
                 if faults.is_blocked(a, b) != (false, false) || !faults.is_filtered(a, b) {
                     continue;
                 }
+
                 for sent in link {
                     let (from, to) = sent.pair();
                     let route = index_of(from.ip()).zip(index_of(to.ip()));
@@ -165,6 +171,7 @@ impl World {
             let Some(running) = &host.process else {
                 continue;
             };
+
             let from_here = self
                 .network_faults
                 .pairs
@@ -176,6 +183,7 @@ impl World {
                 unreachable,
                 ..self.datagrams.clone()
             });
+
             let refusing = self
                 .network_faults
                 .refusing

@@ -16,6 +16,7 @@ fn outcomes(set_fault: fn(&mut World, bool)) -> [[(Outcome, u64); 2]; 2] {
     for node in 0..2 {
         world.start(node, 2);
     }
+
     let (results, nodes) = (Rc::new(RefCell::new(Vec::new())), world.addresses());
     for start_ms in [2_100, 3_100] {
         for (node, &address) in nodes.iter().enumerate() {
@@ -36,11 +37,13 @@ fn outcomes(set_fault: fn(&mut World, bool)) -> [[(Outcome, u64); 2]; 2] {
                 .client(format!("client-{start_ms}-{node}"), request);
         }
     }
+
     let clients: Vec<_> = [2_100, 3_100]
         .iter()
         .flat_map(|ms| (0..2).map(move |n| format!("client-{ms}-{n}")))
         .collect();
     world.clients = world.sim.lookup(clients[0].as_str());
+
     for now in 1.. {
         match now {
             2_000 => set_fault(&mut world, true),
@@ -51,6 +54,7 @@ fn outcomes(set_fault: fn(&mut World, bool)) -> [[(Outcome, u64); 2]; 2] {
             break;
         }
     }
+
     let mut results = results.take();
     results.sort_by_key(|(start_ms, node, ..)| (*start_ms, *node));
     let mut results = results

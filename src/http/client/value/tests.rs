@@ -60,6 +60,7 @@ async fn content_type_selects_json_or_raw_body() {
         (&json.value[..], json.content_type, json.ttl),
         (&b"v"[..], None, Some(Duration::from_millis(1500)))
     );
+
     let raw = put(Some("text/html"), Some("ttl=60"), "<p>").await.unwrap();
     assert_eq!(
         (raw.content_type.as_ref().map(ContentType::as_str), raw.ttl),
@@ -69,6 +70,7 @@ async fn content_type_selects_json_or_raw_body() {
         put(None, None, "").await.unwrap().content_type,
         Some(ContentType::octets())
     );
+
     for text in [
         "t".repeat(257),
         format!("application/json;{}", " ".repeat(256)),
@@ -81,6 +83,7 @@ async fn content_type_selects_json_or_raw_body() {
             "{long}"
         );
     }
+
     let form = put(Some("application/x-www-form-urlencoded"), None, "v")
         .await
         .unwrap_err();
@@ -121,6 +124,7 @@ async fn invalid_body_error_states_what_was_expected() {
         let actual = put(json, None, body).await.unwrap_err();
         assert!(actual.starts_with(error), "{body}: {actual}");
     }
+
     for query in ["ttl=NaN", "ttl=0", "ttl=inf", "ttl=", "tll=1", "ttl"] {
         assert!(put(None, Some(query), "v").await.is_err(), "{query}");
     }

@@ -150,15 +150,18 @@ fn stalled_output_blocks_no_caller_and_quotas_are_separate() {
     let (release, blocked) = channel::<()>();
     let file = Scripted::default();
     let (queue, dropped) = start(Stalled(blocked, file.clone()));
+
     // The writer thread dequeues this line and blocks.
     queue.push(LogClass::Node, b"first\n");
     while !queue.state.lock().is_writing {
         thread::yield_now();
     }
+
     for _ in 0..2 * LINES_MAX {
         queue.push(LogClass::Access, b"a request\n");
     }
     assert_eq!(dropped.get(), LINES_MAX as u64);
+
     let long = [&[b'.'; BYTES_MAX / 2][..], b"\n"].concat();
     for _ in 0..3 {
         queue.push(LogClass::Node, &long);
@@ -166,6 +169,7 @@ fn stalled_output_blocks_no_caller_and_quotas_are_separate() {
     assert_eq!(dropped.get(), LINES_MAX as u64 + 2);
     queue.push(LogClass::Node, b"a warning\n");
     assert_eq!(dropped.get(), LINES_MAX as u64 + 2);
+
     queue.flush(Duration::from_millis(50));
     drop(release);
     queue.flush(TIMEOUT);

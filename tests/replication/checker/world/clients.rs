@@ -51,6 +51,7 @@ impl World<'_> {
         let Some(outcome) = attempt.receive(self.scenario.config(id.coordinator), tell) else {
             return Ok(());
         };
+
         if outcome == transaction::Verdict::Aborted {
             attempt.restart();
             for slot in attempt.keys.map(slot_of) {
@@ -68,12 +69,14 @@ impl World<'_> {
             }
             return Ok(());
         }
+
         let seen = attempt.seen.map(Option::unwrap_or_default);
         let was_cut_off = attempt.was_cut_off();
         self.attempts.remove(&op);
         if outcome != transaction::Verdict::Committed {
             return self.oracle.lose(self.scenario, op, was_cut_off);
         }
+
         let has_changed = self.scenario.transfers().any(|transfer| transfer == op);
         if !has_changed {
             self.oracle.check_snapshot(self.scenario, op, seen)?;
@@ -155,6 +158,7 @@ impl World<'_> {
     fn request(&mut self, number: u8, node: u8) -> Request {
         let op = self.scenario.ops[usize::from(number)];
         self.oracle.begin(number, op);
+
         // Where no result can be lost, the protocol must hold without this condition.
         if (self.scenario.may_lose || self.oracle.was_split)
             && self.scenario.without != Some(Condition::RetryAbandons)
@@ -162,6 +166,7 @@ impl World<'_> {
             self.network
                 .retain(|packet| !matches!(packet.content, Content::Reply(op, _) if op == number));
         }
+
         let slot = slot_of(op.key());
         let node = self.node(node);
         Request {

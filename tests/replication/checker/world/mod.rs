@@ -131,6 +131,7 @@ impl<'a> World<'a> {
         {
             return false;
         }
+
         match action {
             Action::Deliver(label) => self
                 .find(label)
@@ -337,6 +338,7 @@ impl<'a> World<'a> {
         if self.is_traced {
             println!("    {} {:x}>{:x} {content:x?}", self.now().0, from.0, to.0);
         }
+
         match content {
             Content::Reply(op, reply) => self
                 .oracle
@@ -376,6 +378,7 @@ impl<'a> World<'a> {
                 .as_mut()
                 .expect("the node runs"),
         );
+
         let old = self.network.len();
         step(state, &mut self.io);
         while let Some(packet) = self.io.sent.pop_front() {
@@ -386,6 +389,7 @@ impl<'a> World<'a> {
                 self.network.push(packet);
             }
         }
+
         self.oracle.check(self.scenario, self.io.now, state)?;
         self.oracle.observe(self.scenario, self.io.now, state);
         if self.scenario.is_exhaustive {

@@ -62,6 +62,7 @@ impl World<'_> {
             } else {
                 1
             };
+
             for (op, writer) in ops.into_iter().take(count).zip([INITIAL, INITIAL - 1]) {
                 let number = u64::from(2 * INITIAL + 2 * key - writer);
                 let request = Request {
@@ -79,6 +80,7 @@ impl World<'_> {
                 self.settle(0, |_| true)?;
             }
         }
+
         self.free_results(LOADER)?;
         self.perform(Action::Run(1))?;
         self.end_split()?;
@@ -95,6 +97,7 @@ impl World<'_> {
                 .map(|node| node.control.table_hash())
                 .collect::<Vec<_>>()
         };
+
         self.settle(0, |_| true)?;
         self.perform(Action::Stabilize)?;
         self.perform(Action::Run(39))?;
@@ -103,6 +106,7 @@ impl World<'_> {
         if tables(self) != before {
             return Err(Violation::Restless);
         }
+
         // With a quorum, a key waits for the decision of its transaction, whose home may lack one.
         let is_blocked = |node: &Node, slot| {
             node.view.ring_size() < self.scenario.quorum
@@ -116,6 +120,7 @@ impl World<'_> {
                     && !is_blocked(node, slot)
             })
         };
+
         // If both ends of a broken link have committed a row at other nodes, only a relay helps.
         // See "What is not guaranteed" in the crate's documentation.
         let others = || {
@@ -128,6 +133,7 @@ impl World<'_> {
             })
         };
         let needs_relay = |slot| !all_equal(others().map(|node| node.routes.row(slot)));
+
         if self
             .scenario
             .all_slots()
@@ -143,12 +149,14 @@ impl World<'_> {
         self.topology.heal();
         self.topology.awake = self.topology.running;
         self.check_all()?;
+
         let late = self
             .network
             .extract_if(.., |packet| !packet.content.is_local())
             .collect();
         self.settle(0, |_| true)?;
         self.slow = Set::default();
+
         if self.scenario.faults.contains(&Fault::Memory) {
             for node in self.topology.awake.iter() {
                 self.perform(Action::Memory(node, Memory::Free))?;
@@ -162,9 +170,11 @@ impl World<'_> {
             self.perform(Action::Run(40))?;
         }
         self.run_until(|world| Ok(world.is_in_place() && world.finish_operations()?))?;
+
         self.network = late;
         self.settle(0, |_| true)?;
         self.free_results(CLIENT)?;
+
         if self.scenario.has_transactions() {
             // The watermark of a coordinator that has crashed stays where it is, for much longer
             // than its intents.
@@ -182,6 +192,7 @@ impl World<'_> {
                 self.free_results(coordinator(op))?;
             }
         }
+
         self.run_until(|world| Ok(world.is_in_place() && world.awake().all(Node::is_idle)))?;
         self.check_replicas()
     }
@@ -231,6 +242,7 @@ impl World<'_> {
                 self.with_node(node, |node, io| node.renew(io, &open))?;
             }
         }
+
         for op in 0..self.scenario.ops.len() as u8 {
             for _ in 0..if self.attempts.contains_key(&op) {
                 TRANSACTION_REQUESTS
@@ -247,6 +259,7 @@ impl World<'_> {
                 }
             }
         }
+
         Ok(
             usize::from(self.oracle.done.union(self.oracle.abandoned).len())
                 == self.scenario.ops.len(),

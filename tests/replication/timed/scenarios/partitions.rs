@@ -44,6 +44,7 @@ fn broken_link(setup: Setup) {
             .find(|near| !shared_with(*near).is_empty())
             .expect("a co-owner");
         let slots = shared_with(near);
+
         // A client at either end would wait for the relay if the other end becomes the primary.
         let ends = if setup.nodes == 2 {
             vec![far]
@@ -51,6 +52,7 @@ fn broken_link(setup: Setup) {
             vec![near, far]
         };
         run.load(&slots, &ends);
+
         run.cluster.impair(Fault::Drop, &[near], &[far]);
         run.wait(RELAY_MS);
         run.cluster.impair(Fault::Relay, &[near], &[far]);

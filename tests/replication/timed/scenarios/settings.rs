@@ -70,8 +70,10 @@ fn minority_without_quorum_refuses_writes_and_loses_nothing() {
         let victim = run.pick_host();
         let keys: Vec<Key> = run.expected.keys().copied().step_by(16).collect();
         run.load_slots_of(&[victim]);
+
         run.cluster.cut_off(Fault::Drop, &[victim]);
         run.settle();
+
         let writes = keys
             .iter()
             .map(|key| Operation::Write(Increment::new(*key, 1)));
@@ -85,6 +87,7 @@ fn minority_without_quorum_refuses_writes_and_loses_nothing() {
                 .iter()
                 .all(Result::is_ok)
         );
+
         run.cluster.heal();
         assert_failover(run, &[victim]);
     });

@@ -114,6 +114,7 @@ fn single_fault_other_than_partition_allows_no_anomaly() {
             corruption: 0.1,
         },
     ];
+
     for fault in faults {
         let schedule = schedule(&[(fault, 1_000, 3_000)]);
         assert!(sees(&schedule, (900, 950), (1_500, 1_600)));
@@ -274,6 +275,7 @@ fn pauses_hide_earlier_writes_only_temporarily() {
     );
     assert!(sees(&both, (500, 600), (13_100, 13_200)));
     assert!(both.allowed_anomalies(exposed_key()).may_recreate_key());
+
     let single_pause = schedule(&[(PAUSE_0, 1_000, 3_000)]);
     assert!(
         sees(&single_pause, (500, 600), (2_000, 2_100))
@@ -336,6 +338,7 @@ fn partition_may_hide_writes_from_the_other_side() {
             .allowed_anomalies(exposed_key())
             .must_see(op(from, write), op(to, read))
     };
+
     assert!(
         sees(2, (100, 200), 1, (2_000, 2_100)),
         "one replica is on the reader's side"
@@ -348,6 +351,7 @@ fn partition_may_hide_writes_from_the_other_side() {
         !sees(1, (950, 1_050), 1, (2_000, 2_100)),
         "the write was concurrent with the start of the partition"
     );
+
     assert!(sees(1, (1_100, 1_200), 3, (2_000, 2_100)));
     assert!(sees(2, (1_100, 1_200), 2, (2_000, 2_100)));
     assert!(!sees(1, (1_100, 1_200), 2, (2_000, 2_100)));
@@ -357,6 +361,7 @@ fn partition_may_hide_writes_from_the_other_side() {
     );
     assert!(sees(1, (1_100, 1_200), 2, (13_100, 13_200)));
     assert!(isolated.may_fail(op(2, (2_000, 2_100))) && !isolated.may_fail(op(1, (2_000, 2_100))));
+
     let halves = schedule(&[(
         Fault::Partition {
             left: BTreeSet::from([0, 1]),
@@ -450,6 +455,7 @@ fn request_to_node_without_tcp_may_run_on_either_side() {
             .allowed_anomalies(exposed_key())
             .must_see(op(from, (1_500, 1_600)), op(to, (2_000, 2_100)))
     };
+
     let at_the_node = [(2, 2), (0, 2), (2, 0)];
     assert!(
         sees(Traffic::Tcp, 0, 1)
@@ -457,6 +463,7 @@ fn request_to_node_without_tcp_may_run_on_either_side() {
                 .iter()
                 .any(|(from, to)| sees(Traffic::Tcp, *from, *to))
     );
+
     // If node 2 loses only UDP, its reads and writes stay consistent with those of the other nodes.
     assert!(
         at_the_node
@@ -525,6 +532,7 @@ fn first_node_of_a_stopped_cluster_may_wait_for_its_seeds() {
         }
         .has_just_started(0, at_ms)
     };
+
     assert!(
         may_be_joining(2, 9_000, 9_000 + ADMISSION_MS)
             && !may_be_joining(2, 9_000, 9_001 + ADMISSION_MS)
