@@ -73,6 +73,7 @@ fn main() -> Outcome {
     if let Some(run) = env::var("MEMORY_CASE").ok().and_then(|name| find(&name)) {
         return run();
     }
+    shoal_kit::measurements::print_builds();
 
     let mut failed = Vec::new();
     for (name, _) in CASES

@@ -61,6 +61,8 @@ const SCENARIOS: [Scenario; 11] = [
 ];
 
 fn main() {
+    shoal_kit::measurements::print_builds();
+
     let chosen: Vec<String> = std::env::args()
         .skip(1)
         .filter(|argument| !argument.starts_with('-'))

@@ -33,6 +33,8 @@ const ROWS: [Row; 9] = [
 ];
 
 fn main() {
+    shoal_kit::measurements::print_builds();
+
     // Skip each `--flag` and its value. The remaining arguments are benchmark names.
     let (mut arguments, mut chosen) = (std::env::args().skip(1), Vec::new());
     while let Some(argument) = arguments.next() {

@@ -35,6 +35,8 @@ const BENCHMARKS: [(&str, Benchmark); 8] = [
 ];
 
 fn main() -> ExitCode {
+    shoal_kit::measurements::print_builds();
+
     let is_named = |name: &str| std::env::args().any(|argument| argument == name);
     let runs_all = !BENCHMARKS.iter().any(|(name, _)| is_named(name));
     let mut failed = Vec::new();

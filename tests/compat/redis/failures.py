@@ -18,7 +18,7 @@ import threading
 import time
 from pathlib import Path
 
-from nodes import CLUSTER, PORTS, PYTHON, SENTINEL, WORK, Nodes, in_namespace
+from nodes import CLUSTER, PORTS, PYTHON, SENTINEL, SHOAL, WORK, Nodes, in_namespace
 
 HERE = Path(__file__).resolve().parent / "clients"
 CLIENTS = [
@@ -45,6 +45,7 @@ class Caller(threading.Thread):
     def __init__(self, name, command, mode):
         super().__init__(daemon=True)
         self.name, self.mode, self.is_stopped = name, mode, False
+        print(f"build: {SHOAL},", subprocess.check_output([SHOAL, "--version"], text=True), end="", flush=True)
         variables = {**os.environ, "NODE_PATH": "/usr/share/nodejs"}
         command = [*command, mode, *map(str, ADDRESSES[mode])]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1, env=variables)
@@ -80,6 +81,7 @@ class Caller(threading.Thread):
 
 def main():
     if "--inside" not in sys.argv:
+        print(f"build: {SHOAL},", subprocess.check_output([SHOAL, "--version"], text=True), end="", flush=True)
         variables = {**os.environ, "GO111MODULE": "off", "GOPATH": "/usr/share/gocode"}
         subprocess.run(["go", "build", "-o", WORK / "client-go", HERE / "client.go"], env=variables, check=True)
         sys.exit(subprocess.run(in_namespace("--inside")).returncode)

@@ -1,5 +1,10 @@
 //! Summary statistics and command-line flags for benchmarks.
 
+use std::process::Command;
+
+use crate::namespace;
+use crate::process::binary;
+
 /// Measurements of one quantity.
 #[derive(Clone, Default)]
 pub struct Measurements(Vec<f64>);
@@ -65,4 +70,22 @@ pub fn flag<T: std::str::FromStr>(name: &str, default: T) -> T {
 /// Returns whether `name` is on the command line.
 pub fn has_flag(name: &str) -> bool {
     std::env::args().any(|argument| argument == name)
+}
+
+/// Prints the path and the version of the binary under test, and of the one that `--base` names.
+pub fn print_builds() {
+    if namespace::is_rerun() {
+        return;
+    }
+
+    for (role, path) in [("build", binary()), ("base", flag("--base", String::new()))] {
+        if !path.is_empty() {
+            let output = Command::new(&path).arg("--version").output();
+            let output = output.unwrap_or_else(|error| panic!("{path}: {error}"));
+            println!(
+                "{role}: {path}, {}",
+                String::from_utf8_lossy(&output.stdout).trim()
+            );
+        }
+    }
 }
