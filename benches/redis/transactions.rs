@@ -149,7 +149,7 @@ fn invalidate(cluster: &Cluster, name: &str, script: &str) -> Duration {
         let mut other = Client::connect(cluster[1].address);
         let other = scope.spawn(move || {
             repeat(is_running, |count| {
-                _ = other.query(&format!("INCR other{count}")).integer()
+                _ = other.query(&format!("INCR other{count}")).integer();
             })
         });
 

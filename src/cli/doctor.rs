@@ -253,7 +253,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
         findings.push(Finding {
             problem,
             remedy: remedy.into(),
-        })
+        });
     };
 
     for node in nodes {

@@ -113,7 +113,7 @@ fn lpos(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
                 }
                 rank => {
                     (search.is_reversed, search.skipped) =
-                        (rank < 0, rank.unsigned_abs() as usize - 1)
+                        (rank < 0, rank.unsigned_abs() as usize - 1);
                 }
             },
             _ => return Err(Error::SYNTAX),

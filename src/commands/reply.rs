@@ -184,7 +184,7 @@ impl ReplySize {
                 self.heap_bytes += text.len();
             }
             Reply::Error(error) => {
-                self.overhead_bytes += error.code.len() + error.message.len() + 8
+                self.overhead_bytes += error.code.len() + error.message.len() + 8;
             }
             Reply::Edit(edit) => {
                 self.overhead_bytes += edit.overhead_bytes();

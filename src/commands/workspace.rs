@@ -669,7 +669,7 @@ impl Workspace {
             for (member, found) in lookup.from(2).zip(found) {
                 match found {
                     Reply::Double(score) => {
-                        arguments.extend([format_double(*score).into(), member.clone()])
+                        arguments.extend([format_double(*score).into(), member.clone()]);
                     }
                     Reply::Integer(1) => arguments.push(member.clone()),
                     _ => {}

@@ -162,7 +162,7 @@ impl Encoder<'_> {
                 match ESCAPES.iter().find(|(escaped, _)| *escaped == byte) {
                     Some(&(_, letter)) => self.out.extend([b'\\', letter]),
                     None if byte.is_ascii_control() => {
-                        self.out.extend(format!("\\u{byte:04x}").bytes())
+                        self.out.extend(format!("\\u{byte:04x}").bytes());
                     }
                     None => self.out.push(byte),
                 }

@@ -84,7 +84,7 @@ pub(crate) fn unpack(
             Kind::Padding => {}
             Kind::Chars | Kind::Terminated => values.raw_push(lua.create_string(field)?)?,
             Kind::Signed | Kind::Unsigned | Kind::Float => {
-                values.raw_push(layout.number(kind, field))?
+                values.raw_push(layout.number(kind, field))?;
             }
         }
         end = start + bytes + usize::from(kind == Kind::Terminated);

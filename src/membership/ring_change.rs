@@ -242,7 +242,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         loop {
             match events.recv().await {
                 Ok(GossipEvent::Member(change, member)) => {
-                    self.publish_member_change(change, &member)
+                    self.publish_member_change(change, &member);
                 }
                 Ok(GossipEvent::Renewed) => {
                     warn!("this node was declared dead by its peers and has rejoined");

@@ -253,7 +253,7 @@ impl Node {
         // This task returns once the channels for keyring and certificate updates have both closed.
         let links = self.links.clone();
         tasks.spawn(task(critical("links", async move {
-            links.watch_credentials().await
+            links.watch_credentials().await;
         })));
 
         let node = self.clone();

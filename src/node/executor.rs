@@ -212,9 +212,9 @@ impl Executor {
             let this = self.clone();
             let resume = move || {
                 if job.is_late() {
-                    job.answer.send(Err(Retry::Busy))
+                    job.answer.send(Err(Retry::Busy));
                 } else {
-                    this.start(job)
+                    this.start(job);
                 }
             };
             return shard.wait(slot, Box::new(resume));

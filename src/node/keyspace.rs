@@ -77,7 +77,7 @@ impl Keyspace {
             keys_max,
         };
         self.gather(&filter.slots, deadline, query, |found| {
-            scan::merge(&found, &mut page)
+            scan::merge(&found, &mut page);
         })
         .await
         .map_err(Failure::of_read)?;
@@ -212,7 +212,7 @@ impl Keyspace {
     fn flush_slot(&self, request: logs::Request, scopes: Arc<[Scope]>, sink: Arc<dyn Sink>) {
         let answer = Answer::new(sink, request.slot.index());
         self.replicas.when_free(request.slot, move |shard| {
-            shard.flush(request, scopes, answer)
+            shard.flush(request, scopes, answer);
         });
     }
 

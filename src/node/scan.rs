@@ -198,8 +198,8 @@ pub(super) fn merge(found: &Found, page: &mut Listing) {
         }
     };
     if lengths.len() > INLINE_KEYS_MAX {
-        block_in_place(merge)
+        block_in_place(merge);
     } else {
-        merge()
+        merge();
     }
 }

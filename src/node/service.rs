@@ -107,7 +107,7 @@ impl Node {
         let executor = executor.clone();
         ServiceReply::Later(Box::new(move |reply| {
             executor.execute(execute, deadline, |attempts| {
-                reply.send(Reply::Executed(attempts))
+                reply.send(Reply::Executed(attempts));
             });
         }))
     }

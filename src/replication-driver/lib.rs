@@ -178,11 +178,11 @@ impl Replicas {
         tasks.spawn(task(critical_forever("transfers", transfers)));
         let shared = context.clone();
         tasks.spawn(task(critical_forever("replication", async move {
-            shared.outbox.flush().await
+            shared.outbox.flush().await;
         })));
         let shared = context.clone();
         tasks.spawn(task(critical_forever("replication", async move {
-            shared.outbox.flush_late().await
+            shared.outbox.flush_late().await;
         })));
         tasks.spawn(task(critical_forever(
             "expiry",

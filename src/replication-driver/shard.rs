@@ -964,7 +964,7 @@ impl LockedShard<'_> {
             ) {
                 (true, _) => {}
                 (false, true) if !self.shards.memory.is_exhausted() => {
-                    self.state.released.insert(slot)
+                    self.state.released.insert(slot);
                 }
                 (false, _) => self.store.clear(slot),
             }
@@ -1206,7 +1206,7 @@ impl LockedShard<'_> {
             }
             Output::Poll(coordinator) => _ = context.polls.lock().insert(coordinator),
             Output::Recover(slot, commit) => {
-                context.orphans.lock().entry(commit).or_default().push(slot)
+                context.orphans.lock().entry(commit).or_default().push(slot);
             }
         }
     }

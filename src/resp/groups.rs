@@ -93,7 +93,7 @@ impl Drop for Busy {
                             names: vec![name],
                         },
                     )
-                    .await
+                    .await;
                 });
             }
         }

@@ -102,7 +102,7 @@ impl Output {
                 self.string(b'$', format_double(*number).as_bytes());
             }
             (Reply::Double(number), RespVersion::Resp3) => {
-                self.line(b',', format_double(*number).as_bytes())
+                self.line(b',', format_double(*number).as_bytes());
             }
             (Reply::Bulk(value), _) => self.bulk(value, value),
             (Reply::Encoded(bytes), _) if bytes.len() > SMALL_VALUE_BYTES => {
@@ -112,7 +112,7 @@ impl Output {
             (Reply::Encoded(bytes), _) => self.tail.extend_from_slice(bytes),
             (Reply::Text(text), RespVersion::Resp2) => self.string(b'$', text.as_bytes()),
             (Reply::Text(text), RespVersion::Resp3) => {
-                self.string(b'=', format!("txt:{text}").as_bytes())
+                self.string(b'=', format!("txt:{text}").as_bytes());
             }
             (Reply::Null | Reply::NullArray, RespVersion::Resp3) => self.line(b'_', b""),
             (Reply::Null, RespVersion::Resp2) => self.number(b'$', -1),

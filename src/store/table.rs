@@ -320,7 +320,7 @@ impl Table {
         let hash_seed = self.hash_seed;
         if !self.lists[list].is_sorted {
             self.change(list, |list| {
-                *list = List::of(list.drain().collect(), hash_seed)
+                *list = List::of(list.drain().collect(), hash_seed);
             });
         }
 
@@ -396,7 +396,7 @@ impl Table {
         self.starts.remove(first + 1);
         self.bytes -= cost::table(other.buckets);
         self.change(first, |list| {
-            *list = List::of(list.drain().chain(other.drain()).collect(), hash_seed)
+            *list = List::of(list.drain().chain(other.drain()).collect(), hash_seed);
         });
         self.evicting = (first, 0);
         self.merge_around(first);

@@ -162,7 +162,7 @@ impl Cluster {
             match input {
                 Input::Control(input) => {
                     node.control
-                        .step(self.now, input, &mut self.control_outputs)
+                        .step(self.now, input, &mut self.control_outputs);
                 }
                 Input::Shard(input) => node.shard.step(input, &mut self.shard_outputs),
             }
@@ -177,7 +177,7 @@ impl Cluster {
         for output in self.control_outputs.drain(..) {
             match output {
                 Output::Send(to, message) => {
-                    send(to, Input::Control(control::Input::Message(me, message)))
+                    send(to, Input::Control(control::Input::Message(me, message)));
                 }
                 Output::Command(slot, command) => {
                     send(me, Input::Shard(logs::Input::Command(slot, command)));
@@ -194,10 +194,10 @@ impl Cluster {
         for output in self.shard_outputs.drain(..) {
             match output {
                 Output::Send(to, _, message) => {
-                    send(to, Input::Shard(logs::Input::Message(me, message)))
+                    send(to, Input::Shard(logs::Input::Message(me, message)));
                 }
                 Output::Event(slot, event) => {
-                    send(me, Input::Control(control::Input::Event(slot, event)))
+                    send(me, Input::Control(control::Input::Event(slot, event)));
                 }
                 Output::Digest(slot, cursor) => {
                     send(me, Input::Shard(logs::Input::Digest(slot, cursor, ())));

@@ -282,7 +282,7 @@ fn private_values_of_the_internal_cache_expire_and_are_evicted_in_lru_order() {
                 .request("PUT", &path(name), &[], &vec![b'v'; bytes])
                 .status,
             204
-        )
+        );
     };
     let status = |name| cluster[1].get(&path(name)).status;
 

@@ -53,7 +53,7 @@ fn pause_of_one_of_two_nodes_under_heavy_deletes_loses_no_write() {
     for seconds in [2, 2, 4].into_iter().cycle().take(size(1, 6)) {
         assert_keeps_keys(&mut cluster, &tag, |cluster| {
             workload.during(&cluster.addresses_except(2), || {
-                pause(cluster, 2, Duration::from_secs(seconds))
+                pause(cluster, 2, Duration::from_secs(seconds));
             });
         });
     }
@@ -188,7 +188,7 @@ fn kills_and_pauses_fail_no_write_and_keep_every_count_exact() {
         let victim = 1 + round % 3;
         let duration = Duration::from_millis(PAUSES_MS[round % PAUSES_MS.len()]);
         workload.during(&cluster.addresses_except(victim), || {
-            pause(&mut cluster, victim, duration)
+            pause(&mut cluster, victim, duration);
         });
     }
     workload.assert_exact("pauses");

@@ -583,10 +583,10 @@ impl Load {
                                 done.fetch_add(1, Ordering::Relaxed);
                             }
                             Ok((response, _)) => {
-                                failures.push(format!("{method} {path}: {response:?}"))
+                                failures.push(format!("{method} {path}: {response:?}"));
                             }
                             Err(error) => {
-                                failures.push(format!("{method} {path} at {to}: {error}"))
+                                failures.push(format!("{method} {path} at {to}: {error}"));
                             }
                         }
                     }

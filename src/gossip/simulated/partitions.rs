@@ -297,12 +297,12 @@ fn node_with_one_way_udp_cannot_join() {
         for _ in 0..10 {
             for port in [4, 5] {
                 world.with(port, |machine, now| {
-                    machine.announce(&[address(1), address(2)], now)
+                    machine.announce(&[address(1), address(2)], now);
                 });
             }
             for port in 1..=3 {
                 world.with(port, |machine, now| {
-                    machine.announce(&[address(4), address(5)], now)
+                    machine.announce(&[address(4), address(5)], now);
                 });
             }
             world.run(Duration::from_secs(1));

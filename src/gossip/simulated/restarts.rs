@@ -20,7 +20,7 @@ fn cluster_survives_simultaneous_renewal_of_all_nodes() {
         envelope().encode(&declared_down, UnixMs(0), &mut datagram);
 
         world.with(port, |machine, now| {
-            machine.receive(&datagram, now).unwrap()
+            machine.receive(&datagram, now).unwrap();
         });
         assert_eq!(world.count(port, renewed), 1);
     }

@@ -128,7 +128,7 @@ async fn handle(mut router: Router, target: &str) -> (StatusCode, Bytes) {
     let mut request = Request::new(Body::empty());
     match target.parse::<Uri>() {
         Ok(uri) if is_admin_path(uri.path()) && uri.path() != paths::EVENTS => {
-            *request.uri_mut() = uri
+            *request.uri_mut() = uri;
         }
         _ => return error_response(ApiError::not_found(target)),
     }

@@ -259,7 +259,7 @@ pub(crate) async fn serve(
 
     let results = positions.into_iter().map(|position| {
         position.inspect_err(|error| {
-            requester.record(&edge, &record::OTHER, b"", elapsed, Err(error))
+            requester.record(&edge, &record::OTHER, b"", elapsed, Err(error));
         })?;
         let (operation, done) = done.next().ok_or_else(missing_result)?;
         let is_degraded = done.as_ref().is_ok_and(|done| is_degraded(&done.outcome));

@@ -219,7 +219,7 @@ impl Committer<'_> {
             for chunk in slots.chunks(SLOTS_AT_ONCE) {
                 match self.send_all(chunk, self.deadline).await {
                     Ok(()) if self.locks.is_large => {
-                        self.deadline = self.coordinator.membership.deadline()
+                        self.deadline = self.coordinator.membership.deadline();
                     }
                     Ok(()) => {}
                     Err(failure) if step == Step::Prepare && !failure.is_transient() => {

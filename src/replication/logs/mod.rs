@@ -232,11 +232,11 @@ impl<P: Payload> Logs<P> {
                         replica.row().primary(),
                         Body::Fetch(cursor, digest),
                     );
-                })
+                });
             }
             Input::Chunk(slot, to, chunk) => {
                 self.with_replica(slot, outputs, |replica, turn| {
-                    replica.send_chunk(turn, to, chunk)
+                    replica.send_chunk(turn, to, chunk);
                 });
             }
             Input::Unlock(slot, id) => self.shared.locks.unlock(slot, id, outputs),
@@ -330,13 +330,13 @@ impl<P: Payload> Logs<P> {
             _ => (change, completion),
         };
         self.with_replica(slot, outputs, |replica, turn| {
-            replica.order(turn, change, Some(completion))
+            replica.order(turn, change, Some(completion));
         });
     }
 
     fn maintain(&mut self, slot: Slot, change: Change<P>, outputs: &mut Vec<Output<P>>) {
         self.with_replica(slot, outputs, |replica, turn| {
-            replica.order(turn, change, None)
+            replica.order(turn, change, None);
         });
     }
 
@@ -373,7 +373,7 @@ impl<P: Payload> Logs<P> {
             }
             Body::Start(plan, after, records) => {
                 self.with_replica(slot, outputs, |replica, turn| {
-                    replica.start(turn, plan, after, &records)
+                    replica.start(turn, plan, after, &records);
                 });
             }
             Body::Append(..) | Body::Probe(_) if own.is_none() => {
@@ -387,7 +387,7 @@ impl<P: Payload> Logs<P> {
             }
             body if own == Some(epoch) => {
                 self.with_replica(slot, outputs, |replica, turn| {
-                    replica.receive(turn, from, body)
+                    replica.receive(turn, from, body);
                 });
             }
             _ => {}
@@ -411,7 +411,7 @@ impl<P: Payload> Logs<P> {
             }
             Command::Start(plan, to, after) => {
                 self.with_replica(slot, outputs, |replica, turn| {
-                    replica.send_start(turn, plan, to, after)
+                    replica.send_start(turn, plan, to, after);
                 });
             }
             Command::Activate => self.with_replica(slot, outputs, Replica::activate),
@@ -425,7 +425,7 @@ impl<P: Payload> Logs<P> {
                 self.create(slot, row.epoch, outputs, |turn| Replica::learner(turn, row));
             }
             Command::StopLearning if replica.is_some_and(Replica::is_learner) => {
-                self.remove(slot, outputs)
+                self.remove(slot, outputs);
             }
             // `Start` has changed the replica, and `Control` did not know that yet.
             Command::Retire(_) | Command::Learn(_) | Command::StopLearning => {}

@@ -187,7 +187,7 @@ impl<P: Payload> Replica<P> {
                 self.acknowledge(turn, sequence);
             }
             (_, Body::Probe(sequence) | Body::Chunk(_, sequence)) => {
-                self.acknowledge(turn, sequence)
+                self.acknowledge(turn, sequence);
             }
             (_, Body::Trim(sequence)) => self.trim(turn, sequence),
             _ => {}

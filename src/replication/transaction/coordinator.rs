@@ -159,7 +159,7 @@ impl Commit {
                 self.begin(Step::Decide(Verdict::Committed), |slot| slot == home);
             }
             (Step::Prepare, Verdict::Prepared) => {
-                self.begin(Step::End(Verdict::Committed), |_| true)
+                self.begin(Step::End(Verdict::Committed), |_| true);
             }
             (Step::Prepare, _) => self.abort(),
             (Step::Decide(_), decision) => {

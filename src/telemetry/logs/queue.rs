@@ -289,7 +289,7 @@ impl<W: Write, T: Fn(u64, &str) -> String> Writer<W, T> {
                 Ok(more) => count += more,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    thread::sleep(WOULD_BLOCK_DELAY)
+                    thread::sleep(WOULD_BLOCK_DELAY);
                 }
                 Err(error) => return (count, Err(error)),
             }

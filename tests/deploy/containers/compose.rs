@@ -229,7 +229,7 @@ type Step = (&'static str, usize, fn(&Compose, &str));
 const STEPS: &[Step] = &[
     ("scaled to five", NODES, |compose, _| compose.scale(5)),
     ("scaled back to three", NODES, |compose, _| {
-        compose.scale(NODES)
+        compose.scale(NODES);
     }),
     ("killed and restarted", NODES - 1, |_, last| {
         docker(&["kill", last]);

@@ -95,10 +95,10 @@ impl Node {
     pub(crate) fn receive(&mut self, io: &mut Io, from: Instance, content: Content) {
         match content {
             Content::Control(message) => {
-                self.step_control(io, control::Input::Message(from, message))
+                self.step_control(io, control::Input::Message(from, message));
             }
             Content::Event(slot, event) => {
-                self.step_control(io, control::Input::Event(slot, event))
+                self.step_control(io, control::Input::Event(slot, event));
             }
             Content::Log(message) => {
                 self.step_slot(io, message.slot, logs::Input::Message(from, message));
@@ -186,12 +186,12 @@ impl Node {
                     from: self.me,
                     to,
                     content,
-                })
+                });
             };
             match output {
                 control::Output::Send(to, message) => send(to, Content::Control(message)),
                 control::Output::Command(slot, command) => {
-                    send(self.me, Content::Command(slot, command))
+                    send(self.me, Content::Command(slot, command));
                 }
                 control::Output::Notify(notice) => send(self.me, Content::Notice(notice)),
                 control::Output::Publish(update) => self.routes.apply(update),
@@ -393,14 +393,14 @@ impl Node {
                     from: me,
                     to,
                     content,
-                })
+                });
             };
             match output {
                 Output::Send(to, _, message) => send(to, Content::Log(message)),
                 Output::Event(slot, event) => send(me, Content::Event(slot, event)),
                 Output::Apply(slot, record) => self.store.apply(slot, &record),
                 Output::Signal(slot, id, signal) => {
-                    send(me, Content::Tell(id, Tell::Signal(slot, signal)))
+                    send(me, Content::Tell(id, Tell::Signal(slot, signal)));
                 }
                 Output::Poll(coordinator) => _ = io.polls.insert((me, coordinator)),
                 Output::Recover(slot, commit) => io.sent.extend(self.recover(commit, slot, None)),
@@ -432,7 +432,7 @@ impl Node {
                     answers.push(match self.store.restore(key) {
                         Some(effects) => Input::Restore(slot, effects),
                         None => Input::Remove(slot, key),
-                    })
+                    });
                 }
                 Output::Digest(slot, cursor) => {
                     answers.push(Input::Digest(slot, cursor, self.store.digest(slot, cursor)));

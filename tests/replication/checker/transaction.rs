@@ -153,7 +153,7 @@ impl Attempt {
     pub(crate) fn receive(&mut self, config: Config, tell: Tell) -> Option<Verdict> {
         match (tell, &mut self.commit) {
             (Tell::Verdict(step, slot, verdict), Some(commit)) => {
-                commit.record(step, slot, verdict)
+                commit.record(step, slot, verdict);
             }
             (Tell::Signal(slot, signal), None) => self.locking.signal(slot, signal),
             (Tell::Grant(key, grant, entry), None) => {

@@ -71,7 +71,7 @@ impl Monitor {
     ) {
         match *output {
             control::Output::Send(_, Message::Slot(slot, epoch, Step::Prepare)) => {
-                self.count(slot, epoch)
+                self.count(slot, epoch);
             }
             control::Output::Publish(Update::Row(..)) => self.report.last_election = now,
             control::Output::Publish(Update::Access(slot, access)) => {

@@ -99,7 +99,7 @@ impl Node {
     fn receive(&mut self, world: &mut World, from: Instance, frame: Frame) {
         match frame {
             Frame::Control(message) => {
-                self.step_control(world, control::Input::Message(from, message))
+                self.step_control(world, control::Input::Message(from, message));
             }
             Frame::Log(_, message) => {
                 self.step_shard(world, message.slot, logs::Input::Message(from, message));
@@ -207,16 +207,16 @@ impl Node {
             world.monitor.on_shard_output(world.now, &output);
             match output {
                 Output::Send(to, lane, message) => {
-                    world.send(self.me, to, Frame::Log(lane, message))
+                    world.send(self.me, to, Frame::Log(lane, message));
                 }
                 Output::Event(slot, event) => {
-                    self.inputs.push_back(control::Input::Event(slot, event))
+                    self.inputs.push_back(control::Input::Event(slot, event));
                 }
                 Output::Apply(slot, record) => self.store.apply(slot, &record.change),
                 Output::Reply(slot, id, count) => self.answer(world, slot, id, Ok(count)),
                 Output::Retry(slot, id) => self.answer(world, slot, id, Err(Refusal::NotPrimary)),
                 Output::Digest(slot, cursor) => {
-                    self.step_shard(world, slot, Input::Digest(slot, cursor, ()))
+                    self.step_shard(world, slot, Input::Digest(slot, cursor, ()));
                 }
                 Output::ReadChunk(slot, learner, cursor, ()) if cursor.from == 0 => {
                     self.chunks.push_back((
@@ -227,7 +227,7 @@ impl Node {
                     ));
                 }
                 Output::ReadChunk(slot, learner, cursor, ()) => {
-                    self.send_chunk(world, slot, learner, cursor)
+                    self.send_chunk(world, slot, learner, cursor);
                 }
                 Output::Install(slot, chunk) => self.store.install(slot, &chunk),
                 // The entries stay, so that a read of an obsolete replica returns a stale value.

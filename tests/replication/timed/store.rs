@@ -60,7 +60,7 @@ impl Store {
         match change {
             Change::None | Change::Prepare(_) | Change::End(..) => {}
             Change::Effects(increment) => {
-                *self.0.entry(increment.key).or_default() += increment.amount
+                *self.0.entry(increment.key).or_default() += increment.amount;
             }
             Change::Remove(key) => _ = self.0.remove(key),
             Change::Purge(keys) => self.remove(slot, |hash| keys.contains(hash)),

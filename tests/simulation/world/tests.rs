@@ -82,9 +82,9 @@ fn paused_node_responds_after_it_resumes() {
 fn killed_node_refuses_connections_and_restarts_at_same_address() {
     let [during, after] = outcomes(|world, inject| {
         if inject {
-            world.kill(0)
+            world.kill(0);
         } else {
-            world.start(0, 2)
+            world.start(0, 2);
         }
     });
     assert_eq!(during[0].0, Outcome::NotSent);

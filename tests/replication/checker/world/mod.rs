@@ -202,7 +202,7 @@ impl<'a> World<'a> {
             Action::Lose(label) => {
                 _ = self
                     .network
-                    .remove(self.find(label).expect("it is allowed"))
+                    .remove(self.find(label).expect("it is allowed"));
             }
             Action::Duplicate(label) => {
                 self.network
@@ -251,13 +251,13 @@ impl<'a> World<'a> {
                 }
             }
             Action::Rumor { node, about } => {
-                self.gossip(node, self.dead(node).union(Set::of(about)))?
+                self.gossip(node, self.dead(node).union(Set::of(about)))?;
             }
             Action::News { node, about } => self.revise(node, about)?,
             Action::Slow(node) => self.slow.insert(node),
             Action::Evict { node, key } => self.with_node(node, |node, io| node.evict(io, key))?,
             Action::Expire { node, key } => {
-                self.with_node(node, |node, io| node.expire(io, key))?
+                self.with_node(node, |node, io| node.expire(io, key))?;
             }
             Action::Memory(node, memory) => self.input(node, control::Input::Memory(memory))?,
             Action::Multiply(node, factor) => {
@@ -325,7 +325,7 @@ impl<'a> World<'a> {
             match self.network.get(index) {
                 None => return Ok(()),
                 Some(packet) if wanted(packet) && self.is_deliverable(index) => {
-                    self.deliver(index)?
+                    self.deliver(index)?;
                 }
                 Some(_) => index += 1,
             }
@@ -361,7 +361,7 @@ impl<'a> World<'a> {
             Content::Script(op, permit) => {
                 let (op, write) = self.run(op, node_of(to));
                 self.with_node(node_of(to), |node, io| {
-                    node.write(io, slot_of(op.key()), permit, write)
+                    node.write(io, slot_of(op.key()), permit, write);
                 })
             }
             content => self.with_node(node_of(to), |node, io| node.receive(io, from, content)),

@@ -113,7 +113,7 @@ fn long_cut_loses_only_writes_of_loser(setup: Setup) {
 /// A third of the nodes is cut off. Below 10 nodes, that is the previous scenario.
 fn partition_loses_only_writes_of_loser(setup: Setup) {
     simulate(setup, |run| {
-        diverge_and_merge(run, &Vec::from_iter(1..=setup.nodes / 3))
+        diverge_and_merge(run, &Vec::from_iter(1..=setup.nodes / 3));
     });
 }
 
