@@ -116,21 +116,25 @@ async fn every_key_is_listed_once_while_the_ring_changes() {
     assert_eq!(listed, (3000..4000).map(number).collect::<Vec<_>>());
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn callers_share_a_single_connection_to_each_node() {
+with_timing!(callers_share_a_single_connection_to_each_node);
+#[tokio::main]
+async fn callers_share_a_single_connection_to_each_node(timing: Timing) {
     let cluster = Cluster::start(3);
     let failed = Arc::new(Mutex::new(Vec::new()));
     let errors = failed.clone();
+    let defaults = ClientConfig::default();
     let client = Client::with_config(ClientConfig {
         addresses: vec![cluster[1].address.to_string()],
         connections_per_node: 1,
+        attempt_timeout: timing.timeout(defaults.attempt_timeout),
+        call_timeout: timing.timeout(defaults.call_timeout),
         on_attempt: Some(Arc::new(move |attempt| {
             errors
                 .lock()
                 .expect("mutex should not be poisoned")
                 .extend(attempt.error.map(ToString::to_string));
         })),
-        ..ClientConfig::default()
+        ..defaults
     });
 
     for round in 0..20 {
@@ -140,7 +144,7 @@ async fn callers_share_a_single_connection_to_each_node() {
         assert!(
             missing
                 .into_iter()
-                .all(|missing| missing.unwrap().is_none())
+                .all(|missing| missing.expect("get should succeed").is_none())
         );
     }
 
