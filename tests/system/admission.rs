@@ -92,7 +92,7 @@ fn duplicate_id_cannot_join_while_original_is_unreachable() {
         &["--join", &seed, "--advertise", &advertised],
     ));
     cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || {
-        cluster.is_converged()
+        cluster.is_replicated()
     });
     cluster[1].put("key", "kept");
 

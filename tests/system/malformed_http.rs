@@ -146,7 +146,7 @@ fn client_headers_are_not_forwarded_to_peers() {
         &["--join", &seed, "--advertise", &advertised],
     ));
     cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || {
-        cluster.is_converged()
+        cluster.is_replicated()
     });
 
     let headers = [

@@ -240,7 +240,7 @@ fn join_through_a_proxy_works_and_traffic_is_encrypted() {
         &[&flags[..], &["--join", &join, "--advertise", &advertised]].concat(),
     ));
     cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || {
-        cluster.is_converged()
+        cluster.is_replicated()
     });
 
     for number in 0..20 {
