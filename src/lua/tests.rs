@@ -145,6 +145,17 @@ fn limits_cannot_be_caught() {
 
 #[test]
 fn time_limit_holds_without_a_loop_or_a_call() {
+    run_straight_line_scripts(Duration::MAX);
+}
+
+#[test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
+fn script_without_a_loop_or_a_call_ends_soon_after_its_time_limit() {
+    run_straight_line_scripts(2 * TIME_MAX);
+}
+
+/// Asserts that each of some expensive scripts hits the time limit, within `cpu_max`.
+fn run_straight_line_scripts(cpu_max: Duration) {
     for (setup, step, count) in [
         ("local s, n = ('1'):rep(3e6)", "n=-s;", 13_000),
         (
@@ -176,7 +187,7 @@ fn time_limit_holds_without_a_loop_or_a_call() {
                 "{step:.20}"
             );
             assert!(
-                cpu_time() - started < 2 * TIME_MAX,
+                cpu_time() - started < cpu_max,
                 "{step:.20}: {:?}",
                 cpu_time() - started
             );

@@ -230,6 +230,7 @@ fn removing_a_ca_closes_its_peer_links(timing: Timing) {
 }
 
 #[test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 fn mutual_tls_rotation_under_load_fails_no_request() {
     let dir = TempDir::new();
     let (old, new, clients) = (
@@ -248,7 +249,6 @@ fn mutual_tls_rotation_under_load_fails_no_request() {
     flags.extend(["--tls-client-ca".into(), trust(&[&old])]);
     let mut nodes = start(3, &flags, &client);
 
-    let _heavy = crate::run_as_heavy();
     let load = Load::start(&nodes, &client);
     sleep(Duration::from_millis(500));
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::Instant;
 
 use shoal_kit::full::keys;
 use shoal_kit::resp::{Client, Reply, redis_port};
@@ -85,15 +86,16 @@ fn owners_agree_on_an_append_to_a_key_that_the_replica_has_evicted() {
 fn rename_across_slots_loses_no_concurrent_update() {
     let (cluster, is_done) = (Cluster::start(3), AtomicBool::new(false));
     let mut redis = Redis::connect(cluster[1].address);
+    let started = Instant::now();
     redis.expect(&[
         ("HSET old user 7", ":1"),
         ("EXPIRE old 600", ":1"),
         ("RENAME old new", "OK"),
     ]);
+    redis.expect_ttl("new", 600, started);
     redis.expect(&[
         ("EXISTS old", ":0"),
         ("HGET new user", "7"),
-        ("TTL new", ":600"),
         ("RENAME old new", "-ERR no such key"),
     ]);
 

@@ -9,6 +9,7 @@ use crate::namespace;
 use crate::node::Node;
 use crate::ports::unused_address;
 use crate::process::{WAIT_TIMEOUT, poll};
+use crate::timing::{Timing, with_timing};
 
 /// How long to watch the cluster to confirm that nothing changes.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(6);
@@ -68,8 +69,8 @@ fn node_with_blocked_udp_cannot_join_and_logs_why_once() {
     cluster.wait_until("the node joins", WAIT_TIMEOUT, || cluster.is_converged());
 }
 
-#[test]
-fn member_with_blocked_udp_stays_and_suspects_no_peer() {
+with_timing!(member_with_blocked_udp_stays_and_suspects_no_peer);
+fn member_with_blocked_udp_stays_and_suspects_no_peer(timing: Timing) {
     if !namespace::is_inside() {
         return;
     }
@@ -102,24 +103,28 @@ fn member_with_blocked_udp_stays_and_suspects_no_peer() {
         std::thread::sleep(Duration::from_millis(20));
     }
 
-    assert!(
-        cluster[3]
-            .view()
-            .is_some_and(|view| view.members["n4"].0 == "healthy"),
-        "n3 should learn of the new member"
+    let has_warned = |number: usize| {
+        cluster[number]
+            .log()
+            .text()
+            .contains("is not responding over UDP")
+    };
+    cluster.wait_until(
+        "n3 learns of the new member, and the others warn",
+        timing.timeout(Duration::ZERO),
+        || {
+            let view = cluster[3].view();
+            view.is_some_and(|view| view.healthy().contains(&"n4"))
+                && [1, 2, 4].into_iter().all(has_warned)
+        },
     );
+    assert!(!has_warned(3), "{}", cluster[3].log().tail(30));
 
     for number in 1..=4 {
         let log = cluster[number].log();
         assert_eq!(
             count(&cluster, number, "member down"),
             0,
-            "{}",
-            log.tail(30)
-        );
-        assert_eq!(
-            log.text().contains("is not responding over UDP"),
-            number != 3,
             "{}",
             log.tail(30)
         );

@@ -155,7 +155,6 @@ fn keys_stay_readable_while_a_node_joins() {
 fn no_key_is_lost_when_three_of_five_nodes_leave_concurrently() {
     let pairs = pairs(2000);
     let mut cluster = Cluster::start(5);
-    // Run exclusively, because a node that is starved of CPU would miss request deadlines.
     let _heavy = crate::run_as_heavy();
     write_all(&cluster[1], &pairs);
 

@@ -172,7 +172,11 @@ fn assert_relay_attack_fails(nodes: usize, to: usize) {
         .expect("socket option should be accepted");
 
     let (mut attempts, started) = (0, Instant::now());
-    while started.elapsed() < ATTACK_DURATION {
+    while started.elapsed() < ATTACK_DURATION || attempts < REWRITES.len() {
+        assert!(
+            started.elapsed() < WAIT_TIMEOUT,
+            "only {attempts} connection attempts"
+        );
         let Ok((mut initiator, _)) = listener.accept() else {
             std::thread::sleep(Duration::from_millis(2));
             continue;
@@ -202,10 +206,6 @@ fn assert_relay_attack_fails(nodes: usize, to: usize) {
         );
     }
 
-    assert!(
-        attempts >= REWRITES.len(),
-        "only {attempts} connection attempts"
-    );
     assert!(
         cluster
             .running()

@@ -96,6 +96,15 @@ impl<S: Read + Write> Redis<S> {
             assert!(is_match, "{command}: expected {expected:?}, got {reply:?}");
         }
     }
+
+    /// Asserts that `key` has what is left of a TTL of `seconds`, which was set after `since`.
+    #[track_caller]
+    pub(crate) fn expect_ttl(&mut self, key: &str, seconds: u64, since: Instant) {
+        let reply = self.query(&format!("TTL {key}"));
+        let passed = since.elapsed().as_secs_f64().round() as u64;
+        let is_match = (seconds - passed..=seconds).any(|left| reply == format!(":{left}"));
+        assert!(is_match, "TTL {key} is {reply}, {passed} s after {seconds}");
+    }
 }
 
 fn encode(arguments: &[&[u8]]) -> Vec<u8> {
@@ -134,14 +143,12 @@ fn format_frame(frame: &Frame) -> String {
 fn redis_and_http_share_one_keyspace() {
     let cluster = Cluster::start(3);
     let mut redis = Redis::connect(cluster[1].address);
+    let started = Instant::now();
     cluster[2]
         .put_json("greeting", &json!({"value": "hello", "ttl": 60}))
         .expect(200);
-    redis.expect(&[
-        ("GET greeting", "hello"),
-        ("TTL greeting", ":60"),
-        ("APPEND greeting !", ":6"),
-    ]);
+    redis.expect_ttl("greeting", 60, started);
+    redis.expect(&[("GET greeting", "hello"), ("APPEND greeting !", ":6")]);
     assert_eq!(cluster[3].value("greeting").as_deref(), Some("hello!"));
 
     assert_eq!(redis.call(&[b"SET", b"\xac\xed\0\x05", b"\xff"]), "OK");
@@ -377,7 +384,9 @@ fn absolute_expiry_round_trips_on_every_node() {
         ]);
     }
 
-    nodes[0].expect(&[("PEXPIRE k 100000", ":1"), ("TTL k", ":100")]);
+    let started = Instant::now();
+    nodes[0].expect(&[("PEXPIRE k 100000", ":1")]);
+    nodes[0].expect_ttl("k", 100, started);
     assert!(
         nodes[0].query("PEXPIRETIME k").len() < ":33177117420000".len(),
         "a relative TTL should replace the absolute expiry"

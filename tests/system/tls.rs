@@ -631,6 +631,7 @@ pub(crate) fn reload(nodes: &mut [Node]) {
 }
 
 #[test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 fn secret_and_certificate_rotation_under_load_fails_no_request() {
     let dir = TempDir::new();
     let (old_ca, new_ca) = (TestCa::new("old"), TestCa::new("new"));
@@ -649,7 +650,6 @@ fn secret_and_certificate_rotation_under_load_fails_no_request() {
             .1
     };
     let original_cert = server_cert(&nodes);
-    let _heavy = crate::run_as_heavy();
     let load = Load::start(&nodes, &client);
     sleep(Duration::from_millis(500));
 

@@ -104,6 +104,7 @@ async fn new_connection_does_not_overtake_a_retired_one() {
 }
 
 #[tokio::test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
 async fn stalled_peer_stops_the_sender_and_retirement_loses_nothing() {
     let (peer, received) = recording_peer(Duration::from_secs(3)).await;
     let pool = Pool::new(config(), metrics());
