@@ -34,12 +34,15 @@ clean: ## Remove all build artifacts
 
 # Checking
 
-check: lint ## Run the lints and the quickest tests, after each change
-	tests/run suite quick
-
 # All features but jemalloc, whose C code takes minutes to build.
 FEATURES := --no-default-features --features traces,fuzzing
 CLIPPY := $(CARGO) clippy --locked --workspace $(FEATURES)
+
+check: ## Run rustfmt, Clippy and the quickest tests, after each change
+	$(CARGO) fmt --all --check
+	$(CLIPPY) --all-targets -- -D warnings
+	tests/run suite quick
+
 lint: doc ## Run rustdoc, rustfmt, Clippy and the license check
 	$(CARGO) fmt --all --check
 	$(CLIPPY) --all-targets -- -D warnings

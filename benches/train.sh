@@ -9,10 +9,12 @@ exec 3>&1 >&2
 work=$(mktemp -d)
 trap 'kill -9 $(jobs -p) 2>/dev/null || true; rm -rf "$work"' EXIT
 
+# Debian has haproxy in /usr/sbin. llvm-profdata must have the version of the compiler's LLVM, so the compiler's own comes first.
+tools=$(rustc --print target-libdir)/../bin
+export PATH=$tools:$PATH:/usr/sbin
 hash redis-server redis-cli redis-benchmark haproxy || { echo "training needs the Debian packages redis-server and haproxy"; exit 1; }
-# llvm-profdata must have the version of the compiler's LLVM.
-PATH=$(rustc --print target-libdir)/../bin:$PATH
-! command -v rustup >/dev/null || rustup component add llvm-tools
+[ -e "$tools/llvm-profdata" ] || rustup component add llvm-tools || hash llvm-profdata
+ulimit -n 16384
 
 # The target is part of the symbol names in a profile, so the build that uses it must name the target too.
 host=$(rustc --print host-tuple)
@@ -54,7 +56,6 @@ http_load
 kill $(jobs -pr)
 wait
 
-ulimit -n 16384
 redis_load commands --core --rounds 2
 redis_load commands sweep collections publish --rounds 1
 flock "$work/running" true

@@ -26,8 +26,7 @@ images() { buildah --root "$work/images" --runroot "$work/run" --storage-driver 
 
 check_prerequisites() {
   [ -z "$(git status --porcelain)" ] || fail "the working tree has uncommitted changes"
-  hash rustup buildah dpkg-deb readelf redis-server haproxy ||
-    fail "install rustup and the Debian packages buildah, binutils, redis-server and haproxy"
+  hash rustup buildah dpkg-deb readelf || fail "install rustup and the Debian packages buildah and binutils"
   [ -e $keyring ] || fail "install the Debian package debian-archive-keyring"
   [[ " ${architectures[*]} " == *" $(uname -m) "* ]] || fail "ARCHS must include $(uname -m), whose binary generates the man pages"
   for arch in "${architectures[@]}"; do

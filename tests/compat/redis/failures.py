@@ -45,7 +45,6 @@ class Caller(threading.Thread):
     def __init__(self, name, command, mode):
         super().__init__(daemon=True)
         self.name, self.mode, self.is_stopped = name, mode, False
-        print(f"build: {SHOAL},", subprocess.check_output([SHOAL, "--version"], text=True), end="", flush=True)
         variables = {**os.environ, "NODE_PATH": "/usr/share/nodejs"}
         command = [*command, mode, *map(str, ADDRESSES[mode])]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1, env=variables)
