@@ -53,7 +53,7 @@ kill -9 $!
 http_load
 redis-cli -p 28001 FLUSHALL
 http_load
-kill $(jobs -pr)
+jobs -pr | xargs kill
 wait
 
 redis_load commands --core --rounds 2
