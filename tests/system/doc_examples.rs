@@ -4,10 +4,10 @@
 //! In documented output, `…` matches any text.
 
 use std::fs;
-use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
+use crate::files::TempDir;
 use crate::needs::Need::Tool;
 use crate::needs::skip_if_missing;
 use crate::process::{Process, Signal, WAIT_TIMEOUT, binary, poll, run};
@@ -20,7 +20,7 @@ const NODES: u16 = 3;
 /// A working directory for the example commands, and the actual ports to use in place of the ports
 /// in the docs.
 struct Terminal {
-    dir: PathBuf,
+    dir: TempDir,
     first_port: u16,
 }
 
@@ -35,11 +35,12 @@ impl Terminal {
         let is_free = |port: &u16| {
             (0..NODES).all(|next| std::net::TcpListener::bind(("127.0.0.1", port + next)).is_ok())
         };
-        let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("pages");
-        let _ = fs::remove_dir_all(&dir);
-        fs::create_dir_all(&dir).expect("working directory should be writable");
-        symlink(Path::new(ROOT).join("deploy"), dir.join("deploy"))
-            .expect("working directory should be writable");
+
+        // A copy, because a node refuses a file in a checkout that another user owns.
+        let dir = TempDir::new();
+        fs::create_dir(dir.path("deploy")).expect("working directory should be writable");
+        dir.write("deploy/shoal.toml", include_str!("../../deploy/shoal.toml"));
+
         Terminal {
             dir,
             first_port: ports
@@ -71,7 +72,7 @@ impl Terminal {
             // Makes redis-cli format its output as it does on a TTY.
             .env("FAKETTY", "1")
             .args(arguments)
-            .current_dir(&self.dir)
+            .current_dir(self.dir.path(""))
             .env(
                 "PATH",
                 format!(
@@ -80,7 +81,7 @@ impl Terminal {
                 ),
             )
             .env("SHOAL_NODE", format!("127.0.0.1:{}", self.first_port))
-            .env("GOCACHE", self.dir.with_file_name("go"))
+            .env("GOCACHE", Path::new(env!("CARGO_TARGET_TMPDIR")).join("go"))
             .output()
             .expect("program should start");
 
@@ -95,7 +96,7 @@ impl Terminal {
     /// Runs a code block and returns its stdout, or `None` if the required tool is missing.
     fn run_block(&self, language: &str, program: &str) -> Option<String> {
         fs::write(
-            self.dir.join(format!("example.{language}")),
+            self.dir.path(&format!("example.{language}")),
             self.to_actual_ports(program),
         )
         .expect("working directory should be writable");

@@ -73,11 +73,13 @@ fn a_secret_is_never_printed() {
 
 #[test]
 fn example_config_is_valid_without_its_secret_file() {
-    let example = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/shoal.toml");
+    // A copy, because a node refuses a file in a checkout that another user owns.
+    let dir = TempDir::new();
+    let example = dir.write("shoal.toml", include_str!("../../deploy/shoal.toml"));
     // The example listens on all interfaces, and a host without a network has no address to
     // advertise.
     let advertise = [("SHOAL_ADVERTISE", "192.0.2.1:8001")];
-    assert!(config(&advertise, &["--check", example]).contains("is valid"));
+    assert!(config(&advertise, &["--check", &example]).contains("is valid"));
 }
 
 #[test]
