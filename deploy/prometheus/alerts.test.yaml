@@ -8,6 +8,7 @@ tests:
       - {series: 'up{job="shoal", instance="a"}', values: 1x60}
       - {series: 'shoal_joined{job="shoal", node="a"}', values: 1x60}
       - {series: 'shoal_below_quorum{job="shoal", node="a"}', values: 0x60}
+      - {series: 'shoal_lost_slots_total{job="shoal", node="a", cause="merge"}', values: 8x60}
       - {series: 'shoal_ring_info{job="shoal", node="a", ring="00ff"}', values: 1x60}
       - {series: 'shoal_ring_info{job="shoal", node="b", ring="00ff"}', values: 1x60}
       - {series: 'shoal_members{job="shoal", node="a", status="healthy"}', values: 3x60}
@@ -35,6 +36,7 @@ tests:
       - {series: 'shoal_joined{job="shoal", node="a"}', values: 1x11 0x24 1x60}
       - {series: 'shoal_joined{job="shoal", node="b"}', values: 1x95}
       - {series: 'shoal_below_quorum{job="shoal", node="b"}', values: 0x11 1x24 0x60}
+      - {series: 'shoal_lost_slots_total{job="shoal", node="a", cause="replicas"}', values: 0x11 9x84}
       - {series: 'shoal_ring_info{job="shoal", node="a", ring="00ff"}', values: 1x95}
       - {series: 'shoal_ring_info{job="shoal", node="b", ring="00ee"}', values: _x11 1x24 stale}
       - {series: 'shoal_members{job="shoal", node="a", status="healthy"}', values: 3x11 1x24 3x60}
@@ -60,6 +62,7 @@ tests:
           - {labels: '{alertname="ShoalNotJoined"}', value: 1}
           - {labels: '{alertname="ShoalRingsDiffer"}', value: 1}
           - {labels: '{alertname="ShoalBelowQuorum"}', value: 1}
+          - {labels: '{alertname="ShoalKeysLost"}', value: 1}
           - {labels: '{alertname="ShoalNodeIsolated"}', value: 1}
           - {labels: '{alertname="ShoalMemberUnreachable"}', value: 1}
           - {labels: '{alertname="ShoalErrors"}', value: 1}
@@ -83,6 +86,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="ShoalUnderReplicated"}', value: 1}
       - {expr: 'count(ALERTS) or vector(0)', eval_time: 5m, exp_samples: [{labels: '{}', value: 0}]}
+
+  - name: a restarted node has lost keys before its first scrape
+    interval: 5s
+    input_series:
+      - {series: 'shoal_lost_slots_total{job="shoal", instance="a", cause="replicas"}', values: 9x96}
+      - {series: 'process_start_time_seconds{job="shoal", instance="a"}', values: 0x96}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="ShoalKeysLost"}', value: 1}
+      - {expr: 'count(ALERTS) or vector(0)', eval_time: 6m, exp_samples: [{labels: '{}', value: 0}]}
 
   - name: each job is a cluster
     interval: 5s

@@ -39,8 +39,17 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node }} is below quorum and rejects all writes"
+          summary: "{{ $labels.node }} is below the quorum and refuses its clients"
           runbook: docs/operations.md#shoalbelowquorum
+      - alert: ShoalKeysLost
+        # The second term covers a node that has lost keys before its first scrape.
+        expr: >-
+          sum by (job, cause) (increase(shoal_lost_slots_total[5m]) > 0
+          or (shoal_lost_slots_total > 0 and on (job, instance) time() - process_start_time_seconds < 300))
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has lost keys ({{ $labels.cause }}), so sessions and locks may be gone"
+          runbook: docs/operations.md#shoalkeyslost
       - alert: ShoalNodeIsolated
         expr: shoal_members{status="healthy"} == 1
         for: 1m

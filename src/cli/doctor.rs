@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use super::{Failure, Target, output};
-use crate::client::{Diagnosis, Member, NodeClient, Problem};
+use crate::client::{Diagnosis, Loss, Member, NodeClient, Problem};
 use crate::security::RENEWAL_DAYS;
 
 /// Maximum tolerated clock skew. Skew shifts absolute expiration times, and a large one makes
@@ -85,6 +85,14 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
 /// passed.
 fn notes(nodes: &[Diagnosis]) -> Vec<String> {
     let mut notes = Vec::new();
+    if nodes.iter().all(|node| node.quorum > 1) {
+        notes.push("strict mode: only a quorum of nodes serves".into());
+    } else {
+        notes.push(
+            "default mode: every side of a partition serves, and can grant the same lock; see --quorum"
+                .into(),
+        );
+    }
     if nodes.len() > 1 && nodes[0].zones == 1 {
         notes.push("all nodes are in one zone, so its loss would lose every key".into());
     }
@@ -208,6 +216,43 @@ fn dead_member(member: &Member) -> Finding {
     }
 }
 
+/// Returns one finding for each cause of lost keys.
+fn losses(nodes: &[Diagnosis]) -> Vec<Finding> {
+    // Several nodes know of each loss, and one may have missed a part of it.
+    let mut by_cause: BTreeMap<&str, BTreeMap<&str, &Loss>> = BTreeMap::new();
+    for loss in nodes.iter().flat_map(|node| &node.losses) {
+        let by_node = by_cause.entry(&loss.cause).or_default();
+        let largest = by_node.entry(&loss.node_id).or_insert(loss);
+        if loss.slots > largest.slots {
+            *largest = loss;
+        }
+    }
+
+    let mut findings = Vec::new();
+    for (cause, by_node) in by_cause {
+        let age_s = by_node.values().map(|loss| loss.age_ms / 1000).min();
+        let places = by_node
+            .values()
+            .map(|loss| format!("{} on {}", output::count(loss.slots, "slot"), loss.node_id));
+        let remedy = if cause == "merge" {
+            "sessions and locks may be gone; keep --quorum at a majority, start new nodes with --join, and start none during a partition"
+        } else {
+            "sessions and locks may be gone; stop one node at a time, or raise --copies"
+        };
+
+        findings.push(Finding {
+            problem: format!(
+                "keys were lost {} s ago, because {}: {}",
+                age_s.unwrap_or_default(),
+                output::loss(cause),
+                Vec::from_iter(places).join(", ")
+            ),
+            remedy: format!("{remedy}; this finding lasts for an hour"),
+        });
+    }
+    findings
+}
+
 fn waiting_repair(node: &Diagnosis) -> Option<Finding> {
     let slots = output::count(node.repair_waiting_slots, "slot");
     (node.repair_waiting_slots > 0).then(|| Finding {
@@ -284,13 +329,10 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             );
         }
 
-        if node.ring_members < node.quorum {
+        if let Some(reason) = node.no_quorum.as_ref().filter(|_| node.joining.is_none()) {
             report(
-                format!(
-                    "{name} is below quorum: its ring has {} of the {} required members",
-                    node.ring_members, node.quorum
-                ),
-                "start the missing nodes or fix the network; if the nodes are permanently gone, lower the quorum",
+                format!("{name} refuses its clients: {reason}"),
+                "fix the network or restart the missing nodes, but add no node while they may still run; if they are gone for good, send POST /admin/cluster/leave?node=NAME for each, and lower --quorum",
             );
         }
 
@@ -374,7 +416,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
     {
         report(
             format!(
-                "both sides of a partition could reach the quorum of {quorum}, because the cluster has {members} members"
+                "--quorum {quorum} is no majority of the {members} members, so both sides of a partition could serve"
             ),
             &format!("set --quorum to a majority ({})", members / 2 + 1),
         );
@@ -412,6 +454,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
         }
     }
 
+    findings.extend(losses(nodes));
     findings.extend(nodes.iter().filter_map(waiting_repair));
     findings.extend(nodes.iter().filter_map(|node| uneven_memory(node, nodes)));
     findings.extend(client_errors(nodes));
@@ -538,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn quorum_must_be_met_and_be_a_majority() {
+    fn quorum_must_be_a_majority() {
         let problems = |members: usize, quorum: usize| {
             let mut node = node("a");
             (node["ring_members"], node["quorum"]) = (json!(members), json!(quorum));
@@ -552,13 +595,7 @@ mod tests {
             [problems(3, 2), problems(2, 2), problems(4, 0)],
             ["", "", ""]
         );
-        assert_eq!(
-            problems(1, 2),
-            "a is below quorum: its ring has 1 of the 2 required members"
-        );
-        assert!(
-            problems(4, 2).starts_with("both sides of a partition could reach the quorum of 2")
-        );
+        assert!(problems(4, 2).starts_with("--quorum 2 is no majority of the 4 members"));
     }
 
     #[test]

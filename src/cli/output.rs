@@ -145,6 +145,16 @@ pub(super) fn status(status: &str, is_excluded: bool) -> &str {
     }
 }
 
+/// Explains the `cause` of lost keys in the API.
+pub(super) fn loss(cause: &str) -> &str {
+    match cause {
+        "replicas" => "all replicas had failed",
+        "merge" => "two sides of a partition had accepted writes",
+        "transaction" => "the outcome of a transaction was lost",
+        other => other,
+    }
+}
+
 async fn write_to(out: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
     out.write_all(bytes).await?;
     out.flush().await

@@ -133,11 +133,24 @@ impl View {
     }
 
     fn add_event(&mut self, event: &Event) {
-        if event.kind != "snapshot" {
-            let lines = watch::render(event, &TimeZone::system());
-            self.events.splice(..0, lines);
-            self.events.truncate(EVENTS_MAX);
+        let mut shown = vec![event.clone()];
+        if event.kind == "snapshot" {
+            // A loss matters also to an operator who comes later.
+            let recent = event.data["recent"].as_array().into_iter().flatten();
+            let losses =
+                recent.filter(|past| past["event"] == "keys_lost" && self.events.is_empty());
+            shown = Vec::from_iter(losses.map(|past| Event {
+                kind: "keys_lost".into(),
+                data: past.clone(),
+                ..event.clone()
+            }));
         }
+
+        for event in &shown {
+            self.events
+                .splice(..0, watch::render(event, &TimeZone::system()));
+        }
+        self.events.truncate(EVENTS_MAX);
     }
 }
 

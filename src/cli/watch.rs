@@ -171,6 +171,12 @@ pub(super) fn render(event: &Event, zone: &TimeZone) -> Vec<String> {
                 ),
             }
         }
+        "keys_lost" => format!(
+            "{} lost keys in {}, because {}",
+            reporter(),
+            count(data["slots"].as_u64(), "slot"),
+            output::loss(text(data, "cause"))
+        ),
         other => format!("{other} {data}"),
     };
     vec![format!("{time}  {line}")]

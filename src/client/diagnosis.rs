@@ -20,9 +20,13 @@ pub struct Diagnosis {
     /// Why this node is incompatible with one of its `--join` nodes. `None` if no incompatibility
     /// was found.
     pub incompatible: Option<String>,
-    /// The node's `--quorum`, or 0 if it is not set. The node rejects writes while its ring has
-    /// fewer members than this.
+    /// The node's `--quorum`. From 2 on, it is in strict mode.
     pub quorum: usize,
+    /// How far the node is below its quorum. `None` if it has the quorum.
+    pub no_quorum: Option<String>,
+    /// The keys that the cluster has lost in the last hour, as far as the node knows.
+    #[serde(default)]
+    pub losses: Vec<Loss>,
     /// The number of members in the node's ring.
     pub ring_members: usize,
     /// The fingerprint (hash) of the node's ring. Nodes with the same ring report the same
@@ -71,6 +75,19 @@ pub struct Diagnosis {
     pub slowest_command: Option<(String, u64)>,
     /// The number of slots that the node owns, but does not copy yet for lack of free memory.
     pub repair_waiting_slots: u64,
+}
+
+/// The keys that one node has deleted for one cause, because their latest values are lost.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Loss {
+    /// The node's ID.
+    pub node_id: String,
+    /// `replicas`, `merge` or `transaction`.
+    pub cause: String,
+    /// The number of slots that have lost keys.
+    pub slots: u64,
+    /// The time since the latest loss, in milliseconds.
+    pub age_ms: u64,
 }
 
 /// The errors of one command that have the same code. The details are those of the latest.

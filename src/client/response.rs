@@ -87,8 +87,8 @@ pub struct Member {
     /// Whether the member is alive, but too slow or unreachable to own slots.
     #[serde(default)]
     pub excluded: bool,
-    /// The state that the member last announced: `joining`, `serving` or `stopping`. `None` if the
-    /// member is dead or its state is not known yet.
+    /// The state that the member last announced: `joining`, `serving`, `no_quorum` or `stopping`.
+    /// `None` if the member is dead or its state is not known yet.
     pub readiness: Option<String>,
     /// The fingerprint of the member's ring, if known.
     pub ring: Option<String>,

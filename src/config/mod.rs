@@ -108,9 +108,9 @@ pub struct NodeArgs {
         env = "SHOAL_JOIN_TIMEOUT"
     )]
     pub join_timeout: JoinTimeout,
-    /// Minimum cluster size, for split-brain protection. Set this to a majority of the nodes, or to
-    /// 0 to disable the protection. A new node becomes ready only after the cluster reaches this
-    /// size. A node in a smaller cluster rejects all writes
+    /// Minimum number of running nodes. Set this to a majority of the nodes for strict mode, in
+    /// which no reply is wrong: a node that sees fewer is not ready, and refuses its clients. With
+    /// 0 or 1, every side of a network partition serves
     #[arg(long, value_name = "N", default_value = "0", env = "SHOAL_QUORUM")]
     pub quorum: QuorumSize,
     /// Cluster name. Nodes with a different cluster name are ignored

@@ -62,7 +62,7 @@ impl Edge {
         Ok(self
             .node
             .lifecycle()
-            .check_admitted_now()
+            .check_serving()
             .map_err(NodeError::from)?)
     }
 

@@ -1,8 +1,8 @@
 //! The lifecycle of one client connection: optional TLS, timeouts, and dispatch to its protocol.
 //!
-//! Invariant: a connection stops accepting requests when shutdown begins, or when the node stops
-//! trusting the CA that signed the client's certificate. The in-flight request gets `DRAIN_TIMEOUT`
-//! to finish.
+//! Invariant: a connection stops accepting requests when shutdown begins, when the node loses its
+//! quorum, or when it stops trusting the CA that signed the client's certificate. The in-flight
+//! request gets `DRAIN_TIMEOUT` to finish.
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,8 +27,7 @@ use crate::runtime::{TcpStream, local_socket, peek_first_byte, set_dead_peer_tim
 use crate::security::{self, Session, Stream, TlsFailure};
 use crate::types::splitmix;
 
-/// How long an in-flight request may continue after the node decides to close its connection. This
-/// happens on shutdown, on eviction, or when the client's CA is no longer trusted.
+/// How long an in-flight request may continue after the node decides to close its connection.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a client machine may be unreachable before the kernel closes its connection. Without
 /// this timeout, a dead client's event stream would count toward `--max-event-streams` forever.
@@ -168,6 +167,7 @@ async fn run<P: Protocol>(
             biased;
             () = caller.until_evicted() => Some("node is shutting down or the connection was evicted"),
             () = edge.until_untrusted(&caller) => Some("client certificate's CA is no longer trusted"),
+            () = edge.until_quorum_is_lost() => Some("node has lost its quorum"),
         }
     });
     let next_check = || sleep(check_interval).map(|()| None).right_future();

@@ -241,6 +241,13 @@ impl Edge {
         is_required && !session.is_some_and(Session::has_certificate)
     }
 
+    /// Waits until the node has had its quorum and has lost it. Its clients then reconnect, and
+    /// their libraries and load balancers find a node that serves.
+    pub(super) async fn until_quorum_is_lost(&self) {
+        self.node.lifecycle().until_quorum(true).await;
+        self.node.lifecycle().until_quorum(false).await;
+    }
+
     /// Waits until the node stops trusting the CA of the client's certificate.
     pub(crate) async fn until_untrusted(&self, caller: &Caller) {
         match self.tls.as_ref().zip(caller.session.as_ref()) {

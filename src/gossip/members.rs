@@ -156,6 +156,13 @@ impl Members {
             .filter(|member| member.status != Status::Unhealthy)
     }
 
+    /// Returns whether a live member has this ID and this address.
+    #[must_use]
+    pub fn has_live(&self, node_id: &NodeId, address: SocketAddr) -> bool {
+        self.live()
+            .any(|member| member.node_id == *node_id && member.address == address)
+    }
+
     /// Returns whether any member is listed as dead.
     pub fn has_dead(&self) -> bool {
         self.iter().any(|member| member.status == Status::Unhealthy)

@@ -28,7 +28,7 @@ use crate::types::is_injected;
 
 /// How long a node waits before it starts a new cluster, if it has no seeds or all of them are
 /// starting too. If they have just restarted, their former cluster should find them within this
-/// time, because a cluster contacts its dead members once a second.
+/// time, because every node calls its missing seeds four times a second.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node that is ready to start a new cluster waits for its peers to become ready too.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,6 +89,18 @@ impl JoinRound {
             Some(JoinResult::Incompatible { reason, is_member }) => Some((reason, *is_member)),
             _ => None,
         })
+    }
+
+    /// Returns the addresses at which seeds would be members, except those that have refused this
+    /// node.
+    fn seed_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.attempts
+            .iter()
+            .filter_map(|(address, result)| match result {
+                Some(JoinResult::Accepted(advertised)) => Some(*advertised),
+                Some(JoinResult::Absent(_)) | None => Some(*address),
+                Some(_) => None,
+            })
     }
 
     /// Whether blocked UDP traffic is keeping this node from joining.
@@ -245,7 +257,7 @@ impl Bootstrapper {
 }
 
 /// Formats the message that a node reports while it has too few members for a quorum.
-pub(super) fn waiting_for_quorum(members: usize, quorum: usize) -> String {
+fn waiting_for_quorum(members: usize, quorum: usize) -> String {
     format!("waiting for quorum: {members} of {quorum} members seen (--quorum)")
 }
 
@@ -308,6 +320,12 @@ impl Progress {
             // node wait for the next join round to finish.
             state.round = None;
         }
+    }
+
+    /// Returns the addresses of the seeds, as the last join round has found them.
+    pub(super) fn seed_addresses(&self) -> Vec<SocketAddr> {
+        let round = self.state.lock().round.clone();
+        Vec::from_iter(round.iter().flat_map(|round| round.seed_addresses()))
     }
 
     /// Records the results of a join round.
@@ -374,28 +392,22 @@ impl Lifecycle {
         // Ignore the error: `set` fails only if the node is already admitted.
         let _ = self.admission.admitted.set(());
     }
-
-    /// Returns an error if this node has not joined or started a cluster yet. Does not wait.
-    pub(crate) fn check_admitted_now(&self) -> Result<(), MembershipError> {
-        self.why_not_admitted()
-            .map_or(Ok(()), |reason| Err(MembershipError::Joining(reason)))
-    }
 }
 
 impl<M: Message> Membership<M> {
-    /// Returns an error if this node has not joined or started a cluster yet.
+    /// Like [`Lifecycle::check_serving`].
     ///
     /// If this node has no seeds and already has a quorum, it is about to start its own cluster. In
     /// that case, this method first waits for the cluster to start, but not past `deadline`.
-    pub(crate) async fn check_admitted(&self, deadline: Instant) -> Result<(), MembershipError> {
+    pub(crate) async fn check_serving(&self, deadline: Instant) -> Result<(), MembershipError> {
         if !self.lifecycle.is_admitted()
             && self.config.join.is_empty()
-            && self.lifecycle.quorum.check(&self.view().ring).is_ok()
+            && self.lifecycle.has_quorum()
         {
-            // Ignore a timeout here, because `check_admitted_now` below returns the error.
+            // Ignore a timeout here, because the check below returns the error.
             let _ = timeout_at(deadline, self.lifecycle.until_admitted()).await;
         }
-        self.lifecycle.check_admitted_now()
+        self.lifecycle.check_serving()
     }
 
     /// Periodically decides whether to start a new cluster, until this node has joined or started
@@ -442,7 +454,7 @@ impl<M: Message> Membership<M> {
             me: self.address,
             round: round.as_deref(),
             peers: &peers,
-            quorum: self.lifecycle.quorum.size(),
+            quorum: self.lifecycle.quorum().configured,
         };
         bootstrapper.evaluate(&observation, Instant::now())
     }

@@ -82,6 +82,12 @@ pub(crate) enum EventPayload {
         #[serde(flatten)]
         report: SyncReport,
     },
+    /// A node has deleted keys whose latest values are lost.
+    KeysLost {
+        node_id: NodeId,
+        cause: &'static str,
+        slots: usize,
+    },
 }
 
 /// Transfer statistics for a sync.

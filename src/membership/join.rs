@@ -29,7 +29,7 @@ use super::{Membership, Stop};
 use crate::gossip::live_identities;
 use crate::link::{Carries, LinkError};
 use crate::runtime::resolve;
-use crate::types::NodeId;
+use crate::types::{NodeId, is_injected};
 
 /// The interval between join attempts, and between member list pulls, until this node has joined.
 ///
@@ -43,6 +43,8 @@ const ALONE_INTERVAL: Duration = Duration::from_secs(1);
 ///   separate cluster.
 /// - UDP is blocked, which makes each attempt expensive for the seed.
 const SLOW_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval between two announcements to a node that should be a member.
+pub(super) const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum interval between member list pulls.
 const PULL_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// The minimum and maximum delay between detecting a ring mismatch and pulling a member list.
@@ -70,7 +72,29 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 "no --join address configured; starting a new cluster unless an existing cluster contacts this node"
             );
         }
-        tokio::join!(self.join_loop(), self.pull_loop(), self.admission_loop());
+        tokio::join!(
+            self.join_loop(),
+            self.pull_loop(),
+            self.admission_loop(),
+            self.announce_loop()
+        );
+    }
+
+    /// Calls the seeds that are not members. The first node of a cluster often has no seed itself,
+    /// so after a restart it starts a second cluster unless it is found within a second.
+    async fn announce_loop(&self) {
+        self.lifecycle.until_admitted().await;
+        loop {
+            sleep(ANNOUNCE_INTERVAL).await;
+            let members = self.members();
+            let mut missing = self.lifecycle.admission.seed_addresses();
+            missing.retain(|seed| !members.live().any(|member| member.address == *seed));
+
+            if !missing.is_empty() && !self.lifecycle.is_leaving() && !is_injected("seeds-uncalled")
+            {
+                self.lifecycle.gossip.announce(missing).await;
+            }
+        }
     }
 
     /// Periodically pulls the member list from a peer. This keeps the membership up to date even on

@@ -8,19 +8,16 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::MembershipError;
 use super::admission::Progress;
-use super::quorum::Quorum;
+use super::join::ANNOUNCE_INTERVAL;
+use super::quorum::SharedQuorum;
 use crate::gossip::{Gossip, Members};
 use crate::types::NodeId;
-
-/// How long [`Lifecycle::meet`] waits for the other node to become a member.
-const MEET_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason a node requests a shutdown.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,8 +34,7 @@ pub struct Lifecycle {
     /// The membership view published by gossip.
     pub(super) members: watch::Receiver<Arc<Members>>,
     pub(super) admission: Progress,
-    /// The minimum number of members required for writes.
-    pub(super) quorum: Quorum,
+    pub(super) quorum: SharedQuorum,
     leaving: AtomicBool,
     /// Set when shutdown starts. The node keeps serving requests until it leaves the cluster.
     pub(super) stopping: AtomicBool,
@@ -52,17 +48,11 @@ impl Lifecycle {
             members: gossip.view(),
             gossip,
             admission: Progress::default(),
-            quorum: Quorum::new(quorum),
+            quorum: SharedQuorum::new(quorum),
             leaving: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             stop: watch::channel(None).0,
         }
-    }
-
-    /// The minimum number of members required for writes.
-    #[must_use]
-    pub fn quorum(&self) -> &Quorum {
-        &self.quorum
     }
 
     pub(super) fn mark_leaving(&self) {
@@ -102,24 +92,23 @@ impl Lifecycle {
     /// list as `node_id`.
     ///
     /// # Errors
-    /// [`MembershipError::NodeNotFound`] if the peer does not become a member within 5 s.
-    pub async fn meet(&self, node_id: &NodeId, address: SocketAddr) -> Result<(), MembershipError> {
-        let is_member = |members: &Members| {
-            members
-                .live()
-                .any(|member| member.node_id == *node_id && member.address == address)
-        };
+    /// [`MembershipError::NodeNotFound`] if the peer is no member by `deadline`.
+    pub async fn meet(
+        &self,
+        node_id: &NodeId,
+        address: SocketAddr,
+        deadline: Instant,
+    ) -> Result<(), MembershipError> {
         let mut view = self.members.clone();
-        let joined = timeout(MEET_TIMEOUT, async {
-            while !is_member(&view.borrow_and_update().clone()) {
+        let joined = timeout_at(deadline, async {
+            while !view.borrow_and_update().has_live(node_id, address) {
                 self.gossip.announce(vec![address]).await;
-                let _ = timeout(Duration::from_millis(250), view.changed()).await;
+                let _ = timeout(ANNOUNCE_INTERVAL, view.changed()).await;
             }
         });
         joined.await.map_err(|_| {
-            let waited = MEET_TIMEOUT.as_secs();
             MembershipError::NodeNotFound(format!(
-                "{node_id} at {address} did not become a member within {waited} s"
+                "{node_id} at {address} did not become a member in time"
             ))
         })
     }

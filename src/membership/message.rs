@@ -71,19 +71,19 @@ pub enum Admission {
     Admitted,
 }
 
-/// A node's readiness, as reported to load balancers and clients. A node never returns to an
-/// earlier state.
+/// A node's readiness, as reported to load balancers and clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 pub enum Readiness {
-    /// The node has not joined a cluster yet, or the cluster has not reached `--quorum` members
-    /// yet.
+    /// The node has not joined a cluster yet.
     #[default]
     Joining,
     /// The node serves clients.
     Serving,
     /// The node is shutting down. It still serves requests, but clients should move to other nodes.
     Stopping,
+    /// The node sees too few others for `--quorum`, and refuses its clients until they return.
+    NoQuorum,
 }
 
 /// The host and port that a node advertises for each of its Redis listeners. Members exchange them

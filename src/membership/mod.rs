@@ -47,7 +47,6 @@ pub use self::heartbeat::{Echo, Heartbeat, liveness_check};
 pub use self::lifecycle::{Lifecycle, Stop};
 pub use self::message::{Admission, Endpoints, JoinResult, Readiness, Reply, Request};
 pub(crate) use self::peers::Peers;
-pub use self::quorum::Quorum;
 use self::reachability::Reachability;
 pub use self::reachability::Unreachable;
 pub(crate) use self::view::{Addresses, View};
@@ -98,7 +97,7 @@ pub struct Membership<M: Message> {
 pub(crate) struct MembershipConfig {
     /// The replication factor.
     pub(crate) copies: NonZeroU8,
-    /// The initial [`Quorum::size`].
+    /// `--quorum` at the start.
     pub(crate) quorum: usize,
     /// The addresses of the seed nodes, as `host:port`.
     pub(crate) join: Vec<String>,
@@ -130,15 +129,13 @@ pub enum MembershipError {
     /// This node has not been admitted, for the given reason. Nothing changed.
     #[error("this node has not joined a cluster yet: {0}")]
     Joining(String),
-    /// The ring has too few members. Nothing changed.
-    #[error(
-        "no quorum: the ring has {members} of the {quorum} members required for writes (--quorum)"
-    )]
+    /// Too few nodes run. Nothing changed.
+    #[error("no quorum: this node sees {running} of the {required} required nodes (--quorum)")]
     NoQuorum {
-        /// The size of the ring.
-        members: usize,
-        /// The required size.
-        quorum: usize,
+        /// The nodes that run, including this one.
+        running: usize,
+        /// The quorum.
+        required: usize,
     },
     /// The given node is not a member. A node that was asked to join may still become one.
     #[error("{0}")]

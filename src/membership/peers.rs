@@ -45,9 +45,9 @@ impl<M: Message> Peers<M> {
         self.0.links.is_stopped()
     }
 
-    /// See [`Membership::check_admitted`].
-    pub(crate) async fn check_admitted(&self, deadline: Instant) -> Result<(), MembershipError> {
-        self.0.check_admitted(deadline).await
+    /// See [`Membership::check_serving`].
+    pub(crate) async fn check_serving(&self, deadline: Instant) -> Result<(), MembershipError> {
+        self.0.check_serving(deadline).await
     }
 
     /// Sends a request to a member. Returns `None` if no reply of the expected kind arrives by

@@ -1,103 +1,105 @@
-//! Split-brain protection: the minimum ring size for writes.
+//! Whether this node sees enough others to serve its clients.
 //!
-//! The operator sets the quorum, because the observed cluster size is unreliable. For example, a
-//! node that restarts on the minority side of a network partition sees that side as the whole
-//! cluster.
+//! Replies are right without this check, by rule 11 of [`crate::replication`]. It lets requests
+//! fail at once, and sends clients to the other side of a partition.
 //!
-//! A coordinator below the quorum fails a write at once. The rule itself is rule 11 of
-//! [`crate::replication`].
-//!
-//! Invariant: a node needs the quorum to become ready, but not to stay ready. If its ring shrinks
-//! below the quorum, the node still serves reads.
+//! Invariant: the quorum follows the same views as that of replication.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use tokio::sync::SetOnce;
+use tokio::sync::watch;
 use tracing::{info, warn};
 
-use super::{Membership, MembershipError};
-use crate::link::Message;
-use crate::ring::Ring;
+use super::{Lifecycle, MembershipError};
+use crate::replication::Quorum;
 
-/// Holds a node's quorum setting, and tracks whether the ring has enough members for that quorum.
+/// The quorum of one node.
 #[derive(Debug)]
-pub struct Quorum {
-    /// The required number of members, or 0 if no quorum is configured.
-    size: AtomicUsize,
-    /// Set the first time the ring meets the quorum.
-    pub(super) reached: SetOnce<()>,
-    /// Whether the ring was below the quorum at the last check. Used to log a message only when
-    /// this changes.
-    is_below: AtomicBool,
+pub(super) struct SharedQuorum {
+    current: watch::Sender<Quorum>,
+    /// [`Quorum::is_reached`], which every read needs, without the channel's lock.
+    is_reached: AtomicBool,
 }
 
-impl Quorum {
-    pub(super) fn new(size: usize) -> Quorum {
-        Quorum {
-            size: AtomicUsize::new(size),
-            reached: SetOnce::new(),
-            is_below: AtomicBool::new(false),
+impl SharedQuorum {
+    pub(super) fn new(configured: usize) -> SharedQuorum {
+        let quorum = Quorum::new(configured);
+        log_mode(quorum);
+        SharedQuorum {
+            current: watch::Sender::new(quorum),
+            is_reached: quorum.is_reached().into(),
         }
     }
+}
 
-    /// Returns the minimum ring size for writes, or 0 if no
-    /// quorum is configured.
+impl Lifecycle {
+    /// How many nodes this one requires, and how many it sees.
     #[must_use]
-    pub fn size(&self) -> usize {
-        self.size.load(Ordering::Relaxed)
+    pub fn quorum(&self) -> Quorum {
+        *self.quorum.current.borrow()
     }
 
-    /// Checks that `ring` meets the quorum.
-    ///
-    /// # Errors
-    /// [`MembershipError::NoQuorum`] if the ring has too few members.
-    pub fn check(&self, ring: &Ring) -> Result<(), MembershipError> {
-        let (members, quorum) = (ring.members().len(), self.size());
-        if members < quorum {
-            return Err(MembershipError::NoQuorum { members, quorum });
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.quorum.is_reached.load(Ordering::Relaxed)
+    }
+
+    /// Returns [`MembershipError::NoQuorum`] if too few nodes run.
+    pub(crate) fn check_quorum(&self) -> Result<(), MembershipError> {
+        if self.has_quorum() {
+            return Ok(());
         }
-        Ok(())
+        let quorum = self.quorum();
+        Err(MembershipError::NoQuorum {
+            running: quorum.running(),
+            required: quorum.required(),
+        })
+    }
+
+    /// Waits until this node has the quorum, or until it lacks it.
+    pub(crate) async fn until_quorum(&self, is_reached: bool) {
+        let mut quorum = self.quorum.current.subscribe();
+        // Waiting cannot fail, because this node owns the sender.
+        let _ = quorum
+            .wait_for(|quorum| quorum.is_reached() == is_reached)
+            .await;
+    }
+
+    /// Changes `--quorum`.
+    pub(crate) fn set_quorum(&self, configured: usize) {
+        self.update_quorum(|quorum| quorum.configured = configured);
+    }
+
+    pub(super) fn update_quorum(&self, update: impl FnOnce(&mut Quorum)) {
+        self.quorum.current.send_if_modified(|quorum| {
+            let old = *quorum;
+            update(quorum);
+            if quorum.configured != old.configured {
+                log_mode(*quorum);
+            }
+            if quorum.is_reached() == old.is_reached() {
+                return false;
+            }
+
+            let is_reached = quorum.is_reached();
+            self.quorum.is_reached.store(is_reached, Ordering::Relaxed);
+            let (running, required) = (quorum.running(), quorum.required());
+            if is_reached {
+                info!(running, required, "quorum reached");
+            } else if !self.is_leaving() {
+                warn!(running, required, "quorum lost; refusing clients");
+            }
+            true
+        });
     }
 }
 
-impl<M: Message> Membership<M> {
-    /// Checks that the current ring meets the quorum.
-    pub(crate) fn check_quorum(&self) -> Result<(), MembershipError> {
-        self.lifecycle.quorum.check(&self.view.load().ring)
-    }
-
-    /// Sets [`Quorum::size`] for subsequent requests.
-    pub(crate) fn set_quorum(&self, size: usize) {
-        self.lifecycle.quorum.size.store(size, Ordering::Relaxed);
-        self.observe_quorum();
-    }
-
-    /// Records and logs whether the current ring meets the quorum. Called whenever the ring or the
-    /// quorum changes.
-    pub(super) fn observe_quorum(&self) {
-        let (state, members, quorum) = (
-            &self.lifecycle.quorum,
-            self.view().ring.members().len(),
-            self.lifecycle.quorum.size(),
+fn log_mode(quorum: Quorum) {
+    if quorum.is_strict() {
+        info!(
+            quorum = quorum.configured,
+            "strict mode: only a quorum of nodes serves"
         );
-        let is_below = members < quorum;
-        if !is_below {
-            // Ignore the error. It only means that `reached` is already set.
-            let _ = state.reached.set(());
-        }
-
-        if state.is_below.swap(is_below, Ordering::Relaxed) == is_below
-            || self.lifecycle.is_leaving()
-        {
-            return;
-        }
-
-        match (is_below, state.reached.initialized()) {
-            (false, _) => info!(members, quorum, "quorum reached"),
-            (true, false) => info!(members, quorum, "waiting for quorum"),
-            (true, true) => {
-                warn!(members, quorum, "quorum lost; refusing writes");
-            }
-        }
+    } else {
+        info!("default mode: every side of a partition serves; see --quorum");
     }
 }

@@ -5,11 +5,9 @@
 
 use std::sync::atomic::Ordering;
 
-use super::Membership;
-use super::admission::waiting_for_quorum;
+use super::MembershipError;
 use super::lifecycle::Lifecycle;
 use super::message::Readiness;
-use crate::link::Message;
 
 impl Lifecycle {
     /// Whether clients should be routed to this node.
@@ -17,38 +15,42 @@ impl Lifecycle {
     pub fn readiness(&self) -> Readiness {
         if self.stopping.load(Ordering::Acquire) {
             Readiness::Stopping
-        } else if self.is_admitted() && self.quorum.reached.initialized() {
+        } else if !self.is_admitted() {
+            Readiness::Joining
+        } else if self.has_quorum() {
             Readiness::Serving
         } else {
-            Readiness::Joining
+            Readiness::NoQuorum
         }
     }
 
-    /// Waits until the node has finished joining.
+    /// Checks that this node may run a client's request. It still does while it stops.
+    ///
+    /// # Errors
+    /// [`MembershipError::Joining`] or [`MembershipError::NoQuorum`].
+    pub fn check_serving(&self) -> Result<(), MembershipError> {
+        match self.why_not_admitted() {
+            Some(reason) => Err(MembershipError::Joining(reason)),
+            None => self.check_quorum(),
+        }
+    }
+
+    /// Returns why this node refuses its clients, if it does.
+    #[must_use]
+    pub fn why_not_serving(&self) -> Option<String> {
+        let no_quorum = || Some(self.check_quorum().err()?.to_string());
+        self.why_not_admitted().or_else(no_quorum)
+    }
+
+    /// Waits until the node has joined a cluster that has the quorum.
     pub async fn joined(&self) {
-        self.admission.admitted.wait().await;
-        self.quorum.reached.wait().await;
+        self.until_admitted().await;
+        self.until_quorum(true).await;
     }
 
     /// Sets the node's readiness to [`Readiness::Stopping`]. The node keeps serving requests until
     /// it leaves.
     pub fn announce_stop(&self) {
         self.stopping.store(true, Ordering::Release);
-    }
-}
-
-impl<M: Message> Membership<M> {
-    /// Returns the reason why this node is still joining, or `None` if it has joined.
-    #[must_use]
-    pub fn why_joining(&self) -> Option<String> {
-        self.lifecycle.why_not_admitted().or_else(|| {
-            let is_waiting = !self.lifecycle.quorum.reached.initialized();
-            is_waiting.then(|| {
-                waiting_for_quorum(
-                    self.view().ring.members().len(),
-                    self.lifecycle.quorum.size(),
-                )
-            })
-        })
     }
 }

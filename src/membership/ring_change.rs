@@ -60,7 +60,6 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             excluded.mark_unchanged();
             self.apply_members(&members, &dependents, &mut reported);
             self.update_member_metrics(&members);
-            self.observe_quorum();
 
             // The earliest time for the next rebuild. The interval counts from the end of this
             // rebuild, so time spent waiting for the next membership change counts toward it.
@@ -129,6 +128,9 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         };
         if current != *reported || !Arc::ptr_eq(&ring, &previous.ring) {
             dependents.change_view(current.nodes.clone(), &ring, has_suspect);
+            let statuses = current.nodes.iter().map(|(_, status)| *status);
+            self.lifecycle
+                .update_quorum(|quorum| quorum.observe(statuses));
             *reported = current;
         }
 

@@ -4,12 +4,15 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::assembly::Node;
+use super::coordinator::Backoff;
 use super::error::{NodeError, unexpected};
 use super::message::{Reply, Request};
 use crate::link::LinkError;
@@ -19,6 +22,9 @@ use crate::runtime::block_in_place;
 use crate::store::EvictionPolicy;
 use crate::telemetry::NodeSnapshot;
 use crate::types::{Key, NodeId, splitmix};
+
+/// How long [`Node::add_member`] waits for the other node.
+const ADD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The slot and the owners of a key.
 #[derive(Clone, Debug)]
@@ -115,6 +121,42 @@ impl Node {
         }
     }
 
+    /// Makes the node at `address` a member.
+    ///
+    /// # Errors
+    /// Fails if it does not become one within 5 s, or if the merge could delete keys: it has
+    /// accepted a write, and this node has peers or writes of its own.
+    pub async fn add_member(&self, node_id: &NodeId, address: SocketAddr) -> Result<(), NodeError> {
+        let deadline = Instant::now() + ADD_TIMEOUT;
+        let is_at_risk = self.members().peers().count() > 0 || self.has_written();
+
+        let mut backoff = Backoff::until(deadline);
+        while is_at_risk && !self.members().has_live(node_id, address) {
+            let call = self
+                .links
+                .call((node_id, address), &Request::HasWritten, deadline);
+            match call.await {
+                Ok(Reply::Holds(false)) => break,
+                Ok(Reply::Holds(true)) => {
+                    return Err(NodeError::PreconditionFailed(format!(
+                        "{node_id} at {address} has accepted writes in another cluster, and a merge could delete keys; restart the new node with --join"
+                    )));
+                }
+                _ if backoff.wait().await => {}
+                _ => {
+                    return Err(NodeError::PreconditionFailed(format!(
+                        "{node_id} at {address} did not answer in time"
+                    )));
+                }
+            }
+        }
+        Ok(self.lifecycle().meet(node_id, address, deadline).await?)
+    }
+
+    pub(super) fn has_written(&self) -> bool {
+        self.replicas.numbers().has_reserved() || !self.store().is_empty()
+    }
+
     pub(super) fn holds(&self, key: &Key) -> bool {
         self.replicas.lock(key.slot(), 0).version(key).is_some()
     }
@@ -164,8 +206,8 @@ impl Node {
         if self.lifecycle().readiness() == Readiness::Stopping {
             return vec!["this node is shutting down".into()];
         }
-        if let Some(reason) = self.membership.why_joining() {
-            return vec![format!("this node has not joined a cluster yet: {reason}")];
+        if let Err(error) = self.lifecycle().check_serving() {
+            return vec![error.to_string()];
         }
         let placement = self.replicas.placement();
         let reasons = [
@@ -209,15 +251,15 @@ impl Node {
         let placement = self.replicas.placement();
 
         NodeSnapshot {
-            joined: self.membership.why_joining().is_none().into(),
+            joined: self.lifecycle().is_admitted().into(),
             ready: self.why_not_ready().is_empty().into(),
             excluded_members: self.membership.health().excluded().len(),
             entries: store.len(),
             bytes: store.bytes(),
             bytes_max: store.bytes_max(),
             copies: self.copies().into(),
-            quorum: self.lifecycle().quorum().size(),
-            below_quorum: self.lifecycle().quorum().check(&ring).is_err().into(),
+            quorum: self.lifecycle().quorum().configured,
+            below_quorum: (!self.lifecycle().has_quorum()).into(),
             zones: ring.zone_count(),
             single_zone_slots: ring.single_zone_slot_count(),
             under_replicated_slots: placement.moving,

@@ -19,6 +19,7 @@ use super::error::NodeError;
 use super::executor::Executor;
 use super::keyspace::Keyspace;
 use super::local::LocalTable;
+use super::losses::Losses;
 use super::memory::{ReadBudget, read_bytes_max};
 use super::message::{Links, Reply, Request};
 use super::moves::Moves;
@@ -61,8 +62,7 @@ pub struct NodeConfig {
     pub join: Vec<String>,
     /// How long the node tries to reach a seed before it starts a new cluster.
     pub join_timeout: Duration,
-    /// The initial [`Quorum::size`](crate::membership::Quorum::size): the minimum number of members
-    /// for writes, or 0 for no minimum.
+    /// `--quorum` at the start; see [`Quorum`](crate::replication::Quorum).
     pub quorum: usize,
     /// How long after the ring has shrunk repair uses only free memory.
     pub repair_delay: Duration,
@@ -114,6 +114,8 @@ pub struct Components {
     pub keyspace: Keyspace,
     /// Rebalances, and leaves the cluster.
     pub moves: Arc<Moves>,
+    /// The keys that the cluster has lost.
+    pub losses: Losses,
     /// This node's replicas.
     pub replicas: Arc<Replicas>,
     pub(crate) scripts: Arc<Scripts<Request>>,
@@ -155,6 +157,7 @@ impl Node {
         let settings = ReplicasConfig {
             me: Instance::new(&identity.node_id, identity.boot_id),
             copies: config.copies,
+            quorum: config.quorum,
             repair_delay: config.repair_delay,
             transfer_bytes_per_second: config.transfer_bytes_per_second,
             store: config.store,
@@ -207,6 +210,7 @@ impl Node {
                 metrics.clone(),
                 clock.clone(),
             )),
+            losses: Losses::new(membership.clone()),
             local: Mutex::new(LocalTable::new(clock.clone())),
             config,
             clock,
@@ -219,7 +223,6 @@ impl Node {
             admin_requests,
         }));
 
-        node.replicas.set_quorum(node.config.quorum);
         node.spawn_tasks(tasks);
         node
     }
@@ -250,6 +253,13 @@ impl Node {
             recover_orphans(self.coordinator.clone()),
         )));
 
+        let node = self.clone();
+        tasks.spawn(task(critical_forever("losses", async move {
+            node.losses
+                .report(&node.replicas, &node.links, &node.metrics)
+                .await;
+        })));
+
         // This task returns once the channels for keyring and certificate updates have both closed.
         let links = self.links.clone();
         tasks.spawn(task(critical("links", async move {
@@ -278,7 +288,7 @@ impl Node {
         // Boxed to keep the future of a local read small.
         Box::pin(async {
             let deadline = self.deadline();
-            self.membership.check_admitted(deadline).await?;
+            self.membership.check_serving(deadline).await?;
             self.coordinator.run_one(operation, deadline).await
         })
         .await
@@ -293,15 +303,14 @@ impl Node {
     /// sequentially.
     ///
     /// # Errors
-    /// [`NodeError::Joining`] if this node has not joined the cluster yet. No operation was
-    /// executed.
+    /// [`NodeError::Joining`] or [`NodeError::NoQuorum`]. No operation was executed.
     pub async fn perform_all(
         &self,
         operations: &[Operation],
         budget: &ReadBudget,
     ) -> Result<Vec<Result<Done, NodeError>>, NodeError> {
         let deadline = self.deadline();
-        self.membership.check_admitted(deadline).await?;
+        self.membership.check_serving(deadline).await?;
         Ok(Batch {
             coordinator: &self.coordinator,
             operations,
@@ -339,7 +348,7 @@ impl Node {
     /// # Errors
     /// See [`NodeError`].
     pub async fn apply_locally(&self, operation: &Operation) -> Result<Outcome, NodeError> {
-        self.lifecycle().check_admitted_now()?;
+        self.lifecycle().check_serving()?;
         let key = operation.key();
         if !self.ring().owns(self.id(), key.slot()) {
             return Ok(self.local.lock().apply(operation)?);
@@ -374,7 +383,7 @@ impl Node {
 
     /// Changes `--quorum`.
     pub fn set_quorum(&self, size: usize) {
-        self.membership.set_quorum(size);
+        self.lifecycle().set_quorum(size);
         self.replicas.set_quorum(size);
     }
 

@@ -64,6 +64,7 @@ impl Coordinator {
     pub(super) fn read_locally(&self, operation: &Operation) -> Option<Outcome> {
         let is_possible = !operation.is_write()
             && !operation.is_slow()
+            && self.membership.lifecycle().has_quorum()
             && self.replicas.is_serving(operation.slot());
         is_possible
             .then(|| self.executor.read(operation))?
@@ -166,6 +167,22 @@ impl Coordinator {
         }
     }
 
+    /// Checks that it is worth sending a request in the slot that has this row. In a strict
+    /// cluster, the wait for the quorum or for the slot's members is much longer than a request.
+    pub(super) fn check_available(&self, row: Option<&Row>) -> Result<(), Failure> {
+        let lifecycle = self.membership.lifecycle();
+        if let Err(error) = lifecycle.check_quorum() {
+            return Err(Failure::Permanent(error.into()));
+        }
+        if row.is_some_and(|row| self.is_cut_off(row)) && lifecycle.quorum().is_strict() {
+            return Err(Failure::Permanent(NodeError::Undecided(
+                "all replicas of the slot are down; it waits for them until --repair-delay ends"
+                    .into(),
+            )));
+        }
+        Ok(())
+    }
+
     pub(super) fn origin(&self) -> Origin {
         Origin {
             coordinator: self.replicas.me(),
@@ -223,16 +240,10 @@ impl Coordinator {
         attempt: usize,
         mut routed: impl FnMut(Instance, &'p mut Pending<'a>),
     ) {
-        let has_writes = batch.iter().any(|pending| pending.is_write);
-        let no_quorum = if has_writes {
-            self.membership.check_quorum().err().map(NodeError::from)
-        } else {
-            None
-        };
         let routes = self.replicas.routes();
         for pending in batch.iter_mut().filter(|pending| pending.needs_retry()) {
-            if let Some(error) = no_quorum.as_ref().filter(|_| pending.is_write) {
-                pending.result = Err(Failure::Permanent(error.clone()));
+            if let Err(failure) = self.check_available(routes.row(pending.operation.slot())) {
+                pending.result = Err(failure);
             } else if let Some(to) = self.choose(&routes, pending, attempt) {
                 routed(to, pending);
             }
@@ -255,8 +266,14 @@ impl Coordinator {
         if pending.is_write || operation.reads_at_primary() {
             return Some(row.primary());
         }
-        let first = self.replicas.first_reader(row);
-        Some(row.isr[(first + attempt) % row.isr.len()])
+
+        // With several followers, only the primary can read a busy slot.
+        let turn = match (row.isr.len(), attempt % 2) {
+            (..=2, _) => attempt,
+            (_, 0) => attempt / 2,
+            _ => return Some(row.primary()),
+        };
+        Some(row.isr[(self.replicas.first_reader(row) + turn) % row.isr.len()])
     }
 
     /// Reads and writes go in separate frames, because a link repeats reads whose reply is large.
@@ -369,7 +386,6 @@ impl Coordinator {
 
     /// Returns whether all members of `row` are cut off. One that is excluded from the ring counts
     /// as dead, but may still hand off its slots.
-    #[cold]
     fn is_cut_off(&self, row: &Row) -> bool {
         let mut members = row
             .isr
@@ -394,8 +410,8 @@ impl Coordinator {
                 });
             }
             Ok(Err(refusal)) => {
-                // The members of that row would have passed on its result, unless they are all cut
-                // off.
+                // The members of that row have passed on its result or will lose it, unless they
+                // are all cut off.
                 pending.applied_in.take_if(|row| !self.is_cut_off(row));
                 pending.result = Err(Failure::Permanent(refusal.into()));
             }

@@ -49,10 +49,10 @@ pub enum NodeError {
         "timed out waiting for a transaction that has locked the key {0:?} (--request-timeout)"
     )]
     Locked(Key),
-    /// This node's ring has too few members for a write. Nothing changed.
+    /// This node sees too few others. Nothing changed.
     #[error("{0}")]
     NoQuorum(String),
-    /// A write cannot run right now, for example during an election. Nothing changed.
+    /// A request cannot run right now, for example during an election. Nothing changed.
     #[error("{0}")]
     Undecided(String),
     /// The key has no owner, or the requested node is not a member. Nothing changed.

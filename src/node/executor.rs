@@ -120,9 +120,40 @@ impl Executor {
 
     /// Runs an operation that neither writes nor has a script.
     pub(super) fn read(&self, operation: &Operation) -> Attempt {
+        self.read_by(operation, LockedShard::read)
+    }
+
+    /// Like `read`, but a primary may also wait until its followers have the writes in flight.
+    fn answer_read(
+        &self,
+        Job {
+            operation, answer, ..
+        }: Job,
+    ) {
+        let attempt = self.read(&operation);
+        if attempt.is_ok() {
+            return answer.send(attempt);
+        }
+
+        let since = self.replicas.activations();
+        match self.read_by(&operation, LockedShard::read_ahead) {
+            Ok(result) => {
+                let slot = operation.slot();
+                let answer = answer.holding(result);
+                self.replicas.lock(slot, 0).barrier(slot, since, answer);
+            }
+            Err(retry) => answer.send(Err(retry)),
+        }
+    }
+
+    fn read_by<'a>(
+        &'a self,
+        operation: &Operation,
+        read: impl Fn(&mut LockedShard<'a>, &Key) -> Result<Option<Entry>, Retry>,
+    ) -> Attempt {
         let mut shard = self.replicas.lock(operation.slot(), 0);
         let Some(program) = operation.program() else {
-            let entry = match shard.read(operation.key()) {
+            let entry = match read(&mut shard, operation.key()) {
                 Ok(entry) => entry,
                 Err(retry) => return refuse_read(&shard, operation, retry),
             };
@@ -135,7 +166,7 @@ impl Executor {
             if program.is_dry_run() {
                 Ok(shard.peek(key))
             } else {
-                shard.read(key)
+                read(&mut shard, key)
             }
         };
         let entries: SmallVec<[_; 1]> = match distinct_keys(program)
@@ -202,7 +233,7 @@ impl Executor {
                 job,
             );
         } else {
-            job.answer.send(self.read(&job.operation));
+            self.answer_read(job);
         }
     }
 
@@ -274,9 +305,7 @@ impl Executor {
             if job.operation.is_write() {
                 return block_in_place(|| self.run_holding(&program, job));
             }
-            return job
-                .answer
-                .send(block_in_place(|| self.read(&job.operation)));
+            return block_in_place(|| self.answer_read(job));
         };
         let this = self.clone();
         let start_by = job.deadline - REPLY_TIME;

@@ -58,8 +58,8 @@ impl Keyspace {
     /// partial or empty page does not mean that the scan is finished.
     ///
     /// # Errors
-    /// [`NodeError::Joining`], or [`NodeError::ForwardFailed`] if no node serves one of the slots
-    /// in time.
+    /// [`NodeError::Joining`] or [`NodeError::NoQuorum`]. [`NodeError::Undecided`] or
+    /// [`NodeError::ForwardFailed`] if no node serves one of the slots in time.
     pub async fn scan(
         &self,
         filter: &Filter,
@@ -126,7 +126,6 @@ impl Keyspace {
     /// - [`NodeError::ForwardFailed`]: some slots may have been flushed.
     pub async fn flush(&self, scopes: Vec<Scope>) -> Result<(), NodeError> {
         let deadline = self.begin().await?;
-        self.coordinator.membership.check_quorum()?;
         if let Some(bytes) = scopes
             .iter()
             .map(|scope| scope.prefix().len())
@@ -156,13 +155,7 @@ impl Keyspace {
 
         self.gather(&SlotSet::full(), deadline, query, drop)
             .await
-            .map_err(|failure| {
-                let quorum = self.coordinator.membership.check_quorum();
-                quorum
-                    .err()
-                    .map_or(failure, |error| Failure::Permanent(error.into()))
-                    .of_write(true)
-            })
+            .map_err(|failure| failure.of_write(true))
     }
 
     /// Answers a query as the primary of its slots.
@@ -248,7 +241,7 @@ impl Keyspace {
 
     async fn begin(&self) -> Result<Instant, NodeError> {
         let deadline = self.coordinator.membership.deadline();
-        self.coordinator.membership.check_admitted(deadline).await?;
+        self.coordinator.membership.check_serving(deadline).await?;
         Ok(deadline)
     }
 
@@ -304,6 +297,12 @@ impl Keyspace {
             if remaining.is_empty() {
                 return Ok(());
             }
+            // One slot stands for all, because the request needs each of them.
+            let row = remaining
+                .iter()
+                .next()
+                .and_then(|slot| self.replicas.row(slot));
+            self.coordinator.check_available(row.as_ref())?;
             if !(failure.is_transient() && backoff.wait().await) {
                 return Err(failure);
             }

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
+pub use super::losses::LossReport;
 use super::operation::Operation;
 pub use super::transaction::message::{CommitRequest, LockReply, LockRequest, Part};
 use crate::link::{Carries, Lane, LinkReply, Message, Pool};
@@ -70,6 +71,10 @@ pub enum Request {
     Lock(LockRequest),
     /// Confirms, prepares or ends a transaction.
     Commit(CommitRequest),
+    /// Reports lost keys.
+    Loss(LossReport),
+    /// Asks a node that is not a member whether it has accepted a write.
+    HasWritten,
 }
 
 /// The reply to a request. Large, rarely used variants are boxed to keep the enum cheap to move.
@@ -79,7 +84,7 @@ pub enum Reply {
     Executed(Attempts),
     /// Reply to `Request::Slots`.
     Slots(SlotsReply),
-    /// Reply to `Request::Holds`.
+    /// Reply to `Request::Holds` and `Request::HasWritten`.
     Holds(bool),
     /// Reply to `Request::Membership`. Its `Leaving` also rejects other requests while the
     /// responder shuts down.
@@ -257,6 +262,7 @@ impl Message for Request {
             }
             Request::Commit(request) => request.step != Step::Prepare,
             Request::Relay { route, .. } => route.is_repeatable,
+            Request::Loss(_) => false,
             _ => true,
         }
     }

@@ -13,6 +13,7 @@
 //! | `keyspace`, `scan` | listing, counting and flushing keys |
 //! | `local` | the values that `/internal/cache` keeps at a node that does not own them |
 //! | `moves` | reports and awaits the movement of slots: sync events, rebalancing, leaving |
+//! | `losses` | reports lost keys |
 //! | `message`, `service` | the requests between nodes, and their dispatch |
 //! | `assembly`, `admin` | [`Node`] itself |
 
@@ -26,6 +27,7 @@ mod executor;
 pub(crate) mod fuzz;
 mod keyspace;
 mod local;
+mod losses;
 mod memory;
 pub mod message;
 mod moves;
@@ -41,6 +43,7 @@ pub use self::admin::{Location, Routes};
 pub use self::assembly::{Components, Node, NodeConfig, PeerAdminRequest};
 pub use self::error::NodeError;
 pub use self::keyspace::Keyspace;
+pub use self::losses::{Losses, RecentLoss};
 pub use self::memory::ReadBudget;
 pub use self::moves::Moves;
 pub use self::operation::{Done, Operation};

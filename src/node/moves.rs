@@ -115,8 +115,10 @@ impl Moves {
                 seconds = timeout.as_secs(),
                 slots, "handoff timed out; stopping before all entries were transferred"
             );
-        } else if !self.is_last() {
+        } else if !self.is_last() && self.membership.lifecycle().has_quorum() {
             info!("handoff complete");
+        } else if !self.is_last() {
+            warn!(entries, "leaving without a quorum; nothing is handed off");
         } else if entries == 0 {
             info!("last member is leaving; nothing to hand off");
         } else {
@@ -129,7 +131,9 @@ impl Moves {
         let mut has_resigned = false;
         let mut view = self.membership.watch_view();
 
-        while !(self.is_last() || self.has_left_ring() && self.replicas.is_drained()) {
+        // Slots move by elections, which need the quorum.
+        let can_hand_off = || !self.is_last() && self.membership.lifecycle().has_quorum();
+        while can_hand_off() && !(self.has_left_ring() && self.replicas.is_drained()) {
             // Repeated, because a member starts its delay only when it sees the new ring.
             if self.membership.lifecycle().is_decommissioned() {
                 self.replicas.repair_now();

@@ -39,6 +39,11 @@ impl Service for Node {
                 }))
             }
             Request::Holds(key) => ServiceReply::Ready(Reply::Holds(self.holds(&key))),
+            Request::HasWritten => ServiceReply::Ready(Reply::Holds(self.has_written())),
+            Request::Loss(report) => {
+                self.losses.record(report);
+                ServiceReply::Ready(Reply::Ack)
+            }
             Request::Scripts(request) => {
                 ServiceReply::Ready(Reply::Scripts(self.scripts.handle(request)))
             }

@@ -133,7 +133,7 @@ impl<M: Carries<Request, Reply>> PubSub<M> {
             messages.iter().map(Message::memory_bytes).sum::<usize>(),
         );
         self.peers
-            .check_admitted(deadline)
+            .check_serving(deadline)
             .await
             .map_err(PublishError::NotAdmitted)?;
 

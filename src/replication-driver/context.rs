@@ -12,7 +12,7 @@ use shoal_replication::control::{Input, Memory};
 use shoal_replication::local::{Command, Notice};
 use shoal_replication::timing::Multiplier;
 use shoal_replication::transaction::CommitId;
-use shoal_replication::{Config, Instance, Routes, View};
+use shoal_replication::{Config, Instance, Loss, Routes, View};
 use shoal_runtime::NodeClock;
 use shoal_store::Store;
 use shoal_telemetry::Metrics;
@@ -29,7 +29,8 @@ pub(crate) struct Context {
     /// Only workers use it.
     pub(crate) store: Store,
     pub(crate) routes: RwLock<Routes>,
-    /// It is cleared whenever a row or an access changes, and is locked after `routes`.
+    /// It is cleared whenever a row changes, or whether this node serves it. It is locked after
+    /// `routes`.
     pub(crate) groups: Mutex<Option<Groups>>,
     pub(crate) view: ArcSwap<View>,
     pub(crate) multiplier: Mutex<Multiplier>,
@@ -43,6 +44,9 @@ pub(crate) struct Context {
     /// See [`Replicas::orphans`](crate::Replicas::orphans).
     pub(crate) orphans: Mutex<BTreeMap<CommitId, Vec<Slot>>>,
     pub(crate) has_orphans: Notify,
+    /// See [`Replicas::losses`](crate::Replicas::losses).
+    pub(crate) losses: Mutex<BTreeMap<Loss, SlotSet>>,
+    pub(crate) has_losses: Notify,
     /// It must lose nothing. Its length is bounded by a few events for each slot.
     pub(crate) to_control: UnboundedSender<Input>,
     pub(crate) clock: NodeClock,

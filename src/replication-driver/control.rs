@@ -169,7 +169,7 @@ impl ControlPlane {
         if let Update::Row(..) = update {
             self.context.metrics.elections.inc();
         }
-        if let Update::Row(..) | Update::Access(..) = update {
+        if let Update::Row(..) | Update::Serving(..) = update {
             *self.context.groups.lock() = None;
             self.context.changed.notify_one();
         }

@@ -43,12 +43,12 @@ use shoal_link::Lane;
 use shoal_replication::control::Input;
 use shoal_replication::timing::Multiplier;
 use shoal_replication::transaction::{CommitId, TransactionId};
-use shoal_replication::{Config, Instance, Routes, Row, Status, View};
+use shoal_replication::{Config, Instance, Loss, Routes, Row, Status, View};
 use shoal_ring::Ring;
 use shoal_runtime::{NodeClock, Threads, critical_forever, task};
 use shoal_store::{Store, StoreConfig, Sweep};
 use shoal_telemetry::Metrics;
-use shoal_types::{NodeId, Slot, SlotSet, is_injected};
+use shoal_types::{NodeId, Slot, SlotSet, UptimeMs, is_injected};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::JoinSet;
@@ -78,6 +78,8 @@ pub struct ReplicasConfig {
     pub me: Instance,
     /// `--copies`.
     pub copies: NonZeroU8,
+    /// `--quorum`.
+    pub quorum: usize,
     /// `--repair-delay`.
     pub repair_delay: Duration,
     /// The rate at which this node sends entries to learners, measured by the memory that they
@@ -120,6 +122,7 @@ impl Replicas {
         ReplicasConfig {
             me,
             copies,
+            quorum,
             repair_delay,
             transfer_bytes_per_second,
             store,
@@ -134,6 +137,8 @@ impl Replicas {
         let config = Config {
             backlog_bytes_max: (store.bytes_max() / store.shards() / BACKLOG_SHARE)
                 .clamp(BACKLOG_BYTES[0], BACKLOG_BYTES[1]),
+            quorum,
+            started_unix_s: (clock.wall_at(UptimeMs::default()).0 / 1000) as u32,
             batch_requests: BATCH_OPERATIONS_MAX as u64,
             repair_delay_ms: repair_delay.as_millis() as u64,
             ..Config::new(me, copies)
@@ -156,6 +161,8 @@ impl Replicas {
             polls: <_>::default(),
             orphans: <_>::default(),
             has_orphans: Notify::new(),
+            losses: <_>::default(),
+            has_losses: Notify::new(),
             to_control,
             clock,
             metrics,
@@ -241,7 +248,7 @@ impl Replicas {
         }
     }
 
-    /// Sets `--quorum`, which is 0 at first.
+    /// Changes `--quorum`.
     pub fn set_quorum(&self, quorum: usize) {
         self.context.tell(Input::Quorum(quorum));
     }
@@ -348,6 +355,13 @@ impl Replicas {
     pub async fn orphans(&self) -> BTreeMap<CommitId, Vec<Slot>> {
         self.context.has_orphans.notified().await;
         std::mem::take(&mut self.context.orphans.lock())
+    }
+
+    /// Waits until this node deletes keys that are lost, and returns their slots since the last
+    /// call. Only one task may use this.
+    pub async fn losses(&self) -> BTreeMap<Loss, SlotSet> {
+        self.context.has_losses.notified().await;
+        std::mem::take(&mut self.context.losses.lock())
     }
 
     /// Returns whether any node has just said that it runs a bulk script, which holds its locks for

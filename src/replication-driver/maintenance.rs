@@ -78,7 +78,7 @@ fn maintain_transactions(shards: &Shards) {
     let coordinators = std::mem::take(&mut *polls.lock());
     for coordinator in coordinators {
         if coordinator == config.me {
-            shards.renew(&open.renewed());
+            shards.renew(&open.answer(config.me));
         } else {
             outbox.send(coordinator, Lane::Requests, &DataMessage::Poll);
         }

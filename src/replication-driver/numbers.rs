@@ -39,6 +39,11 @@ impl Numbers {
         }
     }
 
+    /// Returns whether this node has ever coordinated a write.
+    pub fn has_reserved(&self) -> bool {
+        self.0.lock().next > 0
+    }
+
     /// Returns the lowest number that may still be retried.
     pub fn watermark(&self) -> u64 {
         let state = self.0.lock();

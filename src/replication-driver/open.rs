@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use shoal_replication::Instance;
-use shoal_replication::transaction::{Signal, TransactionId};
+use shoal_replication::transaction::{Open, Signal, TransactionId};
 use shoal_types::Slot;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
@@ -74,15 +74,16 @@ impl OpenTransactions {
         self.0.lock().open.values().any(|entry| entry.is_bulk)
     }
 
-    /// Returns the answer to a poll: the transactions whose locks should last, sorted.
-    pub(crate) fn renewed(&self) -> Arc<[TransactionId]> {
-        self.0
-            .lock()
-            .open
-            .iter()
-            .filter(|(_, entry)| entry.is_renewed)
-            .map(|(id, _)| *id)
-            .collect()
+    /// Returns the answer to a poll. It omits the transactions that are not renewed, which write
+    /// nothing.
+    pub(crate) fn answer(&self, coordinator: Instance) -> Arc<Open> {
+        let state = self.0.lock();
+        let renewed = state.open.iter().filter(|(_, entry)| entry.is_renewed);
+        Arc::new(Open {
+            coordinator,
+            last_number: state.last_number,
+            ids: renewed.map(|(id, _)| *id).collect(),
+        })
     }
 }
 

@@ -174,9 +174,6 @@ pub enum Retry {
     /// The node does not serve the slot, or not in the request's epoch. Holds its row.
     #[error("the members do not yet agree on who owns the key")]
     NotServing(Option<Row>),
-    /// The epoch or the primary's ring has too few nodes.
-    #[error("no quorum: the key's primary reaches too few members (--quorum)")]
-    NoQuorum,
     /// The slot's backlog is full, or the operation has not had its turn in time.
     #[error("node overloaded: timed out behind other commands (--request-timeout)")]
     Busy,

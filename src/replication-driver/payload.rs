@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use shoal_commands::KeyUpdate;
 use shoal_link::BULK_BYTES;
 use shoal_replication::logs::{Change, Wire};
-use shoal_replication::transaction::{Signal, TransactionId, Verdict};
+use shoal_replication::transaction::{Open, Signal, TransactionId, Verdict};
 use shoal_replication::{Payload, control, logs};
 use shoal_types::{Delta, Entry, Key, Kind, Position, Scope, Slot, Splice, Version, splitmix};
 use smallvec::SmallVec;
@@ -44,7 +44,7 @@ pub enum DataMessage {
     /// See [`logs::Input::Unlock`].
     Unlock(Slot, TransactionId),
     /// See [`logs::Input::Open`]. It is for all shards.
-    Open(Arc<[TransactionId]>),
+    Open(Arc<Open>),
     /// See [`logs::Output::Poll`].
     Poll,
     /// See [`Replicas::has_bulk_script`](crate::Replicas::has_bulk_script).
@@ -173,7 +173,9 @@ impl Payload for Cache {
             Change::Effects(Effects::Flush(scopes, _)) => {
                 !scopes.iter().any(|scope| scope.covers(key.as_bytes()))
             }
-            Change::Purge(keys) => !keys.contains(key_hash(key.position())),
+            Change::Purge(purge) => !purge
+                .keys
+                .contains(key.as_bytes(), key_hash(key.position())),
             _ => true,
         });
     }

@@ -19,9 +19,9 @@ use shoal_replication::local::Command;
 use shoal_replication::logs::{self, Body, Change, Input, Output, Permit, Request, RequestId};
 use shoal_replication::timing::SILENCE_MS;
 use shoal_replication::transaction::{
-    CommitId, Evidence, Grant, Intent, Mode, Step, Token, TransactionId, Verdict,
+    CommitId, Evidence, Grant, Intent, Mode, Open, Step, Token, TransactionId, Verdict,
 };
-use shoal_replication::{Instance, Keys, Logs, WriteSet, control};
+use shoal_replication::{Instance, Keys, Logs, Purge, control};
 use shoal_runtime::SMALL_VALUE_BYTES;
 use shoal_store::{Dropped, ShardGuard, Sweep, cost_of};
 use shoal_types::{
@@ -208,6 +208,7 @@ impl Shards {
             clock,
             open,
             outbox,
+            config,
             ..
         } = &*self.context;
         let now = clock.uptime_ms();
@@ -216,7 +217,7 @@ impl Shards {
         // Only the order within a shard matters.
         messages.sort_by_cached_key(shard_of);
         let mut messages = messages.drain(..);
-        let mut renewals = Vec::new();
+        let mut answers = Vec::new();
 
         while let Some(number) = messages.as_slice().first().map(shard_of) {
             let next = messages.as_slice().iter().take(MESSAGES_PER_LOCK);
@@ -243,24 +244,28 @@ impl Shards {
                     DataMessage::Used(key) => shard.store.touch(&key, now),
                     DataMessage::Signal(slot, id, signal) => open.signal(slot, id, signal),
                     DataMessage::Unlock(slot, id) => shard.step(Input::Unlock(slot, id)),
-                    DataMessage::Open(ids) => renewals.push(ids),
+                    DataMessage::Open(answer) => answers.push(answer),
                     DataMessage::Poll => {
-                        outbox.send(from, Lane::Requests, &DataMessage::Open(open.renewed()));
+                        outbox.send(
+                            from,
+                            Lane::Requests,
+                            &DataMessage::Open(open.answer(config.me)),
+                        );
                     }
                     DataMessage::BulkScript => self.note_bulk_script(),
                 }
             }
         }
 
-        for ids in &renewals {
-            self.renew(ids);
+        for answer in &answers {
+            self.renew(answer);
         }
     }
 
     /// See [`Input::Open`].
-    pub(crate) fn renew(&self, ids: &Arc<[TransactionId]>) {
+    pub(crate) fn renew(&self, answer: &Arc<Open>) {
         for mut shard in self.iter() {
-            shard.step(Input::Open(ids.clone()));
+            shard.step(Input::Open(answer.clone()));
         }
     }
 
@@ -313,6 +318,20 @@ impl LockedShard<'_> {
             key.slot(),
             key,
         ) {
+            Ok(self.get(key))
+        } else {
+            Err(self.not_serving(key.slot()))
+        }
+    }
+
+    /// Like [`LockedShard::read`], at a primary that [should](Logs::can_read_behind_barrier) also
+    /// show the writes in flight. The result may go to a client only after a
+    /// [barrier](LockedShard::barrier).
+    ///
+    /// # Errors
+    /// [`Retry::NotServing`].
+    pub fn read_ahead(&mut self, key: &Key) -> Result<Option<Entry>, Retry> {
+        if self.state.logs.can_read_behind_barrier(key.slot(), key) {
             Ok(self.get(key))
         } else {
             Err(self.not_serving(key.slot()))
@@ -444,12 +463,12 @@ impl LockedShard<'_> {
     pub fn flush(&mut self, request: Request, scopes: Arc<[Scope]>, answer: Answer) {
         match self.admit(request) {
             Ok((permit, version)) => {
-                let effects = Some(Effects::Flush(scopes, version));
+                let effects = Some(Effects::Flush(scopes.clone(), version));
                 let reply = Recorded(Ok(Outcome::Miss));
                 self.order(
                     permit,
                     logs::Write {
-                        keys: Keys::All,
+                        keys: Keys::Scopes(scopes),
                         effects,
                         adds_data: false,
                         reply,
@@ -638,7 +657,6 @@ impl LockedShard<'_> {
     fn retry(&self, slot: Slot, refusal: logs::Refusal) -> Retry {
         match refusal {
             logs::Refusal::NotPrimary | logs::Refusal::Finished => self.not_serving(slot),
-            logs::Refusal::NoQuorum => Retry::NoQuorum,
             logs::Refusal::Backlog | logs::Refusal::Full => Retry::Busy,
         }
     }
@@ -667,7 +685,7 @@ impl LockedShard<'_> {
             if is_write {
                 logs.blocks_write(key)
             } else {
-                logs.blocks_read(&self.shards.context.routes.read(), key)
+                logs.blocks_read(key)
             }
         });
         locked.map_or(Ok(()), |key| Err(Refusal::Locked(key.clone())))
@@ -700,7 +718,6 @@ impl LockedShard<'_> {
         let slot = claims[0].key.slot();
         let state = &mut *self.state;
         let grant = state.logs.lock(
-            &self.shards.context.routes.read(),
             slot,
             id,
             claims.iter().map(|claim| (&claim.key, claim.mode)),
@@ -730,13 +747,7 @@ impl LockedShard<'_> {
     /// See [`Logs::confirm`].
     pub fn confirm(&mut self, slot: Slot, id: TransactionId, token: Option<Token>, answer: Answer) {
         let state = &mut *self.state;
-        let has_lasted = state.logs.confirm(
-            &self.shards.context.routes.read(),
-            slot,
-            id,
-            token,
-            &mut state.outputs,
-        );
+        let has_lasted = state.logs.confirm(slot, id, token, &mut state.outputs);
         self.settle();
 
         let verdict = Ok(Outcome::Verdict(if has_lasted {
@@ -1257,13 +1268,27 @@ impl LockedShard<'_> {
             }
             Change::Remove(victim) => self.store.evict(&victim.key, self.now),
             Change::Purge(_) if is_injected("merge-keeps-keys") => {}
-            Change::Purge(keys) if **keys == WriteSet::ALL => self.store.clear(slot),
-            Change::Purge(keys) => {
-                self.store
-                    .retain(transfer::start(slot, 0), None, |position, _| {
-                        !keys.contains(key_hash(position))
-                    });
-            }
+            Change::Purge(purge) => self.purge(slot, purge),
+        }
+    }
+
+    fn purge(&mut self, slot: Slot, Purge { keys, cause }: &Purge) {
+        if keys.is_all() {
+            self.store.clear(slot);
+        } else {
+            let is_kept = |key: &[u8], position, _| !keys.contains(key, key_hash(position));
+            self.store.retain(transfer::start(slot, 0), None, is_kept);
+        }
+
+        let context = &self.shards.context;
+        if !is_injected("silent-loss") {
+            context
+                .losses
+                .lock()
+                .entry(*cause)
+                .or_default()
+                .insert(slot);
+            context.has_losses.notify_one();
         }
     }
 

@@ -209,7 +209,7 @@ pub(crate) fn install(store: &mut ShardGuard<'_>, slot: Slot, chunk: &Chunk<Cach
     store.retain(
         first,
         chunk.next.map(|next| start(slot, next)),
-        |position, version| {
+        |_, position, version| {
             kept_idle_ms(position, version).is_some() || is_injected("chunk-keeps-keys")
         },
     );

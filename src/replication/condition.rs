@@ -24,6 +24,8 @@ conditions! {
     AckFromAll,
     /// Rule 1: a primary answers no read of a slot while only it may have a write.
     NoDirtyRead,
+    /// Rule 1: nor does a follower, while a third member may lack a write.
+    FollowerWaits,
     /// Rules 1 and 8: a follower accepts a record or a chunk only at its own position.
     InOrder,
     /// Rule 2: a read needs a lease from every member, not only from the primary.
@@ -76,6 +78,8 @@ conditions! {
     ForeignRowWaits,
     /// Rule 6: only the holder of the best replica completes an election.
     BestReplica,
+    /// Rule 6: of two replicas that lose as much, the one that a majority has elected is better.
+    MajorityWinsTie,
     /// Rule 6: a replica joins the ISR only if its log is a prefix of the best one.
     PrefixJoins,
     /// Rule 7: the whole new ISR starts an epoch before any node commits it.
@@ -100,8 +104,36 @@ conditions! {
     WinnerInherits,
     /// Rule 10: a replica that was emptied for a gap loses to one that has the gap's data.
     EmptiedLoses,
-    /// Rule 11: a client write needs a quorum.
+    /// Rule 10: a flush is in the write set as its scopes.
+    FlushMergesScope,
+    /// Rule 11: an election needs the quorum.
     Quorum,
+    /// Rule 11: the quorum is at least a majority of the cluster.
+    QuorumIsMajority,
+    /// Rule 11: a member serves only while it has a quorum lease.
+    QuorumLease,
+    /// Rule 11: once its quorum lease has ended, a node serves nothing until a new election.
+    QuorumLossFences,
+    /// Rule 11: a voter waits for a member until its leases to that member have ended.
+    WaitOutlastsLeases,
+    /// Rule 11: it also waits for the leases that it may have granted before a restart.
+    WaitFromStart,
+    /// Rule 11: it waits for a dead member for the repair delay.
+    WaitForDead,
+    /// Rule 11: its later leases tell the member that it has given up.
+    GivingUpRevokes,
+    /// Rule 11: a gap must be the row of a quorum.
+    GapNeedsQuorum,
+    /// Rule 11: only the highest row is waited for, or can be a gap.
+    HighestRow,
+    /// Rule 11: an epoch that drops out of a history raises its floor.
+    Floor,
+    /// Rule 11: so does a gap.
+    GapRaisesFloor,
+    /// Rule 11: a slot without a row counts its epochs from the wall clock.
+    EpochsFromClock,
+    /// Progress: a strict node copies a row whose members do not run.
+    OrphanRowsSpread,
     /// Progress: no election is repeated that the same broken link would undo.
     ElectConnected,
     /// Trigger: another member is silent or lags.
@@ -112,8 +144,6 @@ conditions! {
     ElectWhenOrphaned,
     /// Trigger: a node has a row or a promise that the primary cannot replace.
     ElectOnConflict,
-    /// Trigger: the epoch lacks a quorum that the cluster has.
-    ElectForQuorum,
     /// Trigger: the ISR can get closer to the ring's owners.
     ElectToMove,
     /// Transactions, rule 1: a write within one slot waits for the locks on its keys.
@@ -135,14 +165,22 @@ conditions! {
     ReadWaits,
     /// Transactions, rule 4: one that only reads confirms its locks.
     ReaderConfirms,
-    /// Transactions, rule 4: nothing waits for a lock while the ring is below the quorum.
-    NoWaitBelowQuorum,
     /// Transactions, rule 5: an election keeps the intents.
     IntentsSurvive,
     /// Transactions, rule 5: a learner gets the intents.
     IntentsMove,
     /// Transactions, rule 5: a primary ends the transactions of a silent coordinator.
     SilenceAborts,
+    /// Transactions, rule 5: the home keeps a commit until the transaction is closed.
+    DecisionsLast,
+    /// Transactions, rule 5: a learner gets the decisions.
+    DecisionsMove,
+    /// Transactions, rule 5: the answer to a poll closes no transaction that began after it.
+    AnswerClosesOlder,
+    /// Transactions, rule 5: a dead coordinator's decisions last while the node lacks a quorum.
+    SweepNeedsQuorum,
+    /// Transactions, rule 5: a home that has neither an intent nor a decision answers `Aborted`.
+    PresumedAbort,
     /// Transactions, rule 5: if the decision may be lost, the keys of an intent are deleted.
     LostDecisionDeletes,
     /// Transactions, rule 5: one whose request to commit went unanswered does not restart.

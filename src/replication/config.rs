@@ -14,9 +14,11 @@ pub struct Config {
     pub me: Instance,
     /// The size of a full ISR: `--copies`.
     pub copies: NonZeroU8,
-    /// The number of nodes that must have committed an epoch before it accepts client writes:
-    /// `--quorum`.
+    /// `--quorum`, until [`Input::Quorum`](crate::control::Input::Quorum) changes it. From 2
+    /// on, the node is strict; see [`Quorum`](crate::Quorum).
     pub quorum: usize,
+    /// The Unix time, in seconds, at which the node's uptime was 0. It only numbers epochs.
+    pub started_unix_s: u32,
     /// The number of slots, from 1 to [`Slot::COUNT`]. Only tests use fewer.
     pub slots: usize,
     /// The number of epochs in a history, from 2 to [`History::EPOCHS_MAX`]. Only tests use fewer.
@@ -30,7 +32,8 @@ pub struct Config {
     /// How many slots a node learns at a time, and how many it stops at a time for elections that
     /// can wait.
     pub batch_slots: usize,
-    /// How long after the ring has shrunk a learner uses only free memory.
+    /// How long a dead node is expected back. Meanwhile, a learner uses only free memory, and a
+    /// strict node does not restart the dead one's slots.
     pub repair_delay_ms: u64,
     /// [`timing::LAG_MS`]. The checker raises it in scenarios where a slow message is not to count
     /// as a fault.
@@ -47,6 +50,7 @@ impl Config {
             me,
             copies,
             quorum: 0,
+            started_unix_s: 0,
             slots: Slot::used(),
             history_epochs: History::EPOCHS_MAX,
             backlog_bytes_max: 1 << 20,

@@ -24,6 +24,11 @@ impl Instance {
 pub struct Epoch(u64);
 
 impl Epoch {
+    /// Returns the epoch that precedes all others with this counter.
+    pub(crate) fn at(counter: u32) -> Epoch {
+        Epoch(u64::from(counter) << 32)
+    }
+
     /// Returns a later epoch: the next counter, and 32 bits that identify the proposer.
     pub(crate) fn next(self, proposer: Instance) -> Epoch {
         Epoch(((self.0 >> 32) + 1) << 32 | u64::from(proposer.0 as u32))

@@ -4,13 +4,13 @@
 //! A replica *accounts for* a write if it has that write, a later one, or no entry for the key.
 //! Invariant: a replica accounts for every acknowledged write of every epoch in its history.
 
-use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-use crate::{Condition, Config, Epoch};
+use crate::write_set::SharedScopes;
+use crate::{Condition, Config, Epoch, Keys, WriteSet};
 
 /// Where a replica comes from, and which keys clients have written on the way.
 #[derive(Clone, Debug, Default, Hash, Serialize, Deserialize)]
@@ -28,6 +28,20 @@ pub(crate) struct Lineage {
     /// The last epoch that has started without some earlier writes, and therefore without their
     /// results.
     whole_since: Epoch,
+    /// The last epoch of the history that a majority has elected.
+    majority_epoch: Epoch,
+}
+
+/// What an election has found, beside the replica that continues.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Succession<'a> {
+    pub(crate) epoch: Epoch,
+    /// The members that have promised.
+    pub(crate) others: &'a [&'a Lineage],
+    /// The reported epochs that none of them has, sorted.
+    pub(crate) gaps: &'a [Epoch],
+    pub(crate) has_majority: bool,
+    pub(crate) is_strict: bool,
 }
 
 impl Lineage {
@@ -35,11 +49,24 @@ impl Lineage {
         &self.history
     }
 
+    pub(crate) fn majority_epoch(&self) -> Epoch {
+        self.majority_epoch
+    }
+
     /// Notes a client write in the current epoch.
     #[inline]
-    pub(crate) fn record(&mut self, keys: &Keys) {
+    pub(crate) fn record(&mut self, keys: &Keys, config: &Config) {
         self.tail = 1;
-        self.written.add_keys(keys);
+        match keys {
+            Keys::Scopes(_) if !config.has(Condition::FlushMergesScope) => {
+                self.written = WriteSet::all();
+            }
+            _ => self.written.add_keys(keys),
+        }
+    }
+
+    pub(crate) fn share_scopes(&mut self, shared: &mut SharedScopes) {
+        shared.share(&mut self.written);
     }
 
     /// Returns whether the replica has lost no write after `epoch`.
@@ -55,11 +82,10 @@ impl Lineage {
             .filter(|other| !other.is_covered_by(&self.history))
         {
             let has_bases = other.bases.iter().all(|base| self.history.contains(*base));
-            cost.add(if has_bases || !config.has(Condition::Bases) {
-                &other.written
-            } else {
-                &WriteSet::ALL
-            });
+            if !has_bases && config.has(Condition::Bases) {
+                return WriteSet::all();
+            }
+            cost.add(&other.written);
         }
         cost
     }
@@ -68,7 +94,7 @@ impl Lineage {
     pub(crate) fn loss(&self, others: &[&Lineage], config: &Config) -> u32 {
         let has_returned = |gap| others.iter().any(|other| other.history.contains(gap));
         if config.has(Condition::EmptiedLoses) && self.emptied_for.is_some_and(has_returned) {
-            return WriteSet::ALL.bits_set();
+            return WriteSet::all().bits_set();
         }
         self.cost(others, config).bits_set()
     }
@@ -87,15 +113,16 @@ impl Lineage {
         }
     }
 
-    /// Returns the lineage of `epoch`, in which this replica has replaced `others` and has paid
-    /// their cost.
-    pub(crate) fn succeed(
-        mut self,
-        epoch: Epoch,
-        others: &[&Lineage],
-        gaps: &[Epoch],
-        config: &Config,
-    ) -> Lineage {
+    /// Returns the lineage of the new epoch, in which this replica has replaced the others and has
+    /// paid their cost.
+    pub(crate) fn succeed(mut self, succession: Succession<'_>, config: &Config) -> Lineage {
+        let Succession {
+            epoch,
+            others,
+            gaps,
+            ..
+        } = succession;
+
         let cost = self.cost(others, config);
         if config.has(Condition::WinnerInherits) && !(cost.is_empty() && gaps.is_empty()) {
             self.tail = 0;
@@ -113,7 +140,7 @@ impl Lineage {
                 );
             }
 
-            // A gap stays out of the history: nothing has fenced it, so it may still accept writes.
+            // Unless a quorum has waited for it, a gap may still accept writes.
             self.bases.extend_from_slice(gaps);
             self.bases.sort_unstable();
             self.bases.dedup();
@@ -122,16 +149,22 @@ impl Lineage {
         if self.bases.len() > config.history_epochs {
             // No history can have them all.
             self.bases.clear();
-            self.written = WriteSet::ALL;
+            self.written = WriteSet::all();
         }
-        if self.history.0.is_empty() || !gaps.is_empty() || !cost.is_empty() {
+        if self.history.epochs.is_empty() || !gaps.is_empty() || cost.bits_set() > 0 {
             self.whole_since = epoch;
         }
+        if succession.has_majority {
+            self.majority_epoch = epoch;
+        }
+        for other in others {
+            self.majority_epoch = self.majority_epoch.max(other.majority_epoch);
+        }
 
-        let history = self.history.merge(epoch, others, config.history_epochs);
+        let history = self.history.succeed(succession, config);
         let places = self
             .tail()
-            .filter_map(|epoch| history.0.iter().position(|other| *other == epoch));
+            .filter_map(|epoch| history.epochs.iter().position(|other| *other == epoch));
         let tail = places.fold(1, |tail, place| tail | 1 << place);
         let emptied_for = gaps
             .last()
@@ -153,140 +186,76 @@ impl Lineage {
     }
 
     fn tail(&self) -> impl Iterator<Item = Epoch> {
-        let epochs = self.history.0.iter().enumerate();
+        let epochs = self.history.epochs.iter().enumerate();
         epochs
             .filter(|(place, _)| self.tail >> place & 1 == 1)
             .map(|(_, epoch)| *epoch)
     }
 }
 
-/// The epochs whose writes a replica accounts for, its own first. An epoch that has dropped out is
-/// unknown.
+/// The epochs whose writes a replica accounts for.
 #[derive(Clone, Debug, Default, Hash, Serialize, Deserialize)]
-pub struct History(Arc<[Epoch]>);
+pub struct History {
+    /// The newest ones, its own first.
+    epochs: Arc<[Epoch]>,
+    /// All epochs up to this one count too. Only strict elections raise it, because only they form
+    /// one line (rule 11).
+    floor: Epoch,
+}
 
 impl History {
     /// The greatest length of a history.
     pub const EPOCHS_MAX: usize = u32::BITS as usize;
 
     pub(crate) fn contains(&self, epoch: Epoch) -> bool {
-        self.0.contains(&epoch)
+        epoch <= self.floor || self.epochs.contains(&epoch)
     }
 
     pub(crate) fn newest(&self, count: usize) -> History {
-        History(self.0[..count.min(self.0.len())].into())
+        History {
+            epochs: self.epochs[..count.min(self.epochs.len())].into(),
+            floor: self.floor,
+        }
     }
 
     /// Takes from each history in turn, because the rows of other nodes name the newest epochs of
     /// every branch.
-    fn merge(&self, epoch: Epoch, others: &[&Lineage], length: usize) -> History {
-        let histories = || {
-            [self]
-                .into_iter()
-                .chain(others.iter().map(|other| &other.history))
-        };
-        let mut merged = SmallVec::<[Epoch; History::EPOCHS_MAX]>::from_slice(&[epoch]);
-        for age in 0..histories()
-            .map(|history| history.0.len())
-            .max()
-            .unwrap_or(0)
+    fn succeed(&self, succession: Succession<'_>, config: &Config) -> History {
+        let others = succession.others.iter().map(|other| &other.history);
+        let histories = [self].into_iter().chain(others);
+
+        let mut epochs = SmallVec::<[Epoch; History::EPOCHS_MAX]>::from_slice(&[succession.epoch]);
+        let mut floor = Epoch::default();
+        for age in 0..History::EPOCHS_MAX {
+            for epoch in histories.clone().filter_map(|other| other.epochs.get(age)) {
+                if epochs.contains(epoch) {
+                    continue;
+                }
+                if epochs.len() < config.history_epochs {
+                    epochs.push(*epoch);
+                } else if config.has(Condition::Floor) {
+                    floor = floor.max(*epoch);
+                }
+            }
+        }
+
+        for history in histories {
+            floor = floor.max(history.floor);
+        }
+        if let Some(gap) = succession.gaps.last()
+            && config.has(Condition::GapRaisesFloor)
         {
-            for epoch in histories().filter_map(|history| history.0.get(age)) {
-                if merged.len() < length && !merged.contains(epoch) {
-                    merged.push(*epoch);
-                }
-            }
+            floor = floor.max(*gap);
         }
-        History(merged[..].into())
-    }
-}
 
-/// The keys that a client write could have changed, whether or not it did.
-#[derive(Debug, Hash, Serialize, Deserialize)]
-pub enum Keys {
-    /// The keys with these hashes. All nodes use one hash function, which is independent of the
-    /// slot.
-    Hashes(SmallVec<[u16; 8]>),
-    /// Any key of the slot, as in a flush.
-    All,
-}
-
-impl Keys {
-    /// Returns no key.
-    pub fn none() -> Keys {
-        Keys::Hashes(SmallVec::new())
-    }
-
-    /// Returns the key with the given hash.
-    pub fn one(hash: u16) -> Keys {
-        Keys::Hashes(SmallVec::from_slice(&[hash]))
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        matches!(self, Keys::Hashes(hashes) if hashes.is_empty())
-    }
-}
-
-/// `SmallVec` would clone the hashes one by one.
-impl Clone for Keys {
-    #[inline]
-    fn clone(&self) -> Keys {
-        match self {
-            Keys::Hashes(hashes) => Keys::Hashes(SmallVec::from_slice(hashes)),
-            Keys::All => Keys::All,
+        History {
+            epochs: epochs[..].into(),
+            floor: if succession.is_strict {
+                floor
+            } else {
+                Epoch::default()
+            },
         }
-    }
-}
-
-/// A superset of some keys of one slot: a Bloom filter of 1024 bits with one hash function.
-#[derive(Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct WriteSet([u64; WriteSet::WORDS]);
-
-impl WriteSet {
-    const WORDS: usize = 16;
-
-    /// Every key.
-    pub const ALL: WriteSet = WriteSet([u64::MAX; WriteSet::WORDS]);
-
-    /// Returns whether the set has the keys with this hash; see [`Keys::Hashes`].
-    pub fn contains(&self, hash: u16) -> bool {
-        self.0[usize::from(hash / 64) % WriteSet::WORDS] >> (hash % 64) & 1 == 1
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.iter().all(|word| *word == 0)
-    }
-
-    #[inline]
-    pub(crate) fn add_keys(&mut self, keys: &Keys) {
-        match keys {
-            Keys::Hashes(hashes) => {
-                for hash in hashes {
-                    self.insert(*hash);
-                }
-            }
-            Keys::All => *self = WriteSet::ALL,
-        }
-    }
-
-    fn bits_set(&self) -> u32 {
-        self.0.iter().map(|word| word.count_ones()).sum()
-    }
-
-    fn insert(&mut self, hash: u16) {
-        self.0[usize::from(hash / 64) % WriteSet::WORDS] |= 1 << (hash % 64);
-    }
-
-    fn add(&mut self, other: &WriteSet) {
-        for (word, other) in self.0.iter_mut().zip(other.0) {
-            *word |= other;
-        }
-    }
-}
-
-impl fmt::Debug for WriteSet {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bits", self.bits_set())
     }
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use crate::lineage::Lineage;
-use crate::{Epoch, Instance, Position, Row, WriteSet};
+use crate::{Epoch, Instance, Position, Purge, Row};
 
 /// From `Control` to the shard of one slot.
 #[derive(Clone, Debug, Hash)]
@@ -91,6 +91,6 @@ pub struct Plan {
     pub(crate) lineage: Lineage,
     /// The end of the proposer's log, or `None` if the slot starts without a replica.
     pub(crate) position: Option<Position>,
-    /// The keys that the first record of the epoch deletes.
-    pub(crate) purge: WriteSet,
+    /// The first record of the epoch, if keys are lost.
+    pub(crate) purge: Option<Box<Purge>>,
 }

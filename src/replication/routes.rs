@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use shoal_types::{Slot, UptimeMs, prefetch, splitmix};
 
 use crate::logs::Refusal;
@@ -15,17 +14,6 @@ use crate::{Condition, Config, Instance, Row};
 /// [`Routes::recent`] has one place for this many slots. A cluster of 40 has 1560 distinct ISRs.
 const SLOTS_PER_RECENT: usize = 4;
 
-/// What this node may do with a slot, provided that it has the leases.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Access {
-    /// Nothing. It is not a member of an active epoch.
-    None,
-    /// Serve reads. The epoch lacks a quorum.
-    Read,
-    /// Serve reads and, if it is the primary, writes.
-    Write,
-}
-
 /// A change of the [`Routes`].
 #[derive(Clone, Debug, Hash)]
 pub enum Update {
@@ -33,13 +21,13 @@ pub enum Update {
     /// a coordinator also needs a timer for its retries.
     Row(Slot, Row),
     /// This node starts or stops serving a slot.
-    Access(Slot, Access),
+    Serving(Slot, bool),
     /// The lease from a node, which may be this one, lasts until the given time.
     Lease(Instance, UptimeMs),
+    /// The quorum lease lasts until the given time.
+    QuorumLease(UptimeMs),
     /// Whether a node is unable to free memory.
     Full(Instance, bool),
-    /// Whether the ring has at least `--quorum` nodes.
-    Quorum(bool),
     /// A node is forgotten.
     Forget(Instance),
 }
@@ -48,26 +36,27 @@ pub enum Update {
 #[derive(Clone, Debug, Hash)]
 pub struct Routes {
     config: Config,
-    slots: Vec<(Option<Row>, Access)>,
+    /// Each row, and whether this node serves it.
+    slots: Vec<(Option<Row>, bool)>,
     /// A direct-mapped cache of ISRs.
     recent: Vec<Option<Arc<[Instance]>>>,
     leases: BTreeMap<Instance, UptimeMs>,
+    quorum_lease: UptimeMs,
     full: Vec<Instance>,
-    has_quorum: bool,
 }
 
 impl Routes {
     /// Creates the routes of a node that knows no row.
     pub fn new(config: Config) -> Routes {
-        let slots = vec![(None, Access::None); config.slots];
+        let slots = vec![(None, false); config.slots];
         let recent = vec![None; config.slots / SLOTS_PER_RECENT];
         Routes {
             config,
             slots,
             recent,
             leases: BTreeMap::new(),
+            quorum_lease: UptimeMs::default(),
             full: Vec::new(),
-            has_quorum: false,
         }
     }
 
@@ -75,11 +64,11 @@ impl Routes {
     pub fn apply(&mut self, update: Update) {
         match update {
             Update::Row(slot, row) => self.slots[slot.index()].0 = Some(self.intern(row)),
-            Update::Access(slot, access) => self.slots[slot.index()].1 = access,
+            Update::Serving(slot, is_serving) => self.slots[slot.index()].1 = is_serving,
             Update::Lease(node, until) => _ = self.leases.insert(node, until),
+            Update::QuorumLease(until) => self.quorum_lease = until,
             Update::Full(node, true) => self.full.push(node),
             Update::Full(node, false) => self.full.retain(|other| *other != node),
-            Update::Quorum(has_quorum) => self.has_quorum = has_quorum,
             Update::Forget(node) => {
                 self.leases.remove(&node);
                 self.recent.fill(None);
@@ -103,13 +92,13 @@ impl Routes {
     /// Returns whether this node is a member of the slot's active epoch, with or without the
     /// leases.
     pub fn is_serving(&self, slot: Slot) -> bool {
-        self.slots[slot.index()].1 != Access::None
+        self.slots[slot.index()].1
     }
 
     /// Returns whether this node's replica has every acknowledged write. To read a key, use
     /// [`Logs::can_read`](crate::Logs::can_read), which also knows about the log and evictions.
     pub fn is_current(&self, now: UptimeMs, slot: Slot) -> bool {
-        let (Some(row), Access::Read | Access::Write) = &self.slots[slot.index()] else {
+        let (Some(row), true) = &self.slots[slot.index()] else {
             return false;
         };
         let needs_all = self.config.has(Condition::LeaseFromAll) || row.primary() == self.config.me;
@@ -118,7 +107,7 @@ impl Routes {
         } else {
             &row.isr[..1]
         };
-        grantors.iter().all(|node| self.has_lease(now, *node))
+        now < self.quorum_lease && grantors.iter().all(|node| self.has_lease(now, *node))
     }
 
     /// Returns whether this node's lease to itself has ended, so that it is about to fence all of
@@ -135,18 +124,11 @@ impl Routes {
         } else {
             self.is_serving(slot) && !self.has_stalled(now)
         };
-        if !may_run {
-            return Err(Refusal::NotPrimary);
+        if may_run {
+            Ok(())
+        } else {
+            Err(Refusal::NotPrimary)
         }
-        let lacks_quorum = self.slots[slot.index()].1 == Access::Read || !self.has_quorum;
-        if lacks_quorum && self.config.has(Condition::Quorum) {
-            return Err(Refusal::NoQuorum);
-        }
-        Ok(())
-    }
-
-    pub(crate) fn has_quorum(&self) -> bool {
-        self.has_quorum
     }
 
     pub(crate) fn has_full_member(&self, slot: Slot) -> bool {

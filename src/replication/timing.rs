@@ -15,6 +15,12 @@ pub const LEASE_MS: u64 = 594;
 /// A node is *silent* if a message from it has been due for this long.
 pub const SILENCE_MS: u64 = 600;
 
+/// How long a lease counts toward its holder's quorum lease, from the same timestamp.
+pub const QUORUM_LEASE_MS: u64 = 2970;
+
+/// How long a strict node waits for a member after it has last heard it.
+pub const MEMBER_WAIT_MS: u64 = 3000;
+
 /// A node *lags* if it is not silent, but leaves a record or a proposer unanswered for this long.
 pub const LAG_MS: u64 = 1000;
 
@@ -118,6 +124,10 @@ const _: () = {
     // Safety. When a proposer gives up on a node, its last lease to that node has ended, even with
     // clock drift. If the node was paused, so has its lease to itself.
     assert!(LEASE_MS + SILENCE_MS / 100 <= SILENCE_MS);
+    // Safety. When a quorum gives up on a member, its quorum lease has ended.
+    assert!(QUORUM_LEASE_MS + MEMBER_WAIT_MS / 100 <= MEMBER_WAIT_MS);
+    // A node asks for leases at half that time, and may have to ask again.
+    assert!(QUORUM_LEASE_MS / 2 > 2 * SILENCE_MS);
     // A crash shows as silence, and a single lost message is sent again, before either counts as
     // lag.
     assert!(SILENCE_MS < LAG_MS && (RESEND_TICKS as u64 + 1) * HEARTBEAT_MS < LAG_MS);

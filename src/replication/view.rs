@@ -109,6 +109,10 @@ impl View {
         self.nodes.iter().map(|(node, _)| *node)
     }
 
+    pub(crate) fn statuses(&self) -> impl Iterator<Item = Status> + Clone {
+        self.nodes.iter().map(|(_, status)| *status)
+    }
+
     /// Returns the known nodes that are not dead, sorted.
     pub(crate) fn running(&self) -> impl Iterator<Item = Instance> + Clone {
         self.nodes
@@ -139,6 +143,11 @@ impl View {
     pub(crate) fn votes(&self, node: Instance) -> usize {
         self.status(node)
             .map_or(0, |_| 2 + usize::from(self.tiebreaker == Some(node)))
+    }
+
+    /// Returns the number of known nodes that have this many votes.
+    pub(crate) fn voters(votes: usize) -> usize {
+        votes / 2
     }
 
     pub(crate) fn is_majority(&self, votes: usize) -> bool {

@@ -123,13 +123,14 @@ impl<'a> Call<'a, '_> {
     }
 
     /// Returns the replication role to report to clients. Health checks and Sentinel clients expect
-    /// `master`. A node that is not serving reports `joining` or `stopping`. It never reports
+    /// `master`. A node that is not serving reports its readiness instead. It never reports
     /// `slave`, because some clients cache that role and would keep treating the node as read-only.
     fn role(&self) -> &'static str {
         match self.readiness() {
             Readiness::Joining => "joining",
             Readiness::Serving => "master",
             Readiness::Stopping => "stopping",
+            Readiness::NoQuorum => "no_quorum",
         }
     }
 

@@ -173,9 +173,6 @@ impl Eval {
 
     /// Returns the first declared key, if all are in its slot.
     fn declared_key(&self) -> Option<Key> {
-        let node = &self.client.requester.edge.node;
-        // A script that touches none of its keys needs no quorum.
-        node.lifecycle().quorum().check(&node.ring()).ok()?;
         let mut keys = self
             .invocation
             .keys

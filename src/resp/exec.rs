@@ -353,12 +353,11 @@ impl Exec {
         let gone = CancellationToken::new();
         let mut run = Run::new(members, &gone);
         match run.complete(members).await {
-            Err(
-                NodeError::CrossSlot
-                | NodeError::TooLarge(_)
-                | NodeError::OutOfMemory
-                | NodeError::NoQuorum(_),
-            ) if members.len() > 1 && !is_injected("group-shares-errors") => Vec::new(),
+            Err(NodeError::CrossSlot | NodeError::TooLarge(_) | NodeError::OutOfMemory)
+                if members.len() > 1 && !is_injected("group-shares-errors") =>
+            {
+                Vec::new()
+            }
             result => run.finish(members, result),
         }
     }
@@ -455,7 +454,7 @@ impl<'a> Run<'a> {
     /// Returns `false` if a watched key has changed, or if a key is busy.
     async fn complete(&mut self, members: &mut [Exec]) -> Result<bool, NodeError> {
         let node = &members[0].requester.edge.node;
-        node.membership.check_admitted(node.deadline()).await?;
+        node.membership.check_serving(node.deadline()).await?;
         loop {
             match self.attempt(members).await {
                 Ok(has_run) => return Ok(has_run),

@@ -191,7 +191,7 @@ impl Shard {
         &mut self,
         from: Position,
         end: Option<Position>,
-        keep: impl Fn(Position, Version) -> bool,
+        keep: impl Fn(&[u8], Position, Version) -> bool,
     ) {
         let mut next = Some(from);
         while let Some(first) = next
@@ -203,7 +203,7 @@ impl Shard {
             self.remove_where(first, |item| {
                 item.slot().index() == from.slot()
                     && is_between(item, first, next.or(end))
-                    && !keep(item.position(), item.version())
+                    && !keep(item.key(), item.position(), item.version())
             });
         }
     }

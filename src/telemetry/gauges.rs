@@ -65,8 +65,8 @@ gauges! {
     bytes: "shoal_store_bytes", "Memory used by the entries in the store, in bytes.";
     bytes_max: "shoal_store_max_bytes", "Memory limit of the store, in bytes.";
     copies: "shoal_copies", "Replication factor (--copies). Must be the same on all nodes.";
-    quorum: "shoal_quorum", "Minimum number of ring members required for writes (--quorum), or 0 if disabled.";
-    below_quorum: "shoal_below_quorum", "1 if the ring has fewer members than the quorum, 0 otherwise.";
+    quorum: "shoal_quorum", "Minimum number of running nodes (--quorum). From 2 on, the node is in strict mode.";
+    below_quorum: "shoal_below_quorum", "1 if the node sees fewer nodes than the quorum and refuses its clients, 0 otherwise.";
     zones: "shoal_zones", "Number of zones (--zone) that have a member of the ring.";
     single_zone_slots: "shoal_single_zone_slots", "Slots whose replicas are all in one zone, and would be lost with it.";
     under_replicated_slots: "shoal_under_replicated_slots", "Slots that this node holds, and whose in-sync replicas differ from their owners in the ring.";

@@ -156,6 +156,7 @@ pub struct Metrics {
     pub timeout_multiplier: IntGauge,
     members: IntGaugeVec,
     errors: IntCounterVec,
+    lost_slots: IntCounterVec,
     gauges: Gauges,
     process: Process,
 }
@@ -195,6 +196,12 @@ impl Metrics {
         for error in ERRORS {
             errors.with_label_values(&[error]);
         }
+
+        let lost_slots = counters(
+            "shoal_lost_slots_total",
+            "Slots in which this node has deleted keys whose latest values are lost, by cause.",
+            &["cause"],
+        );
 
         let build = Opts::new(
             "shoal_build_info",
@@ -240,6 +247,7 @@ impl Metrics {
             ),
             members: register(&registry, IntGaugeVec::new(members, &["status"])),
             errors,
+            lost_slots,
             gauges: Gauges::register(&registry),
             process: Process::register(&registry),
             registry,
@@ -295,6 +303,13 @@ impl Metrics {
     /// Counts a request that failed with a 5xx status, by error code.
     pub fn record_error(&self, error: &'static str) {
         self.errors.with_label_values(&[error]).inc();
+    }
+
+    /// Counts slots that have lost keys.
+    pub fn record_loss(&self, cause: &'static str, slots: usize) {
+        self.lost_slots
+            .with_label_values(&[cause])
+            .inc_by(slots as u64);
     }
 
     /// Renders all metrics in the Prometheus text format, taking gauge values from `snapshot`.

@@ -114,7 +114,7 @@ impl fmt::Display for Database {
 }
 
 /// The set of keys that start with a prefix. The default scope contains all keys.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Scope {
     prefix: Box<[u8]>,
     /// Restricts the scope to database 0. Set only for prefixes that also match keys in other
@@ -153,6 +153,30 @@ impl Scope {
             && !(self.is_database_0_only && other.may_include_other_databases())
     }
 
+    /// Returns the smallest scope that contains both this one and `other`.
+    #[must_use]
+    pub fn join(&self, other: &Scope) -> Scope {
+        let pairs = self.prefix.iter().zip(&other.prefix);
+        let common = pairs.take_while(|(one, other)| one == other).count();
+        let is_in_database_0 =
+            !self.may_include_other_databases() && !other.may_include_other_databases();
+
+        if is_in_database_0 {
+            Database(0).scope(&self.prefix[..common])
+        } else {
+            Scope::new(&self.prefix[..common])
+        }
+    }
+
+    /// Returns a scope that contains this one, and whose prefix has at most `bytes_max` bytes.
+    #[must_use]
+    pub fn truncate(&self, bytes_max: usize) -> Scope {
+        self.join(&Scope {
+            prefix: self.prefix[..bytes_max.min(self.prefix.len())].into(),
+            is_database_0_only: self.is_database_0_only,
+        })
+    }
+
     fn may_include_other_databases(&self) -> bool {
         !self.is_database_0_only && self.prefix.first().is_none_or(|first| *first == 0)
     }
@@ -172,6 +196,21 @@ mod tests {
                 assert!(Scope::default().covers(key.as_bytes()));
             }
         }
+    }
+
+    #[test]
+    fn join_contains_both_scopes_and_keeps_to_database_0() {
+        let names = [&b""[..], b"a", b"ab", b"b", b"\0x"];
+        let scopes = [0, 1, 10].map(|number| names.map(|name| Database(number).scope(name)));
+        for one in scopes.as_flattened() {
+            for other in scopes.as_flattened() {
+                let joined = one.join(other);
+                assert!(joined.contains(one) && joined.contains(other), "{joined:?}");
+            }
+        }
+
+        assert_eq!(scopes[0][2].join(&scopes[0][1]), scopes[0][1]);
+        assert_eq!(scopes[0][1].join(&scopes[0][3]), scopes[0][0]);
     }
 
     #[test]

@@ -37,7 +37,8 @@ fn doctor_finds_nothing_in_a_healthy_cluster() {
     assert!(
         result
             .stdout
-            .starts_with("no problems found on n2, n1, n3\nnote: all nodes are in one zone"),
+            .starts_with("no problems found on n2, n1, n3\nnote: default mode")
+            && result.stdout.contains("note: all nodes are in one zone"),
         "{}",
         result.stdout
     );

@@ -15,10 +15,10 @@ use crate::timing::{Timing, with_timing};
 
 /// The kind and data of each event received from one node so far.
 #[derive(Clone, Default)]
-struct Stream(Arc<Mutex<Vec<(String, Value)>>>);
+pub(crate) struct Stream(Arc<Mutex<Vec<(String, Value)>>>);
 
 impl Stream {
-    fn open(address: SocketAddr) -> Stream {
+    pub(crate) fn open(address: SocketAddr) -> Stream {
         let mut connection = http::connect(address).expect("connect should succeed");
         connection
             .write_all(b"GET /admin/events HTTP/1.1\r\nhost: localhost\r\n\r\n")
@@ -53,7 +53,7 @@ impl Stream {
 
     /// Returns `true` if an event of this kind was received. If `node_id` is given, only events
     /// about that node count.
-    fn has(&self, kind: &str, node_id: Option<&str>) -> bool {
+    pub(crate) fn has(&self, kind: &str, node_id: Option<&str>) -> bool {
         let about = |data: &Value| node_id.is_none_or(|id| data["node_id"] == id);
         self.all()
             .iter()

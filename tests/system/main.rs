@@ -32,6 +32,7 @@ mod keys_and_values;
 mod limits;
 mod link_abuse;
 mod logs;
+mod losses;
 mod malformed_http;
 mod memory;
 mod mitm;

@@ -1,10 +1,14 @@
 //! `--quorum` from an operator's point of view. The simulation and `tests/network` cover network
 //! partitions.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::Duration;
 
 use serde_json::json;
 use shoal_kit::files::TempDir;
+use shoal_kit::full::{SetOnDrop, size};
+use shoal_kit::resp::Client;
 
 use crate::cluster::Cluster;
 use crate::doctor::finds;
@@ -25,28 +29,12 @@ fn node_is_not_ready_until_it_sees_a_quorum() {
         "{reason}"
     );
 
-    // The second node has `--quorum 3`. It joins and serves reads, but its health check fails until
-    // the cluster has three members.
+    // The second node has `--quorum 3`. It joins, but refuses its clients until there is a third.
     cluster.add(&["--quorum", "3"]);
-    cluster.wait_until("the first node is ready", WAIT_TIMEOUT, || {
-        cluster[1].is_healthy()
-    });
-    cluster.wait_until("the slots are at their owners", WAIT_TIMEOUT, || {
-        cluster[1].is_ready()
-    });
-
-    let key = cluster.key_owned_by(1);
-    cluster[1].put(&key, "1");
     cluster.wait_until("the second node is admitted", WAIT_TIMEOUT, || {
-        cluster[2].read(&key).status == 200
+        cluster[2].get("/api/v1/health").json()["status"] == "no_quorum"
     });
-    assert!(!cluster[2].is_healthy());
-
-    // A write needs the quorum of both its coordinator and its primary.
-    let refused = "-TRYAGAIN no quorum…";
-    let [at_n1, at_n2] = [1, 2].map(|primary| format!("INCR {}", cluster.key_owned_by(primary)));
-    Redis::connect(cluster[2].address).expect(&[(&at_n1, refused)]);
-    Redis::connect(cluster[1].address).expect(&[(&at_n2, refused), (&at_n1, ":2")]);
+    cluster[2].read("key").expect_error(503, "undecided");
 
     cluster.add(&["--quorum", "2"]);
     cluster.wait_until("all nodes are ready", WAIT_TIMEOUT, || {
@@ -55,56 +43,54 @@ fn node_is_not_ready_until_it_sees_a_quorum() {
 }
 
 #[test]
-fn below_quorum_only_reads_are_served_until_a_reload() {
+fn node_below_the_quorum_serves_nothing_until_a_reload() {
     let files = TempDir::new();
     let mut cluster =
         Cluster::start_with(2, &["--config", &files.write("shoal.toml", "quorum = 2\n")]);
-    let mut redis = Redis::connect(cluster[1].address);
-    redis.expect(&[("INCR counter", ":1")]);
-    cluster.kill(2);
-    let node = &cluster[1];
-    cluster.wait_until("n1 is below quorum", WAIT_TIMEOUT, || {
-        node.metric("shoal_below_quorum") == 1
-    });
+    let [mut client, mut subscriber] = [(); 2].map(|()| Redis::connect(cluster[1].address));
+    client.expect(&[("INCR counter", ":1")]);
+    subscriber.query("SUBSCRIBE news");
+    assert!(cluster[1].log().wait_for("strict mode"));
 
-    let refused =
-        "-TRYAGAIN no quorum: the ring has 1 of the 2 members required for writes (--quorum)…";
+    cluster.kill(2);
+    assert_eq!([client.reply(), subscriber.reply()], ["closed"; 2]);
+    let node = &cluster[1];
+    assert_eq!(node.metric("shoal_below_quorum"), 1);
+
+    let mut redis = Redis::connect(node.address);
+    let refused = "-TRYAGAIN no quorum: this node sees 1 of the 2 required nodes (--quorum)…";
     for command in [
-        "SET plain 1",
-        "DEL counter",
+        "GET counter",
         "INCR counter",
-        "SET lock me NX",
-        "EXPIRE counter 1",
-        "MSET {plain}a 2 plain 2",
-        "MSETNX a 1 b 2",
+        "MGET a b",
+        "MSET a 1 b 2",
+        "EVAL return(redis.call('get','counter')) 0",
+        "SCAN 0",
+        "DBSIZE",
         "FLUSHALL",
+        "PUBLISH news 1",
+        "SUBSCRIBE news",
     ] {
         redis.expect(&[(command, refused)]);
     }
-
-    let (multi, set) = (("MULTI", "OK"), ("SET plain 1", "QUEUED"));
-    redis.expect(&[multi, set, ("INCR counter", "QUEUED"), ("EXEC", refused)]);
-    redis.expect(&[("WATCH plain", "OK"), multi, set, ("EXEC", refused)]);
-    redis.expect(&[multi, set, ("GET counter", "QUEUED"), ("EXEC", refused)]);
-    redis.expect(&[multi, ("GET counter", "QUEUED"), ("EXEC", "[1]")]);
     redis.expect(&[
-        ("MGET {plain}a plain", "[nil nil]"),
-        ("GET counter", "1"),
-        ("PING", "PONG"),
+        ("MULTI", "OK"),
+        ("GET counter", "QUEUED"),
+        ("EXEC", refused),
     ]);
+    redis.expect(&[("PING", "-LOADING…"), ("ROLE", "[no_quorum…")]);
 
+    node.read("counter").expect_error(503, "undecided");
     node.request("PUT", &key_path("plain"), &[], b"1")
-        .expect_error(503, "undecided");
-    node.request("PUT", &key_path("lock"), &[("if-none-match", "*")], b"me")
         .expect_error(503, "undecided");
     node.post("/api/v1/flush?prefix=", &json!({}))
         .expect_error(503, "undecided");
-
-    assert!(node.log().wait_for("quorum lost") && node.is_healthy());
+    assert!(!node.is_healthy() && !node.is_ready() && node.get("/livez").status == 200);
+    assert!(node.log().wait_for("quorum lost"));
     assert!(finds(
         node.address,
-        "n1 is below quorum",
-        "lower the quorum"
+        "n1 refuses its clients",
+        "lower --quorum"
     ));
 
     files.write("shoal.toml", "quorum = 0\n");
@@ -112,6 +98,34 @@ fn below_quorum_only_reads_are_served_until_a_reload() {
         run(&["reload", "--node", &node.address.to_string()]).code,
         0
     );
-    redis.expect(&[("INCR counter", ":2"), ("GET lock", "nil")]);
+    redis.expect(&[("INCR counter", ":2"), ("PING", "PONG")]);
     assert_eq!(node.metric("shoal_below_quorum"), 0);
+}
+
+#[test]
+fn busy_counter_with_three_replicas_never_goes_down() {
+    let _heavy = crate::run_as_heavy();
+    let cluster = Cluster::start_with(3, &["--quorum=2", "--copies=3"]);
+    let mut readers = Vec::from_iter(cluster.addresses().into_iter().map(Client::connect));
+    let is_done = AtomicBool::new(false);
+
+    thread::scope(|scope| {
+        let _stop = SetOnDrop(&is_done);
+        for address in cluster.addresses() {
+            let is_done = &is_done;
+            scope.spawn(move || {
+                let mut writer = Client::connect(address);
+                while !is_done.load(Ordering::Relaxed) {
+                    writer.retrying(["RPUSH counter x".into()]);
+                }
+            });
+        }
+
+        let mut last = 0;
+        for turn in 0..size(1_500, 50_000) {
+            let count = readers[turn % 3].retrying(["LLEN counter".into()])[0].integer();
+            assert!(count >= last, "{count} after {last}");
+            last = count;
+        }
+    });
 }

@@ -159,7 +159,15 @@ impl Listener {
             .stopping
             .run_until_cancelled(timeout(KEEP_ALIVE.min(edge.limits.idle_timeout / 3), next));
 
-        let delivery = match next.await.ok_or("the node is shutting down")? {
+        let next = tokio::select! {
+            biased;
+            next = next => next.ok_or("the node is shutting down")?,
+            () = edge.node.lifecycle().until_quorum(false) => {
+                return Err("the node has lost its quorum (--quorum)".into());
+            }
+        };
+
+        let delivery = match next {
             _ if !edge.authorizer.is_still_valid(principal) => {
                 return Err("the API key has changed".into());
             }

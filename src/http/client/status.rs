@@ -23,8 +23,8 @@ pub(crate) async fn health(
 ) -> Response<Body> {
     let unhealthy_reason = edge
         .node
-        .membership
-        .why_joining()
+        .lifecycle()
+        .why_not_serving()
         .map(|reason| redact_unless_local(&caller, &headers, reason));
     health_response(
         &edge.node,

@@ -6,7 +6,7 @@ import { showDialog } from './dialog.js';
 import { $, bytes, duration, h, round, show, time } from './dom.js';
 import { History, aggregate, parse, quantile } from './metrics.js';
 import { Key } from './key.js';
-import { health, table, warnings } from './members.js';
+import { health, mode, table, warnings } from './members.js';
 import { Ring } from './ring.js';
 import { t, translate } from './texts.js';
 
@@ -28,8 +28,8 @@ let slowest = [];
 /** Null until the user requests a scan. */
 let largest = null;
 let breakdown = null;
-/** When a member was first suspected. Reset once its replicas are repaired. */
-let suspected = null;
+/** When a member was first suspected, and the members that have been since. Reset once their replicas are repaired or lost. */
+let incident = null;
 
 const ring = new Ring($('ring'), choose);
 const key = new Key(cluster, showDialog);
@@ -50,15 +50,17 @@ function onEvent(kind, data) {
   } else if (kind.startsWith('member_')) {
     const member = members.find(({ node_id }) => node_id === data.node_id);
     if (member && data.status) member.status = data.status;
-    if (kind === 'member_suspect') suspected ??= now;
+    if (kind === 'member_suspect') (incident ??= { since: now, suspects: new Set() }).suspects.add(data.node_id);
     if (kind !== 'member_reachable' && kind !== 'member_unreachable') change.since ??= now;
   }
   if (kind === 'ring_changed') change.since ??= now;
   recordEvent(kind, data, now);
-  if (kind === 'sync_done' && suspected) {
+  if (kind === 'sync_done' && incident) {
+    // With as many suspects as replicas, a loss may still follow.
     const owners = events.find((event) => event.kind === 'ring_changed')?.data.members;
-    if (!members.some((member) => member.copies > owners)) events.unshift({ kind: 'repaired', data: { seconds: (now - suspected) / 1000 }, at: now });
-    suspected = null;
+    const isIntact = members.every(({ copies }) => !(copies > owners || copies <= incident.suspects.size)) && !hasLoss();
+    if (isIntact) events.unshift({ kind: 'repaired', data: { seconds: (now - incident.since) / 1000 }, at: now });
+    incident = null;
   }
   while (events.length > EVENTS_MAX || events.at(-1)?.at < now - EVENT_RETENTION_MS) events.pop();
   draw();
@@ -69,6 +71,10 @@ function onEvent(kind, data) {
 function recordEvent(kind, data, at) {
   // Most syncs transfer nothing and are not worth showing.
   if (kind !== 'sync_started' && data.keys !== 0) events.unshift({ kind, data: { node_id: nameOf(cluster.base), ...data }, at });
+}
+
+function hasLoss() {
+  return events.some(({ kind, at }) => kind === 'keys_lost' && at > Date.now() - EVENT_RETENTION_MS);
 }
 
 function nameOf(origin) {
@@ -129,10 +135,10 @@ function drawMembers() {
     const history = histories.get(member.node_id);
     Object.assign(member, { metrics: history?.latest, rates: history?.now() });
   }
-  if (members.length) showHealth(health(members));
+  if (members.length) showHealth(health(members, hasLoss()));
   ring.draw(members, members.find((member) => member.node_id === chosen));
   show($('members'), table(members, { chosen, choose, leave: leaveCluster }));
-  $('agreement').textContent = members.length ? agreement() : '';
+  $('agreement').textContent = members.length ? `${agreement()} ${mode(members)}` : '';
   show($('warnings'), warnings(members));
 }
 
@@ -151,13 +157,14 @@ function showHealth({ text, status }) {
 function drawEvents() {
   show($('events'), events.map(({ kind, data, at }) => h('li', {},
     h('time', { datetime: new Date(at).toISOString() }, time(at)),
-    h('span', { 'data-status': { member_down: 'unhealthy', member_suspect: 'suspect', repaired: 'healthy' }[kind] }, describeEvent(kind, data)))));
+    h('span', { 'data-status': { member_down: 'unhealthy', keys_lost: 'unhealthy', member_suspect: 'suspect', repaired: 'healthy' }[kind] }, describeEvent(kind, data)))));
 }
 
 function describeEvent(kind, data) {
   switch (kind) {
     case 'ring_changed': return t(kind, data.members);
     case 'sync_done': return t(kind, data.node_id, data.keys);
+    case 'keys_lost': return t(`lost_${data.cause}`, data.node_id, data.slots);
     case 'repaired': return t(kind, data.seconds.toFixed(1));
     case 'moved': return t(kind, data.from, data.to);
     default: return t(kind, data.node_id, data.protocol?.toUpperCase());

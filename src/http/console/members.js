@@ -10,8 +10,8 @@ const NUMBERS = ['share', 'entries', 'memory', 'requests'];
 
 const statusOf = ({ status, excluded }) => (excluded && status !== 'unhealthy' ? 'excluded' : status);
 
-/** Returns a summary of the cluster's health, and the status that determines its color. */
-export function health(members) {
+/** Returns a summary of the cluster's health, and the status that determines its color. `hasLoss` says that keys were recently lost. */
+export function health(members, hasLoss) {
   const impaired = members.filter((member) => statusOf(member) !== 'healthy');
   const healthy = members.length - impaired.length;
   const describe = ([status, text]) => {
@@ -19,12 +19,24 @@ export function health(members) {
     return names.length ? t(text, list(names), names.length) : '';
   };
   const details = Object.entries({ unhealthy: 'someDead', suspect: 'someSuspect', excluded: 'someExcluded' }).map(describe);
-  const text = impaired.length ? t('someHealthy', healthy, members.length) + details.join('')
+  let text = impaired.length ? t('someHealthy', healthy, members.length) + details.join('')
     : t({ 1: 'oneHealthy', 2: 'bothHealthy' }[healthy] ?? 'allHealthy', healthy);
   const repairs = members.some((member) => member.status === 'healthy' && member.metrics?.size
     && sum(member.metrics, 'shoal_under_replicated_slots') > 0);
-  const status = impaired.some((member) => member.status === 'unhealthy') ? 'unhealthy' : impaired.length || repairs ? 'suspect' : 'healthy';
-  return { text: repairs ? t('repairing', text) : text, status };
+  const refusing = members.filter((member) => member.readiness === 'no_quorum').map((member) => member.node_id);
+  if (refusing.length) text = t('belowQuorum', text, list(refusing), refusing.length);
+  else if (repairs) text = t('repairing', text);
+  if (hasLoss) text = t('withLoss', text);
+
+  const hasFailed = hasLoss || refusing.length || impaired.some((member) => member.status === 'unhealthy');
+  return { text, status: hasFailed ? 'unhealthy' : impaired.length || repairs ? 'suspect' : 'healthy' };
+}
+
+/** Says whether the cluster has a quorum, once the metrics have arrived. */
+export function mode(members) {
+  const known = members.filter((member) => member.status === 'healthy' && member.metrics?.size);
+  if (!known.length) return '';
+  return t(known.every((member) => sum(member.metrics, 'shoal_quorum') > 1) ? 'strictMode' : 'defaultMode');
 }
 
 /** Returns the table's header and rows. `choose` and `leave` are callbacks for user actions. */

@@ -64,8 +64,7 @@ pub(crate) async fn join(
     })?;
 
     edge.node
-        .lifecycle()
-        .meet(&node_id, resolved)
+        .add_member(&node_id, resolved)
         .await
         .map_err(|error| ApiError::internal("add_node_error", error.to_string()))?;
     Ok(Json(
@@ -101,7 +100,8 @@ pub(crate) async fn health(State(edge): State<HttpEdge>) -> Response {
         "unhealthy_nodes": counts.total() - counts.healthy,
         "ring": edge.node.ring().fingerprint(),
     });
-    status::health_response(&edge.node, edge.node.membership.why_joining(), extra).map(Body::new)
+    status::health_response(&edge.node, edge.node.lifecycle().why_not_serving(), extra)
+        .map(Body::new)
 }
 
 fn parse_node_id(text: &str) -> Result<NodeId, ApiError> {

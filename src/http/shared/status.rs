@@ -10,8 +10,7 @@ use super::response;
 use crate::membership::{Readiness, rfc3339};
 use crate::node::Node;
 
-/// Builds the health response: 200 while the node is serving, or 503 with the reason while it is
-/// joining or stopping.
+/// Builds the health response: 200 while the node is serving, and otherwise 503 with the reason.
 pub(crate) fn health_response(
     node: &Node,
     unhealthy_reason: Option<String>,
@@ -22,6 +21,7 @@ pub(crate) fn health_response(
         Readiness::Joining => (StatusCode::SERVICE_UNAVAILABLE, "joining"),
         Readiness::Serving => (StatusCode::OK, "healthy"),
         Readiness::Stopping => (StatusCode::SERVICE_UNAVAILABLE, "stopping"),
+        Readiness::NoQuorum => (StatusCode::SERVICE_UNAVAILABLE, "no_quorum"),
     };
     let mut body = json!({"status": status});
     if let Some(reason) = unhealthy_reason.filter(|_| readiness != Readiness::Serving) {

@@ -1,7 +1,7 @@
 //! Drives a [`Commit`], for this node's transactions and for those whose coordinator is silent.
 //!
-//! Invariant: a commit goes on after its client has got an error, and keeps its request numbers
-//! meanwhile. The decision is a recorded result, which the watermark would free.
+//! Invariant: a transaction that may have committed stays open until every slot has ended it, also
+//! after its client has got an error. Its home keeps the decision for that long.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,9 +28,6 @@ use crate::types::{Slot, is_injected, splitmix};
 
 /// The number of records that a commit has in flight. Other writes queue behind them.
 const SLOTS_AT_ONCE: usize = 512;
-/// After this many request timeouts, a coordinator leaves a slot's intent to its primary. Its other
-/// writes could not go on for much longer, because their results pile up behind the watermark.
-const TIMEOUTS_MAX: usize = 5;
 
 /// What an attempt commits.
 pub(super) struct Proposal {
@@ -69,7 +66,7 @@ impl Proposal {
 
     async fn run(mut self, coordinator: &Coordinator, report: Report) {
         let replicas = &coordinator.replicas;
-        let numbers = self
+        let mut numbers = self
             .accesses
             .is_some()
             .then(|| replicas.numbers().reserve(CommitId::NUMBERS));
@@ -113,8 +110,7 @@ impl Proposal {
             }
         };
 
-        let mut failures = 0;
-        while failures < TIMEOUTS_MAX {
+        loop {
             let step = committer.commit.step();
             if let Some(publish) = self
                 .publish
@@ -135,8 +131,14 @@ impl Proposal {
                     Step::Confirm | Step::Prepare | Step::End(Verdict::Aborted)
                 );
                 tell(Err(failure.of_write(!is_aborted)));
+                // The primaries find out by themselves that a closed transaction has aborted.
+                if step == Step::End(Verdict::Aborted) {
+                    return;
+                }
+
+                // The results of this node's other writes would pile up behind the watermark.
+                drop(numbers.take());
                 committer.commit.abort();
-                failures += 1;
                 committer.deadline = coordinator.membership.deadline();
             }
             committer.accesses = Vec::new();

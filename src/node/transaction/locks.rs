@@ -139,7 +139,13 @@ impl Locks {
                     }
                     self.wait(*deadline).await?;
                 }
-                Err(failure) if failure.is_transient() && backoff.wait().await => {}
+                Err(failure) if failure.is_transient() && backoff.wait().await => {
+                    for claims in &missing {
+                        let row = self.router.row(claims[0].key.slot());
+                        let available = coordinator.check_available(row.as_ref());
+                        available.map_err(|failure| failure.of_write(false))?;
+                    }
+                }
                 Err(failure) => return Err(failure.of_write(false).into()),
             }
 

@@ -226,18 +226,9 @@ impl Transaction {
             return Ok(false);
         }
 
-        let has_quorum = self
-            .coordinator
-            .membership
-            .check_quorum()
-            .map_err(NodeError::from);
-        let prepares = if self.workspace.has_writes() || publish.is_some() {
-            has_quorum.map(|()| true)?
-        } else {
-            // While slots move, a large reader would lose some lock in every attempt. Preparing
-            // outlasts that.
-            self.has_lost_locks && has_quorum.is_ok()
-        };
+        // While slots move, a large reader would lose some lock in every attempt. Preparing
+        // outlasts that.
+        let prepares = self.workspace.has_writes() || publish.is_some() || self.has_lost_locks;
         let accesses = prepares.then(|| self.workspace.accesses());
         if let Some(accesses) = &accesses {
             check_intents(accesses)?;

@@ -13,7 +13,7 @@ use super::message::{Promise, Step};
 use super::slot_map::SlotMap;
 use super::table::Table;
 use crate::local::{Command, Plan, Summary};
-use crate::{Access, Condition, Epoch, History, Instance, Row, Update};
+use crate::{Condition, Epoch, History, Instance, Row, Update};
 
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Acceptor {
@@ -27,7 +27,7 @@ pub(super) struct Acceptor {
 pub(super) struct Member {
     pub(super) row: Row,
     pub(super) history: History,
-    pub(super) access: Access,
+    pub(super) is_serving: bool,
     /// At the primary, the learners that are complete.
     pub(super) ready: Vec<Instance>,
 }
@@ -58,8 +58,7 @@ impl Acceptor {
     }
 
     pub(super) fn serving(&self, slot: Slot) -> Option<&Member> {
-        self.member(slot)
-            .filter(|member| member.access != Access::None)
+        self.member(slot).filter(|member| member.is_serving)
     }
 
     pub(super) fn resign(&mut self) {
@@ -77,8 +76,8 @@ impl Acceptor {
         if let Some(member) = self.members.get_mut(slot)
             && member.row.epoch == self.table.promised(slot)
         {
-            member.access = Access::None;
-            cluster.publish(Update::Access(slot, Access::None));
+            member.is_serving = false;
+            cluster.publish(Update::Serving(slot, false));
             if cluster.config.has(Condition::LeaseRevokes) {
                 for node in member.row.others(cluster.me()) {
                     cluster.peer(node).revoke(now, slot, epoch);
@@ -102,6 +101,13 @@ impl Acceptor {
 
         let row = self.table.row(slot).map(|row| {
             let remaining = cluster.remaining(&row.isr);
+            if cluster.quorum.is_strict() && cluster.config.has(Condition::GivingUpRevokes) {
+                let now = cluster.now;
+                for node in row.isr.iter().filter(|node| !remaining.contains(node)) {
+                    cluster.peer(*node).give_up(now, slot, epoch);
+                }
+            }
+
             let has_ended = replica
                 .as_ref()
                 .is_some_and(|replica| replica.is_member_in(row.epoch))
@@ -120,9 +126,8 @@ impl Acceptor {
         let failed = members.filter(|node| {
             cluster.has_failed(*node) && cluster.config.has(Condition::ElectConnected)
         });
-        let avoided = failed
-            .chain(self.is_resigning.then_some(cluster.me()))
-            .collect();
+        let cannot_serve = self.is_resigning || !cluster.may_elect();
+        let avoided = failed.chain(cannot_serve.then_some(cluster.me())).collect();
 
         Step::Promise(Promise {
             row,
@@ -151,7 +156,7 @@ impl Acceptor {
             self.members.get_or_insert_with(slot, || Member {
                 row: plan.row.clone(),
                 history,
-                access: Access::None,
+                is_serving: false,
                 ready: Vec::new(),
             });
         }
@@ -183,24 +188,18 @@ impl Acceptor {
         cluster.publish(Update::Row(slot, row));
     }
 
-    pub(super) fn activate(
-        &mut self,
-        cluster: &mut Cluster,
-        slot: Slot,
-        epoch: Epoch,
-        access: Access,
-    ) {
+    pub(super) fn activate(&mut self, cluster: &mut Cluster, slot: Slot, epoch: Epoch) {
         if let Some(member) = self.members.get_mut(slot)
             && [
                 member.row.epoch,
                 self.table.promised(slot),
                 self.table.committed(slot),
             ] == [epoch; 3]
-            && member.access == Access::None
+            && !member.is_serving
         {
-            member.access = access;
+            member.is_serving = true;
             cluster.command(slot, Command::Activate);
-            cluster.publish(Update::Access(slot, access));
+            cluster.publish(Update::Serving(slot, true));
         }
     }
 

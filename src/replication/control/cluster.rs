@@ -6,6 +6,7 @@
 //! silent.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use shoal_types::{Slot, UptimeMs};
@@ -15,9 +16,10 @@ use super::peer::Peer;
 use super::table::Table;
 use crate::local::{Command, Notice};
 use crate::timing::{
-    COMPARED_ROWS_PER_MS, FORGET_MS, HEARTBEAT_MS, LEASE_MS, Multiplier, RING_SETTLE_MS, SILENCE_MS,
+    COMPARED_ROWS_PER_MS, FORGET_MS, HEARTBEAT_MS, LEASE_MS, MEMBER_WAIT_MS, Multiplier,
+    QUORUM_LEASE_MS, RING_SETTLE_MS, SILENCE_MS,
 };
-use crate::{Condition, Config, Epoch, Instance, Status, Update, View};
+use crate::{Condition, Config, Epoch, Instance, Quorum, Status, Update, View};
 
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Cluster {
@@ -25,6 +27,7 @@ pub(super) struct Cluster {
     /// The time of the current step.
     pub(super) now: UptimeMs,
     pub(super) view: Arc<View>,
+    pub(super) quorum: Quorum,
     pub(super) state: NodeState,
     pub(super) outputs: Vec<Output>,
     /// This node's messages to itself, which are handled before the step ends.
@@ -42,6 +45,9 @@ pub(super) struct Cluster {
     /// When this node last renewed its lease to itself, and when that ends.
     renewed_at: Option<UptimeMs>,
     own_lease_until: UptimeMs,
+    /// When the quorum lease began and when it ends, if this node has one. Unless the node is
+    /// strict, it never ends.
+    quorum_lease: Option<Range<UptimeMs>>,
     next_tick: UptimeMs,
     next_sweep: UptimeMs,
     ring_settles: UptimeMs,
@@ -54,6 +60,7 @@ impl Cluster {
             config,
             now,
             view,
+            quorum: Quorum::new(config.quorum),
             state: NodeState::default(),
             outputs: Vec::new(),
             loopback: VecDeque::new(),
@@ -66,6 +73,7 @@ impl Cluster {
             last_heartbeat: None,
             renewed_at: None,
             own_lease_until: UptimeMs::NEVER,
+            quorum_lease: None,
             next_tick: now,
             next_sweep: now + FORGET_MS,
             ring_settles: now,
@@ -104,7 +112,17 @@ impl Cluster {
         }
 
         self.state.ring = view.fingerprint();
-        self.publish(Update::Quorum(self.has_quorum()));
+        if self.config.has(Condition::QuorumIsMajority) {
+            self.quorum.observe(view.statuses());
+        }
+    }
+
+    /// Changes `--quorum`. The caller must renew the quorum lease, because the old one is void.
+    pub(super) fn set_quorum(&mut self, quorum: usize) {
+        self.quorum.configured = quorum;
+        if let Some(lease) = &mut self.quorum_lease {
+            *lease = self.now..self.now;
+        }
     }
 
     pub(super) fn set_multiplier(&mut self, multiplier: Multiplier) {
@@ -136,10 +154,6 @@ impl Cluster {
     /// Returns whether nodes have just joined. They count toward a majority, but may not vote yet.
     pub(super) fn is_growing(&self) -> bool {
         self.now < self.growth_settles
-    }
-
-    pub(super) fn has_quorum(&self) -> bool {
-        self.view.ring_size() >= self.config.quorum
     }
 
     pub(super) fn send(&mut self, to: Instance, slot: Slot, epoch: Epoch, step: Step) {
@@ -227,8 +241,31 @@ impl Cluster {
         self.is_silent(node) && !self.view.is_running(node)
     }
 
-    /// Returns those of `nodes` that may still serve a row: they are not gone, or still send
-    /// probes. Starts to check the ones that gossip does not vouch for.
+    /// Returns whether a strict node still waits for a member that is gone (rule 11).
+    pub(super) fn awaits(&self, node: Instance) -> bool {
+        if !self.quorum.is_strict() || !self.is_gone(node) {
+            return false;
+        }
+        // Without a quorum, this node may be the one that is cut off.
+        let (Some(lease), Some(peer)) = (&self.quorum_lease, self.peers.get(&node)) else {
+            return true;
+        };
+
+        // An earlier process of this node may have granted leases too.
+        let has_lease = self.now < peer.vouched_until();
+        let is_new = self.now < lease.start + self.timeout_ms(MEMBER_WAIT_MS);
+
+        let missed_since = lease.start.max(peer.silent_since().unwrap_or_default());
+        let may_return = self.view.status(node) == Some(Status::Dead)
+            && self.now < missed_since + self.config.repair_delay_ms;
+
+        (has_lease && self.config.has(Condition::WaitOutlastsLeases))
+            || (is_new && self.config.has(Condition::WaitFromStart))
+            || (may_return && self.config.has(Condition::WaitForDead))
+    }
+
+    /// Returns those of `nodes` that may still serve a row: they are not gone, still send probes,
+    /// or are awaited. Starts to check the ones that gossip does not vouch for.
     pub(super) fn remaining(&mut self, nodes: &Arc<[Instance]>) -> Arc<[Instance]> {
         if nodes.iter().all(|node| self.view.is_running(*node)) {
             return nodes.clone();
@@ -244,7 +281,7 @@ impl Cluster {
         nodes
             .iter()
             .copied()
-            .filter(|node| !self.is_gone(*node) || is_probing(node))
+            .filter(|node| !self.is_gone(*node) || is_probing(node) || self.awaits(*node))
             .collect()
     }
 
@@ -276,17 +313,6 @@ impl Cluster {
             .get(&node)
             .is_some_and(|peer| peer.is_silent() || peer.state().is_starting);
         is_absent && self.view.is_running(node) && self.config.has(Condition::ElectConnected)
-    }
-
-    pub(super) fn reaches_quorum(&mut self) -> bool {
-        let quorum = self.config.quorum;
-        self.view
-            .clone()
-            .running()
-            .filter(|node| !self.is_cut_off(*node))
-            .take(quorum)
-            .count()
-            == quorum
     }
 
     pub(super) fn has_same_ring(&self, node: Instance) -> bool {
@@ -387,6 +413,47 @@ impl Cluster {
         self.now >= self.own_lease_until
     }
 
+    pub(super) fn has_quorum_lease(&self) -> bool {
+        self.quorum_lease
+            .as_ref()
+            .is_some_and(|lease| self.now < lease.end)
+    }
+
+    /// Returns whether this node reaches enough others to win an election, or to serve after one.
+    pub(super) fn may_elect(&self) -> bool {
+        self.has_quorum_lease() || !self.config.has(Condition::ElectConnected)
+    }
+
+    /// Returns whether the quorum lease has run out since it was last renewed.
+    pub(super) fn has_lost_quorum_lease(&self) -> bool {
+        self.quorum_lease.is_some() && !self.has_quorum_lease()
+    }
+
+    /// Extends the quorum lease as far as the leases from other nodes allow. Returns whether it has
+    /// just begun or ended.
+    pub(super) fn renew_quorum_lease(&mut self) -> bool {
+        let mut end = UptimeMs::NEVER;
+        if self.quorum.is_strict() && self.config.has(Condition::QuorumLease) {
+            end = self.latest_held_by(self.quorum.required() - 1, Peer::counts_until);
+        }
+
+        // A node that joins raises the quorum before it can grant a lease.
+        let old = self.quorum_lease.take();
+        let lease = match &old {
+            Some(old) => old.start..old.end.max(end),
+            None => self.now..end,
+        };
+        self.quorum_lease = (self.now < lease.end).then_some(lease);
+        old.is_some() != self.quorum_lease.is_some()
+    }
+
+    /// Returns when the quorum lease ends, or has ended.
+    pub(super) fn quorum_lease_end(&self) -> UptimeMs {
+        self.quorum_lease
+            .as_ref()
+            .map_or(UptimeMs::default(), |lease| lease.end)
+    }
+
     pub(super) fn is_heartbeat_due(&mut self) -> bool {
         self.last_heartbeat
             .is_none_or(|last| self.has_reached(last + self.multiplier.period_ms(HEARTBEAT_MS)))
@@ -419,15 +486,19 @@ impl Cluster {
         self.expect(self.polled);
 
         // A leaving node waits for all tables to equal its own. An overloaded one needs the leases
-        // of a majority.
-        if self.view.is_leaving(self.me()) || self.multiplier.periods() > 1 {
+        // of a majority, and a strict one those of a quorum.
+        let needs_quorum =
+            self.quorum_lease_end() < self.now + self.timeout_ms(QUORUM_LEASE_MS) / 2;
+        if self.view.is_leaving(self.me()) || self.multiplier.periods() > 1 || needs_quorum {
             for node in self.view.clone().running() {
                 self.expect(node);
             }
         }
 
         self.send_leases();
-        if self.now >= self.next_sweep {
+        if !self.has_quorum_lease() && self.config.has(Condition::SweepNeedsQuorum) {
+            self.next_sweep = self.now + FORGET_MS;
+        } else if self.now >= self.next_sweep {
             self.sweep();
         }
     }
@@ -492,19 +563,22 @@ impl Cluster {
         if !self.config.has(Condition::OwnLeaseFromMajority) {
             self.own_lease_until = self.now + self.timeout_ms(LEASE_MS);
         } else if self.multiplier > Multiplier::default() {
-            self.own_lease_until = self.own_lease_until.max(self.majority_lease_until());
+            let others = self.view.nodes().count().saturating_sub(1);
+            let until = self.latest_held_by(others / 2 + 1, Peer::held_until);
+            self.own_lease_until = self.own_lease_until.max(until);
         }
         self.publish(Update::Lease(self.me(), self.own_lease_until));
     }
 
-    /// Returns until when this node has leases from more than half of the other known nodes.
-    fn majority_lease_until(&self) -> UptimeMs {
+    /// Returns the latest time until which the leases of `count` other known nodes last, and at
+    /// least one.
+    fn latest_held_by(&self, count: usize, end_of: fn(&Peer) -> UptimeMs) -> UptimeMs {
         let others = self.view.nodes().filter(|node| *node != self.me());
-        let mut ends = Vec::from_iter(
-            others.map(|node| self.peers.get(&node).map_or(0, |peer| peer.held_until().0)),
-        );
-        ends.sort_unstable();
-        UptimeMs(ends.len().checked_sub(1).map_or(0, |last| ends[last / 2]))
+        let mut ends = Vec::from_iter(others.filter_map(|node| self.peers.get(&node)).map(end_of));
+        match ends.len().checked_sub(count.max(1)) {
+            Some(place) => *ends.select_nth_unstable(place).1,
+            None => UptimeMs::default(),
+        }
     }
 
     /// Tells the request path what has changed at a node.
@@ -559,6 +633,7 @@ mod tests {
             );
             let now = UptimeMs::default();
             let mut cluster = Cluster::new(Config::new(me, NonZeroU8::MIN), now, view.into());
+            cluster.renew_quorum_lease();
 
             let state = NodeState {
                 table_hash,

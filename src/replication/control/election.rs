@@ -2,7 +2,7 @@
 //! its steps (rule 7).
 //!
 //! Invariant: `Prepare` and `Commit` each reach a majority of the known nodes, or every voter that
-//! is not gone.
+//! is not gone. They also reach the quorum.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::message::Step;
 use super::promises::{Promises, insert};
 use crate::local::{Command, Plan};
 use crate::timing::HEARTBEAT_MS;
-use crate::{Access, Condition, Epoch, History, Instance, Row};
+use crate::{Condition, Epoch, History, Instance, Row, View};
 
 /// How many epochs of the new history go to a node that did not promise. Its row is rarely older
 /// than these.
@@ -187,13 +187,8 @@ impl Election {
                 if self.has_enough_replies(cluster)
                     || !cluster.config.has(Condition::CommitBeforeActivate) =>
             {
-                let access = if self.has_quorum(cluster) {
-                    Access::Write
-                } else {
-                    Access::Read
-                };
                 for node in row.isr.iter() {
-                    cluster.send(*node, self.slot, self.epoch, Step::Activate(access));
+                    cluster.send(*node, self.slot, self.epoch, Step::Activate);
                 }
                 Some(Outcome::Activated)
             }
@@ -210,26 +205,30 @@ impl Election {
                 .any(|node| cluster.became_silent_after(*node, self.round.began))
     }
 
-    /// Rule 5.
+    /// Rules 5 and 11.
     fn has_enough_replies(&self, cluster: &Cluster) -> bool {
+        if !self.has_quorum(cluster) && cluster.config.has(Condition::Quorum) {
+            return false;
+        }
+
         let is_voter =
             |node: &Instance| !self.round.abstained.contains(node) || self.involved.contains(node);
         let mut waiting = self.round.waiting.iter().copied().filter(is_voter);
         if !cluster.view.is_majority(self.round.votes) && cluster.config.has(Condition::Majority) {
             return waiting.all(|node| cluster.is_gone(node));
         }
-        let may_skip = self.may_skip && self.has_quorum(cluster);
+
         let is_witness = |node| {
             !(self.involved.contains(&node) && cluster.config.has(Condition::SkipOnlyWitnesses))
         };
         let gives_up =
             |node| cluster.is_silent(node) && (is_witness(node) || !cluster.yields_to(node));
         self.is_overdue(cluster)
-            || waiting.all(|node| (may_skip && is_witness(node)) || gives_up(node))
+            || waiting.all(|node| (self.may_skip && is_witness(node)) || gives_up(node))
     }
 
     fn has_quorum(&self, cluster: &Cluster) -> bool {
-        self.round.replied.len() >= cluster.config.quorum
+        View::voters(self.round.votes) >= cluster.quorum.required()
     }
 
     fn is_overdue(&self, cluster: &Cluster) -> bool {
@@ -237,6 +236,10 @@ impl Election {
     }
 
     fn decide(&mut self, cluster: &mut Cluster) -> Option<Outcome> {
+        if cluster.quorum.is_strict() && cluster.config.has(Condition::HighestRow) {
+            self.promises.keep_highest_row();
+        }
+
         let best = self.promises.best(&cluster.config);
         if best != cluster.me() && cluster.config.has(Condition::BestReplica) {
             cluster.send(best, self.slot, self.epoch, Step::Yield);
@@ -247,10 +250,15 @@ impl Election {
         {
             return Some(Outcome::Blocked(rival));
         }
-        let plan = Arc::new(
-            self.promises
-                .plan(cluster, self.slot, self.epoch, &self.involved),
-        );
+        if cluster.config.has(Condition::GapNeedsQuorum) && self.promises.has_unsure_gap(cluster) {
+            return Some(Outcome::Failed(self.epoch));
+        }
+
+        let has_majority = cluster.quorum.is_strict() || cluster.view.is_majority(self.round.votes);
+        let plan = self
+            .promises
+            .plan(cluster, self.slot, self.epoch, &self.involved, has_majority);
+        let plan = Arc::new(plan);
         self.enter(cluster, Phase::Start(plan.clone()));
         self.involve(cluster, &plan.row.isr);
         self.advance(cluster)

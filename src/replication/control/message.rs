@@ -7,7 +7,7 @@ use shoal_types::{Slot, UptimeMs};
 
 use crate::local::{Command, Event, Notice, Summary};
 use crate::timing::Multiplier;
-use crate::{Access, Epoch, History, Instance, Row, Update, View};
+use crate::{Epoch, History, Instance, Row, Update, View};
 
 /// What happens to a [`Control`](super::Control).
 #[derive(Clone, Debug)]
@@ -116,7 +116,7 @@ pub enum Step {
     /// The answer to `Commit`.
     Committed,
     /// Permits a member to serve.
-    Activate(Access),
+    Activate,
     /// The negative answer to any step, with the epoch that the sender has promised.
     Refuse(Epoch),
     /// The answer of a starting node, which has no replica and cannot vote yet.
@@ -131,7 +131,8 @@ pub struct Promise {
     /// The epoch of its row, and the nodes of that row's ISR that may still serve it.
     pub(super) row: Option<(Epoch, Arc<[Instance]>)>,
     pub(super) replica: Option<Arc<Summary>>,
-    /// The nodes with which it does not want to be in an ISR. A node that resigns names itself.
+    /// The nodes with which it does not want to be in an ISR. A node that resigns, or lacks a
+    /// quorum lease, names itself.
     pub(super) avoided: Vec<Instance>,
 }
 
@@ -148,6 +149,8 @@ pub struct Lease {
     pub(super) multiplier: Multiplier,
     /// The sender's promises in shared slots, repeated until the receiver has echoed them.
     pub(super) revoked: Vec<(Slot, Epoch)>,
+    /// Whether the sender has given up on the receiver in one of those slots (rule 11).
+    pub(super) has_given_up: bool,
     pub(super) wants_reply: bool,
     pub(super) state: NodeState,
 }

@@ -33,7 +33,7 @@ use self::slot_map::SlotMap;
 use self::transfers::Transfers;
 use self::triggers::{Item, Need};
 use crate::local::{Command, Event};
-use crate::{Condition, Config, Epoch, History, Instance, Row, View};
+use crate::{Condition, Config, Epoch, History, Instance, Row, Update, View};
 
 /// Smaller batches would make the failover of a whole zone take too many round trips.
 const BATCH_SLOTS_MIN: usize = 16;
@@ -82,6 +82,9 @@ impl Control {
     pub fn step(&mut self, now: UptimeMs, input: Input, outputs: &mut Vec<Output>) {
         mem::swap(&mut self.cluster.outputs, outputs);
         self.cluster.now = now;
+        if self.cluster.has_lost_quorum_lease() {
+            self.renew_quorum_lease();
+        }
         if self.cluster.has_stalled() {
             self.recover_from_stall();
         }
@@ -104,6 +107,11 @@ impl Control {
     /// Returns the latest epoch that this node has promised for a slot.
     pub fn promised(&self, slot: Slot) -> Epoch {
         self.acceptor.table().promised(slot)
+    }
+
+    /// Returns whether this node has yet to fetch the slot table, so that it does not vote.
+    pub fn is_starting(&self) -> bool {
+        self.join.is_some()
     }
 
     /// Returns a hash of all rows, which is equal on nodes that agree.
@@ -167,9 +175,10 @@ impl Control {
                     ..self.cluster.state
                 });
             }
+            Input::Quorum(quorum) if quorum == self.cluster.quorum.configured => {}
             Input::Quorum(quorum) => {
-                self.cluster.config.quorum = quorum;
-                self.set_view(&self.cluster.view.clone());
+                self.cluster.set_quorum(quorum);
+                self.renew_quorum_lease();
             }
             Input::Multiplier(multiplier) => self.cluster.set_multiplier(multiplier),
             Input::RepairNow => self.transfers.repair_at = self.cluster.now,
@@ -198,21 +207,39 @@ impl Control {
             self.cluster.restart_silence();
         }
         if self.cluster.config.has(Condition::StallFences) {
-            let proposed = mem::take(&mut self.elections).into_keys();
-            let proposed = proposed.filter(|slot| self.acceptor.member(*slot).is_none());
-            for slot in self.acceptor.slots().chain(proposed).collect::<Vec<_>>() {
-                if self.is_window_full() {
-                    self.fence(slot, self.next_epoch(slot), self.cluster.me());
-                    self.schedule(slot).owe(Epoch::default());
-                    self.cluster.tick_soon();
-                } else {
-                    self.schedule(slot).owe(Epoch::default());
-                    self.call_election(slot);
-                }
-            }
+            self.fence_all();
         }
         self.drain_loopback();
         self.cluster.heartbeat();
+    }
+
+    /// Rule 11. While this node lacks the lease, other nodes can restart its slots. That includes
+    /// those that it joins meanwhile, so it fences them again before it uses a new lease.
+    fn renew_quorum_lease(&mut self) {
+        if self.cluster.renew_quorum_lease() {
+            if self.cluster.config.has(Condition::QuorumLossFences) {
+                self.fence_all();
+            }
+            self.cluster.tick_soon();
+        }
+        self.cluster
+            .publish(Update::QuorumLease(self.cluster.quorum_lease_end()));
+    }
+
+    /// Stops serving and proposing, and owes each of those slots an election that asks all nodes.
+    fn fence_all(&mut self) {
+        let proposed = mem::take(&mut self.elections).into_keys();
+        let proposed = proposed.filter(|slot| self.acceptor.member(*slot).is_none());
+        for slot in self.acceptor.slots().chain(proposed).collect::<Vec<_>>() {
+            if self.is_window_full() || !self.cluster.may_elect() {
+                self.fence(slot, self.next_epoch(slot), self.cluster.me());
+                self.schedule(slot).owe(Epoch::default());
+                self.cluster.tick_soon();
+            } else {
+                self.schedule(slot).owe(Epoch::default());
+                self.call_election(slot);
+            }
+        }
     }
 
     fn set_view(&mut self, view: &Arc<View>) {
@@ -237,6 +264,7 @@ impl Control {
         if self.cluster.check_silence() {
             self.schedule_held_slots();
         }
+        self.renew_quorum_lease();
 
         let is_heartbeat = is_heartbeat || self.cluster.is_heartbeat_due();
         self.join.take_if(|join| join.is_complete(&self.cluster));
@@ -323,7 +351,17 @@ impl Control {
             Instance(0)
         };
         let outbid = self.agenda.get(slot).map(Item::outbid).unwrap_or_default();
-        self.promised(slot).max(outbid).next(proposer)
+        let mut last = self.promised(slot).max(outbid);
+
+        // The floor of a survivor of an earlier cluster must not cover the epochs of a new one.
+        if self.cluster.quorum.is_strict()
+            && self.acceptor.table().row(slot).is_none()
+            && config.has(Condition::EpochsFromClock)
+        {
+            let uptime_s = (self.cluster.now.0 / 1000) as u32;
+            last = last.max(Epoch::at(config.started_unix_s.saturating_add(uptime_s)));
+        }
+        last.next(proposer)
     }
 
     fn call_election(&mut self, slot: Slot) {
@@ -429,11 +467,16 @@ impl Control {
                 .acceptor
                 .serving(*slot)
                 .is_some_and(|member| !member.row.isr.contains(&from));
-            if !is_unaffected {
+            if !is_unaffected || lease.has_given_up {
                 self.fence(*slot, *epoch, from);
             }
         }
+
         self.cluster.accept_lease(from, lease);
+        if !self.cluster.has_quorum_lease() {
+            self.renew_quorum_lease();
+        }
+
         if self.cluster.answers_poll(from)
             && self.join.is_none()
             && lease.state.table_hash != self.table_hash()
@@ -443,7 +486,7 @@ impl Control {
     }
 
     /// A starting node adopts the later rows. Any other node asks their primaries, which know the
-    /// histories.
+    /// histories, unless they do not run.
     fn on_rows(
         &mut self,
         sender: Instance,
@@ -457,6 +500,10 @@ impl Control {
         for (slot, row) in rows {
             let own = self.acceptor.table().committed(slot);
             if self.join.is_some() {
+                self.adopt_row(slot, row);
+            } else if row.epoch > own && self.is_orphan(slot, &row) {
+                self.fence(slot, row.epoch, self.cluster.me());
+                self.transfers.stop(&mut self.cluster, slot);
                 self.adopt_row(slot, row);
             } else if row.epoch > own && triggers::must_adopt(&mut self.cluster, slot, Some(&row)) {
                 self.schedule(slot).owe(row.epoch);
@@ -474,7 +521,27 @@ impl Control {
         }
     }
 
-    /// Copies a row from the table of another node, while this one starts.
+    /// Returns whether this node should copy a row that has no member to spread it, because a strict
+    /// cluster restarts a slot only once a quorum has its row.
+    fn is_orphan(&self, slot: Slot, row: &Row) -> bool {
+        let Cluster {
+            view,
+            quorum,
+            config,
+            ..
+        } = &self.cluster;
+        let is_in_use = self.elections.contains_key(&slot)
+            || self
+                .acceptor
+                .member(slot)
+                .is_some_and(|member| member.is_serving || member.row.epoch > row.epoch);
+        quorum.is_strict()
+            && config.has(Condition::OrphanRowsSpread)
+            && !is_in_use
+            && !row.isr.iter().any(|node| view.is_running(*node))
+    }
+
+    /// Copies a row from the table of another node.
     fn adopt_row(&mut self, slot: Slot, row: Row) {
         if row.epoch > self.acceptor.table().committed(slot) {
             self.acceptor.commit(&mut self.cluster, slot, row);
@@ -488,9 +555,8 @@ impl Control {
                 let answer = self.on_commit(from, slot, Row { epoch, isr }, ancestors.as_ref());
                 self.cluster.send(from, slot, epoch, answer);
             }
-            Step::Activate(access) if epoch == self.promised(slot) => {
-                self.acceptor
-                    .activate(&mut self.cluster, slot, epoch, access);
+            Step::Activate if epoch == self.promised(slot) => {
+                self.acceptor.activate(&mut self.cluster, slot, epoch);
                 self.schedule(slot).end_deferral();
             }
             Step::Yield if epoch == self.promised(slot) => {
@@ -498,7 +564,7 @@ impl Control {
                 self.schedule(slot).owe(epoch);
                 self.review(slot);
             }
-            Step::Activate(_) | Step::Yield => {}
+            Step::Activate | Step::Yield => {}
             Step::Report => self.on_report(from, slot, epoch),
             Step::Promise(..)
             | Step::Started

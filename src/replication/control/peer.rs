@@ -5,11 +5,15 @@
 //! promise in a shared slot, every lease carries that promise until the peer has echoed one of
 //! them.
 
+use std::collections::BTreeMap;
+
 use shoal_types::{Slot, UptimeMs};
 
 use super::message::{Lease, NodeState};
 use crate::Epoch;
-use crate::timing::{EXCLUSION_MS, HEARTBEAT_MS, LEASE_MS, Multiplier, SILENCE_MS};
+use crate::timing::{
+    EXCLUSION_MS, HEARTBEAT_MS, LEASE_MS, MEMBER_WAIT_MS, Multiplier, QUORUM_LEASE_MS, SILENCE_MS,
+};
 
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Peer {
@@ -20,15 +24,22 @@ pub(super) struct Peer {
     silent_since: Option<UptimeMs>,
     excluded_until: UptimeMs,
     probing_until: UptimeMs,
-    /// The latest timestamp from the peer, on its clock.
+    /// The latest timestamp from the peer, on its clock, and when it has arrived.
     stamp: Option<UptimeMs>,
+    stamped_at: UptimeMs,
     /// The latest timestamp of this node that the peer has echoed.
     echoed: Option<UptimeMs>,
     held_until: UptimeMs,
+    /// Until when the peer's leases count toward this node's quorum lease.
+    counts_until: UptimeMs,
+    /// Until when this node's leases may count toward the peer's.
+    vouched_until: UptimeMs,
     /// Since when the peer has shared a slot and been heard, without a lease from it being valid.
     lapsed_since: Option<UptimeMs>,
     /// The promises that the peer may not know, and when each was made.
-    revoked: Vec<(Slot, Epoch, UptimeMs)>,
+    revoked: BTreeMap<Slot, (Epoch, UptimeMs)>,
+    /// Whether one of them has reported the peer as gone.
+    has_given_up: bool,
     state: NodeState,
 }
 
@@ -127,12 +138,18 @@ impl Peer {
     }
 
     pub(super) fn revoke(&mut self, now: UptimeMs, slot: Slot, promised: Epoch) {
-        self.revoked.push((slot, promised, now));
+        self.revoked.insert(slot, (promised, now));
+    }
+
+    /// Like `revoke`, for a peer that may serve the slot without this node.
+    pub(super) fn give_up(&mut self, now: UptimeMs, slot: Slot, promised: Epoch) {
+        self.revoke(now, slot, promised);
+        self.has_given_up = true;
     }
 
     /// Returns whether the peer may not know of a promise in `slot` yet.
     pub(super) fn is_revoking(&self, slot: Slot) -> bool {
-        self.revoked.iter().rev().any(|(other, ..)| *other == slot)
+        self.revoked.contains_key(&slot)
     }
 
     /// Returns whether the peer's own heartbeats renew its lease in time, so that a reply would be
@@ -162,7 +179,7 @@ impl Peer {
         let revoked = self
             .revoked
             .iter()
-            .map(|(slot, epoch, _)| (*slot, *epoch))
+            .map(|(slot, (epoch, _))| (*slot, *epoch))
             .collect();
         // The lease of a silent peer has ended, and a longer one would revive it.
         let multiplier = if self.is_silent() {
@@ -170,12 +187,17 @@ impl Peer {
         } else {
             multiplier
         };
+        if self.stamp.is_some() {
+            let until = self.stamped_at + multiplier.timeout_ms(MEMBER_WAIT_MS);
+            self.vouched_until = self.vouched_until.max(until);
+        }
 
         Lease {
             sent: now,
             echo: self.stamp,
             multiplier,
             revoked,
+            has_given_up: self.has_given_up,
             wants_reply,
             state,
         }
@@ -184,18 +206,22 @@ impl Peer {
     pub(super) fn accept(&mut self, now: UptimeMs, lease: &Lease) {
         if Some(lease.sent) >= self.stamp {
             self.stamp = Some(lease.sent);
+            self.stamped_at = now;
             self.state = lease.state;
         }
         if let Some(echo) = lease.echo {
             self.held_until = self
                 .held_until
                 .max(echo + lease.multiplier.timeout_ms(LEASE_MS));
+            self.counts_until = self
+                .counts_until
+                .max(echo + lease.multiplier.timeout_ms(QUORUM_LEASE_MS));
             self.lapsed_since.take_if(|_| now < self.held_until);
             self.echoed = self.echoed.max(lease.echo);
             // A lease from the same millisecond may have left before the promise.
             self.revoked
-                .retain(|(_, _, promised_at)| *promised_at >= echo);
-            self.revoked.shrink_to(2 * self.revoked.len());
+                .retain(|_, (_, promised_at)| *promised_at >= echo);
+            self.has_given_up &= !self.revoked.is_empty();
         }
     }
 
@@ -209,6 +235,14 @@ impl Peer {
 
     pub(super) fn held_until(&self) -> UptimeMs {
         self.held_until
+    }
+
+    pub(super) fn counts_until(&self) -> UptimeMs {
+        self.counts_until
+    }
+
+    pub(super) fn vouched_until(&self) -> UptimeMs {
+        self.vouched_until
     }
 
     pub(super) fn state(&self) -> NodeState {

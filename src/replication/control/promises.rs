@@ -11,16 +11,16 @@ use smallvec::SmallVec;
 
 use super::cluster::Cluster;
 use super::message::Promise;
-use crate::lineage::Lineage;
+use crate::lineage::{Lineage, Succession};
 use crate::local::{Plan, Summary};
-use crate::{Condition, Config, Epoch, Instance, Position, Row, WriteSet};
+use crate::{Condition, Config, Epoch, Instance, Loss, Position, Purge, Row, WriteSet};
 
 /// The promises of one election. Its lists are sorted, so nothing depends on the order of arrival.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Promises {
     nodes: Vec<Instance>,
-    /// The epochs of the reported rows.
-    epochs: Vec<Epoch>,
+    /// The epoch of each reported row, and the node that has reported it.
+    rows: Vec<(Epoch, Instance)>,
     /// The members of those rows that at least one reporter does not take for gone.
     remaining: Vec<(Epoch, Instance)>,
     /// The rows that no node serves, according to one of their members.
@@ -34,7 +34,7 @@ impl Promises {
     pub(super) fn add(&mut self, from: Instance, promise: Promise) {
         insert(&mut self.nodes, from);
         if let Some((epoch, members)) = promise.row {
-            insert(&mut self.epochs, epoch);
+            insert(&mut self.rows, (epoch, from));
             if members.is_empty()
                 && promise
                     .replica
@@ -61,6 +61,27 @@ impl Promises {
         }
     }
 
+    /// Forgets all rows but the highest. In a strict cluster, the others are its ancestors or have
+    /// never served.
+    pub(super) fn keep_highest_row(&mut self) {
+        let highest = self.rows.last().map(|(epoch, _)| *epoch);
+        self.rows.retain(|(epoch, _)| Some(*epoch) == highest);
+        self.remaining.retain(|(epoch, _)| Some(*epoch) == highest);
+    }
+
+    /// Returns whether fewer nodes than the quorum have reported the last gap. The others have said
+    /// nothing about its members, and may still grant them a quorum lease.
+    pub(super) fn has_unsure_gap(&self, cluster: &Cluster) -> bool {
+        let Some(gap) = self.gaps().pop() else {
+            return false;
+        };
+        let reporters = self
+            .rows
+            .iter()
+            .filter(|(epoch, node)| *epoch == gap && cluster.view.status(*node).is_some());
+        cluster.quorum.is_strict() && reporters.count() < cluster.quorum.required()
+    }
+
     pub(super) fn has(&self, node: Instance) -> bool {
         self.nodes.binary_search(&node).is_ok()
     }
@@ -85,14 +106,18 @@ impl Promises {
             .find(|member| !self.has(*member))
     }
 
-    /// Returns the member that loses the fewest keys, then the latest epoch, then the longest log.
-    /// The proposer wins a tie, and also if no member has promised.
+    /// Returns the member that loses the fewest keys, then the last that a majority has elected,
+    /// then the latest epoch, then the longest log. The proposer wins a tie, and also if no member
+    /// has promised.
     pub(super) fn best(&self, config: &Config) -> Instance {
         let lineages = self.lineages();
         let best = self.members().max_by_key(|(node, replica, lineage)| {
             let loss = lineage.loss(&lineages, config);
             (
                 Reverse(loss),
+                config
+                    .has(Condition::MajorityWinsTie)
+                    .then(|| lineage.majority_epoch()),
                 replica.row.epoch,
                 replica.position.sequence,
                 *node == config.me,
@@ -108,6 +133,7 @@ impl Promises {
         slot: Slot,
         epoch: Epoch,
         involved: &[Instance],
+        has_majority: bool,
     ) -> Plan {
         let config = &cluster.config;
         let own = self
@@ -119,35 +145,57 @@ impl Promises {
             .unwrap_or_default();
 
         let lineages = self.lineages();
-        let is_gap = |epoch: &Epoch| {
-            !lineages
-                .iter()
-                .any(|lineage| lineage.history().contains(*epoch))
+        let gaps = self.gaps();
+        let is_emptied = match own {
+            Some(_) => !gaps.is_empty() && config.has(Condition::GapEmpties),
+            None => !self.rows.is_empty(),
         };
-        let gaps: Vec<Epoch> = self.epochs.iter().copied().filter(is_gap).collect();
-        let purge = if own.is_none() || (!gaps.is_empty() && config.has(Condition::GapEmpties)) {
-            WriteSet::ALL
+        let (keys, cause) = if is_emptied {
+            (WriteSet::all(), Loss::Replicas)
         } else if config.has(Condition::MergeDeletes) {
-            lineage.cost(&lineages, config)
+            (lineage.cost(&lineages, config), Loss::Merge)
         } else {
-            WriteSet::default()
+            (WriteSet::default(), Loss::Merge)
         };
 
         // A holder that has not promised may be on the other side of a partition.
         if involved.iter().any(|node| !self.has(*node)) {
-            lineage.rebase(&self.epochs);
+            lineage.rebase(&self.epochs());
         }
 
+        let succession = Succession {
+            epoch,
+            others: &lineages,
+            gaps: &gaps,
+            has_majority,
+            is_strict: cluster.quorum.is_strict(),
+        };
         Plan {
             proposer: config.me,
             row: Row {
                 epoch,
                 isr: self.choose_isr(cluster, slot, own),
             },
-            lineage: lineage.succeed(epoch, &lineages, &gaps, config),
+            lineage: lineage.succeed(succession, config),
             position: own.map(|replica| replica.position),
-            purge,
+            purge: (!keys.is_empty()).then(|| Box::new(Purge { keys, cause })),
         }
+    }
+
+    /// Returns the epochs of the reported rows, sorted.
+    fn epochs(&self) -> Vec<Epoch> {
+        let mut epochs = Vec::from_iter(self.rows.iter().map(|(epoch, _)| *epoch));
+        epochs.dedup();
+        epochs
+    }
+
+    /// Returns those of them that are in the history of no member.
+    fn gaps(&self) -> Vec<Epoch> {
+        let mut gaps = self.epochs();
+        for (.., lineage) in self.members() {
+            gaps.retain(|epoch| !lineage.history().contains(*epoch));
+        }
+        gaps
     }
 
     /// Returns up to `copies` nodes that can follow the proposer's log, the ring's owners first.

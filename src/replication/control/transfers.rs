@@ -44,7 +44,8 @@ impl Transfers {
     /// Starts or continues the transfer of a slot that this node should hold, or gives it up for
     /// now.
     pub(super) fn pursue(&mut self, cluster: &mut Cluster, slot: Slot, row: &Row) {
-        let is_unreachable = cluster.is_silent(row.primary())
+        let is_unreachable = !cluster.may_elect()
+            || cluster.is_silent(row.primary())
             || row.isr.iter().any(|node| cluster.is_cut_off(*node));
         if is_unreachable || !(self.complete.contains(&slot) || self.has_room(cluster, row)) {
             return self.stop(cluster, slot);

@@ -9,7 +9,7 @@ use shoal_types::{Slot, UptimeMs, splitmix};
 use super::acceptor::{Acceptor, Member};
 use super::cluster::Cluster;
 use crate::timing::{BACKOFF_MS_MAX, BACKOFF_MS_MIN, DEFERRAL_MS};
-use crate::{Access, Condition, Epoch, Instance, Row};
+use crate::{Condition, Epoch, Instance, Row};
 
 /// Whether a slot needs an election from this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -98,8 +98,10 @@ impl Item {
             cluster.expect(node);
             return false;
         }
-        !self.rival.is_some_and(|rival| cluster.is_cut_off(rival))
-            && cluster.has_reached(self.not_before)
+        let is_blocked = self
+            .rival
+            .is_some_and(|rival| cluster.is_cut_off(rival) || cluster.awaits(rival));
+        cluster.may_elect() && !is_blocked && cluster.has_reached(self.not_before)
     }
 
     /// The table of triggers in the crate's documentation.
@@ -136,15 +138,6 @@ impl Item {
             Need::Planned
         } else if member.row.primary() != config.me {
             Need::None
-        } else if config.has(Condition::ElectForQuorum)
-            && member.access == Access::Read
-            && cluster.has_quorum()
-        {
-            if cluster.reaches_quorum() {
-                Need::Planned
-            } else {
-                Need::Later
-            }
         } else if config.has(Condition::ElectToMove) {
             need_to_move(cluster, member, slot)
         } else {

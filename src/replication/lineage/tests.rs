@@ -11,21 +11,23 @@ fn config() -> Config {
 }
 
 fn elect(lineage: &Lineage, proposer: u64) -> Lineage {
-    let last = lineage.history.0.first().copied().unwrap_or_default();
-    lineage
-        .clone()
-        .succeed(last.next(Instance(proposer)), &[], &[], &config())
+    let last = lineage.history.epochs.first().copied().unwrap_or_default();
+    let succession = Succession {
+        epoch: last.next(Instance(proposer)),
+        ..Succession::default()
+    };
+    lineage.clone().succeed(succession, &config())
 }
 
 #[test]
 fn replica_is_replaced_for_free_until_its_epoch_leaves_the_history() {
     let mut paused = elect(&Lineage::default(), 1);
-    paused.record(&Keys::All);
+    paused.record(&Keys::one(0), &config());
     let current = (1..History::EPOCHS_MAX).fold(paused.clone(), |lineage, _| elect(&lineage, 1));
     assert!(current.cost(&[&paused], &config()).is_empty());
     assert_eq!(
         elect(&current, 1).cost(&[&paused], &config()),
-        WriteSet::ALL
+        paused.written
     );
 }
 
@@ -36,24 +38,19 @@ fn merge_of_full_histories_keeps_the_newest_epochs_of_both() {
     };
     let winner = branch(1, 100);
     let loser = branch(2, 40);
-    let epoch = winner.history.0[0].next(Instance(1));
-    let merged = winner.history.merge(epoch, &[&loser], History::EPOCHS_MAX);
-    assert_eq!(merged.0.len(), History::EPOCHS_MAX);
+    let succession = Succession {
+        epoch: winner.history.epochs[0].next(Instance(1)),
+        others: &[&loser],
+        ..Succession::default()
+    };
+    let merged = winner.history.succeed(succession, &config());
+    assert_eq!(merged.epochs.len(), History::EPOCHS_MAX);
     for branch in [winner, loser] {
         assert!(
-            branch.history.0[..15]
+            branch.history.epochs[..15]
                 .iter()
                 .all(|epoch| merged.contains(*epoch))
         );
-    }
-}
-
-#[test]
-fn write_set_matches_one_in_1024_hashes_for_each_key() {
-    for hash in [0, 63, 64, 1023, 1024, u16::MAX] {
-        let mut set = WriteSet::default();
-        set.insert(hash);
-        assert!((0..=u16::MAX).all(|other| set.contains(other) == (other % 1024 == hash % 1024)));
     }
 }
 
@@ -93,7 +90,9 @@ fn no_order_of_merges_keeps_an_overwritten_value() {
                 branches.push(winner);
             } else if !branches[recent].is_fenced {
                 let key = random.random_range(0..3);
-                branches[recent].lineage.record(&Keys::one(key as u16));
+                branches[recent]
+                    .lineage
+                    .record(&Keys::one(key as u16), &config);
                 branches[recent].values[key] = Some(time);
                 branches[recent].latest[key] = Some(time);
             }
@@ -116,7 +115,7 @@ fn merge(random: &mut SmallRng, branches: &mut [Branch], config: &Config) -> Bra
         branches[*member].is_fenced = true;
     }
 
-    let epoch_of = |index: &usize| branches[*index].lineage.history.0[0];
+    let epoch_of = |index: &usize| branches[*index].lineage.history.epochs[0];
     let others: Vec<&Lineage> = members
         .iter()
         .map(|member| &branches[*member].lineage)
@@ -131,11 +130,11 @@ fn merge(random: &mut SmallRng, branches: &mut [Branch], config: &Config) -> Bra
     let purge = if gaps.is_empty() {
         winner.lineage.cost(&others, config)
     } else {
-        WriteSet::ALL
+        WriteSet::all()
     };
 
     for key in 0..3 {
-        winner.values[key].take_if(|_| purge.contains(key as u16));
+        winner.values[key].take_if(|_| purge.contains(b"", key as u16));
         winner.latest[key] = members
             .iter()
             .chain(&rows)
@@ -148,9 +147,14 @@ fn merge(random: &mut SmallRng, branches: &mut [Branch], config: &Config) -> Bra
             .lineage
             .rebase(&[epoch_of(&random.random_range(0..branches.len()))]);
     }
-    let epoch = epoch_of(&(branches.len() - 1)).next(Instance(1));
+    let succession = Succession {
+        epoch: epoch_of(&(branches.len() - 1)).next(Instance(1)),
+        others: &others,
+        gaps: &gaps,
+        ..Succession::default()
+    };
     Branch {
-        lineage: winner.lineage.succeed(epoch, &others, &gaps, config),
+        lineage: winner.lineage.succeed(succession, config),
         is_fenced: false,
         ..winner
     }

@@ -4,8 +4,8 @@
 //! Invariant: a transaction waits only for older ones, and for holders that it has wounded or that
 //! are prepared.
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -320,12 +320,15 @@ impl<P: Payload> Locks<P> {
         }
     }
 
-    /// Polls the coordinators, and ends the transactions of those that are silent.
+    /// Returns the coordinator of each holder.
+    pub(super) fn coordinators(&self) -> impl Iterator<Item = Instance> {
+        self.holders.keys().map(|(_, id)| id.coordinator)
+    }
+
+    /// Ends the transactions of the coordinators that are silent.
     pub(super) fn tick(&mut self, is_primary: impl Fn(Slot) -> bool, outputs: &mut Vec<Output<P>>) {
         let mut silent = Vec::new();
-        let mut coordinators = BTreeSet::new();
         for (&(slot, id), holder) in &mut self.holders {
-            coordinators.insert(id.coordinator);
             holder.is_wounded = false;
             if holder.silent_ticks < LOCK_TICKS {
                 holder.silent_ticks += 1;
@@ -339,7 +342,6 @@ impl<P: Payload> Locks<P> {
         for (slot, id) in silent.into_iter().rev() {
             self.unlock(slot, id, outputs);
         }
-        outputs.extend(coordinators.into_iter().map(Output::Poll));
     }
 
     /// Grants the queued claims of a transaction, or returns a key for which it must wait.

@@ -10,7 +10,7 @@ use shoal_types::prefetch;
 use smallvec::SmallVec;
 
 use super::message::{Change, Lane, Payload, Record};
-use crate::{Position, WriteSet};
+use crate::{Position, Purge};
 
 /// A larger record travels on the bulk lane.
 const SMALL_RECORD_BYTES_MAX: usize = 64 << 10;
@@ -101,6 +101,13 @@ impl<P: Payload> Log<P> {
             .take_while(move |record| record.position.sequence <= last)
     }
 
+    /// Returns whether a client has changed a key after the sequence number `after`, as far as the
+    /// backlog shows.
+    pub(super) fn has_write_after(&self, after: u64) -> bool {
+        self.between(after, self.end())
+            .any(|record| record.completion.is_some() && !matches!(record.change, Change::None))
+    }
+
     /// Returns the lane for a member that has the log up to `sequence`.
     pub(super) fn lane(&self, sequence: u64) -> Lane {
         if sequence < self.last_large {
@@ -130,7 +137,7 @@ fn bytes<P: Payload>(record: &Record<P>) -> usize {
         }
         Change::Effects(effects) => P::effects_bytes(effects),
         Change::Remove(key) => P::key_bytes(key),
-        Change::Purge(_) => size_of::<WriteSet>(),
+        Change::Purge(_) => size_of::<Purge>(),
     };
     size_of::<Record<P>>()
         + change

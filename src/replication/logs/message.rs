@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use shoal_types::{Slot, wire};
 
 use crate::local::{Command, Event, Notice, Plan};
-use crate::transaction::{CommitId, Intent, Signal, TransactionId, Verdict};
-use crate::{Epoch, Instance, Keys, Position, WriteSet};
+use crate::transaction::{CommitId, Intent, Open, Signal, TransactionId, Verdict};
+use crate::{Epoch, Instance, Keys, Position, Purge};
 
 /// The data that the protocol carries without looking into it.
 pub trait Payload: Clone + Debug + Hash {
@@ -83,9 +83,8 @@ pub enum Input<P: Payload> {
     Chunk(Slot, Instance, Chunk<P>),
     /// A transaction releases its locks, unless it has prepared.
     Unlock(Slot, TransactionId),
-    /// The answer to [`Output::Poll`]: a coordinator is still at work on these transactions, which
-    /// are sorted.
-    Open(Arc<[TransactionId]>),
+    /// The answer to [`Output::Poll`].
+    Open(Arc<Open>),
 }
 
 /// What the driver must do, in this order, before it releases the shard's lock.
@@ -118,8 +117,8 @@ pub enum Output<P: Payload> {
     Release(Slot),
     /// Send a signal to a transaction's coordinator.
     Signal(Slot, TransactionId, Signal),
-    /// Ask a coordinator that has locks here for its [open](Input::Open) transactions. Each tick
-    /// repeats this.
+    /// Ask a coordinator that has locks or decisions here for its [open](Input::Open) transactions.
+    /// Each tick repeats this.
     Poll(Instance),
     /// The coordinator of an intent is silent. Run a [`Commit`](crate::transaction::Commit) in its
     /// place. Each tick repeats this.
@@ -142,9 +141,6 @@ pub enum Refusal {
     /// Retry with the later of the two nodes' rows, or once the election has ended.
     #[error("this node is not the slot's active primary in the request's epoch")]
     NotPrimary,
-    /// The cluster or the epoch has too few nodes.
-    #[error("too few nodes are reachable (--quorum)")]
-    NoQuorum,
     /// Retry after the next acknowledgment.
     #[error("the replication backlog is full")]
     Backlog,
@@ -223,8 +219,8 @@ pub enum Change<P: Payload> {
     Effects(P::Effects),
     /// Delete an entry that was evicted or has expired.
     Remove(P::Key),
-    /// Delete every entry of the slot whose key is in the set.
-    Purge(Box<WriteSet>),
+    /// Delete the entries of the slot that have these keys, and report the loss.
+    Purge(Box<Purge>),
     /// Nothing yet.
     Prepare(Arc<Intent<P>>),
     /// Ends an intent. [`Output::Apply`] has what that does to the store instead.
@@ -250,6 +246,17 @@ pub struct Chunk<P: Payload> {
     pub next: Option<u64>,
     /// Its entries.
     pub entries: P::Entries,
+}
+
+/// All that a replica has of a slot, except for the entries.
+#[derive(Clone, Debug, Hash, Serialize, Deserialize)]
+#[serde(bound = "P: Wire")]
+pub struct Subscription<P: Payload> {
+    /// The position after which records follow.
+    pub(super) position: Position,
+    pub(super) results: Vec<Completion<P>>,
+    pub(super) intents: Vec<Arc<Intent<P>>>,
+    pub(super) decisions: Vec<TransactionId>,
 }
 
 /// A message between the shards of one slot on two nodes.
@@ -288,9 +295,8 @@ pub enum Body<P: Payload> {
     Start(Arc<Plan>, Position, Vec<Arc<Record<P>>>),
     /// A learner begins the transfer with this ID.
     Subscribe(u64),
-    /// The answer: that ID, the position after which records follow, and the slot's results and
-    /// intents.
-    Subscribed(u64, Position, Vec<Completion<P>>, Vec<Arc<Intent<P>>>),
+    /// The answer, with that ID.
+    Subscribed(u64, Box<Subscription<P>>),
     /// The sender has given up its transfer, so the primary need not keep records for it.
     Unsubscribe,
     /// The primary does not have the records that the learner needs, so the transfer must begin

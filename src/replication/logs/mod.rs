@@ -5,6 +5,7 @@
 //! entries of a replica change only by the outputs of this machine, or by an eviction that it is
 //! told about.
 
+mod decisions;
 mod learner;
 mod locks;
 mod log;
@@ -15,20 +16,23 @@ mod replica;
 mod results;
 mod shared;
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
 use shoal_types::{Slot, UptimeMs, prefetch};
 
+use self::decisions::Decisions;
 use self::locks::Locks;
 pub use self::message::{
     Body, Change, Chunk, Completion, Cursor, Input, Lane, Message, Output, Payload, Record,
-    Refusal, Request, RequestId, Wire, Write,
+    Refusal, Request, RequestId, Subscription, Wire, Write,
 };
 use self::replica::Replica;
 use self::results::Results;
 use self::shared::{Progress, SharedState, Turn};
 use crate::local::{Command, Event, Notice};
+use crate::write_set::SharedScopes;
 use crate::{Condition, Config, Epoch, Instance, Routes};
 
 /// The data plane of one shard of the store. It runs under that shard's lock, on any thread.
@@ -71,6 +75,8 @@ impl<P: Payload> Logs<P> {
                 config,
                 results: Results::new(),
                 locks: Locks::new(config),
+                decisions: Decisions::default(),
+                scopes: SharedScopes::default(),
                 backlog_bytes: 0,
                 last_transfer: 0,
                 progress: Progress::default(),
@@ -88,7 +94,7 @@ impl<P: Payload> Logs<P> {
     pub fn can_read(&self, now: UptimeMs, routes: &Routes, slot: Slot, key: &P::Name) -> bool {
         let config = &self.shared.config;
         let is_in_doubt = |replica: &Replica<P>| {
-            (replica.is_dirty() && config.has(Condition::NoDirtyRead))
+            replica.is_dirty(config)
                 || (replica.is_pending(key) && config.has(Condition::PendingIsNoMiss))
         };
         let Activity {
@@ -99,7 +105,14 @@ impl<P: Payload> Logs<P> {
         routes.is_current(now, slot)
             && has_replica
             && !(is_busy && self.replica(slot).is_some_and(is_in_doubt))
-            && !self.blocks_read(routes, key)
+            && !self.blocks_read(key)
+    }
+
+    /// Returns whether this node should answer a read that it [cannot](Logs::can_read) answer at
+    /// once, after a [barrier](Logs::barrier). With several followers, every member of a busy slot
+    /// can have a write that another lacks (rule 1).
+    pub fn can_read_behind_barrier(&self, slot: Slot, key: &P::Name) -> bool {
+        self.primary(slot).is_ok_and(Replica::has_several_followers) && !self.blocks_read(key)
     }
 
     /// Checks that this node may run a write now. The caller then runs it without changing the
@@ -219,7 +232,10 @@ impl<P: Payload> Logs<P> {
                 self.shared.results.raise_watermark(node, number);
                 self.shared.results.shrink(node);
             }
-            Input::Notice(Notice::Known(nodes)) => self.shared.results.sweep(&nodes),
+            Input::Notice(Notice::Known(nodes)) => {
+                self.shared.results.sweep(&nodes);
+                self.shared.decisions.sweep(&nodes);
+            }
             Input::Evicted(slot, key) => {
                 self.with_replica(slot, outputs, |replica, turn| replica.evicted(turn, key));
             }
@@ -240,7 +256,10 @@ impl<P: Payload> Logs<P> {
                 });
             }
             Input::Unlock(slot, id) => self.shared.locks.unlock(slot, id, outputs),
-            Input::Open(ids) => self.shared.locks.renew(&ids),
+            Input::Open(open) => {
+                self.shared.locks.renew(&open.ids);
+                self.shared.decisions.close(&open, &self.shared.config);
+            }
         }
     }
 
@@ -272,7 +291,7 @@ impl<P: Payload> Logs<P> {
 
     /// Returns whether a tick has nothing to do.
     pub fn is_idle(&self) -> bool {
-        self.watched.is_empty() && self.shared.locks.is_empty()
+        self.watched.is_empty() && self.shared.locks.is_empty() && self.shared.decisions.is_empty()
     }
 
     /// Returns the memory that counts against [`Config::backlog_bytes_max`].
@@ -352,12 +371,18 @@ impl<P: Payload> Logs<P> {
             }
         }
         self.watched.drain(..due);
+
+        let SharedState {
+            locks, decisions, ..
+        } = &mut self.shared;
+        let polled = BTreeSet::from_iter(locks.coordinators().chain(decisions.coordinators()));
         let is_primary = |slot: Slot| {
             self.replicas[slot.index() - self.first_slot]
                 .as_deref()
                 .is_some_and(Replica::is_primary)
         };
-        self.shared.locks.tick(is_primary, outputs);
+        locks.tick(is_primary, outputs);
+        outputs.extend(polled.into_iter().map(Output::Poll));
     }
 
     fn receive(

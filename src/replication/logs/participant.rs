@@ -1,5 +1,5 @@
 //! A primary's side of a [transaction](crate::transaction). `prepare` and `end` are writes, so each
-//! runs once, and a retry gets the recorded verdict.
+//! runs once, and a retry gets the recorded verdict. A commit outlasts that result as a decision.
 //!
 //! Invariant: an intent appears and disappears only by a record.
 
@@ -14,8 +14,6 @@ use crate::transaction::{
 };
 use crate::{Condition, Keys, Routes};
 
-/// The serial of a token that stands for no lock, so that no slot prepares on its word.
-const NO_LOCKS: u64 = 0;
 /// Stands in the write set for a decision that changes no key of its home, so that a merge notices
 /// its loss.
 const DECISION_HASH: u16 = u16::MAX;
@@ -35,10 +33,8 @@ impl<P: Payload> Logs<P> {
 
     /// Returns whether a read outside a transaction must not use `key` now (rule 4). It can wait
     /// with [`Mode::Shared`].
-    pub fn blocks_read(&self, routes: &Routes, key: &P::Name) -> bool {
-        self.shared.locks.is_in_doubt(key)
-            && self.shared.config.has(Condition::ReadWaits)
-            && !self.ignores_locks(routes)
+    pub fn blocks_read(&self, key: &P::Name) -> bool {
+        self.shared.locks.is_in_doubt(key) && self.shared.config.has(Condition::ReadWaits)
     }
 
     /// Returns the memory that the store must keep free for intents.
@@ -46,9 +42,9 @@ impl<P: Payload> Logs<P> {
         self.shared.locks.added_bytes()
     }
 
-    /// Returns the memory of all locks and intents.
+    /// Returns the memory of all locks, intents and decisions.
     pub fn lock_bytes(&self) -> usize {
-        self.shared.locks.bytes()
+        self.shared.locks.bytes() + self.shared.decisions.bytes()
     }
 
     /// Locks keys of `slot`, or queues for them (rules 1 and 2). Once they are held, the store has
@@ -59,7 +55,6 @@ impl<P: Payload> Logs<P> {
     /// [`Refusal::NotPrimary`].
     pub fn lock<'k>(
         &mut self,
-        routes: &Routes,
         slot: Slot,
         id: TransactionId,
         keys: impl Iterator<Item = (&'k P::Name, Mode)> + Clone,
@@ -69,12 +64,6 @@ impl<P: Payload> Logs<P> {
         P::Name: 'k,
     {
         let epoch = self.primary(slot)?.row().epoch;
-        if self.ignores_locks(routes) {
-            return Ok(Grant::Held(Token {
-                epoch,
-                serial: NO_LOCKS,
-            }));
-        }
         Ok(self.shared.locks.lock(slot, epoch, id, keys, outputs))
     }
 
@@ -83,23 +72,13 @@ impl<P: Payload> Logs<P> {
     /// [barrier](Logs::barrier).
     pub fn confirm(
         &mut self,
-        routes: &Routes,
         slot: Slot,
         id: TransactionId,
         token: Option<Token>,
         outputs: &mut Vec<Output<P>>,
     ) -> bool {
-        let is_frozen = |replica: &Replica<P>| {
-            self.ignores_locks(routes)
-                && token
-                    == Some(Token {
-                        epoch: replica.row().epoch,
-                        serial: NO_LOCKS,
-                    })
-        };
-        let has_lasted = self.has_token(slot, id, token)
-            || self.primary(slot).is_ok_and(is_frozen)
-            || !self.shared.config.has(Condition::ReaderConfirms);
+        let has_lasted =
+            self.has_token(slot, id, token) || !self.shared.config.has(Condition::ReaderConfirms);
         self.shared.locks.unlock(slot, id, outputs);
         has_lasted
     }
@@ -167,7 +146,7 @@ impl<P: Payload> Logs<P> {
     ///
     /// # Errors
     ///
-    /// [`Refusal::NotPrimary`] or [`Refusal::NoQuorum`].
+    /// [`Refusal::NotPrimary`].
     pub fn end(
         &mut self,
         now: UptimeMs,
@@ -177,22 +156,22 @@ impl<P: Payload> Logs<P> {
         step: Step,
         outputs: &mut Vec<Output<P>>,
     ) -> Result<(), Refusal> {
-        let watermark = self
-            .shared
+        self.shared
             .results
             .raise_watermark(request.id.coordinator, request.watermark);
         self.primary(request.slot)?;
         routes.check_write(now, request.slot)?;
 
         let intent = self.shared.locks.intent(request.slot, commit.id);
+        let is_decided = self.shared.decisions.contains(request.slot, commit.id);
         let may_be_decided = self.may_have_lost_decision(request.slot, commit)
-            || (intent.is_none()
-                && request.id.number < watermark
-                && self.shared.config.has(Condition::LostDecisionDeletes));
+            || (intent.is_none() && !self.shared.config.has(Condition::PresumedAbort));
         let verdict = match (intent, step) {
-            (_, Step::Decide(Verdict::Aborted)) if may_be_decided => Verdict::Unknown,
-            (_, Step::Decide(Verdict::Aborted) | Step::End(Verdict::Aborted)) => Verdict::Aborted,
-            (Some(_), Step::Decide(verdict) | Step::End(verdict)) => verdict,
+            _ if is_decided => Verdict::Committed,
+            (Some(_), Step::Decide(Verdict::Committed)) => Verdict::Committed,
+            (_, Step::Decide(_)) if may_be_decided => Verdict::Unknown,
+            (_, Step::Decide(_) | Step::End(Verdict::Aborted)) => Verdict::Aborted,
+            (Some(_), Step::End(verdict)) => verdict,
             _ => Verdict::Unknown,
         };
 
@@ -219,10 +198,6 @@ impl<P: Payload> Logs<P> {
                 .replica(slot)
                 .is_some_and(|replica| !replica.is_whole_since(commit.since))
             && self.shared.config.has(Condition::LostDecisionDeletes)
-    }
-
-    fn ignores_locks(&self, routes: &Routes) -> bool {
-        !routes.has_quorum() && self.shared.config.has(Condition::NoWaitBelowQuorum)
     }
 
     fn has_token(&self, slot: Slot, id: TransactionId, token: Option<Token>) -> bool {

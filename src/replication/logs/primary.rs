@@ -9,7 +9,7 @@ use shoal_types::Slot;
 use smallvec::SmallVec;
 
 use super::log::Log;
-use super::message::{Body, Change, Chunk, Lane, Output, Payload, Record, RequestId};
+use super::message::{Body, Change, Chunk, Lane, Output, Payload, Record, RequestId, Subscription};
 use super::shared::Turn;
 use crate::local::Event;
 use crate::timing::{BULK_LAG_FACTOR, HEARTBEAT_MS, LEARNER_TICKS, RESEND_TICKS};
@@ -83,8 +83,7 @@ impl Primary {
 
     /// Returns whether a client has changed a key, and some member may not have that yet.
     pub(super) fn has_uncommitted_write<P: Payload>(&self, log: &Log<P>) -> bool {
-        log.between(self.committed, log.end())
-            .any(|record| record.completion.is_some() && !matches!(record.change, Change::None))
+        log.has_write_after(self.committed)
     }
 
     /// Returns the waiting requests to their coordinators.
@@ -120,13 +119,13 @@ impl Primary {
                 if index.is_none() {
                     self.followers.push(Follower::new(from, false, log.end()));
                 }
-                let results = turn.shared.results.of_slot(turn.slot).cloned().collect();
-                let intents = turn.shared.locks.intents(turn.slot).cloned().collect();
-                turn.send_on(
-                    Lane::Bulk,
-                    from,
-                    Body::Subscribed(transfer, log.position(), results, intents),
-                );
+                let subscription = Box::new(Subscription {
+                    position: log.position(),
+                    results: turn.shared.results.of_slot(turn.slot).cloned().collect(),
+                    intents: turn.shared.locks.intents(turn.slot).cloned().collect(),
+                    decisions: turn.shared.decisions.of_slot(turn.slot).collect(),
+                });
+                turn.send_on(Lane::Bulk, from, Body::Subscribed(transfer, subscription));
             }
             (Body::Unsubscribe, _) => {
                 self.followers

@@ -9,13 +9,15 @@ use std::sync::Arc;
 
 use super::learner::Learner;
 use super::log::Log;
-use super::message::{Body, Change, Chunk, Completion, Lane, Output, Payload, Record, RequestId};
+use super::message::{
+    Body, Change, Chunk, Completion, Lane, Output, Payload, Record, RequestId, Subscription,
+};
 use super::primary::Primary;
 use super::shared::Turn;
 use crate::lineage::Lineage;
 use crate::local::{Event, Plan, Summary};
 use crate::transaction::{TransactionId, Verdict};
-use crate::{Condition, Epoch, Instance, Keys, Position, Row, WriteSet};
+use crate::{Condition, Config, Epoch, Instance, Keys, Loss, Position, Purge, Row, WriteSet};
 
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Replica<P: Payload> {
@@ -86,8 +88,23 @@ impl<P: Payload> Replica<P> {
         self.pending.contains(key)
     }
 
-    pub(super) fn is_dirty(&self) -> bool {
-        matches!(&self.role, Role::Primary(primary) if primary.has_uncommitted_write(&self.log))
+    /// Returns whether this replica has a write that another member may lack (rule 1).
+    pub(super) fn is_dirty(&self, config: &Config) -> bool {
+        match &self.role {
+            Role::Primary(primary) => {
+                primary.has_uncommitted_write(&self.log) && config.has(Condition::NoDirtyRead)
+            }
+            // The primary has every record of its followers.
+            _ => {
+                self.has_several_followers()
+                    && self.log.has_write_after(self.started_at)
+                    && config.has(Condition::FollowerWaits)
+            }
+        }
+    }
+
+    pub(super) fn has_several_followers(&self) -> bool {
+        self.row.isr.len() > 2
     }
 
     pub(super) fn is_whole_since(&self, epoch: Epoch) -> bool {
@@ -158,20 +175,11 @@ impl<P: Payload> Replica<P> {
 
         match (&mut self.role, body) {
             (Role::Primary(primary), body) => primary.receive(turn, &mut self.log, from, body),
-            (Role::Learner(learner), Body::Subscribed(transfer, position, results, intents))
+            (Role::Learner(learner), Body::Subscribed(transfer, subscription))
                 if learner.awaits(transfer) =>
             {
                 learner.fetch_first(turn);
-                self.clear(turn);
-                self.log = Log::at(position);
-                for completion in &results {
-                    turn.shared.results.insert(turn.slot, completion);
-                }
-                if turn.shared.config.has(Condition::IntentsMove) {
-                    for intent in intents {
-                        turn.shared.locks.prepare(turn.slot, intent);
-                    }
-                }
+                self.subscribe(turn, *subscription);
             }
             _ if !is_following => {}
             (Role::Learner(learner), Body::Unsubscribed) => *learner = Learner::begin(turn, from),
@@ -304,6 +312,28 @@ impl<P: Payload> Replica<P> {
         self.pending.clear();
         turn.shared.results.remove_slot(turn.slot);
         turn.shared.locks.clear(turn.slot, false, turn.outputs);
+        turn.shared.decisions.remove_slot(turn.slot);
+    }
+
+    /// Replaces all but the entries of a learner with what its primary has.
+    fn subscribe(&mut self, turn: &mut Turn<P>, subscription: Subscription<P>) {
+        self.clear(turn);
+        self.log = Log::at(subscription.position);
+
+        let shared = &mut *turn.shared;
+        for completion in &subscription.results {
+            shared.results.insert(turn.slot, completion);
+        }
+        if shared.config.has(Condition::IntentsMove) {
+            for intent in subscription.intents {
+                shared.locks.prepare(turn.slot, intent);
+            }
+        }
+        if shared.config.has(Condition::DecisionsMove) {
+            for id in subscription.decisions {
+                shared.decisions.insert(turn.slot, id);
+            }
+        }
     }
 
     fn adopt(&mut self, turn: &mut Turn<P>, plan: Arc<Plan>) {
@@ -311,11 +341,9 @@ impl<P: Payload> Replica<P> {
         self.primary = plan.row.primary();
         self.role = Role::Member;
         self.lineage = plan.lineage.clone();
-        if !plan.purge.is_empty() {
-            self.apply(
-                turn,
-                self.next_record(Change::Purge(Box::new(plan.purge.clone())), None),
-            );
+        self.lineage.share_scopes(&mut turn.shared.scopes);
+        if let Some(purge) = plan.purge.clone() {
+            self.apply(turn, self.next_record(Change::Purge(purge), None));
         }
         self.started_at = self.log.end();
         turn.tell(Event::Started(plan));
@@ -339,7 +367,10 @@ impl<P: Payload> Replica<P> {
             if !matches!(record.change, Change::None)
                 || turn.shared.config.has(Condition::NoOpCounts)
             {
-                self.lineage.record(&completion.keys);
+                self.lineage.record(&completion.keys, &turn.shared.config);
+            }
+            if let Keys::Scopes(_) = completion.keys {
+                self.lineage.share_scopes(&mut turn.shared.scopes);
             }
         }
 
@@ -366,7 +397,8 @@ impl<P: Payload> Replica<P> {
         | (
             Change::Effects(_),
             Some(Completion {
-                keys: Keys::All, ..
+                keys: Keys::Scopes(_),
+                ..
             }),
         ) = (&record.change, &record.completion)
         {
@@ -430,13 +462,19 @@ impl<P: Payload> Replica<P> {
 /// Releases the locks of a transaction, and returns what its verdict does to the store.
 fn end_intent<P: Payload>(turn: &mut Turn<P>, id: TransactionId, verdict: Verdict) -> Change<P> {
     match (turn.shared.locks.end(turn.slot, id, turn.outputs), verdict) {
-        (Some(intent), Verdict::Committed) => Arc::unwrap_or_clone(intent)
-            .effects
-            .map_or(Change::None, Change::Effects),
-        (Some(intent), Verdict::Unknown) => {
-            let mut keys = Box::<WriteSet>::default();
+        (Some(intent), Verdict::Committed) => {
+            if intent.commit.home == turn.slot && turn.shared.config.has(Condition::DecisionsLast) {
+                turn.shared.decisions.insert(turn.slot, id);
+            }
+            Arc::unwrap_or_clone(intent)
+                .effects
+                .map_or(Change::None, Change::Effects)
+        }
+        (Some(intent), Verdict::Unknown) if !intent.written.is_empty() => {
+            let mut keys = WriteSet::default();
             keys.add_keys(&intent.written);
-            Change::Purge(keys)
+            let cause = Loss::Transaction;
+            Change::Purge(Box::new(Purge { keys, cause }))
         }
         _ => Change::None,
     }

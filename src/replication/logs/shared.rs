@@ -4,11 +4,13 @@
 use shoal_types::Slot;
 use smallvec::SmallVec;
 
+use super::decisions::Decisions;
 use super::locks::Locks;
 use super::message::{Body, Lane, Message, Output, Payload};
 use super::results::Results;
 use crate::local::Event;
 use crate::timing::HEARTBEAT_MS;
+use crate::write_set::SharedScopes;
 use crate::{Config, Epoch, Instance};
 
 #[derive(Clone, Debug, Hash)]
@@ -16,6 +18,8 @@ pub(super) struct SharedState<P: Payload> {
     pub(super) config: Config,
     pub(super) results: Results<P>,
     pub(super) locks: Locks<P>,
+    pub(super) decisions: Decisions,
+    pub(super) scopes: SharedScopes,
     /// The memory of all backlogs and keys pending eviction.
     pub(super) backlog_bytes: usize,
     /// The ID of the last transfer that a learner has begun.

@@ -17,8 +17,21 @@ pub struct TransactionId {
     pub began_us: u64,
     /// The node that the client called.
     pub coordinator: Instance,
-    /// It differs for each attempt of that node.
+    /// It grows with each attempt of that node.
     pub number: u64,
+}
+
+/// A coordinator's answer to a poll.
+#[derive(Clone, Debug, Hash, Serialize, Deserialize)]
+pub struct Open {
+    /// The node that answers.
+    pub coordinator: Instance,
+    /// The highest [`TransactionId::number`] that it has used. The answer says nothing about later
+    /// ones.
+    pub last_number: u64,
+    /// The transactions at which it is still at work, sorted. One that may have committed is among
+    /// them until every slot has ended it.
+    pub ids: Vec<TransactionId>,
 }
 
 /// What a lock is for. Two locks are compatible if they have the same mode, and that is not

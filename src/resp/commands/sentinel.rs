@@ -3,8 +3,7 @@
 //! Any node can serve any key, so the node that a client queries as a sentinel can also be that
 //! client's master. Some clients do not ask again after an error, but wait for `+switch-master`.
 //!
-//! Invariant: a node that is joining or stopping reports
-//! no master, so the client tries the next sentinel.
+//! Invariant: a node that is not serving reports no master, so the client tries the next sentinel.
 
 use std::time::Duration;
 
@@ -124,6 +123,11 @@ pub(crate) fn announce_failovers(
         loop {
             sleep(CHECK_INTERVAL).await;
             let serving = node.endpoints();
+            // This node may be the one that is cut off, and must not attract the clients.
+            if serving.len() < node.lifecycle().quorum().required() {
+                continue;
+            }
+
             let weight = |member: &NodeId| splitmix::hash(member.hash64(), client.as_bytes());
             let Some((_, successor)) = serving.iter().max_by_key(|(member, _)| weight(member))
             else {

@@ -109,6 +109,10 @@ pub(super) fn ping(call: &mut Call<'_, '_>) -> Planned {
             "shoal is joining the cluster",
         )),
         (_, Readiness::Stopping) => Err(Error::from_static("LOADING", "shoal is shutting down")),
+        (_, Readiness::NoQuorum) => Err(Error::from_static(
+            "LOADING",
+            "shoal sees too few nodes (--quorum)",
+        )),
         (2, Readiness::Serving) => reply(Reply::Bulk(call.value(1))),
         (_, Readiness::Serving) => reply(Reply::status("PONG")),
     }

@@ -149,12 +149,12 @@ fn retain_removes_only_within_its_range() {
 
     store
         .lock(0)
-        .retain(all[100], Some(all[7000]), |position, _| {
+        .retain(all[100], Some(all[7000]), |_, position, _| {
             position == all[3000]
         });
-    store
-        .lock(0)
-        .retain(all[7100], None, |_, version| version != Version::new(1, 1));
+    store.lock(0).retain(all[7100], None, |_, _, version| {
+        version != Version::new(1, 1)
+    });
 
     assert_eq!(
         positions(),

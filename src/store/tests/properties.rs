@@ -169,7 +169,7 @@ impl Pair {
                 let from = key.position();
                 self.store
                     .lock(0)
-                    .retain(from, None, |_, version| version.time() < time);
+                    .retain(from, None, |_, _, version| version.time() < time);
                 self.model.retain(|(key, entry)| {
                     key.slot() != slot || key.position() < from || entry.version.time() < time
                 });

@@ -122,19 +122,20 @@ fn console_shows_hits_writes_slow_commands_and_prefixes() {
 }
 
 #[test]
-fn last_node_is_described_in_the_singular_and_not_as_repaired() {
+fn last_node_is_described_in_the_singular_and_its_loss_not_as_repaired() {
     let mut cluster = Cluster::start(3);
     let page = open(&cluster, 1);
+    page.wait_for("#agreement", "Default mode");
     cluster.kill(2);
     cluster.kill(3);
+    page.wait_for("#events", "n1 lost the keys of ");
+    page.wait_for("#health", "keys were lost");
     page.wait_for("#health", "1 of 3 nodes is healthy; n2 and n3 are dead");
     page.wait_for("#warnings", "Each key has 1 replica instead of 2");
     page.wait_for("#events", "New ring of 1 node");
     page.screenshot("11-last-node");
     assert_eq!(
-        page.run(
-            "return /1 nodes|Repaired.*1 node/.test(document.querySelector('#events').textContent)"
-        ),
+        page.run("return /1 nodes|Repaired/.test(document.querySelector('#events').textContent)"),
         false
     );
 }

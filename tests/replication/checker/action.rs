@@ -20,6 +20,8 @@ pub(crate) enum Action {
     Run(u8),
     /// Runs for 1.2 s. Halfway, gossip reaches all nodes.
     Stabilize,
+    /// Ten minutes pass, in which no node reaches another.
+    Outage,
     /// A node gets an attempt of an operation.
     Submit {
         op: u8,
@@ -42,6 +44,13 @@ pub(crate) enum Action {
     },
     /// The coordinator of a transaction stops waiting for its slots to prepare.
     TimeOut(u8),
+    /// It fails the client's request and frees its request numbers, but finishes a commit.
+    GiveUp(u8),
+    /// It sends a node the answer to a poll.
+    Answer {
+        op: u8,
+        node: u8,
+    },
     /// It crashes.
     Abandon(u8),
     /// A node calls an election for all slots, without a reason.
@@ -172,6 +181,22 @@ impl Action {
                 1,
                 (0..ops).map(Action::Abandon).collect(),
             ),
+            (
+                scenario.has_transactions(),
+                1,
+                (0..ops).map(Action::GiveUp).collect(),
+            ),
+            (
+                scenario.has_transactions(),
+                2,
+                each_with(ops, |node, op| Action::Answer { op, node }),
+            ),
+            (
+                is_random && scenario.is_strict(),
+                4,
+                vec![Action::Wait(15), Action::Run(15)],
+            ),
+            (has(Fault::Outage), 2, vec![Action::Outage]),
             (budget.elections > 0, 6, each(Action::Elect)),
             (budget.rings > 0, 4, each(Action::Prefer)),
             (true, 8, vec![Action::Gossip(scenario.all())]),
@@ -277,6 +302,8 @@ impl Action {
             Action::Reconnect(from, to) => format!("link {}-{} heals", name(from), name(to)),
             Action::Admit { op, node } => format!("{} admits {}", name(node), operation(op)),
             Action::TimeOut(op) => format!("#{op} times out"),
+            Action::GiveUp(op) => format!("coordinator of #{op} gives up"),
+            Action::Answer { op, node } => format!("coordinator of #{op} answers {}", name(node)),
             Action::Abandon(op) => format!("coordinator of #{op} crashes"),
             Action::Elect(node) => format!("{} calls an election", name(node)),
             Action::Prefer(node) => format!("the ring prefers {}", name(node)),
@@ -301,6 +328,7 @@ impl Action {
             Action::CutOff(nodes) => format!("cut off {nodes}"),
             Action::Firewall(node) => format!("{} receives nothing", name(node)),
             Action::Stabilize => "stabilize".into(),
+            Action::Outage => "all stops for ten minutes".into(),
             Action::Heal => "the network heals".into(),
             Action::Endure => "endure".into(),
             Action::Recover => "recover".into(),

@@ -5,8 +5,8 @@
 
 use shoal_replication::logs::{Change, Chunk, Cursor, Record, Write};
 use shoal_replication::transaction::{CommitId, Intent, Mode, Verdict};
-use shoal_replication::{Keys, Payload, Position};
-use shoal_types::Slot;
+use shoal_replication::{Epoch, Keys, Loss, Payload, Position};
+use shoal_types::{Scope, Slot};
 
 use crate::set::Set;
 use crate::transaction::op_of;
@@ -41,6 +41,8 @@ pub(crate) enum Op {
     Lock(u8),
     /// Deletes all keys of the key's slot.
     Flush(u8),
+    /// A flush whose scope has only this key.
+    Clear(u8),
     /// Reports whether the key exists, as a page of `SCAN` does.
     Scan(u8),
     /// A transaction that increments two keys in two slots.
@@ -56,6 +58,7 @@ impl Op {
         | Op::Incr(key)
         | Op::Lock(key)
         | Op::Flush(key)
+        | Op::Clear(key)
         | Op::Scan(key)
         | Op::Transfer(key, _)
         | Op::Audit(key, _)) = self;
@@ -107,6 +110,8 @@ pub(crate) struct Entry {
     pub(crate) has_repeat: bool,
     /// Whether a transaction has overwritten a change that it had not read.
     pub(crate) has_lost_update: bool,
+    /// The last epoch in which the slot has lost all of its replicas.
+    pub(crate) restarted_in: Epoch,
 }
 
 impl Entry {
@@ -157,11 +162,11 @@ impl Payload for Store {
 
     fn trim(effects: &mut Effects, deletion: &Change<Store>) {
         match deletion {
-            Change::Purge(set) => {
+            Change::Purge(purge) => {
                 effects.keys = effects
                     .keys
                     .iter()
-                    .filter(|key| !set.contains((*key).into()))
+                    .filter(|key| !purge.keys.contains(&[*key], (*key).into()))
                     .collect();
             }
             // The transaction still counts among the key's writes.
@@ -216,7 +221,7 @@ impl Store {
                 (None, Some(Value::Present { writer, count: 1 }))
             }
             Op::Del(_) if exists => (None, Some(Value::Absent)),
-            Op::Flush(_) => (None, Some(Value::Absent)),
+            Op::Flush(_) | Op::Clear(_) => (None, Some(Value::Absent)),
             Op::Del(_) | Op::Scan(_) => (None, None),
             Op::Transfer(..) | Op::Audit(..) => {
                 unreachable!("a transaction runs at its coordinator")
@@ -224,10 +229,10 @@ impl Store {
         };
 
         Write {
-            keys: if let Op::Flush(_) = op {
-                Keys::All
-            } else {
-                Keys::one(op.key().into())
+            keys: match op {
+                Op::Flush(_) => Keys::Scopes([Scope::default()].into()),
+                Op::Clear(key) => Keys::Scopes([Scope::new(&[key])].into()),
+                _ => Keys::one(op.key().into()),
             },
             effects: new.map(|value| Effects {
                 writer: Some(writer),
@@ -272,7 +277,16 @@ impl Store {
                     entry.value = Value::Absent;
                     entry.expected = Value::Absent;
                 }
-                Change::Purge(set) if set.contains(key.into()) => *entry = Entry::default(),
+                Change::Purge(purge) if purge.keys.contains(&[key], key.into()) => {
+                    let restarted_in = match purge.cause {
+                        Loss::Replicas => record.position.epoch,
+                        Loss::Merge | Loss::Transaction => entry.restarted_in,
+                    };
+                    *entry = Entry {
+                        restarted_in,
+                        ..Entry::default()
+                    };
+                }
                 _ => {}
             }
         }

@@ -86,16 +86,17 @@ fn each_condition_has_a_counterexample() {
                 Condition::OlderWounds
                     | Condition::EndIsFinal
                     | Condition::SilenceAborts
-                    | Condition::NoWaitBelowQuorum
+                    | Condition::SilenceRestarts
+                    | Condition::HighestRow
+                    | Condition::OrphanRowsSpread
             );
-        let needs_quorum = matches!(
-            condition,
-            Condition::Quorum
-                | Condition::ElectForQuorum
-                | Condition::SilenceIsMutual
-                | Condition::NoWaitBelowQuorum
-        );
-        let weakened = weakened.filter(|scenario| scenario.quorum == 0 || needs_quorum);
+        let rule_11 = Condition::Quorum as usize..=Condition::OrphanRowsSpread as usize;
+        let is_strict = rule_11.contains(&(*condition as usize))
+            || matches!(
+                condition,
+                Condition::SilenceRestarts | Condition::SweepNeedsQuorum
+            );
+        let weakened = weakened.filter(|scenario| scenario.is_strict() == is_strict);
 
         // With one slot and the real length of a history, a counterexample is easier to read and to
         // believe.
@@ -107,8 +108,9 @@ fn each_condition_has_a_counterexample() {
                 scenario.slots == 1
             }
         };
+        let needs_floor = matches!(condition, Condition::Floor | Condition::EpochsFromClock);
         let weakened = weakened.filter(|scenario| {
-            is_plain(scenario) && scenario.history_epochs == History::EPOCHS_MAX
+            is_plain(scenario) && (scenario.history_epochs < History::EPOCHS_MAX) == needs_floor
         });
         find_if_stale(&path, is_trigger, &weakened.collect::<Vec<_>>());
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use shoal_replication::logs::{self, Permit, Request, RequestId, Write};
-use shoal_replication::transaction::{Commit, CommitId, Evidence, Step, TransactionId, Verdict};
+use shoal_replication::transaction::{Commit, CommitId, Evidence, Step, Verdict};
 use shoal_replication::{Config, Control, Instance, Logs, Routes, View, control};
 use shoal_types::{Slot, UptimeMs};
 
@@ -111,6 +111,11 @@ impl Node {
                     self.step_shard(io, shard, logs::Input::Notice(notice.clone()));
                 }
             }
+            Content::Open(open) => {
+                for shard in 0..self.shards.len() {
+                    self.step_shard(io, shard, logs::Input::Open(open.clone()));
+                }
+            }
             Content::ReadChunk(slot, to, cursor, digest) => {
                 self.step_slot(
                     io,
@@ -199,19 +204,12 @@ impl Node {
         }
     }
 
-    pub(crate) fn renew(&mut self, io: &mut Io, open: &Arc<[TransactionId]>) {
-        for shard in 0..self.shards.len() {
-            self.step_shard(io, shard, logs::Input::Open(open.clone()));
-        }
-    }
-
     fn serve(&mut self, io: &mut Io, from: Instance, ask: Ask) {
         match ask {
             Ask::Unlock(id, slot) => self.step_slot(io, slot, logs::Input::Unlock(slot, id)),
             Ask::Lock(id, key, mode) => {
                 let shard = self.shard_of(slot_of(key));
                 if let Ok(grant) = self.shards[shard].lock(
-                    &self.routes,
                     slot_of(key),
                     id,
                     [(&key, mode)].into_iter(),
@@ -288,7 +286,7 @@ impl Node {
                 )
             }
             (_, Sender::Coordinator(.., token))
-                if shard.confirm(routes, slot, commit.id, token, &mut io.logs) =>
+                if shard.confirm(slot, commit.id, token, &mut io.logs) =>
             {
                 shard.barrier(io.now, routes, slot, request.id, &mut io.logs)
             }

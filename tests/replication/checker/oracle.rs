@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use shoal_replication::Row;
+use shoal_replication::{Epoch, History};
 use shoal_types::UptimeMs;
 
 use crate::data::{Entry, INITIAL, KEYS, Op, Reply, Value, slot_of};
@@ -22,6 +22,7 @@ pub(crate) enum Violation {
     Granted,
     Partial,
     Overwritten,
+    Applied,
     Stuck,
     Restless,
     Unavailable,
@@ -48,6 +49,7 @@ impl fmt::Display for Violation {
             Violation::Granted => "a lock or a count is given out twice",
             Violation::Partial => "a part of a transaction is visible",
             Violation::Overwritten => "a transaction overwrites a change that it has not read",
+            Violation::Applied => "a transaction that has failed for certain is visible",
             Violation::Restless => "elections continue for as long as the fault lasts",
             Violation::Unavailable => "no primary serves for as long as the fault lasts",
             Violation::Stuck => "the cluster does not recover",
@@ -63,6 +65,8 @@ pub(crate) struct Oracle {
     pub(crate) done: Set,
     /// The transactions that have ended without a reply.
     pub(crate) abandoned: Set,
+    /// Those of them whose client was told that nothing has changed.
+    pub(crate) refused: Set,
     /// For each operation, those that were done when it began.
     predecessors: [Set; INITIAL as usize],
     replies: [Reply; INITIAL as usize],
@@ -74,10 +78,20 @@ pub(crate) struct Oracle {
     observed: [Set; KEYS],
     /// The keys that an operation has named.
     used: Set,
+    /// For each key of a strict cluster, the last epoch that has served it after the loss of its
+    /// slot.
+    restarted_in: [Epoch; KEYS],
+    /// The operations that had begun by the last such loss, which may have taken their writes.
+    before_loss: Set,
     /// The slots in which stale reads are allowed: from when a node takes another for dead that is
-    /// only cut off, until the network has healed and all nodes have the same row.
+    /// only cut off, or a strict cluster forks, until the network has healed and all nodes have the
+    /// same row.
     pub(crate) split: Set,
     pub(crate) was_split: bool,
+    /// Whether the new side of a fork has continued from an old row, instead of from none.
+    pub(crate) has_old_branch: bool,
+    /// Whether the nodes that had the other side's row may all have crashed.
+    pub(crate) has_dead_branch: bool,
 }
 
 impl Oracle {
@@ -102,6 +116,7 @@ impl Oracle {
             let same = self
                 .done
                 .iter()
+                .filter(|other| !self.before_loss.has(*other) && !self.before_loss.has(number))
                 .map(usize::from)
                 .filter(|other| scenario.ops[*other] == op);
             if same
@@ -117,7 +132,7 @@ impl Oracle {
                 self.superseded[key] =
                     self.superseded[key].union(self.predecessors[usize::from(number)]);
             }
-            if reply.has_changed {
+            if reply.has_changed && !self.before_loss.has(number) {
                 self.acknowledged[key].insert(number);
             }
         }
@@ -161,20 +176,32 @@ impl Oracle {
         }
     }
 
-    /// Notes the writes that a node would show to a reader. A follower among three members does not
-    /// count, because it can be ahead of the other follower.
+    /// Notes the writes that a node would show to a reader.
     pub(crate) fn observe(&mut self, scenario: &Scenario, now: UptimeMs, node: &Node) {
         for key in 0..scenario.keys() {
             let observed = &mut self.observed[usize::from(key)];
             let writes = observed.union(node.store.entry(key).writes);
-            let counts = |row: &Row| row.primary() == node.me || row.isr.len() == 2;
-            if writes != *observed
-                && node.can_read(now, key)
-                && node.routes.row(slot_of(key)).is_some_and(counts)
-            {
+            if writes != *observed && node.can_read(now, key) {
                 *observed = writes;
             }
         }
+    }
+
+    /// Notes the slots that a strict node serves after their loss, and returns whether one is new.
+    pub(crate) fn observe_loss(&mut self, scenario: &Scenario, now: UptimeMs, node: &Node) -> bool {
+        let mut is_new = false;
+        for key in (0..scenario.keys()).filter(|_| scenario.is_strict()) {
+            let epoch = node.store.entry(key).restarted_in;
+            let index = usize::from(key);
+            if epoch > self.restarted_in[index] && node.routes.is_current(now, slot_of(key)) {
+                self.restarted_in[index] = epoch;
+                self.acknowledged[index] = Set::default();
+                self.observed[index] = Set::default();
+                self.before_loss = self.begun;
+                is_new = true;
+            }
+        }
+        is_new
     }
 
     /// Checks the answer of a node for every key that it would read.
@@ -194,14 +221,24 @@ impl Oracle {
         let entry = node.store.entry(key);
         let may_lose = self.may_lose(scenario);
         // A merge may lose the keys that a client has written, but no others.
-        let may_lose_key = scenario.may_lose || (may_lose && self.used.has(key));
+        let may_lose_key = if scenario.is_strict() {
+            may_lose || (scenario.may_lose && entry.restarted_in != Epoch::default())
+        } else {
+            scenario.may_lose || (may_lose && self.used.has(key))
+        };
 
         match entry.value {
             _ if entry.has_repeat => Err(Violation::Repeated),
             value if value != entry.expected && !node.is_primary(slot_of(key)) => {
                 Err(Violation::Diverged)
             }
-            _ if self.split.has(slot_of(key).index() as u8) => Ok(()),
+            _ if self.split.has(slot_of(key).index() as u8) || self.outlasts_merge(scenario) => {
+                Ok(())
+            }
+            _ if !self.was_split && entry.restarted_in < self.restarted_in[usize::from(key)] => {
+                Err(Violation::Stale)
+            }
+            _ if self.refused.iter().any(|op| entry.writes.has(op)) => Err(Violation::Applied),
             Value::Present { writer, .. } if self.superseded[usize::from(key)].has(writer) => {
                 Err(Violation::Stale)
             }
@@ -237,6 +274,21 @@ impl Oracle {
     }
 
     fn may_lose(&self, scenario: &Scenario) -> bool {
-        scenario.may_lose || (self.was_split && scenario.quorum == 0)
+        if !scenario.is_strict() {
+            return scenario.may_lose || self.was_split;
+        }
+        // A lost home takes the keys of its transactions along.
+        self.was_split || (scenario.has_transactions() && self.has_lost_slot())
+    }
+
+    fn has_lost_slot(&self) -> bool {
+        self.restarted_in != [Epoch::default(); KEYS]
+    }
+
+    /// Returns whether one side of a fork is gone, or the other's floor can hide it. See "A fork"
+    /// in `docs/guarantees.md`.
+    fn outlasts_merge(&self, scenario: &Scenario) -> bool {
+        let has_floor = self.has_lost_slot() || scenario.history_epochs < History::EPOCHS_MAX;
+        self.has_dead_branch || (self.has_old_branch && has_floor)
     }
 }

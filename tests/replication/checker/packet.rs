@@ -1,11 +1,13 @@
 //! Everything that can be in flight: between nodes, between the threads of a node, and to and from
 //! clients.
 
+use std::sync::Arc;
+
 use shoal_replication::Instance;
 use shoal_replication::control::{self, Step};
 use shoal_replication::local::{Command, Event, Notice};
 use shoal_replication::logs::{self, Body, Cursor, Permit, Request};
-use shoal_replication::transaction::{self, CommitId, TransactionId, Verdict};
+use shoal_replication::transaction::{self, CommitId, Open, TransactionId, Verdict};
 use shoal_types::Slot;
 
 use crate::data::{Digest, Reply, Store};
@@ -14,6 +16,10 @@ use crate::transaction::{Ask, Tell};
 /// Returns a node's instance. Its last hex digit is the node's name, so epochs read like `3.b`.
 pub(crate) fn instance(node: u8, boot: u8) -> Instance {
     Instance(u64::from(boot) << 4 | u64::from(0xa + node))
+}
+
+pub(crate) fn boot_of(instance: Instance) -> u8 {
+    (instance.0 >> 4) as u8
 }
 
 pub(crate) fn node_of(instance: Instance) -> u8 {
@@ -44,6 +50,8 @@ pub(crate) enum Content {
     Tell(TransactionId, Tell),
     /// The home's answer to a primary that recovers its intent in this slot.
     Decision(CommitId, Slot, Verdict),
+    /// A coordinator's answer to a poll.
+    Open(Arc<Open>),
 }
 
 impl Content {
@@ -87,7 +95,7 @@ impl Content {
                 Step::Started => "Started",
                 Step::Commit(..) => "Commit",
                 Step::Committed => "Committed",
-                Step::Activate(_) => "Activate",
+                Step::Activate => "Activate",
                 Step::Refuse(_) => "Refuse",
                 Step::Abstain => "Abstain",
                 Step::Report => "Report",
@@ -127,6 +135,7 @@ impl Content {
             Content::Tell(_, Tell::Signal(..)) => "Signal",
             Content::Tell(_, Tell::Verdict(..)) => "Verdict",
             Content::Decision(..) => "Decision",
+            Content::Open(_) => "Open",
         }
     }
 }

@@ -1,17 +1,21 @@
 //! The clusters, operations and faults that are checked.
 //!
 //! `may_lose` is set only where there are as many faults as replicas, several partitions, or a
-//! history that is too short on purpose. No scenario allows a stale value outside a partition.
+//! history or a wait that is too short on purpose. No scenario allows a stale value outside a
+//! partition, and no strict one outside a fork.
 
+use shoal_replication::timing::REPAIR_DELAY_MS;
 use shoal_replication::{Condition, Config, History, Instance};
 use shoal_types::Slot;
 
 use self::Fault::{
-    Crash, Link, Memory, Overload, Partition, Pause, Resignation, Rumor, Stranding, Suspicion,
+    Crash, Fork, Link, Memory, Outage, Overload, Partition, Pause, Resignation, Rumor, Stranding,
+    Suspicion,
 };
 use crate::action::Action;
-use crate::data::Op::{self, Audit, Del, Flush, Incr, Lock, Scan, Set, Transfer};
+use crate::data::Op::{self, Audit, Clear, Del, Flush, Incr, Lock, Scan, Set, Transfer};
 use crate::data::{EFFECTS_BYTES, KEYS_PER_SLOT};
+use crate::packet::boot_of;
 use crate::set;
 
 pub(crate) const NODES_MAX: usize = 5;
@@ -30,12 +34,15 @@ pub(crate) struct Scenario {
     pub(crate) shards: usize,
     pub(crate) history_epochs: usize,
     pub(crate) backlog_bytes_max: usize,
+    pub(crate) repair_delay_ms: u64,
     pub(crate) ops: &'static [Op],
     pub(crate) faults: &'static [Fault],
+    /// The nodes that a crash can hit.
+    pub(crate) mortal: set::Set,
     pub(crate) budget: Budget,
     /// What happens before every schedule.
     pub(crate) prelude: Vec<Action>,
-    /// Whether any key may turn into a miss.
+    /// Whether any key may turn into a miss. In a strict cluster, only a whole slot may.
     pub(crate) may_lose: bool,
     /// Whether the cluster must come to rest before the faults end.
     pub(crate) endures: bool,
@@ -63,6 +70,10 @@ pub(crate) enum Fault {
     Memory,
     /// Each node changes its multiplier any number of times.
     Overload,
+    /// A node starts while it hears fewer nodes than the quorum, and none has the last row.
+    Fork,
+    /// Any number of long times without a quorum.
+    Outage,
 }
 
 /// How often a schedule may do each thing. The elections that the nodes call for a reason are not
@@ -91,7 +102,9 @@ impl Budget {
                 Some(&mut self.faults)
             }
             Action::Crash(_) | Action::Pause(_) | Action::Resign(_) => Some(&mut self.faults),
-            Action::Wait(_) | Action::Run(_) | Action::Stabilize => Some(&mut self.waits),
+            Action::Wait(_) | Action::Run(_) | Action::Stabilize | Action::Outage => {
+                Some(&mut self.waits)
+            }
             Action::Submit { .. } | Action::Call { .. } => Some(&mut self.attempts),
             Action::Delay { .. } | Action::Admit { .. } => Some(&mut self.delays),
             Action::Elect(_) => Some(&mut self.elections),
@@ -110,6 +123,7 @@ const ONE_KEY: &[Op] = &[Set(0), Del(0), Set(0), Set(0), Del(0), Set(0)];
 const DELETES: &[Op] = &[Del(0), Set(1), Set(0), Del(1), Del(0), Set(1)];
 const SCANS: &[Op] = &[Scan(0), Incr(1), Set(0), Scan(1), Scan(0), Del(1)];
 const FLUSHES: &[Op] = &[Set(0), Flush(0), Incr(1), Set(0), Flush(0), Incr(1)];
+const CLEARS: &[Op] = &[Clear(0), Set(0), Clear(0), Set(0)];
 const TWO_SLOTS: &[Op] = &[Incr(0), Set(2), Incr(0), Del(2), Incr(3), Incr(3)];
 const TRANSFERS: &[Op] = &[
     Transfer(0, 2),
@@ -136,6 +150,8 @@ const FLUSHED: &[Op] = &[
     Incr(0),
 ];
 const ANY: &[Fault] = &[Crash, Pause, Link];
+const CUTS: &[Fault] = &[Partition, Pause, Link, Rumor];
+const EVERY: &[Fault] = &[Partition, Suspicion, Rumor, Pause, Crash, Fork];
 const STOPS: &[Fault] = &[Crash, Pause];
 
 /// The scenarios for random schedules.
@@ -169,7 +185,6 @@ pub(crate) fn random() -> Vec<Scenario> {
         new("lasting-link-4",          4, 2, MIXED,     &[Link], 1).enduring().leaving(),
         new("lasting-join",            4, 2, MIXED,     &[Link], 1).enduring().joining(),
         new("lasting-three-copies",    4, 3, MIXED,     &[Link], 1).enduring(),
-        new("lasting-quorum",          3, 2, GUARDED,   &[Link], 1).enduring().quorum(3),
         new("two-faults-3",            3, 2, MIXED,     STOPS, 2).lossy(),
         new("two-faults-4",            4, 2, MIXED,     ANY, 2).lossy(),
         new("short-history",           3, 2, MIXED,     ANY, 1).history(2),
@@ -186,6 +201,7 @@ pub(crate) fn random() -> Vec<Scenario> {
         new("partition-2",             2, 2, ONE_KEY,   &[Partition], 1),
         new("partition-3",             3, 2, ONE_KEY,   &[Partition], 1),
         new("partition-4",             4, 2, ONE_KEY,   &[Partition], 1),
+        new("partition-5",             5, 2, ONE_KEY,   &[Partition], 1),
         new("partition-one-copy",      3, 1, ONE_KEY,   &[Partition], 1),
         new("partitions-2",            2, 2, DELETES,   &[Partition], 3).lossy(),
         new("partitions-3",            3, 3, DELETES,   &[Partition], 4).lossy(),
@@ -199,10 +215,31 @@ pub(crate) fn random() -> Vec<Scenario> {
         new("outlasts-history",        2, 2, ONE_KEY,   &[Partition], 1).history(2),
         new("two-clusters",            3, 2, ONE_KEY,   &[Partition], 0).two_clusters(),
         new("two-clusters-history",    3, 2, ONE_KEY,   &[Partition], 0).two_clusters().history(2),
+        new("two-clusters-flush",      3, 2, CLEARS,    &[Partition], 0).two_clusters(),
+        new("partition-scoped-flush",  3, 1, CLEARS,    &[Partition], 1),
+        new("minority-fails",          3, 2, &[],       &[Partition, Crash], 1).evicting().split().mortal(0),
         new("quorum",                  3, 2, GUARDED,   &[Partition], 1).quorum(2),
-        new("quorum-mixed",            3, 2, MIXED,     &[Partition], 1).quorum(2),
-        new("lasting-partition",       3, 2, GUARDED,   &[Partition], 1).enduring().quorum(2),
+        new("quorum-cuts",             3, 2, MIXED,     CUTS, 4).quorum(2),
+        new("quorum-cuts-5",           5, 2, GUARDED,   CUTS, 3).quorum(3),
+        new("quorum-one-copy",         3, 1, MIXED,     CUTS, 3).quorum(2),
+        new("quorum-three-copies",     4, 3, MIXED,     CUTS, 3).quorum(3),
+        new("quorum-crash",            3, 2, MIXED,     ANY, 1).quorum(2),
         new("quorum-of-all",           3, 2, GUARDED,   &[Pause, Link], 1).quorum(3),
+        new("quorum-of-two",           2, 2, MIXED,     CUTS, 3).quorum(2),
+        new("quorum-too-small",        5, 2, GUARDED,   &[Partition], 2).quorum(2),
+        new("quorum-join-leave",       4, 2, MIXED,     &[Pause], 1).changing(3).quorum(2),
+        new("quorum-short-history",    3, 2, MIXED,     CUTS, 2).quorum(2).floor(4),
+        new("quorum-eviction",         3, 2, MIXED,     CUTS, 2).quorum(2).evicting(),
+        new("quorum-short-wait",       3, 1, GUARDED,   CUTS, 4).quorum(2).short_wait(),
+        new("quorum-short-wait-5",     5, 2, MIXED,     CUTS, 4).quorum(3).short_wait(),
+        new("quorum-restarts",         3, 1, MIXED,     EVERY, 3).quorum(2).short_wait(),
+        new("quorum-every-fault",      3, 2, MIXED,     EVERY, 3).quorum(2).short_wait(),
+        new("quorum-every-fault-5",    5, 2, GUARDED,   EVERY, 3).quorum(3).short_wait(),
+        new("quorum-new-cluster",      3, 2, DELETES,   &[Partition, Crash, Fork], 3).quorum(2).short_wait().floor(2),
+        new("quorum-overload",         3, 1, MIXED,     &[Overload, Partition, Pause], 2).quorum(2).short_wait(),
+        new("lasting-partition",       3, 2, GUARDED,   &[Partition], 1).enduring().quorum(2),
+        new("lasting-quorum",          3, 2, GUARDED,   &[Link], 1).enduring().quorum(2),
+        new("lasting-quorum-of-all",   3, 2, GUARDED,   &[Link], 1).enduring().quorum(3),
         new("overload",             3, 2, MIXED,     &[Overload, Crash, Pause, Link], 1),
         new("overload-join-leave",  4, 2, GUARDED,   &[Overload, Crash, Pause], 1).changing(3),
         new("overload-suspicion",   4, 3, MIXED,     &[Overload, Suspicion], 0),
@@ -218,8 +255,10 @@ pub(crate) fn random() -> Vec<Scenario> {
         new("transactions-one-copy",   3, 1, TRANSFERS, ANY, 1).across_slots(2).lossy(),
         new("transactions-two-faults", 3, 2, AUDITS,    STOPS, 2).across_slots(2).lossy(),
         new("transactions-partition",  3, 2, AUDITS,    &[Partition], 1).across_slots(2),
-        new("transactions-quorum",     3, 2, TRANSFERS, &[Partition], 1).across_slots(2).quorum(2),
-        new("transactions-lasting",    3, 2, TRANSFERS, &[Partition], 1).across_slots(2).enduring().quorum(3),
+        new("transactions-quorum",     3, 2, TRANSFERS, CUTS, 3).across_slots(2).quorum(2),
+        new("transactions-outage",     3, 2, AUDITS,    &[Outage], 0).across_slots(2).quorum(2),
+        new("transactions-short-wait", 3, 1, TRANSFERS, CUTS, 2).across_slots(2).quorum(2).short_wait(),
+        new("transactions-lasting",    3, 2, TRANSFERS, &[Partition], 1).across_slots(2).enduring().quorum(2),
     ]
 }
 
@@ -233,7 +272,8 @@ pub(crate) fn limits() -> Vec<Scenario> {
         new("two-nodes-two-faults",    2, 2, MIXED,     STOPS, 2).lossy(),
         new("replaced-during-pause",   3, 2, MIXED,     &[Pause, Stranding], 1).changing(2),
         new("scan-in-partition",       3, 2, SCANS,     &[Partition], 1).lossy(),
-        new("members-in-minority",     5, 2, GUARDED,   &[Partition], 1).quorum(3),
+        Scenario { may_lose: false, ..new("outlasts-the-wait", 3, 1, GUARDED, &[Partition], 1).quorum(2).short_wait() },
+        new("start-without-quorum",    3, 2, MIXED,     &[Partition, Crash], 3).quorum(2).lossy(),
         new("partition-and-crash",     3, 2, MIXED,     &[Partition, Crash], 2).lossy(),
     ]
 }
@@ -275,6 +315,9 @@ impl Scenario {
         let config = Config::new(me, self.copies.try_into().expect("at least one copy"));
         Config {
             quorum: self.quorum,
+            // A restart takes longer than all elections of a schedule.
+            started_unix_s: 100 * u32::from(boot_of(me)),
+            repair_delay_ms: self.repair_delay_ms,
             slots: self.slots,
             history_epochs: self.history_epochs,
             backlog_bytes_max: self.backlog_bytes_max,
@@ -291,6 +334,10 @@ impl Scenario {
             without: self.without,
             ..config
         }
+    }
+
+    pub(crate) fn is_strict(&self) -> bool {
+        self.quorum > 1
     }
 
     pub(crate) fn all(&self) -> set::Set {
@@ -345,8 +392,10 @@ impl Scenario {
             shards: 1,
             history_epochs: History::EPOCHS_MAX,
             backlog_bytes_max: usize::MAX,
+            repair_delay_ms: REPAIR_DELAY_MS,
             ops,
             faults: kinds,
+            mortal: (0..nodes).collect(),
             budget: Budget {
                 faults,
                 waits: 20,
@@ -462,7 +511,35 @@ impl Scenario {
     }
 
     fn quorum(self, quorum: usize) -> Scenario {
-        Scenario { quorum, ..self }
+        // A schedule can be longer than the default.
+        Scenario {
+            quorum,
+            repair_delay_ms: u64::MAX,
+            ..self
+        }
+    }
+
+    /// A strict cluster waits for a dead member only as long as safety requires.
+    fn short_wait(self) -> Scenario {
+        Scenario {
+            repair_delay_ms: 0,
+            ..self.lossy()
+        }
+    }
+
+    /// A short history, which costs a strict cluster nothing.
+    fn floor(self, history_epochs: usize) -> Scenario {
+        Scenario {
+            history_epochs,
+            ..self
+        }
+    }
+
+    fn mortal(self, node: u8) -> Scenario {
+        Scenario {
+            mortal: set::Set::of(node),
+            ..self
+        }
     }
 
     fn searched(self, budget: Budget) -> Scenario {

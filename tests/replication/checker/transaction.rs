@@ -1,6 +1,5 @@
 //! The coordinator of one transaction: the real [`Locking`] and [`Commit`], and their packets. It
-//! runs at no node, so it can crash with any node or alone. Until the cluster recovers, it answers
-//! no probe.
+//! runs at no node, so it can crash with any node or alone.
 
 use shoal_replication::transaction::{
     Commit, CommitId, Grant, Locking, Mode, Signal, Step, Token, TransactionId, Verdict,
@@ -23,6 +22,8 @@ pub(crate) struct Attempt {
     commit: Option<Commit>,
     /// How often it has asked its home to commit.
     decides: u8,
+    /// Whether its client has got an error, so that its request numbers are free.
+    pub(crate) has_given_up: bool,
 }
 
 /// A request to a primary.
@@ -79,7 +80,7 @@ impl Attempt {
         let id = TransactionId {
             began_us: number.into(),
             coordinator: coordinator(number),
-            number: 0,
+            number: 1,
         };
         Some(Attempt {
             id,
@@ -90,6 +91,7 @@ impl Attempt {
             locking: Locking::default(),
             commit: None,
             decides: 0,
+            has_given_up: false,
         })
     }
 
@@ -182,17 +184,11 @@ impl Attempt {
     /// Returns whether it was aborted as silent while it repeated its request to commit. To the
     /// cluster, this coordinator has failed.
     pub(crate) fn was_cut_off(&self) -> bool {
-        self.decides > 1
-            && self
-                .commit
-                .as_ref()
-                .is_some_and(|commit| commit.step() == Step::End(Verdict::Aborted))
+        self.decides > 1 && self.step() == Some(Step::End(Verdict::Aborted))
     }
 
-    pub(crate) fn is_preparing(&self) -> bool {
-        self.commit
-            .as_ref()
-            .is_some_and(|commit| commit.step() == Step::Prepare)
+    pub(crate) fn step(&self) -> Option<Step> {
+        self.commit.as_ref().map(Commit::step)
     }
 
     pub(crate) fn time_out(&mut self) {

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use shoal_replication::control::{self, Message, Step};
 use shoal_replication::logs::{self, Change};
-use shoal_replication::{Access, Epoch, Instance, Routes, Row, Update};
+use shoal_replication::{Epoch, Instance, Routes, Row, Update};
 use shoal_types::Slot;
 
 use crate::Ms;
@@ -41,7 +41,7 @@ pub(crate) struct Report {
 
 #[derive(Clone, Default)]
 struct Availability {
-    /// The nodes that have write access, and their rows.
+    /// The nodes that serve, and their rows.
     servers: Vec<(Instance, Row)>,
     down_since: Option<Ms>,
 }
@@ -74,11 +74,11 @@ impl Monitor {
                 self.count(slot, epoch);
             }
             control::Output::Publish(Update::Row(..)) => self.report.last_election = now,
-            control::Output::Publish(Update::Access(slot, access)) => {
+            control::Output::Publish(Update::Serving(slot, is_serving)) => {
                 self.changed.push(slot);
                 let servers = &mut self.slots[slot.index()].servers;
                 servers.retain(|(server, _)| *server != node);
-                if let (Access::Write, Some(row)) = (access, routes.row(slot)) {
+                if is_serving && let Some(row) = routes.row(slot) {
                     servers.push((node, row.clone()));
                     // A node that is alone sends no `Prepare`.
                     self.count(slot, row.epoch);
@@ -98,7 +98,7 @@ impl Monitor {
         }
     }
 
-    /// Ends a millisecond. A slot is available if a whole ISR has write access in one epoch, and
+    /// Ends a millisecond. A slot is available if a whole ISR serves in one epoch, and
     /// its primary `reaches` every member.
     pub(crate) fn measure(&mut self, now: Ms, reaches: impl Fn(Instance, Instance) -> bool) {
         for slot in self.changed.drain(..) {

@@ -63,7 +63,7 @@ impl Store {
                 *self.0.entry(increment.key).or_default() += increment.amount;
             }
             Change::Remove(key) => _ = self.0.remove(key),
-            Change::Purge(keys) => self.remove(slot, |hash| keys.contains(hash)),
+            Change::Purge(purge) => self.remove(slot, |hash| purge.keys.contains(b"", hash)),
         }
     }
 

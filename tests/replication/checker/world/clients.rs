@@ -1,19 +1,22 @@
 //! The coordinator of all operations. It may send any attempt, at any time, to any node that takes
 //! itself for the primary.
 
+use std::sync::Arc;
+
 use shoal_replication::Condition;
 use shoal_replication::logs::{Request, RequestId, Write};
-use shoal_replication::transaction::{self, TransactionId};
+use shoal_replication::transaction::{self, CommitId, Open, Step, TransactionId};
 
 use super::{CLIENT, World};
 use crate::data::{Op, Reply, Store, slot_of};
 use crate::oracle::{Verdict, Violation};
 use crate::packet::{Content, Packet};
-use crate::transaction::{Ask, Tell, op_of};
+use crate::transaction::{Ask, Attempt, Tell, coordinator, op_of};
 
 impl World<'_> {
     pub(super) fn may_submit(&self, op: u8, node: u8) -> bool {
-        let is_open = !self.oracle.done.union(self.oracle.abandoned).has(op)
+        let has_ended = self.oracle.done.union(self.oracle.abandoned).has(op);
+        let is_open = (!has_ended || self.attempts.contains_key(&op))
             && (op == 0 || self.oracle.begun.has(op - 1));
         is_open
             && self.topology.awake.has(node)
@@ -32,10 +35,55 @@ impl World<'_> {
         self.attempts.contains_key(&op) && self.oracle.begun.has(op)
     }
 
+    pub(super) fn step_of(&self, op: u8) -> Option<Step> {
+        self.attempts.get(&op).and_then(Attempt::step)
+    }
+
+    /// Returns how the coordinator of `op` answers a poll, if that is a transaction and it runs.
+    pub(super) fn open(&self, op: u8) -> Option<Open> {
+        Attempt::first(op, self.scenario.ops[usize::from(op)]).filter(|_| !self.crashed.has(op))?;
+        let (last_number, ids) = match self.attempts.get(&op) {
+            Some(attempt) if self.oracle.begun.has(op) => (attempt.id.number, vec![attempt.id]),
+            Some(_) => (0, Vec::new()),
+            None => (u64::MAX, Vec::new()),
+        };
+        Some(Open {
+            coordinator: coordinator(op),
+            last_number,
+            ids,
+        })
+    }
+
+    pub(super) fn answer_poll(&mut self, op: u8, node: u8) {
+        let me = self.node(node).me;
+        self.network.extend(self.open(op).map(|open| Packet {
+            from: me,
+            to: me,
+            content: Content::Open(Arc::new(open)),
+        }));
+    }
+
+    /// The client gets an error. Only a transaction that may have committed stays open.
+    pub(super) fn give_up(&mut self, op: u8) -> Verdict {
+        let attempt = self.attempts.get_mut(&op).expect("it is allowed");
+        attempt.has_given_up = true;
+        let watermark = attempt.id.number + CommitId::NUMBERS as u64;
+
+        if attempt.step() == Some(Step::End(transaction::Verdict::Aborted)) {
+            if !attempt.was_cut_off() {
+                self.oracle.refused.insert(op);
+            }
+            self.attempts.remove(&op);
+        }
+        self.oracle.abandoned.insert(op);
+        self.raise_watermark(coordinator(op), watermark)
+    }
+
     /// Returns whether a lock refuses a write within one slot.
     pub(super) fn is_blocked(&self, op: u8, node: u8) -> bool {
         let op = self.scenario.ops[usize::from(op)];
-        !matches!(op, Op::Flush(_) | Op::Scan(_)) && self.node(node).blocks_write(op.key())
+        !matches!(op, Op::Flush(_) | Op::Clear(_) | Op::Scan(_))
+            && self.node(node).blocks_write(op.key())
     }
 
     /// Passes a message to the coordinator of a transaction.
@@ -52,6 +100,10 @@ impl World<'_> {
             return Ok(());
         };
 
+        if attempt.has_given_up {
+            self.attempts.remove(&op);
+            return Ok(());
+        }
         if outcome == transaction::Verdict::Aborted {
             attempt.restart();
             for slot in attempt.keys.map(slot_of) {

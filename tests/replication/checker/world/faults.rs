@@ -31,10 +31,14 @@ impl World<'_> {
         self.topology.start(node);
         self.create(node);
         self.begin_split();
+        if self.scenario.faults.contains(&Fault::Fork) && !self.node(node).control.is_starting() {
+            self.begin_fork(node);
+        }
         self.with_node(node, |_, _| {})
     }
 
     pub(super) fn stop(&mut self, node: u8) {
+        self.oracle.has_dead_branch |= self.scenario.is_strict() && self.oracle.split.len() > 0;
         self.topology.stop(self.now(), node);
         self.nodes[usize::from(node)] = None;
         self.network.retain(|packet| node_of(packet.to) != node);
@@ -118,10 +122,41 @@ impl World<'_> {
     }
 
     fn begin_split(&mut self) {
-        if self.has_false_death(|viewer, node| self.topology.is_cut(viewer, node)) {
-            self.oracle.split = (0..self.scenario.slots as u8).collect();
-            self.oracle.was_split = true;
+        if !self.scenario.is_strict()
+            && self.has_false_death(|viewer, node| self.topology.is_cut(viewer, node))
+        {
+            self.split();
         }
+    }
+
+    /// Notes whether a node that has just finished its start can fork the cluster. See "A fork" in
+    /// `docs/guarantees.md`.
+    pub(super) fn begin_fork(&mut self, node: u8) {
+        let is_heard = |other: &u8| {
+            *other != node
+                && !self.takes_for_dead(node, *other)
+                && !self.node(*other).control.is_starting()
+        };
+        if self.topology.running.iter().filter(is_heard).count() >= self.scenario.quorum {
+            return;
+        }
+
+        for slot in self.scenario.all_slots() {
+            let row_of = |node: &Node| node.routes.row(slot).map(|row| row.epoch);
+            let own = row_of(self.node(node));
+            let last = self.last_rows[slot.index()];
+            if own < last {
+                let has_survivor = self.running().any(|other| row_of(other) == last);
+                self.oracle.has_dead_branch |= !has_survivor;
+                self.oracle.has_old_branch |= own.is_some();
+                self.split();
+            }
+        }
+    }
+
+    fn split(&mut self) {
+        self.oracle.split = (0..self.scenario.slots as u8).collect();
+        self.oracle.was_split = true;
     }
 
     pub(super) fn end_split(&mut self) -> Verdict {

@@ -11,9 +11,10 @@ use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::rc::Rc;
 
-use shoal_replication::Instance;
 use shoal_replication::control::{self};
-use shoal_replication::timing::{HEARTBEAT_MS, Multiplier};
+use shoal_replication::timing::{FORGET_MS, HEARTBEAT_MS, MEMBER_WAIT_MS, Multiplier};
+use shoal_replication::transaction::Step;
+use shoal_replication::{Epoch, Instance};
 use shoal_types::UptimeMs;
 
 use crate::action::{Action, Label};
@@ -21,7 +22,7 @@ use crate::data::{Op, slot_of};
 use crate::node::{Io, Node};
 use crate::oracle::{Oracle, Verdict, Violation};
 use crate::packet::{Content, Packet, node_of};
-use crate::scenario::{Budget, NODES_MAX, Scenario};
+use crate::scenario::{Budget, Fault, NODES_MAX, Scenario};
 use crate::set::Set;
 use crate::topology::Topology;
 use crate::transaction::Attempt;
@@ -31,6 +32,8 @@ const CLIENT: Instance = Instance(1);
 const LOADER: Instance = Instance(2);
 /// The time that a cluster has to recover, including the time for gossip.
 const RECOVERY_MS: u64 = 6000;
+/// The same for a strict cluster, which may have to wait for a member first.
+const STRICT_RECOVERY_MS: u64 = RECOVERY_MS + MEMBER_WAIT_MS;
 /// More packets than this in one instant are an endless exchange.
 const SETTLE_PACKETS_MAX: usize = 10_000;
 
@@ -42,8 +45,12 @@ pub(crate) struct World<'a> {
     pub(crate) network: Vec<Packet>,
     /// The transactions that have not ended, by their operation.
     attempts: BTreeMap<u8, Attempt>,
+    /// The transactions whose coordinators have crashed.
+    crashed: Set,
     topology: Topology,
     nodes: [Option<Rc<Node>>; NODES_MAX],
+    /// For each slot, the highest row that any node has committed, if the scenario has forks.
+    last_rows: [Option<Epoch>; 2],
     /// The nodes whose threads do not get each other's messages at once.
     slow: Set,
     budget: Budget,
@@ -63,8 +70,10 @@ impl<'a> World<'a> {
                 .zip(scenario.ops)
                 .filter_map(|(number, op)| Some((number, Attempt::first(number, *op)?)))
                 .collect(),
+            crashed: Set::default(),
             topology: Topology::new(),
             nodes: Default::default(),
+            last_rows: [None; 2],
             slow: Set::default(),
             budget: scenario.budget,
             is_traced: false,
@@ -144,14 +153,20 @@ impl<'a> World<'a> {
             | Action::Run(_)
             | Action::Gossip(_)
             | Action::Stabilize
+            | Action::Outage
             | Action::Endure
             | Action::Recover => true,
             Action::Submit { op, node }
             | Action::Call { op, node }
             | Action::Admit { op, node }
             | Action::Delay { op, node } => self.may_submit(op, node),
-            Action::TimeOut(op) => self.attempts.get(&op).is_some_and(Attempt::is_preparing),
-            Action::Abandon(op) => self.is_running(op) && self.oracle.abandoned.len() == 0,
+            Action::TimeOut(op) => self.step_of(op) == Some(Step::Prepare),
+            Action::GiveUp(op) => {
+                matches!(self.step_of(op), Some(Step::Decide(_) | Step::End(_)))
+                    && !self.attempts[&op].has_given_up
+            }
+            Action::Answer { op, node } => running.has(node) && self.open(op).is_some(),
+            Action::Abandon(op) => self.is_running(op) && self.crashed.len() == 0,
             Action::Elect(node)
             | Action::Memory(node, _)
             | Action::Multiply(node, _)
@@ -172,7 +187,11 @@ impl<'a> World<'a> {
             }
             Action::Resign(node) => awake.has(node) && leaving.has(node),
             Action::Exit(node) => awake.has(node) && leaving.has(node) && self.may_exit(node),
-            Action::Crash(node) => awake.has(node) && running.len() - leaving.len() > 1,
+            Action::Crash(node) => {
+                self.scenario.mortal.has(node)
+                    && awake.has(node)
+                    && running.len() - leaving.len() > 1
+            }
             Action::Resume(node) => running.has(node) && !awake.has(node),
             Action::Break(one, other) => one < other && self.may_cut(),
             Action::Block(from, to) => from != to && self.may_cut(),
@@ -235,8 +254,11 @@ impl<'a> World<'a> {
                 .get_mut(&op)
                 .expect("it is allowed")
                 .time_out(),
+            Action::GiveUp(op) => self.give_up(op)?,
+            Action::Answer { op, node } => self.answer_poll(op, node),
             Action::Abandon(op) => {
                 self.attempts.remove(&op);
+                self.crashed.insert(op);
                 self.oracle.abandoned.insert(op);
             }
             Action::Elect(node) => {
@@ -298,6 +320,10 @@ impl<'a> World<'a> {
                 self.perform(Action::Run(3))?;
                 self.spread_gossip()?;
                 self.perform(Action::Run(3))?;
+            }
+            Action::Outage => {
+                self.io.now = now + FORGET_MS;
+                self.beat(|_| false)?;
             }
             Action::Reconnect(one, other) => self.topology.reconnect(one, other),
             Action::Heal => self.topology.heal(),
@@ -380,6 +406,7 @@ impl<'a> World<'a> {
         );
 
         let old = self.network.len();
+        let was_starting = state.control.is_starting();
         step(state, &mut self.io);
         while let Some(packet) = self.io.sent.pop_front() {
             let to = node_of(packet.to);
@@ -390,8 +417,17 @@ impl<'a> World<'a> {
             }
         }
 
-        self.oracle.check(self.scenario, self.io.now, state)?;
-        self.oracle.observe(self.scenario, self.io.now, state);
+        if self.scenario.faults.contains(&Fault::Fork) {
+            for slot in self.scenario.all_slots() {
+                let last = &mut self.last_rows[slot.index()];
+                *last = state.routes.row(slot).map(|row| row.epoch).max(*last);
+            }
+            if was_starting && !state.control.is_starting() {
+                self.begin_fork(node);
+            }
+        }
+
+        self.check(node)?;
         if self.scenario.is_exhaustive {
             self.take_shortcuts(old)
         } else {
@@ -431,6 +467,18 @@ impl<'a> World<'a> {
 
     fn running(&self) -> impl Iterator<Item = &Rc<Node>> {
         self.nodes.iter().flatten()
+    }
+
+    /// Checks a node after its step.
+    fn check(&mut self, node: u8) -> Verdict {
+        let state = self.nodes[usize::from(node)].as_ref();
+        let state = state.expect("the node runs");
+        if self.oracle.observe_loss(self.scenario, self.io.now, state) {
+            self.check_all()?;
+        }
+        self.oracle.check(self.scenario, self.io.now, state)?;
+        self.oracle.observe(self.scenario, self.io.now, state);
+        Ok(())
     }
 
     fn check_all(&self) -> Verdict {

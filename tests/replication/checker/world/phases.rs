@@ -1,7 +1,5 @@
 //! The fixed parts of a schedule: how a cluster forms, and what it must achieve at the end.
 
-use std::sync::Arc;
-
 use shoal_replication::Instance;
 use shoal_replication::control::Memory;
 use shoal_replication::local::Notice;
@@ -9,7 +7,7 @@ use shoal_replication::logs::{Request, RequestId};
 use shoal_replication::timing::HEARTBEAT_MS;
 use shoal_types::Slot;
 
-use super::{CLIENT, LOADER, RECOVERY_MS, World, all_equal};
+use super::{CLIENT, LOADER, RECOVERY_MS, STRICT_RECOVERY_MS, World, all_equal};
 use crate::action::Action;
 use crate::data::{INITIAL, Op, slot_of};
 use crate::node::Node;
@@ -107,19 +105,13 @@ impl World<'_> {
             return Err(Violation::Restless);
         }
 
-        // With a quorum, a key waits for the decision of its transaction, whose home may lack one.
-        let is_blocked = |node: &Node, slot| {
-            node.view.ring_size() < self.scenario.quorum
-                && (0..self.scenario.keys())
-                    .any(|key| slot_of(key) == slot && !node.can_read(self.now(), key))
-        };
         let is_served = |slot| {
-            self.awake().any(|node| {
-                node.is_primary(slot)
-                    && node.routes.is_current(self.now(), slot)
-                    && !is_blocked(node, slot)
-            })
+            self.awake()
+                .any(|node| node.is_primary(slot) && node.routes.is_current(self.now(), slot))
         };
+        if self.scenario.quorum == usize::from(self.scenario.nodes) && self.topology.has_cut() {
+            return Ok(());
+        }
 
         // If both ends of a broken link have committed a row at other nodes, only a relay helps.
         // See "What is not guaranteed" in the crate's documentation.
@@ -157,6 +149,15 @@ impl World<'_> {
         self.settle(0, |_| true)?;
         self.slow = Set::default();
 
+        // The others may be too few, and would wait for a dead member.
+        if self.scenario.is_strict() {
+            for node in self.topology.known.iter() {
+                if !self.topology.running.has(node) {
+                    self.boot(node)?;
+                }
+            }
+        }
+
         if self.scenario.faults.contains(&Fault::Memory) {
             for node in self.topology.awake.iter() {
                 self.perform(Action::Memory(node, Memory::Free))?;
@@ -176,29 +177,61 @@ impl World<'_> {
         self.free_results(CLIENT)?;
 
         if self.scenario.has_transactions() {
-            // The watermark of a coordinator that has crashed stays where it is, for much longer
-            // than its intents.
-            let done = self.oracle.done;
-            for op in done.iter() {
-                self.free_results(coordinator(op))?;
-            }
-            self.run_until(|world| {
-                Ok(world
-                    .awake()
-                    .flat_map(|node| &node.shards)
-                    .all(|shard| shard.lock_bytes() == 0))
-            })?;
-            for op in self.oracle.abandoned.iter() {
-                self.free_results(coordinator(op))?;
-            }
+            self.release_transactions()?;
         }
 
-        self.run_until(|world| Ok(world.is_in_place() && world.awake().all(Node::is_idle)))?;
+        self.run_until(|world| {
+            world.answer_polls()?;
+            Ok(world.is_in_place() && world.awake().all(Node::is_idle))
+        })?;
         self.check_replicas()
     }
 
+    /// The watermark and the decisions of a coordinator that has crashed stay for much longer than
+    /// its intents.
+    fn release_transactions(&mut self) -> Verdict {
+        let ops = 0..self.scenario.ops.len() as u8;
+        for op in ops
+            .clone()
+            .filter(|op| self.open(*op).is_some())
+            .collect::<Set>()
+            .iter()
+        {
+            self.free_results(coordinator(op))?;
+        }
+        self.run_until(|world| {
+            world.answer_polls()?;
+            let mut shards = world.awake().flat_map(|node| &node.shards);
+            Ok(shards.all(|shard| !shard.has_locks()))
+        })?;
+
+        // Two sweeps know only the coordinators that run.
+        let running = ops.filter(|op| !self.crashed.has(*op)).map(coordinator);
+        let known = Notice::Known(running.chain([CLIENT, LOADER]).collect());
+        self.notify_all(&known)?;
+        self.notify_all(&known)
+    }
+
+    fn answer_polls(&mut self) -> Verdict {
+        let old = self.network.len();
+        let polls = std::mem::take(&mut self.io.polls);
+        for node in self.topology.awake.iter() {
+            for op in 0..self.scenario.ops.len() as u8 {
+                if polls.contains(&(self.node(node).me, coordinator(op))) {
+                    self.answer_poll(op, node);
+                }
+            }
+        }
+        self.settle(old, |_| true)
+    }
+
     fn run_until(&mut self, is_done: impl Fn(&mut Self) -> Result<bool, Violation>) -> Verdict {
-        for beat in 0..RECOVERY_MS / HEARTBEAT_MS {
+        let limit_ms = if self.scenario.is_strict() {
+            STRICT_RECOVERY_MS
+        } else {
+            RECOVERY_MS
+        };
+        for beat in 0..limit_ms / HEARTBEAT_MS {
             // After three heartbeats, gossip knows about every crash.
             if beat == 0 || beat == 3 {
                 self.spread_gossip()?;
@@ -232,17 +265,7 @@ impl World<'_> {
 
     /// Sends the remaining operations, and returns whether all are done.
     fn finish_operations(&mut self) -> Result<bool, Violation> {
-        let polls = std::mem::take(&mut self.io.polls);
-        for node in self.topology.awake.iter() {
-            let ids = self.attempts.values().map(|attempt| attempt.id);
-            let open: Arc<[_]> = ids
-                .filter(|id| polls.contains(&(self.node(node).me, id.coordinator)))
-                .collect();
-            if !open.is_empty() {
-                self.with_node(node, |node, io| node.renew(io, &open))?;
-            }
-        }
-
+        self.answer_polls()?;
         for op in 0..self.scenario.ops.len() as u8 {
             for _ in 0..if self.attempts.contains_key(&op) {
                 TRANSACTION_REQUESTS
@@ -260,16 +283,22 @@ impl World<'_> {
             }
         }
 
-        Ok(
-            usize::from(self.oracle.done.union(self.oracle.abandoned).len())
-                == self.scenario.ops.len(),
-        )
+        let ended = self.oracle.done.union(self.oracle.abandoned);
+        Ok(usize::from(ended.len()) == self.scenario.ops.len() && self.attempts.is_empty())
     }
 
     fn free_results(&mut self, coordinator: Instance) -> Verdict {
-        let notice = || Content::Notice(Notice::Watermark(coordinator, u64::MAX));
+        self.raise_watermark(coordinator, u64::MAX)
+    }
+
+    pub(super) fn raise_watermark(&mut self, coordinator: Instance, number: u64) -> Verdict {
+        self.notify_all(&Notice::Watermark(coordinator, number))
+    }
+
+    fn notify_all(&mut self, notice: &Notice) -> Verdict {
         for node in self.topology.awake.iter() {
-            self.with_node(node, |node, io| node.receive(io, coordinator, notice()))?;
+            let content = Content::Notice(notice.clone());
+            self.with_node(node, |node, io| node.receive(io, node.me, content))?;
         }
         Ok(())
     }

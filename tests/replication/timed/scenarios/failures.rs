@@ -90,7 +90,7 @@ fn zone_loss(setup: Setup) {
     });
 }
 
-fn pauses(setup: Setup) {
+pub(super) fn pauses(setup: Setup) {
     simulate(setup, |run| {
         let victim = run.pick_host();
         pause_repeatedly(run, victim);

@@ -23,7 +23,7 @@ const GROUPS: usize = 4;
 /// of simulated time, and half a billion leases.
 const RESTARTS: u64 = 4;
 
-fn cold_start(setup: Setup) {
+pub(super) fn cold_start(setup: Setup) {
     simulate_from_scratch(setup, |run| {
         run.cluster.start(&Vec::from_iter(0..setup.nodes));
         run.load(&Vec::from_iter(Slot::all()), &[]);

@@ -30,5 +30,6 @@ mod failures;
 mod lanes;
 mod membership;
 mod partitions;
+mod quorum;
 mod repair;
 mod settings;

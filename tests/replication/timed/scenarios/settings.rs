@@ -1,14 +1,9 @@
-//! Other values of `--copies` and `--quorum`.
-
-use shoal_replication::logs::Refusal;
+//! Other values of `--copies`.
 
 use super::failures::{assert_failover, crash};
 use super::membership::{add_node, rolling_restart};
 use crate::cluster::Setup;
-use crate::coordinator::Operation;
 use crate::harness::simulate;
-use crate::network::Fault;
-use crate::store::{Increment, Key};
 use crate::{GOSSIP_FAILOVER_MS_MAX, HANDOVER_MS_MAX};
 
 const ONE_COPY: Setup = Setup {
@@ -18,10 +13,6 @@ const ONE_COPY: Setup = Setup {
 const THREE_COPIES: Setup = Setup {
     copies: 3,
     ..Setup::of(5)
-};
-const QUORUM: Setup = Setup {
-    quorum: 2,
-    ..Setup::of(3)
 };
 
 #[test]
@@ -65,44 +56,8 @@ fn three_copies_survive_two_crashes() {
 
 #[test]
 #[ignore = "runs in `make soak`"]
-fn minority_without_quorum_refuses_writes_and_loses_nothing() {
-    simulate(QUORUM, |run| {
-        let victim = run.pick_host();
-        let keys: Vec<Key> = run.expected.keys().copied().step_by(16).collect();
-        run.load_slots_of(&[victim]);
-
-        run.cluster.cut_off(Fault::Drop, &[victim]);
-        run.settle();
-
-        let writes = keys
-            .iter()
-            .map(|key| Operation::Write(Increment::new(*key, 1)));
-        assert!(
-            run.call(victim, writes)
-                .iter()
-                .all(|outcome| *outcome == Err(Refusal::NoQuorum))
-        );
-        assert!(
-            run.call(victim, keys.into_iter().map(Operation::Read))
-                .iter()
-                .all(Result::is_ok)
-        );
-
-        run.cluster.heal();
-        assert_failover(run, &[victim]);
-    });
-}
-
-#[test]
-#[ignore = "runs in `make soak`"]
 fn crash_with_three_copies() {
     crash(THREE_COPIES);
-}
-
-#[test]
-#[ignore = "runs in `make soak`"]
-fn crash_with_quorum() {
-    crash(QUORUM);
 }
 
 #[test]
@@ -115,10 +70,4 @@ fn rolling_restart_with_one_copy() {
 #[ignore = "runs in `make soak`"]
 fn rolling_restart_with_three_copies() {
     rolling_restart(THREE_COPIES);
-}
-
-#[test]
-#[ignore = "runs in `make soak`"]
-fn rolling_restart_with_quorum() {
-    rolling_restart(QUORUM);
 }
