@@ -9,7 +9,8 @@ const RANDOM_TEST: &str = "promises_hold_under_random_faults";
 
 /// The bugs that random faults must find, with the first seed and the step that select a kind of
 /// schedule.
-const BUGS: [(&str, u64, u64); 8] = [
+const BUGS: [(&str, u64, u64); 9] = [
+    ("silent-loss", 0, 4),
     ("merge-keeps-keys", 5, 16),
     ("hasty-bootstrap", 0, 4),
     ("unshared-reads", 7, 16),
@@ -21,7 +22,8 @@ const BUGS: [(&str, u64, u64); 8] = [
 ];
 
 /// The bugs that need a scripted scenario, with a part of its name.
-const SCRIPTED_BUGS: [(&str, &str); 9] = [
+const SCRIPTED_BUGS: [(&str, &str); 10] = [
+    ("seeds-uncalled", "restarted_seed"),
     ("bulk-skips-locked", "no_old_or_untagged"),
     ("unlock-before-publish", "messages_follow"),
     ("own-clock", "see_one_clock"),

@@ -2,10 +2,11 @@
 //!
 //! All clients run on one host, so a single counter gives their events a total order. An operation
 //! precedes another if it ended before the other started. The `order` module checks the operations
-//! on each key.
+//! on each key, and in a strict cluster so does `linearizability`.
 //!
 //! Invariant: the checker never inspects the state of the cluster.
 
+mod linearizability;
 mod order;
 mod recency;
 
@@ -14,7 +15,7 @@ use std::fmt::Write as _;
 use std::ops::AddAssign;
 
 use self::recency::{Recency, WrittenBytes};
-use crate::operation::{Action, EventTime, OpContext, Operation, Outcome};
+use crate::operation::{Action, EventTime, Operation, Outcome};
 use crate::schedule::{AllowedAnomalies, AnomalyCounts, Schedule, Verdict};
 
 /// Maximum response time: the node's request deadline plus a margin for the network.
@@ -60,8 +61,6 @@ pub(crate) struct History {
     /// The running total of bytes written. Includes filler writes, which are not recorded in
     /// `operations`.
     pub(crate) written: WrittenBytes,
-    /// Each flush is also in `operations`, as a delete of every key that it covers.
-    pub(crate) flushes: Vec<OpContext>,
     events: u64,
 }
 
@@ -129,15 +128,12 @@ impl History {
 
     /// Returns the rules for `key`, on which the clients have run `operations`.
     pub(crate) fn allowed_anomalies<'a, 'b>(
-        &self,
         schedule: &'a Schedule,
         key: usize,
         operations: impl Iterator<Item = &'b Operation> + Clone,
     ) -> AllowedAnomalies<'a> {
         let writes = operations.map(Operation::context).filter(|op| op.is_write);
-        schedule
-            .allowed_anomalies(key)
-            .with_writes(writes.chain(self.flushes.iter().copied()))
+        schedule.allowed_anomalies(key).with_writes(writes)
     }
 
     fn operations_by_key(&self) -> BTreeMap<usize, Vec<&Operation>> {
@@ -152,13 +148,17 @@ impl History {
     pub(crate) fn check(&self, schedule: &Schedule, used: &mut AnomalyCounts) -> Vec<Violation> {
         let (mut consistency, mut availability) = (Vec::new(), Vec::new());
         for (key, operations) in self.operations_by_key() {
-            let anomalies = self.allowed_anomalies(schedule, key, operations.iter().copied());
+            let anomalies = History::allowed_anomalies(schedule, key, operations.iter().copied());
             let recency = Recency::new(&operations, &self.written, schedule);
             consistency.extend(
                 order::check(&operations, &anomalies, &recency)
                     .into_iter()
                     .map(|verdict| (key, verdict)),
             );
+            if anomalies.is_linearizable() {
+                let result = linearizability::check(&operations, schedule.is_full_cache());
+                consistency.push((key, result.map(|()| None)));
+            }
             availability.extend(
                 operations
                     .iter()
@@ -186,7 +186,7 @@ impl History {
         };
 
         for (key, operations) in self.operations_by_key() {
-            let anomalies = self.allowed_anomalies(schedule, key, operations.iter().copied());
+            let anomalies = History::allowed_anomalies(schedule, key, operations.iter().copied());
             let recency = Recency::new(&operations, &self.written, schedule);
             let writes: Vec<_> = operations.iter().filter(|op| op.is_write_of(key)).collect();
             for read in &operations {

@@ -147,7 +147,6 @@ fn record_panics() {
 fn promises_hold_under_random_faults() {
     record_panics();
     if let Some(seed) = env_u64("SEED") {
-        logs::init();
         let (count, anomalies, failed) = run_seed(seed);
         eprintln!("{count:?}\n{anomalies}");
         if let Some(failed) = &failed {

@@ -68,8 +68,8 @@ pub(crate) enum Outcome {
     NotSent,
     /// The node has not joined the cluster yet. The write was not applied.
     Joining,
-    /// An error or a timeout. The write is applied at most once, possibly after the client has
-    /// given up.
+    /// An error or a timeout. Unless the status is 503, the write is applied at most once, possibly
+    /// after the client has given up.
     Unknown(String),
 }
 
@@ -126,16 +126,16 @@ impl Operation {
 
     /// Whether the operation is a write that may have been applied.
     pub(crate) fn may_be_applied(&self) -> bool {
-        self.action != Action::Get
-            && !matches!(
-                self.outcome(),
-                Some(Outcome::ConditionFailed | Outcome::NotSent | Outcome::Joining)
-            )
+        match self.outcome() {
+            Some(Outcome::ConditionFailed | Outcome::NotSent | Outcome::Joining) => false,
+            Some(Outcome::Unknown(text)) if text.starts_with("503 ") => false,
+            _ => self.action != Action::Get,
+        }
     }
 
-    /// Whether the node rejected the operation because its ring has fewer members than the quorum.
-    pub(crate) fn is_quorum_error(&self) -> bool {
-        matches!(self.outcome(), Some(Outcome::Unknown(text)) if text.contains("no quorum"))
+    /// Whether the operation is a write that may or may not have been applied.
+    pub(crate) fn is_ambiguous(&self) -> bool {
+        self.may_be_applied() && self.acknowledged().is_none()
     }
 
     /// Whether this is a transaction whose decision or intent was lost.

@@ -24,6 +24,7 @@ use tokio::time::{Duration, sleep};
 
 use crate::client::{Client, redis_pipeline};
 use crate::history::{History, Violation};
+use crate::logs;
 use crate::operation::{Action, Outcome};
 use crate::schedule::{AnomalyCounts, Event, Fault, Load, RECOVERY_MS, Schedule, Traffic, Verdict};
 use crate::world::{Access, NetworkFaults, World};
@@ -76,6 +77,9 @@ pub(crate) fn run(seed: u64) -> RunResult {
 }
 
 pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> RunResult {
+    logs::init();
+    logs::take_losses();
+
     let mut world = World::new(seed, schedule.total_nodes(), schedule.copies);
     world.set_quorum(schedule.quorum);
     if schedule.zones > 0 {
@@ -136,6 +140,11 @@ pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> RunResult {
         ));
     }
     failures.extend(workload.failures.take());
+    failures.extend(
+        schedule
+            .check_reports(&anomalies, &logs::take_losses())
+            .err(),
+    );
     RunResult {
         schedule,
         history,
@@ -323,7 +332,7 @@ impl Workload {
 
         // In a full cache, a list could be evicted while a paused node holds up its clients.
         let has_ledger =
-            (seed % 5 < 3 || self.schedule.quorum > 0) && !self.schedule.is_full_cache();
+            (seed % 5 < 3 || self.schedule.is_strict()) && !self.schedule.is_full_cache();
         let mut ledger = Vec::new();
         if has_ledger {
             for client in 0..4 {
@@ -341,10 +350,10 @@ impl Workload {
             )
         });
 
-        let locks = match self.schedule.is_protected_by_quorum() {
-            true => self.contend_for_locks(StdRng::seed_from_u64(!seed)).await,
-            false => Vec::new(),
-        };
+        let mut locks = Vec::new();
+        if self.schedule.has_strict_partition() && !self.schedule.is_full_cache() {
+            locks = self.contend_for_locks(StdRng::seed_from_u64(!seed)).await;
+        }
         let mut keys: Vec<usize> = (0..self.keys()).collect();
         if self.schedule.is_full_cache() {
             keys.extend(

@@ -155,15 +155,9 @@ fn quorum_protects_locks_and_counters_from_an_isolated_node() {
             isolated.len()
         );
         for op in isolated {
-            let is_error = matches!(op.outcome(), Some(Outcome::Unknown(_)));
-            assert!(
-                if op.action == Action::Get {
-                    !is_error
-                } else {
-                    op.is_quorum_error()
-                },
-                "seed {seed}: {op}"
-            );
+            let is_refused =
+                matches!(op.outcome(), Some(Outcome::Unknown(text)) if text.contains("no quorum"));
+            assert!(is_refused, "seed {seed}: {op}");
         }
     }
 }
@@ -195,6 +189,40 @@ fn node_that_stalls_while_joining_starts_no_second_cluster() {
             reply == ":2" || reply.contains("has not joined"),
             "seed {seed}: {reply}"
         );
+    }
+}
+
+/// The others also call their former members, of which they pick two in each second.
+#[test]
+fn restarted_seed_without_seeds_of_its_own_starts_no_second_cluster() {
+    const HOSTS: usize = 3 + 16;
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, HOSTS);
+        cluster.world.start(0, 0);
+        for first in (1..HOSTS).step_by(2) {
+            cluster.world.start(first, 1);
+            cluster.world.start(first + 1, 1);
+            cluster.wait(1_500);
+            if first > 1 {
+                cluster.world.leave(first);
+                cluster.world.leave(first + 1);
+                cluster.wait(1_500);
+            }
+        }
+        cluster.put(1, KEYS, "held");
+
+        for _ in 0..4 {
+            cluster.world.kill(0);
+            cluster.wait(3_000);
+            cluster.world.start(0, 0);
+            cluster.wait(1_100);
+            let outcome = cluster.perform(0, 0, Action::Create("second".into()));
+            assert!(
+                outcome == Outcome::ConditionFailed,
+                "seed {seed}: wrong reply: {outcome:?}"
+            );
+            cluster.wait(3_000);
+        }
     }
 }
 

@@ -156,7 +156,7 @@ pub(crate) struct Schedule {
     pub(crate) zones: usize,
     /// The replication factor (`--copies`).
     pub(crate) copies: u8,
-    /// The `--quorum` setting of every node: either a majority of the nodes, or 0 for no quorum.
+    /// The `--quorum` of every node: either a majority of the initial nodes, or 0.
     pub(crate) quorum: usize,
     pub(crate) events: Vec<Event>,
     /// An optional hot key that receives most operations. If set, each pause is delayed until a
@@ -254,27 +254,49 @@ impl Schedule {
     /// | 16 | 2, 6, 14 | faults aimed at the owners of a hot key |
     /// | 16 | 8, 10 | slow transfers, heavy deletes |
     /// | 4 | 3 | all full-cache schedules |
-    /// | 16 | 1, 5, 9, 13 | a short drain timeout, a TCP or UDP partition, a flapping primary, a quorum |
+    /// | 16 | 1, 5, 9, 13 | a short drain timeout, a TCP or UDP partition, a flapping primary, the loss of a quorum |
     /// | 16 | 3, 7, 11, 15 | a full cache with pauses, a crash, a join or a leave, a rolling restart |
     /// | 32 | 14, 23 | instead of the above, the outage of a zone, without and with a full cache |
+    /// | 32 | 19 | instead of the above, a full cache with a fault that follows another |
+    ///
+    /// A seed with an odd number of 1 bits is strict, and so are all in the last row and those that
+    /// lose a quorum.
     pub(crate) fn generate(seed: u64, end_ms: u64) -> Schedule {
         let generator: fn(&mut StdRng, u64) -> Schedule = match seed % 16 {
             _ if seed % 32 == 14 => |random, _| zones::outage(random, Memory::Ample),
             _ if seed % 32 == 23 => |random, _| zones::outage(random, Memory::TurningOver),
+            _ if seed % 32 == 19 => full_cache::second_fault,
             0 | 4 | 12 => random::generate,
             8 => load::slow_transfers,
             10 => load::heavy_deletes,
             1 => nemesis::leave_with_short_drain,
             5 => nemesis::protocol_partition,
             9 => nemesis::flapping_primary,
-            13 => nemesis::partition_with_quorum,
+            13 => nemesis::loss_of_quorum,
             3 => full_cache::pauses,
             7 => full_cache::crash,
             11 => full_cache::join_or_leave,
             15 => full_cache::rolling_restart,
             _ => nemesis::fault_on_owners,
         };
-        generator(&mut StdRng::seed_from_u64(seed), end_ms)
+
+        let mut schedule = generator(&mut StdRng::seed_from_u64(seed), end_ms);
+        if seed.count_ones() % 2 == 1 {
+            schedule.make_strict();
+        }
+        schedule
+    }
+
+    pub(crate) fn is_strict(&self) -> bool {
+        self.quorum > 1
+    }
+
+    pub(crate) fn has_strict_partition(&self) -> bool {
+        self.is_strict() && self.has_partition()
+    }
+
+    fn make_strict(&mut self) {
+        self.quorum = self.nodes / 2 + 1;
     }
 
     /// Returns the total number of nodes, including nodes that join later.

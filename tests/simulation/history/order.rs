@@ -116,7 +116,9 @@ fn check_unique_versions(
                 .iter()
                 .find(|write| write.action.value() == Some(value))
         {
-            let anomaly = anomalies.discarded_attempt(write.context(), operation.context());
+            let anomaly = anomalies
+                .other_attempt(write.context(), operation.context())
+                .or_else(|| anomalies.lost_write(write.start.ms, write.span().1));
             verdicts.push(
                 anomaly
                     .map(Some)
@@ -162,13 +164,11 @@ fn check_value(
         return Err(format!("read of a value that was never written: {read}"));
     };
 
-    let rejected_retry = match origin.outcome() {
-        Some(Outcome::ConditionFailed) => {
-            anomalies.rejected_retry(origin.context(), read.context())
-        }
+    let other_attempt = match origin.outcome() {
+        Some(Outcome::ConditionFailed) => anomalies.other_attempt(origin.context(), read.context()),
         _ => None,
     };
-    if !origin.may_be_applied() && rejected_retry.is_none() {
+    if !origin.may_be_applied() && other_attempt.is_none() {
         return Err(format!("read of a rejected write: {read}\n  {origin}"));
     }
 
@@ -193,7 +193,7 @@ fn check_value(
     match allow_all(newer, |write| {
         anomalies.stale_value(write.context(), read.context())
     }) {
-        Ok(stale) => Ok(stale.or(rejected_retry)),
+        Ok(stale) => Ok(stale.or(other_attempt)),
         Err(newer) if newer.action == Action::Delete => Err(format!(
             "deleted value reappeared: {read}\n  {origin}\n  {newer}"
         )),

@@ -170,35 +170,49 @@ fn unwritten_value_is_a_violation_even_in_a_partition() {
         check(&[get(1, 2, "x"), put(3, 4, "x")], &[]),
         ["read from the future"]
     );
-    let rejected = (11, 12, Action::Create("x".into()), Outcome::ConditionFailed);
-    let found = check(
-        &[
-            unknown(11, 12, Action::Put("a".into())),
-            rejected,
-            get(13, 14, "x"),
-        ],
-        &[PARTITION],
+    let refused = Outcome::Unknown("503 undecided".into());
+    let refused = (11, 12, Action::Put("x".into()), refused);
+    assert_eq!(
+        check(&[refused, get(13, 14, "x")], &[PARTITION]),
+        ["read of a rejected write"]
     );
-    assert_eq!(found, ["read of a rejected write"]);
 }
 
 #[test]
-fn rejected_write_is_visible_only_across_a_partition_that_interrupted_it() {
-    let is_allowed = |start_ms, reader, fault| {
-        let rejected = (
-            start_ms,
-            12,
-            Action::Create("x".into()),
-            Outcome::ConditionFailed,
-        );
-        let mut history = history(&[rejected, put(11, 12, "a"), get(13, 14, "x")]);
-        history.operations[2].node = reader;
-        violations(&history, &schedule(&[fault]), &mut AnomalyCounts::default()).is_empty()
+fn rejected_write_is_visible_only_until_a_merge() {
+    let is_allowed = |read_ms, fault, quorum| {
+        let rejected = (9, 12, Action::Create("x".into()), Outcome::ConditionFailed);
+        let history = history(&[rejected, put(11, 12, "a"), get(read_ms, read_ms + 1, "x")]);
+        let schedule = Schedule {
+            quorum,
+            ..schedule(&[fault])
+        };
+        violations(&history, &schedule, &mut AnomalyCounts::default()).is_empty()
     };
-    assert!(is_allowed(9, 2, PARTITION));
-    assert!(!is_allowed(9, 0, PARTITION));
-    assert!(!is_allowed(11, 2, PARTITION));
-    assert!(!is_allowed(9, 2, CRASH_1));
+    assert!(is_allowed(13, PARTITION, 0));
+    assert!(!is_allowed(6_000, PARTITION, 0));
+    assert!(!is_allowed(13, CRASH_1, 0));
+    assert!(!is_allowed(13, PARTITION, 3));
+}
+
+#[test]
+fn reads_of_a_strict_cluster_agree_about_a_write_in_flight() {
+    let check_strict = |lines: &[Line]| {
+        let schedule = Schedule {
+            quorum: 3,
+            ..schedule(&[PARTITION])
+        };
+        violations(&history(lines), &schedule, &mut AnomalyCounts::default())
+    };
+    let ambiguous = unknown(13, 14, Action::Put("b".into()));
+    for write in [put(13, 19, "b"), ambiguous] {
+        let then = |first, second| {
+            let reads = [get(15, 16, first), get(17, 18, second)];
+            check_strict(&[&[put(1, 2, "a"), write.clone()], &reads[..]].concat())
+        };
+        assert!(then("a", "b").is_empty() && then("a", "a").is_empty());
+        assert_eq!(then("b", "a"), ["not linearizable"]);
+    }
 }
 
 #[test]
@@ -457,8 +471,6 @@ fn one_failure_gives_no_value_a_second_version() {
     assert_eq!(history(12, &[CRASH_1]), twice);
     assert_eq!(history(20, &[CRASH_1]), twice);
     assert_eq!(history(12, &[(Fault::Leave { node: 1 }, 10, 20)]), twice);
-    // The reader is on the side of the writer, and that side has a replica.
-    assert_eq!(history(20, &[(Fault::Isolate { node: 1 }, 10, 30)]), twice);
 }
 
 #[test]
@@ -627,11 +639,7 @@ fn anomaly_is_counted_only_if_it_prevents_a_violation() {
 
     assert_eq!(used(get(16, 17, "b"), &[PARTITION]), "");
     assert_eq!(used(get(16, 17, "b"), &[CRASH_0, CRASH_1]), "");
-    assert_eq!(used(get(16, 17, ""), &[PARTITION]), "1  PartitionedRead");
-    assert_eq!(
-        used(create(16, 17, "c"), &[PARTITION]),
-        "1  PartitionedWrite"
-    );
+    assert_eq!(used(get(16, 17, ""), &[PARTITION]), "1  Partitioned");
     assert_eq!(used(get(16, 17, ""), &[CRASH_0, CRASH_1]), "1  ReplicaLoss");
     assert_eq!(
         used(unknown(16, 17, Action::Get), &[PARTITION]),

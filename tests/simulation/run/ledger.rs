@@ -13,7 +13,7 @@ use tokio::time::{Duration, sleep};
 use super::rmw::to_outcome;
 use super::{Workload, now_ms};
 use crate::client::redis_pipeline;
-use crate::history::check_availability;
+use crate::history::{History, check_availability};
 use crate::operation::{Action, Operation, Outcome};
 
 const FIRST_KEY: usize = 3_100;
@@ -44,17 +44,10 @@ impl Workload {
         while now_ms() < self.until_ms {
             if let Some(node) = self.random_node(&mut random) {
                 let count = random.random_range(1..=3);
-                // Among three replicas, plain reads can disagree about a write in flight.
-                let writes = if count == 1 && self.schedule.copies > 2 {
-                    1.0
-                } else {
-                    0.6
-                };
-
                 let lists = sample(&mut random, LISTS, count);
                 let commands = lists
                     .iter()
-                    .map(|list| (list, random.random_bool(writes)))
+                    .map(|list| (list, random.random_bool(0.6)))
                     .collect();
                 let item = format!("{:_<ITEM_BYTES$}", format!("{client}-{}", requests.len()));
                 requests.push(
@@ -151,11 +144,8 @@ impl Workload {
                 .filter(move |request| request.commands.contains(&(list, true)))
         };
         let appends = |list| appends(list).map(|request| &request.operation);
-        let anomalies = |list| {
-            self.history
-                .borrow()
-                .allowed_anomalies(&schedule, FIRST_KEY + list, appends(list))
-        };
+        let anomalies =
+            |list| History::allowed_anomalies(&schedule, FIRST_KEY + list, appends(list));
         let anomalies = Vec::from_iter((0..LISTS).map(anomalies));
 
         for Request {

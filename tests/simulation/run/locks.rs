@@ -55,9 +55,18 @@ impl Workload {
     }
 
     /// Checks that no lock was granted twice, and that each granted lock still contains its
-    /// holder's token.
+    /// holder's token, unless its slot may be lost.
     pub(super) async fn check_locks(&self, locks: &[Lock]) {
         for (key, granted) in locks {
+            if !self
+                .injected
+                .borrow()
+                .allowed_anomalies(*key)
+                .is_linearizable()
+            {
+                continue;
+            }
+
             let holder = redis(self.address(0), &format!("GET k{key}"))
                 .await
                 .unwrap_or_default();

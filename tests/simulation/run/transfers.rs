@@ -12,7 +12,7 @@ use tokio::time::{Duration, sleep};
 use super::rmw::to_outcome;
 use super::{Workload, now_ms};
 use crate::client::{NIL, redis_pipeline};
-use crate::history::check_availability;
+use crate::history::{History, check_availability};
 use crate::operation::{Action, Operation};
 
 /// The key whose slot the accounts share.
@@ -152,10 +152,7 @@ impl Workload {
 
         let schedule = self.injected.borrow().clone();
         let writes = steps.iter().map(|(step, _)| step);
-        let anomalies = self
-            .history
-            .borrow()
-            .allowed_anomalies(&schedule, ACCOUNTS_KEY, writes);
+        let anomalies = History::allowed_anomalies(&schedule, ACCOUNTS_KEY, writes);
 
         let mut verdicts: Vec<_> = steps
             .iter()

@@ -178,10 +178,10 @@ fn rejected_write_on_a_cut_off_primary_does_not_survive_the_merge() {
 
         cluster.wait(4_000);
         let values = [primary, replica, other].map(|node| cluster.call(addresses[node], "GET k0"));
-        assert_eq!(
-            values,
-            ["first", "second", "second"],
-            "seed {seed}: the sides should disagree"
+        let expected = if quorum == 0 { "first" } else { "-TRYAGAIN" };
+        assert!(
+            values[0].starts_with(expected) && values[1..] == ["second"; 2],
+            "seed {seed}, quorum {quorum}: wrong values: {values:?}"
         );
         let reply = cluster.call(addresses[primary], "MSET {k0}a 1 {k0}b 1 {k0}c 1");
         assert_eq!(reply == "+OK", quorum == 0, "seed {seed}: {reply}");

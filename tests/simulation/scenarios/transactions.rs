@@ -70,60 +70,40 @@ fn interrupt_coordinator(fault: impl Fn(&mut World)) {
     );
 }
 
-/// Neither half can finish the commit that the partition interrupts.
+/// Neither half can finish the commit that the partition interrupts, for several of its timeouts.
 #[test]
-fn keys_of_an_interrupted_commit_are_readable_below_quorum() {
-    for (seed, after_ms) in seeds().flat_map(|seed| [8, 12, 16].map(|ms| (seed, ms))) {
-        let (mut cluster, addresses) = start_halves(seed);
-
-        cluster.run(async move |_| {
-            call(addresses[0], "MSET k0 1 k1 1 k2 1").await;
-            drop(spawn_local(redis(addresses[0], "MSET k0 2 k1 2 k2 2")));
-        });
+fn long_outage_leaves_all_or_nothing_and_what_the_reply_has_said() {
+    let mut outcomes = Vec::new();
+    for (seed, after_ms) in seeds().flat_map(|seed| (4..24).step_by(4).map(move |ms| (seed, ms))) {
+        let (mut cluster, [address, other]) = start_halves(seed);
+        assert_eq!(cluster.call(address, "MSET k0 1 k1 1 k2 1"), "+OK");
+        let write = redis(address, "MSET k0 2 k1 2 k2 2");
+        let write = cluster.run(async move |_| Box::new(spawn_local(write)));
         cluster.wait(after_ms);
         separate_halves(&mut cluster.world);
-        cluster.wait(6_000);
+        cluster.wait(15_000);
+        cluster.world.set_network_faults(NetworkFaults::default());
+        cluster.wait(5_000);
 
-        cluster.run(async move |_| {
-            for address in addresses {
-                for key in ["k0", "k1", "k2"] {
-                    assert_eq!(call(address, &format!("STRLEN {key}")).await, ":1");
-                }
-                assert_eq!(
-                    call(address, &eval("return redis.call('exists','k0','k1','k2')")).await,
-                    ":3"
-                );
-                let write = redis(address, "MSET k0 3 k1 3")
-                    .await
-                    .expect("node should respond");
-                assert!(write.contains("quorum"), "seed {seed}: {write}");
-            }
-        });
+        let reply = cluster.run(async move |_| write.await.expect("client should not panic"));
+        let values = ["k0", "k1", "k2"].map(|key| cluster.call(other, &format!("GET {key}")));
+        let is_right = match reply.as_deref() {
+            Ok("+OK") => values == ["2"; 3],
+            Ok(error) if error.starts_with("-TRYAGAIN") => values == ["1"; 3],
+            _ => values == ["1"; 3] || values == ["2"; 3],
+        };
+        assert!(
+            is_right,
+            "seed {seed}, after {after_ms} ms: wrong values {values:?} after {reply:?}"
+        );
+        outcomes.push(values);
     }
-}
 
-/// A writer fails or gets stuck when the quorum is lost, and so does its group.
-#[test]
-fn readers_of_busy_keys_do_not_fail_with_the_writers_below_quorum() {
-    for seed in seeds() {
-        let (mut cluster, [address, _]) = start_halves(seed);
-        cluster.run(async move |_| {
-            for _ in 0..4 {
-                drop(spawn_local(async move {
-                    while redis(address, "MSET k0 1 k1 1 k2 1").await.is_ok() {}
-                }));
-            }
-        });
-        cluster.wait(100);
-        separate_halves(&mut cluster.world);
-        cluster.wait(1_000);
-        cluster.run(async move |_| {
-            let script = eval("return redis.call('exists','k0','k1','k2')");
-            repeat(40, address, &script.replace("EVAL", "EVAL_RO")).await;
-            sleep(Duration::from_secs(2)).await;
-            repeat(20, address, &script).await;
-        });
-    }
+    assert_ne!(
+        outcomes.first(),
+        outcomes.last(),
+        "the faults should span the commit"
+    );
 }
 
 /// The primary learns the second key of the script in one slot only by running it.
@@ -356,9 +336,9 @@ fn start(seed: u64) -> (Cluster, [SocketAddr; 3]) {
     (cluster, addresses)
 }
 
-/// Starts a cluster in which each half has every key, but no quorum. Returns an address of each.
+/// Starts a cluster in which no half has the quorum. Returns an address of each.
 fn start_halves(seed: u64) -> (Cluster, [SocketAddr; 2]) {
-    let mut cluster = Cluster::with_copies(seed, 4, 3);
+    let mut cluster = Cluster::new(seed, 4);
     cluster.world.set_quorum(3);
     cluster.start(0..4);
     let addresses = [0, 2].map(|node| cluster.world.addresses()[node]);

@@ -17,6 +17,8 @@
 //! - A fault *hides* an acknowledged write if a later operation finds no value, or an older one.
 //! - An older value is *stale*. Far fewer faults allow that than allow a miss.
 //!
+//! In a strict cluster, a pause or a network fault allows only errors, unless the cluster may fork.
+//!
 //! A fault *exceeds the cluster's fault tolerance* for a key if it may leave no replica of the key
 //! available. `Schedule::exceeds_tolerance` has the exact rule.
 //!
@@ -62,26 +64,28 @@ anomalies! {
     /// An acknowledged write is missing for good. This is allowed if a node loses its data, and
     /// that node may have held the last in-sync replica. The loss must occur between the start of
     /// the write and the end of the read that misses the write.
-    ReplicaLoss = "Loss of all replicas",
+    ReplicaLoss = "A lost slot",
     /// A key is missing because its owners are paused. This is allowed only if the write started
     /// before the pause, and the pause may leave no replica available.
-    OwnersPaused = "Loss of all replicas",
+    OwnersPaused = "A lost slot",
     /// A subscriber misses an acknowledged message and stays connected. This is allowed only if a
     /// failure or a network fault keeps the message from being delivered, and the publisher's
     /// process ends meanwhile.
-    LostMessage = "Messages of a node that dies",
+    LostMessage = "Messages",
 
-    /// A read misses an earlier write. This is allowed during a partition, depending on when the
-    /// write ran:
+    /// An operation misses an earlier write. This is allowed during a partition, depending on when
+    /// the write ran:
     ///
     /// - Before the partition: if at least `--copies` nodes are down or on the other side, or if
     ///   the receiving node started as the partition healed (see `may_join_either`). The read must
     ///   not be stale.
     /// - In flight when the partition started: always.
     /// - During the partition: if the two operations may have run on different sides.
-    ///
-    /// If `is_protected_by_quorum` holds, only reads on the minority side can miss a write.
-    PartitionedRead = "Stale reads in a partition",
+    Partitioned = "Two sides",
+    /// A read finds an attempt of a write whose retry was rejected, or has got another version. This
+    /// is allowed if both run between the start of a fault that can give the slot two primaries,
+    /// and the merge.
+    OtherAttempt = "Two sides",
     /// An operation does not see a write, or a request fails. This is allowed if the operation or
     /// the write runs during one of these combinations of faults:
     ///
@@ -90,43 +94,39 @@ anomalies! {
     /// - One node not accepting connections and another node having failed, at most [`RECOVERY_MS`]
     ///   apart.
     /// - A broken link, while some node cannot reach a majority of the cluster.
-    OverlappingFaults = "Stale reads in a partition",
-    /// A write misses an earlier write. This is allowed in the same cases as
-    /// [`Anomaly::PartitionedRead`].
-    PartitionedWrite = "Locks and counters in a partition",
+    OverlappingFaults = "Two sides",
     /// A key is missing after a fault that can give its slot two primaries; see `may_divide`. This
-    /// is allowed only if a client has tried to write the key, or has flushed any prefix, between
-    /// the fault's start and the merge.
-    MergeDelete = "Keys written in a partition",
+    /// is allowed only if a client has tried to write or flush the key between the fault's
+    /// start and the merge.
+    MergeDelete = "Merges",
     /// Like [`Anomaly::ReplicaLoss`] or [`Anomaly::OwnersPaused`], but the read is stale. This is
     /// allowed only if no reachable node may know the slot's last epoch; see `may_hide_epoch`.
-    UnknownEpoch = "Stale reads after several failures",
+    UnknownEpoch = "Several failures",
 
     /// A request fails or misses its deadline. This is allowed if the receiving node was down or
     /// had not started at some point during the request. Missed deadlines are not allowed in any
     /// other case.
-    NodeDown = "Requests to a failed or joining node",
+    NodeDown = "Errors",
     /// A node rejects a request with the `joining` error. This is allowed for [`ADMISSION_MS`]
     /// after the node starts, or for [`MOVE_ADMISSION_MS`] if it restarted at a new address. After
     /// the whole cluster has stopped, that time counts from when the last node starts, or from the
     /// end of [`JOIN_TIMEOUT_MS`].
-    NodeJoining = "Requests to a failed or joining node",
+    NodeJoining = "Errors",
     /// A request fails while nodes of at least `--copies` zones have failed, or while all nodes are
     /// down.
-    TooManyDown = "Errors at other nodes",
+    TooManyDown = "Errors",
     /// A request fails during a partition. This is allowed if at least `--copies` nodes are down or
     /// cut off from the receiving node.
-    PartitionError = "Errors at other nodes",
+    PartitionError = "Errors",
     /// A request fails because the receiving node has a broken link, and no third node relays the
     /// request. This is allowed within [`RELAY_MS`] of the link failure, or while any node has
     /// failed.
-    BrokenLink = "Errors at other nodes",
-    /// A write fails with "no quorum". This is allowed if a partition leaves the receiving node on
-    /// a side with fewer than `--quorum` nodes.
-    BelowQuorum = "Errors at other nodes",
+    BrokenLink = "Errors",
+    /// A request fails in a strict cluster, while the receiving node may reach too few others.
+    BelowQuorum = "Errors",
     /// A transaction is ambiguous because its decision or intent was lost. This is allowed until
     /// the merge after a fault that can give a slot two primaries; see `may_divide`.
-    LostDecision = "Part of a transaction",
+    LostDecision = "Merges",
 }
 
 /// The rules that decide which anomalies a schedule allows for one key.
@@ -138,10 +138,12 @@ pub(crate) struct AllowedAnomalies<'a> {
     exceeds_tolerance: Vec<&'a Event>,
     /// The faults after which a merge may delete the key.
     merges: Vec<&'a Event>,
+    /// Whether the cluster is strict and cannot fork, so that no slot has two primaries.
+    has_one_side: bool,
 }
 
 impl AllowedAnomalies<'_> {
-    /// Allows merges to delete the key. `writes` are all attempts to write it, and all flushes.
+    /// Allows merges to delete the key. `writes` are all attempts to write or flush it.
     pub(crate) fn with_writes(mut self, writes: impl Iterator<Item = OpContext>) -> Self {
         let writes: Vec<_> = writes.collect();
         let is_written =
@@ -151,6 +153,11 @@ impl AllowedAnomalies<'_> {
             .filter(|event| self.may_divide(event) && is_written(event))
             .collect();
         self
+    }
+
+    /// Returns whether the key is free of all anomalies but eviction and errors.
+    pub(crate) fn is_linearizable(&self) -> bool {
+        self.has_one_side && self.losses().next().is_none()
     }
 
     /// Returns the anomaly, if any, that allows `read` to find no value after the acknowledged
@@ -173,7 +180,7 @@ impl AllowedAnomalies<'_> {
         // Every replica has a write that no fault has affected.
         schedule
             .active_faults(write.start_ms, write.end_ms)
-            .find(|event| event.fault.is_failure())?;
+            .find(|event| event.fault.is_failure() && !self.has_one_side)?;
         let mut outages = self.losses().chain(self.pauses());
         let is_unknown =
             outages.any(|event| event.hides(write, read) && schedule.may_hide_epoch(event));
@@ -207,24 +214,14 @@ impl AllowedAnomalies<'_> {
     }
 
     /// Returns the anomaly, if any, that allows `read` to see an attempt of `write` that does not
-    /// last. That takes a fault that could also have hidden an acknowledged write from the retry,
-    /// or a partition that hides the retry from `read`.
-    pub(crate) fn discarded_attempt(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
-        self.missing_value(write, write)
-            .or_else(|| self.partitioned(write, read))
-    }
-
-    /// Like `discarded_attempt`, but the retry of `write` has failed its condition. That takes a
-    /// partition that begins during `write`, with `read` on the other side. To each side, it looks
-    /// like a crash of the other.
-    pub(crate) fn rejected_retry(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
-        let separates = |event: &Event| {
-            (write.start_ms..=write.end_ms).contains(&event.start_ms)
-                && event.fault.side(write.node) != event.fault.side(read.node)
-                && event.is_unmerged_during(read)
-        };
-        self.partitioned(write, read)
-            .filter(|_| self.schedule.events.iter().any(separates))
+    /// last.
+    pub(crate) fn other_attempt(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
+        let is_unmerged =
+            |event: &&Event| event.is_unmerged_during(write) && event.is_unmerged_during(read);
+        let mut faults = self.schedule.events.iter().filter(is_unmerged);
+        faults
+            .any(|event| self.may_divide(event))
+            .then_some(Anomaly::OtherAttempt)
     }
 
     /// Returns the anomaly, if any, that allows `other` to miss or overwrite the acknowledged
@@ -252,8 +249,6 @@ impl AllowedAnomalies<'_> {
             Some(Anomaly::NodeDown)
         } else if is_joining && schedule.has_just_started(op.node, op.start_ms) {
             Some(Anomaly::NodeJoining)
-        } else if op.is_write && request.is_quorum_error() && schedule.may_lose_quorum(op) {
-            Some(Anomaly::BelowQuorum)
         } else {
             let divides = |event: &Event| self.may_divide(event) && event.is_unmerged_during(op);
             let is_lost = request.has_lost_decision() && schedule.events.iter().any(divides);
@@ -272,7 +267,9 @@ impl AllowedAnomalies<'_> {
                 || active().any(|event| event.fault.failed_node().is_some())
         };
 
-        if schedule.has_overlapping_partitions(op) {
+        if schedule.may_lack_quorum(op) {
+            Some(Anomaly::BelowQuorum)
+        } else if schedule.has_overlapping_partitions(op) {
             Some(Anomaly::OverlappingFaults)
         } else if active()
             .any(|event| event.fault.peer_of(op.node).is_some() && may_lack_relay(event))
@@ -298,16 +295,14 @@ impl AllowedAnomalies<'_> {
     /// partition.
     fn partitioned(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
         let schedule = self.schedule;
-        if schedule.has_overlapping_partitions(write) || schedule.has_overlapping_partitions(read) {
-            Some(Anomaly::OverlappingFaults)
-        } else if schedule.is_hidden_by_partition(write, read) {
-            Some(if read.is_write {
-                Anomaly::PartitionedWrite
-            } else {
-                Anomaly::PartitionedRead
-            })
-        } else {
+        let overlaps = |op| schedule.has_overlapping_partitions(op);
+        if self.has_one_side {
             None
+        } else if overlaps(write) || overlaps(read) {
+            Some(Anomaly::OverlappingFaults)
+        } else {
+            let is_hidden = schedule.is_hidden_by_partition(write, read);
+            is_hidden.then_some(Anomaly::Partitioned)
         }
     }
 
@@ -320,9 +315,10 @@ impl AllowedAnomalies<'_> {
             end_ms: event.end_ms,
             is_write: true,
         };
-        event.fault.is_partition() && self.schedule.quorum_side(event).is_none()
+        let has_two_sides = event.fault.is_partition()
             || self.pauses().any(|pause| pause == event)
-            || event.fault.is_failure() && self.schedule.has_overlapping_partitions(during)
+            || event.fault.is_failure() && self.schedule.has_overlapping_partitions(during);
+        has_two_sides && !self.has_one_side
     }
 
     /// Returns the faults that erase a node's data and exceed the cluster's fault tolerance.
@@ -333,12 +329,13 @@ impl AllowedAnomalies<'_> {
             .filter(|event| event.fault.loses_memory().is_some())
     }
 
-    /// Returns the pauses that exceed the cluster's fault tolerance.
+    /// Returns the pauses that exceed the cluster's fault tolerance. None outlasts the wait of a
+    /// strict cluster.
     fn pauses(&self) -> impl Iterator<Item = &Event> {
         self.exceeds_tolerance
             .iter()
             .copied()
-            .filter(|event| matches!(event.fault, Fault::Pause { .. }))
+            .filter(|event| matches!(event.fault, Fault::Pause { .. }) && !self.has_one_side)
     }
 }
 
@@ -427,7 +424,62 @@ impl Schedule {
             schedule: self,
             exceeds_tolerance,
             merges: Vec::new(),
+            has_one_side: self.is_strict() && !self.may_fork(),
         }
+    }
+
+    /// Compares the anomalies of a run with the causes of the losses that its nodes have reported.
+    pub(crate) fn check_reports(
+        &self,
+        used: &AnomalyCounts,
+        causes: &BTreeSet<String>,
+    ) -> Result<(), String> {
+        let losses = [
+            Anomaly::ReplicaLoss,
+            Anomaly::OwnersPaused,
+            Anomaly::MergeDelete,
+        ];
+        let has_lost = losses.iter().any(|loss| used.0.contains_key(loss));
+        if has_lost && causes.is_empty() && self.starts_without_witness().next().is_none() {
+            return Err("silent loss: keys are lost, but no node has reported it".into());
+        }
+
+        let has_lost_memory = self.has(|fault| fault.loses_memory().is_some());
+        let is_possible = |cause: &&String| has_lost_memory && *cause != "merge";
+        match causes.iter().find(|cause| !is_possible(cause)) {
+            Some(cause) if self.is_strict() && !self.may_fork() => {
+                Err(format!("loss in a strict cluster: its cause is {cause}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns `true` if a node may start without learning the last epoch, while another one still
+    /// has an earlier replica. See "A fork" in `docs/guarantees.md`.
+    fn may_fork(&self) -> bool {
+        self.starts_without_witness().any(|faults| {
+            let mut faults = faults.iter();
+            faults.any(|fault| fault.is_failure() && fault.loses_memory().is_none())
+        })
+    }
+
+    /// Returns the faults around each start of a node at which they affect all other nodes.
+    fn starts_without_witness(&self) -> impl Iterator<Item = Vec<&Fault>> {
+        self.starts().filter_map(|(_, at_ms, within_ms)| {
+            let events = self.events.iter();
+            let events = events.filter(|event| {
+                event.overlaps(at_ms.saturating_sub(ADMISSION_MS), at_ms + within_ms)
+            });
+            let faults = Vec::from_iter(events.map(|event| &event.fault));
+
+            let affected = faults
+                .iter()
+                .flat_map(|fault| fault.affected_nodes(self.nodes));
+            let affected = BTreeSet::from_iter(affected);
+            (0..self.nodes)
+                .all(|node| affected.contains(&node))
+                .then_some(faults)
+        })
     }
 
     /// Returns `true` if the nodes that remain reachable in `outage` may all have missed an
@@ -447,11 +499,12 @@ impl Schedule {
 
     /// Returns `true` if `event` takes a node down and may leave no replica of `key` available.
     ///
-    /// During a partition, losing any node is enough. At other times, both of these conditions must
-    /// hold:
+    /// During a partition, losing any node is enough, unless the cluster is strict. Otherwise, both
+    /// of these conditions must hold:
     ///
     /// - Too many nodes are unavailable (see `has_too_many_down`). This includes nodes that were
-    ///   down within the last `SYNC_MS`, and nodes with a broken link to the faulty node.
+    ///   down within the last `SYNC_MS`, and nodes that it has removed from its ISRs because it
+    ///   does not reach them. Or the node leaves without a quorum, and so hands off nothing.
     /// - Each owner of the key is affected by a fault, or may stop owning the key because the ring
     ///   changes.
     fn exceeds_tolerance(&self, event: &Event, key: usize) -> bool {
@@ -466,9 +519,26 @@ impl Schedule {
         let unreachable = active()
             .filter_map(|other| other.fault.peer_of(node))
             .filter(|_| !leaves);
-        active().any(|other| other.fault.is_partition())
-            || self.has_too_many_down(unreachable, start_ms, end_ms, SYNC_MS)
-                && !self.has_unaffected_owner(key, start_ms, end_ms)
+        if !self.is_strict() && active().any(|other| other.fault.is_partition()) {
+            return true;
+        }
+
+        // Only a side with the quorum elects.
+        let cut_off = active().flat_map(|other| {
+            let nodes = (0..self.total_nodes()).filter(|_| other.fault.is_partition());
+            let (own, others): (Vec<_>, Vec<_>) =
+                nodes.partition(|peer| other.fault.side(*peer) == other.fault.side(node));
+            others.into_iter().filter(move |_| own.len() >= self.quorum)
+        });
+        let during = OpContext {
+            node,
+            start_ms,
+            end_ms,
+            is_write: true,
+        };
+        let is_last = self.has_too_many_down(unreachable.chain(cut_off), start_ms, end_ms, SYNC_MS)
+            || leaves && self.may_lack_quorum(during);
+        is_last && !self.has_unaffected_owner(key, start_ms, end_ms)
     }
 
     /// Returns `true` if some node owns `key` throughout the interval, and no fault affects that
@@ -491,13 +561,6 @@ impl Schedule {
             .iter()
             .filter(|event| event.fault.is_partition());
         partitions.any(|partition| {
-            // A write commits on the majority side, regardless of which node received it.
-            if let Some(majority) = self.quorum_side(partition)
-                && (read.is_write || partition.fault.side(read.node) == Some(majority))
-            {
-                return false;
-            }
-
             // If the partition drops only TCP, a node that is cut off forwards requests to any
             // member that it can still reach. Assume that these requests may run on either side.
             let has_lost_tcp = |op: OpContext| {
@@ -529,46 +592,36 @@ impl Schedule {
         })
     }
 
-    /// Returns the side of `partition` that has both a quorum and a replica of every key, if any.
-    /// Always returns `None` if no quorum is configured or the schedule has a second fault.
-    ///
-    /// The returned side has every write from before the partition, and is the only side that
-    /// accepts writes.
-    fn quorum_side(&self, partition: &Event) -> Option<bool> {
-        if self.quorum == 0 || self.events.len() > 1 {
-            return None;
-        }
-        let size = |side| {
-            (0..self.nodes)
-                .filter(|node| partition.fault.side(*node) == Some(side))
-                .count()
+    /// Returns `true` if the cluster is strict, and the node that received `op` may reach fewer
+    /// nodes than the quorum.
+    fn may_lack_quorum(&self, op: OpContext) -> bool {
+        let hides = |event: &Event, node| match event.fault {
+            _ if node == op.node => false,
+            Fault::Leave { node: leaving } => {
+                let start_ms = op.start_ms.saturating_sub(ADMISSION_MS);
+                node == leaving && event.overlaps(start_ms, op.end_ms)
+            }
+            ref fault => {
+                fault.down_node() == Some(node)
+                    || fault.side(node) != fault.side(op.node)
+                    || fault.peer_of(op.node) == Some(node)
+            }
         };
-        [true, false]
-            .into_iter()
-            .find(|side| size(*side) >= self.quorum && size(!side) < usize::from(self.copies))
-    }
+        let is_reached = |node: &usize| {
+            let mut faults = self.active_faults(op.start_ms, op.end_ms);
+            !faults.any(|event| hides(event, *node))
+        };
 
-    /// Returns `true` if `--quorum` guarantees that locks and counters stay correct in this
-    /// schedule. This is the case if the only fault is a partition, and one side has a quorum and a
-    /// replica of every key.
-    pub(crate) fn is_protected_by_quorum(&self) -> bool {
-        self.events
-            .iter()
-            .any(|event| self.quorum_side(event).is_some())
-    }
-
-    /// Returns `true` if the node that received `op` is in a partition, and its side has fewer
-    /// nodes than the quorum. Such a node must reject writes; see `docs/guarantees.md`.
-    fn may_lose_quorum(&self, op: OpContext) -> bool {
-        let mut partitions = self
-            .active_faults(op.start_ms, op.end_ms)
-            .filter(|event| event.fault.is_partition());
-        partitions.any(|Event { fault, .. }| {
-            (0..self.nodes)
-                .filter(|node| fault.side(*node) == fault.side(op.node))
-                .count()
-                < self.quorum
-        })
+        let has_started = |node: &usize| {
+            let mut later = self
+                .events
+                .iter()
+                .filter(|event| op.end_ms < event.start_ms);
+            !later.any(|event| event.fault == Fault::Join { node: *node })
+        };
+        let members = (0..self.total_nodes()).filter(has_started);
+        let required = self.quorum.max(members.clone().count() / 2 + 1);
+        self.is_strict() && members.filter(is_reached).count() < required
     }
 
     /// Returns `true` if the node that received `op` started shortly before or after `partition`

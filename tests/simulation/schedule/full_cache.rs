@@ -61,6 +61,31 @@ pub(super) fn crash(random: &mut StdRng, end_ms: u64) -> Schedule {
     schedule
 }
 
+/// Lets one node of a strict cluster return, and begins a second fault before its slots are back.
+pub(super) fn second_fault(random: &mut StdRng, _end_ms: u64) -> Schedule {
+    let mut schedule = Schedule {
+        nodes: 3,
+        copies: 2,
+        memory: Memory::TurningOver,
+        ..Schedule::default()
+    };
+    schedule.make_strict();
+
+    let node = random.random_range(0..3);
+    let other = (node + 1) % 3;
+    let (first, second) = match random.random_range(0..3) {
+        0 => (Fault::Pause { node }, Fault::Pause { node: other }),
+        1 => (Fault::Isolate { node }, Fault::Isolate { node }),
+        _ => (Fault::Isolate { node }, Fault::Crash { node }),
+    };
+
+    let [first_ms, second_ms] = [(); 2].map(|()| random.random_range(2_500..7_000));
+    let between_ms = random.random_range(1..1_500);
+    schedule.add(first, FIRST_FAULT_MS, first_ms);
+    schedule.add(second, FIRST_FAULT_MS + first_ms + between_ms, second_ms);
+    schedule
+}
+
 /// Makes one node join, or leave and restart.
 pub(super) fn join_or_leave(random: &mut StdRng, end_ms: u64) -> Schedule {
     let mut schedule = cluster(random, Memory::TurningOver);

@@ -4,8 +4,9 @@
 
 use rand::RngExt;
 use rand::rngs::StdRng;
+use rand::seq::index::sample;
 
-use super::{Direction, Event, Fault, LEAVE_MS, Schedule, Traffic};
+use super::{ADMISSION_MS, Direction, Event, Fault, LEAVE_MS, Schedule, Traffic};
 
 /// The keys that a schedule may target. They are all hot keys.
 const KEYS: std::ops::Range<usize> = 0..4;
@@ -67,16 +68,47 @@ pub(super) fn protocol_partition(random: &mut StdRng, _end_ms: u64) -> Schedule 
     schedule
 }
 
-/// Sets `--quorum` to a majority, and partitions the cluster.
-pub(super) fn partition_with_quorum(random: &mut StdRng, _end_ms: u64) -> Schedule {
+/// Cuts off a minority of a strict cluster, or all nodes.
+pub(super) fn loss_of_quorum(random: &mut StdRng, _end_ms: u64) -> Schedule {
     let Target {
         mut schedule,
         start_ms,
         duration_ms,
         ..
     } = Target::new(random);
-    schedule.quorum = schedule.nodes / 2 + 1;
-    schedule.add(partition(random, schedule.nodes), start_ms, duration_ms);
+    let nodes = schedule.nodes;
+
+    match random.random_range(0..5) {
+        0 => {
+            // This outlasts several timeouts of a commit.
+            let duration_ms = random.random_range(11_000..15_000);
+            for node in 1..nodes {
+                schedule.add(Fault::Isolate { node }, start_ms, duration_ms);
+            }
+        }
+        1 => {
+            // Each side has `--quorum` nodes, but only one has a majority.
+            (schedule.nodes, schedule.copies) = (3, 2);
+            for node in [3, 4] {
+                schedule.add(Fault::Join { node }, 500, ADMISSION_MS);
+            }
+            let left = sample(random, 5, 2).into_iter().collect();
+            let drops = Traffic::All;
+            schedule.add(
+                Fault::Partition { left, drops },
+                start_ms + 3_000,
+                duration_ms,
+            );
+        }
+        2 => {
+            for offset_ms in [0, random.random_range(0..duration_ms + 1_000)] {
+                schedule.add(partition(random, nodes), start_ms + offset_ms, duration_ms);
+            }
+        }
+        _ => schedule.add(partition(random, nodes), start_ms, duration_ms),
+    }
+
+    schedule.make_strict();
     schedule
 }
 
@@ -223,7 +255,7 @@ fn partition(random: &mut StdRng, nodes: usize) -> Fault {
         0 => Fault::Filter {
             node,
             drops: Traffic::Tcp,
-            direction: Direction::Both,
+            direction: [Direction::In, Direction::Out, Direction::Both][random.random_range(0..3)],
         },
         1 => Fault::Partition {
             left: (0..nodes / 2).collect(),

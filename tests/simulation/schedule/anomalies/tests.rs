@@ -472,51 +472,47 @@ fn request_to_node_without_tcp_may_run_on_either_side() {
     );
 }
 
-#[test]
-fn with_a_quorum_a_partition_hides_writes_only_from_reads_of_the_minority() {
-    let one_isolated = Schedule {
+fn strict(events: &[(Fault, u64, u64)]) -> Schedule {
+    Schedule {
         quorum: 3,
-        ..schedule(&[(Fault::Isolate { node: 0 }, 1_000, 5_000)])
-    };
-    let read = |node, start_ms| op(node, (start_ms, start_ms + 100));
-    let write = |node, start_ms| OpContext {
-        is_write: true,
-        ..read(node, start_ms)
-    };
-    let must_see = |schedule: &Schedule, write, read| {
-        schedule
-            .allowed_anomalies(exposed_key())
-            .must_see(write, read)
-    };
-    assert!(must_see(&one_isolated, write(0, 500), write(0, 3_000)));
-    assert!(must_see(&one_isolated, write(0, 2_000), write(1, 3_000)));
-    assert!(must_see(&one_isolated, write(1, 2_000), write(0, 3_000)));
-    assert!(
-        !must_see(&one_isolated, write(1, 2_000), read(0, 3_000)),
-        "the minority still serves reads"
-    );
+        ..schedule(events)
+    }
+}
 
-    let halves = Fault::Partition {
-        left: [0, 1].into(),
-        drops: Traffic::All,
+#[test]
+fn strict_cluster_loses_keys_only_with_the_memory_of_their_last_replica() {
+    let is_linearizable = |second| {
+        let schedule = strict(&[(Fault::Isolate { node: 0 }, 1_000, 5_000), second]);
+        schedule.allowed_anomalies(exposed_key()).is_linearizable()
     };
-    let two_isolated = Schedule {
-        nodes: 5,
-        quorum: 3,
-        ..schedule(&[(halves, 1_000, 5_000)])
+    assert!(is_linearizable((PAUSE_1, 2_000, 9_000)));
+    assert!(is_linearizable((CRASH_0, 5_200, 9_000)));
+    assert!(!is_linearizable((CRASH_1, 2_000, 9_000)));
+}
+
+#[test]
+fn strict_cluster_may_fail_requests_only_below_the_quorum() {
+    let isolated = strict(&[(Fault::Isolate { node: 0 }, 1_000, 5_000)]);
+    assert!(isolated.may_fail(op(0, (3_000, 3_100))));
+    assert!(!isolated.may_fail(op(1, (3_000, 3_100))) && !isolated.may_fail(op(0, (500, 600))));
+
+    let leave = |node, start_ms| (Fault::Leave { node }, start_ms, start_ms + 5_000);
+    let may_fail = |start_ms| {
+        strict(&[leave(0, 1_000), leave(1, start_ms)]).may_fail(op(3, (start_ms, start_ms + 10)))
     };
-    assert!(
-        !must_see(&two_isolated, write(2, 500), write(2, 3_000)),
-        "both replicas may be cut off"
-    );
-    assert!(
-        two_isolated.may_lose_quorum(read(1, 3_000))
-            && !two_isolated.may_lose_quorum(read(2, 3_000))
-    );
-    assert!(
-        !two_isolated.may_lose_quorum(read(1, 500)),
-        "before the partition"
-    );
+    assert!(may_fail(5_000) && !may_fail(7_600));
+}
+
+#[test]
+fn loss_needs_a_report_and_a_strict_cluster_no_merge() {
+    let crashes = [(CRASH_0, 1_000, 3_000), (CRASH_1, 1_000, 3_000)];
+    let used = AnomalyCounts([(Anomaly::ReplicaLoss, 1)].into());
+    let passes = |schedule: Schedule, causes: &[&str]| {
+        let causes = causes.iter().map(ToString::to_string).collect();
+        schedule.check_reports(&used, &causes).is_ok()
+    };
+    assert!(passes(strict(&crashes), &["replicas"]) && !passes(strict(&crashes), &[]));
+    assert!(passes(schedule(&crashes), &["merge"]) && !passes(strict(&crashes), &["merge"]));
 }
 
 #[test]
