@@ -10,6 +10,7 @@ mod cuts;
 mod fault;
 mod memory;
 mod overload;
+mod quorum;
 mod schedules;
 mod starved;
 mod table;
