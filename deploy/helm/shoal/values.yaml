@@ -5,7 +5,7 @@ fullnameOverride: ""
 commonLabels: {}
 
 # Scale with this value, not with `kubectl scale`: with three or more replicas, the chart sets the quorum to a majority.
-# Below the quorum, all writes fail.
+# Below the quorum, no pod is ready, and all requests fail.
 replicaCount: 3
 
 # The failure domain of a pod: the first of these that is not empty. If all machines are in one Kubernetes zone, use
