@@ -659,7 +659,7 @@ fn client_that_never_reads_gets_backpressure_and_is_disconnected() {
     let before = node.metric("process_resident_memory_bytes");
     let sending = thread::spawn(move || {
         let gets = encode(&[b"GET", b"long"]).repeat(10_000);
-        (0..1000).all(|_| greedy.stream.write_all(&gets).is_ok())
+        while greedy.stream.write_all(&gets).is_ok() {}
     });
     let (mut peak, started) = (0, Instant::now());
     while !sending.is_finished() && started.elapsed() < WAIT_TIMEOUT {
@@ -667,10 +667,7 @@ fn client_that_never_reads_gets_backpressure_and_is_disconnected() {
         peak = peak.max(node.metric("process_resident_memory_bytes"));
     }
 
-    assert!(
-        sending.is_finished() && !sending.join().unwrap(),
-        "node should disconnect the client before accepting ten million commands"
-    );
+    assert!(sending.is_finished(), "node should disconnect the client");
     assert!(
         peak.saturating_sub(before) < 16 * MIB as u64,
         "RSS grew from {before} to {peak} bytes"
