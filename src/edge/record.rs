@@ -14,6 +14,7 @@ use super::problems::{Cause, Problem};
 use super::slow_log::SlowCommand;
 use super::{Edge, Tenant};
 use crate::commands::Lookups;
+use crate::runtime::Now;
 use crate::telemetry::{ACCESS_LOG, CommandName, Protocol};
 use crate::types::{Key, KeyText};
 
@@ -23,6 +24,8 @@ pub(crate) struct Sender<'a> {
     pub(crate) protocol: Protocol,
     pub(crate) address: SocketAddr,
     pub(crate) tenant: &'a Tenant,
+    /// When the command's pipeline or batch arrived, if it can have one.
+    pub(crate) batch: Option<Now>,
     /// Returns the name from `CLIENT SETNAME`. Only a slow command needs it.
     pub(crate) name: &'a (dyn Fn() -> String + Sync),
 }
@@ -74,11 +77,12 @@ impl Edge {
 
         if elapsed >= self.limits.slow_log_threshold {
             self.node.metrics.slow_commands.inc();
-            sender
-                .tenant
-                .slow_log
-                .lock()
-                .add(command.name, sender.address, elapsed, || SlowCommand {
+            sender.tenant.slow_log.lock().add(
+                command.name,
+                sender.address,
+                sender.batch,
+                elapsed,
+                || SlowCommand {
                     id: self.next_slow_id.fetch_add(1, Ordering::Relaxed),
                     at: self.node.clock.wall(),
                     uptime: self.node.clock.uptime_ms(),
@@ -86,11 +90,13 @@ impl Edge {
                     protocol: sender.protocol,
                     command: command.name,
                     calls: 1,
+                    batch: sender.batch,
                     key: key.into(),
                     address: sender.address,
                     client_name: (sender.name)(),
                     api_key: sender.tenant.name.clone(),
-                });
+                },
+            );
         }
 
         if self.has_access_log.load(Ordering::Relaxed) {

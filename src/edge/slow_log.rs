@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::runtime::Now;
 use crate::telemetry::Protocol;
 use crate::types::{UnixMs, UptimeMs};
 
@@ -36,6 +37,8 @@ pub(crate) struct SlowCommand {
     /// How many calls of the command ran together, in a pipeline or a transaction. `key` is that of
     /// the first.
     pub(crate) calls: u64,
+    /// See [`Sender::batch`](super::Sender::batch).
+    pub(super) batch: Option<Now>,
     pub(crate) key: Box<[u8]>,
     pub(crate) address: SocketAddr,
     pub(crate) client_name: String,
@@ -46,20 +49,24 @@ impl SlowLog {
     /// The number of entries that are kept, as by default in Redis.
     pub(crate) const ENTRIES_MAX: usize = 128;
 
-    /// Adds the `entry` of a command. Commands that ran together have the same `elapsed`, and share
-    /// one entry for each name. Otherwise, the fast commands of a pipeline would displace the one
-    /// that held them up.
+    /// Adds the `entry` of a command. Commands that ran together have the same `batch` and
+    /// `elapsed`, and share one entry for each name. Otherwise, the fast commands of a pipeline
+    /// would displace the one that held them up.
     pub(super) fn add(
         &mut self,
         command: &str,
         address: SocketAddr,
+        batch: Option<Now>,
         elapsed: Duration,
         entry: impl FnOnce() -> SlowCommand,
     ) {
         let is_same = |other: &&mut SlowCommand| {
-            other.elapsed == elapsed && other.address == address && other.command == command
+            (other.batch, other.elapsed, other.address, other.command)
+                == (batch, elapsed, address, command)
         };
-        if let Some(same) = self.0.iter_mut().take(BATCH_ENTRIES_MAX).find(is_same) {
+        if batch.is_some()
+            && let Some(same) = self.0.iter_mut().take(BATCH_ENTRIES_MAX).find(is_same)
+        {
             same.calls += 1;
             return;
         }
@@ -110,12 +117,13 @@ mod tests {
                 protocol,
                 command,
                 calls: 1,
+                batch: None,
                 key,
                 address,
                 client_name,
                 api_key,
             };
-            log.add(command, address, elapsed, || entry);
+            log.add(command, address, None, elapsed, || entry);
             log.iter().any(|entry| entry.command == "keys")
         };
 

@@ -250,6 +250,7 @@ impl Http {
         let requester = Requester {
             caller,
             tenant: &tenant,
+            batch: None,
         };
         let is_for_key =
             matches!(admitted, Ok(Admitted::As(_))) && request.uri().path().starts_with(PREFIX);

@@ -203,6 +203,7 @@ impl<'a> Connection<'a> {
             }
 
             self.wire.read_rest()?;
+            self.session.arrived = Some(self.now());
             let processed = self.process_all().await;
             self.count_requests();
             processed?;

@@ -219,6 +219,7 @@ fn record(session: &Session<'_>, tenant: &Tenant, answered: &Answered<'_>) {
         protocol: Protocol::Redis,
         address: session.caller.address,
         tenant,
+        batch: session.arrived,
         name,
     };
     session.shared.edge.record(sender, answered);

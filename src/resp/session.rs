@@ -22,6 +22,7 @@ use super::subscriptions::Subscriptions;
 use super::{Port, Resp, Shared};
 use crate::commands::{Error, Uncommitted};
 use crate::edge::{Caller, Denial, Principal, Tenant};
+use crate::runtime::Now;
 use crate::security::Right;
 use crate::telemetry::Limit;
 use crate::types::{Database, UptimeMs};
@@ -47,6 +48,8 @@ pub(super) struct Session<'a> {
     degraded_before: Option<u64>,
     /// For a command in a transaction, the writes before it.
     pub(super) uncommitted: Option<Arc<Uncommitted>>,
+    /// When the commands that are being served arrived.
+    pub(super) arrived: Option<Now>,
     /// Whether to close the connection after this command.
     pub(super) is_closing: bool,
 }
@@ -122,6 +125,7 @@ impl<'a> Session<'a> {
             redirects: Redirects::default(),
             degraded_before: None,
             uncommitted: None,
+            arrived: None,
             is_closing: false,
         }
     }

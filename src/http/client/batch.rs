@@ -248,6 +248,7 @@ pub(crate) async fn serve(
     let requester = Requester {
         caller: &caller,
         tenant: &tenant,
+        batch: Some(started),
     };
     let mut done = operations.iter().zip(done);
     let missing_result = || {

@@ -29,6 +29,7 @@ where
     let requester = Requester {
         caller,
         tenant: &edge.tenants.operators,
+        batch: None,
     };
     keys::serve(edge, requester, Routing::Local, principal, head, body).await
 }

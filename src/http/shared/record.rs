@@ -12,6 +12,7 @@ use super::paths::{BATCH, PREFIX};
 use crate::commands::{Flags, Lookups};
 use crate::edge::{Answered, Caller, Cause, Edge, Failure, Sender, Tenant};
 use crate::node::{Operation, Outcome};
+use crate::runtime::Now;
 use crate::telemetry::{Access, CommandName, Protocol};
 
 const GET: CommandName = CommandName {
@@ -51,6 +52,8 @@ pub(crate) const OK: Effect = (Lookups { hits: 0, misses: 0 }, "ok");
 pub(crate) struct Requester<'a> {
     pub(crate) caller: &'a Caller,
     pub(crate) tenant: &'a Tenant,
+    /// See [`Sender::batch`].
+    pub(crate) batch: Option<Now>,
 }
 
 impl Requester<'_> {
@@ -63,12 +66,17 @@ impl Requester<'_> {
         elapsed: Duration,
         result: Result<Effect, &ApiError>,
     ) {
-        let Requester { caller, tenant } = self;
+        let Requester {
+            caller,
+            tenant,
+            batch,
+        } = self;
         tenant.requests.inc();
         let sender = Sender {
             protocol: Protocol::Http,
             address: caller.address,
             tenant,
+            batch,
             name: &String::new,
         };
         let (lookups, _) = result.unwrap_or(OK);
