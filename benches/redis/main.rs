@@ -1,7 +1,7 @@
 //! Benchmarks the Redis API: CPU usage compared with Redis, a large flush, and the impact of
 //! abusive clients.
 //!
-//! To select benchmarks, pass one or more of `commands`, `sweep`, `collections`, `bytes`,
+//! To select benchmarks, pass one or more of `commands`, `round-trips`, `sweep`, `collections`, `bytes`,
 //! `publish`, `transactions`, `flush` and `abuse`. The run fails if a benchmark misses its
 //! performance target.
 
@@ -11,6 +11,7 @@ mod commands;
 
 mod flush;
 mod publish;
+mod round_trips;
 mod transactions;
 
 use std::io::{Read, Write};
@@ -23,8 +24,9 @@ use shoal_kit::resp::{connect, encode};
 /// Runs one benchmark, and returns whether it met its performance targets.
 type Benchmark = fn() -> bool;
 
-const BENCHMARKS: [(&str, Benchmark); 8] = [
+const BENCHMARKS: [(&str, Benchmark); 9] = [
     ("commands", commands::run),
+    ("round-trips", round_trips::run),
     ("sweep", commands::sweep),
     ("collections", collections::run),
     ("bytes", collections::bytes),

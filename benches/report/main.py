@@ -39,6 +39,7 @@ def main():
     }
     cpu = table(bench("commands", "--rows", ";".join(ROWS), "--rounds", "7"))
     cluster = table(bench("commands", "--cluster", "valkey-server", "--rows", "GET;SET"))
+    round_trips = table(bench("round-trips"))
     sizes = re.findall(r"(\d+) and (\d+) B per key", bench("bytes", "--server", "valkey-server"))
     ratios = {row: [ratio(cpu[row][column]) for column in COLUMNS] for row in ROWS}
     outages = [(sum(call.has_failed for call in calls), f"{longest_gap_s(calls):.1f} s") for calls in runs.values()]
@@ -53,6 +54,7 @@ def main():
         cpu=ratios,
         cpu_rows=markdown([label, *ratios[row]] for row, label in ROWS.items()),
         cluster={row: ratio(cells["shoal ÷ base"]) for row, cells in cluster.items()},
+        round_trip_rows=markdown([row, round(float(cells["Round trips"]))] for row, cells in round_trips.items()),
         sizes=sizes,
         outages=outages,
         outage_rows=markdown([name, *outage] for name, outage in zip(runs, outages)),

@@ -24,6 +24,8 @@ pub struct Call {
     arguments: SmallVec<[Argument; 1]>,
     /// Whether the call is skipped if the previous one failed.
     pub(crate) is_dependent: bool,
+    /// Whether a value exceeded the limit, and was left out.
+    pub(crate) is_truncated: bool,
     /// The script that runs in place of the command.
     pub(crate) script: Option<Arc<Invocation>>,
 }
@@ -39,6 +41,7 @@ struct Unchecked {
     keys: SmallVec<[Key; 1]>,
     arguments: SmallVec<[Argument; 1]>,
     is_dependent: bool,
+    is_truncated: bool,
     script: Option<Arc<Invocation>>,
 }
 
@@ -58,6 +61,7 @@ impl Call {
             keys: SmallVec::new(),
             arguments,
             is_dependent: false,
+            is_truncated: false,
             script: None,
         };
         for index in spec.keys.indexes(call.len(), |index| call.get(index)) {
@@ -87,6 +91,7 @@ impl Call {
             keys: [key].into(),
             arguments,
             is_dependent: false,
+            is_truncated: false,
             script: None,
         };
         call.checked().expect("arguments should match the command")
@@ -116,12 +121,28 @@ impl Call {
         }
     }
 
+    /// Notes that a value has exceeded the limit, and was left out. The call then fails as it would
+    /// with that value.
+    #[must_use]
+    pub fn truncated(self) -> Call {
+        Call {
+            is_truncated: true,
+            ..self
+        }
+    }
+
+    /// Whether the call runs a script.
+    #[must_use]
+    pub fn is_script(&self) -> bool {
+        self.script.is_some()
+    }
+
     /// An upper bound on the encoded size without the arguments' data, or `None` with a script.
     #[must_use]
     pub fn head_bytes_max(&self) -> Option<usize> {
         // No length or flag takes more.
         const FIELD_BYTES: usize = 5;
-        let fields = 6 + self.keys.len() + self.arguments.len();
+        let fields = 7 + self.keys.len() + self.arguments.len();
         let key_bytes: usize = self.keys.iter().map(|key| key.as_bytes().len()).sum();
         self.script
             .is_none()
@@ -314,6 +335,7 @@ impl TryFrom<Unchecked> for Call {
             keys,
             arguments,
             is_dependent,
+            is_truncated,
             script,
         }: Unchecked,
     ) -> Result<Call, Error> {
@@ -322,6 +344,7 @@ impl TryFrom<Unchecked> for Call {
             keys,
             arguments,
             is_dependent,
+            is_truncated,
             script,
         }
         .checked()
@@ -337,8 +360,7 @@ mod tests {
     #[test]
     fn call_from_a_peer_must_have_its_keys() {
         let decode = |name, keys: &[&str], arguments: &[u32]| {
-            let text =
-                json!({"spec": name, "keys": keys, "arguments": arguments, "is_dependent": false});
+            let text = json!({"spec": name, "keys": keys, "arguments": arguments, "is_dependent": false, "is_truncated": false});
             serde_json::from_str::<Call>(&text.to_string())
                 .map(|call| call.spec.name)
                 .ok()

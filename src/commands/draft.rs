@@ -5,6 +5,8 @@
 //! Invariant: the versions of the changed keys are distinct, and all have the time of the request's
 //! ID.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use shoal_types::{
     ContentType, Delta, Elapsed, Entry, Expiry, Key, Kind, NewValue, Sequence, Splice, UnixMs,
@@ -104,6 +106,8 @@ pub struct Draft {
     timer: Timer,
     /// The statistics of the request.
     pub tally: Tally,
+    /// What stands for the versions of the watched keys that are absent.
+    pub tokens: BTreeSet<Version>,
 }
 
 #[derive(Debug)]
@@ -149,6 +153,7 @@ impl Draft {
             allowed_bytes: usize::MAX,
             timer: Timer::new(Elapsed::MAX),
             tally: Tally::default(),
+            tokens: BTreeSet::new(),
         };
         // A row is large, and `collect` would copy it several times.
         for entry in entries {
@@ -276,7 +281,24 @@ impl Draft {
 
     pub(crate) fn execute(&mut self, call: &Call) -> Result<Reply, Error> {
         tally::count_lookups(self, call);
-        (call.spec.run)(self, call)
+        let result = if call.is_truncated {
+            let checked = self.check_length(Kind::String, usize::MAX);
+            checked.map(|()| Reply::Null)
+        } else {
+            (call.spec.run)(self, call)
+        };
+
+        // As in memcached. Rails and other frameworks ignore the errors of a cache, and would go on
+        // serving the old values.
+        if result
+            .as_ref()
+            .is_err_and(|error| error.code == Error::TOO_LARGE)
+        {
+            for key in call.replaced_keys() {
+                self.delete(key);
+            }
+        }
+        result
     }
 
     /// Replaces the loaded keys, and returns the old ones.

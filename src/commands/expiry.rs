@@ -12,15 +12,15 @@ use crate::table::commands;
 use crate::{Call, Draft, Error, Reply, excerpt};
 
 commands! {
-    "expire"      -3 [READ WRITE] FIRST |draft, call| expire(draft, call, EX);
-    "pexpire"     -3 [READ WRITE] FIRST |draft, call| expire(draft, call, PX);
-    "expireat"    -3 [READ WRITE] FIRST |draft, call| expire(draft, call, EXAT);
-    "pexpireat"   -3 [READ WRITE] FIRST |draft, call| expire(draft, call, PXAT);
-    "persist"      2 [READ WRITE] FIRST persist;
-    "ttl"          2 [READ]       FIRST |draft, call| ttl(draft, call, EX);
-    "pttl"         2 [READ]       FIRST |draft, call| ttl(draft, call, PX);
-    "expiretime"   2 [READ]       FIRST |draft, call| ttl(draft, call, EXAT);
-    "pexpiretime"  2 [READ]       FIRST |draft, call| ttl(draft, call, PXAT);
+    "expire"      -3 [READ WRITE TTL] FIRST |draft, call| expire(draft, call, EX);
+    "pexpire"     -3 [READ WRITE TTL] FIRST |draft, call| expire(draft, call, PX);
+    "expireat"    -3 [READ WRITE TTL] FIRST |draft, call| expire(draft, call, EXAT);
+    "pexpireat"   -3 [READ WRITE TTL] FIRST |draft, call| expire(draft, call, PXAT);
+    "persist"      2 [READ WRITE TTL] FIRST persist;
+    "ttl"          2 [READ]           FIRST |draft, call| ttl(draft, call, EX);
+    "pttl"         2 [READ]           FIRST |draft, call| ttl(draft, call, PX);
+    "expiretime"   2 [READ]           FIRST |draft, call| ttl(draft, call, EXAT);
+    "pexpiretime"  2 [READ]           FIRST |draft, call| ttl(draft, call, PXAT);
 }
 
 /// The time unit of an argument.

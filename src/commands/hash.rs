@@ -9,22 +9,22 @@ use crate::table::commands;
 use crate::{Call, Draft, Error, Layout, Reply};
 
 commands! {
-    "hget"          3 [READ DATA]  FIRST |draft, call| open(draft, call).and_then(|hash| bulk(draft, hash.get(call.get(2))));
-    "hmget"        -3 [READ DATA]  FIRST hmget;
-    "hgetall"       2 [READ DATA]  FIRST |draft, call| open(draft, call).and_then(|hash| hash.reply(draft, Layout::Map, hash.all()));
-    "hkeys"         2 [READ DATA]  FIRST |draft, call| open(draft, call).and_then(|hash| hash.reply(draft, Layout::Array, hash.all()));
-    "hvals"         2 [READ DATA]  FIRST hvals;
-    "hexists"       3 [READ]       FIRST |draft, call| Ok(open(draft, call)?.get(call.get(2)).is_some().into());
-    "hlen"          2 [READ]       FIRST |draft, call| collection::len(draft, call, Hash);
-    "hstrlen"       3 [READ]       FIRST |draft, call| Ok(Reply::count(open(draft, call)?.get(call.get(2)).map_or(0, <[u8]>::len)));
-    "hscan"        -3 [READ DATA]  FIRST |draft, call| collection::scan(draft, call, Hash);
-    "hrandfield"   -2 [READ DATA]  FIRST |draft, call| collection::sample(draft, call, Hash);
-    "hset"         -4 [READ WRITE] FIRST |draft, call| hset(draft, call).map(Reply::count);
-    "hmset"        -4 [READ WRITE] FIRST |draft, call| hset(draft, call).map(|_| Reply::OK);
-    "hsetnx"        4 [READ WRITE] FIRST hsetnx;
-    "hdel"         -3 [READ WRITE] FIRST |draft, call| collection::change_each(draft, call, Hash, Collection::remove);
-    "hincrby"       4 [READ WRITE] FIRST hincrby;
-    "hincrbyfloat"  4 [READ WRITE] FIRST hincrbyfloat;
+    "hget"          3 [READ DATA]       FIRST |draft, call| open(draft, call).and_then(|hash| bulk(draft, hash.get(call.get(2))));
+    "hmget"        -3 [READ DATA]       FIRST hmget;
+    "hgetall"       2 [READ DATA]       FIRST |draft, call| open(draft, call).and_then(|hash| hash.reply(draft, Layout::Map, hash.all()));
+    "hkeys"         2 [READ DATA]       FIRST |draft, call| open(draft, call).and_then(|hash| hash.reply(draft, Layout::Array, hash.all()));
+    "hvals"         2 [READ DATA]       FIRST hvals;
+    "hexists"       3 [READ]            FIRST |draft, call| Ok(open(draft, call)?.get(call.get(2)).is_some().into());
+    "hlen"          2 [READ]            FIRST |draft, call| collection::len(draft, call, Hash);
+    "hstrlen"       3 [READ]            FIRST |draft, call| Ok(Reply::count(open(draft, call)?.get(call.get(2)).map_or(0, <[u8]>::len)));
+    "hscan"        -3 [READ DATA]       FIRST |draft, call| collection::scan(draft, call, Hash);
+    "hrandfield"   -2 [READ DATA]       FIRST |draft, call| collection::sample(draft, call, Hash);
+    "hset"         -4 [READ WRITE]      FIRST |draft, call| hset(draft, call).map(Reply::count);
+    "hmset"        -4 [READ WRITE]      FIRST |draft, call| hset(draft, call).map(|_| Reply::OK);
+    "hsetnx"        4 [READ WRITE LOCK] FIRST hsetnx;
+    "hdel"         -3 [READ WRITE]      FIRST |draft, call| collection::change_each(draft, call, Hash, Collection::remove);
+    "hincrby"       4 [READ WRITE]      FIRST hincrby;
+    "hincrbyfloat"  4 [READ WRITE]      FIRST hincrbyfloat;
 }
 
 fn open(draft: &mut Draft, call: &Call) -> Result<Collection, Error> {

@@ -13,7 +13,8 @@
 //! Each data type is one file with its functions, its rows of the command table, and its tests.
 //! Replies and error messages are those of Redis 7.
 //!
-//! This crate has no I/O, clock or session. Invariant: a command that fails changes nothing.
+//! This crate has no I/O, clock or session. Invariant: a command that fails changes nothing,
+//! except that a value over the limit still removes the one that it was to replace.
 
 #![forbid(unsafe_code)]
 

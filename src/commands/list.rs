@@ -8,23 +8,23 @@ use crate::table::commands;
 use crate::{Call, Draft, Error, Layout, Reply};
 
 commands! {
-    "llen"       2 [READ]            FIRST   |draft, call| collection::len(draft, call, List);
-    "lindex"     3 [READ DATA]       FIRST   lindex;
-    "lrange"     4 [READ DATA]       FIRST   lrange;
-    "lpos"      -3 [READ DATA]       FIRST   lpos;
-    "lpush"     -3 [READ WRITE]      FIRST   |draft, call| push(draft, call, LEFT);
-    "rpush"     -3 [READ WRITE]      FIRST   |draft, call| push(draft, call, RIGHT);
-    "lpushx"    -3 [READ WRITE]      FIRST   |draft, call| pushx(draft, call, LEFT);
-    "rpushx"    -3 [READ WRITE]      FIRST   |draft, call| pushx(draft, call, RIGHT);
-    "linsert"    5 [READ WRITE]      FIRST   linsert;
-    "lset"       4 [READ WRITE]      FIRST   lset;
-    "lrem"       4 [READ WRITE]      FIRST   lrem;
-    "ltrim"      4 [READ WRITE]      FIRST   ltrim;
-    "lpop"      -2 [READ WRITE DATA] FIRST   |draft, call| pop(draft, call, LEFT);
-    "rpop"      -2 [READ WRITE DATA] FIRST   |draft, call| pop(draft, call, RIGHT);
-    "lmpop"     -4 [READ WRITE DATA] COUNTED |draft, call| collection::pop_first(draft, call, (List, ENDS), take);
-    "lmove"      5 [READ WRITE DATA] TWO     |draft, call| lmove(draft, call, call.choice(3, ENDS)?, call.choice(4, ENDS)?);
-    "rpoplpush"  3 [READ WRITE DATA] TWO     |draft, call| lmove(draft, call, RIGHT, LEFT);
+    "llen"       2 [READ]                 FIRST   |draft, call| collection::len(draft, call, List);
+    "lindex"     3 [READ DATA]            FIRST   lindex;
+    "lrange"     4 [READ DATA]            FIRST   lrange;
+    "lpos"      -3 [READ DATA]            FIRST   lpos;
+    "lpush"     -3 [READ WRITE LIST]      FIRST   |draft, call| push(draft, call, LEFT);
+    "rpush"     -3 [READ WRITE LIST]      FIRST   |draft, call| push(draft, call, RIGHT);
+    "lpushx"    -3 [READ WRITE LIST]      FIRST   |draft, call| pushx(draft, call, LEFT);
+    "rpushx"    -3 [READ WRITE LIST]      FIRST   |draft, call| pushx(draft, call, RIGHT);
+    "linsert"    5 [READ WRITE LIST]      FIRST   linsert;
+    "lset"       4 [READ WRITE LIST]      FIRST   lset;
+    "lrem"       4 [READ WRITE LIST]      FIRST   lrem;
+    "ltrim"      4 [READ WRITE LIST]      FIRST   ltrim;
+    "lpop"      -2 [READ WRITE LIST DATA] FIRST   |draft, call| pop(draft, call, LEFT);
+    "rpop"      -2 [READ WRITE LIST DATA] FIRST   |draft, call| pop(draft, call, RIGHT);
+    "lmpop"     -4 [READ WRITE LIST DATA] COUNTED |draft, call| collection::pop_first(draft, call, (List, ENDS), take);
+    "lmove"      5 [READ WRITE LIST DATA] TWO     |draft, call| lmove(draft, call, call.choice(3, ENDS)?, call.choice(4, ENDS)?);
+    "rpoplpush"  3 [READ WRITE LIST DATA] TWO     |draft, call| lmove(draft, call, RIGHT, LEFT);
 }
 
 pub(crate) const ENDS: [&str; 2] = ["left", "right"];

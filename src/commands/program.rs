@@ -27,7 +27,7 @@ pub struct Program {
     watched: Vec<(Key, Condition)>,
     /// The wall clock of the node that received the request. Unix times in arguments are relative
     /// to it.
-    wall: UnixMs,
+    pub wall: UnixMs,
     /// The memory that the node that received the request has reserved for the replies, in bytes.
     pub reserved_bytes: usize,
     /// If the program has waited for its turn at that node, and may therefore be expensive, a hash
@@ -162,7 +162,12 @@ impl Program {
         self.calls
             .iter()
             .flat_map(Call::keys)
-            .chain(self.watched.iter().map(|(key, _)| key))
+            .chain(self.watched_keys())
+    }
+
+    /// The keys of the conditions.
+    pub fn watched_keys(&self) -> impl Iterator<Item = &Key> {
+        self.watched.iter().map(|(key, _)| key)
     }
 
     /// Whether the program may use more than one distinct key.
@@ -215,9 +220,13 @@ impl Program {
         run_script: RunScript<'_>,
     ) -> Result<Replies, Abort> {
         for (key, condition) in &self.watched {
-            condition
-                .check(draft.get(key).map(|entry| entry.version))
-                .map_err(Abort::ConditionFailed)?;
+            let token = match condition {
+                Condition::Versions(all) => all.iter().find(|one| draft.tokens.contains(one)),
+                _ => None,
+            };
+            let version = draft.get(key).map(|entry| entry.version);
+            let checked = condition.check(version.or(token.copied()));
+            checked.map_err(Abort::ConditionFailed)?;
         }
         draft.begin(id, self.wall);
         draft.allow(allowance);

@@ -253,6 +253,10 @@ impl Error {
     /// The code for a value, collection, request or reply over its limit; not `ERR`, for the same
     /// reason.
     pub const TOO_LARGE: &str = "TOOLARGE";
+    /// The code for a command that has changed nothing, and may succeed later.
+    pub const TRY_AGAIN: &str = "TRYAGAIN";
+    /// The code for a write that may have been applied.
+    pub const AMBIGUOUS: &str = "AMBIGUOUS";
 
     /// The options of a command are invalid.
     pub const SYNTAX: Error = Error::from_static("ERR", "syntax error");
@@ -297,6 +301,16 @@ impl Error {
     /// Creates an error with the code [`Error::TOO_LARGE`].
     pub fn too_large(message: impl Into<Cow<'static, str>>) -> Error {
         Error::with_code(Error::TOO_LARGE, message)
+    }
+
+    /// Keeps clients from retrying, because a part of the command may have been applied.
+    #[must_use]
+    pub fn non_retryable(self) -> Error {
+        if self.code == Error::TRY_AGAIN {
+            Error::with_code(Error::AMBIGUOUS, self.message)
+        } else {
+            self
+        }
     }
 
     /// The error for a wrong number of arguments to the command `name`.

@@ -13,23 +13,23 @@ use crate::zset::{decode_score, encode_score, sort_by_score};
 use crate::{Call, Draft, Error, Layout, Reply};
 
 commands! {
-    "sadd"        -3 [READ WRITE]          FIRST   |draft, call| collection::change_each(draft, call, Set, add);
-    "srem"        -3 [READ WRITE]          FIRST   |draft, call| collection::change_each(draft, call, Set, Collection::remove);
-    "spop"        -2 [READ WRITE DATA]     FIRST   spop;
-    "smove"        4 [READ WRITE]          TWO     smove;
-    "scard"        2 [READ]                FIRST   |draft, call| collection::len(draft, call, Set);
-    "sismember"    3 [READ]                FIRST   |draft, call| Ok(open(draft, call)?.get(call.get(2)).is_some().into());
-    "smismember"  -3 [READ DATA]           FIRST   smismember;
-    "smembers"     2 [READ DATA]           FIRST   smembers;
-    "srandmember" -2 [READ DATA]           FIRST   |draft, call| collection::sample(draft, call, Set);
-    "sscan"       -3 [READ DATA]           FIRST   |draft, call| collection::scan(draft, call, Set);
-    "sunion"      -2 [READ DATA COMBINES]  ALL     |draft, call| read(draft, call, Union);
-    "sinter"      -2 [READ DATA COMBINES]  ALL     |draft, call| read(draft, call, Intersection);
-    "sdiff"       -2 [READ DATA COMBINES]  ALL     |draft, call| read(draft, call, Difference);
-    "sunionstore" -3 [READ WRITE COMBINES] ALL     |draft, call| write(draft, call, Union);
-    "sinterstore" -3 [READ WRITE COMBINES] ALL     |draft, call| write(draft, call, Intersection);
-    "sdiffstore"  -3 [READ WRITE COMBINES] ALL     |draft, call| write(draft, call, Difference);
-    "sintercard"  -3 [READ COMBINES]       COUNTED |draft, call| limit(call).and_then(|_| intercard(draft, call, &[Set]));
+    "sadd"        -3 [READ WRITE LIST]          FIRST   |draft, call| collection::change_each(draft, call, Set, add);
+    "srem"        -3 [READ WRITE LIST]          FIRST   |draft, call| collection::change_each(draft, call, Set, Collection::remove);
+    "spop"        -2 [READ WRITE LIST DATA]     FIRST   spop;
+    "smove"        4 [READ WRITE LIST]          TWO     smove;
+    "scard"        2 [READ]                     FIRST   |draft, call| collection::len(draft, call, Set);
+    "sismember"    3 [READ]                     FIRST   |draft, call| Ok(open(draft, call)?.get(call.get(2)).is_some().into());
+    "smismember"  -3 [READ DATA]                FIRST   smismember;
+    "smembers"     2 [READ DATA]                FIRST   smembers;
+    "srandmember" -2 [READ DATA]                FIRST   |draft, call| collection::sample(draft, call, Set);
+    "sscan"       -3 [READ DATA]                FIRST   |draft, call| collection::scan(draft, call, Set);
+    "sunion"      -2 [READ DATA COMBINES]       ALL     |draft, call| read(draft, call, Union);
+    "sinter"      -2 [READ DATA COMBINES]       ALL     |draft, call| read(draft, call, Intersection);
+    "sdiff"       -2 [READ DATA COMBINES]       ALL     |draft, call| read(draft, call, Difference);
+    "sunionstore" -3 [READ WRITE LIST COMBINES] ALL     |draft, call| write(draft, call, Union);
+    "sinterstore" -3 [READ WRITE LIST COMBINES] ALL     |draft, call| write(draft, call, Intersection);
+    "sdiffstore"  -3 [READ WRITE LIST COMBINES] ALL     |draft, call| write(draft, call, Difference);
+    "sintercard"  -3 [READ COMBINES]            COUNTED |draft, call| limit(call).and_then(|_| intercard(draft, call, &[Set]));
 }
 
 /// The size up to which Redis returns a set of integers in ascending order.

@@ -23,12 +23,12 @@ commands! {
     "incrbyfloat"  3 [READ WRITE]             FIRST incrbyfloat;
     "setex"        4 [WRITE]                  FIRST |draft, call| setex(draft, call, EX);
     "psetex"       4 [WRITE]                  FIRST |draft, call| setex(draft, call, PX);
-    "setnx"        3 [WRITE]                  FIRST msetnx;
+    "setnx"        3 [WRITE LOCK]             FIRST msetnx;
     "mset"        -3 [WRITE]                  PAIRS |draft, call| set_pairs(draft, call).map(|()| Reply::OK);
-    "msetnx"      -3 [WRITE]                  PAIRS msetnx;
+    "msetnx"      -3 [WRITE LOCK]             PAIRS msetnx;
     "getset"       3 [READ WRITE DATA]        FIRST getset;
     "getdel"       2 [READ WRITE DELETE DATA] FIRST getdel;
-    "getex"       -2 [READ WRITE DATA]        FIRST getex;
+    "getex"       -2 [READ WRITE TTL DATA]    FIRST getex;
     "delifeq"      3 [READ WRITE DELETE]      FIRST delifeq;
     "append"       3 [READ WRITE]             FIRST append;
     "setrange"     4 [READ WRITE]             FIRST setrange;
@@ -122,15 +122,16 @@ impl<'a> SetOptions<'a> {
 
 /// Returns the flags that the options of a `SET` add to its row.
 pub(crate) fn option_flags(call: &Call) -> Flags {
-    let has = |option: &[u8]| {
-        call.from(3)
-            .any(|argument| argument.eq_ignore_ascii_case(option))
-    };
-    match (has(b"get"), has(b"ifeq")) {
-        (true, _) => Flags::READ.with(Flags::DATA),
-        (false, true) => Flags::READ,
-        (false, false) => Flags::NONE,
+    let mut flags = Flags::NONE;
+    for option in call.from(3) {
+        flags = flags.with(match option {
+            _ if option.eq_ignore_ascii_case(b"get") => Flags::READ.with(Flags::DATA),
+            _ if option.eq_ignore_ascii_case(b"ifeq") => Flags::READ,
+            _ if option.eq_ignore_ascii_case(b"nx") => Flags::LOCK,
+            _ => Flags::NONE,
+        });
     }
+    flags
 }
 
 fn set(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
@@ -170,11 +171,11 @@ fn set(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
 }
 
 impl Call {
-    /// Returns the value and the condition of a valid `SET`, `SETEX` or `PSETEX` that needs nothing
-    /// from the old entry. Such a write does not have to run as a program. `wall` is the current
-    /// time.
+    /// Returns the key, the value and the condition of a valid `SET`, `SETEX` or `PSETEX` that
+    /// needs nothing from the old entry. Such a write does not have to run as a program. `wall` is
+    /// the current time.
     #[must_use]
-    pub fn as_put(&self, wall: UnixMs) -> Option<(NewValue, Condition)> {
+    pub fn to_put(&self, wall: UnixMs) -> Option<(Key, NewValue, Condition)> {
         let expiring = |unit| SetOptions {
             ttl: Some(Ttl::Set(unit, 2)),
             ..SetOptions::default()
@@ -199,7 +200,18 @@ impl Call {
             )),
             Some(_) => return None,
         };
-        Some((NewValue::string(value.clone(), ttl), condition))
+        let new = NewValue::string(value.clone(), ttl);
+        Some((self.key().clone(), new, condition))
+    }
+
+    /// The keys to which the command gives new values, whatever they hold.
+    pub(crate) fn replaced_keys(&self) -> &[Key] {
+        let is_unconditional = match self.spec.name {
+            "set" => SetOptions::parse(self, 3).is_ok_and(|options| options.guard.is_none()),
+            "mset" => !self.len().is_multiple_of(2),
+            name => matches!(name, "setex" | "psetex" | "getset"),
+        };
+        if is_unconditional { self.keys() } else { &[] }
     }
 }
 
@@ -391,8 +403,8 @@ mod tests {
         let condition = |line| {
             call(line)
                 .unwrap()
-                .as_put(WALL)
-                .map(|(_, condition)| condition)
+                .to_put(WALL)
+                .map(|(_, _, condition)| condition)
         };
         for line in ["SET k v", "SET k v EX 1", "SETEX k 1 v", "PSETEX k 1 v"] {
             assert_eq!(condition(line), Some(Condition::Always), "{line}");

@@ -73,7 +73,7 @@ pub fn accepts_arity(arity: i64, arguments: usize) -> bool {
 
 /// What a command does with its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Flags(u8);
+pub struct Flags(u16);
 
 impl Flags {
     /// No flag.
@@ -82,7 +82,7 @@ impl Flags {
     pub const READ: Flags = Flags(1);
     /// The command may change a key.
     pub const WRITE: Flags = Flags(2);
-    /// The command's purpose is to remove a key. In a pipeline, it waits for the earlier writes.
+    /// The command's purpose is to remove a key.
     pub const DELETE: Flags = Flags(4);
     /// The reply contains stored data, so it can be much larger than the request.
     pub const DATA: Flags = Flags(8);
@@ -90,6 +90,12 @@ impl Flags {
     pub const INTERNAL: Flags = Flags(16);
     /// The command only reads its keys after the first.
     pub const COMBINES: Flags = Flags(32);
+    /// The command writes only what does not exist yet, which is how a lock is taken.
+    pub const LOCK: Flags = Flags(64);
+    /// The command changes a list, a set or a sorted set, which often names other keys.
+    pub const LIST: Flags = Flags(128);
+    /// The command changes at most a TTL.
+    pub const TTL: Flags = Flags(256);
 
     /// Returns the union of two sets of flags.
     #[must_use]

@@ -87,6 +87,8 @@ pub struct Snapshot {
     entry: Option<Entry>,
     /// The length of the value if the entry lacks it, and otherwise 0.
     omitted_bytes: usize,
+    /// What stands for the version of an absent key that a client watches.
+    token: Option<Version>,
 }
 
 /// What a transaction has done with one key.
@@ -94,7 +96,7 @@ pub struct Snapshot {
 pub struct Access {
     /// The key.
     pub key: Key,
-    /// The version that it has read.
+    /// The version that it has read, or the token of an absent key.
     pub version: Option<Version>,
     /// Whether a command could have changed the key.
     pub is_written: bool,
@@ -224,9 +226,9 @@ impl Workspace {
         self.indexes.contains_key(key)
     }
 
-    /// The version that a loaded key had when it was locked.
+    /// The version that a loaded key had when it was locked, or its token if it was absent.
     #[must_use]
-    pub fn stored_version(&self, key: &Key) -> Option<Version> {
+    pub fn watched_version(&self, key: &Key) -> Option<Version> {
         self.row(key).stored.version()
     }
 
@@ -330,16 +332,17 @@ impl Workspace {
         self.rows.iter().any(|row| row.is_written)
     }
 
-    /// The locked keys, each with the length of its stored value, and whether a command could have
-    /// changed it.
-    pub fn keys(&self) -> impl Iterator<Item = (&Key, usize, bool)> {
-        self.rows.iter().map(|row| {
-            (
-                &row.key,
-                row.stored.bytes() + row.stored.omitted_bytes,
-                row.is_written,
-            )
-        })
+    /// The locked keys, each with whether a command could have changed it.
+    pub fn keys(&self) -> impl Iterator<Item = (&Key, bool)> {
+        self.rows.iter().map(|row| (&row.key, row.is_written))
+    }
+
+    /// Returns the locked keys, each with the length of its stored value.
+    #[must_use]
+    pub fn into_keys(self) -> Vec<(Key, usize)> {
+        let length = |stored: &Snapshot| stored.bytes() + stored.omitted_bytes;
+        let rows = self.rows.into_iter();
+        rows.map(|row| (row.key, length(&row.stored))).collect()
     }
 
     /// Returns what is to be committed, sorted by key and therefore by slot.
@@ -743,19 +746,32 @@ impl Move {
 impl Snapshot {
     /// Takes a snapshot of a stored entry. It has the value only if that `is_read` and small.
     #[must_use]
-    pub fn new(mut entry: Option<Entry>, is_read: bool) -> Snapshot {
-        let omitted = entry
-            .as_mut()
-            .filter(|entry| !is_read || entry.value.len() > COPIED_BYTES_MAX);
-        let omitted_bytes = omitted.map_or(0, |entry| mem::take(&mut entry.value).len());
+    pub fn new(mut entry: Entry, is_read: bool) -> Snapshot {
+        let mut omitted_bytes = 0;
+        if !is_read || entry.value.len() > COPIED_BYTES_MAX {
+            omitted_bytes = mem::take(&mut entry.value).len();
+        }
         Snapshot {
-            entry,
+            entry: Some(entry),
             omitted_bytes,
+            token: None,
+        }
+    }
+
+    /// Takes a snapshot of an absent key, which has a `token` if a client watches it.
+    #[must_use]
+    pub fn absent(token: Option<Version>) -> Snapshot {
+        Snapshot {
+            token,
+            ..Snapshot::default()
         }
     }
 
     fn version(&self) -> Option<Version> {
-        self.entry.as_ref().map(|entry| entry.version)
+        self.entry
+            .as_ref()
+            .map(|entry| entry.version)
+            .or(self.token)
     }
 
     fn expiry(&self) -> Option<shoal_types::Expiry> {

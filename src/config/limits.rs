@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::units::{Count, Size, Span};
 use crate::edge::Limits;
-use crate::node::BATCH_OPERATIONS_MAX;
+use crate::node::{BATCH_OPERATIONS_MAX, PIPELINE_MAX};
 
 /// A client timeout, from 1 s to 1 h. A shorter timeout would disconnect legitimate clients, and a
 /// longer timeout would have no practical effect.
@@ -103,6 +103,15 @@ pub struct LimitArgs {
         env = "SHOAL_MAX_BATCH_SIZE"
     )]
     pub max_batch_size: Count<1, BATCH_OPERATIONS_MAX>,
+    /// Redis commands take effect in the order sent while a connection has at most this many in
+    /// flight: 1 to 256. Each then costs its own round trips. 256 orders all pipelines
+    #[arg(
+        long,
+        value_name = "N",
+        default_value = "4",
+        env = "SHOAL_ORDERED_COMMANDS"
+    )]
+    pub ordered_commands: Count<1, PIPELINE_MAX>,
     /// Commands that take at least this long go to the slow log: 0s to 1h
     #[arg(
         long,
@@ -129,6 +138,7 @@ impl LimitArgs {
             requests: self.max_requests.get(),
             event_streams: self.max_event_streams.get(),
             batch_operations: self.max_batch_size.get(),
+            ordered_commands: self.ordered_commands.get(),
             slow_log_threshold: self.slow_log_threshold.duration(),
         }
     }

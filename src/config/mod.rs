@@ -372,6 +372,7 @@ impl TryFrom<&NodeArgs> for Config {
                     )
                 },
                 request_timeout: args.request_timeout.duration(),
+                total_timeout: limits.body_timeout,
                 script_timeout: args.script_timeout()?,
                 detection_timeout: detection.timeout(),
                 random_seed: seed,

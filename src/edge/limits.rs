@@ -35,6 +35,8 @@ pub struct Limits {
     pub event_streams: usize,
     /// Maximum number of operations in a batch.
     pub batch_operations: usize,
+    /// Up to this many commands of a Redis connection run in turn.
+    pub ordered_commands: usize,
     /// The time from which a command goes to the slow log.
     pub slow_log_threshold: Duration,
 }
@@ -53,6 +55,7 @@ impl Limits {
         requests: 0,
         event_streams: 0,
         batch_operations: 0,
+        ordered_commands: 0,
         slow_log_threshold: Duration::ZERO,
     };
 

@@ -31,7 +31,7 @@ pub(crate) use self::bodies::{BUFFER_BYTES_MAX, BodyLimiter, BodyPermit, UNCOUNT
 pub(crate) use self::connection::{Caller, send_and_close};
 pub(crate) use self::hot_keys::HotKeys;
 pub use self::limits::Limits;
-pub(crate) use self::operation::{Routing, is_degraded};
+pub(crate) use self::operation::{Routing, Running, is_degraded};
 pub(crate) use self::principal::{Denial, Principal};
 pub(crate) use self::problems::Cause;
 pub(crate) use self::protocol::{Protocol, Rejection};

@@ -1,24 +1,21 @@
-//! Executes key operations for clients. Also limits the number of requests in flight, samples hot
-//! keys, and reserves memory for responses.
+//! Admits the commands of clients, hands them to the node, and records what they have done.
 //!
 //! This module does not check permissions. The protocol handler checks them first, so that it can
-//! reject a request without reading the body. Invariant: a response value larger than
-//! [`SMALL_VALUE_BYTES`] counts against the memory budget until the value is freed. The reservation
-//! for a write is made before the write.
+//! reject a request without reading the body. Invariant: commands count as in flight while they
+//! run, and not while their client reads the replies.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
 use tracing::info;
 
 use super::state::{Edge, LogKind};
 use super::{Caller, Principal, Tenant};
 use crate::node::{
-    Done, NodeError, Operation, Outcome, ReadBudget, Transaction, TransactionLimits,
+    Action, Batch, Done, Finished, NodeError, Operation, Order, Outcome, PIPELINE_MAX, ReplyMemory,
 };
 use crate::runtime::{MemoryPermit, Now, SMALL_VALUE_BYTES};
-use crate::security::Right;
 use crate::telemetry::{Route, traces};
 use crate::types::{Entry, Key, Kind, Scope};
 
@@ -27,7 +24,7 @@ use crate::types::{Entry, Key, Kind, Scope};
 pub(crate) enum Routing {
     /// The operation is routed to the node that owns the key.
     Cluster,
-    /// The operation is addressed to this node; see [`crate::node::Node::apply_locally`].
+    /// The operation is addressed to this node; see [`crate::node::Node::perform_locally`].
     Local,
 }
 
@@ -43,6 +40,18 @@ pub(crate) struct Completed {
     in_flight: MemoryPermit,
 }
 
+/// A batch of commands whose results are being taken.
+pub(crate) struct Running<'a> {
+    edge: &'a Edge,
+    tenant: &'a Tenant,
+    batch: Batch<'a>,
+    /// The number of operations that it counts as.
+    operations: usize,
+    /// Why it was not admitted. Its other commands would wait as long again.
+    rejection: Option<NodeError>,
+    elapsed: Duration,
+}
+
 impl Edge {
     /// Executes an operation.
     ///
@@ -51,45 +60,29 @@ impl Edge {
     ///
     /// # Errors
     /// Returns the errors of [`crate::node::Node::perform`], and [`NodeError::Overloaded`] if too
-    /// many requests are in flight or the response memory budget is exhausted.
+    /// many requests are in flight.
     pub(crate) async fn perform(
         &self,
         tenant: &Tenant,
         operation: &Operation,
         routing: Routing,
-        will_send: impl Fn(&Entry) -> bool,
+        will_send: impl Fn(&Entry) -> bool + Sync,
     ) -> Result<Completed, NodeError> {
         let in_flight = tenant.begin(1).await?;
-        let result = self.run(tenant, operation, routing).await;
-        let mut at = self.node.clock.now();
-        self.record_key_access(operation, result.as_ref().ok().map(|done| &done.outcome));
-
-        let is_forwarded = result
-            .as_ref()
-            .is_ok_and(|done| done.node_id != *self.node.id());
-        let route = if is_forwarded {
-            Route::Forwarded
-        } else {
-            Route::Local
+        let share = &tenant.share;
+        let is_sent = &|outcome: &Outcome| match outcome {
+            Outcome::Hit(entry) => will_send(entry),
+            _ => true,
         };
-        traces::record_route(route);
-
-        let mut done = result?;
-        self.node.metrics.record_operations(route, 1);
-
-        let is_sent = if let Outcome::Hit(entry) = &done.outcome {
-            will_send(entry)
-        } else {
-            true
+        let result = match routing {
+            Routing::Cluster => self.node.perform(share, operation, is_sent).await,
+            Routing::Local => Box::pin(self.node.perform_locally(share, operation, is_sent)).await,
         };
-        if is_sent && done.outcome.memory_bytes() > SMALL_VALUE_BYTES && !operation.is_write() {
-            done = Box::pin(self.reserve_read(tenant, operation, routing, done)).await?;
-            at = self.node.clock.now();
-        }
 
+        traces::record_route(self.record_operation(operation, &result));
         Ok(Completed {
-            done,
-            at,
+            done: result?,
+            at: self.node.clock.now(),
             in_flight,
         })
     }
@@ -119,53 +112,23 @@ impl Edge {
         })
     }
 
-    /// Executes a batch of operations. `read` is the memory budget for the returned values.
-    /// The caller must have admitted the operations with [`Tenant::begin`].
-    ///
-    /// # Errors
-    /// Returns the errors of [`crate::node::Node::perform_all`].
-    pub(crate) async fn perform_all(
-        &self,
-        operations: &[Operation],
-        read: &ReadBudget,
-    ) -> Result<Vec<Result<Done, NodeError>>, NodeError> {
-        let results = self.node.perform_all(operations, read).await?;
-        for (operation, result) in operations.iter().zip(&results) {
-            self.record_key_access(operation, result.as_ref().ok().map(|done| &done.outcome));
+    /// Prepares to run commands, which count as that many `operations` in flight. Pass 0 if the
+    /// caller has admitted them with [`Tenant::begin`].
+    pub(crate) fn run<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        order: Order,
+        actions: impl IntoIterator<Item = Action>,
+        operations: usize,
+    ) -> Running<'a> {
+        Running {
+            edge: self,
+            tenant,
+            batch: self.node.batch(&tenant.share, order, actions),
+            operations: operations.min(PIPELINE_MAX),
+            rejection: None,
+            elapsed: Duration::ZERO,
         }
-        let completed = results.iter().flatten();
-        let local = completed
-            .clone()
-            .filter(|done| done.node_id == *self.node.id())
-            .count();
-        self.node.metrics.record_operations(Route::Local, local);
-        self.node
-            .metrics
-            .record_operations(Route::Forwarded, completed.count() - local);
-        Ok(results)
-    }
-
-    /// Begins a transaction across slots. The caller must admit it with [`Tenant::begin`].
-    pub(crate) fn begin_transaction(
-        &self,
-        tenant: &Tenant,
-        principal: &Principal,
-        deadline: Instant,
-        is_group: bool,
-    ) -> Transaction {
-        // It must be able to read the largest value, and to write it under another key.
-        let largest_bytes = 2 * (self.node.store().value_bytes_max() + SMALL_VALUE_BYTES);
-        self.node.begin_transaction(TransactionLimits {
-            memory: tenant.responses.clone(),
-            turn: tenant.expensive.clone(),
-            bytes_max: largest_bytes
-                .max(self.node.batch_read_bytes_max())
-                .max(self.tenants.connection_bytes_max()),
-            deadline,
-            is_group,
-            timeout: self.limits.body_timeout,
-            may_write: principal.check_any(Right::Write).is_ok(),
-        })
     }
 
     /// Removes all keys in `scopes` and logs which client requested the flush. The caller must
@@ -194,61 +157,62 @@ impl Edge {
         Ok(())
     }
 
-    async fn run(
-        &self,
-        tenant: &Tenant,
-        operation: &Operation,
-        routing: Routing,
-    ) -> Result<Done, NodeError> {
-        match routing {
-            Routing::Cluster => {
-                let error = match self.node.perform(operation).await {
-                    Err(error) => error,
-                    done => return done,
-                };
-                // Boxed to keep the fast path's future small.
-                Box::pin(self.retry_refused(tenant, operation, error)).await
-            }
-            Routing::Local => {
-                let outcome = Box::pin(self.node.apply_locally(operation)).await?;
-                Ok(Done {
-                    outcome,
-                    node_id: self.node.id().clone(),
-                })
-            }
+    /// Samples the key of an operation, and counts it by its route, which it returns.
+    fn record_operation(&self, operation: &Operation, result: &Result<Done, NodeError>) -> Route {
+        self.record_key_access(operation, result.as_ref().ok().map(|done| &done.outcome));
+        let route = match result {
+            Ok(done) if done.node_id != *self.node.id() => Route::Forwarded,
+            _ => Route::Local,
+        };
+        if result.is_ok() {
+            self.node.metrics.record_operations(route, 1);
         }
+        route
+    }
+}
+
+impl<'a> Running<'a> {
+    /// Returns the result of the next command, of which there must be one.
+    pub(crate) async fn next(&mut self) -> Finished {
+        let finished = loop {
+            match self.batch.pop() {
+                Some(finished) => break finished,
+                // Boxed to keep the future of a connection small.
+                None => Box::pin(self.advance()).await,
+            }
+        };
+
+        for (operation, result) in finished.operations.iter().zip(&finished.results) {
+            self.edge.record_operation(operation, result);
+        }
+        if let Some(report) = &finished.report {
+            self.edge.record_transaction(&report.keys);
+        }
+        finished
     }
 
-    /// Retries a program that its owner refused for lack of reserved memory or of the tenant's
-    /// turn.
-    async fn retry_refused(
-        &self,
-        tenant: &Tenant,
-        operation: &Operation,
-        error: NodeError,
-    ) -> Result<Done, NodeError> {
-        let memory = tenant.read_budget(&self.node);
-        let done = self.node.retry_refused(operation, error, &memory).await?;
-        let held = memory.keep(done.outcome.memory_bytes());
-        Ok(attach_reservation(done, held))
+    /// How long the last command, and those that ran with it, have taken.
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.elapsed
     }
 
-    /// Reserves the memory of a large value that has been read.
-    async fn reserve_read(
-        &self,
-        tenant: &Tenant,
-        operation: &Operation,
-        routing: Routing,
-        done: Done,
-    ) -> Result<Done, NodeError> {
-        let memory = tenant.read_budget(&self.node);
-        let bytes =
-            |found: &Result<Done, _>| found.as_ref().map_or(0, |done| done.outcome.memory_bytes());
-        let done = memory
-            .hold_or_repeat(Ok(done), || self.run(tenant, operation, routing), bytes)
-            .await??;
-        let held = memory.keep(done.outcome.memory_bytes());
-        Ok(attach_reservation(done, held))
+    /// Returns the reservation for the replies.
+    pub(crate) fn into_memory(self) -> ReplyMemory<'a> {
+        self.batch.into_memory()
+    }
+
+    async fn advance(&mut self) {
+        if let Some(error) = &self.rejection {
+            return self.batch.fail_next(error.clone());
+        }
+
+        let clock = &self.edge.node.clock;
+        let started = clock.now();
+        match self.tenant.begin(self.operations).await {
+            Ok(_in_flight) => self.batch.advance().await,
+            Err(error) => self.rejection = Some(error),
+        }
+        self.elapsed = clock.now().since(started);
     }
 }
 
@@ -258,20 +222,6 @@ pub(crate) fn is_degraded(outcome: &Outcome) -> bool {
         Outcome::Stored { degraded, .. }
         | Outcome::Deleted { degraded, .. }
         | Outcome::Ran { degraded, .. } => *degraded,
-        Outcome::Hit(_) | Outcome::Miss | Outcome::Verdict(_) => false,
+        Outcome::Hit(_) | Outcome::Miss | Outcome::Verdict(_) | Outcome::Watched(_) => false,
     }
-}
-
-/// Ties the memory reservation to the last value, so that the reservation is released once that
-/// value has been sent.
-fn attach_reservation(mut done: Done, held: MemoryPermit) -> Done {
-    let (mut left, mut held) = (0, Some(held));
-    done.outcome.for_each_value(|_| left += 1);
-    done.outcome.for_each_value(|value| {
-        left -= 1;
-        if let Some(held) = held.take_if(|_| left == 0) {
-            *value = held.attach_to(std::mem::take(value));
-        }
-    });
-    done
 }

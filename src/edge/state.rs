@@ -18,12 +18,11 @@ use super::principal::Authorizer;
 use super::problems::Problems;
 use super::sampler::HotKeySampler;
 use super::tenant::{Tenant, Tenants};
-use crate::commands::Workspace;
 use crate::membership::Readiness;
 use crate::node::{Node, NodeError, Operation, Outcome};
 use crate::security::{Security, Session, Tls, TlsFailure};
 use crate::telemetry::{LogLimiter, NodeSnapshot};
-use crate::types::UnixMs;
+use crate::types::{Key, UnixMs};
 
 /// A handle to the node and its client-facing limits. Clones share the state.
 #[derive(Clone)]
@@ -144,16 +143,11 @@ impl Edge {
             NodeError::Joining(_) => "joining",
             NodeError::NoQuorum(_) | NodeError::Undecided(_) => "undecided",
             NodeError::OutOfMemory => "out_of_memory",
-            NodeError::Overloaded(_)
-            | NodeError::NeedsMemory(_)
-            | NodeError::NeedsTurn
-            | NodeError::Locked(_) => {
+            NodeError::Overloaded(_) => {
                 self.count_unavailable();
                 "overloaded"
             }
-            NodeError::TooLarge(_) | NodeError::PreconditionFailed(_) | NodeError::CrossSlot => {
-                return;
-            }
+            NodeError::TooLarge(_) | NodeError::PreconditionFailed(_) => return,
         };
         self.node.metrics.record_error(name);
     }
@@ -175,11 +169,11 @@ impl Edge {
             .record(operation.key(), value_bytes, || self.node.clock.uptime_ms());
     }
 
-    /// Records an access to each key of a transaction.
-    pub(crate) fn record_transaction(&self, workspace: &Workspace) {
-        for (key, value_bytes, _) in workspace.keys() {
+    /// Records an access to each key of a transaction, given with the size of its value.
+    pub(super) fn record_transaction(&self, keys: &[(Key, usize)]) {
+        for (key, value_bytes) in keys {
             self.hot_key_sampler
-                .record(key, value_bytes, || self.node.clock.uptime_ms());
+                .record(key, *value_bytes, || self.node.clock.uptime_ms());
         }
     }
 

@@ -11,15 +11,15 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{timeout, timeout_at};
+use tokio::time::timeout;
 
 use super::bodies::{BodyLimiter, MakeRoom};
 use super::cpu::{CpuMeter, CpuShare};
 use super::limits::Limits;
 use super::principal::Principal;
 use super::slow_log::SlowLog;
-use crate::node::{BATCH_OPERATIONS_MAX, Node, NodeError, ReadBudget, Turn};
-use crate::pubsub::{Accounts, Message, Window};
+use crate::node::{BATCH_OPERATIONS_MAX, NodeError, Share};
+use crate::pubsub::Accounts;
 use crate::runtime::{Account, AccountRules, MemoryBudget, MemoryPermit, Overdraft};
 use crate::telemetry::{Counter, Limit, Metrics};
 
@@ -28,9 +28,6 @@ const OPERATION_BYTES: usize = 2 << 10;
 
 /// The memory that a tenant gets for each use, however much the others hold.
 const GUARANTEED_BYTES: usize = 64 << 10;
-
-/// The number of scripts that a tenant may have in flight. It bounds their queue at a primary.
-const SCRIPTS_MAX: usize = 64;
 
 /// The number of scans of a few keys that a tenant may have in flight.
 const SAMPLES_MAX: u32 = 16;
@@ -80,9 +77,8 @@ pub(crate) struct Tenant {
     /// A page of a scan takes all permits while it is read, and a sample takes one.
     scanning: Semaphore,
     scan_timeout: Duration,
-    pub(super) expensive: Turn,
-    scripts: Semaphore,
-    messages: Window,
+    /// What its commands may use once they are admitted.
+    pub(crate) share: Arc<Share>,
     pub(super) cpu: CpuShare,
 }
 
@@ -204,6 +200,7 @@ impl Resources {
                 make_room.clone(),
                 metrics.clone(),
             ),
+            share: Arc::new(Share::new(name, responses.clone())),
             responses,
             subscribers: Accounts {
                 subscriptions: account(usize::MAX, None),
@@ -213,9 +210,6 @@ impl Resources {
             batch_bytes_max,
             scanning: Semaphore::new(SAMPLES_MAX as usize),
             scan_timeout: limits.body_timeout,
-            expensive: Turn::new(name),
-            scripts: Semaphore::new(SCRIPTS_MAX),
-            messages: Window::default(),
             cpu: CpuShare::new(),
         })
     }
@@ -225,11 +219,6 @@ impl Tenant {
     /// Waits until the connection of `meter` may start new work for this tenant.
     pub(crate) async fn turn(&self, meter: &CpuMeter) {
         meter.turn(&self.cpu).await;
-    }
-
-    /// Creates the budget for one batch of this tenant.
-    pub(crate) fn read_budget(&self, node: &Node) -> ReadBudget {
-        node.read_budget(self.responses.clone(), self.expensive.clone())
     }
 
     /// Counts `operations` as in flight until the returned permit is dropped. Waits briefly for
@@ -272,33 +261,6 @@ impl Tenant {
                     "node overloaded: timed out behind other scans (--body-timeout)".into(),
                 )
             })
-    }
-
-    /// Counts a script as in flight until the returned permit is dropped. Waits briefly for
-    /// capacity.
-    ///
-    /// # Errors
-    /// Returns [`NodeError::Overloaded`] if the wait times out.
-    pub(crate) async fn begin_script(&self, node: &Node) -> Result<SemaphorePermit<'_>, NodeError> {
-        let acquired = timeout_at(node.deadline(), self.scripts.acquire()).await;
-        acquired
-            .ok()
-            .and_then(Result::ok)
-            .ok_or_else(|| NodeError::behind("scripts"))
-    }
-
-    /// Publishes messages that have already been authorized; see
-    /// [`crate::pubsub::PubSub::publish`].
-    pub(crate) async fn publish(
-        &self,
-        node: &Node,
-        messages: &[Message],
-    ) -> Vec<Result<usize, NodeError>> {
-        let results = node.pubsub.publish(&self.messages, messages).await;
-        results
-            .into_iter()
-            .map(|result| result.map_err(NodeError::from))
-            .collect()
     }
 
     /// The memory reserved for everything but responses, in bytes.

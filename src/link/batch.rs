@@ -37,6 +37,15 @@ impl ItemSize {
         self.value_bytes
     }
 
+    /// Returns a size that also has room for `bytes`, in the head or in the values.
+    #[must_use]
+    pub fn at_least(self, bytes: usize) -> ItemSize {
+        ItemSize {
+            head_bytes: self.head_bytes.max(bytes),
+            value_bytes: self.value_bytes.max(bytes),
+        }
+    }
+
     /// Creates an `ItemSize` without encoding the item. `head_bytes` is an upper bound on the
     /// item's encoded size, excluding its values.
     pub fn at_most(head_bytes: usize, value_bytes: usize) -> ItemSize {

@@ -12,9 +12,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::assembly::Node;
-use super::coordinator::Backoff;
 use super::error::{NodeError, unexpected};
 use super::message::{Reply, Request};
+use super::router::Backoff;
 use crate::link::LinkError;
 use crate::membership::{Endpoints, Readiness};
 use crate::ring::Ring;
@@ -130,7 +130,7 @@ impl Node {
         let deadline = Instant::now() + ADD_TIMEOUT;
         let is_at_risk = self.members().peers().count() > 0 || self.has_written();
 
-        let mut backoff = Backoff::until(deadline);
+        let mut backoff = Backoff::default();
         while is_at_risk && !self.members().has_live(node_id, address) {
             let call = self
                 .links
@@ -142,7 +142,7 @@ impl Node {
                         "{node_id} at {address} has accepted writes in another cluster, and a merge could delete keys; restart the new node with --join"
                     )));
                 }
-                _ if backoff.wait().await => {}
+                _ if backoff.wait(deadline).await => {}
                 _ => {
                     return Err(NodeError::PreconditionFailed(format!(
                         "{node_id} at {address} did not answer in time"

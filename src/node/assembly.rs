@@ -13,29 +13,34 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::batch::Batch;
+use super::batch::{Action, Batch, Order};
 use super::coordinator::Coordinator;
+use super::deadline::Timeouts;
 use super::error::NodeError;
 use super::executor::Executor;
-use super::keyspace::Keyspace;
+use super::keyspace::{Keyspace, Queries};
 use super::local::LocalTable;
 use super::losses::Losses;
-use super::memory::{ReadBudget, read_bytes_max};
+use super::memory::{ReplyMemory, read_bytes_max};
 use super::message::{Links, Reply, Request};
 use super::moves::Moves;
 use super::operation::{Done, Operation, first_page};
 use super::scan::Scanner;
-use super::throttle::{SHORT_TIME, Throttle, Turn};
-use super::transaction::{Transaction, TransactionLimits, recover_orphans};
+use super::share::Share;
+use super::throttle::{SHORT_TIME, Throttle};
+use super::transaction::{Exec, recover_orphans};
+use super::wave::Wave;
 use crate::gossip::{Gossip, Members};
 use crate::link::LinkError;
 use crate::membership::{Dependents, Endpoints, Lifecycle, Membership, MembershipConfig, Peers};
-use crate::pubsub::{Broker, PubSub};
+use crate::pubsub::{Broker, Message, PubSub};
 use crate::replication::timing::Multiplier;
 use crate::replication::{Instance, Status};
 use crate::replication_driver::{Envelope, Outcome, Peer, Replicas, ReplicasConfig, Transport};
 use crate::ring::Ring;
-use crate::runtime::{Account, NodeClock, critical, critical_forever, task};
+use crate::runtime::{
+    MemoryPermit, NodeClock, SMALL_VALUE_BYTES, critical, critical_forever, task,
+};
 use crate::scripts::{Engine, Scripts};
 use crate::store::{BufferLimits, Store, StoreConfig};
 use crate::telemetry::Metrics;
@@ -50,6 +55,8 @@ pub struct NodeConfig {
     pub store: StoreConfig,
     /// The total time allowed for one request.
     pub request_timeout: Duration,
+    /// The time allowed for a request that keeps making progress.
+    pub total_timeout: Duration,
     /// The CPU time allowed for one script.
     pub script_timeout: Duration,
     /// How long gossip tolerates an unresponsive member.
@@ -189,21 +196,30 @@ impl Node {
             read_bytes_max: read_bytes_max(&config.store),
         });
 
+        let broker = Broker::new(clock.clone(), metrics.clone());
+        let pubsub = Arc::new(PubSub::new(broker, peers()));
         let coordinator = Arc::new(Coordinator {
             id: identity.node_id,
+            timeouts: Timeouts {
+                request: config.request_timeout,
+                total: config.total_timeout,
+            },
             replicas: replicas.clone(),
             executor,
+            queries: Queries {
+                replicas: replicas.clone(),
+                membership: membership.clone(),
+                scanner: Scanner::new(clock.clone()),
+            },
+            pubsub: pubsub.clone(),
             links: links.clone(),
             membership: membership.clone(),
             metrics: metrics.clone(),
         });
 
         let node = Node(Arc::new(Components {
-            pubsub: Arc::new(PubSub::new(
-                Broker::new(clock.clone(), metrics.clone()),
-                peers(),
-            )),
-            keyspace: Keyspace::new(coordinator.clone(), Scanner::new(clock.clone())),
+            pubsub,
+            keyspace: Keyspace::new(coordinator.clone()),
             moves: Arc::new(Moves::new(
                 replicas.clone(),
                 membership.clone(),
@@ -274,22 +290,36 @@ impl Node {
         }));
     }
 
-    /// Runs one operation.
+    /// Runs one operation. A large reply has memory of `share` until its last value is dropped,
+    /// unless the client is not sent its data.
     ///
     /// # Errors
     /// See [`NodeError`].
-    pub async fn perform(&self, operation: &Operation) -> Result<Done, NodeError> {
-        if let Some(outcome) = self.read_locally(operation) {
-            return Ok(Done {
-                outcome,
-                node_id: self.id().clone(),
-            });
+    pub async fn perform(
+        &self,
+        share: &Share,
+        operation: &Operation,
+        is_sent: &(dyn Fn(&Outcome) -> bool + Sync),
+    ) -> Result<Done, NodeError> {
+        if let Some(outcome) = self.read_locally(operation)
+            && outcome.memory_bytes() <= SMALL_VALUE_BYTES
+        {
+            let node_id = self.id().clone();
+            return Ok(Done { outcome, node_id });
         }
+
         // Boxed to keep the future of a local read small.
         Box::pin(async {
-            let deadline = self.deadline();
-            self.membership.check_serving(deadline).await?;
-            self.coordinator.run_one(operation, deadline).await
+            let bytes_max = self.batch_read_bytes_max();
+            let mut memory = ReplyMemory::new(&share.memory, MemoryPermit::default(), bytes_max);
+            let mut wave = Wave {
+                is_sent,
+                ..Wave::new(&self.coordinator, share, &mut memory)
+            };
+            let mut deadline = self.coordinator.timeouts.start();
+            let mut done = wave.run_one(operation, &mut deadline).await?;
+            memory.attach_to(&mut done.outcome);
+            Ok(done)
         })
         .await
     }
@@ -299,75 +329,70 @@ impl Node {
         self.coordinator.read_locally(operation)
     }
 
-    /// Runs a batch, and returns the results in request order. Operations on the same key run
-    /// sequentially.
+    /// Prepares to run commands that have been authorized.
+    pub(crate) fn batch<'a>(
+        &'a self,
+        share: &'a Arc<Share>,
+        order: Order,
+        actions: impl IntoIterator<Item = Action>,
+    ) -> Batch<'a> {
+        Batch::new(&self.coordinator, share, order, actions)
+    }
+
+    /// Begins a list of commands that run atomically, for a client that `may_write` or only read.
+    pub(crate) fn exec(&self, share: Arc<Share>, may_write: bool) -> Box<Exec> {
+        Box::new(Exec::new(self.coordinator.clone(), share, may_write))
+    }
+
+    /// Publishes a message that has been authorized, and returns the number of its receivers.
     ///
     /// # Errors
-    /// [`NodeError::Joining`] or [`NodeError::NoQuorum`]. No operation was executed.
-    pub async fn perform_all(
+    /// [`NodeError::Joining`], [`NodeError::NoQuorum`] or [`NodeError::Overloaded`].
+    pub(crate) async fn publish(
         &self,
-        operations: &[Operation],
-        budget: &ReadBudget,
-    ) -> Result<Vec<Result<Done, NodeError>>, NodeError> {
-        let deadline = self.deadline();
-        self.membership.check_serving(deadline).await?;
-        Ok(Batch {
-            coordinator: &self.coordinator,
-            operations,
-            budget,
-            deadline,
-        }
-        .run()
-        .await)
+        share: &Share,
+        message: Message,
+    ) -> Result<usize, NodeError> {
+        share.publish(&self.coordinator, &[message]).await.remove(0)
     }
 
-    /// Retries a program that failed with [`NodeError::NeedsMemory`] or [`NodeError::NeedsTurn`],
-    /// after obtaining what it needs from `budget`.
-    ///
-    /// # Errors
-    /// Returns any other `error` as it is. See also [`NodeError`].
-    pub async fn retry_refused(
-        &self,
-        operation: &Operation,
-        error: NodeError,
-        budget: &ReadBudget,
-    ) -> Result<Done, NodeError> {
-        budget
-            .retry_refused(&self.coordinator, operation, error)
-            .await
-    }
-
-    /// Begins a transaction across slots.
-    pub(crate) fn begin_transaction(&self, limits: TransactionLimits) -> Transaction {
-        Transaction::new(self.coordinator.clone(), limits)
-    }
-
-    /// Runs an operation of `/internal/cache`. At an owner of the key, a write is an ordinary one,
-    /// and a read returns what the store has. Any other node uses a table of its own.
+    /// Like [`Node::perform`], for `/internal/cache`. At an owner of the key, a write is an
+    /// ordinary one, and a read returns what the store has. Any other node uses a table of its own.
     ///
     /// # Errors
     /// See [`NodeError`].
-    pub async fn apply_locally(&self, operation: &Operation) -> Result<Outcome, NodeError> {
+    pub async fn perform_locally(
+        &self,
+        share: &Share,
+        operation: &Operation,
+        is_sent: &(dyn Fn(&Outcome) -> bool + Sync),
+    ) -> Result<Done, NodeError> {
         self.lifecycle().check_serving()?;
         let key = operation.key();
-        if !self.ring().owns(self.id(), key.slot()) {
-            return Ok(self.local.lock().apply(operation)?);
-        }
-        if operation.is_write() {
+        let is_owner = self.ring().owns(self.id(), key.slot());
+        let node_id = self.id().clone();
+        if is_owner && operation.is_write() {
             self.local.lock().remove(key);
-            return Ok(self.perform(operation).await?.outcome);
+            let done = self.perform(share, operation, is_sent).await?;
+            return Ok(Done { node_id, ..done });
         }
-        let peek = || self.replicas.lock(key.slot(), 0).peek(key);
-        Ok(self
-            .read_locally(operation)
-            .unwrap_or_else(|| first_page(peek())))
-    }
 
-    /// Creates the read budget for one batch. Memory for the values that the batch reads is
-    /// reserved from `memory`, and its expensive programs wait for `turn`.
-    #[must_use]
-    pub fn read_budget(&self, memory: Account, turn: Turn) -> ReadBudget {
-        ReadBudget::new(memory, turn, self.batch_read_bytes_max())
+        let mut memory = ReplyMemory::new(&share.memory, MemoryPermit::default(), usize::MAX);
+        let apply = || match self.read_locally(operation) {
+            _ if !is_owner => self.local.lock().apply(operation),
+            Some(outcome) => Ok(outcome),
+            None => Ok(first_page(self.replicas.lock(key.slot(), 0).peek(key))),
+        };
+        let mut outcome = apply()?;
+        let bytes = outcome.memory_bytes();
+        if is_sent(&outcome) && !memory.try_add(bytes) {
+            // Waiting with the value would use memory that is not reserved.
+            drop(outcome);
+            memory.add(bytes).await?;
+            outcome = apply()?;
+        }
+        memory.attach_to(&mut outcome);
+        Ok(Done { outcome, node_id })
     }
 
     /// The maximum total size of the values that a batch may read.

@@ -1,195 +1,580 @@
-//! Splits a client's batch into the operations that can run together, and those that must run one
-//! after the other.
+//! Runs the commands that a client has sent together, in their [`order`].
 //!
-//! Invariants:
-//! - Operations on the same key run sequentially, in request order.
-//! - The total size of the values that a batch reads is limited. Otherwise a small request could
-//!   produce a huge response.
+//! A wave starts when the previous one has its results, including errors. A *refusal* ends the
+//! waves of a pipeline: the commands lack memory, are too large together, or have left their slot.
+//! They have then written nothing, and the rest run in turn, as the client takes the replies.
+//!
+//! Invariant: each command gets the replies that it would get if it ran alone.
 
-use std::collections::BTreeSet;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::{mem, slice};
 
-use futures_util::future::{join, join_all};
-use tokio::time::Instant;
+use smallvec::{SmallVec, smallvec};
 
 use super::coordinator::Coordinator;
-use super::error::NodeError;
-use super::memory::ReadBudget;
+use super::deadline::Deadline;
+use super::error::{Failure, NodeError};
+use super::memory::ReplyMemory;
 use super::operation::{Done, Operation};
-use crate::types::{Slot, SlotSet};
+use super::order::{Footprint, Place, Rule, Stage, count_steps, order};
+use super::share::Share;
+use super::transaction::{Exec, Report};
+use super::wave::{Task, Wave};
+use crate::commands::Reply;
+use crate::pubsub::Message;
+use crate::replication_driver::{Outcome, Refusal};
+use crate::runtime::{MemoryPermit, run_to_completion};
+use crate::types::Key;
 
-/// Some results, each with the index of its operation.
-type Indexed = Vec<(usize, Result<Done, NodeError>)>;
+/// The number of commands, and of keys, from which a pipeline continues in another batch.
+pub const PIPELINE_MAX: usize = 256;
 
-/// The results so far, in request order.
-type Partial = Vec<Option<Result<Done, NodeError>>>;
-
-pub(super) struct Batch<'a> {
-    pub(super) coordinator: &'a Coordinator,
-    pub(super) operations: &'a [Operation],
-    pub(super) budget: &'a ReadBudget,
-    pub(super) deadline: Instant,
+/// What one command does.
+pub(crate) enum Action {
+    /// One operation in one slot.
+    One(Operation),
+    /// Reads of at most [`BATCH_OPERATIONS_MAX`](super::BATCH_OPERATIONS_MAX) keys, which together
+    /// see each transaction whole.
+    Read(Vec<Operation>),
+    /// Any number of operations, which are neither ordered nor isolated.
+    Each(Vec<Operation>),
+    /// Commands that run atomically.
+    Exec(Box<Exec>),
+    /// A message. Its reply is the number of receivers.
+    Publish(Box<Message>),
 }
 
-impl Batch<'_> {
-    /// Returns the results in request order.
-    pub(super) async fn run(&self) -> Vec<Result<Done, NodeError>> {
-        // Unlike a command, a batch copies each value only once.
-        let bytes = self
-            .operations
-            .iter()
-            .map(Operation::value_bytes)
-            .sum::<usize>()
-            / 3;
-        self.coordinator
-            .replicas
-            .store()
-            .make_room(bytes, self.coordinator.executor.clock.uptime_ms());
-        self.coordinator
-            .replicas
-            .prefetch(self.operations.iter().map(Operation::slot));
+/// Which commands of a batch take effect in the order sent, apart from those on one key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Order {
+    /// All, if there are at most this many steps. Otherwise, their classes decide.
+    Pipeline(usize),
+    /// None. All replies are sent at the end, so nothing is gained by running commands in turn.
+    ByKey,
+}
 
-        // Allocated with the first result, so that it takes no room in the CPU's cache while the
-        // batch waits.
-        let mut results = Vec::new();
-        let mut together = Vec::with_capacity(self.operations.len());
-        let (indexes, is_related) = by_key(self.operations);
-        let mut deferred = SlotSet::empty();
-        let mut chains = Vec::new();
-        for related in indexes.chunk_by(|left, next| is_related(*left, *next)) {
-            // A write that returns data gets its own request, because a batch's reply might have no
-            // room for it.
-            let runs_alone = |operation: &Operation| {
-                operation.is_write() && (related.len() > 1 || operation.returns_data())
+/// A command that has run.
+#[derive(Default)]
+pub(crate) struct Finished {
+    /// Empty for a message or a transaction across slots.
+    pub(crate) operations: SmallVec<[Operation; 1]>,
+    /// One for each operation, or just one if there is none.
+    pub(crate) results: SmallVec<[Result<Done, NodeError>; 1]>,
+    /// Must be kept until the reply is sent.
+    pub(crate) report: Option<Box<Report>>,
+}
+
+/// The commands of a batch whose results have not been taken yet.
+pub(crate) struct Batch<'a> {
+    coordinator: &'a Arc<Coordinator>,
+    share: &'a Arc<Share>,
+    rule: Rule,
+    commands: VecDeque<State>,
+    /// How many of the commands follow a refusal.
+    in_turn: usize,
+    memory: ReplyMemory<'a>,
+}
+
+#[allow(
+    clippy::large_enum_variant,
+    reason = "every command becomes the large one"
+)]
+enum State {
+    Waiting(Action),
+    Finished(Finished),
+}
+
+/// The results that the waves have brought for one command.
+struct Partial {
+    results: SmallVec<[Option<Result<Done, NodeError>>; 1]>,
+    report: Option<Box<Report>>,
+}
+
+/// The waves of one [`Stage`].
+struct Waves<'a, 'm> {
+    wave: Wave<'a, 'm>,
+    coordinator: &'a Arc<Coordinator>,
+    share: &'a Arc<Share>,
+    commands: &'a [State],
+    partials: SmallVec<[Partial; 1]>,
+    /// The keys on which an operation has timed out. Each later one would wait as long again.
+    unavailable: BTreeMap<Key, NodeError>,
+}
+
+impl<'a> Batch<'a> {
+    pub(super) fn new(
+        coordinator: &'a Arc<Coordinator>,
+        share: &'a Arc<Share>,
+        order: Order,
+        actions: impl IntoIterator<Item = Action>,
+    ) -> Batch<'a> {
+        let commands: VecDeque<_> = actions.into_iter().map(State::Waiting).collect();
+        let steps = || {
+            count_steps(commands.iter().map(|command| match command {
+                State::Waiting(Action::One(operation)) => Some(operation),
+                _ => None,
+            }))
+        };
+        let rule = match order {
+            Order::Pipeline(most) if commands.len() <= most || steps() <= most => Rule::InTurn,
+            Order::Pipeline(_) => Rule::ByClass,
+            Order::ByKey => Rule::ByKey,
+        };
+
+        let bytes_max = coordinator.executor.read_bytes_max;
+        Batch {
+            coordinator,
+            share,
+            rule,
+            commands,
+            in_turn: 0,
+            memory: ReplyMemory::new(&share.memory, MemoryPermit::default(), bytes_max),
+        }
+    }
+
+    /// Takes the next command, if it has run. In a pipeline, the memory of its reply is reserved
+    /// until the next `advance`.
+    pub(crate) fn pop(&mut self) -> Option<Finished> {
+        let State::Finished(finished) = self.commands.front_mut()? else {
+            return None;
+        };
+        let finished = mem::take(finished);
+        self.commands.pop_front();
+        self.in_turn = self.in_turn.saturating_sub(1);
+        Some(finished)
+    }
+
+    /// Runs some commands, after `pop` has returned `None`. The next one may need a second call.
+    pub(crate) async fn advance(&mut self) {
+        if self.rule != Rule::ByKey {
+            let unsent = self.commands.iter().map(State::reply_bytes).sum();
+            self.memory.restart(unsent);
+        }
+
+        let (count_max, rule) = match self.in_turn {
+            0 => (usize::MAX, self.rule),
+            _ => (1, Rule::InTurn),
+        };
+        let commands = self.commands.iter_mut().take(count_max);
+        let stage = order(commands.map(State::footprint), rule);
+
+        let starts_with_exec = matches!(self.commands[0], State::Waiting(Action::Exec(_)));
+        // Boxed to keep the future of the waves small.
+        match stage {
+            Stage::Barrier | Stage::Group(1) => Box::pin(self.run_alone()).await,
+            Stage::Waves(1, _) if starts_with_exec => Box::pin(self.run_alone()).await,
+            Stage::Group(count) => Box::pin(self.run_group(count)).await,
+            Stage::Waves(count, places) => self.run_waves(count, &places).await,
+        }
+    }
+
+    /// Ends the next command, which has not run, with an error.
+    pub(crate) fn fail_next(&mut self, error: NodeError) {
+        let action = self.commands[0].take_action();
+        let partial = Partial {
+            results: smallvec![Some(Err(error)); action.operations().len().max(1)],
+            report: None,
+        };
+        self.commands[0] = State::Finished(action.finish(partial));
+    }
+
+    /// Returns the reservation for the replies.
+    pub(crate) fn into_memory(self) -> ReplyMemory<'a> {
+        self.memory
+    }
+
+    async fn run_alone(&mut self) {
+        let finished = match self.commands[0].take_action() {
+            Action::Exec(exec) => run_to_completion(exec.run()).await,
+            Action::Each(operations) => self.run_each(operations).await,
+            _ => unreachable!("any other command should run in a wave"),
+        };
+        self.commands[0] = State::Finished(finished);
+    }
+
+    async fn run_each(&mut self, operations: Vec<Operation>) -> Finished {
+        let mut results = SmallVec::with_capacity(operations.len());
+        let mut wave = Wave::new(self.coordinator, self.share, &mut self.memory);
+        for chunk in operations.chunks(PIPELINE_MAX) {
+            let mut deadline = self.coordinator.timeouts.start();
+            results.extend(wave.run_all(chunk, &mut deadline).await);
+        }
+        Finished {
+            operations: operations.into(),
+            results,
+            report: None,
+        }
+    }
+
+    async fn run_group(&mut self, count: usize) {
+        let mut members = Vec::with_capacity(count);
+        for command in self.commands.range_mut(..count) {
+            let Action::Exec(exec) = command.take_action() else {
+                unreachable!("a group should consist of transactions");
             };
+            members.push(*exec);
+        }
 
-            if related
-                .iter()
-                .any(|index| runs_alone(&self.operations[*index]))
-            {
-                chains.push(self.run_in_order(related));
-                continue;
+        let group = async move { (Exec::run_group(&mut members).await, members) };
+        let (finished, members) = run_to_completion(group).await;
+        let transactions = &self.coordinator.metrics.transactions;
+        transactions.inc_by(finished.len() as u64);
+        if finished.is_empty() {
+            self.in_turn = count;
+        }
+
+        let mut finished = finished.into_iter();
+        for (command, exec) in self.commands.iter_mut().zip(members) {
+            *command = match finished.next() {
+                Some(finished) => State::Finished(finished),
+                None => State::Waiting(Action::Exec(Box::new(exec))),
+            };
+        }
+    }
+
+    async fn run_waves(&mut self, count: usize, places: &[Place]) {
+        let commands = &mut self.commands.make_contiguous()[..count];
+        let mut waves = Waves {
+            wave: Wave {
+                may_wait: count == 1 || self.rule == Rule::ByKey,
+                ..Wave::new(self.coordinator, self.share, &mut self.memory)
+            },
+            coordinator: self.coordinator,
+            share: self.share,
+            partials: commands.iter().map(Partial::new).collect(),
+            commands,
+            unavailable: BTreeMap::new(),
+        };
+        if !waves.run(places).await {
+            self.in_turn = count;
+        }
+
+        let partials = waves.partials;
+        for (command, partial) in commands.iter_mut().zip(partials) {
+            if partial.results.iter().all(Option::is_some) {
+                *command = State::Finished(command.take_action().finish(partial));
             }
+        }
+    }
+}
 
-            for &index in related {
-                let operation = &self.operations[index];
-                let slot = operation.slot();
-                // A local read must not overtake an earlier one that this node has refused.
-                if operation.is_write() {
-                    together.push(index);
-                } else if !deferred.contains(slot)
-                    && let Some(result) = self.read_locally(operation)
-                {
-                    self.set(&mut results, index, result);
-                } else {
-                    deferred.insert(slot);
-                    together.push(index);
+impl<'a> Waves<'a, '_> {
+    /// Returns `false` after a refusal.
+    async fn run(&mut self, places: &[Place]) -> bool {
+        for places in places.chunk_by(|one, next| one.wave == next.wave) {
+            if !self.run_wave(places).await {
+                return false;
+            }
+        }
+
+        let is_message = |command: &State| matches!(command, State::Waiting(Action::Publish(_)));
+        if self.commands.iter().any(is_message) {
+            Box::pin(self.publish()).await;
+        }
+        true
+    }
+
+    async fn run_wave(&mut self, places: &[Place]) -> bool {
+        let programs = || places.chunk_by(|_, next| next.joins_previous);
+        let mut tasks = SmallVec::<[_; 1]>::with_capacity(places.len());
+        let mut started = None;
+        for members in programs() {
+            let is_part = |place| matches!(self.action(place), Action::Read(_));
+            let is_part = members.iter().any(is_part);
+            let now = || self.coordinator.executor.clock.now();
+            let part_since = is_part.then(|| *started.get_or_insert_with(now));
+            tasks.push(match self.earlier_error(members) {
+                Some(error) => Task::failed(self.operation(&members[0]), error),
+                None => Task::new(self.merge(members), part_since),
+            });
+        }
+        let mut deadline = self.coordinator.timeouts.start();
+        self.wave.run(&mut tasks, &mut deadline).await;
+
+        let may_refuse = !self.wave.may_wait;
+        let is_refusal = |task: &Task<'_>, members| may_refuse && is_refusal(task, members);
+        let is_refused = programs()
+            .zip(&tasks)
+            .any(|(members, task)| is_refusal(task, members));
+
+        let (mut is_torn, mut is_complete) = (false, !is_refused);
+        for (members, task) in programs().zip(tasks) {
+            // Values that are not kept need no memory while the other commands wait for theirs.
+            let is_read = !task.operation().is_write() && task.failure().is_none();
+            match task.failure() {
+                _ if is_refused && (is_read || is_refusal(&task, members)) => {}
+                Some(Failure::Torn) => is_torn = true,
+                _ => is_complete &= self.distribute(members, task.into_result()),
+            }
+        }
+        if is_complete && !is_torn {
+            return true;
+        }
+
+        let open = self.reopen(places);
+        is_complete && Box::pin(self.repeat(open, deadline)).await
+    }
+
+    /// Returns a place of each repeatable read that lacks a result, in order. A later one in the
+    /// same slot loses its results, which could otherwise be older.
+    fn reopen(&mut self, places: &[Place]) -> Vec<Place> {
+        let mut reads = Vec::from_iter(places.iter().filter(|place| place.is_repeatable));
+        reads.sort_by_key(|place| place.command);
+
+        let (mut open, mut open_slots) = (Vec::new(), BTreeSet::new());
+        for parts in reads.chunk_by(|one, next| one.command == next.command) {
+            let slots = Vec::from_iter(parts.iter().map(|part| self.operation(part).slot()));
+            let results = &mut self.partials[parts[0].command].results;
+            if results.iter().any(Option::is_none)
+                || slots.iter().any(|slot| open_slots.contains(slot))
+            {
+                results.fill(None);
+                open_slots.extend(slots);
+                open.push(*parts[0]);
+            }
+        }
+        open
+    }
+
+    /// Runs the reads at these `places` again, in turn, the first one until the `deadline` of its
+    /// wave. Returns `false` after a refusal.
+    async fn repeat(&mut self, places: Vec<Place>, mut deadline: Deadline) -> bool {
+        for place in places {
+            if let Action::Read(_) = self.action(&place) {
+                self.read_in_transaction(place.command, deadline).await;
+            } else if !self.run_wave(&[place]).await {
+                return false;
+            }
+            deadline = self.coordinator.timeouts.start();
+        }
+        true
+    }
+
+    /// Returns the operation that does the work of `members`.
+    fn merge(&self, members: &[Place]) -> Cow<'a, Operation> {
+        let first = self.operation(&members[0]);
+        let others = || members[1..].iter().map(|place| self.operation(place));
+        if others().all(|other| matches!(other, Operation::Get(_)) && other == first) {
+            return Cow::Borrowed(first);
+        }
+
+        let wall = self.coordinator.executor.clock.wall();
+        let mut program = first.to_program(wall);
+        for other in others() {
+            program.append(other.to_program(wall));
+        }
+        Cow::Owned(program.into())
+    }
+
+    /// Gives each of `members` its part of the result of their [merged](Waves::merge) operation.
+    /// Returns `false` if some must run again, because the replies are too large together.
+    fn distribute(&mut self, members: &[Place], result: Result<Done, Failure>) -> bool {
+        if let Err(Failure::Permanent(error)) = &result
+            && !matches!(error, NodeError::TooLarge(_))
+        {
+            for place in members {
+                let key = self.operation(place).key().clone();
+                self.unavailable.insert(key, error.clone());
+            }
+        }
+
+        let mut result = result.map_err(NodeError::from);
+        match &mut result {
+            Ok(done) if matches!(done.outcome, Outcome::Ran { .. }) => {
+                for place in members[1..].iter().rev() {
+                    let own = done.split_off(self.operation(place).reply_count());
+                    self.set(place, Ok(own));
+                }
+            }
+            Ok(done) => {
+                for place in &members[1..] {
+                    let counted = self.wave.memory.add_copy(done.memory_bytes());
+                    if counted.is_err() && !self.wave.may_wait {
+                        self.set(&members[0], result);
+                        return false;
+                    }
+                    self.set(place, counted.map(|()| done.clone()));
+                }
+            }
+            Err(error) => {
+                for place in &members[1..] {
+                    self.set(place, Err(error.clone()));
                 }
             }
         }
-        drop(deferred);
+        self.set(&members[0], result);
+        true
+    }
 
-        let ((), chains) = Box::pin(join(
-            self.run_together(&together, &mut results),
-            join_all(chains),
-        ))
-        .await;
-        for (index, result) in chains.into_iter().flatten() {
-            self.set(&mut results, index, result);
+    /// Repeats the reads of a command under locks.
+    async fn read_in_transaction(&mut self, command: usize, deadline: Deadline) {
+        let State::Waiting(Action::Read(operations)) = &self.commands[command] else {
+            unreachable!("only a read of several keys can be torn");
+        };
+        let wall = self.coordinator.executor.clock.wall();
+        let mut exec = Exec::new(self.coordinator.clone(), self.share.clone(), false);
+        exec.deadline = Some(deadline);
+        for operation in operations {
+            exec.push_call(operation.to_program(wall).calls()[0].clone());
         }
 
-        results
-            .into_iter()
-            .map(|result| result.expect("each operation should have run"))
-            .collect()
+        let partial = &mut self.partials[command];
+        let mut finished = run_to_completion(Box::new(exec).run()).await;
+        partial.report = finished.report;
+        if let Some(report) = &mut partial.report {
+            // The operations have them.
+            report.keys.clear();
+        }
+
+        let mut result = finished.results.remove(0);
+        for own in partial.results[1..].iter_mut().rev() {
+            let last = result.as_mut().map(|done| done.split_off(1));
+            *own = Some(last.map_err(|error| error.clone()));
+        }
+        partial.results[0] = Some(result);
     }
 
-    fn set(&self, results: &mut Partial, index: usize, result: Result<Done, NodeError>) {
-        results.resize_with(self.operations.len(), || None);
-        results[index] = Some(result);
+    async fn publish(&mut self) {
+        let mut messages = Vec::new();
+        let mut partials = Vec::new();
+        for (command, partial) in self.commands.iter().zip(&mut self.partials) {
+            if let State::Waiting(Action::Publish(message)) = command {
+                messages.push(Message::clone(message));
+                partials.push(partial);
+            }
+        }
+
+        let results = self.share.publish(self.coordinator, &messages).await;
+        let done = |count| Done::of(&self.coordinator.id, smallvec![Reply::count(count)]);
+        for (partial, result) in partials.into_iter().zip(results) {
+            partial.results[0] = Some(result.map(done));
+        }
     }
 
-    fn read_locally(&self, operation: &Operation) -> Option<Result<Done, NodeError>> {
-        let outcome = self.coordinator.read_locally(operation)?;
-        let is_held = self.budget.try_hold(outcome.memory_bytes());
-        is_held.then(|| {
-            self.budget.count(Done {
-                outcome,
-                node_id: self.coordinator.id.clone(),
-            })
+    fn earlier_error(&self, members: &[Place]) -> Option<NodeError> {
+        let error = self.unavailable.get(self.operation(&members[0]).key())?;
+        Some(if error.may_be_applied() {
+            NodeError::Undecided(format!("an earlier command on the key has failed: {error}"))
+        } else {
+            error.clone()
         })
     }
 
-    async fn run_together(&self, indexes: &[usize], results: &mut Partial) {
-        let operations = Vec::from_iter(indexes.iter().map(|index| &self.operations[*index]));
-        let attempted = self
-            .coordinator
-            .run(&operations, Some(self.budget), self.deadline)
-            .await;
-        for (&index, result) in indexes.iter().zip(attempted) {
-            let operation = &self.operations[index];
-            let result = match result {
-                Ok(done) if !operation.is_write() => self.budget.count(done),
-                Err(NodeError::NeedsTurn) => {
-                    Box::pin(self.budget.bounded(
-                        self.coordinator,
-                        operation,
-                        self.coordinator.membership.deadline(),
-                    ))
-                    .await
-                }
-                result => result,
-            };
-            self.set(results, index, result);
+    fn action(&self, place: &Place) -> &'a Action {
+        match &self.commands[place.command] {
+            State::Waiting(action) => action,
+            State::Finished(_) => unreachable!("a stage should have no finished command"),
         }
     }
 
-    async fn run_in_order(&self, indexes: &[usize]) -> Indexed {
-        let mut results = Vec::with_capacity(indexes.len());
-        let mut deadline = self.deadline;
-        for &index in indexes {
-            let result = self
-                .budget
-                .bounded(self.coordinator, &self.operations[index], deadline)
-                .await;
-            // An operation can succeed late if it has waited for its turn or for a bulk script.
-            if result.is_ok() && Instant::now() >= deadline {
-                deadline = self.coordinator.membership.deadline();
-            }
-            results.push((index, result));
-        }
-        results
+    fn operation(&self, place: &Place) -> &'a Operation {
+        &self.action(place).operations()[place.part]
+    }
+
+    fn set(&mut self, place: &Place, result: Result<Done, NodeError>) {
+        self.partials[place.command].results[place.part] = Some(result);
     }
 }
 
-/// Returns the indexes of `operations`, and a function that says whether two operations must run in
-/// order. If the batch contains a write, the indexes are sorted so that such operations are
-/// adjacent and remain in request order.
-///
-/// Operations must run in order if they have the same key, or share a slot with an operation on
-/// several keys.
-fn by_key(operations: &[Operation]) -> (Vec<usize>, impl Fn(usize, usize) -> bool) {
-    let mut indexes: Vec<usize> = (0..operations.len()).collect();
-    let has_writes = operations.iter().any(Operation::is_write);
-    let joined = operations
-        .iter()
-        .filter(|operation| has_writes && operation.has_several_keys());
-    let joined: BTreeSet<Slot> = joined.map(Operation::slot).collect();
+/// Returns whether the commands of a task might succeed if each ran alone.
+fn is_refusal(task: &Task<'_>, members: &[Place]) -> bool {
+    use Refusal::{CrossSlot, NeedsMemory, OutOfMemory, Overloaded, Preempted, TooLarge};
+    match task.failure() {
+        Some(Failure::Refused(NeedsMemory(_) | CrossSlot)) => true,
+        // Reads share the limit of their frame.
+        Some(Failure::Refused(TooLarge(_)) | Failure::Permanent(NodeError::TooLarge(_))) => {
+            members.len() > 1 || !task.operation().is_write()
+        }
+        Some(Failure::Refused(OutOfMemory | Overloaded | Preempted)) => members.len() > 1,
+        _ => false,
+    }
+}
 
-    // Slots come first, because they are cheaper to compare and usually differ.
-    let group = move |index: usize| {
-        let key = operations[index].key();
-        (
-            key.slot(),
-            (!joined.contains(&key.slot())).then(|| key.as_bytes()),
-        )
-    };
-    if has_writes {
-        indexes.sort_by_cached_key(|index| group(*index));
+impl Action {
+    /// The number of keys that the command names.
+    pub(crate) fn key_count(&self) -> usize {
+        match self {
+            Action::Exec(exec) => exec.key_count(),
+            other => other.operations().len(),
+        }
     }
 
-    let share_a_slot =
-        |left: usize, right: usize| operations[left].slot() == operations[right].slot();
-    (indexes, move |left, right| {
-        has_writes && share_a_slot(left, right) && group(left) == group(right)
-    })
+    /// Whether the command can have no effect but its reply.
+    pub(crate) fn is_read(&self) -> bool {
+        !matches!(self, Action::Exec(_) | Action::Publish(_))
+            && !self.operations().iter().any(Operation::is_write)
+    }
+
+    /// The operations that a wave would run.
+    pub(crate) fn operations(&self) -> &[Operation] {
+        match self {
+            Action::One(operation) => slice::from_ref(operation),
+            Action::Read(operations) | Action::Each(operations) => operations,
+            Action::Exec(exec) => exec.program().map_or(&[], slice::from_ref),
+            Action::Publish(_) => &[],
+        }
+    }
+
+    fn finish(self, Partial { results, report }: Partial) -> Finished {
+        let mut results = results.into_iter().flatten();
+        let operations = match self {
+            Action::One(operation) => [operation].into(),
+            Action::Read(operations) | Action::Each(operations) => operations.into(),
+            Action::Publish(_) => SmallVec::new(),
+            Action::Exec(mut exec) => {
+                let result = results.next().expect("a program should have a result");
+                return exec.finish_program(result, MemoryPermit::default());
+            }
+        };
+        let mut finished = Finished {
+            results: SmallVec::with_capacity(operations.len()),
+            operations,
+            report,
+        };
+        finished.results.extend(results);
+        finished
+    }
+}
+
+impl State {
+    fn footprint(&mut self) -> Footprint<'_> {
+        match self {
+            State::Waiting(Action::One(operation)) => Footprint::One(operation),
+            State::Waiting(Action::Read(operations)) => Footprint::Read(operations),
+            State::Waiting(Action::Publish(_)) => Footprint::Message,
+            State::Waiting(Action::Exec(exec)) => exec.footprint(),
+            State::Waiting(Action::Each(_)) | State::Finished(_) => Footprint::Barrier,
+        }
+    }
+
+    /// Takes the action of a waiting command. The caller must give the command a new state.
+    fn take_action(&mut self) -> Action {
+        match mem::replace(self, State::Waiting(Action::Each(Vec::new()))) {
+            State::Waiting(action) => action,
+            State::Finished(_) => unreachable!("a command should run once"),
+        }
+    }
+
+    fn reply_bytes(&self) -> usize {
+        let State::Finished(finished) = self else {
+            return 0;
+        };
+        let results = finished.results.iter().flatten();
+        results.map(Done::memory_bytes).sum()
+    }
+}
+
+impl Partial {
+    fn new(command: &State) -> Partial {
+        let count = match command {
+            State::Waiting(Action::Read(operations)) => operations.len(),
+            _ => 1,
+        };
+        Partial {
+            results: smallvec![None; count],
+            report: None,
+        }
+    }
 }

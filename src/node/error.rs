@@ -2,17 +2,19 @@
 //!
 //! - [`NodeError`] is returned to clients.
 //! - [`Refusal`] is a node's reply when it rejects a request.
-//! - `Failure` tells the coordinator whether to retry.
+//! - `Failure` tells the coordinator whether to retry, or what to obtain first.
 //!
 //! Invariant: every error indicates whether the write may have been applied.
 
 use super::message::Reply;
+use crate::commands::Error;
 use crate::link::LinkError;
 use crate::membership::MembershipError;
 use crate::pubsub::{self, PublishError};
 use crate::replication_driver::{Refusal, Retry};
 use crate::runtime::BudgetExhausted;
-use crate::types::{Key, NodeId};
+use crate::scripts::JobError;
+use crate::types::NodeId;
 
 /// The reason an operation failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -33,22 +35,6 @@ pub enum NodeError {
     /// A bounded queue is full. Nothing changed.
     #[error("{0}")]
     Overloaded(String),
-    /// The replies of a write take this many bytes, for which no memory was reserved. Nothing
-    /// changed.
-    #[error("node overloaded: no memory for a reply of {0} bytes (--max-body-memory)")]
-    NeedsMemory(usize),
-    /// The program is expensive, and must wait for its tenant's [`Turn`](super::Turn). Nothing
-    /// changed.
-    #[error("node overloaded: the command is expensive and must wait for its turn")]
-    NeedsTurn,
-    /// A script used more than its slot. Nothing changed.
-    #[error("the script uses several slots")]
-    CrossSlot,
-    /// A transaction has locked this key. Nothing changed.
-    #[error(
-        "timed out waiting for a transaction that has locked the key {0:?} (--request-timeout)"
-    )]
-    Locked(Key),
     /// This node sees too few others. Nothing changed.
     #[error("{0}")]
     NoQuorum(String),
@@ -72,6 +58,13 @@ impl NodeError {
     pub(crate) fn behind(others: &str) -> NodeError {
         NodeError::Overloaded(format!(
             "node overloaded: timed out behind other {others} (--request-timeout)"
+        ))
+    }
+
+    /// The error for a reply of that many `bytes`, for which there is no memory.
+    pub(crate) fn no_memory(bytes: usize) -> NodeError {
+        NodeError::Overloaded(format!(
+            "node overloaded: no memory for a reply of {bytes} bytes (--max-body-memory)"
         ))
     }
 
@@ -138,13 +131,45 @@ impl From<Refusal> for NodeError {
             Refusal::TooLarge(reason) => NodeError::TooLarge(reason),
             Refusal::PreconditionFailed(reason) => NodeError::PreconditionFailed(reason),
             Refusal::OutOfMemory => NodeError::OutOfMemory,
-            Refusal::NeedsMemory(bytes) => NodeError::NeedsMemory(bytes),
-            Refusal::NeedsTurn => NodeError::NeedsTurn,
-            Refusal::CrossSlot => NodeError::CrossSlot,
-            Refusal::Locked(key) => NodeError::Locked(key),
-            Refusal::Overloaded | Refusal::Preempted => NodeError::Overloaded(refusal.to_string()),
+            Refusal::NeedsMemory(bytes) => NodeError::no_memory(bytes),
+            Refusal::Locked(key) => NodeError::Overloaded(format!(
+                "timed out waiting for a transaction that has locked the key {key:?} (--request-timeout)"
+            )),
+            Refusal::Overloaded | Refusal::Preempted | Refusal::NeedsTurn | Refusal::CrossSlot => {
+                NodeError::Overloaded(refusal.to_string())
+            }
             Refusal::Invalid(reason) => NodeError::DecodeFailed(reason),
         }
+    }
+}
+
+impl From<JobError> for NodeError {
+    fn from(error: JobError) -> NodeError {
+        match error {
+            JobError::Expired => NodeError::behind("scripts"),
+            JobError::Panicked => NodeError::Undecided(
+                "internal error while running the script; see the node's log".into(),
+            ),
+        }
+    }
+}
+
+/// The Redis reply. A write that may have been applied is `AMBIGUOUS`: clients retry automatically
+/// after `TRYAGAIN`, which could apply an increment twice, and phpredis hides `ERR`.
+impl From<NodeError> for Error {
+    fn from(error: NodeError) -> Error {
+        let code = match error {
+            NodeError::OutOfMemory => "OOM",
+            NodeError::TooLarge(_) => Error::TOO_LARGE,
+            NodeError::PreconditionFailed(_) => "ERR",
+            NodeError::ForwardFailed(_) | NodeError::DecodeFailed(_) => Error::AMBIGUOUS,
+            NodeError::Joining(_)
+            | NodeError::Overloaded(_)
+            | NodeError::NoQuorum(_)
+            | NodeError::Undecided(_)
+            | NodeError::NodeNotFound(_) => Error::TRY_AGAIN,
+        };
+        Error::with_code(code, error.to_string())
     }
 }
 
@@ -162,11 +187,22 @@ pub(super) enum Failure {
     /// Another attempt would not help.
     #[error(transparent)]
     Permanent(NodeError),
+    /// The node has refused the operation. It may accept it once the coordinator has what the
+    /// refusal names.
+    #[error(transparent)]
+    Refused(Refusal),
+    /// A read may have seen only a part of a transaction.
+    #[error("a transaction has committed during the read")]
+    Torn,
 }
 
 impl Failure {
+    /// No node has taken the request yet.
+    pub(super) const UNSENT: Failure = Failure::Retry(Retry::NotServing(None));
+
+    /// Whether the same request is worth sending again.
     pub(super) fn is_transient(&self) -> bool {
-        !matches!(self, Failure::Permanent(_))
+        matches!(self, Failure::Retry(_) | Failure::Link { .. })
     }
 
     pub(super) fn may_be_applied(&self) -> bool {
@@ -199,9 +235,17 @@ impl Failure {
     fn into_error(self, unavailable: fn(String) -> NodeError) -> NodeError {
         match self {
             Failure::Permanent(error) => error,
+            Failure::Refused(refusal) => refusal.into(),
             Failure::Retry(Retry::Busy) => NodeError::Overloaded(self.to_string()),
             _ => unavailable(self.to_string()),
         }
+    }
+}
+
+/// For a failure that is not transient.
+impl From<Failure> for NodeError {
+    fn from(failure: Failure) -> NodeError {
+        failure.into_error(NodeError::Undecided)
     }
 }
 

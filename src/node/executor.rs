@@ -14,22 +14,21 @@ use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 use tokio::time::Instant;
 
-use super::message::{Attempts, Execute, Item, Request};
-use super::operation::{Operation, first_page};
+use super::message::{self, Attempts, Execute, Executed, Item, Request};
+use super::operation::{Operation, first_page, reserved_bytes};
 use super::throttle::Throttle;
 use crate::commands::{
-    CommandContext, Draft, Error, Flags, KeyUpdate, Program, Reply, ReplySize, RunScript,
+    Abort, CommandContext, Draft, Error, Invocation, KeyUpdate, Program, Reply, ReplySize,
+    RunScript,
 };
 use crate::lua::Vm;
 use crate::replication::logs;
 use crate::replication_driver::{
     Answer, Attempt, Evaluated, LockedShard, Outcome, Refusal, Replicas, Retry, Sink,
 };
-use crate::runtime::{NodeClock, SMALL_VALUE_BYTES, block_in_place, spawn};
+use crate::runtime::{NodeClock, block_in_place, spawn};
 use crate::scripts::Scripts;
-use crate::types::{
-    Condition, Entry, Key, Slot, UptimeMs, Version, is_injected, prefetch, splitmix,
-};
+use crate::types::{Condition, Entry, Key, Slot, UptimeMs, Version, is_injected, splitmix};
 
 /// An operation that has waited does not start this close to its deadline, so that its client
 /// learns that it has not run.
@@ -72,11 +71,23 @@ impl Executor {
     /// lock.
     pub(super) fn execute(
         self: &Arc<Self>,
-        Execute { origin, items }: Execute,
+        execute: Execute,
         deadline: Instant,
-        reply: impl FnOnce(Attempts) + Send + 'static,
+        reply: impl FnOnce(message::Reply) + Send + 'static,
     ) {
-        let sink = collector(items.len(), reply);
+        let Execute { origin, items, .. } = execute;
+        let dated = execute.wants_commit_age.then(|| {
+            let keys = items.iter().flat_map(|item| item.operation.keys());
+            (self.replicas.clone(), Vec::from_iter(keys.cloned()))
+        });
+        let sink = collector(items.len(), move |attempts| {
+            let commit_age = dated.map(|(replicas, keys)| replicas.commit_age(keys.iter()));
+            reply(message::Reply::Executed(Executed {
+                attempts,
+                commit_age,
+            }));
+        });
+
         let mut indexes = 0..;
         let mut job = |Item {
                            operation,
@@ -146,6 +157,33 @@ impl Executor {
         }
     }
 
+    /// Takes or checks a watch. It sees the primary's latest state, so the answer waits until all
+    /// replicas have that.
+    fn answer_watch(&self, job: Job) {
+        let slot = job.request.slot;
+        let since = self.replicas.activations();
+        let mut shard = self.replicas.lock(slot, 0);
+        if let Err(retry) = shard.validate(slot, since) {
+            return job.answer.send(Err(retry));
+        }
+        if let Err(locked) = shard.check_unlocked(job.operation.keys(), false) {
+            return job.answer.send(Ok(Err(locked)));
+        }
+
+        let result = match job.operation.program() {
+            Some(program) => {
+                let mut draft = self.load(&mut shard, program);
+                self.run(program, &mut draft, UNUSED_VERSION, &mut no_script)
+                    .result
+            }
+            None => Ok(Outcome::Watched(shard.watch(job.operation.key()))),
+        };
+        for key in job.operation.keys() {
+            shard.touch(key);
+        }
+        shard.barrier(slot, since, job.answer.holding(result));
+    }
+
     fn read_by<'a>(
         &'a self,
         operation: &Operation,
@@ -181,16 +219,14 @@ impl Executor {
 
         Ok(
             match self
-                .run(program, &mut draft, UNUSED_VERSION, &mut |_, _| {
-                    unreachable!("a script is slow")
-                })
+                .run(program, &mut draft, UNUSED_VERSION, &mut no_script)
                 .result
             {
+                // The limit is not that of a batch, so running the command alone would not help.
                 Err(Refusal::TooLarge(reason))
-                    if !program.has_several_keys() && !program.is_watching() =>
+                    if program.calls().len() == 1 && !program.is_dry_run() =>
                 {
-                    let replies =
-                        smallvec![Reply::Error(Error::too_large(reason)); program.calls().len()];
+                    let replies = smallvec![Reply::Error(Error::too_large(reason))];
                     Ok(Outcome::Ran {
                         replies,
                         is_written: false,
@@ -232,6 +268,8 @@ impl Executor {
                     .lock(job.request.slot, job.operation.value_bytes()),
                 job,
             );
+        } else if job.operation.is_watch() {
+            self.answer_watch(job);
         } else {
             self.answer_read(job);
         }
@@ -269,11 +307,9 @@ impl Executor {
             Operation::Delete(key, condition) => replace(shard, key, None, &condition),
             Operation::Run(program) => {
                 let mut draft = self.load(shard, &program);
-                self.run(&program, &mut draft, version, &mut |_, _| {
-                    unreachable!("a script is slow")
-                })
+                self.run(&program, &mut draft, version, &mut no_script)
             }
-            Operation::Get(_) => unreachable!("a read is not a write"),
+            Operation::Get(_) | Operation::Watch(_) => unreachable!("a read is not a write"),
         };
         shard.commit(permit, evaluated, job.answer);
     }
@@ -302,7 +338,7 @@ impl Executor {
             .next()
             .map(|script| script.rights.tenant.clone())
         else {
-            if job.operation.is_write() {
+            if job.operation.is_write() || job.operation.is_watch() {
                 return block_in_place(|| self.run_holding(&program, job));
             }
             return block_in_place(|| self.answer_read(job));
@@ -396,10 +432,12 @@ impl Executor {
 
     fn load(&self, shard: &mut LockedShard<'_>, program: &Program) -> Draft {
         let context = self.context(shard.now());
-        Draft::new(
-            distinct_keys(program).map(|key| (key.clone(), shard.peek(key))),
-            context,
-        )
+        let entries = distinct_keys(program).map(|key| (key.clone(), shard.peek(key)));
+        let mut draft = Draft::new(entries, context);
+        for key in program.watched_keys() {
+            draft.tokens.extend(shard.token(key));
+        }
+        draft
     }
 
     fn run(
@@ -414,10 +452,11 @@ impl Executor {
             Err(refusal) => return refusal.into(),
         };
 
-        // Once a write is committed, its coordinator can no longer refuse it for lack of memory.
-        if program.has(Flags::DATA) && program.has(Flags::WRITE) && !program.is_dry_run() {
-            let bytes = ReplySize::of(&replies).memory_bytes();
-            if bytes > program.reserved_bytes.max(SMALL_VALUE_BYTES) {
+        let reserved_bytes = reserved_bytes(program);
+        if reserved_bytes > 0 {
+            let size = ReplySize::of(&replies);
+            let bytes = size.memory_bytes().max(size.overhead_bytes);
+            if bytes > reserved_bytes {
                 return Refusal::NeedsMemory(bytes).into();
             }
         }
@@ -459,6 +498,10 @@ pub(super) fn collector(
         smallvec![Err(Retry::Interrupted); count],
         reply,
     )))))
+}
+
+fn no_script(_: &mut Draft, _: &Arc<Invocation>) -> Result<Reply, Abort> {
+    unreachable!("a program with a script should hold its slot")
 }
 
 /// Returns the result of a read that `shard` has refused.
@@ -529,9 +572,6 @@ impl Job {
 impl<F: FnOnce(Attempts) + Send> Sink for Collector<F> {
     fn set(&self, index: usize, result: Attempt) {
         if let Some((results, _)) = &mut *self.0.lock() {
-            if let Some(next) = results.get(index + 1) {
-                prefetch(next);
-            }
             results[index] = result;
         }
     }

@@ -39,6 +39,7 @@ pub(crate) fn corpus() -> Vec<Vec<u8>> {
             watermark: 7,
         };
         Request::Execute(Execute {
+            wants_commit_age: false,
             origin,
             items: operations.iter().map(item).collect(),
         })

@@ -7,19 +7,21 @@
 use std::mem;
 use std::sync::Arc;
 
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use super::coordinator::{Backoff, Coordinator};
+use super::coordinator::Coordinator;
+use super::deadline::Deadline;
 use super::error::{Failure, NodeError, unexpected};
 use super::message::{Found, Query, Reply, Request, SlotsReply};
+use super::router::{Frame, Frames, Routed, Router};
 use super::scan::{self, Scanner};
 use crate::link::SILENCE_TIMEOUT;
-use crate::replication::{Instance, logs};
-use crate::replication_driver::{Answer, Attempt, Replicas, Retry, Sink};
-use crate::types::{Database, Filter, Listing, Position, Scope, Slot, SlotSet};
+use crate::membership::Membership;
+use crate::replication::logs;
+use crate::replication_driver::{Answer, Attempt, Replicas, Sink};
+use crate::types::{Database, Filter, Listing, NodeId, Position, Scope, Slot, SlotSet};
 
 /// The page size for counting keys by scanning, when the per-database counters cannot be used.
 const COUNTED_KEYS_PER_PAGE: usize = 20_000;
@@ -36,20 +38,32 @@ const FLUSHED_SLOTS_AT_ONCE: usize = 1024;
 pub struct Keyspace {
     coordinator: Arc<Coordinator>,
     replicas: Arc<Replicas>,
-    scanner: Scanner,
     /// A flush writes to every slot, so a node coordinates one at a time.
     flushing: tokio::sync::Mutex<()>,
+}
+
+/// Answers queries as the primary of their slots.
+pub(super) struct Queries {
+    pub(super) replicas: Arc<Replicas>,
+    pub(super) membership: Arc<Membership<Request>>,
+    pub(super) scanner: Scanner,
+}
+
+/// Sends each primary a query for its part of some slots.
+struct Gathering<Q, M> {
+    remaining: SlotSet,
+    query: Q,
+    merge: M,
 }
 
 /// Reports the slots that have succeeded, once all have a result.
 struct Successes(Mutex<SlotSet>, Option<oneshot::Sender<SlotSet>>);
 
 impl Keyspace {
-    pub(super) fn new(coordinator: Arc<Coordinator>, scanner: Scanner) -> Keyspace {
+    pub(super) fn new(coordinator: Arc<Coordinator>) -> Keyspace {
         Keyspace {
             replicas: coordinator.replicas.clone(),
             coordinator,
-            scanner,
             flushing: <_>::default(),
         }
     }
@@ -112,9 +126,9 @@ impl Keyspace {
     /// Returns, for each database, its number of keys in `slots` and the number of those with a
     /// TTL. Returns `None` if a primary does not know them, or does not respond quickly.
     pub async fn totals(&self, slots: &SlotSet) -> Option<Vec<[u64; 2]>> {
-        self.add_up(slots, Instant::now() + SILENCE_TIMEOUT)
-            .await
-            .ok()?
+        let deadline = self.coordinator.timeouts.start();
+        let deadline = deadline.at_most(Instant::now() + SILENCE_TIMEOUT);
+        self.add_up(slots, deadline).await.ok()?
     }
 
     /// Deletes all keys in these scopes. The time that it takes does not depend on their number.
@@ -136,7 +150,7 @@ impl Keyspace {
             )));
         }
 
-        let start_by = deadline - (deadline - Instant::now()) / 2;
+        let start_by = deadline.at() - (deadline.at() - Instant::now()) / 2;
         let _turn = timeout_at(start_by, self.flushing.lock())
             .await
             .map_err(|_| NodeError::behind("flushes"))?;
@@ -158,9 +172,100 @@ impl Keyspace {
             .map_err(|failure| failure.of_write(true))
     }
 
-    /// Answers a query as the primary of its slots.
-    pub(super) async fn handle(&self, query: Query) -> SlotsReply {
-        match query {
+    async fn begin(&self) -> Result<Deadline, NodeError> {
+        let deadline = self.coordinator.timeouts.start();
+        let membership = &self.coordinator.membership;
+        membership.check_serving(deadline.at()).await?;
+        Ok(deadline)
+    }
+
+    /// Returns `None` if a primary's counters include flushed keys.
+    async fn add_up(
+        &self,
+        slots: &SlotSet,
+        deadline: Deadline,
+    ) -> Result<Option<Vec<[u64; 2]>>, NodeError> {
+        let mut sums = Some(vec![[0; 2]; Database::COUNT.into()]);
+        let add = |found| match (&mut sums, found) {
+            (Some(sums), Found::Totals(Some(totals))) => {
+                let sums = sums.as_flattened_mut();
+                for (sum, keys) in sums.iter_mut().zip(totals.as_flattened()) {
+                    *sum += keys;
+                }
+            }
+            _ => sums = None,
+        };
+        self.gather(slots, deadline, Query::Totals, add)
+            .await
+            .map_err(Failure::of_read)?;
+        Ok(sums)
+    }
+
+    /// Sends each primary the `query` for its part of `slots`, until all are done.
+    async fn gather(
+        &self,
+        slots: &SlotSet,
+        mut deadline: Deadline,
+        query: impl Fn(SlotSet) -> Query,
+        merge: impl FnMut(Found),
+    ) -> Result<(), Failure> {
+        let mut gathering = Gathering {
+            remaining: self.replicas.slots().intersection(slots),
+            query,
+            merge,
+        };
+        let mut router = Router::new(&self.coordinator);
+        router.run(&mut gathering, &mut deadline).await
+    }
+}
+
+impl<Q: Fn(SlotSet) -> Query, M: FnMut(Found)> Routed for Gathering<Q, M> {
+    type Sent = SlotSet;
+
+    fn requests(&mut self, router: &Router<'_>) -> Result<Frames<SlotSet>, Failure> {
+        // One slot stands for all, because the request needs each of them.
+        if let Some(first) = self.remaining.iter().next() {
+            router.available_row(first)?;
+        }
+
+        let groups = router.coordinator.replicas.by_primary(&self.remaining);
+        let frames = groups.into_iter().map(|(to, slots)| Frame {
+            to,
+            request: Request::Slots(Box::new((self.query)(slots.clone()))),
+            sent: slots,
+        });
+        Ok(frames.collect())
+    }
+
+    fn record(
+        &mut self,
+        _: &mut Router<'_>,
+        mut sent: SlotSet,
+        reply: Result<(NodeId, Reply), Failure>,
+    ) -> Result<(), Failure> {
+        let SlotsReply { done, found } = match reply? {
+            (_, Reply::Slots(reply)) => reply,
+            (node_id, other) => return Err(Failure::Permanent(unexpected(&node_id, &other))),
+        };
+        (self.merge)(found);
+        self.remaining.subtract(&done);
+
+        sent.subtract(&done);
+        if sent.is_empty() {
+            Ok(())
+        } else {
+            Err(Failure::UNSENT)
+        }
+    }
+
+    fn is_finished(&self) -> bool {
+        self.remaining.is_empty()
+    }
+}
+
+impl Queries {
+    pub(super) async fn serve(&self, query: Query) -> Reply {
+        Reply::Slots(match query {
             Query::Keys {
                 filter,
                 first,
@@ -199,7 +304,7 @@ impl Keyspace {
                     found: Found::Nothing,
                 }
             }
-        }
+        })
     }
 
     fn flush_slot(&self, request: logs::Request, scopes: Arc<[Scope]>, sink: Arc<dyn Sink>) {
@@ -211,7 +316,7 @@ impl Keyspace {
 
     async fn list(&self, filter: Filter, first: Position, keys_max: usize) -> SlotsReply {
         let since = self.replicas.activations();
-        let primaries = self.coordinator.membership.view().ring.members().len();
+        let primaries = self.membership.view().ring.members().len();
         let page = self
             .scanner
             .list(
@@ -236,97 +341,6 @@ impl Keyspace {
         SlotsReply {
             found: scan::encode(&page, &done),
             done,
-        }
-    }
-
-    async fn begin(&self) -> Result<Instant, NodeError> {
-        let deadline = self.coordinator.membership.deadline();
-        self.coordinator.membership.check_serving(deadline).await?;
-        Ok(deadline)
-    }
-
-    /// Returns `None` if a primary's counters include flushed keys.
-    async fn add_up(
-        &self,
-        slots: &SlotSet,
-        deadline: Instant,
-    ) -> Result<Option<Vec<[u64; 2]>>, NodeError> {
-        let mut sums = Some(vec![[0; 2]; Database::COUNT.into()]);
-        let add = |found| match (&mut sums, found) {
-            (Some(sums), Found::Totals(Some(totals))) => {
-                let sums = sums.as_flattened_mut();
-                for (sum, keys) in sums.iter_mut().zip(totals.as_flattened()) {
-                    *sum += keys;
-                }
-            }
-            _ => sums = None,
-        };
-        self.gather(slots, deadline, Query::Totals, add)
-            .await
-            .map_err(Failure::of_read)?;
-        Ok(sums)
-    }
-
-    /// Sends each primary the `query` for its part of `slots`, until all are done.
-    async fn gather(
-        &self,
-        slots: &SlotSet,
-        deadline: Instant,
-        query: impl Fn(SlotSet) -> Query,
-        mut merge: impl FnMut(Found),
-    ) -> Result<(), Failure> {
-        let mut remaining = self.replicas.slots().intersection(slots);
-        let mut backoff = Backoff::until(deadline);
-        loop {
-            let groups = self.replicas.by_primary(&remaining).into_iter();
-            let asked = Vec::from_iter(
-                groups.map(|(primary, slots)| self.ask(primary, query(slots), deadline)),
-            );
-
-            let mut failure = Failure::from(Retry::NotServing(None));
-            for reply in join_all(asked).await {
-                match reply {
-                    Ok(SlotsReply { done, found }) => {
-                        remaining.subtract(&done);
-                        merge(found);
-                    }
-                    Err(error) => failure = error,
-                }
-            }
-
-            if remaining.is_empty() {
-                return Ok(());
-            }
-            // One slot stands for all, because the request needs each of them.
-            let row = remaining
-                .iter()
-                .next()
-                .and_then(|slot| self.replicas.row(slot));
-            self.coordinator.check_available(row.as_ref())?;
-            if !(failure.is_transient() && backoff.wait().await) {
-                return Err(failure);
-            }
-        }
-    }
-
-    async fn ask(
-        &self,
-        primary: Instance,
-        query: Query,
-        deadline: Instant,
-    ) -> Result<SlotsReply, Failure> {
-        if primary == self.replicas.me() {
-            return timeout_at(deadline, self.handle(query))
-                .await
-                .map_err(|_| Retry::Interrupted.into());
-        }
-        match self
-            .coordinator
-            .call(primary, &Request::Slots(Box::new(query)), deadline)
-            .await?
-        {
-            (_, Reply::Slots(reply)) => Ok(reply),
-            (node_id, other) => Err(Failure::Permanent(unexpected(&node_id, &other))),
         }
     }
 }

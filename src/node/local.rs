@@ -71,7 +71,7 @@ impl LocalTable {
                     degraded: false,
                 })
             }
-            Operation::Run(_) => Err(Refusal::Invalid(
+            Operation::Run(_) | Operation::Watch(_) => Err(Refusal::Invalid(
                 "a program can run only at the primary".into(),
             )),
         }

@@ -9,6 +9,7 @@
 //! `types/protocols.rs`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -80,8 +81,8 @@ pub enum Request {
 /// The reply to a request. Large, rarely used variants are boxed to keep the enum cheap to move.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Reply to `Request::Execute` and `Request::Commit`.
-    Executed(Attempts),
+    /// Reply to `Request::Execute`.
+    Executed(Executed),
     /// Reply to `Request::Slots`.
     Slots(SlotsReply),
     /// Reply to `Request::Holds` and `Request::HasWritten`.
@@ -114,6 +115,8 @@ pub enum Reply {
     PubSub(pubsub::Reply),
     /// Reply to `Request::Lock`.
     Locked(LockReply),
+    /// Reply to `Request::Commit`.
+    Verdicts(Attempts),
 }
 
 /// One attempt of some operations, which are either all reads or all writes.
@@ -123,9 +126,20 @@ pub struct Execute {
     pub origin: Origin,
     /// The operations.
     pub items: SmallVec<[Item; 1]>,
+    /// Whether the reply must have an [`Executed::commit_age`].
+    pub wants_commit_age: bool,
 }
 
-/// The result of each operation of an [`Execute`], in request order.
+/// The answer to an [`Execute`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Executed {
+    /// The results.
+    pub attempts: Attempts,
+    /// For how long no transaction across slots has committed one of the keys at this node.
+    pub commit_age: Option<Duration>,
+}
+
+/// The result of each part of a request, in request order.
 pub type Attempts = SmallVec<[Attempt; 1]>;
 
 /// The node that a client has called.
@@ -404,6 +418,7 @@ mod tests {
         Request::Execute(Execute {
             origin,
             items: std::iter::once(first).chain(more).map(item).collect(),
+            wants_commit_age: false,
         })
     }
 

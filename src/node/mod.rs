@@ -2,12 +2,13 @@
 //!
 //! No rule of replication lives here; see [`crate::replication`] for those, and
 //! [`crate::replication_driver`] for their driver. Invariant: every attempt of a write has the same
-//! request ID, so the write is applied at most once.
+//! request ID, so the write is applied at most once. Only final errors leave this module.
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | `coordinator` | routes operations, and retries them |
-//! | `batch`, `memory` | the order of a batch's operations, and the memory of their replies |
+//! | `order`, `batch` | which commands run together, and their waves |
+//! | `wave`, `memory`, `share` | obtains locks, memory and turns from a tenant's share |
+//! | `coordinator`, `router`, `deadline` | routes requests, and retries them |
 //! | `executor`, `throttle` | turns operations into replies and effects, within limits on their work |
 //! | `transaction` | locks, runs and commits work across slots |
 //! | `keyspace`, `scan` | listing, counting and flushing keys |
@@ -21,6 +22,7 @@ mod admin;
 mod assembly;
 mod batch;
 mod coordinator;
+mod deadline;
 mod error;
 mod executor;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -32,22 +34,28 @@ mod memory;
 pub mod message;
 mod moves;
 mod operation;
+mod order;
+mod router;
 mod scan;
 mod service;
+mod share;
 #[cfg(test)]
 mod tests;
 mod throttle;
 mod transaction;
+mod wave;
 
 pub use self::admin::{Location, Routes};
 pub use self::assembly::{Components, Node, NodeConfig, PeerAdminRequest};
+pub use self::batch::PIPELINE_MAX;
+pub(crate) use self::batch::{Action, Batch, Finished, Order};
+pub use self::deadline::Timeouts;
 pub use self::error::NodeError;
 pub use self::keyspace::Keyspace;
 pub use self::losses::{Losses, RecentLoss};
-pub use self::memory::ReadBudget;
+pub(crate) use self::memory::ReplyMemory;
 pub use self::moves::Moves;
 pub use self::operation::{Done, Operation};
-pub use self::throttle::Turn;
-pub(crate) use self::transaction::{Stop, Transaction, TransactionLimits};
-pub use crate::replication::transaction::Mode;
-pub use crate::replication_driver::{BATCH_OPERATIONS_MAX, Claim, Outcome};
+pub use self::share::Share;
+pub(crate) use self::transaction::{Client, Eval, Exec, Job, Keyless, Watched};
+pub use crate::replication_driver::{BATCH_OPERATIONS_MAX, Outcome};

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::assembly::Node;
-use super::message::{Attempt, Attempts, Execute, Refusal, Reply, Request};
+use super::message::{Attempt, Attempts, Execute, Executed, Refusal, Reply, Request};
 use super::operation::{FIELDS_BYTES, Operation};
 use crate::link::{BatchLimits, FrameBudget, ItemSize, Service, ServiceReply};
 use crate::membership;
@@ -25,17 +25,15 @@ impl Service for Node {
                 ServiceReply::Ready(Reply::Ack)
             }
             Request::Slots(query) => {
-                self.defer(async |node| Reply::Slots(node.keyspace.handle(*query).await))
+                self.defer(async |node| node.coordinator.queries.serve(*query).await)
             }
-            Request::Lock(request) => ServiceReply::Ready(
-                request
-                    .serve(&self.coordinator.executor)
-                    .map_or_else(Reply::Refused, Reply::Locked),
-            ),
+            Request::Lock(request) => {
+                ServiceReply::Ready(request.serve(&self.coordinator.executor))
+            }
             Request::Commit(request) => {
                 let executor = self.coordinator.executor.clone();
                 ServiceReply::Later(Box::new(move |reply| {
-                    request.serve(&executor, |attempts| reply.send(Reply::Executed(attempts)));
+                    request.serve(&executor, |verdicts| reply.send(verdicts));
                 }))
             }
             Request::Holds(key) => ServiceReply::Ready(Reply::Holds(self.holds(&key))),
@@ -93,27 +91,22 @@ impl Node {
     fn execute(&self, execute: Execute, deadline: Instant) -> ServiceReply<Reply> {
         let executor = &self.coordinator.executor;
         let operations = execute.items.iter().map(|item| &item.operation);
-        if execute.items.len() > 1 {
-            self.replicas
-                .prefetch(operations.clone().map(Operation::slot));
-        }
-
-        if operations
-            .clone()
-            .all(|operation| !operation.is_write() && !operation.is_slow())
-        {
-            let attempts = operations.map(|operation| executor.read(operation));
-            return ServiceReply::Ready(Reply::Executed(fit_in_frame(
+        if operations.clone().all(Operation::is_plain_read) {
+            let attempts = operations.clone().map(|operation| executor.read(operation));
+            let attempts = fit_in_frame(attempts, executor.read_bytes_max);
+            let keys = operations.flat_map(Operation::keys);
+            let commit_age = execute
+                .wants_commit_age
+                .then(|| self.replicas.commit_age(keys));
+            return ServiceReply::Ready(Reply::Executed(Executed {
                 attempts,
-                executor.read_bytes_max,
-            )));
+                commit_age,
+            }));
         }
 
         let executor = executor.clone();
         ServiceReply::Later(Box::new(move |reply| {
-            executor.execute(execute, deadline, |attempts| {
-                reply.send(Reply::Executed(attempts));
-            });
+            executor.execute(execute, deadline, |executed| reply.send(executed));
         }))
     }
 

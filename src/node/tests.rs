@@ -1,11 +1,13 @@
 //! Checks that every batch that the client APIs accept can be sent between nodes, within the limits
 //! of a real link.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::coordinator::FRAME_LIMITS;
-use super::message::{Attempt, Execute, Item, Origin, Refusal, Reply, Request};
+use super::message::{Attempt, Attempts, Execute, Executed, Item, Origin, Refusal, Reply, Request};
+use super::router::FRAME_LIMITS;
 use super::service::fit_in_frame;
 use super::{BATCH_OPERATIONS_MAX, Operation, Outcome};
 use crate::commands::{Call, Program};
@@ -65,8 +67,16 @@ fn request(operations: Vec<Operation>) -> Request {
         watermark: u64::MAX,
     };
     Request::Execute(Execute {
+        wants_commit_age: false,
         origin,
         items: items.collect(),
+    })
+}
+
+fn executed(attempts: Attempts) -> Reply {
+    Reply::Executed(Executed {
+        attempts,
+        commit_age: Some(Duration::MAX),
     })
 }
 
@@ -96,10 +106,10 @@ fn assert_written_and_read(entries: Vec<(Key, NewValue)>) {
     };
     let hits: Vec<Attempt> = entries.iter().map(hit).collect();
     let reply = round_trip(
-        &Reply::Executed(fit_in_frame(hits.iter().cloned(), BATCH_BYTES_MAX)),
+        &executed(fit_in_frame(hits.iter().cloned(), BATCH_BYTES_MAX)),
         FRAME_BYTES_MIN,
     );
-    let Some(Reply::Executed(read)) = reply else {
+    let Some(Reply::Executed(Executed { attempts: read, .. })) = reply else {
         panic!("the reply should fit in a frame")
     };
 
@@ -140,7 +150,7 @@ fn largest_possible_messages_fit_in_frames() {
         Condition::Versions(vec![VERSION; (1 << 20) / 28]),
     )]);
     let refused = vec![Ok(Err(Refusal::PreconditionFailed("x".repeat(200)))); BATCH_OPERATIONS_MAX];
-    assert!(round_trip(&Reply::Executed(refused.into()), FRAME_BYTES_MIN).is_some());
+    assert!(round_trip(&executed(refused.into()), FRAME_BYTES_MIN).is_some());
 }
 
 #[test]

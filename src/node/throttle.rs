@@ -11,7 +11,6 @@
 //! - Even that holds its slot only for a part of the request timeout.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Mutex, MutexGuard};
@@ -47,12 +46,11 @@ pub(crate) struct Throttle {
     suspended: parking_lot::Mutex<BTreeMap<u64, Instant>>,
 }
 
-/// The coordinator's side: a tenant's queue of expensive programs. Clones share the state.
-#[derive(Clone)]
-pub struct Turn {
+/// The coordinator's side: a tenant's queue of expensive programs.
+pub(super) struct Turn {
     /// See [`Program::turn`].
     pub(super) tenant: u64,
-    queue: Arc<Mutex<()>>,
+    queue: Mutex<()>,
 }
 
 impl Throttle {
@@ -160,11 +158,10 @@ impl Throttle {
 
 impl Turn {
     /// Creates the queue of the tenant that has this `name`.
-    #[must_use]
-    pub fn new(name: &str) -> Turn {
+    pub(super) fn new(name: &str) -> Turn {
         Turn {
             tenant: splitmix::hash(0, name.as_bytes()),
-            queue: Arc::default(),
+            queue: Mutex::default(),
         }
     }
 

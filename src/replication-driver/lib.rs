@@ -14,10 +14,12 @@
 //! | `transfer`, `pieces` | digests and chunks, and their rate limit |
 //! | `maintenance` | ticks, expiration, and freeing what is flushed or has moved |
 //! | `numbers`, `open` | this node's unfinished requests and transactions |
+//! | `commits`, `watches` | what reads without locks need to notice a write |
 //! | `payload`, `outcome` | what records contain |
 
 #![forbid(unsafe_code)]
 
+mod commits;
 mod context;
 mod control;
 mod maintenance;
@@ -29,6 +31,7 @@ mod payload;
 mod pieces;
 mod shard;
 mod transfer;
+mod watches;
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU8;
@@ -48,7 +51,7 @@ use shoal_ring::Ring;
 use shoal_runtime::{NodeClock, Threads, critical_forever, task};
 use shoal_store::{Store, StoreConfig, Sweep};
 use shoal_telemetry::Metrics;
-use shoal_types::{NodeId, Slot, SlotSet, UptimeMs, is_injected};
+use shoal_types::{Key, NodeId, Slot, SlotSet, UptimeMs, is_injected};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::JoinSet;
@@ -421,12 +424,11 @@ impl Replicas {
         self.context.routes.read()
     }
 
-    /// Like [`LockedShard::prefetch`], for the routes of `slots`.
-    pub fn prefetch(&self, slots: impl Iterator<Item = Slot>) {
-        let routes = self.context.routes.read();
-        for slot in slots {
-            routes.prefetch(slot);
-        }
+    /// Returns for how long no transaction across slots has written one of `keys` at this node.
+    pub fn commit_age<'k>(&self, keys: impl Iterator<Item = &'k Key>) -> Duration {
+        let uptime = self.context.clock.uptime();
+        let ages = keys.map(|key| self.shards.commits.age(key, uptime));
+        ages.min().unwrap_or(Duration::MAX)
     }
 
     /// Returns the place in `row` of the member to read from first: this node, its successor, or

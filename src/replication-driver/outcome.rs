@@ -52,6 +52,8 @@ pub enum Outcome {
     },
     /// A slot has answered a step of a transaction.
     Verdict(Verdict),
+    /// A watched key's version, or its token if it is absent. Any write to the key changes it.
+    Watched(Version),
 }
 
 impl Outcome {
@@ -90,7 +92,9 @@ impl Outcome {
                 Some(Reply::Metadata(entry)) => Some(entry.version),
                 _ => None,
             },
-            Outcome::Miss | Outcome::Deleted { .. } | Outcome::Verdict(_) => None,
+            Outcome::Miss | Outcome::Deleted { .. } | Outcome::Verdict(_) | Outcome::Watched(_) => {
+                None
+            }
         }
     }
 

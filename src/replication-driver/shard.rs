@@ -30,11 +30,13 @@ use shoal_types::{
 use smallvec::{SmallVec, smallvec};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
+use crate::commits::Commits;
 use crate::context::{Context, ToShards};
 use crate::outcome::{Answer, Outcome, Refusal, Retry};
 use crate::payload::{Cache, DataMessage, Effect, Effects, Recorded, Victim, key_hash};
 use crate::pieces::{PIECE_BYTES, Piece, Prefixes};
 use crate::transfer::{self, Fetch, MemoryState};
+use crate::watches::Watches;
 
 /// The number of commands after which requests get their turn on a worker.
 const COMMANDS_PER_TURN: usize = 256;
@@ -49,6 +51,8 @@ const SPARE_ANSWERS: usize = 256;
 /// An intent has a delta only to an entry that lives this much longer, so that the entry outlasts a
 /// failover.
 const DELTA_BASE_TTL_MS: u64 = 2000;
+/// The tokens of watched keys may take `1 / WATCHES_SHARE` of a shard's memory.
+const WATCHES_SHARE: usize = 64;
 
 /// All shards of a node.
 pub(crate) struct Shards {
@@ -58,6 +62,7 @@ pub(crate) struct Shards {
     pub(crate) activations: AtomicU64,
     /// The uptime until which some node counts as running a bulk script.
     pub(crate) bulk_until_ms: AtomicU64,
+    pub(crate) commits: Commits,
     states: Box<[Mutex<State>]>,
     to_transfers: UnboundedSender<Fetch>,
 }
@@ -73,6 +78,7 @@ struct State {
     /// The slots that may have entries, but no replica.
     released: SlotSet,
     prefixes: Prefixes,
+    watches: Watches,
     /// For each slot, the value of [`Shards::activations`] when this node last began to serve it.
     activated: Box<[u64]>,
     first_slot: usize,
@@ -129,6 +135,7 @@ pub struct Claim {
 
 impl Shards {
     pub(crate) fn new(context: Arc<Context>, to_transfers: UnboundedSender<Fetch>) -> Shards {
+        let shard_bytes = context.store.bytes_max() / context.store.shards();
         let state = |number| {
             let slots = context.store.slots_of(number);
             Mutex::new(State {
@@ -141,6 +148,7 @@ impl Shards {
                 held: BTreeMap::new(),
                 released: SlotSet::empty(),
                 prefixes: Prefixes::default(),
+                watches: Watches::new(shard_bytes / WATCHES_SHARE),
                 version_time: 0,
                 last_barrier: 0,
                 now: UptimeMs::default(),
@@ -152,6 +160,7 @@ impl Shards {
             memory: MemoryState::new(context.clone()),
             activations: 0.into(),
             bulk_until_ms: 0.into(),
+            commits: Commits::new(),
             context,
             states,
             to_transfers,
@@ -377,6 +386,25 @@ impl LockedShard<'_> {
         version
     }
 
+    /// Returns a key's version. If it is absent, returns its token, which it gets now if it has
+    /// none. Only the primary may call this.
+    pub fn watch(&mut self, key: &Key) -> Version {
+        if let Some(version) = self.version(key).or_else(|| self.token(key)) {
+            return version;
+        }
+        let me = self.shards.context.config.me;
+        let token = Version::new(self.next_version_time(), splitmix::mix(me.0) as u32);
+        let activation = self.activation(key.slot());
+        self.state.watches.insert(key, activation, token);
+        token
+    }
+
+    /// Returns the token of a key that has been absent since it was [watched](LockedShard::watch).
+    pub fn token(&mut self, key: &Key) -> Option<Version> {
+        let activation = self.activation(key.slot());
+        self.state.watches.get(key, activation)
+    }
+
     /// Checks that this node may run a write, and returns the version for its entries.
     /// [`LockedShard::peek`] is current from then on, provided that [`LockedShard::commit`] accepts
     /// the permit.
@@ -384,16 +412,10 @@ impl LockedShard<'_> {
     /// # Errors
     /// Any [`Retry`] but `Interrupted`.
     pub fn admit(&mut self, request: Request) -> Result<(Permit, Version), Retry> {
-        let Context { routes, clock, .. } = &*self.shards.context;
+        let routes = &self.shards.context.routes;
         let permit = self.state.logs.admit(self.now, &routes.read(), request);
         let permit = permit.map_err(|refusal| self.retry(request.slot, refusal))?;
-        let wall = *self.wall.get_or_insert_with(|| clock.wall());
-        let time = self
-            .state
-            .version_time
-            .saturating_add(1)
-            .max(Version::first_at(wall).time());
-        self.state.version_time = time;
+        let time = self.next_version_time();
         Ok((
             permit,
             Version::new(time, splitmix::mix(request.epoch.to_bits()) as u32),
@@ -488,7 +510,7 @@ impl LockedShard<'_> {
     /// [`Retry::NotServing`].
     pub fn validate(&self, slot: Slot, since: u64) -> Result<(), Retry> {
         let is_valid = self.state.logs.is_primary(slot)
-            && self.state.activated[slot.index() - self.state.first_slot] <= since
+            && self.activation(slot) <= since
             && self.shards.context.routes.read().is_current(self.now, slot);
         if is_valid {
             Ok(())
@@ -569,6 +591,18 @@ impl LockedShard<'_> {
         for job in waiting.into_iter().flatten() {
             job();
         }
+    }
+
+    fn activation(&self, slot: Slot) -> u64 {
+        self.state.activated[slot.index() - self.state.first_slot]
+    }
+
+    fn next_version_time(&mut self) -> u64 {
+        let clock = &self.shards.context.clock;
+        let wall = *self.wall.get_or_insert_with(|| clock.wall());
+        let time = &mut self.state.version_time;
+        *time = time.saturating_add(1).max(Version::first_at(wall).time());
+        *time
     }
 
     fn get(&mut self, key: &Key) -> Option<Entry> {
@@ -731,14 +765,15 @@ impl LockedShard<'_> {
                     self.version(key);
                 }
                 let is_use = *is_read || *mode == Mode::Shared;
-                snapshots.push(Snapshot::new(
-                    if is_use {
-                        self.get(key)
-                    } else {
-                        self.peek(key)
-                    },
-                    *is_read,
-                ));
+                let entry = if is_use {
+                    self.get(key)
+                } else {
+                    self.peek(key)
+                };
+                snapshots.push(match entry {
+                    Some(entry) => Snapshot::new(entry, *is_read),
+                    None => Snapshot::absent(self.token(key)),
+                });
             }
         }
         grant.map_err(|refusal| self.retry(slot, refusal))
@@ -790,9 +825,11 @@ impl LockedShard<'_> {
             Err(retry) => return answer.send(Err(retry)),
         };
 
-        let has_same_versions = accesses
-            .iter()
-            .all(|access| self.version(&access.key) == access.version);
+        let has_same_versions = accesses.iter().all(|Access { key, version, .. }| {
+            // A token counts only if the key had one when it was locked.
+            let token = |shard: &mut Self| version.and(shard.token(key));
+            self.version(key).or_else(|| token(self)) == *version
+        });
         let intent = match self.intent(request.slot, commit, accesses, version) {
             Ok(Some(intent)) => intent,
             failed => return answer.send(Ok(failed.map(|_| Outcome::Verdict(Verdict::Aborted)))),
@@ -1056,6 +1093,8 @@ impl LockedShard<'_> {
         if let Command::Activate = command {
             let index = slot.index() - self.state.first_slot;
             self.state.activated[index] = self.shards.activations.fetch_add(1, Relaxed) + 1;
+            let uptime = self.shards.context.clock.uptime();
+            self.shards.commits.note_all(slot, uptime);
         }
         self.step(Input::Command(slot, command));
         self.store
@@ -1111,11 +1150,14 @@ impl LockedShard<'_> {
                 logs,
                 outputs,
                 dropped,
+                watches,
                 ..
             } = &mut *self.state;
             self.store.take_dropped(dropped);
             if dropped.is_empty() {
-                return self.store.set_reserved(logs.reserved_bytes());
+                return self
+                    .store
+                    .set_reserved(logs.reserved_bytes() + watches.memory_bytes());
             }
 
             for Dropped {
@@ -1159,7 +1201,7 @@ impl LockedShard<'_> {
                 }
             }
             Output::Event(slot, event) => context.tell(control::Input::Event(slot, event)),
-            Output::Apply(slot, record) => self.apply(slot, &record.change),
+            Output::Apply(slot, record) => self.apply(slot, &record),
             Output::Reply(slot, id, Recorded(result)) => self.answer(slot, id, result),
             Output::Passed(slot, id) => self.answer(slot, id, Ok(Outcome::Miss)),
             Output::Retry(slot, id) => _ = self.state.answers.remove(&(id, slot)),
@@ -1253,11 +1295,18 @@ impl LockedShard<'_> {
         self.feed(Input::Restore(slot, Effects::Writes(smallvec![effect])));
     }
 
-    fn apply(&mut self, slot: Slot, change: &Change<Cache>) {
-        match change {
+    fn apply(&mut self, slot: Slot, record: &logs::Record<Cache>) {
+        match &record.change {
             Change::None | Change::Prepare(_) | Change::End(..) => {}
             Change::Effects(Effects::Writes(effects)) => {
                 for effect in effects {
+                    if !record.completes_request() {
+                        let uptime = self.shards.context.clock.uptime();
+                        self.shards.commits.note(&effect.key, uptime);
+                    }
+                    if !is_injected("token-outlives-write") {
+                        self.state.watches.remove(&effect.key);
+                    }
                     self.apply_effect(effect);
                 }
                 self.shards.memory.check_full(&self.store);

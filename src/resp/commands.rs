@@ -21,21 +21,16 @@ pub(super) mod transaction;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use smallvec::{SmallVec, smallvec};
 
 use super::Port;
 use super::error::CommandResult;
-use super::eval::Eval;
-use super::exec::Exec;
 use super::parser::Command;
 use super::requester::Requester;
 use super::session::Session;
 use super::subscriptions::Change;
 use crate::commands::{self, Error, Flags, KeyPositions, Reply, accepts_arity, excerpt};
 use crate::membership::Readiness;
-use crate::node::Operation;
-use crate::pubsub::Message;
+use crate::node::{Action, Eval, Job, Operation};
 use crate::security::Right;
 use crate::types::{Key, Scope, UnixMs, integer};
 
@@ -46,54 +41,28 @@ pub(super) const OPERATION_OVERHEAD_BYTES: usize = 224;
 pub(super) enum Plan {
     /// Send this reply; there is nothing to execute.
     Reply(Reply),
-    /// Execute these key operations, possibly in a batch with the operations of other commands.
-    Keys(Operations, Finish),
+    /// Run this in a batch with the other commands that have arrived.
+    Run(Action, Finish),
     /// Run this multi-step job after all earlier commands have completed.
     Sequential(Job),
     /// Record the current versions of these keys (`WATCH`).
-    Watch(Vec<Key>),
+    Watch(Vec<Operation>),
     /// Delete these keys after all earlier commands have completed.
     Flush(Vec<Scope>),
-    /// Execute these commands atomically: those of `MULTI`, or one on several slots.
-    Exec(Box<Exec>),
-    /// Run this script after all earlier commands have completed.
+    /// Run this script, by itself or in a transaction.
     Eval(Box<Eval>),
-    /// Publish this message after all earlier commands have completed.
-    Publish(Box<Message>),
     /// Change the connection's subscriptions.
     Subscribe(Box<Change>),
 }
 
-pub(super) type Operations = SmallVec<[Operation; 1]>;
 /// A callback that builds a command's reply from the replies of its operations.
 pub(super) type Finish =
     Box<dyn FnOnce(&mut dyn Iterator<Item = Reply>) -> CommandResult + Send + Sync>;
-pub(super) type Job = BoxFuture<'static, CommandResult>;
 type Planned = Result<Plan, Error>;
 
 impl Plan {
     fn single(operation: Operation) -> Planned {
-        Ok(Plan::Keys(smallvec![operation], Box::new(first)))
-    }
-
-    /// Plans a command that executes `operations` and adds up their integer replies.
-    fn sum(operations: Operations) -> Planned {
-        let number = |reply: Reply| {
-            Ok(if let Reply::Integer(number) = reply.into_result()? {
-                number
-            } else {
-                0
-            })
-        };
-        Ok(Plan::Keys(
-            operations,
-            Box::new(move |replies| {
-                replies
-                    .map(number)
-                    .sum::<Result<_, _>>()
-                    .map(Reply::Integer)
-            }),
-        ))
+        Ok(Plan::Run(Action::One(operation), Box::new(first)))
     }
 
     fn sequential(job: impl Future<Output = CommandResult> + Send + 'static) -> Planned {
@@ -160,9 +129,9 @@ impl<'a> Call<'a, '_> {
     }
 
     /// Treats every argument as a key and builds an operation for each.
-    fn each(&self, operation: impl Fn(Key) -> Operation) -> Result<Operations, Error> {
+    fn each(&self, operation: impl Fn(Key) -> Operation) -> Result<Vec<Operation>, Error> {
         // Collecting into a `Result` would lose the length and reallocate repeatedly.
-        let mut operations = Operations::with_capacity(self.len() - 1);
+        let mut operations = Vec::with_capacity(self.len() - 1);
         for index in 1..self.len() {
             operations.push(operation(self.key(index)?));
         }
@@ -384,12 +353,14 @@ pub(super) fn plan(session: &mut Session<'_>, spec: &'static Spec, command: &Com
         command,
         session,
     })?;
-    // `EXEC` has checked each of its commands.
-    if let (Plan::Keys(operations, _), false) = (&plan, spec.name == "exec") {
-        let requester = session.requester()?;
-        for operation in operations {
-            requester.check(operation)?;
-        }
+    // The commands of an `Exec` are checked as they are added.
+    let operations = match &plan {
+        Plan::Run(action, _) => action.operations(),
+        Plan::Watch(operations) => operations,
+        _ => &[],
+    };
+    for operation in operations {
+        session.requester()?.check(operation)?;
     }
     Ok(plan)
 }
@@ -412,10 +383,14 @@ pub(super) fn validate(
     };
 
     if !accepts_arity(spec.arity, command.len()) {
-        return Err(Error::wrong_arity(spec.name));
-    }
-    if command.is_truncated && session.transaction.is_open() {
-        return Err(data::value_too_large(session));
+        let error = Error::wrong_arity(spec.name);
+        return Err(match spec.name {
+            "exec" => Error::with_code(
+                "EXECABORT",
+                format!("Transaction discarded because of: {}", error.message),
+            ),
+            _ => error,
+        });
     }
 
     if session.is_listening()

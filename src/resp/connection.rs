@@ -5,34 +5,31 @@
 //! idle connection has no deadline and reserves no memory.
 
 use std::io;
-use std::pin::pin;
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
-use tokio_util::sync::CancellationToken;
 
 use super::Resp;
 use super::clients::Activity;
-use super::commands::transaction::{MultiState, Watched};
-use super::commands::{self, Job, OPERATION_OVERHEAD_BYTES, Plan, Spec, cluster, names};
+use super::commands::transaction::MultiState;
+use super::commands::{self, Finish, OPERATION_OVERHEAD_BYTES, Plan, Spec, cluster, names};
 use super::error::{CANCELED, CommandResult};
-use super::eval::Eval;
-use super::exec::{Exec, Finished};
 use super::parser::{ARGUMENT_OVERHEAD_BYTES, Command, ParseError};
 use super::pipeline::{Pipeline, ReplyMode};
 use super::record::{Received, record_get};
 use super::requester::Requester;
+use super::results;
 use super::session::Session;
 use super::shed::Shed;
 use super::subscriptions::Change;
 use super::wire::Wire;
 use crate::commands::{Error, Reply};
 use crate::edge::{Caller, ConnectionState, Rejection, TimeoutStream};
-use crate::node::{NodeError, Operation};
-use crate::runtime::{Now, SMALL_VALUE_BYTES, run_to_completion};
+use crate::node::{Action, Eval, Job, NodeError, Operation, Order, Outcome};
+use crate::runtime::{Now, SMALL_VALUE_BYTES};
 use crate::security::Right;
 use crate::telemetry::{CommandName, Limit};
-use crate::types::{Database, Key};
+use crate::types::{Key, Scope};
 
 /// The number of pipelined commands that a connection starts in one turn.
 const COMMANDS_PER_TURN: usize = 32;
@@ -355,14 +352,23 @@ impl<'a> Connection<'a> {
     /// Refuses a command that has not been planned.
     async fn refuse(&mut self, command: &'static CommandName, error: Error) -> io::Result<()> {
         match command.name {
-            "exec" | "discard" => self.session.transaction = MultiState::default(),
+            "discard" => self.session.transaction = MultiState::default(),
             "multi" => self.session.transaction = MultiState::failed(),
-            _ => self.session.transaction.fail(),
+            name => self.fail_transaction(name),
         }
         let mode = self
             .session
             .next_reply_mode(Some(Received::rejected(command)));
         self.reply(Err(error), mode).await
+    }
+
+    /// Notes that the command `name` was rejected. As in Redis, `EXEC` still ends its transaction.
+    fn fail_transaction(&mut self, name: &str) {
+        if name == "exec" {
+            self.session.transaction = MultiState::default();
+        } else {
+            self.session.transaction.fail();
+        }
     }
 
     /// Sends the errors for the commands that were shed. More may be shed meanwhile.
@@ -397,7 +403,7 @@ impl<'a> Connection<'a> {
             .ok()?;
         let key = self.session.database.key(command.get(1)).ok()?;
         let bytes = 2 * (OPERATION_OVERHEAD_BYTES + ARGUMENT_OVERHEAD_BYTES);
-        (self.pipeline.can_batch_read() && self.pipeline.try_reserve(&self.wire.tenant, bytes))
+        (self.pipeline.has_room(1) && self.pipeline.try_reserve(&self.wire.tenant, bytes))
             .then_some(key)
     }
 
@@ -417,7 +423,8 @@ impl<'a> Connection<'a> {
 
     fn push_get(&mut self, key: Key, command: Command) {
         let mode = self.session.next_reply_mode(Some(Received::get(command)));
-        self.pipeline.push_get(key, mode);
+        let get = Action::One(Operation::Get(key));
+        self.pipeline.push(get, Box::new(commands::first), mode);
     }
 
     async fn process(&mut self, command: Command) -> io::Result<()> {
@@ -459,41 +466,30 @@ impl<'a> Connection<'a> {
         }
         self.count_unauthenticated();
 
+        // Boxed to keep the future of the common commands small.
         match plan {
-            // The first two cases spare most pipelined commands the future of `dispatch`.
-            Ok(Plan::Reply(reply @ Reply::Status(_)))
-                if !self.pipeline.is_empty() && self.pipeline.can_batch(&[], false) =>
-            {
-                self.pipeline.push_reply(Ok(reply), mode);
-                Ok(())
-            }
-            Ok(Plan::Keys(operations, finish))
-                if !self.wire.is_disconnected
-                    && self
-                        .pipeline
-                        .can_batch(&operations, self.wire.input.is_empty()) =>
-            {
-                self.pipeline
-                    .push(&self.session.shared.edge, operations, finish, mode);
-                Ok(())
-            }
-            Ok(Plan::Exec(exec)) => {
-                if !Box::pin(self.exec(*exec, name == "exec", mode)).await? {
+            Ok(Plan::Run(action, finish)) => {
+                self.push(action, finish, mode).await?;
+                // The next command is planned for the database that this `EXEC` has selected.
+                if self.session.database != database && !Box::pin(self.flush_pipeline()).await? {
                     self.session.database = database;
                 }
                 Ok(())
             }
-            Ok(Plan::Eval(eval)) => Box::pin(self.eval(eval, mode)).await,
+            Ok(Plan::Eval(eval)) => Box::pin(self.eval(*eval, mode)).await,
+            Ok(Plan::Watch(operations)) => Box::pin(self.watch(operations, mode)).await,
+            Ok(Plan::Flush(scopes)) => Box::pin(self.flush_keys(scopes, mode)).await,
             Ok(Plan::Subscribe(change)) => Box::pin(self.subscribe(*change, mode)).await,
-            Ok(Plan::Sequential(job)) if spec.is_some_and(Spec::is_read) => {
-                Box::pin(self.read_unless_gone(job, mode)).await
+            Ok(Plan::Sequential(job)) => {
+                Box::pin(self.run_job(job, spec.is_some_and(Spec::is_read), mode)).await
             }
             Ok(Plan::Reply(reply @ (Reply::Array(_) | Reply::Map(_) | Reply::Text(_))))
                 if name != "hello" =>
             {
                 Box::pin(self.send_listing(reply, mode)).await
             }
-            plan => self.dispatch(plan, mode).await,
+            Ok(Plan::Reply(reply)) => self.reply(Ok(reply), mode).await,
+            Err(error) => self.reply(Err(error), mode).await,
         }
     }
 
@@ -509,7 +505,7 @@ impl<'a> Connection<'a> {
         let spec = match commands::validate(&mut self.session, spec, &command) {
             Ok(spec) => spec,
             Err(error) => {
-                self.session.transaction.fail();
+                self.fail_transaction(spec.map_or("", Spec::name));
                 let mut received = Received::new(spec, command);
                 received.is_rejected = true;
                 return (Err(error), Some(received));
@@ -555,7 +551,7 @@ impl<'a> Connection<'a> {
         let reply = permit
             .as_ref()
             .map(|_| reply)
-            .ok_or_else(|| NodeError::NeedsMemory(bytes).into());
+            .ok_or_else(|| NodeError::no_memory(bytes).into());
         self.reply(reply, mode).await
     }
 
@@ -580,59 +576,77 @@ impl<'a> Connection<'a> {
         Ok(self.wire.count(bytes).await?)
     }
 
-    /// Runs a multi-step read, such as `KEYS`. Abandons it if the client goes away.
-    async fn read_unless_gone(&mut self, job: Job, mut mode: ReplyMode) -> io::Result<()> {
+    /// Adds a command to the batch. If that is full, executes it first.
+    async fn push(&mut self, action: Action, finish: Finish, mode: ReplyMode) -> io::Result<()> {
+        if self.wire.is_disconnected && action.is_read() {
+            return Ok(());
+        }
+        if !self.pipeline.has_room(action.key_count()) {
+            Box::pin(self.flush_pipeline()).await?;
+        }
+        self.pipeline.push(action, finish, mode);
+        Ok(())
+    }
+
+    async fn eval(&mut self, eval: Eval, mode: ReplyMode) -> io::Result<()> {
+        let exec = self.session.requester().and_then(|requester| {
+            let mut exec = requester.exec();
+            exec.push_script(eval)?;
+            Ok(Action::Exec(exec))
+        });
+        match exec {
+            Ok(action) => self.push(action, Box::new(commands::first), mode).await,
+            Err(error) => self.reply(Err(error), mode).await,
+        }
+    }
+
+    async fn watch(&mut self, operations: Vec<Operation>, mut mode: ReplyMode) -> io::Result<()> {
+        self.flush_pipeline().await?;
+        let (edge, tenant) = (&self.session.shared.edge, self.wire.tenant.clone());
+        let keys = operations.len();
+        let mut running = edge.run(&tenant, Order::ByKey, [Action::Each(operations)], keys);
+        let finished = running.next().await;
+        mode.add_time(running.elapsed());
+
+        let checked = results::check(edge, &finished);
+        for (operation, result) in finished.operations.into_iter().zip(finished.results) {
+            if let (Operation::Watch(key), Ok(done)) = (operation, result)
+                && let Outcome::Watched(version) = done.outcome
+            {
+                self.session.transaction.watch(key, version);
+            }
+        }
+        self.reply(checked.map(|()| Reply::OK), mode).await
+    }
+
+    async fn flush_keys(&mut self, scopes: Vec<Scope>, mode: ReplyMode) -> io::Result<()> {
+        let (requester, caller) = (
+            self.session.requester().cloned(),
+            self.session.caller.clone(),
+        );
+        let flush = async move {
+            let Requester {
+                edge, principal, ..
+            } = requester?;
+            let flushed = edge.flush(scopes, &principal, &caller).await;
+            flushed.inspect_err(|error| edge.count_failure(error))?;
+            Ok(Reply::OK)
+        };
+        self.run_job(Box::pin(flush), false, mode).await
+    }
+
+    /// Runs a command after all earlier ones. One that `is_read` is abandoned if the client goes
+    /// away.
+    async fn run_job(&mut self, job: Job, is_read: bool, mut mode: ReplyMode) -> io::Result<()> {
         self.flush_pipeline().await?;
         let started = self.update_client();
         let reply = tokio::select! {
             biased;
-            () = self.wire.until_gone() => Err(CANCELED),
+            () = self.wire.until_gone(), if is_read => Err(CANCELED),
             reply = job => reply,
         };
         mode.add_time(self.now().since(started));
         self.reply(reply, mode).await
-    }
-
-    /// Adds a command's execution plan to the current batch. If the plan cannot join that batch,
-    /// executes the batch first.
-    async fn dispatch(&mut self, plan: Result<Plan, Error>, mut mode: ReplyMode) -> io::Result<()> {
-        match plan {
-            Ok(Plan::Keys(operations, _))
-                if self.wire.is_disconnected && !operations.iter().any(Operation::is_write) =>
-            {
-                Ok(())
-            }
-            Ok(Plan::Keys(operations, finish)) => {
-                if !self
-                    .pipeline
-                    .can_batch(&operations, self.wire.input.is_empty())
-                {
-                    self.flush_pipeline().await?;
-                }
-                self.pipeline
-                    .push(&self.session.shared.edge, operations, finish, mode);
-                Ok(())
-            }
-            Ok(Plan::Publish(message)) => {
-                if !self.pipeline.can_batch(&[], false) {
-                    self.flush_pipeline().await?;
-                }
-                self.pipeline.push_message(*message, mode);
-                Ok(())
-            }
-            Ok(Plan::Reply(reply)) => self.reply(Ok(reply), mode).await,
-            Err(error) => self.reply(Err(error), mode).await,
-            Ok(plan) => {
-                Box::pin(async {
-                    self.flush_pipeline().await?;
-                    let started = self.update_client();
-                    let reply = self.execute_sequential(plan).await;
-                    mode.add_time(self.now().since(started));
-                    self.reply(reply, mode).await
-                })
-                .await
-            }
-        }
     }
 
     /// Sends `reply` after the replies to all earlier commands. If commands are still pending, a
@@ -640,7 +654,7 @@ impl<'a> Connection<'a> {
     /// commands are executed first.
     async fn reply(&mut self, reply: CommandResult, mode: ReplyMode) -> io::Result<()> {
         let is_small = !matches!(reply, Ok(Reply::Array(_) | Reply::Map(_) | Reply::Text(_)));
-        if is_small && !self.pipeline.is_empty() && self.pipeline.can_batch(&[], false) {
+        if is_small && !self.pipeline.is_empty() && self.pipeline.has_room(0) {
             self.pipeline.push_reply(reply, mode);
             return Ok(());
         }
@@ -653,103 +667,22 @@ impl<'a> Connection<'a> {
         }
     }
 
-    async fn flush_pipeline(&mut self) -> io::Result<()> {
+    /// Executes the pending commands. Returns whether the last one has run.
+    async fn flush_pipeline(&mut self) -> io::Result<bool> {
         if self.pipeline.is_empty() {
-            return Ok(());
+            return Ok(false);
         }
         // A batch can take much longer than parsing its commands did.
         self.turn_left = 0;
-        self.pipeline.flush(&self.session, &mut self.wire).await
+        let gone = self.session.gone.take();
+        self.pipeline
+            .flush(&self.session, &mut self.wire, gone)
+            .await
     }
 
     async fn close_with_error(&mut self, error: Error) -> io::Result<()> {
         self.session.is_closing = true;
         self.reply(Err(error), ReplyMode::default()).await
-    }
-
-    /// Executes a multi-step plan. All earlier commands on the connection must have completed.
-    async fn execute_sequential(&mut self, plan: Plan) -> CommandResult {
-        match plan {
-            Plan::Sequential(job) => job.await,
-            Plan::Flush(scopes) => {
-                let Requester {
-                    edge, principal, ..
-                } = self.session.requester()?;
-                edge.flush(scopes, principal, self.session.caller)
-                    .await
-                    .inspect_err(|error| edge.count_failure(error))?;
-                Ok(Reply::OK)
-            }
-            Plan::Watch(keys) => {
-                let watched = Watched::read(self.session.requester()?, keys).await?;
-                self.session.transaction.watch(watched);
-                Ok(Reply::OK)
-            }
-            Plan::Reply(_)
-            | Plan::Keys(..)
-            | Plan::Exec(_)
-            | Plan::Eval(_)
-            | Plan::Publish(_)
-            | Plan::Subscribe(_) => Err(Error::new("internal error: unexpected plan")),
-        }
-    }
-
-    async fn eval(&mut self, mut eval: Box<Eval>, mut mode: ReplyMode) -> io::Result<()> {
-        self.flush_pipeline().await?;
-        let started = self.update_client();
-        let ran = run_to_completion(async move {
-            match eval.try_in_one_slot().await.transpose() {
-                Some(result) => Ok(result),
-                None => Err(Box::pin(Exec::run_script(eval)).await),
-            }
-        });
-        let ran = ran.await;
-        mode.add_time(self.now().since(started));
-        match ran {
-            Ok(result) => self.reply(result, mode).await,
-            Err(finished) => self.finish(finished, false, mode).await,
-        }
-    }
-
-    /// Executes the commands of `MULTI`, or one command on several slots. Returns whether they ran.
-    async fn exec(&mut self, exec: Exec, is_multi: bool, mut mode: ReplyMode) -> io::Result<bool> {
-        self.flush_pipeline().await?;
-        let started = self.update_client();
-        let gone = CancellationToken::new();
-        let (mut running, cancel) = (
-            pin!(run_to_completion(exec.run(gone.clone()))),
-            gone.drop_guard(),
-        );
-        let finished = tokio::select! {
-            biased;
-            finished = &mut running => finished,
-            () = self.wire.until_gone() => {
-                drop(cancel);
-                running.await
-            }
-        };
-        mode.add_time(self.now().since(started));
-        let has_run = matches!(finished.result, Ok(Some(_)));
-        self.finish(finished, is_multi, mode)
-            .await
-            .map(|()| has_run)
-    }
-
-    async fn finish(
-        &mut self,
-        finished: Finished,
-        is_multi: bool,
-        mut mode: ReplyMode,
-    ) -> io::Result<()> {
-        if let (Some(received), Some(key)) = (&mut mode.received, &finished.waited_for) {
-            received.key = Database::strip(key.as_bytes()).to_vec().into();
-        }
-        let reply = finished.result.map(|replies| match replies {
-            Some(replies) if is_multi => Reply::Array(replies),
-            Some(mut only) => only.remove(0),
-            None => Reply::NullArray,
-        });
-        self.reply(reply, mode).await
     }
 }
 

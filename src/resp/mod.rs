@@ -7,31 +7,26 @@
 //! - `connection` processes commands in order.
 //! - `commands` turns each command into a *plan* that describes what to execute. This step does no
 //!   I/O.
-//! - `pipeline` collects the operations of pipelined commands in a `batch`.
-//! - `exec` runs commands atomically, `groups` joins those on a busy key, and `eval` finds the slot
-//!   of a Lua script.
+//! - `pipeline` hands the commands that arrive together to [`crate::node`], which orders and runs
+//!   them, and `results` turns their results into replies.
 //! - `subscriptions` sends published messages.
 //! - `requester` checks permissions.
 //! - `record` counts and logs each command, and `clients` lists the connections.
 //!
-//! Invariant: replies are sent in the order in which the commands arrived. Commands on the same key
-//! also execute in arrival order.
+//! Invariant: replies are sent in the order in which the commands arrived.
 
-mod batch;
 mod clients;
 mod commands;
 mod connection;
 mod error;
-mod eval;
-mod exec;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
-mod groups;
 mod parser;
 mod pipeline;
 mod record;
 mod reply;
 mod requester;
+mod results;
 mod session;
 mod shed;
 mod subscriptions;
@@ -43,7 +38,6 @@ use std::sync::Arc;
 use self::clients::Clients;
 use self::commands::{cluster::Tables, info::Stats};
 use self::connection::Connection;
-use self::groups::Groups;
 use crate::commands::Error;
 use crate::edge::{
     Caller, ConnectionState, Edge, Protocol, Rejection, TimeoutStream, send_and_close,
@@ -76,7 +70,6 @@ struct Shared {
     sentinel_name: String,
     value_bytes_max: usize,
     clients: Clients,
-    groups: Groups,
     tables: Tables,
     stats: Stats,
     /// Rate-limits the warning about invalid API keys.
@@ -100,7 +93,6 @@ impl Resp {
             sentinel_name,
             value_bytes_max,
             clients,
-            groups: Groups::default(),
             tables,
             stats,
             log_limiter,

@@ -105,7 +105,7 @@ impl ParseError {
 pub(super) struct Command {
     bytes: Bytes,
     arguments: Ranges,
-    /// Whether the value of a `SET` exceeded the limit, and was left out.
+    /// Whether a value of `SET` or one of its relatives exceeded the limit, and was left out.
     pub(super) is_truncated: bool,
 }
 
@@ -252,15 +252,17 @@ impl Parser {
         }))
     }
 
-    /// Whether the next argument is the value of a `SET`. Its options still matter if the value is
-    /// refused.
+    /// Whether the next argument is a value that replaces a key's. The command still removes that
+    /// one if the value is refused.
     fn is_at_value(&self, input: &[u8]) -> bool {
-        let is_next = |(name, index): (&str, _)| {
-            index == self.arguments.len() && self.name(input).eq_ignore_ascii_case(name.as_bytes())
-        };
-        [("set", 2), ("setex", 3), ("psetex", 3)]
-            .into_iter()
-            .any(is_next)
+        match (
+            &*self.name(input).to_ascii_lowercase(),
+            self.arguments.len(),
+        ) {
+            (b"set" | b"getset", 2) | (b"setex" | b"psetex", 3) => true,
+            (b"mset", index) => index.is_multiple_of(2),
+            _ => false,
+        }
     }
 
     /// Discards the payload of the next argument as it arrives. Returns an empty range once it is

@@ -1,41 +1,30 @@
-//! Batches pipelined commands, executes their operations concurrently, and sends the replies in
-//! order.
+//! Collects the commands that have arrived together, hands them to the node as one batch, and sends
+//! their replies in order.
 //!
-//! Commands on one key are merged where possible. Commands on different keys are not ordered,
-//! except that a delete waits for the earlier writes, so that a lock is not released before the
-//! data that it protects is written. Only the last command of a pipeline also waits for earlier
-//! deletes, so that bulk deletes stay fast. Messages are published after the writes of their batch,
-//! so that a subscriber finds what it is told about.
-//!
-//! If the values that a batch reads do not fit in the memory budget, they are discarded. The reads
-//! are then retried one command at a time, as the client consumes the replies.
-//!
-//! Invariant: a write never joins a batch that already reads data from the same key. Suppose that
-//! `GET k` and a later `SET k v` shared a batch. A retry of the `GET` would run after the `SET` and
-//! wrongly return `v`.
+//! Invariant: the batch advances only once all earlier replies are sent, so a client that does not
+//! read its replies holds the memory of few.
 
 use std::io;
-use std::ops::Range;
+use std::mem;
 use std::time::Duration;
 
-use super::batch::{Executed, PipelineBatch, WriteKind, is_data_read, writes};
-use super::commands::{self, Finish, Operations};
+use tokio_util::sync::CancellationToken;
+
+use super::commands::Finish;
 use super::error::CommandResult;
 use super::record::Received;
 use super::reply::RespVersion;
-use super::requester::{OPERATIONS_MAX, receivers};
+use super::results;
 use super::session::Session;
 use super::wire::Wire;
-use crate::commands::{Replies, Reply};
-use crate::edge::{Edge, Tenant};
-use crate::node::Operation;
-use crate::pubsub::Message;
+use crate::commands::Reply;
+use crate::edge::{Running, Tenant};
+use crate::node::{Action, Finished, Order, PIPELINE_MAX};
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
-use crate::types::{Condition, Key, prefetch};
+use crate::types::Database;
 
-/// Maximum capacity, in commands, of a batch buffer that is kept for the next batch. Reuse saves
-/// time: the allocator returns freed pages to the OS immediately, which makes allocating them again
-/// slow.
+/// Maximum capacity, in commands, of a buffer that is kept for the next batch. Reuse saves time:
+/// the allocator returns freed pages to the OS immediately, which makes allocating them again slow.
 const RETAINED_CAPACITY: usize = 16;
 
 /// How to send a command's reply. The settings are copied from the connection when the command
@@ -70,20 +59,25 @@ impl ReplyMode {
         }
         (!self.is_muted).then_some(reply)
     }
+
+    /// Gives the slow log the key for which a transaction has waited.
+    fn note_wait(&mut self, finished: &Finished) {
+        let report = finished.report.as_ref();
+        if let Some(key) = report.and_then(|report| report.waited_for.as_ref())
+            && let Some(received) = &mut self.received
+        {
+            received.key = Database::strip(key.as_bytes()).to_vec().into();
+        }
+    }
 }
 
-/// A batch of commands that are waiting to be executed and replied to.
+/// The commands that wait to be executed and replied to.
 #[derive(Default)]
 pub(super) struct Pipeline {
     pending: Vec<(PendingReply, ReplyMode)>,
-    batch: PipelineBatch,
-    messages: Vec<Message>,
-    /// Whether the batch has a write that is not a delete.
-    has_updates: bool,
-    /// Whether it has a read of data.
-    has_reads: bool,
-    /// The number of commands in the previous batch, which the next one probably has too.
-    previous_length: usize,
+    actions: Vec<Action>,
+    /// The number of keys in `actions`.
+    keys: usize,
     /// The memory that the commands take until their replies are sent, apart from their values.
     bytes: usize,
     memory: MemoryPermit,
@@ -92,11 +86,8 @@ pub(super) struct Pipeline {
 enum PendingReply {
     /// The reply is ready, but must wait until the replies to earlier commands are sent.
     Ready(CommandResult),
-    /// The reply will be built from the results of the command's operations, which have this range
-    /// of places in the batch.
-    Keys(Range<usize>, Finish),
-    /// The reply to the next of the messages.
-    Message,
+    /// The reply will be built from the result of the next action.
+    Action(Finish),
 }
 
 impl Pipeline {
@@ -121,206 +112,80 @@ impl Pipeline {
             )
     }
 
-    /// Whether a command with these operations can join the current batch. `is_last` tells whether
-    /// it is the last command that has arrived.
-    pub(super) fn can_batch(&self, new: &[Operation], is_last: bool) -> bool {
-        let earlier = &self.batch.operations;
-        let was_read = |write: &Operation| {
-            self.has_reads
-                && self
-                    .batch
-                    .candidates_for(write)
-                    .iter()
-                    .any(|read| may_overlap(read, write) && is_data_read(read))
-        };
-
-        // A batch that runs out of memory discards the values it has read, and reads them again
-        // later. A write that returns data, such as `GETDEL`, cannot be repeated, so it runs in a
-        // batch by itself.
-        let needs_own_batch = |operations: &[Operation]| {
-            operations
-                .first()
-                .is_some_and(|first| first.returns_data() && first.is_write())
-        };
-
-        (earlier.is_empty() || !needs_own_batch(new) && !needs_own_batch(earlier))
-            && self.pending.len() < OPERATIONS_MAX
-            && self.batch.pushed() + new.len() <= OPERATIONS_MAX
-            && !((self.has_updates || is_last && earlier.iter().any(Operation::is_write))
-                && new
-                    .iter()
-                    .flat_map(writes)
-                    .any(|write| write == WriteKind::Delete))
-            && !new
-                .iter()
-                .filter(|operation| operation.is_write())
-                .any(was_read)
-    }
-
-    /// Like `can_batch`, for a read of one key.
-    pub(super) fn can_batch_read(&self) -> bool {
-        self.batch.pushed() < OPERATIONS_MAX && self.can_batch(&[], false)
-    }
-
-    pub(super) fn push_get(&mut self, key: Key, mode: ReplyMode) {
-        let place = self.batch.pushed();
-        self.has_reads = true;
-        self.batch.push(Operation::Get(key));
-        self.pending.push((
-            PendingReply::Keys(place..place + 1, Box::new(commands::first)),
-            mode,
-        ));
+    /// Whether a command with that many `keys` can join the batch.
+    pub(super) fn has_room(&self, keys: usize) -> bool {
+        self.is_empty() || self.pending.len() < PIPELINE_MAX && self.keys + keys <= PIPELINE_MAX
     }
 
     pub(super) fn push_reply(&mut self, result: CommandResult, mode: ReplyMode) {
         self.pending.push((PendingReply::Ready(result), mode));
     }
 
-    pub(super) fn push_message(&mut self, message: Message, mode: ReplyMode) {
-        self.has_updates = true;
-        self.messages.push(message);
-        self.pending.push((PendingReply::Message, mode));
+    pub(super) fn push(&mut self, action: Action, finish: Finish, mode: ReplyMode) {
+        self.keys += action.key_count();
+        self.actions.push(action);
+        self.pending.push((PendingReply::Action(finish), mode));
     }
 
-    pub(super) fn push(
+    /// Executes the commands, and writes their replies to `wire`. Returns whether the last one has
+    /// run. `gone` is canceled once the client has gone.
+    pub(super) async fn flush(
         &mut self,
-        edge: &Edge,
-        operations: Operations,
-        finish: Finish,
-        mode: ReplyMode,
-    ) {
-        let (first, earlier) = (self.batch.pushed(), self.batch.operations.len());
-        let is_plain_put = |operation: &Operation| {
-            let bytes_max = edge.node.config.store.value_bytes_max;
-            matches!(operation, Operation::Put(_, new, Condition::Always) if new.value.len() <= bytes_max)
-        };
-        let is_conditional = |operation: &Operation| match operation {
-            Operation::Put(.., condition) | Operation::Delete(_, condition) => {
-                *condition != Condition::Always
-            }
-            Operation::Get(_) | Operation::Run(_) => operation.is_write(),
-        };
-        let is_mergeable =
-            |operation: &Operation| !operation.returns_data() && !operation.has_several_keys();
-
-        self.batch.reserve(operations.len());
-        if self.pending.is_empty() {
-            self.pending.reserve(self.previous_length);
-        }
-
-        for operation in operations {
-            self.has_updates =
-                self.has_updates || writes(&operation).any(|write| write == WriteKind::Update);
-            self.has_reads = self.has_reads || is_data_read(&operation);
-
-            let mut candidates = self
-                .batch
-                .candidates_for(&operation)
-                .iter()
-                .take(earlier)
-                .enumerate();
-            let previous = is_mergeable(&operation)
-                .then(|| candidates.rfind(|(_, other)| may_overlap(other, &operation)));
-            match previous
-                .flatten()
-                .filter(|(_, previous)| is_mergeable(previous))
-            {
-                Some((index, previous))
-                    if is_conditional(previous) || is_conditional(&operation) =>
-                {
-                    self.batch.merge(index, operation, edge.node.clock.wall());
-                }
-                Some((index, previous)) if is_plain_put(previous) && is_plain_put(&operation) => {
-                    self.batch.supersede(index, operation);
-                }
-                _ => self.batch.push(operation),
-            }
-        }
-
-        self.pending
-            .push((PendingReply::Keys(first..self.batch.pushed(), finish), mode));
-        if let Some(next) = self.pending.spare_capacity_mut().first() {
-            prefetch(next);
-        }
-    }
-
-    /// Executes all pending operations and writes the replies to `wire`.
-    pub(super) async fn flush(&mut self, session: &Session<'_>, wire: &mut Wire) -> io::Result<()> {
+        session: &Session<'_>,
+        wire: &mut Wire,
+        gone: Option<CancellationToken>,
+    ) -> io::Result<bool> {
         let edge = &session.shared.edge;
-        let started = edge.node.clock.now();
-        let batch = &self.batch;
-        let mut executed = Executed::execute(edge, &wire.tenant, &batch.operations).await;
+        let tenant = wire.tenant.clone();
+        let order = Order::Pipeline(edge.limits.ordered_commands);
+        let keys = mem::take(&mut self.keys);
+        let mut running = edge.run(&tenant, order, self.actions.drain(..), keys);
+        let mut gone = gone.map(CancellationToken::drop_guard);
+        let mut has_run = false;
 
-        let retries_reads =
-            self.pending.len() > 1 && batch.operations.len() > 1 && !executed.fits_in_memory();
-        if retries_reads {
-            executed.memory = None;
-            let reads = executed
-                .results
-                .iter_mut()
-                .zip(&*batch.operations)
-                .filter(|(_, read)| is_data_read(read));
-            for (result, _) in reads {
-                *result = Ok(Replies::new());
-            }
-        }
-
-        let mut published = match std::mem::take(&mut self.messages) {
-            messages if messages.is_empty() => Vec::new().into_iter(),
-            messages => Box::pin(wire.tenant.publish(&edge.node, &messages))
-                .await
-                .into_iter(),
-        };
-        let elapsed = edge.node.clock.now().since(started);
-
-        self.previous_length = self.pending.len();
         for (pending, mut mode) in self.pending.drain(..) {
-            if !matches!(pending, PendingReply::Ready(_)) {
-                mode.add_time(elapsed);
-            }
-
-            // Holds the memory of a repeated read until its reply is sent.
-            let mut retried = None;
+            // It holds the memory of a transaction's replies.
+            let mut finished;
             let result = match pending {
                 PendingReply::Ready(result) => result,
-                PendingReply::Message => receivers(&mut published),
-                PendingReply::Keys(places, finish) => {
-                    match (retries_reads && !wire.is_disconnected)
-                        .then(|| batch.repeatable(places.clone()))
-                        .flatten()
-                    {
-                        None => batch.reply(edge, &mut executed.results, places, finish),
-                        Some(reads) => {
-                            let mut own = PipelineBatch::default();
-                            for read in reads {
-                                own.push(read);
-                            }
-                            let executed = retried.insert(
-                                Box::pin(Executed::execute(edge, &wire.tenant, &own.operations))
-                                    .await,
-                            );
-                            own.reply(edge, &mut executed.results, 0..own.pushed(), finish)
-                        }
-                    }
+                PendingReply::Action(finish) => {
+                    finished = match gone {
+                        Some(_) => Box::pin(next_until_gone(&mut running, wire, &mut gone)).await,
+                        None => running.next().await,
+                    };
+                    has_run = finished.results.iter().all(Result::is_ok);
+                    mode.add_time(running.elapsed());
+                    mode.note_wait(&finished);
+                    results::reply(edge, &tenant, &mut finished, finish)
                 }
             };
 
-            if let Some(reply) = &mode.finish(session, &wire.tenant, result) {
+            if let Some(reply) = &mode.finish(session, &tenant, result) {
                 wire.send(reply, mode.resp_version).await?;
             }
         }
 
         if self.pending.capacity() > RETAINED_CAPACITY {
             self.pending = Vec::new();
+            self.actions = Vec::new();
         }
-        self.batch.clear(RETAINED_CAPACITY);
-        (self.has_updates, self.has_reads, self.bytes, self.memory) = Default::default();
-        Ok(())
+        self.bytes = 0;
+        self.memory = MemoryPermit::default();
+        Ok(has_run)
     }
 }
 
-/// Whether two operations may have a key in common.
-fn may_overlap(left: &Operation, right: &Operation) -> bool {
-    left.slot() == right.slot()
-        && (left.key() == right.key() || left.has_several_keys() || right.has_several_keys())
+/// Returns the next result, and drops `gone` if the client goes away meanwhile.
+async fn next_until_gone<T>(
+    running: &mut Running<'_>,
+    wire: &mut Wire,
+    gone: &mut Option<T>,
+) -> Finished {
+    let mut next = std::pin::pin!(running.next());
+    tokio::select! {
+        biased;
+        finished = &mut next => return finished,
+        () = wire.until_gone() => *gone = None,
+    }
+    next.await
 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::commands::{Spec, names};
-use super::error::{AMBIGUOUS, TRY_AGAIN};
 use super::parser::Command;
 use super::session::Session;
 use crate::commands::{Error, Lookups, Reply, Tally, TallyRow};
@@ -33,9 +32,9 @@ const CODES: [(&str, Option<Cause>); 17] = [
     ("NOAUTH", Some(Cause::Denied)),
     ("NOPERM", Some(Cause::Denied)),
     ("WRONGPASS", Some(Cause::Denied)),
-    (AMBIGUOUS, Some(Cause::Failed)),
+    (Error::AMBIGUOUS, Some(Cause::Failed)),
     ("OOM", Some(Cause::Failed)),
-    (TRY_AGAIN, Some(Cause::Failed)),
+    (Error::TRY_AGAIN, Some(Cause::Failed)),
 ];
 
 /// What is kept of a command until its reply is known.

@@ -1,18 +1,13 @@
-//! Checks a client's permissions, and executes the operations of its multi-step commands.
+//! Checks a client's permissions.
 
 use std::sync::Arc;
 
-use super::batch::{Executed, check_results};
-use crate::commands::{Call, Error, Flags, Reply};
+use crate::commands::{Call, Error, Flags};
 use crate::edge::{Denial, Edge, Principal, Tenant};
-use crate::node::{NodeError, Operation};
-use crate::pubsub::Message;
+use crate::node::{Exec, Operation};
 use crate::security::Right;
 use crate::telemetry::Limit;
 use crate::types::Key;
-
-/// Maximum number of operations in flight per connection.
-pub(super) const OPERATIONS_MAX: usize = 256;
 
 /// An authenticated client.
 #[derive(Clone)]
@@ -31,7 +26,7 @@ impl Requester {
     /// Checks the client's permissions for an operation.
     pub(super) fn check(&self, operation: &Operation) -> Result<(), Error> {
         match operation {
-            Operation::Get(key) => self.check_key(Right::Read, key),
+            Operation::Get(key) | Operation::Watch(key) => self.check_key(Right::Read, key),
             Operation::Put(key, ..) | Operation::Delete(key, _) => {
                 self.check_key(Right::Write, key)
             }
@@ -72,40 +67,9 @@ impl Requester {
         denial.into()
     }
 
-    /// Checks the client's permissions for `operations`, then executes them and returns their
-    /// replies. Fails if any operation fails.
-    pub(super) async fn execute(&self, operations: Vec<Operation>) -> Result<Vec<Reply>, Error> {
-        for operation in &operations {
-            self.check(operation)?;
-        }
-        let Executed { results, .. } =
-            Executed::execute(&self.edge, &self.tenant, &operations).await;
-        check_results(&self.edge, operations.iter().zip(&results))?;
-        results
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(Reply::into_result)
-            .collect()
+    /// Begins a list of the client's commands that run atomically.
+    pub(super) fn exec(&self) -> Box<Exec> {
+        let may_write = self.principal.check_any(Right::Write).is_ok();
+        self.edge.node.exec(self.tenant.share.clone(), may_write)
     }
-
-    /// Publishes a message that has already been authorized.
-    pub(super) async fn publish(&self, message: Message) -> Result<Reply, Error> {
-        receivers(
-            &mut self
-                .tenant
-                .publish(&self.edge.node, &[message])
-                .await
-                .into_iter(),
-        )
-    }
-}
-
-/// Converts the next result of [`Tenant::publish`] to a reply.
-pub(super) fn receivers(
-    results: &mut impl Iterator<Item = Result<usize, NodeError>>,
-) -> Result<Reply, Error> {
-    Ok(Reply::count(
-        results.next().expect("each message should have a result")?,
-    ))
 }

@@ -6,22 +6,27 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
+use futures_util::FutureExt;
+use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::clients::Client;
 use super::commands::cluster::Redirects;
 use super::commands::transaction::MultiState;
 use super::commands::{self, Plan, Spec};
-use super::parser::Command;
-use super::parser::CommandLimits;
+use super::error::CANCELED;
+use super::parser::{Command, CommandLimits};
 use super::pipeline::ReplyMode;
 use super::record::Received;
 use super::reply::RespVersion;
 use super::requester::Requester;
 use super::subscriptions::Subscriptions;
 use super::{Port, Resp, Shared};
-use crate::commands::{Error, Uncommitted};
+use crate::commands::{Error, Reply, Uncommitted};
 use crate::edge::{Caller, Denial, Principal, Tenant};
+use crate::node::{self, Keyless, NodeError};
+use crate::pubsub::Message;
 use crate::runtime::Now;
 use crate::security::Right;
 use crate::telemetry::Limit;
@@ -50,36 +55,62 @@ pub(super) struct Session<'a> {
     pub(super) uncommitted: Option<Arc<Uncommitted>>,
     /// When the commands that are being served arrived.
     pub(super) arrived: Option<Now>,
+    /// Cancels the scans in the pending transactions, once the client has gone.
+    pub(super) gone: Option<CancellationToken>,
     /// Whether to close the connection after this command.
     pub(super) is_closing: bool,
 }
 
 /// A client apart from its connection, for whom a script or a transaction runs commands.
 pub(super) struct Detached {
-    pub(super) shared: Arc<Shared>,
+    shared: Arc<Shared>,
     port: Port,
-    pub(super) caller: Caller,
-    pub(super) requester: Requester,
+    caller: Caller,
+    requester: Requester,
+    /// See [`Session::gone`]. A script has none, because its writes can depend on its scans.
+    pub(super) gone: Option<CancellationToken>,
 }
 
-impl Detached {
-    /// Plans a command as if the client had sent it after the `uncommitted` writes.
-    pub(super) fn plan(
+impl node::Client for Detached {
+    fn plan(
         &self,
         database: Database,
-        uncommitted: Arc<Uncommitted>,
-        command: &Command,
-    ) -> Result<Plan, Error> {
-        let mut session = Session::unlisted(
-            &self.shared,
-            self.port,
-            &self.caller,
-            Ok(self.requester.clone()),
-        );
+        uncommitted: Uncommitted,
+        command: &[Bytes],
+    ) -> Result<Keyless, Error> {
+        let requester = self.requester.clone();
+        let mut session = Session::unlisted(&self.shared, self.port, &self.caller, Ok(requester));
         session.database = database;
-        session.uncommitted = Some(uncommitted);
+        session.uncommitted = Some(Arc::new(uncommitted));
+        let command = &Command::of(command);
         let spec = commands::validate(&mut session, Spec::find(command.get(0)), command)?;
-        commands::plan(&mut session, spec, command)
+
+        match commands::plan(&mut session, spec, command)? {
+            Plan::Flush(scopes) => {
+                let Requester {
+                    edge, principal, ..
+                } = self.requester.clone();
+                let (flushed, caller) = (scopes.clone(), self.caller.clone());
+                let flush = async move { edge.flush(flushed, &principal, &caller).await };
+                Ok(Keyless::Flush(scopes, flush.boxed()))
+            }
+            Plan::Sequential(job) => {
+                let gone = self.gone.clone().unwrap_or_default();
+                let job = gone.run_until_cancelled_owned(job);
+                let job = job.map(|result| result.unwrap_or(Ok(Reply::Error(CANCELED))));
+                Ok(Keyless::Read(job.boxed()))
+            }
+            Plan::Reply(reply) => Ok(Keyless::Read(async { Ok(reply) }.boxed())),
+            _ => Err(Error::new("internal error: unexpected plan")),
+        }
+    }
+
+    fn check_message(&self, message: Message) -> Result<Message, NodeError> {
+        let Requester {
+            edge, principal, ..
+        } = &self.requester;
+        let checked = edge.check_message::<Error>(principal, message);
+        checked.map_err(|error| NodeError::TooLarge(error.message.into()))
     }
 }
 
@@ -126,6 +157,7 @@ impl<'a> Session<'a> {
             degraded_before: None,
             uncommitted: None,
             arrived: None,
+            gone: None,
             is_closing: false,
         }
     }
@@ -138,6 +170,7 @@ impl<'a> Session<'a> {
             port: self.port,
             caller: self.caller.clone(),
             requester,
+            gone: None,
         })
     }
 

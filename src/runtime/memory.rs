@@ -165,6 +165,12 @@ impl Account {
         self.0.reserved.load(SeqCst)
     }
 
+    /// See [`MemoryBudget::permit_bytes_max`].
+    #[must_use]
+    pub fn permit_bytes_max(&self) -> usize {
+        self.0.budget.permit_bytes_max()
+    }
+
     /// Returns whether any reservation is waiting for memory.
     #[must_use]
     pub fn has_waiters(&self) -> bool {

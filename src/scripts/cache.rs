@@ -43,9 +43,22 @@ pub struct Script {
     pub(crate) is_loaded: bool,
     #[serde(with = "wire::value")]
     pub(crate) source: Bytes,
-    /// Whether its last call at this node has needed a transaction.
     #[serde(skip)]
-    pub(crate) spans_slots: bool,
+    pub(crate) reach: Reach,
+}
+
+/// Where the calls of a script at this node have run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Reach {
+    /// None has been tried in the slot of its declared keys.
+    #[default]
+    Unknown,
+    /// All have stayed in that slot.
+    DeclaredSlot,
+    /// One has left it, but the last has needed no transaction.
+    Varying,
+    /// The last has needed a transaction.
+    Cluster,
 }
 
 impl Script {
@@ -54,7 +67,7 @@ impl Script {
             tenant,
             is_loaded,
             source,
-            spans_slots: false,
+            reach: Reach::Unknown,
         }
     }
 }
@@ -141,10 +154,14 @@ impl Cache {
             .find_map(|partition| partition.scripts.get(sha).cloned())
     }
 
-    pub(crate) fn set_spans_slots(&self, tenant: &str, sha: &str, spans_slots: bool) {
+    /// Notes where a call of a script has run.
+    pub(crate) fn note_reach(&self, tenant: &str, sha: &str, reach: Reach) {
         for partition in self.0.lock().get_mut(tenant).into_iter().flatten() {
             if let Some(script) = partition.scripts.peek_mut(sha) {
-                script.spans_slots = spans_slots;
+                script.reach = match (script.reach, reach) {
+                    (Reach::Varying | Reach::Cluster, Reach::DeclaredSlot) => Reach::Varying,
+                    _ => reach,
+                };
             }
         }
     }

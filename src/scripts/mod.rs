@@ -17,6 +17,7 @@ use futures_util::stream::FuturesUnordered;
 
 pub(crate) use self::atomic::{AtomicRun, LARGE_REPLY_BYTES};
 use self::cache::Cache;
+pub(crate) use self::cache::Reach;
 pub use self::cache::{Script, ScriptRequest};
 pub use self::engine::script_memory_bytes;
 pub(crate) use self::engine::{Engine, JobError};

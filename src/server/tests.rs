@@ -12,9 +12,10 @@ use tokio::time::{Instant, timeout};
 
 use super::example::start_alone;
 use crate::commands::{Call, Invocation, Program, Reply, Rights};
-use crate::node::{Node, NodeError, Operation, Outcome};
+use crate::node::{Node, NodeError, Outcome, Share};
 use crate::replication_driver::LockedShard;
-use crate::runtime::Threads;
+use crate::runtime::{AccountRules, MemoryBudget, Threads};
+use crate::telemetry::Limit;
 use crate::types::{Key, Slot};
 
 const AMPLE: Duration = Duration::from_secs(10);
@@ -27,7 +28,16 @@ fn key() -> Key {
 async fn run(node: &Node, call: Call, turn: Option<u64>) -> Result<Reply, NodeError> {
     let mut program = Program::new(call, node.clock.wall()).unwrap();
     program.turn = turn;
-    let done = node.perform(&Operation::from(program)).await?;
+    // A share of its own, so that only the primary makes programs wait for each other.
+    let rules = AccountRules {
+        bytes_max: usize::MAX,
+        bytes_min: 0,
+        overdraft: None,
+        limit: Limit::BodyMemory,
+    };
+    let memory = MemoryBudget::new(1 << 20, node.metrics.clone()).account(rules);
+    let share = Share::new("", memory);
+    let done = node.perform(&share, &program.into(), &|_| true).await?;
     let Outcome::Ran { mut replies, .. } = done.outcome else {
         panic!("a program should have replies")
     };

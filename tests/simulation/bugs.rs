@@ -22,7 +22,7 @@ const BUGS: [(&str, u64, u64); 9] = [
 ];
 
 /// The bugs that need a scripted scenario, with a part of its name.
-const SCRIPTED_BUGS: [(&str, &str); 10] = [
+const SCRIPTED_BUGS: [(&str, &str); 12] = [
     ("seeds-uncalled", "restarted_seed"),
     ("bulk-skips-locked", "no_old_or_untagged"),
     ("unlock-before-publish", "messages_follow"),
@@ -32,6 +32,8 @@ const SCRIPTED_BUGS: [(&str, &str); 10] = [
     ("tie-without-suspect", "two_nodes_that_receives"),
     ("late-write-runs", "ran_on_its_own_side"),
     ("group-shares-errors", "not_their_errors"),
+    ("torn-reads", "see_a_transaction_whole"),
+    ("token-outlives-write", "notices_any_write"),
     ("silent-is-dead", "lost_datagrams"),
 ];
 

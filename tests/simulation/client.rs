@@ -239,40 +239,50 @@ pub(crate) async fn redis(node: SocketAddr, command: &str) -> Result<String, Fai
         .concat())
 }
 
-/// Sends Redis commands in one pipeline on a new connection. Each command is split into arguments
-/// at spaces. Returns the elements of each reply, in the format of [`redis`]. Nested arrays are
-/// flattened.
+/// Like [`Connection::pipeline`], on a new connection.
 pub(crate) async fn redis_pipeline(
     node: SocketAddr,
     commands: &[String],
 ) -> Result<Vec<Vec<String>>, Failure> {
-    let mut request = String::new();
-    for command in commands {
-        let arguments: Vec<_> = command
-            .split(' ')
-            .map(|text| format!("${}\r\n{text}\r\n", text.len()))
-            .collect();
-        request += &format!("*{}\r\n{}", arguments.len(), arguments.concat());
+    let exchange = async { Connection::open(node).await?.pipeline(commands).await };
+    timeout(TIMEOUT, exchange).await.map_err(unknown)?
+}
+
+/// A Redis connection.
+pub(crate) struct Connection(BufReader<TcpStream>);
+
+impl Connection {
+    pub(crate) async fn open(node: SocketAddr) -> Result<Connection, Failure> {
+        let stream = TcpStream::connect(node).await;
+        Ok(Connection(BufReader::new(
+            stream.map_err(|_| Failure::NotSent)?,
+        )))
     }
 
-    let exchange = async {
-        let mut stream = BufReader::new(
-            TcpStream::connect(node)
-                .await
-                .map_err(|_| Failure::NotSent)?,
-        );
-        stream
+    /// Sends commands in one pipeline. Each is split into arguments at spaces. Returns the elements
+    /// of each reply, in the format of [`redis`]. Nested arrays are flattened.
+    pub(crate) async fn pipeline(
+        &mut self,
+        commands: &[impl AsRef<str>],
+    ) -> Result<Vec<Vec<String>>, Failure> {
+        let mut request = String::new();
+        for command in commands {
+            let arguments: Vec<_> = command
+                .as_ref()
+                .split(' ')
+                .map(|text| format!("${}\r\n{text}\r\n", text.len()))
+                .collect();
+            request += &format!("*{}\r\n{}", arguments.len(), arguments.concat());
+        }
+        self.0
             .write_all(request.as_bytes())
             .await
             .map_err(unknown)?;
 
-        let mut lines = stream.lines();
+        let mut lines = (&mut self.0).lines();
         let mut next_line = async || {
-            lines
-                .next_line()
-                .await
-                .map_err(unknown)?
-                .ok_or_else(|| unknown("connection closed"))
+            let line = lines.next_line().await.map_err(unknown)?;
+            line.ok_or_else(|| unknown("connection closed"))
         };
 
         let mut replies = vec![Vec::new(); commands.len()];
@@ -289,8 +299,7 @@ pub(crate) async fn redis_pipeline(
             }
         }
         Ok(replies)
-    };
-    timeout(TIMEOUT, exchange).await.map_err(unknown)?
+    }
 }
 
 async fn connect(node: SocketAddr) -> Result<SendRequest<Full<Bytes>>, Failure> {

@@ -4,6 +4,7 @@
 
 mod commits;
 mod full_cache;
+mod pipelines;
 mod transactions;
 mod workload;
 

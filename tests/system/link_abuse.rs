@@ -132,6 +132,7 @@ pub(crate) fn execute(operation: Operation) -> Request {
         watermark: 0,
     };
     Request::Execute(Execute {
+        wants_commit_age: false,
         origin,
         items: [Item {
             operation,

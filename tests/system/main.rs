@@ -39,8 +39,8 @@ mod mitm;
 mod nginx;
 mod overload;
 mod partition;
+mod pipelines;
 mod poison;
-mod proxy;
 mod pubsub;
 mod quorum;
 mod readiness;
@@ -63,7 +63,7 @@ mod zones;
 
 use parking_lot::{Mutex, MutexGuard};
 // Imported here so that test modules can use `crate::` paths.
-use shoal_kit::{cluster, http, namespace, needs, node, ports, process};
+use shoal_kit::{cluster, http, namespace, needs, node, ports, process, proxy};
 
 /// Waits until no other test that keeps the CPUs busy runs. Several of them together would starve
 /// each other's nodes until leases expire. Light tests still run beside it.

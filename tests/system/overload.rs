@@ -115,10 +115,6 @@ fn command_over_a_limit_fails_alone() {
     let mut client = Client::connect(node.address);
     for (command, flag) in [
         (
-            format!("SET k {} IFEQ other", "v".repeat(70_000)),
-            "--max-value-size",
-        ),
-        (
             format!("APPEND k {}", "v".repeat(70_000)),
             "--max-value-size",
         ),

@@ -436,6 +436,18 @@ fn concurrent_incr_and_watch_lose_no_update() {
 }
 
 #[test]
+fn exec_with_an_argument_aborts_the_transaction() {
+    let cluster = Cluster::start(1);
+    Redis::connect(cluster[1].address).expect(&[
+        ("MULTI", "OK"),
+        ("INCR n", "QUEUED"),
+        ("EXEC now", "-EXECABORT…"),
+        ("EXEC", "-ERR EXEC without MULTI"),
+        ("INCR n", ":1"),
+    ]);
+}
+
+#[test]
 fn owner_crash_neither_loses_nor_repeats_increments() {
     let mut cluster = Cluster::start(3);
     let (address, stop) = (cluster[1].address, AtomicBool::new(false));

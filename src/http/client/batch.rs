@@ -1,6 +1,7 @@
 //! `POST /api/v1/batch`: many operations in one request.
 
 use std::fmt;
+use std::time::Duration;
 
 use axum::extract::{Extension, State};
 use axum::response::Response;
@@ -19,7 +20,9 @@ use crate::http::shared::record::{self, Requester};
 use crate::http::shared::state::HttpEdge;
 use crate::http::shared::{bodies, request, response};
 use crate::link::BATCH_BYTES_MAX;
-use crate::node::{BATCH_OPERATIONS_MAX, Done, NodeError, Operation, Outcome, ReadBudget};
+use crate::node::{
+    Action, BATCH_OPERATIONS_MAX, Done, Finished, NodeError, Operation, Order, Outcome, ReplyMemory,
+};
 use crate::security::Right;
 use crate::telemetry::Limit;
 use crate::types::Condition;
@@ -224,86 +227,84 @@ pub(crate) async fn serve(
         )));
     }
 
-    // Execute only the valid operations. `positions` has one element per requested operation: `Ok`
-    // or a parse error. It is used later to put results and errors back in request order.
-    let (mut operations, mut positions) = (
-        Vec::with_capacity(parsed.len()),
-        Vec::with_capacity(parsed.len()),
-    );
-    for parsed_item in parsed {
-        match parsed_item {
-            Ok(operation) => {
-                operations.push(operation);
-                positions.push(Ok(()));
-            }
-            Err(error) => positions.push(Err(error)),
-        }
-    }
+    let node = &edge.node;
+    let serving = node.membership.check_serving(node.deadline()).await;
+    serving.map_err(NodeError::from)?;
 
-    let budget = tenant.read_budget(&edge.node);
-    let started = edge.node.clock.now();
-    let done = edge.perform_all(&operations, &budget).await?;
-    let elapsed = edge.node.clock.now().since(started);
+    // Only the valid operations run. `errors` puts the others back in request order.
+    let mut actions = Vec::with_capacity(parsed.len());
+    let mut errors = Vec::with_capacity(parsed.len());
+    for operation in parsed {
+        errors.push(
+            operation
+                .map(|valid| actions.push(Action::One(valid)))
+                .err(),
+        );
+    }
 
     let requester = Requester {
         caller: &caller,
         tenant: &tenant,
-        batch: Some(started),
+        batch: Some(node.clock.now()),
     };
-    let mut done = operations.iter().zip(done);
-    let missing_result = || {
-        ApiError::internal(
-            "decode_failed",
-            "internal error: missing result for a batch operation",
-        )
-    };
+    let mut running = edge.run(&tenant, Order::ByKey, actions, 0);
+    let mut results = Vec::with_capacity(errors.len());
+    for error in errors {
+        results.push(match error {
+            Some(error) => {
+                requester.record(&edge, &record::OTHER, b"", Duration::ZERO, Err(&error));
+                Err(error)
+            }
+            None => Served::record(&edge, &requester, running.next().await, running.elapsed()),
+        });
+    }
 
-    let results = positions.into_iter().map(|position| {
-        position.inspect_err(|error| {
-            requester.record(&edge, &record::OTHER, b"", elapsed, Err(error));
-        })?;
-        let (operation, done) = done.next().ok_or_else(missing_result)?;
+    let body = response_body(&edge, results, running.into_memory()).await?;
+    Ok(response::json(StatusCode::OK, body).map(Into::into))
+}
+
+/// An operation that has succeeded.
+struct Served {
+    operation: Operation,
+    done: Done,
+    is_degraded: bool,
+}
+
+impl Served {
+    /// Records an operation that has taken `elapsed`, and returns its result.
+    fn record(
+        edge: &HttpEdge,
+        requester: &Requester<'_>,
+        mut finished: Finished,
+        elapsed: Duration,
+    ) -> Result<Served, ApiError> {
+        let operation = finished.operations.remove(0);
+        let done = finished.results.remove(0);
         let is_degraded = done.as_ref().is_ok_and(|done| is_degraded(&done.outcome));
         let done = done
             .inspect_err(|error| edge.count_failure(error))
             .map_err(ApiError::from)
             .and_then(|mut done| rmw::convert_to_read(&mut done).map(|()| done));
 
+        let name = record::name_of_operation(&operation);
         let effect = done
             .as_ref()
-            .map(|done| record::effect(operation, &done.outcome));
-        requester.record(
-            &edge,
-            record::name_of_operation(operation),
-            operation.key().as_bytes(),
-            elapsed,
-            effect,
-        );
+            .map(|done| record::effect(&operation, &done.outcome));
+        requester.record(edge, name, operation.key().as_bytes(), elapsed, effect);
 
         Ok(Served {
             operation,
             done: done?,
             is_degraded,
         })
-    });
-    let results: Vec<Result<Served<'_>, ApiError>> = results.collect();
-
-    let body = response_body(&edge, results, &budget).await?;
-    Ok(response::json(StatusCode::OK, body).map(Into::into))
-}
-
-/// An operation that has succeeded.
-struct Served<'a> {
-    operation: &'a Operation,
-    done: Done,
-    is_degraded: bool,
+    }
 }
 
 /// Reserves memory for the response body, then serializes the results into it.
 async fn response_body(
     edge: &HttpEdge,
-    results: Vec<Result<Served<'_>, ApiError>>,
-    budget: &ReadBudget,
+    results: Vec<Result<Served, ApiError>>,
+    mut memory: ReplyMemory<'_>,
 ) -> Result<Bytes, ApiError> {
     // If there is no memory for the response, fail with `overloaded`, which clients retry. However,
     // the operations have already run, so a retry would apply a read-modify-write twice. If the
@@ -322,15 +323,15 @@ async fn response_body(
         })
     };
 
-    let (bytes_max, now) = (budget.bytes_max(), edge.node.clock.uptime_ms());
-    let body_bytes = |result: &Result<Served<'_>, ApiError>| match result {
+    let (bytes_max, now) = (memory.bytes_max(), edge.node.clock.uptime_ms());
+    let body_bytes = |result: &Result<Served, ApiError>| match result {
         Ok(Served {
             operation, done, ..
         }) => json::body_bytes(operation, done),
         Err(_) => ERROR_BYTES,
     };
     let bytes = results.iter().map(body_bytes).sum();
-    budget.hold(bytes).await.map_err(out_of_memory)?;
+    memory.reserve(bytes).await.map_err(out_of_memory)?;
 
     let mut out = Vec::with_capacity(bytes);
     out.extend_from_slice(b"{\"results\":[");
@@ -363,7 +364,7 @@ async fn response_body(
                 let status = reply::status(&done.outcome).as_u16();
                 json::write_body(
                     &mut out,
-                    operation,
+                    &operation,
                     &done,
                     is_degraded,
                     now,
@@ -379,11 +380,11 @@ async fn response_body(
     out.extend_from_slice(edge.node.id().as_str().as_bytes());
     out.extend_from_slice(b"\"}");
 
-    budget
-        .hold(out.len().saturating_sub(bytes))
+    memory
+        .reserve(out.len().saturating_sub(bytes))
         .await
         .map_err(out_of_memory)?;
-    Ok(budget.keep(out.len()).attach_to(out.into()))
+    Ok(memory.keep(out.len()).attach_to(out.into()))
 }
 
 /// Parses a batch body. Returns one result per operation, and the total operation count. Operations

@@ -64,12 +64,8 @@ pub(crate) async fn publish(
         },
     )?;
 
-    let receivers = edge
-        .tenants
-        .of(&principal)
-        .publish(&edge.node, &[message])
-        .await
-        .remove(0)?;
+    let tenant = edge.tenants.of(&principal);
+    let receivers = edge.node.publish(&tenant.share, message).await?;
     Ok(Json(
         json!({"receivers": receivers, "node_id": edge.node.id()}),
     ))

@@ -139,7 +139,8 @@ pub(crate) fn status(outcome: &Outcome) -> StatusCode {
         | Outcome::Stored { .. }
         | Outcome::Deleted { .. }
         | Outcome::Ran { .. }
-        | Outcome::Verdict(_) => StatusCode::OK,
+        | Outcome::Verdict(_)
+        | Outcome::Watched(_) => StatusCode::OK,
     }
 }
 

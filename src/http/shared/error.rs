@@ -233,16 +233,11 @@ impl From<NodeError> for ApiError {
         let message = error.to_string();
         match error {
             NodeError::TooLarge(_) => ApiError::too_large(message),
-            NodeError::PreconditionFailed(_) | NodeError::CrossSlot => {
-                ApiError::precondition_failed(message)
-            }
+            NodeError::PreconditionFailed(_) => ApiError::precondition_failed(message),
             NodeError::OutOfMemory => {
                 ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "out_of_memory", message)
             }
-            NodeError::Overloaded(_)
-            | NodeError::NeedsMemory(_)
-            | NodeError::NeedsTurn
-            | NodeError::Locked(_) => ApiError::overloaded(message),
+            NodeError::Overloaded(_) => ApiError::overloaded(message),
             NodeError::Joining(_) => ApiError::joining(message),
             NodeError::NoQuorum(_) | NodeError::Undecided(_) => {
                 ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "undecided", message)

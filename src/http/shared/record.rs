@@ -141,7 +141,7 @@ pub(crate) fn name_of_method(method: &Method) -> &'static CommandName {
 /// Returns the name of an operation of a batch.
 pub(crate) fn name_of_operation(operation: &Operation) -> &'static CommandName {
     match operation {
-        Operation::Get(_) => &GET,
+        Operation::Get(_) | Operation::Watch(_) => &GET,
         Operation::Put(..) => &PUT,
         Operation::Delete(..) => &DELETE,
         Operation::Run(_) => &PATCH,
@@ -163,9 +163,11 @@ pub(crate) fn effect(operation: &Operation, outcome: &Outcome) -> Effect {
         Outcome::Ran {
             is_written: false, ..
         } => (Lookups::default(), "unchanged"),
-        Outcome::Hit(_) | Outcome::Stored { .. } | Outcome::Ran { .. } | Outcome::Verdict(_) => {
-            (Lookups::default(), "stored")
-        }
+        Outcome::Hit(_)
+        | Outcome::Stored { .. }
+        | Outcome::Ran { .. }
+        | Outcome::Verdict(_)
+        | Outcome::Watched(_) => (Lookups::default(), "stored"),
     }
 }
 

@@ -3,28 +3,27 @@
 //! Invariant: a transaction that may have committed stays open until every slot has ended it, also
 //! after its client has got an error. Its home keeps the decision for that long.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::StreamExt;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
 use super::locks::Locks;
 use super::message::{CommitRequest, Part};
 use crate::commands::Access;
-use crate::link::into_batches;
-use crate::node::coordinator::{Backoff, Coordinator, FRAME_LIMITS};
+use crate::node::coordinator::Coordinator;
+use crate::node::deadline::Deadline;
 use crate::node::error::{Failure, NodeError, unexpected};
 use crate::node::message::{Attempts, Reply, Request};
-use crate::replication::Instance;
+use crate::node::router::{ByNode, Frame, Frames, Routed, Router};
 use crate::replication::transaction::{Commit, CommitId, Step, Token, Verdict};
-use crate::replication_driver::{Outcome, Retry};
+use crate::replication_driver::{Outcome, Replicas};
 use crate::runtime::run_to_completion;
-use crate::types::{Slot, is_injected, splitmix};
+use crate::types::{NodeId, Slot, is_injected, splitmix};
 
 /// The number of records that a commit has in flight. Other writes queue behind them.
 const SLOTS_AT_ONCE: usize = 512;
@@ -34,20 +33,22 @@ pub(super) struct Proposal {
     pub(super) locks: Locks,
     pub(super) slots: Vec<Slot>,
     /// When the client gets an error, unless a large step has made progress.
-    pub(super) deadline: Instant,
+    pub(super) deadline: Deadline,
     /// Sorted by key. `None` if confirming the locks is enough.
     pub(super) accesses: Option<Vec<Access>>,
     /// Runs once the transaction has committed, before any key is unlocked.
     pub(super) publish: Option<BoxFuture<'static, ()>>,
 }
 
-struct Committer<'a> {
-    coordinator: &'a Coordinator,
+struct Committer {
     id: CommitId,
     commit: Commit,
     locks: Locks,
     accesses: Vec<Access>,
-    deadline: Instant,
+    /// The step that is being sent.
+    step: Step,
+    /// Whether a slot has answered since the last call of `has_progressed`.
+    has_answer: bool,
 }
 
 type Report = oneshot::Sender<Result<Verdict, NodeError>>;
@@ -70,16 +71,14 @@ impl Proposal {
             .accesses
             .is_some()
             .then(|| replicas.numbers().reserve(CommitId::NUMBERS));
-        let home = self.choose_home(replicas.me());
+        let home = self.choose_home(replicas);
         // This node's row can be older than a merge, and the home would then abort every attempt.
         let locked_in = self.locks.locking.token(home).map(Token::epoch);
         let id = CommitId {
             id: self.locks.open.id,
             number: numbers.as_ref().map_or(0, |numbers| numbers.number(0)),
             home,
-            since: self
-                .locks
-                .router
+            since: replicas
                 .row(home)
                 .map(|row| row.epoch)
                 .max(locked_in)
@@ -93,14 +92,9 @@ impl Proposal {
         };
         let commit = Commit::new(replicas.config(), first, home, self.slots);
         let accesses = self.accesses.unwrap_or_default();
-        let mut committer = Committer {
-            coordinator,
-            id,
-            commit,
-            locks: self.locks,
-            accesses,
-            deadline: self.deadline,
-        };
+        let mut committer = Committer::new(id, commit, self.locks, accesses);
+        let mut router = Router::new(coordinator);
+        let mut deadline = self.deadline;
 
         let mut report = Some(report);
         // Sending fails only if the client has gone.
@@ -117,7 +111,7 @@ impl Proposal {
                 .take_if(|_| step == Step::End(Verdict::Committed))
             {
                 publish.await;
-                committer.deadline = coordinator.membership.deadline();
+                deadline = coordinator.timeouts.start();
             }
 
             if let Some(outcome) = committer.commit.outcome() {
@@ -125,7 +119,7 @@ impl Proposal {
                 return tell(Ok(outcome));
             }
 
-            if let Err(failure) = committer.run_step().await {
+            if let Err(failure) = committer.run_step(&mut router, &mut deadline).await {
                 let is_aborted = matches!(
                     step,
                     Step::Confirm | Step::Prepare | Step::End(Verdict::Aborted)
@@ -139,7 +133,7 @@ impl Proposal {
                 // The results of this node's other writes would pile up behind the watermark.
                 drop(numbers.take());
                 committer.commit.abort();
-                committer.deadline = coordinator.membership.deadline();
+                deadline = coordinator.timeouts.start();
             }
             committer.accesses = Vec::new();
         }
@@ -147,17 +141,15 @@ impl Proposal {
 
     /// Prefers a slot of this node, which saves a round trip. The home is unlocked by the decision,
     /// so a transaction that publishes takes one without its keys.
-    fn choose_home(&self, me: Instance) -> Slot {
+    fn choose_home(&self, replicas: &Replicas) -> Slot {
         let start = splitmix::mix(self.locks.open.id.number) as usize % Slot::used();
         let spare = (start..Slot::used())
             .chain(0..start)
             .filter_map(|index| Slot::new(index as u16));
         let spare = spare.filter(|slot| self.slots.binary_search(slot).is_err());
         let is_own = |slot: &Slot| {
-            self.locks
-                .router
-                .row(*slot)
-                .is_some_and(|row| row.primary() == me)
+            let row = replicas.row(*slot);
+            row.is_some_and(|row| row.primary() == replicas.me())
         };
         let home = if self.publish.is_some() && !is_injected("unlock-before-publish") {
             spare
@@ -198,163 +190,150 @@ async fn recover(coordinator: &Coordinator, id: CommitId, slots: Vec<Slot>) -> C
         slots,
     );
     let locks = Locks::new(coordinator, 0, false);
-    let mut committer = Committer {
-        coordinator,
-        id,
-        commit,
-        locks,
-        accesses: Vec::new(),
-        deadline: coordinator.membership.deadline(),
-    };
-    while committer.commit.outcome().is_none() && committer.run_step().await.is_ok() {}
+    let mut committer = Committer::new(id, commit, locks, Vec::new());
+    let mut router = Router::new(coordinator);
+    let mut deadline = coordinator.timeouts.start();
+    while committer.commit.outcome().is_none()
+        && committer.run_step(&mut router, &mut deadline).await.is_ok()
+    {}
     id
 }
 
-impl Committer<'_> {
-    /// Sends the current step until it is over, or the deadline has passed.
-    async fn run_step(&mut self) -> Result<(), Failure> {
-        let step = self.commit.step();
-        let mut backoff = Backoff::until(self.deadline);
-        let mut slots = Vec::from_iter(self.commit.unanswered());
-        loop {
-            let mut result = Ok(());
-            for chunk in slots.chunks(SLOTS_AT_ONCE) {
-                match self.send_all(chunk, self.deadline).await {
-                    Ok(()) if self.locks.is_large => {
-                        self.deadline = self.coordinator.membership.deadline();
-                    }
-                    Ok(()) => {}
-                    Err(failure) if step == Step::Prepare && !failure.is_transient() => {
-                        return Err(failure);
-                    }
-                    Err(failure) => {
-                        if failure.may_be_applied() {
-                            self.commit.record_silence();
-                        }
-                        result = Err(failure);
-                    }
-                }
-                if self.commit.step() != step {
-                    return Ok(());
-                }
-            }
-
-            let before = std::mem::replace(&mut slots, self.commit.unanswered().collect()).len();
-            if before > slots.len() && self.locks.is_large {
-                self.deadline = self.coordinator.membership.deadline();
-                backoff = Backoff::until(self.deadline);
-            }
-            if result.is_ok() || !backoff.wait().await {
-                return result;
-            }
+impl Committer {
+    fn new(id: CommitId, commit: Commit, locks: Locks, accesses: Vec<Access>) -> Committer {
+        Committer {
+            id,
+            step: commit.step(),
+            commit,
+            locks,
+            accesses,
+            has_answer: false,
         }
     }
 
-    /// Sends the current step to each of `slots` once.
-    async fn send_all(&mut self, slots: &[Slot], deadline: Instant) -> Result<(), Failure> {
-        let step = self.commit.step();
+    /// Sends the current step until it is over, or the deadline has passed.
+    async fn run_step(
+        &mut self,
+        router: &mut Router<'_>,
+        deadline: &mut Deadline,
+    ) -> Result<(), Failure> {
+        self.step = self.commit.step();
+        router.run(self, deadline).await
+    }
+
+    fn accesses_in(&self, slot: Slot) -> &[Access] {
+        let position = |is_before: fn(Slot, Slot) -> bool| {
+            self.accesses
+                .partition_point(|access| is_before(access.key.slot(), slot))
+        };
+        &self.accesses[position(|own, slot| own < slot)..position(|own, slot| own <= slot)]
+    }
+
+    fn record_verdicts(
+        &mut self,
+        router: &mut Router<'_>,
+        slots: Vec<Slot>,
+        attempts: Attempts,
+    ) -> Result<(), Failure> {
+        let step = self.step;
         let mut result = Ok(());
-        let mut groups = BTreeMap::<Instance, Vec<Part>>::new();
-        for &slot in slots {
-            let Some(row) = self.locks.router.row(slot) else {
-                result = Err(Retry::NotServing(None).into());
-                continue;
-            };
-            let token = matches!(step, Step::Confirm | Step::Prepare)
-                .then(|| self.locks.locking.token(slot))
-                .flatten();
-            let rest = &self.accesses[self
-                .accesses
-                .partition_point(|access| access.key.slot() < slot)..];
-            let accesses = rest[..rest
-                .iter()
-                .take_while(|access| access.key.slot() == slot)
-                .count()]
-                .to_vec();
-            groups.entry(row.primary()).or_default().push(Part {
-                slot,
-                epoch: row.epoch,
-                token,
-                accesses,
-            });
-        }
-
-        let mut frames = Vec::new();
-        let mut sent = Vec::new();
-        for (to, parts) in groups {
-            for parts in into_batches(parts, FRAME_LIMITS, Part::weight) {
-                frames.push(Vec::from_iter(parts.iter().map(|part| part.slot)));
-                sent.push(self.send(to, parts, deadline));
-            }
-        }
-        let replies = join_all(sent).await;
-
-        for (slots, reply) in frames.into_iter().zip(replies) {
-            let attempts = match reply {
-                Ok(attempts) => attempts,
-                Err(failure) => {
-                    result = Err(failure);
+        for (slot, attempt) in slots.into_iter().zip(attempts) {
+            let verdict = match attempt {
+                Ok(Ok(Outcome::Verdict(verdict))) => verdict,
+                Ok(Ok(_)) => Verdict::Unknown,
+                Ok(Err(refusal)) => return Err(Failure::Permanent(refusal.into())),
+                Err(retry) => {
+                    result = Err(router.learn(slot, retry));
                     continue;
                 }
             };
-            for (slot, attempt) in slots.into_iter().zip(attempts) {
-                match attempt {
-                    Ok(Ok(Outcome::Verdict(verdict))) if verdict != Verdict::Unknown => {
-                        self.commit.record(step, slot, verdict);
-                    }
-                    Ok(Ok(_)) => {
-                        let row = self.locks.router.row(slot);
-                        debug!(commit = ?self.id, ?step, ?slot, ?row, "slot has lost a transaction");
-                        self.commit.record(step, slot, Verdict::Unknown);
-                    }
-                    Ok(Err(refusal)) => return Err(Failure::Permanent(refusal.into())),
-                    Err(retry) => result = Err(self.locks.router.note(slot, retry)),
-                }
+
+            if verdict == Verdict::Unknown {
+                let row = router.row(slot);
+                debug!(commit = ?self.id, ?step, ?slot, ?row, "slot has lost a transaction");
             }
+            self.commit.record(step, slot, verdict);
+            self.has_answer = true;
         }
         result
     }
+}
 
-    async fn send(
-        &self,
-        to: Instance,
-        parts: Vec<Part>,
-        deadline: Instant,
-    ) -> Result<Attempts, Failure> {
+impl Routed for Committer {
+    type Sent = Vec<Slot>;
+
+    fn requests(&mut self, router: &Router<'_>) -> Result<Frames<Self::Sent>, Failure> {
+        let has_tokens = matches!(self.step, Step::Confirm | Step::Prepare);
+        let unanswered = self.commit.unanswered();
+        let routed = unanswered.filter_map(|slot| Some((slot, router.row(slot)?)));
+
+        let mut groups = ByNode::new();
+        for (slot, row) in routed.take(SLOTS_AT_ONCE) {
+            let part = Part {
+                slot,
+                epoch: row.epoch,
+                token: self.locks.locking.token(slot).filter(|_| has_tokens),
+                accesses: self.accesses_in(slot).to_vec(),
+            };
+            groups.push(row.primary(), part);
+        }
+
         let Coordinator {
             replicas, executor, ..
-        } = self.coordinator;
-        let count = parts.len();
-        let request = CommitRequest {
-            commit: self.id,
-            step: self.commit.step(),
-            watermark: if self.id.id.coordinator == replicas.me() {
-                replicas.numbers().watermark()
-            } else {
-                0
-            },
-            time_us: executor.scripts.clock().now_us(),
-            is_large: self.locks.is_large,
-            parts,
+        } = router.coordinator;
+        let watermark = if self.id.id.coordinator == replicas.me() {
+            replicas.numbers().watermark()
+        } else {
+            0
+        };
+        let frames = groups.into_frames(Part::weight).map(|(to, parts)| Frame {
+            to,
+            sent: parts.iter().map(|part| part.slot).collect(),
+            request: Request::Commit(CommitRequest {
+                commit: self.id,
+                step: self.step,
+                watermark,
+                time_us: executor.scripts.clock().now_us(),
+                is_large: self.locks.is_large,
+                parts,
+            }),
+        });
+        Ok(frames.collect())
+    }
+
+    fn record(
+        &mut self,
+        router: &mut Router<'_>,
+        slots: Vec<Slot>,
+        reply: Result<(NodeId, Reply), Failure>,
+    ) -> Result<(), Failure> {
+        let result = match reply {
+            Ok((_, Reply::Verdicts(attempts))) if attempts.len() == slots.len() => {
+                self.record_verdicts(router, slots, attempts)
+            }
+            Ok((node_id, other)) => Err(Failure::Permanent(unexpected(&node_id, &other))),
+            Err(failure) => Err(failure),
         };
 
-        if to == replicas.me() {
-            let (sender, attempts) = oneshot::channel();
-            request.serve(executor, |attempts| _ = sender.send(attempts));
-            return timeout_at(deadline, attempts)
-                .await
-                .ok()
-                .and_then(Result::ok)
-                .ok_or(Retry::Interrupted.into());
+        match result {
+            Err(failure) if failure.may_be_applied() => {
+                self.commit.record_silence();
+                Err(failure)
+            }
+            // A slot may refuse to prepare, but it must take every other step.
+            Err(Failure::Permanent(error)) if self.step != Step::Prepare => Err(Failure::Link {
+                reason: error.to_string(),
+                may_have_arrived: false,
+            }),
+            result => result,
         }
+    }
 
-        match self
-            .coordinator
-            .call(to, &Request::Commit(request), deadline)
-            .await?
-        {
-            (_, Reply::Executed(attempts)) if attempts.len() == count => Ok(attempts),
-            (node_id, other) => Err(Failure::Permanent(unexpected(&node_id, &other))),
-        }
+    fn is_finished(&self) -> bool {
+        self.commit.step() != self.step || self.commit.outcome().is_some()
+    }
+
+    fn has_progressed(&mut self) -> bool {
+        std::mem::take(&mut self.has_answer) && self.locks.is_large
     }
 }

@@ -1,37 +1,35 @@
 //! Acquires locks for a transaction, or for operations that have found their keys locked. It drives
 //! [`Locking`].
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::time::{Instant, timeout_at};
 
 use super::Stop;
 use super::message::{LockReply, LockRequest, by_slot};
 use crate::commands::Snapshot;
-use crate::node::coordinator::{Backoff, Coordinator};
+use crate::node::coordinator::Coordinator;
+use crate::node::deadline::Deadline;
 use crate::node::error::{Failure, NodeError, unexpected};
 use crate::node::message::{Reply, Request};
 use crate::node::operation::Operation;
+use crate::node::router::{ByNode, Frame, Frames, Routed, Router};
+use crate::replication::Instance;
 use crate::replication::timing::HEARTBEAT_MS;
 use crate::replication::transaction::{Grant, Locking, Mode};
-use crate::replication::{Instance, Row};
-use crate::replication_driver::{Claim, OpenTransaction, Replicas, Retry};
-use crate::types::{Key, Slot};
+use crate::replication_driver::{Claim, OpenTransaction, Refusal, Replicas};
+use crate::types::{Key, NodeId, Slot};
 
 /// The number of keys that are requested at once. It bounds the snapshots for which no memory is
 /// reserved yet.
 pub(super) const CLAIMS_AT_ONCE: usize = 256;
-/// The limit on a wait for bulk scripts, which may follow each other.
-const BULK_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The locks of one attempt. Dropping this releases those that no commit has taken over.
 pub(in crate::node) struct Locks {
     pub(super) open: OpenTransaction,
     pub(super) locking: Locking,
-    pub(super) router: Router,
+    replicas: Arc<Replicas>,
     /// The slots that may have a claim of the attempt, each with its primary.
     pub(super) asked: Vec<(Slot, Instance)>,
     /// The last key for which the attempt has waited.
@@ -39,10 +37,12 @@ pub(in crate::node) struct Locks {
     pub(super) is_large: bool,
 }
 
-/// This node's slot table, and the rows that refusals have brought.
-pub(super) struct Router {
-    replicas: Arc<Replicas>,
-    reported: BTreeMap<Slot, Row>,
+/// The claims for which an attempt waits.
+struct Acquiring<'a> {
+    locks: &'a mut Locks,
+    /// By slot. Those of a request in flight are not among them.
+    missing: Vec<&'a [Claim]>,
+    found: Vec<(Key, Snapshot)>,
 }
 
 impl Locks {
@@ -51,10 +51,7 @@ impl Locks {
         Locks {
             open: coordinator.replicas.open_transaction(began_us, is_renewed),
             locking: Locking::default(),
-            router: Router {
-                replicas: coordinator.replicas.clone(),
-                reported: BTreeMap::new(),
-            },
+            replicas: coordinator.replicas.clone(),
             asked: Vec::new(),
             waited_for: None,
             is_large: false,
@@ -76,7 +73,7 @@ impl Locks {
         &mut self,
         coordinator: &Coordinator,
         blocked: &[(&Operation, &Key)],
-        deadline: &mut Instant,
+        deadline: &mut Deadline,
     ) -> Result<(), NodeError> {
         let mut claims = Vec::new();
         for (operation, key) in blocked {
@@ -98,7 +95,7 @@ impl Locks {
             match self.acquire(coordinator, chunk, deadline).await {
                 Ok(_) => {}
                 Err(Stop::Failed(error)) => return Err(error),
-                Err(Stop::Restart) => {
+                Err(Stop::Restart | Stop::Alone) => {
                     *self = Locks::new(coordinator, self.open.id.began_us, true);
                     chunks = claims.chunks(CLAIMS_AT_ONCE);
                 }
@@ -107,172 +104,154 @@ impl Locks {
         Ok(())
     }
 
-    /// Waits for [merged](merge) `claims`, and returns the state of their keys. A bulk script holds
-    /// its locks for longer than a request timeout, so `deadline` moves on while one runs.
+    /// Waits for [merged](merge) `claims`, and returns the state of their keys.
     pub(super) async fn acquire(
         &mut self,
         coordinator: &Coordinator,
         claims: &[Claim],
-        deadline: &mut Instant,
+        deadline: &mut Deadline,
     ) -> Result<Vec<(Key, Snapshot)>, Stop> {
-        let mut missing = Vec::from_iter(by_slot(claims));
-        let mut found = Vec::with_capacity(claims.len());
-        let mut backoff = Backoff::until(*deadline);
+        let mut router = Router::new(coordinator);
+        let mut acquiring = Acquiring {
+            locks: self,
+            missing: by_slot(claims).collect(),
+            found: Vec::with_capacity(claims.len()),
+        };
+
         let mut has_waited = false;
-        let started = Instant::now();
-
         loop {
-            if coordinator.replicas.has_bulk_script() && started.elapsed() < BULK_WAIT_MAX {
-                *deadline = coordinator.membership.deadline();
-                backoff.extend(*deadline);
+            let asked = router.run(&mut acquiring, deadline).await;
+            asked.map_err(|failure| failure.of_write(false))?;
+            if acquiring.missing.is_empty() {
+                return Ok(acquiring.found);
             }
 
-            match self
-                .ask_all(coordinator, &mut missing, &mut found, *deadline)
-                .await
-            {
-                Ok(()) if missing.is_empty() => return Ok(found),
-                Ok(()) => {
-                    if !has_waited {
-                        has_waited = true;
-                        coordinator.metrics.lock_waits.inc();
-                    }
-                    self.wait(*deadline).await?;
-                }
-                Err(failure) if failure.is_transient() && backoff.wait().await => {
-                    for claims in &missing {
-                        let row = self.router.row(claims[0].key.slot());
-                        let available = coordinator.check_available(row.as_ref());
-                        available.map_err(|failure| failure.of_write(false))?;
-                    }
-                }
-                Err(failure) => return Err(failure.of_write(false).into()),
+            if !has_waited && !acquiring.locks.locking.must_restart() {
+                has_waited = true;
+                coordinator.metrics.lock_waits.inc();
             }
-
-            while let Ok((slot, signal)) = self.open.signals.try_recv() {
-                self.locking.signal(slot, signal);
-            }
-            if self.locking.must_restart() {
-                return Err(Stop::Restart);
-            }
+            acquiring.locks.wait(*deadline).await?;
         }
     }
 
     /// Waits for a signal or the next heartbeat.
-    async fn wait(&mut self, deadline: Instant) -> Result<(), Stop> {
+    async fn wait(&mut self, deadline: Deadline) -> Result<(), Stop> {
         if self.locking.must_restart() {
             return Err(Stop::Restart);
         }
-        let tick = deadline.min(Instant::now() + Duration::from_millis(HEARTBEAT_MS));
-        match timeout_at(tick, self.open.signals.recv()).await {
+        let tick = Instant::now() + Duration::from_millis(HEARTBEAT_MS);
+        match timeout_at(tick.min(deadline.at()), self.open.signals.recv()).await {
             Ok(Some((slot, signal))) => self.locking.signal(slot, signal),
             _ => self.locking.tick(),
         }
-        match self
-            .waited_for
-            .as_ref()
-            .filter(|_| Instant::now() >= deadline)
-        {
-            Some(key) => Err(NodeError::Locked(key.clone()).into()),
-            None => Ok(()),
+
+        match &self.waited_for {
+            Some(key) if deadline.has_passed() => {
+                Err(NodeError::from(Refusal::Locked(key.clone())).into())
+            }
+            _ => Ok(()),
         }
     }
+}
 
-    /// Asks once for those `missing` slots in which the attempt is not queued, and moves the
-    /// granted ones to `found`.
-    async fn ask_all(
-        &mut self,
-        coordinator: &Coordinator,
-        missing: &mut Vec<&[Claim]>,
-        found: &mut Vec<(Key, Snapshot)>,
-        deadline: Instant,
-    ) -> Result<(), Failure> {
-        let mut result = Ok(());
-        let mut groups = BTreeMap::<Instance, Vec<&[Claim]>>::new();
-        for claims in std::mem::take(missing) {
-            let slot = claims[0].key.slot();
-            if self.locking.is_queued(slot) {
-                missing.push(claims);
-            } else if let Some(row) = self.router.row(slot) {
-                self.asked.push((slot, row.primary()));
-                groups.entry(row.primary()).or_default().push(claims);
-            } else {
-                missing.push(claims);
-                result = Err(Retry::NotServing(None).into());
-            }
+impl<'a> Routed for Acquiring<'a> {
+    /// The claims of each slot.
+    type Sent = Vec<&'a [Claim]>;
+
+    /// Asks for the slots in which the attempt is not queued.
+    fn requests(&mut self, router: &Router<'_>) -> Result<Frames<Self::Sent>, Failure> {
+        let locks = &mut *self.locks;
+        while let Ok((slot, signal)) = locks.open.signals.try_recv() {
+            locks.locking.signal(slot, signal);
+        }
+        if locks.locking.must_restart() {
+            return Ok(Frames::new());
         }
 
-        let asked = groups
-            .iter()
-            .map(|(to, slots)| self.ask(coordinator, *to, slots.concat(), deadline));
-        let replies = join_all(Vec::from_iter(asked)).await;
+        let mut groups = ByNode::new();
+        let mut unsent = Vec::new();
+        for &claims in &self.missing {
+            let slot = claims[0].key.slot();
+            match router.available_row(slot)? {
+                Some(row) if !locks.locking.is_queued(slot) => {
+                    locks.asked.push((slot, row.primary()));
+                    groups.push(row.primary(), claims);
+                }
+                _ => unsent.push(claims),
+            }
+        }
+        self.missing = unsent;
 
-        for (slots, reply) in groups.into_values().zip(replies) {
-            let LockReply {
-                grants,
-                snapshots,
-                time_us,
-            } = match reply {
-                Ok(reply) => reply,
-                Err(failure) => {
-                    missing.extend(slots);
-                    result = Err(failure);
+        let frames = groups.into_groups().map(|(to, sent)| Frame {
+            to,
+            request: Request::Lock(LockRequest {
+                id: locks.open.id,
+                claims: sent.concat(),
+                is_large: locks.is_large,
+            }),
+            sent,
+        });
+        Ok(frames.collect())
+    }
+
+    fn record(
+        &mut self,
+        router: &mut Router<'_>,
+        sent: Self::Sent,
+        reply: Result<(NodeId, Reply), Failure>,
+    ) -> Result<(), Failure> {
+        let failure = match reply {
+            Ok((_, Reply::Locked(reply))) if reply.grants.len() == sent.len() => {
+                return self.record_grants(router, sent, reply);
+            }
+            Ok((node_id, other)) => Failure::Permanent(unexpected(&node_id, &other)),
+            Err(failure) => failure,
+        };
+        self.missing.extend(sent);
+        Err(failure)
+    }
+
+    fn is_finished(&self) -> bool {
+        let locking = &self.locks.locking;
+        let is_queued = |claims: &&[Claim]| locking.is_queued(claims[0].key.slot());
+        locking.must_restart() || self.missing.iter().all(is_queued)
+    }
+
+    /// A bulk script holds its locks for longer than a request timeout.
+    fn has_progressed(&mut self) -> bool {
+        self.locks.replicas.has_bulk_script()
+    }
+}
+
+impl<'a> Acquiring<'a> {
+    fn record_grants(
+        &mut self,
+        router: &mut Router<'_>,
+        sent: Vec<&'a [Claim]>,
+        reply: LockReply,
+    ) -> Result<(), Failure> {
+        let clock = router.coordinator.executor.scripts.clock();
+        clock.observe(reply.time_us);
+
+        let mut result = Ok(());
+        let mut snapshots = reply.snapshots.into_iter();
+        for (claims, grant) in sent.into_iter().zip(reply.grants) {
+            let slot = claims[0].key.slot();
+            if let Ok(grant) = &grant {
+                self.locks.locking.record(slot, grant);
+            }
+            match grant {
+                Ok(Grant::Held(_)) => {
+                    let keys = claims.iter().map(|claim| claim.key.clone());
+                    self.found.extend(keys.zip(&mut snapshots));
                     continue;
                 }
-            };
-
-            coordinator.executor.scripts.clock().observe(time_us);
-            let mut snapshots = snapshots.into_iter();
-            for (claims, grant) in slots.into_iter().zip(grants) {
-                let slot = claims[0].key.slot();
-                if let Ok(grant) = &grant {
-                    self.locking.record(slot, grant);
-                }
-                if !matches!(grant, Ok(Grant::Held(_))) {
-                    missing.push(claims);
-                }
-                match grant {
-                    Ok(Grant::Held(_)) => {
-                        found.extend(
-                            claims
-                                .iter()
-                                .map(|claim| claim.key.clone())
-                                .zip(&mut snapshots),
-                        );
-                    }
-                    Ok(Grant::Queued(key)) => self.waited_for = Some(key),
-                    Err(retry) => result = Err(self.router.note(slot, retry)),
-                }
+                Ok(Grant::Queued(key)) => self.locks.waited_for = Some(key),
+                Err(retry) => result = Err(router.learn(slot, retry)),
             }
+            self.missing.push(claims);
         }
         result
-    }
-
-    async fn ask(
-        &self,
-        coordinator: &Coordinator,
-        to: Instance,
-        claims: Vec<Claim>,
-        deadline: Instant,
-    ) -> Result<LockReply, Failure> {
-        let slots = by_slot(&claims).count();
-        let request = LockRequest {
-            id: self.open.id,
-            claims,
-            is_large: self.is_large,
-        };
-        if to == coordinator.replicas.me() {
-            return request
-                .serve(&coordinator.executor)
-                .map_err(|refusal| Failure::Permanent(refusal.into()));
-        }
-        match coordinator
-            .call(to, &Request::Lock(request), deadline)
-            .await?
-        {
-            (_, Reply::Locked(reply)) if reply.grants.len() == slots => Ok(reply),
-            (node_id, other) => Err(Failure::Permanent(unexpected(&node_id, &other))),
-        }
     }
 }
 
@@ -281,25 +260,8 @@ impl Drop for Locks {
         self.asked.sort_unstable();
         self.asked.dedup();
         for (slot, primary) in &self.asked {
-            self.router.replicas.unlock(*primary, *slot, self.open.id);
+            self.replicas.unlock(*primary, *slot, self.open.id);
         }
-    }
-}
-
-impl Router {
-    pub(super) fn row(&self, slot: Slot) -> Option<Row> {
-        self.replicas
-            .row(slot)
-            .into_iter()
-            .chain(self.reported.get(&slot).cloned())
-            .max_by_key(|row| row.epoch)
-    }
-
-    pub(super) fn note(&mut self, slot: Slot, retry: Retry) -> Failure {
-        if let Retry::NotServing(Some(row)) = &retry {
-            self.reported.insert(slot, row.clone());
-        }
-        retry.into()
     }
 }
 

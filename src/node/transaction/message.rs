@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 use crate::commands::{Access, Snapshot};
 use crate::link::ItemSize;
 use crate::node::executor::{Executor, collector};
-use crate::node::message::Attempts;
+use crate::node::message::Reply;
 use crate::node::operation::FIELDS_BYTES;
 use crate::replication::Epoch;
 use crate::replication::transaction::{CommitId, Grant, Step, Token, TransactionId};
-use crate::replication_driver::{Answer, Claim, Refusal, Retry};
+use crate::replication_driver::{Answer, Claim, Retry};
 use crate::types::{Key, Slot};
 
 /// Asks a primary for locks.
@@ -68,7 +68,7 @@ pub struct Part {
 }
 
 impl LockRequest {
-    pub(in crate::node) fn serve(&self, executor: &Executor) -> Result<LockReply, Refusal> {
+    pub(in crate::node) fn serve(&self, executor: &Executor) -> Reply {
         let mut grants = Vec::with_capacity(self.claims.len());
         let mut snapshots = Vec::with_capacity(self.claims.len());
         let shard_of = |claim: &Claim| executor.replicas.store().shard_of(claim.key.slot());
@@ -77,8 +77,10 @@ impl LockRequest {
             .chunk_by(|one, next| shard_of(one) == shard_of(next))
         {
             let mut shard = executor.replicas.lock(claims[0].key.slot(), 0);
-            if self.is_large {
-                shard.check_lock_memory()?;
+            if self.is_large
+                && let Err(refusal) = shard.check_lock_memory()
+            {
+                return Reply::Refused(refusal);
             }
 
             shard.prefetch(
@@ -89,7 +91,7 @@ impl LockRequest {
                 .extend(by_slot(claims).map(|claims| shard.lock(self.id, claims, &mut snapshots)));
         }
 
-        Ok(LockReply {
+        Reply::Locked(LockReply {
             grants,
             snapshots,
             time_us: executor.scripts.clock().now_us(),
@@ -102,7 +104,7 @@ impl CommitRequest {
     pub(in crate::node) fn serve(
         self,
         executor: &Arc<Executor>,
-        reply: impl FnOnce(Attempts) + Send + 'static,
+        reply: impl FnOnce(Reply) + Send + 'static,
     ) {
         let CommitRequest {
             commit,
@@ -115,7 +117,7 @@ impl CommitRequest {
         let replicas = &executor.replicas;
         executor.scripts.clock().observe(time_us);
 
-        let sink = collector(parts.len(), reply);
+        let sink = collector(parts.len(), |attempts| reply(Reply::Verdicts(attempts)));
         for (
             index,
             Part {

@@ -3,8 +3,19 @@
 //!
 //! Invariant: a transaction that lacks memory releases its locks before it waits for more, because
 //! those that have the memory may be waiting for the locks.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `exec`, `eval` | a client's commands and scripts, and whether they stay in one slot |
+//! | `driver`, `groups` | repeats the commands until they commit, alone or in a group |
+//! | `script` | runs a script on the locked keys |
+//! | `locks`, `commit`, `message` | the requests to the primaries |
 
 mod commit;
+mod driver;
+mod eval;
+mod exec;
+mod groups;
 mod locks;
 pub(super) mod message;
 mod script;
@@ -19,18 +30,23 @@ use tokio::time::Instant;
 
 use self::commit::Proposal;
 pub(super) use self::commit::recover_orphans;
+pub(crate) use self::eval::Eval;
+pub(crate) use self::exec::{Client, Exec, Job, Keyless, Report, Watched};
+pub(super) use self::groups::Groups;
 pub(super) use self::locks::Locks;
-use super::batch::Batch;
 use super::coordinator::Coordinator;
+use super::deadline::Deadline;
 use super::error::NodeError;
-use super::memory::ReadBudget;
+use super::memory::ReplyMemory;
 use super::operation::Operation;
-use super::throttle::Turn;
+use super::share::Share;
+use super::wave::Wave;
 use crate::commands::{Abort, Access, Call, Program, Replies, Reply, ReplySize, Workspace};
 use crate::link::BATCH_BYTES_MAX;
+use crate::pubsub::Message;
 use crate::replication::transaction::Verdict;
 use crate::replication_driver::{Claim, Outcome, Refusal};
-use crate::runtime::{Account, MemoryPermit, SMALL_VALUE_BYTES, block_in_place};
+use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES, block_in_place};
 use crate::types::{Key, Scope, Slot};
 
 /// A transaction up to this size is never refused for the memory of other transactions at a
@@ -47,15 +63,22 @@ const INTENT_HEAD_BYTES_MAX: usize = 2 << 20;
 const COMMIT_TIME_MIN: Duration = Duration::from_millis(400);
 
 /// A transaction across slots, with all of its attempts.
-pub(crate) struct Transaction {
+struct Transaction {
     /// The keys of the current attempt.
-    pub(crate) workspace: Workspace,
+    workspace: Workspace,
     coordinator: Arc<Coordinator>,
-    limits: TransactionLimits,
+    share: Arc<Share>,
+    /// The limit on its keys, values and replies.
+    bytes_max: usize,
+    /// Whether it has several members. A script that would do something at once, which cannot be
+    /// undone, then stops it with [`Stop::Alone`].
+    is_group: bool,
+    /// See [`Exec::may_write`].
+    may_write: bool,
     /// `None` once the attempt has committed or aborted.
     locks: Option<Locks>,
     began_us: u64,
-    deadline: Instant,
+    deadline: Deadline,
     /// The time that the attempt's scripts have run.
     script_time: Duration,
     memory: MemoryPermit,
@@ -75,40 +98,38 @@ pub(crate) struct Transaction {
     waited_for: Option<Key>,
 }
 
-/// What a client's transaction may use.
-pub(crate) struct TransactionLimits {
-    pub(crate) memory: Account,
-    pub(crate) turn: Turn,
-    /// The limit on its keys, values and replies.
-    pub(crate) bytes_max: usize,
-    /// Whether it has the commands of several clients. A script that would do something at once,
-    /// which cannot be undone, then fails with [`NodeError::CrossSlot`].
-    pub(crate) is_group: bool,
-    /// When it stops waiting for other nodes and for locks. This moves on for as long as it gets
-    /// work done.
-    pub(crate) deadline: Instant,
-    /// The time for everything.
-    pub(crate) timeout: Duration,
-    /// The locks of a client that may only read are not renewed, so that it cannot hold up writers.
-    pub(crate) may_write: bool,
-}
-
 /// Why an attempt has ended early.
 #[derive(Debug)]
-pub(crate) enum Stop {
+enum Stop {
     /// Nothing was written. Call [`Transaction::restart`].
     Restart,
+    /// Nothing was written, and the members of the group must run alone.
+    Alone,
     Failed(NodeError),
 }
 
 impl Transaction {
-    pub(super) fn new(coordinator: Arc<Coordinator>, limits: TransactionLimits) -> Transaction {
-        let began_us = coordinator.executor.scripts.clock().now_us();
+    /// Begins the transaction of `exec`, or of the group whose first member that is.
+    fn new(exec: &Exec, is_group: bool) -> Transaction {
+        let coordinator = exec.coordinator.clone();
+        let executor = &coordinator.executor;
+        let began_us = executor.scripts.clock().now_us();
+
+        // It must be able to read the largest value, and to write it under another key.
+        let largest_bytes = 2 * (executor.replicas.store().value_bytes_max() + SMALL_VALUE_BYTES);
+        let bytes_max = largest_bytes
+            .max(executor.read_bytes_max)
+            .max(exec.share.memory.permit_bytes_max());
+
         Transaction {
-            workspace: empty_workspace(&coordinator, &limits),
-            locks: Some(Locks::new(&coordinator, began_us, limits.may_write)),
+            workspace: empty_workspace(&coordinator, bytes_max),
+            share: exec.share.clone(),
+            bytes_max,
+            is_group,
+            may_write: exec.may_write,
+            locks: Some(Locks::new(&coordinator, began_us, exec.may_write)),
             began_us,
-            deadline: Instant::now() + limits.timeout,
+            deadline: exec.deadline.unwrap_or(coordinator.timeouts.start()),
             script_time: Duration::ZERO,
             memory: MemoryPermit::default(),
             output_bytes: 0,
@@ -119,12 +140,16 @@ impl Transaction {
             is_irrevocable: false,
             waited_for: None,
             coordinator,
-            limits,
         }
     }
 
+    async fn check_serving(&self) -> Result<(), NodeError> {
+        let membership = &self.coordinator.membership;
+        Ok(membership.check_serving(self.deadline.at()).await?)
+    }
+
     /// Releases the locks, and begins another attempt with the same priority.
-    pub(crate) async fn restart(&mut self) -> Result<(), NodeError> {
+    async fn restart(&mut self) -> Result<(), NodeError> {
         if self.is_irrevocable {
             return Err(NodeError::Overloaded(
                 "transaction aborted after its flush, by a conflict or for lack of memory".into(),
@@ -133,38 +158,34 @@ impl Transaction {
 
         self.coordinator.metrics.transaction_restarts.inc();
         self.locks = None;
-        self.workspace = empty_workspace(&self.coordinator, &self.limits);
+        self.workspace = empty_workspace(&self.coordinator, self.bytes_max);
         self.script_time = Duration::ZERO;
         self.heap_bytes = 0;
         self.output_bytes = 0;
 
-        if Instant::now() >= self.deadline.min(self.limits.deadline) {
+        if self.deadline.has_passed() {
             return Err(NodeError::Overloaded(
                 "transaction timed out after conflicts with others (--request-timeout)".into(),
             ));
         }
 
         self.memory = MemoryPermit::default();
-        self.limits
+        self.share
             .memory
             .grow(&mut self.memory, self.wanted_bytes)
             .await?;
         if self.wanted_bytes > 0 {
-            self.extend_deadline();
+            self.deadline.progress();
         }
 
         tokio::task::yield_now().await;
-        self.locks = Some(Locks::new(
-            &self.coordinator,
-            self.began_us,
-            self.limits.may_write,
-        ));
+        self.locks = Some(Locks::new(&self.coordinator, self.began_us, self.may_write));
         Ok(())
     }
 
     /// Locks keys that the attempt has not locked yet, and begins a run of its commands at the
     /// present time.
-    pub(crate) async fn begin_run(&mut self, claims: Vec<Claim>) -> Result<(), Stop> {
+    async fn begin_run(&mut self, claims: Vec<Claim>) -> Result<(), Stop> {
         self.output_bytes = 0;
         self.lock(claims).await?;
         let executor = &self.coordinator.executor;
@@ -176,11 +197,7 @@ impl Transaction {
     }
 
     /// Runs commands whose keys are locked, and appends their replies.
-    pub(crate) async fn run(
-        &mut self,
-        calls: &[Call],
-        replies: &mut Vec<Reply>,
-    ) -> Result<(), Stop> {
+    async fn run(&mut self, calls: &[Call], replies: &mut Vec<Reply>) -> Result<(), Stop> {
         let alike = calls.chunk_by(|one, next| one.keys().len() == 1 && next.keys().len() == 1);
         for calls in Vec::from_iter(alike.flat_map(|calls| calls.chunks(CALLS_PER_TURN))) {
             let before = replies.len();
@@ -190,7 +207,7 @@ impl Transaction {
             }
             self.count_output(ReplySize::of(&replies[before..]).memory_bytes())?;
             if before / CALLS_PER_TURN < replies.len() / CALLS_PER_TURN {
-                self.extend_deadline();
+                self.deadline.progress();
                 tokio::task::yield_now().await;
             }
         }
@@ -199,7 +216,7 @@ impl Transaction {
 
     /// Notes that the transaction flushes `scopes`. That cannot be undone, so it avoids a restart
     /// from now on.
-    pub(crate) fn note_flush(&mut self, scopes: &[Scope]) {
+    fn note_flush(&mut self, scopes: &[Scope]) {
         self.is_irrevocable |= self.workspace.flush(scopes);
         self.is_expensive = true;
         // A flush revokes the tokens of all slots.
@@ -207,18 +224,15 @@ impl Transaction {
     }
 
     /// Reserves `bytes` more for the run's replies and messages.
-    pub(crate) fn count_output(&mut self, bytes: usize) -> Result<(), Stop> {
+    fn count_output(&mut self, bytes: usize) -> Result<(), Stop> {
         self.output_bytes += bytes;
         self.reserve()
     }
 
     /// Commits the run, and returns whether the write is degraded. `publish` runs before any key is
     /// unlocked.
-    pub(crate) async fn commit(
-        &mut self,
-        publish: Option<BoxFuture<'static, ()>>,
-    ) -> Result<bool, Stop> {
-        let mut slots = Vec::from_iter(self.workspace.keys().map(|(key, ..)| key.slot()));
+    async fn commit(&mut self, publish: Option<BoxFuture<'static, ()>>) -> Result<bool, Stop> {
+        let mut slots = Vec::from_iter(self.workspace.keys().map(|(key, _)| key.slot()));
         slots.sort_unstable();
         slots.dedup();
         if slots.is_empty() {
@@ -235,11 +249,15 @@ impl Transaction {
         }
 
         let locks = self.locks.take().expect("an attempt should commit once");
-        let deadline = self.limits.deadline.max(Instant::now() + COMMIT_TIME_MIN);
-        match (Proposal { locks, slots, accesses, publish, deadline })
-            .commit(self.coordinator.clone())
-            .await?
-        {
+        let at = self.deadline.at().max(Instant::now() + COMMIT_TIME_MIN);
+        let proposal = Proposal {
+            locks,
+            slots,
+            deadline: self.coordinator.timeouts.start().at_most(at),
+            accesses,
+            publish,
+        };
+        match proposal.commit(self.coordinator.clone()).await? {
             Verdict::Committed => Ok(self.count_if_degraded()),
             Verdict::Aborted => {
                 self.has_lost_locks = true;
@@ -251,14 +269,20 @@ impl Transaction {
         }
     }
 
-    /// Returns the memory of the replies, and the last key for which the transaction has waited.
-    pub(crate) fn finish(self) -> (MemoryPermit, Option<Key>) {
-        (self.memory, self.waited_for)
+    /// Returns the keys, the memory of the replies, and the last key for which the transaction has
+    /// waited.
+    fn finish(self) -> (Workspace, MemoryPermit, Option<Key>) {
+        (self.workspace, self.memory, self.waited_for)
     }
 
-    /// Gives a long transaction another request timeout, after it has got a part of its work done.
-    pub(crate) fn extend_deadline(&mut self) {
-        self.limits.deadline = self.coordinator.membership.deadline();
+    /// Publishes messages in order, and returns the number of receivers of each.
+    fn publish(
+        &self,
+        messages: Vec<Message>,
+    ) -> impl Future<Output = Vec<Result<usize, NodeError>>> + use<> {
+        let coordinator = self.coordinator.clone();
+        let share = self.share.clone();
+        async move { share.publish(&coordinator, &messages).await }
     }
 
     async fn lock(&mut self, mut claims: Vec<Claim>) -> Result<(), Stop> {
@@ -269,13 +293,13 @@ impl Transaction {
                 .as_mut()
                 .expect("an attempt should lock before it commits");
             let acquired = locks
-                .acquire(&self.coordinator, claims, &mut self.limits.deadline)
+                .acquire(&self.coordinator, claims, &mut self.deadline)
                 .await;
             self.waited_for = locks.waited_for.take().or(self.waited_for.take());
             self.workspace.load(acquired?);
             self.reserve()?;
             if claims.len() == locks::CLAIMS_AT_ONCE {
-                self.extend_deadline();
+                self.deadline.progress();
                 tokio::task::yield_now().await;
             }
         }
@@ -416,34 +440,20 @@ impl Transaction {
 
     /// Sends dry runs to their primaries.
     async fn read(&mut self, programs: &[Arc<Program>]) -> Result<Vec<Replies>, Stop> {
-        let TransactionLimits {
-            memory,
-            turn,
-            bytes_max,
-            ..
-        } = &self.limits;
-        let budget = &ReadBudget::new(memory.clone(), turn.clone(), *bytes_max)
-            .starting_with(mem::take(&mut self.memory));
-        let operations = &Vec::from_iter(programs.iter().cloned().map(Operation::Run));
-        let deadline = self.limits.deadline;
-
-        let results = Batch {
-            coordinator: &self.coordinator,
-            operations,
-            budget,
-            deadline,
-        }
-        .run()
-        .await;
-        self.memory = budget.keep(*bytes_max.max(&self.wanted_bytes));
+        let held = mem::take(&mut self.memory);
+        let mut memory = ReplyMemory::new(&self.share.memory, held, self.bytes_max);
+        let operations = Vec::from_iter(programs.iter().cloned().map(Operation::Run));
+        let mut wave = Wave::new(&self.coordinator, &self.share, &mut memory);
+        let results = wave.run_all(&operations, &mut self.deadline).await;
+        self.memory = memory.keep(self.bytes_max.max(self.wanted_bytes));
 
         // The reads may have waited for memory or for their turn.
         if results
             .iter()
             .flatten()
-            .any(|done| done.outcome.memory_bytes() > SMALL_VALUE_BYTES)
+            .any(|done| done.memory_bytes() > SMALL_VALUE_BYTES)
         {
-            self.extend_deadline();
+            self.deadline.progress();
         }
 
         let replies = results
@@ -475,18 +485,15 @@ impl Transaction {
         };
 
         let result = if self.is_expensive {
-            let _turn = self
-                .limits
-                .turn
-                .take(self.coordinator.membership.deadline())
-                .await?;
+            self.deadline.progress();
+            let _turn = self.share.turn.take(self.deadline.at()).await?;
             block_in_place(|| throttle.expensive(|allowance| run(allowance).0))
         } else {
             throttle.cheap(calls, run)
         };
 
         if self.is_expensive {
-            self.extend_deadline();
+            self.deadline.progress();
         }
         if let Err(Refusal::NeedsTurn) = result {
             self.is_expensive = true;
@@ -502,7 +509,7 @@ impl Transaction {
             locks.is_large = self.workspace.bytes() > SMALL_BYTES;
         }
         let bytes = self.workspace.bytes() + self.output_bytes + self.heap_bytes;
-        if bytes > SMALL_VALUE_BYTES && !self.limits.memory.try_charge(&mut self.memory, bytes) {
+        if bytes > SMALL_VALUE_BYTES && !self.share.memory.try_charge(&mut self.memory, bytes) {
             self.wanted_bytes = 2 * bytes;
             return Err(Stop::Restart);
         }
@@ -522,7 +529,7 @@ impl Transaction {
         let is_degraded = self
             .workspace
             .keys()
-            .any(|(key, _, is_written)| is_written && is_degraded(key.slot()));
+            .any(|(key, is_written)| is_written && is_degraded(key.slot()));
         if is_degraded {
             metrics.degraded_writes.inc();
         }
@@ -542,14 +549,11 @@ impl From<Abort> for Stop {
     }
 }
 
-fn empty_workspace(
-    Coordinator { executor, .. }: &Coordinator,
-    limits: &TransactionLimits,
-) -> Workspace {
+fn empty_workspace(Coordinator { executor, .. }: &Coordinator, bytes_max: usize) -> Workspace {
     Workspace::new(
         executor.context(executor.clock.uptime_ms()),
         executor.clock.wall(),
-        limits.bytes_max,
+        bytes_max,
     )
 }
 

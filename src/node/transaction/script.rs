@@ -3,21 +3,21 @@
 //!
 //! Invariant: a script never has a thread while it waits for another node.
 
+use std::borrow::Cow;
 use std::mem;
 use std::sync::Arc;
-
-use tokio::time::Instant;
 
 use super::{Stop, Transaction, empty_workspace};
 use crate::commands::{Abort, BULK_DELETES, Call, Invocation, Reply, Workspace};
 use crate::lua::{Execution, Limit, Request, Step};
-use crate::node::error::NodeError;
+use crate::node::coordinator::Pending;
+use crate::node::error::{Failure, NodeError};
 use crate::node::executor::Executor;
 use crate::node::operation::Operation;
 use crate::node::throttle::SHORT_TIME;
 use crate::replication::transaction::Mode;
-use crate::replication_driver::Claim;
-use crate::scripts::{JobError, LARGE_REPLY_BYTES};
+use crate::replication_driver::{Claim, Refusal};
+use crate::scripts::LARGE_REPLY_BYTES;
 use crate::types::{Condition, Key, is_injected};
 
 /// The reply to a `PUBLISH` that has yet to happen. Zero would make some scripts skip their further
@@ -27,13 +27,13 @@ const PRESUMED_RECEIVERS: Reply = Reply::Integer(1);
 const SHORT_PAUSES_MAX: usize = 16;
 /// One run of one script.
 #[derive(Default)]
-pub(crate) struct ScriptRun {
+pub(super) struct ScriptRun {
     invocation: Arc<Invocation>,
     /// `None` before the start and after the end.
     execution: Option<Execution>,
     time_us: u64,
     /// The `PUBLISH` commands that wait for the commit, or `None` if the caller gets each at once.
-    pub(crate) messages: Option<Vec<Request>>,
+    pub(super) messages: Option<Vec<Request>>,
     /// The memory of the messages that is not reserved yet.
     message_bytes: usize,
     pauses: usize,
@@ -48,7 +48,7 @@ enum Pause {
 
 impl Transaction {
     /// Prepares to run a script. Its messages wait for the commit if it `defers_messages`.
-    pub(crate) fn begin_script(
+    pub(super) fn begin_script(
         &self,
         invocation: Arc<Invocation>,
         defers_messages: bool,
@@ -66,7 +66,7 @@ impl Transaction {
 
     /// Gives a script `reply`, and runs it until it ends or calls a command without keys. It locks
     /// further keys in `mode`. A trial run ends early instead of waiting, with any reply.
-    pub(crate) async fn resume(
+    pub(super) async fn resume(
         &mut self,
         script: &mut ScriptRun,
         mode: Mode,
@@ -75,14 +75,14 @@ impl Transaction {
         loop {
             let pause = self.run_on_thread(script, reply).await?;
             let is_bulk = self.workspace.queued_deletes().is_some();
-            if self.limits.is_group
+            if self.is_group
                 && (is_bulk
                     || matches!(
                         pause,
                         Pause::Step(Step::Request(Request { call: None, .. }))
                     ))
             {
-                return Err(NodeError::CrossSlot.into());
+                return Err(Stop::Alone);
             }
 
             if let Some(locks) = &self.locks
@@ -93,7 +93,7 @@ impl Transaction {
 
             script.pauses += 1;
             if script.pauses > SHORT_PAUSES_MAX {
-                self.extend_deadline();
+                self.deadline.progress();
             }
 
             self.output_bytes += mem::take(&mut script.message_bytes);
@@ -116,12 +116,10 @@ impl Transaction {
     }
 
     async fn run_on_thread(&mut self, script: &mut ScriptRun, reply: Reply) -> Result<Pause, Stop> {
-        let deadline = self.coordinator.membership.deadline();
-        let now = Instant::now();
-        if now >= self.deadline
-            || (now + self.script_time >= deadline && self.workspace.queued_deletes().is_none())
-        {
-            let flag = if now >= self.deadline {
+        let timeouts = self.coordinator.timeouts;
+        let is_bulk = self.workspace.queued_deletes().is_some();
+        if self.deadline.has_ended() || self.script_time >= timeouts.request && !is_bulk {
+            let flag = if self.deadline.has_ended() {
                 "--body-timeout"
             } else {
                 "--request-timeout"
@@ -136,7 +134,7 @@ impl Transaction {
         let executor = self.coordinator.executor.clone();
         let mut workspace = mem::replace(
             &mut self.workspace,
-            empty_workspace(&self.coordinator, &self.limits),
+            empty_workspace(&self.coordinator, self.bytes_max),
         );
         let mut own = mem::take(script);
         let job = move || {
@@ -145,19 +143,9 @@ impl Transaction {
             Box::new((own, workspace, pause, executor.clock.uptime() - started))
         };
 
-        let ran = self
-            .coordinator
-            .executor
-            .scripts
-            .engine()
-            .run(&invocation.rights.tenant, deadline, job)
-            .await;
-        let (own, workspace, pause, time) = *ran.map_err(|error| match error {
-            JobError::Expired => NodeError::behind("scripts"),
-            JobError::Panicked => NodeError::Undecided(
-                "internal error while running the script; see the node's log".into(),
-            ),
-        })?;
+        let engine = self.coordinator.executor.scripts.engine();
+        let ran = engine.run(&invocation.rights.tenant, timeouts.start().at(), job);
+        let (own, workspace, pause, time) = *ran.await.map_err(NodeError::from)?;
 
         *script = own;
         self.workspace = workspace;
@@ -205,34 +193,35 @@ impl Transaction {
             .queued_deletes()
             .map(mem::take)
             .unwrap_or_default();
-        let deletes = Vec::from_iter(
-            keys.into_iter()
-                .map(|key| Operation::Delete(key, Condition::Always)),
-        );
+        let delete = |key| Pending::new(Cow::Owned(Operation::Delete(key, Condition::Always)));
+        let mut deletes = Vec::from_iter(keys.into_iter().map(delete));
 
-        for batch in Vec::from_iter(&deletes).chunks(BULK_DELETES) {
-            for result in Box::pin(self.coordinator.try_run(
-                batch,
-                None,
-                self.coordinator.membership.deadline(),
-            ))
-            .await
-            {
-                match result {
+        for batch in deletes.chunks_mut(BULK_DELETES) {
+            let mut batch = Vec::from_iter(batch);
+            self.deadline.progress();
+            Box::pin(
+                self.coordinator
+                    .send(&mut batch, &mut self.deadline, &mut |_| {}),
+            )
+            .await;
+
+            for pending in batch {
+                match &pending.result {
                     Ok(_) => {}
-                    Err(NodeError::Locked(_)) if is_injected("bulk-skips-locked") => {}
-                    Err(NodeError::Locked(key)) => {
-                        if let Some(queued) = self.workspace.queued_deletes() {
-                            queued.insert(key);
+                    Err(Failure::Refused(Refusal::Locked(key))) => {
+                        if let Some(queued) = self.workspace.queued_deletes()
+                            && !is_injected("bulk-skips-locked")
+                        {
+                            queued.insert(key.clone());
                         }
                     }
-                    Err(error) => return Err(error.into()),
+                    Err(failure) => return Err(NodeError::from(failure.clone()).into()),
                 }
             }
         }
 
         if !deletes.is_empty() {
-            self.extend_deadline();
+            self.deadline.progress();
         }
         self.lock_queued().await
     }

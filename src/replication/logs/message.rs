@@ -209,6 +209,14 @@ pub struct Record<P: Payload> {
     pub(super) completion: Option<Completion<P>>,
 }
 
+impl<P: Payload> Record<P> {
+    /// Whether the change is the whole of a client's request. The effects of a transaction across
+    /// slots are not.
+    pub fn completes_request(&self) -> bool {
+        self.completion.is_some()
+    }
+}
+
 /// What a record does to the store.
 #[derive(Clone, Debug, Hash, Serialize, Deserialize)]
 #[serde(bound = "P: Wire")]

@@ -12,7 +12,7 @@ use super::{Call, Plan, Planned, reply};
 use crate::commands::{Error, Reply, Uncommitted};
 use crate::node::NodeError;
 use crate::resp::Port;
-use crate::resp::error::ErrorExt;
+use crate::resp::error::read_error;
 use crate::resp::requester::Requester;
 use crate::runtime::MemoryPermit;
 use crate::security::Right;
@@ -73,7 +73,7 @@ pub(super) fn count(call: &Call<'_, '_>, slots: SlotSet) -> Planned {
                 .keyspace
                 .count(scope, slots.clone())
                 .await
-                .map_err(Error::for_read)?;
+                .map_err(read_error)?;
         }
         Ok(Reply::Integer(keys.saturating_add_signed(added) as i64))
     })
@@ -361,7 +361,7 @@ impl Search {
             .keyspace
             .scan(&self.filter, first, keys_max)
             .await
-            .map_err(Error::for_read)?;
+            .map_err(read_error)?;
 
         let own = &self.uncommitted;
         let is_own = |key: &&[u8]| {

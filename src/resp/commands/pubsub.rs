@@ -1,9 +1,9 @@
 //! `PUBLISH`, `SUBSCRIBE`, `PUBSUB` and their relatives.
 //! [`Subscriptions`](crate::resp::subscriptions) has the state of a connection.
 
-use super::{Call, Plan, Planned};
+use super::{Call, Plan, Planned, first};
 use crate::commands::{Error, Layout, Reply};
-use crate::node::NodeError;
+use crate::node::{Action, NodeError};
 use crate::pubsub::{Census, Message, NAME_BYTES_MAX, Namespace};
 use crate::resp::Port;
 use crate::resp::subscriptions::Change;
@@ -23,7 +23,7 @@ pub(super) fn publish(call: &mut Call<'_, '_>) -> Planned {
     requester
         .edge
         .check_message(&requester.principal, message)
-        .map(|message| Plan::Publish(Box::new(message)))
+        .map(|message| Plan::Run(Action::Publish(Box::new(message)), Box::new(first)))
 }
 
 /// `SUBSCRIBE` and `UNSUBSCRIBE` in each namespace.

@@ -2,12 +2,10 @@
 //!
 //! Invariant: each API key has its own scripts.
 
-use std::sync::Arc;
-
 use super::{Call, Plan, Planned, reply};
 use crate::commands::{Argument, Error, Invocation, Reply, Rights};
 use crate::lua::sha1;
-use crate::resp::eval::{Eval, on_script_thread};
+use crate::node::{Eval, NodeError};
 use crate::resp::reply::RespVersion;
 use crate::scripts::{Script, ScriptRequest};
 use crate::security::Right;
@@ -46,37 +44,37 @@ pub(super) fn eval(call: &mut Call<'_, '_>) -> Planned {
         rights: rights(call)?,
     };
 
-    Ok(Plan::Eval(Box::new(Eval {
-        client: call.session.detach()?,
-        has_source: !call.spec.name.starts_with("evalsha"),
-        sha: call
-            .spec
-            .name
-            .starts_with("evalsha")
-            .then(|| call.keyword(1)),
-        invocation: Arc::new(invocation),
-    })))
+    let client = Box::new(call.session.detach()?);
+    let sha = call
+        .spec
+        .name
+        .starts_with("evalsha")
+        .then(|| call.keyword(1));
+    Ok(Plan::Eval(Box::new(Eval::new(client, invocation, sha))))
 }
 
 pub(super) fn script(call: &mut Call<'_, '_>) -> Planned {
     let (requester, Rights { tenant, .. }) = (call.requester()?, rights(call)?);
     let node = requester.edge.node.clone();
+    let share = requester.tenant.share.clone();
 
     match (&*call.keyword(1), call.len(), &*call.keyword(2)) {
         ("load", 3, _) => {
             let script = Script::new(tenant, true, call.value(2));
             Plan::sequential(async move {
-                let (_admitted, source) = (
-                    requester.tenant.begin_script(&node).await?,
-                    script.source.clone(),
-                );
-                let sha = on_script_thread(&requester, move |engine, tenant| {
-                    let mut vm = engine.vm(tenant);
-                    let checked = vm.check(&source);
-                    engine.release(tenant, vm);
-                    checked.map(|()| sha1(&source))
-                });
-                let sha = sha.await?;
+                let _admitted = share.begin_scripts(1, node.deadline()).await?;
+                let (scripts, own) = (node.scripts.clone(), script.clone());
+                let check = move || {
+                    let mut vm = scripts.engine().vm(&own.tenant);
+                    let checked = vm.check(&own.source);
+                    scripts.engine().release(&own.tenant, vm);
+                    checked.map(|()| sha1(&own.source))
+                };
+                let checked = node
+                    .scripts
+                    .engine()
+                    .run(&script.tenant, node.deadline(), check);
+                let sha = checked.await.map_err(NodeError::from)??;
                 node.scripts.broadcast(ScriptRequest::Store(script)).await;
                 Ok(Reply::bulk(sha))
             })
@@ -87,8 +85,8 @@ pub(super) fn script(call: &mut Call<'_, '_>) -> Planned {
         ("exists", 3.., _) => {
             let hashes: Vec<String> = (2..call.len()).map(|index| call.keyword(index)).collect();
             Plan::sequential(async move {
-                let (_admitted, mut found) =
-                    (requester.tenant.begin_script(&node).await?, Vec::new());
+                let _admitted = share.begin_scripts(1, node.deadline()).await?;
+                let mut found = Vec::new();
                 for sha in hashes {
                     found.push(node.scripts.find(&tenant, &sha).await.is_some().into());
                 }
@@ -96,7 +94,7 @@ pub(super) fn script(call: &mut Call<'_, '_>) -> Planned {
             })
         }
         ("flush", 2, _) | ("flush", 3, "sync" | "async") => Plan::sequential(async move {
-            let _admitted = requester.tenant.begin_script(&node).await?;
+            let _admitted = share.begin_scripts(1, node.deadline()).await?;
             node.scripts.broadcast(ScriptRequest::Flush(tenant)).await;
             Ok(Reply::OK)
         }),

@@ -1,22 +1,21 @@
 //! `MULTI`, `EXEC` and `WATCH`: the state of a connection's transaction. [`Exec`] executes it.
 
-use std::collections::BTreeMap;
 use std::mem::take;
 
 use tokio::time::Instant;
 
-use super::data::{on_key, parse};
+use super::data::parse;
 use super::{Call, Plan, Planned, Spec, plan, reply};
-use crate::commands::{Error, Program, Reply, Workspace};
-use crate::resp::exec::Exec;
+use crate::commands::{Error, Reply};
+use crate::node::{Action, Exec, NodeError, Operation, Watched};
 use crate::resp::parser::Command;
 use crate::resp::record::Received;
-use crate::resp::requester::Requester;
+use crate::resp::session::Session;
 use crate::runtime::SMALL_VALUE_BYTES;
-use crate::types::{Condition, Key, Version};
+use crate::types::{Key, Version};
 
 /// The memory overhead of each watched key. The nodes of a tree can be half empty.
-const WATCH_OVERHEAD_BYTES: usize = size_of::<(Key, Option<Version>)>() * 2;
+const WATCH_OVERHEAD_BYTES: usize = size_of::<(Key, Version)>() * 2;
 
 /// The memory overhead of each queued command, in a vector that may have just doubled.
 const QUEUE_OVERHEAD_BYTES: usize = 3 * size_of::<(&Spec, Command)>() / 2;
@@ -29,18 +28,12 @@ pub(crate) struct MultiState {
     /// Whether a command was rejected since `MULTI`. If so, `EXEC` aborts the transaction.
     has_failed: bool,
     watched: Watched,
+    watched_bytes: usize,
     queued_bytes: usize,
     /// The additional memory that the queued commands take once `EXEC` has arrived.
     execution_bytes: usize,
     /// The time by which the client must finish sending a large transaction.
     pub(crate) deadline: Option<Instant>,
-}
-
-/// The watched keys, each with its version at the time of `WATCH`.
-#[derive(Default)]
-pub(crate) struct Watched {
-    versions: BTreeMap<Key, Option<Version>>,
-    bytes: usize,
 }
 
 impl MultiState {
@@ -50,7 +43,7 @@ impl MultiState {
 
     /// The memory used by queued commands and watched keys.
     pub(crate) fn bytes(&self) -> usize {
-        self.queued_bytes + self.watched.bytes
+        self.queued_bytes + self.watched_bytes
     }
 
     /// Returns whether the transaction is large enough to count against the memory budget. The
@@ -113,70 +106,12 @@ impl MultiState {
         }
     }
 
-    /// Adds watched keys. A key that is already watched keeps its original version.
-    pub(crate) fn watch(&mut self, added: Watched) {
-        for (key, version) in added.versions {
-            self.watched.versions.entry(key).or_insert_with_key(|key| {
-                self.watched.bytes += key.as_bytes().len() + WATCH_OVERHEAD_BYTES;
-                version
-            });
-        }
-    }
-}
-
-impl Watched {
-    /// Reads the current versions of `keys`.
-    pub(crate) async fn read(requester: &Requester, keys: Vec<Key>) -> Result<Watched, Error> {
-        let wall = requester.edge.node.clock.wall();
-        let reads = keys
-            .iter()
-            .map(|key| on_key("metadata", key.clone(), &[], wall));
-        let versions = requester
-            .execute(reads.collect())
-            .await?
-            .into_iter()
-            .map(|reply| version(&reply));
-        Ok(Watched {
-            versions: keys.into_iter().zip(versions).collect(),
-            bytes: 0,
-        })
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.versions.is_empty()
-    }
-
-    pub(crate) fn keys(&self) -> impl Iterator<Item = &Key> {
-        self.versions.keys()
-    }
-
-    /// Returns whether the keys, which `workspace` has locked, still have the versions that `WATCH`
-    /// read.
-    pub(crate) fn is_unchanged(&self, workspace: &Workspace) -> bool {
-        self.versions
-            .iter()
-            .all(|(key, version)| workspace.stored_version(key) == *version)
-    }
-
-    /// Makes `program` depend on the keys, which must be in its slot.
-    pub(crate) fn guard(&self, program: &mut Program) {
-        for (key, version) in &self.versions {
-            program.watch(
-                key.clone(),
-                version.map_or(Condition::Absent, |version| {
-                    Condition::Versions(vec![version])
-                }),
-            );
-        }
-    }
-}
-
-/// Returns the version in the reply to `metadata`.
-fn version(reply: &Reply) -> Option<Version> {
-    if let Reply::Metadata(entry) = reply {
-        Some(entry.version)
-    } else {
-        None
+    /// Adds a watched key. One that is already watched keeps its original version.
+    pub(crate) fn watch(&mut self, key: Key, version: Version) {
+        self.watched.entry(key).or_insert_with_key(|key| {
+            self.watched_bytes += key.as_bytes().len() + WATCH_OVERHEAD_BYTES;
+            version
+        });
     }
 }
 
@@ -202,7 +137,7 @@ pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
         ));
     }
     let database = call.session.database;
-    let planned = plan_all(call, queued.unwrap_or_default(), watched);
+    let planned = plan_all(call.session, queued.unwrap_or_default(), watched);
     if planned.is_err() {
         call.session.database = database;
     }
@@ -210,12 +145,12 @@ pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
 }
 
 fn plan_all(
-    exec: &mut Call<'_, '_>,
+    session: &mut Session<'_>,
     queued: Vec<(&'static Spec, Command)>,
     watched: Watched,
 ) -> Planned {
-    let mut transaction = Exec::new(exec.session.shared, exec.requester()?, watched);
-    let session = &mut *exec.session;
+    let mut exec = session.requester()?.exec();
+    exec.watch(watched);
 
     for (spec, command) in queued {
         if spec.data.is_some() {
@@ -225,20 +160,40 @@ fn plan_all(
                 session,
             });
             match parsed.and_then(|call| session.requester()?.check_call(&call).map(|()| call)) {
-                Ok(call) => transaction.push_call(call),
-                Err(error) => transaction.push(Err(error))?,
+                Ok(call) => exec.push_call(call),
+                Err(error) => exec.push_reply(Reply::Error(error))?,
             }
         } else if matches!(
             spec.name,
             "scan" | "keys" | "dbsize" | "randomkey" | "flushdb" | "flushall"
         ) {
-            transaction.push_keyspace(session.detach()?, session.database, command)?;
+            let mut client = Box::new(session.detach()?);
+            client.gone = Some(session.gone.get_or_insert_default().clone());
+            let arguments = (0..command.len()).map(|index| command.value(index));
+            exec.push_keyspace(client, session.database, arguments.collect())?;
         } else {
-            transaction.push(plan(session, spec, &command))?;
+            push(&mut exec, plan(session, spec, &command))?;
         }
     }
 
-    transaction.into_plan()
+    let array = |replies: &mut dyn Iterator<Item = Reply>| Ok(Reply::Array(replies.collect()));
+    Ok(Plan::Run(Action::Exec(exec), Box::new(array)))
+}
+
+fn push(exec: &mut Exec, plan: Planned) -> Result<(), NodeError> {
+    match plan {
+        Ok(Plan::Eval(eval)) => exec.push_script(*eval),
+        Ok(Plan::Sequential(job)) => exec.push_job(job),
+        Ok(Plan::Run(Action::Publish(message), _)) => {
+            exec.push_message(message);
+            Ok(())
+        }
+        Ok(Plan::Reply(reply)) => exec.push_reply(reply),
+        Ok(_) => exec.push_reply(Reply::Error(Error::new(
+            "command not allowed in a transaction",
+        ))),
+        Err(error) => exec.push_reply(Reply::Error(error)),
+    }
 }
 
 pub(super) fn discard(call: &mut Call<'_, '_>) -> Planned {
@@ -259,10 +214,7 @@ pub(super) fn watch(call: &mut Call<'_, '_>) -> Planned {
     if call.session.transaction.is_open() {
         return Err(Error::new("WATCH inside MULTI is not allowed"));
     }
-    (1..call.len())
-        .map(|index| call.key(index))
-        .collect::<Result<_, _>>()
-        .map(Plan::Watch)
+    call.each(Operation::Watch).map(Plan::Watch)
 }
 
 pub(super) fn unwatch(call: &mut Call<'_, '_>) -> Planned {

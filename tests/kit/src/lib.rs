@@ -21,5 +21,7 @@ pub mod net;
 pub mod node;
 pub mod ports;
 pub mod process;
+pub mod proxy;
 pub mod resp;
+pub mod round_trips;
 pub mod workload;

@@ -11,8 +11,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::exec::{Exec, Finished};
-use crate::node::{Claim, Mode};
+use super::exec::{Exec, Report};
+use crate::node::batch::Finished;
+use crate::node::error::NodeError;
+use crate::replication::transaction::Mode;
+use crate::replication_driver::Claim;
 use crate::runtime::spawn;
 use crate::types::Key;
 
@@ -20,63 +23,65 @@ const MEMBERS_MAX: usize = 64;
 /// A transaction with more keys runs alone, because round trips are a small part of its cost.
 pub(super) const KEYS_MAX: usize = 32;
 
-/// A key, and the name of the API key that uses it.
-pub(super) type Name = (Key, Option<Arc<str>>);
 /// A member gets its commands back if they must run alone.
 type Member = (Box<Exec>, oneshot::Sender<Result<Finished, Box<Exec>>>);
 
-/// The keys that this node's transactions are writing, each with those that wait for it.
+/// The keys that a tenant's transactions at this node are writing, each with those that wait for
+/// it.
 #[derive(Clone, Default)]
-pub(super) struct Groups(Arc<Mutex<BTreeMap<Name, VecDeque<Member>>>>);
+pub(in crate::node) struct Groups(Arc<Mutex<BTreeMap<Key, VecDeque<Member>>>>);
 
 /// Marks keys as busy. Dropping it starts the next group of each.
 pub(super) struct Busy {
     groups: Groups,
-    names: Vec<Name>,
+    keys: Vec<Key>,
 }
 
 impl Groups {
     /// Marks the keys that `claims` write as busy. If any of their keys is busy already, returns
     /// the busiest instead.
-    pub(super) fn enter(&self, tenant: Option<&Arc<str>>, claims: &[Claim]) -> Result<Busy, Name> {
-        let name = |claim: &Claim| (claim.key.clone(), tenant.cloned());
+    pub(super) fn enter(&self, claims: &[Claim]) -> Result<Busy, Key> {
         let mut queues = self.0.lock();
         let busy = claims
             .iter()
-            .filter_map(|claim| queues.get_key_value(&name(claim)));
-        if let Some((name, _)) = busy.max_by_key(|(name, queue)| (queue.len(), *name)) {
-            return Err(name.clone());
+            .filter_map(|claim| queues.get_key_value(&claim.key));
+        if let Some((key, _)) = busy.max_by_key(|(key, queue)| (queue.len(), *key)) {
+            return Err(key.clone());
         }
-        let written = claims
-            .iter()
-            .filter(|claim| claim.mode == Mode::Exclusive)
-            .map(name);
-        let names = written
-            .filter(|name| queues.insert(name.clone(), VecDeque::new()).is_none())
-            .collect();
+
+        let mut keys = Vec::new();
+        for Claim { key, mode, .. } in claims {
+            if *mode == Mode::Exclusive && queues.insert(key.clone(), VecDeque::new()).is_none() {
+                keys.push(key.clone());
+            }
+        }
         Ok(Busy {
             groups: self.clone(),
-            names,
+            keys,
         })
     }
 
     /// Runs `exec` in a group of the key. Returns it if it must run alone.
-    pub(super) async fn join(&self, name: &Name, exec: Box<Exec>) -> Result<Finished, Box<Exec>> {
+    pub(super) async fn join(&self, key: &Key, exec: Box<Exec>) -> Result<Finished, Box<Exec>> {
         let (sender, result) = oneshot::channel();
-        match self.0.lock().get_mut(name) {
+        match self.0.lock().get_mut(key) {
             Some(queue) => queue.push_back((exec, sender)),
             None => return Err(exec),
         }
-        result.await.unwrap_or_else(|_| Ok(Finished::interrupted()))
+        result.await.unwrap_or_else(|_| {
+            let reason = "the transaction was interrupted, and may have been applied".into();
+            let error = NodeError::ForwardFailed(reason);
+            Ok(Finished::of(Err(error), Report::default()))
+        })
     }
 }
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        for name in self.names.drain(..) {
+        for key in self.keys.drain(..) {
             let mut queues = self.groups.0.lock();
-            let Some(queue) = queues.get_mut(&name).filter(|queue| !queue.is_empty()) else {
-                queues.remove(&name);
+            let Some(queue) = queues.get_mut(&key).filter(|queue| !queue.is_empty()) else {
+                queues.remove(&key);
                 continue;
             };
             let members = queue.drain(..queue.len().min(MEMBERS_MAX)).collect();
@@ -85,16 +90,8 @@ impl Drop for Busy {
             let groups = self.groups.clone();
             // The node may be stopping.
             if tokio::runtime::Handle::try_current().is_ok() {
-                spawn(async move {
-                    run(
-                        members,
-                        Busy {
-                            groups,
-                            names: vec![name],
-                        },
-                    )
-                    .await;
-                });
+                let keys = vec![key];
+                spawn(run(members, Busy { groups, keys }));
             }
         }
     }

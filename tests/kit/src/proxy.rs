@@ -6,22 +6,28 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use shoal_kit::ports::bind_unused;
+
+use crate::cluster::Cluster;
+use crate::node::Node;
+use crate::ports::{bind_unused, unused_address};
+use crate::process::WAIT_TIMEOUT;
 
 /// A proxy that forwards traffic to one address, except while a fault is injected.
-pub(crate) struct Proxy {
-    pub(crate) address: SocketAddr,
+pub struct Proxy {
+    pub address: SocketAddr,
     shared: Arc<Shared>,
 }
 
 struct Shared {
     to: SocketAddr,
+    /// The latency of TCP in each direction.
+    delay: Duration,
     partitioned: AtomicBool,
     tcp_blackholed: AtomicBool,
     streams: Mutex<Vec<TcpStream>>,
@@ -29,12 +35,36 @@ struct Shared {
     tcp_bytes: Mutex<Vec<u8>>,
 }
 
+/// Starts `nodes` nodes whose TCP connections to each other take `round_trip`. Clients connect to
+/// them directly.
+pub fn distant_cluster(nodes: usize, round_trip: Duration, flags: &[&str]) -> Cluster {
+    let mut cluster = Cluster::default();
+    let mut seed = None;
+    for number in 1..=nodes {
+        let listen = unused_address();
+        let proxy = Proxy::with_delay(listen, round_trip / 2);
+        let advertise = format!("--advertise={}", proxy.address);
+
+        let mut flags = [flags, &[&advertise]].concat();
+        flags.extend(seed.as_deref());
+        cluster.adopt(Node::start_at(&format!("n{number}"), listen, &flags));
+        seed.get_or_insert(format!("--join={}", proxy.address));
+    }
+    cluster.wait_until_replicated(WAIT_TIMEOUT);
+    cluster
+}
+
 impl Proxy {
     /// Binds TCP and UDP on one free port and forwards both to `to`.
-    pub(crate) fn start(to: SocketAddr) -> Proxy {
+    pub fn start(to: SocketAddr) -> Proxy {
+        Proxy::with_delay(to, Duration::ZERO)
+    }
+
+    fn with_delay(to: SocketAddr, delay: Duration) -> Proxy {
         let (tcp, udp, address) = bind_unused();
         let shared = Arc::new(Shared {
             to,
+            delay,
             partitioned: AtomicBool::new(false),
             tcp_blackholed: AtomicBool::new(false),
             streams: Mutex::default(),
@@ -50,17 +80,17 @@ impl Proxy {
     }
 
     /// Returns the datagrams forwarded so far.
-    pub(crate) fn captured(&self) -> Vec<Vec<u8>> {
+    pub fn captured(&self) -> Vec<Vec<u8>> {
         self.shared.captured.lock().clone()
     }
 
     /// Returns the TCP bytes forwarded so far, in both directions.
-    pub(crate) fn tcp_bytes(&self) -> Vec<u8> {
+    pub fn tcp_bytes(&self) -> Vec<u8> {
         self.shared.tcp_bytes.lock().clone()
     }
 
     /// Drops all traffic and closes the open connections.
-    pub(crate) fn partition(&self) {
+    pub fn partition(&self) {
         self.shared.partitioned.store(true, Ordering::SeqCst);
         for stream in self.shared.streams.lock().drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
@@ -69,12 +99,12 @@ impl Proxy {
 
     /// Accepts TCP connections but forwards no data, like a firewall that drops TCP. Datagrams
     /// still pass.
-    pub(crate) fn blackhole_tcp(&self) {
+    pub fn blackhole_tcp(&self) {
         self.shared.tcp_blackholed.store(true, Ordering::SeqCst);
     }
 
     /// Removes all injected faults.
-    pub(crate) fn heal(&self) {
+    pub fn heal(&self) {
         self.shared.partitioned.store(false, Ordering::SeqCst);
         self.shared.tcp_blackholed.store(false, Ordering::SeqCst);
     }
@@ -122,13 +152,24 @@ impl Shared {
     }
 
     fn copy(&self, mut from: TcpStream, mut into: TcpStream) {
-        let mut buffer = [0; 16 << 10];
-        while let Ok(length @ 1..) = from.read(&mut buffer) {
+        let (sender, parts) = mpsc::sync_channel(64);
+        let delay = self.delay;
+        thread::spawn(move || {
+            let mut buffer = [0; 16 << 10];
+            while let Ok(length @ 1..) = from.read(&mut buffer)
+                && sender
+                    .send((Instant::now() + delay, buffer[..length].to_vec()))
+                    .is_ok()
+            {}
+        });
+
+        for (due, part) in parts {
+            thread::sleep(due.saturating_duration_since(Instant::now()));
             while self.tcp_blackholed.load(Ordering::SeqCst) {
                 thread::sleep(Duration::from_millis(10));
             }
-            self.tcp_bytes.lock().extend_from_slice(&buffer[..length]);
-            if into.write_all(&buffer[..length]).is_err() {
+            self.tcp_bytes.lock().extend_from_slice(&part);
+            if into.write_all(&part).is_err() {
                 break;
             }
         }
