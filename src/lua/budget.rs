@@ -1,8 +1,10 @@
 //! The limits of a running script.
 //!
-//! Invariant: once a limit is exceeded, every check fails. The engine checks at each call, return
-//! and loop iteration, so a script that catches the error gets it again at once. Between those, a
-//! timer makes it check.
+//! Reading a clock costs more than an iteration of a loop does, so a script checks its limits only
+//! after each tick of a timer.
+//!
+//! Invariant: once a limit is exceeded, every check fails, and the script's next step is refused.
+//! From the next tick on, a script that catches the error gets it again at once.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -13,15 +15,14 @@ use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use shoal_commands::Abort;
 
+use crate::ffi::ticks;
+
 /// The deepest nesting of tables in a reply or an encoded value. It bounds the recursion on the
 /// native stack.
 pub(crate) const DEPTH_MAX: usize = 128;
 
 /// The CPU time for which scripts keep their thread although it [is wanted](TimeLimit::is_wanted).
 const GUARANTEED_TIME: Duration = Duration::from_millis(50);
-
-/// The longest time between two readings of the CPU clock, each of which takes a system call.
-const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 thread_local! {
     static STOPWATCH: RefCell<Option<Stopwatch>> = const { RefCell::new(None) };
@@ -44,7 +45,8 @@ struct Stopwatch {
     cpu_started: Duration,
     /// The CPU time that other threads have used for the scripts.
     charged: Duration,
-    check_at: Instant,
+    /// The timer's count at the last reading of the clocks.
+    ticks: u64,
     exceeded: Option<Limit>,
 }
 
@@ -87,14 +89,12 @@ impl From<Limit> for Abort {
 impl TimeLimit {
     /// Applies the limit to all scripts that the calling thread runs from now on, together.
     pub fn start(self) {
-        let started = Instant::now();
-        let check_at = started + self.cpu.min(CHECK_INTERVAL);
         STOPWATCH.set(Some(Stopwatch {
             limit: self,
-            started,
+            started: Instant::now(),
             cpu_started: cpu_time(),
             charged: Duration::ZERO,
-            check_at,
+            ticks: ticks(),
             exceeded: None,
         }));
     }
@@ -102,8 +102,8 @@ impl TimeLimit {
 
 impl Stopwatch {
     fn check(&mut self) -> Option<Limit> {
-        let now = Instant::now();
-        if self.exceeded.is_none() && now >= self.check_at {
+        if self.exceeded.is_none() && self.ticks != ticks() {
+            self.ticks = ticks();
             let TimeLimit {
                 cpu,
                 wall,
@@ -112,12 +112,11 @@ impl Stopwatch {
             let used = cpu_time() - self.cpu_started + self.charged;
             if used >= *cpu {
                 self.exceeded = Some(Limit::Time);
-            } else if now - self.started >= *wall
+            } else if self.started.elapsed() >= *wall
                 || (used >= GUARANTEED_TIME && is_wanted.load(Ordering::Relaxed))
             {
                 self.exceeded = Some(Limit::Overload);
             }
-            self.check_at = now + cpu.saturating_sub(used).min(CHECK_INTERVAL);
         }
         self.exceeded
     }

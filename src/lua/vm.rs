@@ -10,7 +10,6 @@ use bytes::Bytes;
 use mlua::chunk::{ChunkMode, Compiler};
 use mlua::{
     FromLuaMulti, Function, IntoLuaMulti, Lua, LuaOptions, LuaString, StdLib, Table, Thread,
-    VmState,
 };
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use shoal_commands::{Error, excerpt};
@@ -86,8 +85,7 @@ impl Vm {
         let (globals, run) = prelude.call(native_functions(&lua, &budget)?)?;
 
         let checked = budget.clone();
-        lua.set_interrupt(move |_| checked.check().map(|()| VmState::Continue));
-        ffi::enable_step_hook(&lua)?;
+        ffi::check_after_ticks(&lua, move || checked.check())?;
         ffi::hide_addresses(&lua)?;
         lua.set_memory_limit(bytes_max)?;
 
