@@ -4,14 +4,11 @@ use clap::Args;
 
 use super::units::{Count, Size, Span};
 use crate::edge::Limits;
-use crate::node::{BATCH_OPERATIONS_MAX, PIPELINE_MAX};
+use crate::node::PIPELINE_MAX;
 
 /// A client timeout, from 1 s to 1 h. A shorter timeout would disconnect legitimate clients, and a
 /// longer timeout would have no practical effect.
 type Timeout = Span<1000, 3_600_000>;
-/// The value of `--max-header-size`. The HTTP parser requires at least 8 KiB. The 1 MiB maximum
-/// bounds the memory used per connection.
-type HeaderSize = Size<{ 8 << 10 }, { 1 << 20 }>;
 type BodyMemory = Size<{ 1 << 20 }, { 1 << 40 }>;
 type LargeCount = Count<1, 1_000_000>;
 
@@ -19,22 +16,6 @@ type LargeCount = Count<1, 1_000_000>;
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Limits")]
 pub struct LimitArgs {
-    /// Maximum total size of the request line and headers: 8KiB to 1MiB
-    #[arg(
-        long,
-        value_name = "SIZE",
-        default_value = "64KiB",
-        env = "SHOAL_MAX_HEADER_SIZE"
-    )]
-    pub max_header_size: HeaderSize,
-    /// Maximum number of headers per request: 1 to 1000
-    #[arg(
-        long,
-        value_name = "N",
-        default_value = "100",
-        env = "SHOAL_MAX_HEADERS"
-    )]
-    pub max_headers: Count<1, 1000>,
     /// Timeout for receiving the request headers: 1s to 1h
     #[arg(
         long,
@@ -95,14 +76,6 @@ pub struct LimitArgs {
         env = "SHOAL_MAX_EVENT_STREAMS"
     )]
     pub max_event_streams: Count<0, 100_000>,
-    /// Maximum number of operations in a batch: 1 to 1000
-    #[arg(
-        long,
-        value_name = "N",
-        default_value = "1000",
-        env = "SHOAL_MAX_BATCH_SIZE"
-    )]
-    pub max_batch_size: Count<1, BATCH_OPERATIONS_MAX>,
     /// Redis commands take effect in the order sent while a connection has at most this many in
     /// flight: 1 to 256. Each then costs its own round trips. 256 orders all pipelines
     #[arg(
@@ -127,8 +100,6 @@ impl LimitArgs {
     /// and `connections` is the default for `--max-connections`.
     pub(super) fn resolve(&self, body_memory_bytes: usize, connections: usize) -> Limits {
         Limits {
-            head_bytes: self.max_header_size.bytes(),
-            headers: self.max_headers.get(),
             head_timeout: self.header_timeout.duration(),
             body_timeout: self.body_timeout.duration(),
             idle_timeout: self.idle_timeout.duration(),
@@ -137,7 +108,6 @@ impl LimitArgs {
             connections_per_address: self.max_connections_per_address.get(),
             requests: self.max_requests.get(),
             event_streams: self.max_event_streams.get(),
-            batch_operations: self.max_batch_size.get(),
             ordered_commands: self.ordered_commands.get(),
             slow_log_threshold: self.slow_log_threshold.duration(),
         }

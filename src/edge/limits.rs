@@ -12,10 +12,6 @@ const OTHER_FILES: usize = 512;
 /// The limits that apply to clients. Each field corresponds to a `shoal node` flag.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Maximum size of the request line and headers, in bytes. The parser requires at least 8 KiB.
-    pub head_bytes: usize,
-    /// Maximum number of headers in a request.
-    pub headers: usize,
     /// Maximum time from the first byte of a request to the end of its headers.
     pub head_timeout: Duration,
     /// Maximum time from the end of the headers to the end of the body. This is also the timeout
@@ -33,8 +29,6 @@ pub struct Limits {
     pub requests: usize,
     /// Maximum number of open event streams.
     pub event_streams: usize,
-    /// Maximum number of operations in a batch.
-    pub batch_operations: usize,
     /// Up to this many commands of a Redis connection run in turn.
     pub ordered_commands: usize,
     /// The time from which a command goes to the slow log.
@@ -44,8 +38,6 @@ pub struct Limits {
 impl Limits {
     #[cfg(test)]
     pub(super) const FOR_TESTS: Limits = Limits {
-        head_bytes: 0,
-        headers: 0,
         head_timeout: Duration::ZERO,
         body_timeout: Duration::ZERO,
         idle_timeout: Duration::ZERO,
@@ -54,7 +46,6 @@ impl Limits {
         connections_per_address: 0,
         requests: 0,
         event_streams: 0,
-        batch_operations: 0,
         ordered_commands: 0,
         slow_log_threshold: Duration::ZERO,
     };

@@ -30,7 +30,7 @@ use super::admin::proxy;
 use super::client::{batch, keys};
 use super::credentials::{AccessRules, Admitted};
 use super::host::AllowedHosts;
-use super::shared::error::{ApiError, excerpt};
+use super::shared::error::{ApiError, HEAD_BYTES_MAX, excerpt};
 use super::shared::paths::{INTERNAL_PREFIX, PREFIX, RING};
 use super::shared::record::{self, Requester};
 use super::shared::response::HttpResponse;
@@ -39,7 +39,7 @@ use super::shared::stream::{HttpStream, WriteBuffer};
 use super::shared::{bodies, request, response};
 use super::{console, headers, internal, routes};
 use crate::edge::{
-    Caller, ConnectionState, Edge, Limits, Principal, Protocol, Rejection, Routing, TimeoutStream,
+    Caller, ConnectionState, Edge, Principal, Protocol, Rejection, Routing, TimeoutStream,
 };
 use crate::link::LinkConfig;
 use crate::membership::Readiness;
@@ -47,10 +47,6 @@ use crate::node::PeerAdminRequest;
 use crate::runtime::SMALL_VALUE_BYTES;
 use crate::security::{self, Security};
 use crate::telemetry::{Limit, traces};
-
-/// hyper's default limit on the number of headers. Calling `max_headers`, even with this value,
-/// moves hyper's header buffer from the stack to the heap. Call it only to set a different limit.
-const HEADERS_ON_STACK: usize = 100;
 
 /// Size and time limits for discarding the body of a rejected request. The size limit is low
 /// because hyper grows its read buffer for a large body, and the connection then keeps that memory.
@@ -89,19 +85,6 @@ impl Protocol for Http {
     fn rejection(rejection: Rejection, _: u8) -> Vec<u8> {
         ApiError::from(rejection).to_bytes()
     }
-}
-
-fn parser(limits: &Limits) -> http1::Builder {
-    let mut parser = http1::Builder::new();
-    parser
-        .max_buf_size(limits.head_bytes)
-        // Keep responding to clients that half-close the connection after sending a request, as
-        // `nc -N` does.
-        .half_close(true);
-    if limits.headers != HEADERS_ON_STACK {
-        parser.max_headers(limits.headers);
-    }
-    parser
 }
 
 impl Http {
@@ -145,7 +128,11 @@ impl Http {
         S: HttpService<Incoming, ResBody = Either<Full<Bytes>, Body>, Error = Infallible>,
     {
         let mut connection = pin!(
-            parser(&self.edge.limits)
+            http1::Builder::new()
+                .max_buf_size(HEAD_BYTES_MAX)
+                // Keep responding to clients that half-close the connection after sending a
+                // request, as `nc -N` does.
+                .half_close(true)
                 .serve_connection(TokioIo::new(stream), service)
                 .with_upgrades()
         );

@@ -54,7 +54,7 @@ struct Stopwatch {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Limit {
     /// The CPU time is used up.
-    #[error("script exceeded its time limit (--script-timeout)")]
+    #[error("script exceeded its time limit (a quarter of --request-timeout)")]
     Time,
     /// The script keeps others waiting. It can succeed when the node is less busy.
     #[error("node overloaded: the script keeps other requests waiting")]

@@ -57,8 +57,6 @@ pub struct NodeConfig {
     pub request_timeout: Duration,
     /// The time allowed for a request that keeps making progress.
     pub total_timeout: Duration,
-    /// The CPU time allowed for one script.
-    pub script_timeout: Duration,
     /// How long gossip tolerates an unresponsive member.
     pub detection_timeout: Duration,
     /// The seed for the random number generator. It must be different on each node, but does not
@@ -179,11 +177,12 @@ impl Node {
             tasks,
         ));
 
+        let throttle = Throttle::new(clock.clone(), config.request_timeout);
         let engine = Engine::new(
             links.threads().clone(),
             config.store.memory_bytes_max,
             SHORT_TIME,
-            config.script_timeout,
+            throttle.allowance_max().time.cpu,
         );
         let peers = || Peers::new(membership.clone());
         let scripts = Arc::new(Scripts::new(engine, clock.clone(), peers()));
@@ -191,7 +190,7 @@ impl Node {
             programs: 0.into(),
             replicas: replicas.clone(),
             scripts: scripts.clone(),
-            throttle: Throttle::new(clock.clone(), config.request_timeout),
+            throttle,
             clock: clock.clone(),
             read_bytes_max: read_bytes_max(&config.store),
         });

@@ -43,7 +43,7 @@ pub(crate) struct Engine {
     heap_bytes_max: usize,
     /// The CPU time that a script may take without having waited for its turn.
     short_time: Duration,
-    /// `--script-timeout`.
+    /// The CPU time that any script may take.
     time_max: Duration,
     /// The time that scripts may take on the workers.
     pub(crate) inline_quota: TimeQuota,

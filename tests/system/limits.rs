@@ -22,10 +22,10 @@ const JSON: (&str, &str) = ("content-type", "application/json");
 
 #[test]
 fn oversized_headers_and_paths_are_rejected() {
-    let cluster = Cluster::start_with(1, &["--max-header-size", "16KiB", "--max-headers", "20"]);
+    let cluster = Cluster::start(1);
     let long = format!(
         "GET / HTTP/1.1\r\nhost: localhost\r\nx: {}\r\n\r\n",
-        "y".repeat(20 << 10)
+        "y".repeat(128 << 10)
     );
     exchange(cluster[1].address, long.as_bytes())
         .expect("node should respond")
@@ -33,7 +33,7 @@ fn oversized_headers_and_paths_are_rejected() {
 
     let many = format!(
         "GET / HTTP/1.1\r\nhost: localhost\r\n{}\r\n",
-        "x: y\r\n".repeat(21)
+        "x: y\r\n".repeat(101)
     );
     exchange(cluster[1].address, many.as_bytes())
         .expect("node should respond")
@@ -75,13 +75,6 @@ fn oversized_headers_and_paths_are_rejected() {
             .expect("node should respond")
             .status,
         200
-    );
-
-    let result = crate::process::run(&["node", "--max-header-size", "1KiB"]);
-    assert!(
-        result.code == 2 && result.stderr.contains("from 8KiB to 1MiB"),
-        "{}",
-        result.stderr
     );
 }
 
@@ -515,14 +508,7 @@ fn requests_waiting_for_an_owner_do_not_use_header_memory() {
 
 #[test]
 fn request_stream_and_batch_limits_are_enforced() {
-    let flags = [
-        "--max-requests",
-        "2",
-        "--max-event-streams",
-        "1",
-        "--max-batch-size",
-        "5",
-    ];
+    let flags = ["--max-requests", "2", "--max-event-streams", "1"];
     let mut cluster = Cluster::start_with(2, &flags);
     let is_healthy = |cluster: &Cluster| cluster[1].get("/api/v1/health").status == 200;
     cluster.wait_until("the node is ready", WAIT_TIMEOUT, || is_healthy(&cluster));
@@ -576,9 +562,9 @@ fn request_stream_and_batch_limits_are_enforced() {
     });
 
     let gets = |count: usize| json!({"operations": vec![json!({"op": "get", "key": "a"}); count]});
-    assert_eq!(cluster[1].post("/api/v1/batch", &gets(5)).status, 200);
+    assert_eq!(cluster[1].post("/api/v1/batch", &gets(1000)).status, 200);
     cluster[1]
-        .post("/api/v1/batch", &gets(6))
+        .post("/api/v1/batch", &gets(1001))
         .expect_error(413, "too_large");
 }
 

@@ -219,11 +219,10 @@ pub(crate) async fn serve(
     // Free the raw body, but keep its memory reservation (`_held`) to cover the parsed operations.
     drop(body);
 
-    let limit = edge.limits.batch_operations;
-    if count > limit {
+    if count > BATCH_OPERATIONS_MAX {
         edge.node.metrics.refuse(Limit::BatchSize);
         return Err(ApiError::too_large(format!(
-            "batch too large: {count} operations, limit is {limit} (--max-batch-size)"
+            "batch too large: {count} operations, limit is {BATCH_OPERATIONS_MAX}"
         )));
     }
 

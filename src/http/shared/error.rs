@@ -16,6 +16,9 @@ use crate::node::NodeError;
 use crate::runtime::timestamp;
 use crate::types::NodeId;
 
+/// The limit on the request line and the headers together.
+pub(crate) const HEAD_BYTES_MAX: usize = 64 << 10;
+
 /// Maximum length of an error message. The limit is needed because some messages quote client
 /// input, which can be very long.
 const MESSAGE_CHARS_MAX: usize = 1000;
@@ -129,8 +132,8 @@ impl ApiError {
     }
 
     pub(crate) fn head_too_large() -> ApiError {
-        let message =
-            "request headers exceed the size or count limit (--max-header-size, --max-headers)";
+        // The limit on their number is hyper's.
+        let message = format!("request headers exceed {HEAD_BYTES_MAX} bytes or 100 fields");
         ApiError::new(
             StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             "too_large",
