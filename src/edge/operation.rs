@@ -222,6 +222,10 @@ pub(crate) fn is_degraded(outcome: &Outcome) -> bool {
         Outcome::Stored { degraded, .. }
         | Outcome::Deleted { degraded, .. }
         | Outcome::Ran { degraded, .. } => *degraded,
-        Outcome::Hit(_) | Outcome::Miss | Outcome::Verdict(_) | Outcome::Watched(_) => false,
+        Outcome::Hit(_)
+        | Outcome::Miss
+        | Outcome::Verdict(_)
+        | Outcome::Watched(_)
+        | Outcome::Acknowledged => false,
     }
 }

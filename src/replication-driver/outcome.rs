@@ -54,6 +54,8 @@ pub enum Outcome {
     Verdict(Verdict),
     /// A watched key's version, or its token if it is absent. Any write to the key changes it.
     Watched(Version),
+    /// All replicas have a flush, or have passed a barrier.
+    Acknowledged,
 }
 
 impl Outcome {
@@ -92,9 +94,7 @@ impl Outcome {
                 Some(Reply::Metadata(entry)) => Some(entry.version),
                 _ => None,
             },
-            Outcome::Miss | Outcome::Deleted { .. } | Outcome::Verdict(_) | Outcome::Watched(_) => {
-                None
-            }
+            _ => None,
         }
     }
 

@@ -13,6 +13,7 @@ use shoal_link::BULK_BYTES;
 use shoal_replication::logs::{Change, Wire};
 use shoal_replication::transaction::{Open, Signal, TransactionId, Verdict};
 use shoal_replication::{Payload, control, logs};
+use shoal_store::DropReason;
 use shoal_types::{Delta, Entry, Key, Kind, Position, Scope, Slot, Splice, Version, splitmix};
 use smallvec::SmallVec;
 
@@ -111,8 +112,7 @@ pub struct Victim {
     pub(crate) key: Key,
     /// The version that it had there.
     pub(crate) version: Version,
-    /// For how long the entry had been unused, as far as that node knew.
-    pub(crate) idle_ms: u64,
+    pub(crate) reason: DropReason,
 }
 
 /// The recorded result of a write.
@@ -161,7 +161,7 @@ impl Payload for Cache {
         whole.map(|effect| Victim {
             key: effect.key.clone(),
             version: Version::new(0, 0),
-            idle_ms: 0,
+            reason: DropReason::Expired,
         })
     }
 

@@ -23,7 +23,7 @@ use shoal_replication::transaction::{
 };
 use shoal_replication::{Instance, Keys, Logs, Purge, control};
 use shoal_runtime::SMALL_VALUE_BYTES;
-use shoal_store::{Dropped, ShardGuard, Sweep, cost_of};
+use shoal_store::{DropReason, Dropped, ShardGuard, Sweep, cost_of};
 use shoal_types::{
     Entry, Key, Kind, Scope, Slot, SlotSet, UnixMs, UptimeMs, Value, Version, is_injected, splitmix,
 };
@@ -486,7 +486,7 @@ impl LockedShard<'_> {
         match self.admit(request) {
             Ok((permit, version)) => {
                 let effects = Some(Effects::Flush(scopes.clone(), version));
-                let reply = Recorded(Ok(Outcome::Miss));
+                let reply = Recorded(Ok(Outcome::Acknowledged));
                 self.order(
                     permit,
                     logs::Write {
@@ -1047,7 +1047,7 @@ impl LockedShard<'_> {
                 Victim {
                     key,
                     version: entry.version,
-                    idle_ms,
+                    reason: DropReason::Evicted(idle_ms),
                 },
             ));
         }
@@ -1163,7 +1163,7 @@ impl LockedShard<'_> {
             for Dropped {
                 key,
                 version,
-                idle_ms,
+                reason,
             } in dropped.drain(..)
             {
                 logs.step(
@@ -1172,7 +1172,7 @@ impl LockedShard<'_> {
                         Victim {
                             key,
                             version,
-                            idle_ms,
+                            reason,
                         },
                     ),
                     outputs,
@@ -1203,7 +1203,7 @@ impl LockedShard<'_> {
             Output::Event(slot, event) => context.tell(control::Input::Event(slot, event)),
             Output::Apply(slot, record) => self.apply(slot, &record),
             Output::Reply(slot, id, Recorded(result)) => self.answer(slot, id, result),
-            Output::Passed(slot, id) => self.answer(slot, id, Ok(Outcome::Miss)),
+            Output::Passed(slot, id) => self.answer(slot, id, Ok(Outcome::Acknowledged)),
             Output::Retry(slot, id) => _ = self.state.answers.remove(&(id, slot)),
             Output::EvictionRequested(slot, victim) => self.consider_eviction(slot, victim),
             Output::Digest(slot, cursor) => {
@@ -1239,7 +1239,7 @@ impl LockedShard<'_> {
                 let too_large = |Piece { key, entry, .. }| Dropped {
                     key,
                     version: entry.version,
-                    idle_ms: 0,
+                    reason: DropReason::TooLarge,
                 };
                 self.state
                     .dropped
@@ -1274,8 +1274,12 @@ impl LockedShard<'_> {
     /// still on its way.
     fn consider_eviction(&mut self, slot: Slot, victim: Victim) {
         let is_in_use = self.store.idle_ms(&victim.key, self.now).is_some_and(|ms| {
-            ms < victim.idle_ms / 2
-                || self.store.version(&victim.key, self.now) != Some(victim.version)
+            let is_more_recent = match victim.reason {
+                DropReason::Evicted(idle_ms) => ms < idle_ms / 2,
+                DropReason::Expired => true,
+                DropReason::TooLarge => false,
+            };
+            is_more_recent || self.store.version(&victim.key, self.now) != Some(victim.version)
         });
         let entry = is_in_use
             .then(|| self.store.peek(&victim.key, self.now))
@@ -1372,7 +1376,7 @@ impl LockedShard<'_> {
                 self.state.dropped.push(Dropped {
                     key: key.clone(),
                     version: entry.version,
-                    idle_ms: 0,
+                    reason: DropReason::TooLarge,
                 });
             }
             value

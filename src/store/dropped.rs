@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::{Buf, BufMut};
+use serde::{Deserialize, Serialize};
 use shoal_types::{Key, Position, Slot, Version, is_injected};
 
 /// The capacity that an empty queue keeps, so that steady eviction does not allocate.
@@ -19,7 +20,7 @@ const QUEUED_MAX: usize = 256;
 /// A page of deferred reports is split at this size. Each miss searches one page.
 const PAGE_BYTES: usize = 4 << 10;
 /// The size of a packed report before its key.
-const HEADER_BYTES: usize = 22;
+const HEADER_BYTES: usize = 23;
 
 /// An entry that the store has evicted, freed after its expiration, or not been able to keep.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,9 +29,19 @@ pub struct Dropped {
     pub key: Key,
     /// The entry's version.
     pub version: Version,
-    /// The time since its last use, in milliseconds: `u64::MAX` if it had expired, and 0 if it was
-    /// too large.
-    pub idle_ms: u64,
+    /// Why it was dropped.
+    pub reason: DropReason,
+}
+
+/// Why a store has dropped an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DropReason {
+    /// It was evicted after it had been unused for that many milliseconds.
+    Evicted(u64),
+    /// It had expired.
+    Expired,
+    /// The store has no room for an entry of its size.
+    TooLarge,
 }
 
 #[derive(Default)]
@@ -46,30 +57,40 @@ impl Dropped {
     fn pack(&self, out: &mut Vec<u8>) {
         out.put_u64(self.version.time());
         out.put_u32(self.version.tiebreaker());
-        out.put_u64(self.idle_ms);
+        let (tag, idle_ms) = match self.reason {
+            DropReason::Evicted(idle_ms) => (0, idle_ms),
+            DropReason::Expired => (1, 0),
+            DropReason::TooLarge => (2, 0),
+        };
+        out.put_u8(tag);
+        out.put_u64(idle_ms);
         out.put_u16(self.key.as_bytes().len() as u16);
         out.put_slice(self.key.as_bytes());
     }
 
     fn unpack(mut packed: &[u8]) -> Dropped {
         let version = Version::new(packed.get_u64(), packed.get_u32());
-        let idle_ms = packed.get_u64();
+        let reason = match (packed.get_u8(), packed.get_u64()) {
+            (0, idle_ms) => DropReason::Evicted(idle_ms),
+            (1, _) => DropReason::Expired,
+            _ => DropReason::TooLarge,
+        };
         let key =
             Key::from_bytes(&packed[size_of::<u16>()..]).expect("a stored key should be valid");
         Dropped {
             key,
             version,
-            idle_ms,
+            reason,
         }
     }
 }
 
 impl DroppedQueue {
-    pub(super) fn push(&mut self, key: Key, version: Version, idle_ms: u64) {
+    pub(super) fn push(&mut self, key: Key, version: Version, reason: DropReason) {
         let dropped = Dropped {
             key,
             version,
-            idle_ms,
+            reason,
         };
         if self.queue.len() < QUEUED_MAX && !is_injected("late-evictions") {
             return self.queue.push(dropped);

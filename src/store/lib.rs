@@ -48,7 +48,7 @@ use self::budget::{Budget, Usage};
 pub use self::buffers::{BufferLimits, MEASURED_BYTES_MIN};
 pub use self::cost::allocated;
 use self::defrag::Defrag;
-pub use self::dropped::Dropped;
+pub use self::dropped::{DropReason, Dropped};
 pub use self::heap::Heap;
 use self::item::Item;
 pub use self::lock::ShardGuard;

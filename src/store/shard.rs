@@ -17,7 +17,7 @@ use shoal_types::{
 
 use super::budget::{Budget, Usage};
 use super::defrag::Defrag;
-use super::dropped::DroppedQueue;
+use super::dropped::{DropReason, DroppedQueue};
 use super::flush::Flushes;
 use super::item::Item;
 use super::slots::Slots;
@@ -259,7 +259,7 @@ impl Shard {
                 now,
             );
         } else {
-            self.decline(key, &item, 0);
+            self.decline(key, &item, DropReason::TooLarge);
         }
     }
 
@@ -487,7 +487,7 @@ impl Shard {
             > budget
         {
             if is_evictable && used_at < now.into() && self.is_oldest(used_at) {
-                return self.decline(key, &item, reported_idle_ms(&item, now));
+                return self.decline(key, &item, drop_reason(&item, now));
             }
             if !self.make_space(now) {
                 self.needs_others = self.budget.next_shard(now).is_some();
@@ -518,9 +518,9 @@ impl Shard {
     }
 
     /// Drops an item instead of inserting it.
-    fn decline(&mut self, key: &Key, item: &Item, idle_ms: u64) {
+    fn decline(&mut self, key: &Key, item: &Item, reason: DropReason) {
         self.garbage.extend(item.tree());
-        self.dropped.push(key.clone(), item.version(), idle_ms);
+        self.dropped.push(key.clone(), item.version(), reason);
     }
 
     /// Sweeps an LRU list if that is worthwhile, and otherwise evicts one entry. Returns `false` if
@@ -577,7 +577,7 @@ impl Shard {
         if !self.flushes.hides(item) {
             self.statistics.count(item, now);
             self.dropped
-                .push(item.to_key(), item.version(), reported_idle_ms(item, now));
+                .push(item.to_key(), item.version(), drop_reason(item, now));
         }
     }
 }
@@ -591,11 +591,10 @@ fn rounded_use(used_at: Moment, now: UptimeMs) -> Moment {
     }
 }
 
-/// Returns [`Dropped::idle_ms`].
-fn reported_idle_ms(item: &Item, now: UptimeMs) -> u64 {
+fn drop_reason(item: &Item, now: UptimeMs) -> DropReason {
     if item.is_expired(now) {
-        u64::MAX
+        DropReason::Expired
     } else {
-        item.used_at().age_ms(now)
+        DropReason::Evicted(item.used_at().age_ms(now))
     }
 }

@@ -105,7 +105,7 @@ fn sweep(store: &Store, sweep: Sweep, now: UptimeMs) -> usize {
     store.take_statistics().expirations
 }
 
-fn dropped(store: &Store) -> Vec<(Key, u64)> {
+fn dropped(store: &Store) -> Vec<(Key, DropReason)> {
     let mut dropped = Vec::new();
     for mut shard in (0..store.shards()).map(|shard| store.lock(shard)) {
         while shard.has_deferred() {
@@ -115,7 +115,7 @@ fn dropped(store: &Store) -> Vec<(Key, u64)> {
     }
     dropped
         .into_iter()
-        .map(|Dropped { key, idle_ms, .. }| (key, idle_ms))
+        .map(|Dropped { key, reason, .. }| (key, reason))
         .collect()
 }
 
@@ -193,7 +193,7 @@ fn expired_entry_is_removed_on_read() {
     );
     assert_eq!(
         dropped(&store),
-        [0, 1].map(|number| (key(number), u64::MAX))
+        [0, 1].map(|number| (key(number), DropReason::Expired))
     );
 }
 
@@ -213,7 +213,7 @@ fn expired_entry_waits_for_its_primary_without_repeated_scans() {
         (1, Some(until(NOW, entry(1, 10))))
     );
     assert_eq!(sweep(&store, Sweep::All, NOW + 2000), 1);
-    assert_eq!(dropped(&store), [(key(1), u64::MAX)]);
+    assert_eq!(dropped(&store), [(key(1), DropReason::Expired)]);
 }
 
 #[test]
@@ -221,7 +221,10 @@ fn oversized_put_drops_the_key() {
     let store = store(1 << 20);
     put(&store, 1, &entry(1, 10));
     put_at(&store, 1, &entry(2, 17 << 10), NOW + 5);
-    assert_eq!((store.len(), dropped(&store)), (0, vec![(key(1), 0)]));
+    assert_eq!(
+        (store.len(), dropped(&store)),
+        (0, vec![(key(1), DropReason::TooLarge)])
+    );
 }
 
 #[test]

@@ -83,7 +83,7 @@ pub(crate) fn write_body(
                 object.field("ttl", &ceil_seconds(remaining));
             }
         }
-        (Outcome::Miss | Outcome::Verdict(_) | Outcome::Watched(_), _) => {
+        (Outcome::Miss | Outcome::Verdict(_) | Outcome::Watched(_) | Outcome::Acknowledged, _) => {
             object.key(operation.key());
             object.found(false);
             object.field("message", "key not found");

@@ -140,7 +140,8 @@ pub(crate) fn status(outcome: &Outcome) -> StatusCode {
         | Outcome::Deleted { .. }
         | Outcome::Ran { .. }
         | Outcome::Verdict(_)
-        | Outcome::Watched(_) => StatusCode::OK,
+        | Outcome::Watched(_)
+        | Outcome::Acknowledged => StatusCode::OK,
     }
 }
 

@@ -167,7 +167,8 @@ pub(crate) fn effect(operation: &Operation, outcome: &Outcome) -> Effect {
         | Outcome::Stored { .. }
         | Outcome::Ran { .. }
         | Outcome::Verdict(_)
-        | Outcome::Watched(_) => (Lookups::default(), "stored"),
+        | Outcome::Watched(_)
+        | Outcome::Acknowledged => (Lookups::default(), "stored"),
     }
 }
 

@@ -193,7 +193,7 @@ fn transferred_entries_are_evicted_by_the_time_of_their_last_use() {
     };
 
     send(100_000, NOW);
-    assert!(dropped(&store).contains(&(key(100_000), written as u64)));
+    assert!(dropped(&store).contains(&(key(100_000), DropReason::Evicted(written as u64))));
 
     // Transfer 40,000 entries, about twice the store's capacity: 1,000 that were used recently,
     // then 39,000 that were not.
@@ -304,7 +304,7 @@ fn evicted_key_that_is_put_again_is_not_reported() {
     for (ms, number) in (0..).zip([0, 1, 2, 3, 0]) {
         put_at(&store, number, &entry(1, 16_000), NOW + ms);
     }
-    assert_eq!(dropped(&store), [(key(1), 3)]);
+    assert_eq!(dropped(&store), [(key(1), DropReason::Evicted(3))]);
 }
 
 #[test]
@@ -400,7 +400,7 @@ fn put_exceeds_the_budget_if_nothing_else_can_be_evicted() {
             && holds(&store, 10_001..10_002)
             && store.bytes() > store.bytes_max()
     );
-    assert_eq!(dropped(&store), [(key(10_000), 0)]);
+    assert_eq!(dropped(&store), [(key(10_000), DropReason::Evicted(0))]);
 }
 
 #[test]

@@ -216,11 +216,11 @@ proptest! {
         let mut pair = Pair::new(memory_bytes_max, EvictionPolicy::AllKeysLru);
         for (number, step) in steps {
             pair.run(key(number), &step);
-            for (key, idle_ms) in dropped(&pair.store) {
+            for (key, reason) in dropped(&pair.store) {
                 let is_oldest = pair.model[0].0 == key;
                 let is_expired = pair.take(&key).unwrap().is_expired(pair.now);
                 prop_assert!(is_oldest || is_expired);
-                prop_assert_eq!(idle_ms == u64::MAX, is_expired);
+                prop_assert_eq!(reason == DropReason::Expired, is_expired);
             }
             pair.assert_equal();
         }
