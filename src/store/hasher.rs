@@ -3,24 +3,13 @@
 //! It is optimized for short keys and uses one multiplication per 8 bytes. The initial state and
 //! the multiplier are secret, to prevent hash flooding by untrusted clients.
 //!
-//! The hasher also counts the keys it hashes. A rehash hashes every key in the table again, so
-//! callers can detect it by a jump in the count.
-//!
 //! Invariant: a key's hash depends only on the key and the seed.
 
-use std::cell::Cell;
 use std::hash::{BuildHasher, Hasher};
 
 use shoal_types::splitmix::{mix, partial_word};
 
-thread_local! {
-    static HASHED: Cell<usize> = const { Cell::new(0) };
-}
-
-/// Returns the number of keys that this thread has hashed.
-pub(super) fn hashed_keys() -> usize {
-    HASHED.get()
-}
+use super::lru_internals::count_hash;
 
 /// Builds hashers from a fixed seed.
 #[derive(Clone, Copy)]
@@ -43,7 +32,7 @@ impl BuildHasher for Seeded {
 
     #[inline]
     fn build_hasher(&self) -> KeyHasher {
-        HASHED.set(HASHED.get().wrapping_add(1));
+        count_hash();
         KeyHasher {
             state: self.start,
             factor: self.factor,

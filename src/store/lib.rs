@@ -27,7 +27,7 @@ mod hasher;
 mod heap;
 mod item;
 mod lock;
-mod peek;
+mod lru_internals;
 mod prefixes;
 mod reads;
 mod results;

@@ -23,9 +23,9 @@ use shoal_types::{Key, Moment, Position, UptimeMs, prefetch};
 use smallvec::SmallVec;
 
 use super::cost::{self, buckets_for, capacity};
-use super::hasher::{Seeded, hashed_keys};
+use super::hasher::Seeded;
 use super::item::Item;
-use super::peek::{Hint, peek};
+use super::lru_internals::{self, Hint, peek};
 
 /// The length at which an LRU list is split, equal to the capacity of a 2048-bucket hash table.
 /// Sorting a list of this length takes under half a millisecond. If a split fails, it is retried at
@@ -521,11 +521,7 @@ impl List {
             item.expires_at(),
         );
 
-        let hashed = hashed_keys();
-        self.lru.put(item, ());
-        // Detect a rehash by counting hash computations. A normal `put` computes only two hashes:
-        // one for the lookup and one for the insertion.
-        let rebuilt = hashed_keys().wrapping_sub(hashed) > 2;
+        let rebuilt = lru_internals::put(&mut self.lru, item);
         let len = self.lru.len();
         if self.buckets == 0 {
             self.buckets = buckets_for(len);

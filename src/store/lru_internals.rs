@@ -1,24 +1,41 @@
-//! Reads an item without changing the LRU order.
-//!
-//! Items are stored as the keys of the `LruCache`, and the `lru` crate cannot return a stored key
-//! without marking it as most recently used. As a workaround, this module calls `contains`, which
-//! leaves the order unchanged, with a [`Reader`] as the lookup key. The reader's `eq` method
-//! receives the stored item and reads it.
+//! What the store needs from the `lru` crate, but that does not offer. Each workaround depends on
+//! how the crate uses `Hash`, `Eq` and `Borrow`, so `Cargo.toml` pins its version. Check this file
+//! before you change that.
 //!
 //! Invariant: a reader compares equal only to the item that has the same key.
 
-use std::{
-    borrow::Borrow,
-    cell::Cell,
-    hash::{BuildHasher, Hash, Hasher},
-};
+use std::borrow::Borrow;
+use std::cell::Cell;
+use std::hash::{BuildHasher, Hash, Hasher};
 
 use lru::LruCache;
 
 use super::hasher::Seeded;
 use super::item::Item;
 
-/// Calls `read` on the item for `key`, if present, and returns the result.
+thread_local! {
+    /// The number of keys that this thread has hashed.
+    static HASHED: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Notes that a key is hashed.
+#[inline]
+pub(super) fn count_hash() {
+    HASHED.set(HASHED.get().wrapping_add(1));
+}
+
+/// Inserts an item, and returns whether that has rehashed the table. Otherwise, it computes only
+/// two hashes: one for the lookup, and one for the insertion.
+pub(super) fn put(lru: &mut LruCache<Item, (), Seeded>, item: Item) -> bool {
+    let before = HASHED.get();
+    lru.put(item, ());
+    HASHED.get().wrapping_sub(before) > 2
+}
+
+/// Calls `read` on the item for `key`, if present, without marking it as used.
+///
+/// Items are the keys of the `LruCache`, which returns a stored key only by marking it. `contains`
+/// leaves the order unchanged, and passes the stored item to the `eq` method of a [`Reader`].
 pub(super) fn peek<R>(
     lru: &LruCache<Item, (), impl BuildHasher>,
     key: &[u8],
