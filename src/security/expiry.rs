@@ -1,70 +1,21 @@
 //! Extracts the expiry time of an X.509 certificate.
 //!
-//! rustls checks the expiry but does not expose it, so this module reads the `notAfter` field
-//! directly, relying on the fixed field order (RFC 5280, section 4.1). It does not validate the
-//! certificate.
+//! rustls checks the expiry but does not expose it.
 
-use jiff::Timestamp;
 use shoal_types::UnixMs;
-
-/// DER tags (X.690).
-const VERSION: u8 = 0xa0;
-const UTC_TIME: u8 = 0x17;
+use x509_cert::Certificate;
+use x509_cert::der::Decode;
 
 /// Returns the expiry time of a DER-encoded certificate, or `None` if it is malformed.
 pub(super) fn parse(certificate: &[u8]) -> Option<UnixMs> {
-    let (_, certificate, _) = element(certificate)?;
-    let (_, mut fields, _) = element(certificate)?;
-    if fields.first() == Some(&VERSION) {
-        fields = element(fields)?.2;
-    }
-
-    // Skip the serial number, signature algorithm and issuer.
-    for _ in 0..3 {
-        fields = element(fields)?.2;
-    }
-    let (_, validity, _) = element(fields)?;
-    let (_, _, not_after) = element(validity)?;
-    let (tag, text, _) = element(not_after)?;
-
-    let text = std::str::from_utf8(text).ok()?;
-    let century = match tag {
-        // Two-digit years cover 1950 to 2049.
-        UTC_TIME if text < "5" => "20",
-        UTC_TIME => "19",
-        _ => "",
-    };
-
-    let text = format!("{century}{text}");
-    let (date, time) = text.strip_suffix('Z')?.split_at_checked(8)?;
-    let time = format!("{date}T{time}Z").parse::<Timestamp>().ok()?;
-    u64::try_from(time.as_millisecond()).ok().map(UnixMs)
-}
-
-/// Parses the first DER element. Returns its tag, its contents and the remaining input.
-fn element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
-    let (&[tag, first], rest) = der.split_first_chunk::<2>()?;
-    let (length, rest) = match usize::from(first) {
-        short @ 0..0x80 => (short, rest),
-        // Long form: the low bits give the number of length bytes that follow.
-        long => {
-            let (digits, rest) = rest
-                .split_at_checked(long - 0x80)
-                .filter(|(digits, _)| digits.len() <= 4)?;
-            (
-                digits
-                    .iter()
-                    .fold(0, |length, digit| length << 8 | usize::from(*digit)),
-                rest,
-            )
-        }
-    };
-    let (contents, rest) = rest.split_at_checked(length)?;
-    Some((tag, contents, rest))
+    let certificate = Certificate::from_der(certificate).ok()?;
+    let not_after = certificate.tbs_certificate().validity().not_after;
+    Some(UnixMs(not_after.to_unix_duration().as_millis() as u64))
 }
 
 #[cfg(test)]
 mod tests {
+    use jiff::Timestamp;
     use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
     use super::*;
