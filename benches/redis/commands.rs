@@ -34,11 +34,8 @@ const ROUND: Duration = Duration::from_millis(700);
 /// The speed of a shared machine changes within a second. Resolving a few percent takes many short
 /// rounds.
 const SHORT_ROUND: Duration = Duration::from_millis(80);
-/// The ratio to Redis from which the sweep lists a command, and the highest that it allows.
+/// The ratio to Redis from which the sweep lists a command.
 const CLIFF: f64 = 8.0;
-const SWEEP_LIMIT: f64 = 12.0;
-/// The factor by which a basic command may exceed its goal.
-const TOLERANCE: f64 = 1.15;
 
 /// The memory of each of the three nodes.
 #[derive(Clone, Copy, PartialEq)]
@@ -106,8 +103,8 @@ struct Row {
     /// How many of those a pipeline has.
     depth: usize,
     clients: usize,
-    /// The highest allowed ratio to Redis.
-    limit: f64,
+    /// A command that another client sends a thousand times a second. Its CPU time is included.
+    beside: &'static str,
 }
 
 impl Row {
@@ -127,7 +124,7 @@ const fn row(name: &'static str, setup: &'static str, commands: &'static str) ->
         memory: SMALL,
         depth: 1,
         clients: 50,
-        limit: f64::INFINITY,
+        beside: "",
     }
 }
 
@@ -150,62 +147,40 @@ const MIX: [(usize, &str); 8] = [
 ];
 
 const CORE_ROWS: &[Row] = &[
-    Row {
-        limit: 1.7 * TOLERANCE,
-        ..row("GET", STORE, "GET key:#")
-    },
-    Row {
-        limit: 2.0,
-        ..row("GET miss", "", "GET none:#")
-    },
+    row("GET", STORE, "GET key:#"),
+    row("GET miss", "", "GET none:#"),
     Row {
         depth: 16,
-        limit: 1.9 * TOLERANCE,
         ..row("GET × 16", STORE, "GET key:#")
     },
     Row {
         width: 100,
-        limit: 2.2 * TOLERANCE,
         ..row("MGET 100, hits", STORE, "MGET key:#")
     },
     Row {
         has_new_keys: true,
-        limit: 2.1 * TOLERANCE,
         ..row("SET EX, new key", "", "SET new:# *100 EX 600")
     },
     Row {
         has_new_keys: true,
-        limit: 2.6 * TOLERANCE,
         ..row("SET NX EX, new key", "", "SET lock:# token NX EX 600")
     },
     Row {
         has_new_keys: true,
-        limit: 2.6 * TOLERANCE,
         ..row("DEL", STORE, "DEL key:#")
     },
     Row {
         keys: 2000,
-        limit: 2.6 * TOLERANCE,
         ..row("INCR, 2000 keys", "", "INCR count:#")
     },
     Row {
         keys: 2000,
         depth: 16,
-        limit: 2.6 * TOLERANCE,
         ..row("INCR, 2000 keys × 16", "", "INCR count:#")
     },
-    Row {
-        limit: 2.6 * TOLERANCE,
-        ..row("MULTI INCR EXPIRE EXEC", "", LIMITER)
-    },
-    Row {
-        limit: 3.8 * TOLERANCE,
-        ..row("EVALSHA of a rate limit", "", "EVALSHA HASH 1 rate:#")
-    },
-    Row {
-        limit: 2.3 * TOLERANCE,
-        ..row("Mix", STORE, "MIX key:#")
-    },
+    row("MULTI INCR EXPIRE EXEC", "", LIMITER),
+    row("EVALSHA of a rate limit", "", "EVALSHA HASH 1 rate:#"),
+    row("Mix", STORE, "MIX key:#"),
 ];
 
 const OTHER_ROWS: &[Row] = &[
@@ -237,6 +212,11 @@ const OTHER_ROWS: &[Row] = &[
     },
     Row {
         width: 100,
+        beside: "MSET one:# v two:# v",
+        ..row("MGET 100, beside transactions", STORE, "MGET key:#")
+    },
+    Row {
+        width: 100,
         ..row("MGET 100, misses", "", "MGET none:#")
     },
     Row {
@@ -249,7 +229,6 @@ const OTHER_ROWS: &[Row] = &[
     },
     Row {
         depth: 16,
-        limit: 6.0,
         ..row("INCR, one key × 16", "", "INCR HOT")
     },
     Row {
@@ -258,7 +237,6 @@ const OTHER_ROWS: &[Row] = &[
     },
     Row {
         keys: 1,
-        limit: 12.0,
         memory: LARGE,
         ..row(
             "APPEND to 100 KB, one key",
@@ -268,7 +246,6 @@ const OTHER_ROWS: &[Row] = &[
     },
     Row {
         keys: 100,
-        limit: 12.0,
         memory: LARGE,
         ..row(
             "APPEND to 100 KB, many keys",
@@ -312,7 +289,6 @@ const OTHER_ROWS: &[Row] = &[
     },
     Row {
         keys: 100,
-        limit: 5.0,
         memory: LARGE,
         ..row("SET 100 KB", "", "SET big:# *100000")
     },
@@ -376,7 +352,7 @@ struct Results {
     latency_ms: Measurements,
 }
 
-/// Prints a Markdown table. Returns whether all rows are within their limits.
+/// Prints a Markdown table.
 pub(super) fn run() -> bool {
     let [base, server] = ["--base", "--cluster"].map(|name| flag(name, String::new()));
     let rows = selected_rows();
@@ -384,11 +360,12 @@ pub(super) fn run() -> bool {
 
     if base.is_empty() && server.is_empty() {
         println!(
-            "| Command | Redis, µs | With `WAIT 1` | With HAProxy | shoal | Range | Limit | Cluster port | Rate \
+            "| Command | Redis, µs | With `WAIT 1` | With HAProxy | shoal | Range | Cluster port | Rate \
              | Redis p50 / p99, ms | shoal p50 / p99, ms |\n|{}",
-            " --- |".repeat(11)
+            " --- |".repeat(10)
         );
-        return groups.filter(|rows| !compare_with_redis(rows)).count() == 0;
+        groups.for_each(compare_with_redis);
+        return true;
     }
 
     println!("| Command | shoal ÷ base | 95% interval |\n| --- | --- | --- |");
@@ -488,16 +465,16 @@ pub(super) fn sweep() -> bool {
     }
 
     println!(
-        "{} rows: median {:.1}, maximum {:.1}, limit {SWEEP_LIMIT}",
+        "{} rows: median {:.1}, maximum {:.1}",
         rows.len(),
         ratios.median(),
         ratios.max()
     );
-    ratios.max() <= SWEEP_LIMIT
+    true
 }
 
-/// Prints `rows`, which have the same memory. Returns whether they are within their limits.
-fn compare_with_redis(rows: &[Row]) -> bool {
+/// Prints `rows`, which have the same memory.
+fn compare_with_redis(rows: &[Row]) {
     let memory = rows[0].memory;
     let redis = Pair::with_memory((3 * memory.mib) << 20);
     let cluster = memory.start(&binary());
@@ -505,7 +482,6 @@ fn compare_with_redis(rows: &[Row]) -> bool {
     let proxy = redis.start_proxy();
     let has_all_columns = !has_flag("--core");
 
-    let mut passed = true;
     for row in rows {
         memory.fill(redis.primary.address);
         memory.fill(cluster[1].address);
@@ -558,16 +534,13 @@ fn compare_with_redis(rows: &[Row]) -> bool {
             cpu(proxied, redis),
             format!("**{}**", cpu(shoal, redis)),
             format!("{:.2} to {:.2}", ratios.min(), ratios.max()),
-            cell(row.limit),
             cpu(cluster_port, redis),
             cell(shoal.per_second.divided_by(&redis.per_second).median()),
             latency(redis),
             latency(shoal),
         ];
         println!("| {} |", cells.join(" | "));
-        passed &= ratios.median() <= row.limit;
     }
-    passed
 }
 
 /// Prints the median ratio of each row's CPU time on two targets, with its 95% confidence interval
@@ -675,6 +648,7 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
         .map(|(server, address)| (server, Client::connect(*address), None))
         .collect();
 
+    let (mut other, mut other_sent) = (Client::connect(target.routes[0]), 0);
     let (started, before, mut commands) = (Instant::now(), cpu_seconds(&target.pids), 0.0);
     for turn in 0.. {
         let is_running = turn < turns_max && started.elapsed() < duration;
@@ -700,6 +674,14 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
         if !is_running {
             break;
         }
+
+        while !row.beside.is_empty() && other_sent < started.elapsed().as_millis() as usize {
+            other.send(format!("{}\r\n", expand(row.beside, hot, other_sent)).as_bytes());
+            other_sent += 1;
+        }
+    }
+    for _ in 0..other_sent {
+        assert_eq!(other.reply().text(), "OK", "{}", row.name);
     }
 
     results

@@ -1,14 +1,13 @@
 //! Benchmarks the Redis API: CPU usage compared with Redis, a large flush, and the impact of
 //! abusive clients.
 //!
-//! To select benchmarks, pass one or more of `commands`, `round-trips`, `sweep`, `collections`, `bytes`,
-//! `publish`, `transactions`, `flush` and `abuse`. The run fails if a benchmark misses its
-//! performance target.
+//! To select benchmarks, pass one or more of `commands`, `round-trips`, `sweep`, `collections`,
+//! `bytes`, `publish`, `transactions`, `flush` and `abuse`. The run fails if a benchmark misses its
+//! performance target. Those of CPU time per command have none: compare with the previous binary.
 
 mod abuse;
 mod collections;
 mod commands;
-
 mod flush;
 mod publish;
 mod round_trips;

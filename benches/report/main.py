@@ -76,7 +76,7 @@ def version(server):
 def bench(*arguments):
     result = subprocess.run([*sys.argv[1:], *arguments], stdout=subprocess.PIPE, text=True)
     print(result.stdout, flush=True)
-    # 2 means that a row has exceeded its limit, which the page must show too.
+    # 2 means that a row has too many round trips, which the page must show too.
     assert result.returncode in (0, 2), "the benchmark has failed"
     return result.stdout
 
