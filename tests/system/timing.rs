@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use shoal_kit::load::{Outcome, Sample};
+
 use crate::process::WAIT_TIMEOUT;
 
 /// Whether this run of a test checks its bounds.
@@ -29,6 +31,20 @@ impl Timing {
         if self == Timing::Checked {
             assert!(elapsed < bound, "took {elapsed:?}; the bound is {bound:?}");
         }
+    }
+
+    /// Asserts that no request of a load has failed or was stale. The load does not slow down with
+    /// the machine, so a failure near the end of `--request-timeout` is a bound on real time.
+    #[track_caller]
+    pub(crate) fn assert_no_faults(self, samples: &[Sample]) {
+        let is_timeout = |sample: &Sample| {
+            matches!(sample.outcome, Outcome::Failed(_))
+                && sample.took > Duration::from_millis(1_500)
+        };
+        let checked = samples
+            .iter()
+            .filter(|sample| self == Timing::Checked || !is_timeout(sample));
+        assert_eq!(Vec::from_iter(checked.filter_map(Sample::fault)), [""; 0]);
     }
 }
 

@@ -5,13 +5,14 @@
 
 use shoal::types::Protocols;
 use shoal_kit::full::{fill, wait_until_replicated};
-use shoal_kit::load::{ALL_KINDS, Keys, Load, Sample};
+use shoal_kit::load::{ALL_KINDS, Keys, Load};
 use shoal_kit::resp::{Client, Reply};
 
 use crate::cluster::Cluster;
 use crate::files::{TempDir, secret};
 use crate::node::{Node, cluster_name};
 use crate::process::binary;
+use crate::timing::{Timing, with_timing};
 
 const NEW: [&str; 3] = [
     "env",
@@ -35,8 +36,8 @@ fn protocols(node: &Node) -> Protocols {
         .expect("error should list the versions")
 }
 
-#[test]
-fn rolling_upgrade_under_load_fails_no_request() {
+with_timing!(rolling_upgrade_under_load_fails_no_request);
+fn rolling_upgrade_under_load_fails_no_request(timing: Timing) {
     let _heavy = crate::run_with_all_slots();
     let dir = TempDir::new();
     let flags = [
@@ -65,10 +66,7 @@ fn rolling_upgrade_under_load_fails_no_request() {
         cluster.replace(number, node);
         wait_until_replicated(&cluster);
 
-        assert_eq!(
-            Vec::from_iter(load.stop().iter().filter_map(Sample::fault)),
-            [""; 0]
-        );
+        timing.assert_no_faults(&load.stop());
         assert_eq!(keys.stale_at(address), [0; 0]);
         assert_ne!(protocols(&cluster[number]), old_protocols);
 

@@ -4,18 +4,19 @@
 use std::net::SocketAddr;
 
 use shoal_kit::full::{fill, wait_until_replicated};
-use shoal_kit::load::{Keys, Kind, Load, Sample};
+use shoal_kit::load::{Keys, Kind, Load};
 
 use crate::cluster::Cluster;
 use crate::node::Node;
 use crate::ports::unused_address;
 use crate::process::run;
+use crate::timing::{Timing, with_timing};
 
 const MEMORY: &str = "--max-memory=4MiB";
 const REPAIR_AT_ONCE: &str = "--repair-delay=0s";
 
 /// Fills six nodes, and kills the last two under load.
-fn assert_survives_loss_of_last_zone(mut cluster: Cluster) {
+fn assert_survives_loss_of_last_zone(mut cluster: Cluster, timing: Timing) {
     wait_until_replicated(&cluster);
     assert_eq!(
         ["shoal_zones", "shoal_single_zone_slots"].map(|name| cluster[1].metric(name)),
@@ -36,10 +37,7 @@ fn assert_survives_loss_of_last_zone(mut cluster: Cluster) {
     wait_until_replicated(&cluster);
 
     let samples = load.stop();
-    assert_eq!(
-        Vec::from_iter(samples.iter().filter_map(Sample::fault)),
-        [""; 0]
-    );
+    timing.assert_no_faults(&samples);
     assert!(samples.len() > 20, "{} requests", samples.len());
     assert_eq!(
         survivors
@@ -50,18 +48,18 @@ fn assert_survives_loss_of_last_zone(mut cluster: Cluster) {
     );
 }
 
-#[test]
-fn loss_of_a_zone_fails_no_request_and_loses_no_value() {
+with_timing!(loss_of_a_zone_fails_no_request_and_loses_no_value);
+fn loss_of_a_zone_fails_no_request_and_loses_no_value(timing: Timing) {
     let (_heavy, mut cluster) = (crate::run_as_heavy(), Cluster::default());
     // The lists are what the chart passes with and without a Kubernetes zone.
     for zone in ["a", "a", "b", "b", "c,host", ",c"] {
         cluster.add(&[MEMORY, REPAIR_AT_ONCE, "--zone", zone]);
     }
-    assert_survives_loss_of_last_zone(cluster);
+    assert_survives_loss_of_last_zone(cluster, timing);
 }
 
-#[test]
-fn nodes_at_one_address_are_a_zone_by_default() {
+with_timing!(nodes_at_one_address_are_a_zone_by_default);
+fn nodes_at_one_address_are_a_zone_by_default(timing: Timing) {
     let (_heavy, mut cluster) = (crate::run_as_heavy(), Cluster::default());
     cluster.add(&[MEMORY, REPAIR_AT_ONCE]);
     let seed = cluster[1].address.to_string();
@@ -73,7 +71,7 @@ fn nodes_at_one_address_are_a_zone_by_default() {
             &[MEMORY, REPAIR_AT_ONCE, "--join", &seed],
         ));
     }
-    assert_survives_loss_of_last_zone(cluster);
+    assert_survives_loss_of_last_zone(cluster, timing);
 }
 
 #[test]
