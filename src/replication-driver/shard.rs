@@ -72,7 +72,7 @@ struct State {
     /// For each slot, the value of [`Shards::activations`] when this node last began to serve it.
     activated: Box<[u64]>,
     first_slot: usize,
-    /// The latest [`Version::time`] of any slot.
+    /// The latest [`Version::time`](shoal_types::Version::time) of any slot.
     version_time: u64,
     last_barrier: u64,
     /// The latest [`LockedShard::now`]. An entry that has expired for one holder of the lock must

@@ -42,9 +42,9 @@ impl LockedShard<'_> {
         }
     }
 
-    /// Like [`LockedShard::read`], at a primary that [should](Logs::can_read_behind_barrier) also
-    /// show the writes in flight. The result may go to a client only after a
-    /// [barrier](LockedShard::barrier).
+    /// Like [`LockedShard::read`], at a primary that
+    /// [should](super::Logs::can_read_behind_barrier) also show the writes in flight. The result
+    /// may go to a client only after a [barrier](LockedShard::barrier).
     ///
     /// # Errors
     /// [`Retry::NotServing`].

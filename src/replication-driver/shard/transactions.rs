@@ -96,7 +96,7 @@ impl LockedShard<'_> {
         grant.map_err(|refusal| self.retry(slot, refusal))
     }
 
-    /// See [`Logs::confirm`].
+    /// See [`Logs::confirm`](super::Logs::confirm).
     pub fn confirm(&mut self, slot: Slot, id: TransactionId, token: Option<Token>, answer: Answer) {
         let state = &mut *self.state;
         let has_lasted = state.logs.confirm(slot, id, token, &mut state.outputs);
@@ -119,7 +119,8 @@ impl LockedShard<'_> {
         }
     }
 
-    /// See [`Logs::prepare`]. After a refusal, the transaction must abort.
+    /// See [`Logs::prepare`](super::Logs::prepare). After a refusal, the transaction must
+    /// abort.
     pub fn prepare(
         &mut self,
         request: Request,
@@ -168,7 +169,7 @@ impl LockedShard<'_> {
         self.await_verdict(request, ordered, answer);
     }
 
-    /// See [`Logs::end`].
+    /// See [`Logs::end`](super::Logs::end).
     pub fn end(&mut self, request: Request, commit: &CommitId, step: Step, answer: Answer) {
         let State { logs, outputs, .. } = &mut *self.state;
         let ordered = logs.end(
