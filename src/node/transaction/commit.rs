@@ -47,6 +47,8 @@ struct Committer {
     accesses: Vec<Access>,
     /// The step that is being sent.
     step: Step,
+    /// The last slot that an attempt has sent it to.
+    last_sent: Option<Slot>,
     /// Whether a slot has answered since the last call of `has_progressed`.
     has_answer: bool,
 }
@@ -204,6 +206,7 @@ impl Committer {
         Committer {
             id,
             step: commit.step(),
+            last_sent: None,
             commit,
             locks,
             accesses,
@@ -218,6 +221,7 @@ impl Committer {
         deadline: &mut Deadline,
     ) -> Result<(), Failure> {
         self.step = self.commit.step();
+        self.last_sent = None;
         router.run(self, deadline).await
     }
 
@@ -264,11 +268,12 @@ impl Routed for Committer {
 
     fn requests(&mut self, router: &Router<'_>) -> Result<Frames<Self::Sent>, Failure> {
         let has_tokens = matches!(self.step, Step::Confirm | Step::Prepare);
-        let unanswered = self.commit.unanswered();
-        let routed = unanswered.filter_map(|slot| Some((slot, router.row(slot)?)));
-
         let mut groups = ByNode::new();
-        for (slot, row) in routed.take(SLOTS_AT_ONCE) {
+        for slot in next_slots(&self.commit, self.last_sent) {
+            self.last_sent = Some(slot);
+            let Some(row) = router.row(slot) else {
+                continue;
+            };
             let part = Part {
                 slot,
                 epoch: row.epoch,
@@ -335,5 +340,35 @@ impl Routed for Committer {
 
     fn has_progressed(&mut self) -> bool {
         std::mem::take(&mut self.has_answer) && self.locks.is_large
+    }
+}
+
+/// Returns the slots of the next attempt. It continues after the previous one, so that slots which
+/// keep refusing do not leave the keys of all others locked.
+fn next_slots(commit: &Commit, last_sent: Option<Slot>) -> impl Iterator<Item = Slot> {
+    let was_sent = move |slot: &Slot| Some(*slot) <= last_sent;
+    let later = commit.unanswered().skip_while(was_sent);
+    let earlier = commit.unanswered().take_while(was_sent);
+    later.chain(earlier).take(SLOTS_AT_ONCE)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroU8;
+
+    use super::*;
+    use crate::replication::{Config, Instance};
+
+    #[test]
+    fn every_slot_gets_a_step_although_none_answers() {
+        let slots = Vec::from_iter((0..3 * SLOTS_AT_ONCE as u16 - 1).filter_map(Slot::new));
+        let config = Config::new(Instance(1), NonZeroU8::MIN);
+        let commit = Commit::new(config, Step::Confirm, slots[0], slots.clone());
+
+        let mut sent = Vec::new();
+        for _ in 0..3 {
+            sent.extend(next_slots(&commit, sent.last().copied()));
+        }
+        assert_eq!(sent, [&slots[..], &slots[..1]].concat());
     }
 }
