@@ -377,10 +377,12 @@ impl Node {
         }
 
         let mut memory = ReplyMemory::new(&share.memory, MemoryPermit::default(), usize::MAX);
-        let apply = || match self.read_locally(operation) {
-            _ if !is_owner => self.local.lock().apply(operation),
-            Some(outcome) => Ok(outcome),
-            None => Ok(first_page(self.replicas.lock(key.slot(), 0).peek(key))),
+        let apply = || {
+            if !is_owner {
+                return self.local.lock().apply(operation);
+            }
+            let peek = || first_page(self.replicas.lock(key.slot(), 0).peek(key));
+            Ok(self.read_locally(operation).unwrap_or_else(peek))
         };
         let mut outcome = apply()?;
         let bytes = outcome.memory_bytes();
