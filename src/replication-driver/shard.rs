@@ -230,12 +230,9 @@ impl Shards {
                 .clone()
                 .filter(|message| matches!(message, DataMessage::Protocol(_)));
             shard.prefetch(
-                steps.clone().map(DataMessage::slot),
+                steps.map(DataMessage::slot),
                 next.filter_map(DataMessage::key),
             );
-            for step in steps {
-                shard.state.logs.prefetch_backlog(step.slot());
-            }
 
             for message in messages.by_ref().take(count) {
                 match message {

@@ -6,7 +6,6 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use shoal_types::prefetch;
 use smallvec::SmallVec;
 
 use super::message::{Change, Lane, Payload, Record};
@@ -23,8 +22,7 @@ pub(super) struct Log<P: Payload> {
     /// The position just before the backlog.
     trimmed: Position,
     position: Position,
-    /// Each record with the memory that it takes.
-    backlog: SmallVec<[(Arc<Record<P>>, usize); 2]>,
+    backlog: SmallVec<[Arc<Record<P>>; 2]>,
     /// The sequence number of the last large record.
     last_large: u64,
 }
@@ -55,12 +53,6 @@ impl<P: Payload> Log<P> {
         self.backlog.is_empty()
     }
 
-    pub(super) fn prefetch(&self) {
-        if let Some((record, _)) = self.backlog.first() {
-            prefetch(&**record);
-        }
-    }
-
     /// Appends a record, and returns the memory that it takes.
     pub(super) fn push(&mut self, record: Arc<Record<P>>) -> usize {
         let bytes = bytes(&record);
@@ -68,7 +60,7 @@ impl<P: Payload> Log<P> {
             self.last_large = record.position.sequence;
         }
         self.position = record.position;
-        self.backlog.push((record, bytes));
+        self.backlog.push(record);
         bytes
     }
 
@@ -78,10 +70,10 @@ impl<P: Payload> Log<P> {
         let count = self
             .backlog
             .iter()
-            .take_while(|(record, _)| record.position.sequence <= sequence)
+            .take_while(|record| record.position.sequence <= sequence)
             .count();
-        for (record, bytes) in self.backlog.drain(..count) {
-            freed += bytes;
+        for record in self.backlog.drain(..count) {
+            freed += bytes(&record);
             self.trimmed = record.position;
         }
         if self.is_empty() && !SPARE_RECORDS.contains(&self.backlog.capacity()) {
@@ -96,9 +88,7 @@ impl<P: Payload> Log<P> {
             .backlog
             .iter()
             .skip(after.saturating_sub(self.trimmed()) as usize);
-        later
-            .map(|(record, _)| record)
-            .take_while(move |record| record.position.sequence <= last)
+        later.take_while(move |record| record.position.sequence <= last)
     }
 
     /// Returns whether a client has changed a key after the sequence number `after`, as far as the
@@ -119,7 +109,7 @@ impl<P: Payload> Log<P> {
 
     pub(super) fn epoch_ends(&self) -> SmallVec<[Position; 2]> {
         let mut ends = SmallVec::<[Position; 2]>::from_slice(&[self.trimmed]);
-        for (record, _) in &self.backlog {
+        for record in &self.backlog {
             ends.retain(|end| end.epoch != record.position.epoch);
             ends.push(record.position);
         }

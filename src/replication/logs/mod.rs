@@ -271,14 +271,6 @@ impl<P: Payload> Logs<P> {
         }
     }
 
-    /// Like [`Logs::prefetch`], which should come first, for the record that the next
-    /// acknowledgment frees.
-    pub fn prefetch_backlog(&self, slot: Slot) {
-        if let Some(replica) = self.replica(slot) {
-            replica.prefetch_backlog();
-        }
-    }
-
     /// Returns whether this node orders the slot's writes.
     pub fn is_primary(&self, slot: Slot) -> bool {
         self.replica(slot).is_some_and(Replica::is_primary)

@@ -115,10 +115,6 @@ impl<P: Payload> Replica<P> {
         !self.log.is_empty()
     }
 
-    pub(super) fn prefetch_backlog(&self) {
-        self.log.prefetch();
-    }
-
     pub(super) fn needs_ticks(&self) -> bool {
         self.has_backlog() || self.is_learner() || !self.pending.is_empty()
     }

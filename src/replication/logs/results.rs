@@ -7,15 +7,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{Hash, Hasher};
 
-use shoal_types::{Slot, prefetch};
+use shoal_types::Slot;
 
 use super::message::{Completion, Payload, RequestId};
 use crate::Instance;
 
 /// The capacity, in results, that an empty window may keep.
 const SPARE_RESULTS_MAX: usize = 32;
-/// Freeing this many results takes about as long as a cache miss.
-const PREFETCH_DISTANCE: usize = 4;
 
 /// The results of one shard.
 #[derive(Clone, Debug, Hash)]
@@ -175,9 +173,6 @@ impl<P: Payload> Window<P> {
             self.places[place as usize] = Some(completion.clone());
             self.index.insert(rank, (number, slot, place));
             self.bytes += bytes(completion);
-            if let Some(next) = self.vacant.last() {
-                prefetch(&self.places[*next as usize]);
-            }
         }
     }
 
@@ -190,9 +185,6 @@ impl<P: Payload> Window<P> {
             .filter(|(number, ..)| *number < watermark)
         {
             self.index.pop_front();
-            if let Some((.., later)) = self.index.get(PREFETCH_DISTANCE) {
-                prefetch(&self.places[*later as usize]);
-            }
             self.free(place);
         }
     }
