@@ -34,19 +34,6 @@ pub struct Program {
     /// of its tenant's name.
     pub turn: Option<u64>,
     pub(crate) dry_run: Option<Box<DryRun>>,
-    #[serde(skip_serializing)]
-    summary: Summary,
-}
-
-/// What follows from a program's calls and conditions. Batching, routing and execution each ask for
-/// it several times.
-#[derive(Clone, Copy, Debug, PartialEq)]
-struct Summary {
-    slot: Slot,
-    /// The union of the calls' flags.
-    flags: Flags,
-    has_script: bool,
-    has_other_key: bool,
 }
 
 /// Makes a program on one key return its changes as a last reply, so that nothing is written.
@@ -122,9 +109,6 @@ impl Program {
     /// Panics if `other` is for another slot.
     pub fn append(&mut self, other: Program) {
         assert_eq!(self.slot(), other.slot());
-        self.summary.flags = self.summary.flags.with(other.summary.flags);
-        self.summary.has_script |= other.summary.has_script;
-        self.summary.has_other_key |= other.summary.has_other_key || other.key() != self.key();
         self.calls.extend(other.calls);
         self.watched.extend(other.watched);
     }
@@ -135,7 +119,6 @@ impl Program {
     /// Panics if `key` is in another slot.
     pub fn watch(&mut self, key: Key, condition: Condition) {
         assert_eq!(self.slot(), key.slot());
-        self.summary.has_other_key |= key != *self.key();
         self.watched.push((key, condition));
     }
 
@@ -148,7 +131,7 @@ impl Program {
     /// The slot of all keys.
     #[must_use]
     pub fn slot(&self) -> Slot {
-        self.summary.slot
+        self.key().slot()
     }
 
     /// The first key.
@@ -173,13 +156,13 @@ impl Program {
     /// Whether the program may use more than one distinct key.
     #[must_use]
     pub fn has_several_keys(&self) -> bool {
-        self.summary.has_other_key || self.has_script()
+        self.has_script() || self.keys().any(|key| key != self.key())
     }
 
     /// Whether any call is a script.
     #[must_use]
     pub fn has_script(&self) -> bool {
-        self.summary.has_script
+        self.scripts().next().is_some()
     }
 
     /// The scripts among the calls.
@@ -203,7 +186,7 @@ impl Program {
     /// Whether any call has `flag`.
     #[must_use]
     pub fn has(&self, flag: Flags) -> bool {
-        self.summary.flags.contains(flag)
+        self.calls.iter().any(|call| call.flags().contains(flag))
     }
 
     /// Runs the program on `draft`, which must hold all of its keys. As in Redis, a call that fails
@@ -289,42 +272,19 @@ impl TryFrom<Unchecked> for Program {
             dry_run,
         }: Unchecked,
     ) -> Result<Program, Error> {
-        let summary = Summary::of(&calls, &watched).ok_or(Program::CROSS_SLOT)?;
-        Ok(Program {
+        let slot = calls.first().ok_or(Program::CROSS_SLOT)?.key().slot();
+        let program = Program {
             calls,
             watched,
             wall,
             reserved_bytes,
             turn,
             dry_run,
-            summary,
-        })
-    }
-}
-
-impl Summary {
-    /// Returns `None` if there is no call, or if the keys are in several slots.
-    fn of(calls: &[Call], watched: &[(Key, Condition)]) -> Option<Summary> {
-        let first = calls.first()?.key();
-        let mut summary = Summary {
-            slot: first.slot(),
-            flags: Flags::NONE,
-            has_script: false,
-            has_other_key: false,
         };
-        for call in calls {
-            summary.flags = summary.flags.with(call.flags());
-            summary.has_script |= call.script.is_some();
+        if program.keys().any(|key| key.slot() != slot) {
+            return Err(Program::CROSS_SLOT);
         }
-        let mut keys = calls
-            .iter()
-            .flat_map(Call::keys)
-            .chain(watched.iter().map(|(key, _)| key));
-        let is_one_slot = keys.all(|key| {
-            summary.has_other_key |= key != first;
-            key.slot() == summary.slot
-        });
-        is_one_slot.then_some(summary)
+        Ok(program)
     }
 }
 
