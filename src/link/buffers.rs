@@ -19,10 +19,8 @@ use super::frame::{self, Frame, FrameError, READ_BYTES_MIN, Tag};
 use super::memory::{Flow, FrameMemory, Reservation};
 use super::transit::Transit;
 
-/// The size of a full batch of frames. An empty [`FrameQueue`] may keep this capacity.
-const BATCH_BYTES: usize = 1 << 20;
-/// The size of a full batch if memory is scarce. A node has several outboxes for each peer.
-const SMALL_BATCH_BYTES: usize = 256 << 10;
+/// The size of a full batch of frames. A node has several queues for each peer.
+const BATCH_BYTES: usize = 256 << 10;
 
 /// A queue of frames waiting to be written. Large values are queued by reference instead of being
 /// copied.
@@ -54,13 +52,8 @@ impl FrameQueue {
     }
 
     /// Returns whether the frames should be written before more are queued.
-    pub(super) fn is_full(&self, memory: &FrameMemory) -> bool {
-        self.len()
-            >= if memory.is_scarce() {
-                SMALL_BATCH_BYTES
-            } else {
-                BATCH_BYTES
-            }
+    pub(super) fn is_full(&self) -> bool {
+        self.len() >= BATCH_BYTES
     }
 
     /// Encodes `message` as a frame and queues it, with `now` as its send time. Returns `false` and
@@ -120,16 +113,11 @@ impl FrameQueue {
     }
 
     /// Drops all frames, and shrinks the buffer if it has grown unusually large.
-    pub(super) fn clear(&mut self, memory: &FrameMemory) {
+    pub(super) fn clear(&mut self) {
         self.large.clear();
         self.large_bytes = 0;
         self.rest.clear();
-        let kept_bytes_max = if memory.is_scarce() {
-            BULK_BYTES
-        } else {
-            BATCH_BYTES
-        };
-        if self.rest.capacity() > kept_bytes_max {
+        if self.rest.capacity() > BULK_BYTES {
             self.rest = BytesMut::with_capacity(16 << 10);
         }
     }

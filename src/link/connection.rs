@@ -25,7 +25,7 @@ use super::error::LinkError;
 use super::frame::Tag;
 use super::identity::{PeerIdentity, Target};
 use super::liveness::Liveness;
-use super::memory::{Flow, FrameMemory, Reservation};
+use super::memory::{Flow, Reservation};
 use super::message::{Lane, Message};
 use super::upgrade::Upgraded;
 
@@ -57,7 +57,6 @@ pub(super) struct Connection<M: Message> {
     liveness: Arc<Liveness>,
     pub(super) peer_frame_bytes_max: usize,
     clock: NodeClock,
-    memory: FrameMemory,
     /// The negotiated protocol version; see [`Protocols`](shoal_types::Protocols).
     protocol: u8,
     /// The channel that receives the reply to the most recent liveness probe.
@@ -113,7 +112,6 @@ impl<M: Message> Connection<M> {
             liveness,
             peer_frame_bytes_max,
             clock: config.clock.clone(),
-            memory: config.frame_memory.clone(),
             protocol,
             probe: Mutex::default(),
         });
@@ -339,7 +337,7 @@ impl<M: Message> Connection<M> {
         let mut queue = self.queue.lock();
         self.closed.cancel();
         queue.outstanding.clear();
-        queue.out.clear(&self.memory);
+        queue.out.clear();
         drop(queue);
         self.drained.notify_waiters();
         self.writer_wakeup.notify_one();

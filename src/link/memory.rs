@@ -77,7 +77,7 @@ impl FrameMemory {
         self.0.windows[Flow::Writes as usize].bytes()
     }
 
-    /// Returns whether connections should use small buffers, at a cost in CPU time and throughput.
+    /// Returns whether connections should use small socket buffers, at a cost in throughput.
     pub(super) fn is_scarce(&self) -> bool {
         self.window_bytes() < SMALL_WINDOW_BYTES
     }

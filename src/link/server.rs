@@ -178,7 +178,7 @@ pub async fn serve<S: Service>(
 
         while let Ok(completed) = finished.try_recv() {
             connection.finish(completed);
-            if connection.out.is_full(&connection.memory) {
+            if connection.out.is_full() {
                 connection.flush(&mut stream, metrics).await?;
             }
         }
@@ -234,7 +234,7 @@ impl<S: Service> ServerConnection<S> {
     fn serve_some(&mut self, buffer: &mut BytesMut, inbox: &mut Inbox) -> Result<bool, FrameError> {
         while let Some(request) = inbox.next::<S::Request>(buffer, self.now)? {
             self.serve_one(request, inbox.take_reservation());
-            if self.out.is_full(&self.memory) {
+            if self.out.is_full() {
                 return Ok(true);
             }
         }
@@ -408,7 +408,7 @@ impl<S: Service> ServerConnection<S> {
             Ok(Err(error)) => return Err(error.into()),
             Err(_) => return Err(ServeError::WriteTimeout),
         }
-        self.out.clear(&self.memory);
+        self.out.clear();
         Ok(())
     }
 }

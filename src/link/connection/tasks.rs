@@ -83,7 +83,7 @@ impl<M: Message> Connection<M> {
         }: &mut Writer,
     ) {
         while !self.closed.is_cancelled() {
-            batch.clear(&self.memory);
+            batch.clear();
             std::mem::swap(batch, &mut self.queue.lock().out);
             if batch.is_empty() {
                 return;
