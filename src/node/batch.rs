@@ -302,9 +302,9 @@ impl<'a> Waves<'a, '_> {
         let (mut is_torn, mut is_complete) = (false, !is_refused);
         for (members, task) in programs().zip(tasks) {
             // Values that are not kept need no memory while the other commands wait for theirs.
-            let is_read = !task.operation().is_write() && task.failure().is_none();
+            let is_read = || !task.operation().is_write() && task.failure().is_none();
             match task.failure() {
-                _ if is_refused && (is_read || is_refusal(&task, members)) => {}
+                _ if is_refused && (is_read() || is_refusal(&task, members)) => {}
                 Some(Failure::Torn) => is_torn = true,
                 _ => is_complete &= self.distribute(members, task.into_result()),
             }

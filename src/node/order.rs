@@ -85,7 +85,6 @@ enum Class {
 }
 
 /// The earliest waves that the next step may take.
-#[derive(Default)]
 struct Waves<'a> {
     /// For each class, the wave after its last write.
     after_class: [usize; 5],
@@ -152,8 +151,12 @@ pub(super) fn count_steps<'a>(commands: impl Iterator<Item = Option<&'a Operatio
 }
 
 fn place_all<'a>(mut commands: Peekable<impl Iterator<Item = Footprint<'a>>>, rule: Rule) -> Stage {
-    let mut waves = Waves::default();
-    let mut placed = SmallVec::<[Placed<'a>; 1]>::with_capacity(commands.size_hint().0);
+    let expected = match rule {
+        Rule::InTurn => 0,
+        Rule::ByClass | Rule::ByKey => commands.size_hint().0,
+    };
+    let mut waves = Waves::with_capacity(expected);
+    let mut placed = SmallVec::<[Placed<'a>; 1]>::with_capacity(expected);
     let mut count = 0;
 
     while let Some(footprint) = commands.next() {
@@ -231,6 +234,14 @@ fn into_programs(placed: &mut [Placed<'_>]) -> Places {
 }
 
 impl<'a> Waves<'a> {
+    fn with_capacity(steps: usize) -> Waves<'a> {
+        Waves {
+            after_class: [0; 5],
+            keys: HashMap::with_capacity_and_hasher(steps, RandomState::default()),
+            slots: HashMap::with_capacity_and_hasher(steps, RandomState::default()),
+        }
+    }
+
     /// Gives a step the first wave that it may take.
     fn place(&mut self, step: &mut [Placed<'a>], rule: Rule) {
         let operations = || step.iter().map(|one| one.operation);
