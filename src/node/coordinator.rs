@@ -112,7 +112,7 @@ impl Coordinator {
     }
 
     /// Returns whether a transaction may have committed a key during the command that has read it,
-    /// and which has started `since`. The key's replica has applied none for `commit_age`.
+    /// and which has started `since`. The key's slot has applied none for `commit_age`.
     ///
     /// A read waits for the intents on its key, and a transaction commits only once all of them
     /// exist. If the command has missed one write of a transaction and has seen another, that other

@@ -77,11 +77,11 @@ impl Executor {
     ) {
         let Execute { origin, items, .. } = execute;
         let dated = execute.wants_commit_age.then(|| {
-            let keys = items.iter().flat_map(|item| item.operation.keys());
-            (self.replicas.clone(), Vec::from_iter(keys.cloned()))
+            let slots = items.iter().map(|item| item.operation.slot());
+            (self.replicas.clone(), Vec::from_iter(slots))
         });
         let sink = collector(items.len(), move |attempts| {
-            let commit_age = dated.map(|(replicas, keys)| replicas.commit_age(keys.iter()));
+            let commit_age = dated.map(|(replicas, slots)| replicas.commit_age(slots));
             reply(message::Reply::Executed(Executed {
                 attempts,
                 commit_age,

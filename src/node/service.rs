@@ -91,13 +91,15 @@ impl Node {
     fn execute(&self, execute: Execute, deadline: Instant) -> ServiceReply<Reply> {
         let executor = &self.coordinator.executor;
         let operations = execute.items.iter().map(|item| &item.operation);
+        let slots = operations.clone().map(Operation::slot);
+        self.replicas.prefetch(slots.clone());
+
         if operations.clone().all(Operation::is_plain_read) {
-            let attempts = operations.clone().map(|operation| executor.read(operation));
+            let attempts = operations.map(|operation| executor.read(operation));
             let attempts = fit_in_frame(attempts, executor.read_bytes_max);
-            let keys = operations.flat_map(Operation::keys);
             let commit_age = execute
                 .wants_commit_age
-                .then(|| self.replicas.commit_age(keys));
+                .then(|| self.replicas.commit_age(slots));
             return ServiceReply::Ready(Reply::Executed(Executed {
                 attempts,
                 commit_age,

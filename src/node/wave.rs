@@ -91,6 +91,8 @@ impl<'a, 'm> Wave<'a, 'm> {
 
     /// Runs each task until it has its result.
     pub(super) async fn run(&mut self, tasks: &mut [Task<'_>], deadline: &mut Deadline) {
+        let slots = tasks.iter().map(|task| task.operation().slot());
+        self.coordinator.replicas.prefetch(slots);
         for task in &mut *tasks {
             self.set_time(task);
             self.read_locally(task);
@@ -157,7 +159,7 @@ impl<'a, 'm> Wave<'a, 'm> {
             return;
         };
 
-        let commit_age = || coordinator.replicas.commit_age(pending.operation.keys());
+        let commit_age = || coordinator.replicas.commit_age([pending.operation.slot()]);
         if let Some(since) = pending.part_since
             && coordinator.may_be_torn(since, commit_age())
         {

@@ -51,7 +51,7 @@ use shoal_ring::Ring;
 use shoal_runtime::{NodeClock, Threads, critical_forever, task};
 use shoal_store::{Store, StoreConfig, Sweep};
 use shoal_telemetry::Metrics;
-use shoal_types::{Key, NodeId, Slot, SlotSet, UptimeMs, is_injected};
+use shoal_types::{NodeId, Slot, SlotSet, UptimeMs, is_injected};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::JoinSet;
@@ -419,15 +419,25 @@ impl Replicas {
         self.context.routes.read().row(slot).cloned()
     }
 
+    /// Loads the routes of `slots` into the CPU's cache, so that their misses overlap.
+    pub fn prefetch(&self, slots: impl Iterator<Item = Slot>) {
+        let routes = self.context.routes.read();
+        for slot in slots {
+            routes.prefetch(slot);
+        }
+    }
+
     /// Locks the rows, to read many. The caller must take no other lock meanwhile.
     pub fn routes(&self) -> impl Deref<Target = Routes> {
         self.context.routes.read()
     }
 
-    /// Returns for how long no transaction across slots has written one of `keys` at this node.
-    pub fn commit_age<'k>(&self, keys: impl Iterator<Item = &'k Key>) -> Duration {
+    /// Returns for how long no transaction across slots has written one of `slots` at this node.
+    pub fn commit_age(&self, slots: impl IntoIterator<Item = Slot>) -> Duration {
         let uptime = self.context.clock.uptime();
-        let ages = keys.map(|key| self.shards.commits.age(key, uptime));
+        let ages = slots
+            .into_iter()
+            .map(|slot| self.shards.commits.age(slot, uptime));
         ages.min().unwrap_or(Duration::MAX)
     }
 

@@ -151,7 +151,7 @@ impl LockedShard<'_> {
             let index = slot.index() - self.state.first_slot;
             self.state.activated[index] = self.shards.activations.fetch_add(1, Relaxed) + 1;
             let uptime = self.shards.context.clock.uptime();
-            self.shards.commits.note_all(slot, uptime);
+            self.shards.commits.note(slot, uptime);
         }
         self.step(Input::Command(slot, command));
         self.store
@@ -363,7 +363,7 @@ impl LockedShard<'_> {
                 for effect in effects {
                     if !record.completes_request() {
                         let uptime = self.shards.context.clock.uptime();
-                        self.shards.commits.note(&effect.key, uptime);
+                        self.shards.commits.note(effect.key.slot(), uptime);
                     }
                     if !is_injected("token-outlives-write") {
                         self.state.watches.remove(&effect.key);
