@@ -1,9 +1,10 @@
 //! Writes keys to a server. No command creates a collection only if it is absent, so a collection
 //! is built under a temporary key and then renamed. Both keys share a slot, which makes a
-//! transaction atomic on shoal.
+//! transaction atomic on shoal. A collection that would be too large to rename is renamed early, and
+//! completed in place.
 //!
-//! Invariant: outside a transaction, a temporary key has a TTL, so a killed copy leaves nothing for
-//! long.
+//! Invariant: outside a transaction, an incomplete value has a TTL, so a killed copy leaves nothing
+//! for long.
 
 use std::sync::LazyLock;
 
@@ -15,10 +16,15 @@ use crate::record::{Entry, Key, Kind, Record};
 use crate::{Error, Options, Outcome, Progress, Server, Target};
 
 pub(crate) const TEMPORARY_SUFFIX: &str = ".shoal-copy-partial";
+const CHANGED: &str = "value was evicted or changed while it was being written";
 /// Each page renews this TTL.
 const TEMPORARY_TTL_MS: u64 = 120_000;
 /// How much of a key its temporary key repeats, so that both are within the limit on key length.
 const PREFIX_BYTES_MAX: usize = 512;
+/// The size from which a collection is completed in place. shoal renames up to twice as much.
+const RENAMED_BYTES_MAX: usize = 16 << 20;
+/// An upper bound on what shoal stores for each item, apart from two copies of it.
+const ITEM_OVERHEAD_BYTES: usize = 16;
 
 pub(crate) struct Restorer<'a> {
     connection: Connection<'a>,
@@ -33,9 +39,12 @@ pub(crate) struct Restorer<'a> {
 
 /// A value that is arriving in pages.
 struct Upload {
-    temporary: Vec<u8>,
+    /// Where the pages go: a temporary key at first, and the value's own once that is too large.
+    key: Vec<u8>,
     /// The number of bytes or members written so far.
     length: usize,
+    /// An upper bound on their size in a collection.
+    bytes: usize,
     /// Once this is known, further pages are ignored.
     outcome: Option<Outcome>,
 }
@@ -90,8 +99,9 @@ impl<'a> Restorer<'a> {
     async fn write_page(&mut self, page: &Entry) -> Result<(), Error> {
         let database = self.database(&page.key);
         let start = || Upload {
-            temporary: temporary_key(database, &page.key.name, PREFIX_BYTES_MAX, rand::random()),
+            key: temporary_key(database, &page.key.name, PREFIX_BYTES_MAX, rand::random()),
             length: 0,
+            bytes: 0,
             outcome: None,
         };
         let mut upload = self.upload.take().unwrap_or_else(start);
@@ -117,18 +127,37 @@ impl<'a> Restorer<'a> {
             return Ok(());
         }
 
+        let sizes = page.items.iter().map(Vec::len);
+        upload.bytes += sizes
+            .map(|bytes| 2 * bytes + ITEM_OVERHEAD_BYTES)
+            .sum::<usize>();
+        let is_large = upload.bytes > RENAMED_BYTES_MAX && page.kind != Kind::String;
+        if is_large && upload.length > 0 && upload.key != page.key.name {
+            let mut commands = multi();
+            self.queue_rename(&mut commands, &upload.key, &page.key.name, None);
+            let reply = self.connection.exec(&mut commands).await?;
+            match self.outcome(self.connection.parse(reply)?)? {
+                Outcome::Copied => upload.key.clone_from(&page.key.name),
+                outcome => {
+                    upload.outcome = Some(outcome);
+                    return Ok(());
+                }
+            }
+        }
+        self.add_items(upload, page).await
+    }
+
+    async fn add_items(&mut self, upload: &mut Upload, page: &Entry) -> Result<(), Error> {
         let mut commands = multi();
         commands
             .cmd(page.kind.add_command())
-            .arg(&upload.temporary)
+            .arg(&upload.key)
             .arg(&page.items);
         commands
             .cmd("PEXPIRE")
-            .arg(&upload.temporary)
+            .arg(&upload.key)
             .arg(TEMPORARY_TTL_MS);
-        commands
-            .cmd(page.kind.length_command())
-            .arg(&upload.temporary);
+        commands.cmd(page.kind.length_command()).arg(&upload.key);
         let reply = self.connection.exec(&mut commands).await?;
         let (added, (), length): (usize, (), usize) = self.connection.parse(reply)?;
 
@@ -139,9 +168,7 @@ impl<'a> Restorer<'a> {
             Kind::Set | Kind::Hash | Kind::SortedSet => added,
         };
         if length != upload.length {
-            return Err(self
-                .connection
-                .refused("value was evicted while it was being written"));
+            return Err(self.connection.refused(CHANGED));
         }
         Ok(())
     }
@@ -152,21 +179,39 @@ impl<'a> Restorer<'a> {
                 outcome: Some(outcome),
                 ..
             }) => outcome.clone(),
-            Some(upload) => {
-                self.create_one(entry, Some(&upload.temporary.clone()))
-                    .await?
+            Some(upload) if upload.key == entry.key.name => {
+                let completed = self.complete_in_place(entry).await;
+                completed.or_else(Error::into_outcome)?
             }
+            Some(upload) => self.create_one(entry, Some(&upload.key.clone())).await?,
             None => Outcome::Failed("value is empty".into()),
         };
         self.progress.report(&entry.key, outcome);
         self.discard_upload().await
     }
 
+    /// Gives an uploaded value its own TTL, and ends the upload if that succeeds.
+    async fn complete_in_place(&mut self, entry: &Entry) -> Result<Outcome, Error> {
+        let name = &entry.key.name;
+        let mut commands = multi();
+        match entry.ttl_ms() {
+            Some(0) => return Ok(Outcome::Expired),
+            Some(ttl_ms) => commands.cmd("PEXPIRE").arg(name).arg(ttl_ms),
+            None => commands.cmd("PERSIST").arg(name),
+        };
+        commands.cmd(entry.kind.length_command()).arg(name);
+        let reply = self.connection.exec(&mut commands).await?;
+        let ((), length): ((), usize) = self.connection.parse(reply)?;
+
+        match self.upload.take_if(|upload| upload.length == length) {
+            Some(_) => Ok(Outcome::Copied),
+            None => Err(self.connection.refused(CHANGED)),
+        }
+    }
+
     async fn discard_upload(&mut self) -> Result<(), Error> {
         if let Some(upload) = self.upload.take() {
-            self.connection
-                .send(cmd("UNLINK").arg(upload.temporary))
-                .await?;
+            self.connection.send(cmd("UNLINK").arg(upload.key)).await?;
         }
         Ok(())
     }

@@ -110,6 +110,28 @@ fn large_values_are_copied_in_bounded_memory() {
 }
 
 #[test]
+fn collection_that_is_too_large_to_rename_is_copied() {
+    let _heavy = crate::run_as_heavy();
+    let Some([redis]) = redis_servers() else {
+        return;
+    };
+    let script = "
+        for n = 1, ARGV[1] do
+            redis.call('RPUSH', 'list', string.rep('v', 10000))
+            redis.call('ZADD', 'zset', n, string.rep('v', 5000) .. n)
+        end
+        redis.call('EXPIRE', 'zset', 3600)";
+    eval(&mut redis.client(), script, 4000);
+    let node = Node::start("node", &["--max-memory=1GiB"]);
+    copy(&[&url(redis.address), &url(node.address)], 0, "2 copied");
+
+    let commands = ["DBSIZE", "LLEN list", "ZCARD zset", "TTL list", "TTL zset"];
+    let replies = Client::connect(node.address).pipeline(&commands);
+    assert_eq!(replies[..4], [2, 4000, 4000, -1].map(Reply::Integer));
+    assert!(replies[4].integer() > 120);
+}
+
+#[test]
 fn existing_keys_are_overwritten_only_on_request() {
     let Some([redis]) = redis_servers() else {
         return;
