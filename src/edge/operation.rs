@@ -142,11 +142,12 @@ impl Edge {
         principal: &Principal,
         caller: &Caller,
     ) -> Result<(), NodeError> {
-        let _in_flight = self.tenants.of(principal).begin(1).await?;
+        let tenant = self.tenants.of(principal);
+        let _in_flight = tenant.begin(1).await?;
         let prefix = scopes
             .first()
             .map(|scope| scope.prefix().escape_ascii().to_string());
-        self.node.keyspace.flush(scopes).await?;
+        self.node.keyspace.flush(&tenant.share, scopes).await?;
         let log_rate_limited = !self.has_access_log.load(Ordering::Relaxed);
         if !log_rate_limited || self.log_limiter.should_log(LogKind::Flush) {
             info!(

@@ -414,7 +414,8 @@ impl<'a> Waves<'a, '_> {
             unreachable!("only a read of several keys can be torn");
         };
         let wall = self.coordinator.executor.clock.wall();
-        let mut exec = Exec::new(self.coordinator.clone(), self.share.clone(), false);
+        // It holds its locks only briefly, so it may have the priority of a writer.
+        let mut exec = Exec::new(self.coordinator.clone(), self.share.clone(), true);
         exec.deadline = Some(deadline);
         for operation in operations {
             exec.push_call(operation.to_program(wall).calls()[0].clone());

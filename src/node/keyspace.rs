@@ -17,6 +17,7 @@ use super::error::{Failure, NodeError, unexpected};
 use super::message::{Found, Query, Reply, Request, SlotsReply};
 use super::router::{Frame, Frames, Routed, Router};
 use super::scan::{self, Scanner};
+use super::share::Share;
 use crate::link::SILENCE_TIMEOUT;
 use crate::membership::Membership;
 use crate::replication::logs;
@@ -138,7 +139,7 @@ impl Keyspace {
     ///   [`NodeError::NoQuorum`] or
     ///   [`NodeError::Undecided`]: nothing was flushed.
     /// - [`NodeError::ForwardFailed`]: some slots may have been flushed.
-    pub async fn flush(&self, scopes: Vec<Scope>) -> Result<(), NodeError> {
+    pub async fn flush(&self, share: &Share, scopes: Vec<Scope>) -> Result<(), NodeError> {
         let deadline = self.begin().await?;
         if let Some(bytes) = scopes
             .iter()
@@ -151,7 +152,9 @@ impl Keyspace {
         }
 
         let start_by = deadline.at() - (deadline.at() - Instant::now()) / 2;
-        let _turn = timeout_at(start_by, self.flushing.lock())
+        // Each tenant has at most one flush in the node's queue.
+        let _turn = share.turn.take(start_by).await?;
+        let _flushing = timeout_at(start_by, self.flushing.lock())
             .await
             .map_err(|_| NodeError::behind("flushes"))?;
 

@@ -6,7 +6,8 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
-use std::thread::sleep;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use shoal_kit::files::ApiKeys;
@@ -645,4 +646,63 @@ fn accepted_commands(address: SocketAddr, tag: &str, name: &str) -> [Vec<u8>; 2]
         .max_by_key(reply_bytes)
         .expect("there should be candidates");
     longest.map(|command| encode(&command.split(' ').collect::<Vec<_>>()))
+}
+
+/// Script `n` reads the key once the cache has `n` keys, so their locks overlap.
+#[test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
+fn read_only_api_key_does_not_keep_a_writer_waiting() {
+    const SCRIPTS: usize = 16;
+    const SCRIPT: &str = "
+        while redis.call('DBSIZE') < tonumber(ARGV[1]) do end
+        redis.call('GET', 'session')
+        while redis.call('DBSIZE') < 100 do end";
+
+    let keys = ApiKeys::new();
+    let reader = keys.issue(&["reader", "--rights", "read"]);
+    let writer = keys.issue(&["writer"]);
+    let node = Node::start("node", &keys.flags());
+    let mut clients = Vec::new();
+    for count in 1..=SCRIPTS {
+        let mut client = Client::login(node.address, &reader);
+        client.send(&encode(&["EVAL_RO", SCRIPT, "0", &count.to_string()]));
+        clients.push(client);
+    }
+
+    let mut client = Client::login(node.address, &writer);
+    thread::scope(|scope| {
+        for count in 1..=SCRIPTS {
+            client.set_up(&[format!("SET key{count} v")]);
+            sleep(Duration::from_millis(300));
+            if count == 2 {
+                scope.spawn(|| Client::login(node.address, &writer).set_up(&["DEL session"]));
+            }
+        }
+    });
+}
+
+#[test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
+fn flushes_of_one_api_key_do_not_fail_those_of_another() {
+    let keys = ApiKeys::new();
+    let [busy, other] = ["a", "b"].map(|name| keys.issue(&[name, "--prefix", name]));
+    let cluster = Cluster::start_with(3, &keys.flags());
+    let address = cluster[1].address;
+
+    let is_done = AtomicBool::new(false);
+    let replies = thread::scope(|scope| {
+        for _ in 0..200 {
+            let mut client = Client::login(address, &busy);
+            let is_done = &is_done;
+            scope.spawn(move || {
+                while !is_done.load(Ordering::Relaxed) {
+                    client.query("FLUSHDB");
+                }
+            });
+        }
+        let replies = Client::login(address, &other).pipeline(&["FLUSHDB"; 8]);
+        is_done.store(true, Ordering::Relaxed);
+        replies
+    });
+    assert!(replies.iter().all(|reply| reply.text() == "OK"));
 }

@@ -41,7 +41,8 @@ const ITEM_BYTES: usize = 4 << 10;
 pub(crate) struct Exec {
     pub(super) coordinator: Arc<Coordinator>,
     pub(super) share: Arc<Share>,
-    /// The locks of a client that may only read are not renewed, so that it cannot hold up writers.
+    /// A client that may only read must not hold up writers. Its locks are not renewed, and it
+    /// counts as the youngest transaction, so it overtakes no writer that waits.
     pub(super) may_write: bool,
     pub(super) watched: Watched,
     pub(super) items: Vec<Item>,

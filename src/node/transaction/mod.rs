@@ -127,7 +127,7 @@ impl Transaction {
             bytes_max,
             is_group,
             may_write: exec.may_write,
-            locks: Some(Locks::new(&coordinator, began_us, exec.may_write)),
+            locks: Some(new_locks(&coordinator, began_us, exec.may_write)),
             began_us,
             deadline: exec.deadline.unwrap_or(coordinator.timeouts.start()),
             script_time: Duration::ZERO,
@@ -179,7 +179,7 @@ impl Transaction {
         }
 
         tokio::task::yield_now().await;
-        self.locks = Some(Locks::new(&self.coordinator, self.began_us, self.may_write));
+        self.locks = Some(new_locks(&self.coordinator, self.began_us, self.may_write));
         Ok(())
     }
 
@@ -546,6 +546,15 @@ impl From<NodeError> for Stop {
 impl From<Abort> for Stop {
     fn from(abort: Abort) -> Stop {
         Stop::Failed(Refusal::from(abort).into())
+    }
+}
+
+/// Begins the locks of an attempt; see [`Exec::may_write`].
+fn new_locks(coordinator: &Coordinator, began_us: u64, may_write: bool) -> Locks {
+    if may_write {
+        Locks::new(coordinator, began_us, true)
+    } else {
+        Locks::new(coordinator, u64::MAX, false)
     }
 }
 
