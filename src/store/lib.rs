@@ -96,7 +96,7 @@ pub struct StoreConfig {
     /// The memory budget in bytes. It covers keys, values, hash tables and allocator overhead, but
     /// not the rest of the process.
     pub memory_bytes_max: usize,
-    /// The maximum size of a string in bytes. A higher limit results in fewer shards.
+    /// The size to which clients may grow a string, in bytes. A higher limit results in fewer shards.
     pub value_bytes_max: usize,
     /// The random seed for the hash tables. It is secret, so that untrusted clients cannot choose
     /// keys that collide. Each process uses a new seed.
@@ -257,7 +257,7 @@ impl Store {
         self.value_bytes_max.max(self.bytes_max() / 15 * 2)
     }
 
-    /// Returns the maximum size of a string in bytes.
+    /// Returns the size to which clients may grow a string, in bytes.
     pub fn value_bytes_max(&self) -> usize {
         self.value_bytes_max
     }

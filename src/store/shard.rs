@@ -194,7 +194,10 @@ impl Shard {
 
         for (key, entry) in writes {
             let cost = Item::cost_of(key, entry);
-            self.check_size(entry, cost)?;
+            if entry.kind == Kind::String {
+                check_size(entry.value.len(), self.value_bytes_max)?;
+            }
+            check_size(cost, self.item_bytes_max())?;
             total_bytes += cost;
             if self.policy == EvictionPolicy::AllKeysLru {
                 adds_data = true;
@@ -220,8 +223,9 @@ impl Shard {
     /// `is_unshared` says that the value's buffer holds nothing else, so that it can be kept
     /// without a copy. `used_at` is `now`, except for a transferred entry.
     ///
-    /// An entry that is too large, or a transferred one that would be the next to be evicted, is
-    /// dropped at once.
+    /// An entry that exceeds the budget, or a transferred one that would be the next to be evicted,
+    /// is dropped at once. The limit on strings does not apply, because the primary that has
+    /// accepted one can have a higher limit.
     pub fn put(
         &mut self,
         key: &Key,
@@ -249,7 +253,7 @@ impl Shard {
             None => self.dropped.cancel(key),
         }
 
-        if self.check_size(entry, item.cost()).is_ok() {
+        if item.cost() <= self.item_bytes_max() {
             self.insert(key, item, now);
             self.budget.reads.advance(
                 grown_bytes,
@@ -446,18 +450,8 @@ impl Shard {
         }
     }
 
-    fn check_size(&self, entry: &Entry, cost: usize) -> Result<(), StoreError> {
-        let check = |bytes, bytes_max| {
-            if bytes > bytes_max {
-                Err(StoreError::TooLarge { bytes, bytes_max })
-            } else {
-                Ok(())
-            }
-        };
-        if entry.kind == Kind::String {
-            check(entry.value.len(), self.value_bytes_max)?;
-        }
-        check(cost, Table::item_bytes_max(self.budget.bytes_max()))
+    fn item_bytes_max(&self) -> usize {
+        Table::item_bytes_max(self.budget.bytes_max())
     }
 
     /// Returns how much memory clients can fill with non-evictable entries.
@@ -597,4 +591,11 @@ fn drop_reason(item: &Item, now: UptimeMs) -> DropReason {
     } else {
         DropReason::Evicted(item.used_at().age_ms(now))
     }
+}
+
+fn check_size(bytes: usize, bytes_max: usize) -> Result<(), StoreError> {
+    if bytes > bytes_max {
+        return Err(StoreError::TooLarge { bytes, bytes_max });
+    }
+    Ok(())
 }

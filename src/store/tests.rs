@@ -220,7 +220,7 @@ fn expired_entry_waits_for_its_primary_without_repeated_scans() {
 fn oversized_put_drops_the_key() {
     let store = store(1 << 20);
     put(&store, 1, &entry(1, 10));
-    put_at(&store, 1, &entry(2, 17 << 10), NOW + 5);
+    put_at(&store, 1, &entry(2, 1 << 20), NOW + 5);
     assert_eq!(
         (store.len(), dropped(&store)),
         (0, vec![(key(1), DropReason::TooLarge)])

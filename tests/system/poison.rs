@@ -1,6 +1,7 @@
 //! Oversized values and metadata stored by one client must not affect other clients.
 
 use serde_json::json;
+use shoal_kit::resp::Client;
 
 use crate::cluster::Cluster;
 use crate::http;
@@ -171,26 +172,16 @@ fn value_too_large_for_a_peer_does_not_block_sync() {
     );
     assert_eq!(cluster[2].value(&key).as_deref(), Some("old"));
 
-    // This one fits in a frame, and n2 evicts it.
-    assert_eq!(
-        cluster[1]
-            .request("PUT", &key_path(&key), &[], &long[..4 << 20])
-            .status,
-        204
-    );
-
-    cluster.wait_until("n2 is in sync", WAIT_TIMEOUT, || {
-        cluster.is_converged() && cluster.is_replicated()
-    });
-    assert_eq!(status_on_n2(&key), 404);
-    assert_ne!(cluster[2].read(&key).status, 200);
+    // This one fits in a frame. It is acknowledged, so n2 must keep it, and apply changes to it.
+    let written = cluster[1].request("PUT", &key_path(&key), &[], &long[..4 << 20]);
+    assert_eq!(written.status, 204);
+    assert_eq!(status_on_n2(&key), 200);
+    Client::connect(cluster[1].address).set_up(&[format!("APPEND {key} v")]);
+    assert_eq!(status_on_n2(&key), 200);
+    let length = Client::connect(cluster[2].address).query(&format!("STRLEN {key}"));
+    assert_eq!(length.integer(), (4 << 20) + 1);
 
     let metrics = |name| [1, 2].map(|number| cluster[number].metric(name));
-    let before = metrics("shoal_link_connects_total");
-    for _ in 0..5 {
-        assert_ne!(cluster[2].read(&key).status, 200);
-    }
-    assert_eq!(metrics("shoal_link_connects_total"), before);
     assert_eq!(metrics("shoal_link_rejected_total"), [0, 0]);
 }
 

@@ -425,7 +425,7 @@ impl LockedShard<'_> {
             let value = delta.apply(
                 entry.kind,
                 base,
-                self.shards.context.store.value_bytes_max(),
+                self.shards.context.store.bytes_max(),
             );
 
             // The value is too large for this node, which counts as an eviction.
