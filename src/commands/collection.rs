@@ -429,12 +429,21 @@ pub(crate) fn strings(
 ) -> Result<Reply, Error> {
     let mut out = Vec::new();
     for string in strings {
-        let string = string.as_ref();
-        draft.spend(VISIT_WORK_BYTES + string.len())?;
-        draft.check_reply(out.len() + string.len())?;
-        packed::push(&mut out, &[string]);
+        push_string(draft, &mut out, string.as_ref())?;
     }
     Ok(Reply::Packed(layout, out.into_boxed_slice().into()))
+}
+
+/// Appends a string to the packed list of a reply.
+pub(crate) fn push_string(
+    draft: &mut Draft,
+    out: &mut Vec<u8>,
+    string: &[u8],
+) -> Result<(), Error> {
+    draft.spend(VISIT_WORK_BYTES + string.len())?;
+    draft.check_reply(out.len() + string.len())?;
+    packed::push(out, &[string]);
+    Ok(())
 }
 
 /// Copies a string into a reply.
@@ -563,25 +572,25 @@ pub(crate) fn scan(draft: &mut Draft, call: &Call, kind: Kind) -> Result<Reply, 
 
     let (sequence, len) = (&collection.sequence, collection.len());
     draft.spend(VISIT_WORK_BYTES * count.min(len))?;
-    let (page, next): (Vec<Member<'_>>, u32) = if len <= SMALL_MEMBERS_MAX {
-        (collection.all().collect(), 0)
+    // A page is either all members in their order, or a part of the index.
+    let (members, index, next) = if len <= SMALL_MEMBERS_MAX {
+        (0..len, 0..0, 0)
     } else {
         let start =
             sequence.partition_point(0..len, |element| i128::from(code_of(element)) < cursor);
         let last = sequence.get(len.min(start + count) - 1).map(code_of);
         let end = sequence.partition_point(start..len, |element| Some(code_of(element)) <= last);
-        (
-            sequence.iter(start..end).map(decode).collect(),
-            sequence.iter(end..len).next().map_or(0, code_of),
-        )
+        let next = sequence.iter(end..len).next().map_or(0, code_of);
+        (0..0, start..end, next)
+    };
+    let page = || {
+        let indexed = sequence.iter(index.clone()).map(decode);
+        collection.members(members.clone(), false).chain(indexed)
     };
 
-    draft.spend(
-        MATCH_WORK_BYTES * pattern.len() * page.iter().map(|(name, _)| name.len()).sum::<usize>(),
-    )?;
-    let matching = page
-        .into_iter()
-        .filter(|(name, _)| glob::matches(pattern, name));
+    let name_bytes: usize = page().map(|(name, _)| name.len()).sum();
+    draft.spend(MATCH_WORK_BYTES * pattern.len() * name_bytes)?;
+    let matching = page().filter(|(name, _)| glob::matches(pattern, name));
     let page = strings(
         draft,
         Layout::Array,

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use shoal_types::Kind::{self, Set};
-use shoal_types::{Key, Sequence, integer};
+use shoal_types::{Key, Sequence, integer, packed};
 
 use self::Operator::{Difference, Intersection, Union};
 use crate::collection::{self, Collection, LOOKUP_WORK_BYTES, bulk};
@@ -76,73 +76,80 @@ impl Sources {
         })
     }
 
+    /// Returns the members of the result.
     pub(crate) fn combine(
         &self,
         draft: &mut Draft,
         operator: Operator,
     ) -> Result<Vec<Scored<'_>>, Error> {
-        // As in Redis, infinities that cancel out give zero.
-        let number = |score: f64| if score.is_nan() { 0.0 } else { score };
-        let weigh = |value: &[u8], weight: f64| {
-            weight
-                * if value.is_empty() {
-                    1.0
-                } else {
-                    decode_score(value)
-                }
-        };
+        let mut members = Vec::new();
+        self.for_each(draft, operator, |_, member| {
+            members.push(member);
+            Ok(())
+        })?;
+        Ok(members)
+    }
 
+    /// Visits the members of the result. Only a union takes memory for them.
+    fn for_each<'a>(
+        &'a self,
+        draft: &mut Draft,
+        operator: Operator,
+        mut visit: impl FnMut(&mut Draft, Scored<'a>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         let mut sources = Vec::from_iter(&self.weighted);
         if operator != Difference {
             sources.sort_by_key(|(source, _)| source.len());
         }
+        let aggregate = |sum, score| number((self.aggregate)(sum, score));
 
         if operator == Union {
             let mut union = BTreeMap::new();
             for (source, weight) in sources {
                 draft.spend(LOOKUP_WORK_BYTES * source.len() + source.sequence.packed_bytes())?;
-                for (name, score) in source
-                    .all()
-                    .map(|(name, value)| (name, number(weigh(value, *weight))))
-                {
+                for (name, value) in source.all() {
                     draft.check_time()?;
+                    let score = number(weigh(value, *weight));
                     union
                         .entry(name)
-                        .and_modify(|sum| *sum = number((self.aggregate)(*sum, score)))
+                        .and_modify(|sum| *sum = aggregate(*sum, score))
                         .or_insert(score);
                 }
             }
-            return Ok(union.into_iter().collect());
+            return union
+                .into_iter()
+                .try_for_each(|member| visit(draft, member));
         }
 
         let (first, weight) = sources[0];
         draft.spend(collection::VISIT_WORK_BYTES * first.len())?;
-        let mut result = Vec::from_iter(
-            first
-                .all()
-                .map(|(name, value)| (name, number(weigh(value, *weight)))),
-        );
-
-        for (other, weight) in &sources[1..] {
-            draft.spend(
-                result
-                    .iter()
-                    .map(|(name, _)| LOOKUP_WORK_BYTES + name.len())
-                    .sum(),
-            )?;
-            for (name, score) in std::mem::take(&mut result) {
-                draft.check_time()?;
+        'members: for (name, value) in first.all() {
+            let mut score = number(weigh(value, *weight));
+            for (other, weight) in &sources[1..] {
+                draft.spend(LOOKUP_WORK_BYTES + name.len())?;
                 match (other.get(name), operator) {
-                    (Some(value), Intersection) => {
-                        result.push((name, number((self.aggregate)(score, weigh(value, *weight)))));
-                    }
-                    (None, Difference) => result.push((name, score)),
-                    _ => {}
+                    (Some(value), Intersection) => score = aggregate(score, weigh(value, *weight)),
+                    (None, Difference) => {}
+                    _ => continue 'members,
                 }
             }
+            visit(draft, (name, score))?;
         }
-        Ok(result)
+        Ok(())
     }
+}
+
+/// Returns the weighted score of a member that has this stored `value`.
+fn weigh(value: &[u8], weight: f64) -> f64 {
+    match value {
+        [] => weight,
+        score => weight * decode_score(score),
+    }
+}
+
+/// As in Redis, infinities that cancel out give zero.
+fn number(score: f64) -> f64 {
+    if score.is_nan() { 0.0 } else { score }
 }
 
 /// Replaces `key` with a set or sorted set of distinct `members`, and replies with their number.
@@ -174,7 +181,11 @@ pub(crate) fn store(
 /// `SINTERCARD` and `ZINTERCARD`: `numkeys key… [LIMIT limit]`.
 pub(crate) fn intercard(draft: &mut Draft, call: &Call, kinds: &[Kind]) -> Result<Reply, Error> {
     let (sources, limit) = (Sources::open(draft, call, 0, kinds)?, limit(call)?);
-    let count = sources.combine(draft, Intersection)?.len();
+    let mut count = 0;
+    sources.for_each(draft, Intersection, |_, _| {
+        count += 1;
+        Ok(())
+    })?;
     Ok(Reply::count(if limit == 0 {
         count
     } else {
@@ -195,8 +206,15 @@ fn limit(call: &Call) -> Result<usize, Error> {
 
 fn read(draft: &mut Draft, call: &Call, operator: Operator) -> Result<Reply, Error> {
     let sources = Sources::open(draft, call, 0, &[Set])?;
-    let members = sources.combine(draft, operator)?;
-    reply(draft, members.into_iter().map(|(name, _)| name))
+    let mut names = Vec::new();
+    sources.for_each(draft, operator, |draft, (name, _)| {
+        collection::push_string(draft, &mut names, name)
+    })?;
+
+    if packed::iter(&names).nth(SORTED_INTEGERS_MAX).is_none() {
+        return reply(draft, packed::iter(&names));
+    }
+    Ok(Reply::Packed(Layout::Set, names.into_boxed_slice().into()))
 }
 
 fn write(draft: &mut Draft, call: &Call, operator: Operator) -> Result<Reply, Error> {

@@ -422,11 +422,7 @@ impl LockedShard<'_> {
                 }
                 None => Value::default(),
             };
-            let value = delta.apply(
-                entry.kind,
-                base,
-                self.shards.context.store.bytes_max(),
-            );
+            let value = delta.apply(entry.kind, base, self.shards.context.store.bytes_max());
 
             // The value is too large for this node, which counts as an eviction.
             if value.is_none() {
