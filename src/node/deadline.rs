@@ -55,6 +55,15 @@ impl Deadline {
         self.at = self.end.min(Instant::now() + self.timeout);
     }
 
+    /// Waits behind other commands of the tenant. That time does not count, but it is no progress
+    /// either, so the time before it still does.
+    pub(super) async fn excluding<T>(&mut self, wait: impl Future<Output = T>) -> T {
+        let started = Instant::now();
+        let result = wait.await;
+        self.at = self.end.min(self.at + started.elapsed());
+        result
+    }
+
     /// Returns the same deadline, unless it comes after `at`.
     pub(super) fn at_most(self, at: Instant) -> Deadline {
         Deadline {
@@ -84,5 +93,19 @@ mod tests {
             deadline.progress();
             assert_eq!(deadline.at() - started, Duration::from_secs(seconds));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_moves_a_deadline_only_by_its_own_time() {
+        let timeouts = Timeouts {
+            request: Duration::from_secs(2),
+            total: Duration::from_secs(30),
+        };
+        let started = Instant::now();
+        let mut deadline = timeouts.start();
+
+        sleep(Duration::from_secs(1)).await;
+        deadline.excluding(sleep(Duration::from_secs(3))).await;
+        assert_eq!(deadline.at() - started, Duration::from_secs(5));
     }
 }

@@ -234,7 +234,8 @@ impl<'a, 'm> Wave<'a, 'm> {
         if task.needs_memory() && !self.memory.try_add(bytes) {
             *locks = None;
             let reserved = if self.may_wait {
-                self.memory.add(bytes).await.map_err(Failure::Permanent)
+                let added = deadline.excluding(self.memory.add(bytes)).await;
+                added.map_err(Failure::Permanent)
             } else {
                 Err(Failure::Refused(Refusal::NeedsMemory(bytes)))
             };
@@ -242,17 +243,14 @@ impl<'a, 'm> Wave<'a, 'm> {
                 fail(tasks, Task::needs_memory, &failure);
                 return (Round::new(), None);
             }
-            deadline.progress();
         }
         if !task.needs_turn() {
             return ([index].into(), None);
         }
 
-        match self.share.turn.take(deadline.at()).await {
-            Ok(turn) => {
-                deadline.progress();
-                ([index].into(), Some(turn))
-            }
+        let turn = self.share.turn.take(deadline.at());
+        match deadline.excluding(turn).await {
+            Ok(turn) => ([index].into(), Some(turn)),
             Err(error) => {
                 self.memory.remove(bytes);
                 fail(tasks, Task::needs_turn, &Failure::Permanent(error));
@@ -268,9 +266,8 @@ impl<'a, 'm> Wave<'a, 'm> {
         let admitted = match scripts {
             0 => Ok(None),
             count => {
-                let admitted = self.share.begin_scripts(count, deadline.at()).await;
-                deadline.progress();
-                admitted.map(Some)
+                let admitted = self.share.begin_scripts(count, deadline.at());
+                deadline.excluding(admitted).await.map(Some)
             }
         };
 

@@ -65,7 +65,7 @@ impl Driver {
     pub(super) fn new(members: &[Exec], may_join: bool) -> Driver {
         let mut scripts = members.iter().flat_map(Exec::scripts);
         Driver {
-            transaction: Transaction::new(&members[0], members.len() > 1),
+            transaction: Transaction::new(members),
             mode: if scripts.any(|eval| eval.invocation.may_write()) {
                 Mode::Exclusive
             } else {

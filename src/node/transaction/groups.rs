@@ -6,13 +6,16 @@
 //! Invariant: a transaction that waits here holds no lock, and a group never mixes API keys.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::mem;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::time::timeout_at;
 
 use super::exec::{Exec, Report};
 use crate::node::batch::Finished;
+use crate::node::deadline::Deadline;
 use crate::node::error::NodeError;
 use crate::replication::transaction::Mode;
 use crate::replication_driver::Claim;
@@ -61,18 +64,46 @@ impl Groups {
         })
     }
 
-    /// Runs `exec` in a group of the key. Returns it if it must run alone.
+    /// Runs `exec` in a group of the key. Returns it if it must run alone, which it also does if no
+    /// group has started by its deadline.
     pub(super) async fn join(&self, key: &Key, exec: Box<Exec>) -> Result<Finished, Box<Exec>> {
-        let (sender, result) = oneshot::channel();
+        let deadline = exec
+            .deadline
+            .expect("a waiting transaction should have a deadline");
+        let (sender, mut result) = oneshot::channel();
         match self.0.lock().get_mut(key) {
             Some(queue) => queue.push_back((exec, sender)),
             None => return Err(exec),
         }
-        result.await.unwrap_or_else(|_| {
+
+        let result = match timeout_at(deadline.at(), &mut result).await {
+            Ok(result) => result,
+            Err(_) => {
+                self.dismiss_late(key);
+                result.await
+            }
+        };
+        result.unwrap_or_else(|_| {
             let reason = "the transaction was interrupted, and may have been applied".into();
             let error = NodeError::ForwardFailed(reason);
             Ok(Finished::of(Err(error), Report::default()))
         })
+    }
+
+    /// Gives the members whose deadlines have passed their commands back.
+    fn dismiss_late(&self, key: &Key) {
+        let mut queues = self.0.lock();
+        let Some(queue) = queues.get_mut(key) else {
+            return;
+        };
+        for (exec, sender) in mem::take(queue) {
+            if exec.deadline.is_some_and(Deadline::has_passed) {
+                // A member waits until the node stops.
+                let _ = sender.send(Err(exec));
+            } else {
+                queue.push_back((exec, sender));
+            }
+        }
     }
 }
 

@@ -109,8 +109,11 @@ enum Stop {
 }
 
 impl Transaction {
-    /// Begins the transaction of `exec`, or of the group whose first member that is.
-    fn new(exec: &Exec, is_group: bool) -> Transaction {
+    /// Begins the transaction of one or more `members`, with the first of their deadlines.
+    fn new(members: &[Exec]) -> Transaction {
+        let exec = &members[0];
+        let deadlines = members.iter().filter_map(|member| member.deadline);
+        let deadline = deadlines.min_by_key(|deadline| deadline.at());
         let coordinator = exec.coordinator.clone();
         let executor = &coordinator.executor;
         let began_us = executor.scripts.clock().now_us();
@@ -125,11 +128,11 @@ impl Transaction {
             workspace: empty_workspace(&coordinator, bytes_max),
             share: exec.share.clone(),
             bytes_max,
-            is_group,
+            is_group: members.len() > 1,
             may_write: exec.may_write,
             locks: Some(new_locks(&coordinator, began_us, exec.may_write)),
             began_us,
-            deadline: exec.deadline.unwrap_or(coordinator.timeouts.start()),
+            deadline: deadline.unwrap_or(coordinator.timeouts.start()),
             script_time: Duration::ZERO,
             memory: MemoryPermit::default(),
             output_bytes: 0,

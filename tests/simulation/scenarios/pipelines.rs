@@ -146,6 +146,16 @@ fn transactions_that_cannot_share_a_commit_each_get_their_own_time() {
 /// The script waits in the slot of its first key, and again when it turns out to need another.
 #[test]
 fn script_that_leaves_its_slot_keeps_its_deadline() {
+    check_deadline_of_a_script(&[]);
+}
+
+#[test]
+fn script_keeps_its_deadline_behind_a_later_transaction() {
+    check_deadline_of_a_script(&["MULTI", "INCR k0", "INCR k1", "EXEC"]);
+}
+
+/// Another client sends the `later` commands before the script leaves its slot.
+fn check_deadline_of_a_script(later: &'static [&'static str]) {
     let mut cluster = Cluster::new(1, 3);
     cluster.start(0..3);
     set_latency(&cluster.world, [40; 3]);
@@ -156,6 +166,11 @@ fn script_that_leaves_its_slot_keeps_its_deadline() {
     let elapsed = Rc::new(Cell::new(Duration::ZERO));
     let shared = elapsed.clone();
     cluster.run(async move |_| {
+        spawn_local(async move {
+            let mut client = connect(address).await;
+            sleep(Duration::from_millis(500)).await;
+            let _ = client.pipeline(later).await;
+        });
         spawn_local(async move {
             let mut client = connect(address).await;
             let started = Instant::now();
