@@ -220,8 +220,18 @@ pub(crate) fn check_availability(
     operation: &Operation,
     anomalies: &AllowedAnomalies<'_>,
 ) -> Verdict {
+    check_availability_in_turn(operation, 1, anomalies)
+}
+
+/// Like [`check_availability`], for a pipeline of that many `steps`, whose replies arrive together.
+/// The time of each starts after the previous one; see `docs/guarantees.md`.
+pub(crate) fn check_availability_in_turn(
+    operation: &Operation,
+    steps: usize,
+    anomalies: &AllowedAnomalies<'_>,
+) -> Verdict {
     let (start, end) = operation.span();
-    let deadline = start + RESPONSE_MS_MAX;
+    let deadline = start + steps as u64 * RESPONSE_MS_MAX;
     let (anomaly, violation) = match operation.outcome() {
         _ if end > deadline => (
             anomalies.late_response(operation, deadline),

@@ -12,7 +12,7 @@ use tokio::time::{Duration, sleep};
 use super::rmw::to_outcome;
 use super::{Workload, now_ms};
 use crate::client::{NIL, redis_pipeline};
-use crate::history::{History, check_availability};
+use crate::history::{History, check_availability_in_turn};
 use crate::operation::{Action, Operation};
 
 /// The key whose slot the accounts share.
@@ -21,9 +21,14 @@ const ACCOUNTS: usize = 3;
 const TRANSFERS_PER_PIPELINE: usize = 3;
 const PAUSE_MS: std::ops::Range<u64> = 5..60;
 
-/// A transfer, or a read with the sum that it saw. Both are recorded as conditional writes, because
-/// both need the primary.
-pub(super) type Step = (Operation, Option<i64>);
+/// A transfer or a read. Both are recorded as conditional writes, because both need the primary.
+pub(super) struct Step {
+    operation: Operation,
+    /// What a read saw.
+    sum: Option<i64>,
+    /// The number of steps in its pipeline.
+    pipelined: usize,
+}
 
 /// Returns the commands that move `amount` from one account to the next.
 pub(crate) fn transfer(from: usize, amount: i64) -> [String; 4] {
@@ -79,8 +84,6 @@ impl Workload {
         let mut steps = Vec::new();
         while now_ms() < self.until_ms {
             if let Some(node) = self.random_node(&mut random) {
-                // A script is sent alone. In a pipeline, its request timeout would start only after
-                // the earlier commands.
                 let transfers = [0, 0, 0, 1, TRANSFERS_PER_PIPELINE, TRANSFERS_PER_PIPELINE]
                     [random.random_range(0..6)];
                 let transfer = if transfers == 1 {
@@ -120,6 +123,7 @@ impl Workload {
             Err(failure) => vec![Err(failure)],
         };
 
+        let pipelined = (transfers.len() / 4).max(1);
         let step = |reply: Result<Vec<String>, _>| {
             let sum = reply.as_deref().ok().and_then(sum).filter(|_| is_read);
             // The credit comes first, because a script can fail although the debit has succeeded.
@@ -127,13 +131,15 @@ impl Workload {
             let (outcome, _) =
                 to_outcome(reply.map(|reply| sum.map_or(text(reply), |sum| format!(":{sum}"))));
             let end = Some((self.history.borrow_mut().next_time(now_ms()), outcome));
-            (
-                Operation {
-                    end,
-                    ..begun.clone()
-                },
+            let operation = Operation {
+                end,
+                ..begun.clone()
+            };
+            Step {
+                operation,
                 sum,
-            )
+                pipelined,
+            }
         };
 
         replies.into_iter().map(step).collect()
@@ -148,19 +154,23 @@ impl Workload {
         }
 
         steps.extend(self.send_transfers(0, Vec::new()).await);
-        steps.sort_by_key(|(step, _)| step.start);
+        steps.sort_by_key(|step| step.operation.start);
 
         let schedule = self.injected.borrow().clone();
-        let writes = steps.iter().map(|(step, _)| step);
+        let writes = steps.iter().map(|step| &step.operation);
         let anomalies = History::allowed_anomalies(&schedule, ACCOUNTS_KEY, writes);
 
         let mut verdicts: Vec<_> = steps
             .iter()
-            .map(|(step, _)| check_availability(step, &anomalies))
+            .map(|step| check_availability_in_turn(&step.operation, step.pipelined, &anomalies))
             .collect();
-        if let Some((read, sum)) = steps
+        if let Some(Step {
+            operation: read,
+            sum,
+            ..
+        }) = steps
             .iter()
-            .find(|(_, sum)| sum.is_some_and(|sum| sum != 0))
+            .find(|step| step.sum.is_some_and(|sum| sum != 0))
         {
             let lost = anomalies.merge_delete(0, read.span().1);
             verdicts.push(lost.map(Some).ok_or(format!(
