@@ -21,7 +21,7 @@ use crate::node::error::{Failure, NodeError, unexpected};
 use crate::node::message::{Attempts, Reply, Request};
 use crate::node::router::{ByNode, Frame, Frames, Routed, Router};
 use crate::replication::transaction::{Commit, CommitId, Step, Token, Verdict};
-use crate::replication_driver::{Outcome, Replicas};
+use crate::replication_driver::{Outcome, Replicas, Retry};
 use crate::runtime::run_to_completion;
 use crate::types::{NodeId, Slot, is_injected, splitmix};
 
@@ -247,7 +247,14 @@ impl Committer {
                 Ok(Ok(_)) => Verdict::Unknown,
                 Ok(Err(refusal)) => return Err(Failure::Permanent(refusal.into())),
                 Err(retry) => {
+                    let known = router.row(slot);
+                    let is_stopped = matches!(retry, Retry::NotServing(_));
                     result = Err(router.learn(slot, retry));
+                    // The slot waits for an election, which revokes its locks. The intents in the
+                    // other slots would block their keys until then, for nothing.
+                    if step == Step::Prepare && is_stopped && router.row(slot) == known {
+                        self.commit.abort();
+                    }
                     continue;
                 }
             };

@@ -30,6 +30,35 @@ fn unreachable_coordinator_leaves_all_or_nothing_and_blocks_no_key_for_long() {
     });
 }
 
+/// Its transaction locks its own slots while it still serves them, and waits behind an older one for
+/// the others. It can then prepare only those.
+#[test]
+fn unreachable_coordinator_keeps_no_intents_that_it_cannot_commit() {
+    let (mut cluster, addresses) = start(1);
+    cluster.world.set_network_faults(NetworkFaults {
+        unreachable: [0].into(),
+        ..NetworkFaults::default()
+    });
+
+    let blocked = cluster.run(async move |_| {
+        let write = format!(
+            "MSET{}",
+            String::from_iter((0..10).map(|key| format!(" k{key} 1")))
+        );
+        let later = write.clone();
+        spawn_local(async move {
+            sleep(Duration::from_millis(100)).await;
+            redis(addresses[0], &later).await
+        });
+        assert_eq!(call(addresses[1], &write).await, "+OK");
+
+        let started = Instant::now();
+        assert_eq!(call(addresses[2], &write).await, "+OK");
+        started.elapsed()
+    });
+    assert!(blocked < Duration::from_millis(400), "{blocked:?}");
+}
+
 /// Injects `fault` at each stage of a transaction that the first node coordinates.
 fn interrupt_coordinator(fault: impl Fn(&mut World)) {
     let mut outcomes = Vec::new();
