@@ -340,7 +340,12 @@ async fn supervise(launches: Option<mpsc::UnboundedReceiver<Launch>>) -> turmoil
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         let process = launch.process.clone();
-        previous = Some(tokio::task::spawn_local(process.run(run(launch))));
+        let main = process.run(run(launch));
+        previous = Some(tokio::task::spawn_local(async move {
+            main.await;
+            // An exit ends the other tasks too, and so frees their sockets.
+            process.kill();
+        }));
     }
     Ok(())
 }
