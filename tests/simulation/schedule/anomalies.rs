@@ -114,7 +114,7 @@ anomalies! {
     /// end of [`JOIN_TIMEOUT_MS`].
     NodeJoining = "Errors",
     /// A request fails while nodes of at least `--copies` zones have failed, or while all nodes are
-    /// down.
+    /// down. A node that leaves without a quorum counts as failed.
     TooManyDown = "Errors",
     /// A request fails during a partition. This is allowed if at least `--copies` nodes are down or
     /// cut off from the receiving node.
@@ -284,7 +284,7 @@ impl AllowedAnomalies<'_> {
         {
             Some(Anomaly::PartitionError)
         } else if schedule.has_too_many_down(
-            std::iter::empty(),
+            active().filter_map(|event| schedule.leaves_without_quorum(event)),
             op.start_ms,
             op.end_ms,
             RECOVERY_MS,
@@ -573,14 +573,8 @@ impl Schedule {
                 nodes.partition(|peer| other.fault.side(*peer) == other.fault.side(node));
             others.into_iter().filter(move |_| own.len() >= self.quorum)
         });
-        let during = OpContext {
-            node,
-            start_ms,
-            end_ms,
-            is_write: true,
-        };
         let is_last = self.has_too_many_down(unreachable.chain(cut_off), start_ms, end_ms, SYNC_MS)
-            || leaves && self.may_lack_quorum(during);
+            || self.leaves_without_quorum(event).is_some();
         is_last && !self.has_unaffected_owner(key, start_ms, end_ms)
     }
 
@@ -665,6 +659,20 @@ impl Schedule {
         let members = (0..self.total_nodes()).filter(has_started);
         let required = self.quorum.max(members.clone().count() / 2 + 1);
         self.is_strict() && members.filter(is_reached).count() < required
+    }
+
+    /// Returns the node of a leave that may hand off nothing, which is then like a crash.
+    fn leaves_without_quorum(&self, event: &Event) -> Option<usize> {
+        let Fault::Leave { node } = event.fault else {
+            return None;
+        };
+        let during = OpContext {
+            node,
+            start_ms: event.start_ms,
+            end_ms: event.end_ms,
+            is_write: true,
+        };
+        self.may_lack_quorum(during).then_some(node)
     }
 
     /// Returns `true` if the node that received `op` started shortly before or after `partition`

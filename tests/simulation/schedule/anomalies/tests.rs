@@ -524,6 +524,13 @@ fn strict_cluster_may_fail_requests_only_below_the_quorum() {
         strict(&[leave(0, 1_000), leave(1, start_ms)]).may_fail(op(3, (start_ms, start_ms + 10)))
     };
     assert!(may_fail(5_000) && !may_fail(7_600));
+
+    // The slots of nodes that have left without a quorum are awaited once it is back.
+    let waits = |start_ms| {
+        let leaves = [leave(0, 1_000), leave(1, 1_000), leave(2, start_ms)];
+        strict(&leaves).may_fail(op(3, (14_500, 14_510)))
+    };
+    assert!(waits(1_000) && !waits(7_600));
 }
 
 #[test]
