@@ -483,7 +483,9 @@ impl Schedule {
             Anomaly::MergeDelete,
         ];
         let has_lost = losses.iter().any(|loss| used.0.contains_key(loss));
-        if has_lost && causes.is_empty() && self.starts_without_witness().next().is_none() {
+        let has_witness = self.starts_without_witness().next().is_none()
+            && !self.events.iter().any(|event| self.loses_a_side(event));
+        if has_lost && causes.is_empty() && has_witness {
             return Err("silent loss: keys are lost, but no node has reported it".into());
         }
 
@@ -504,6 +506,24 @@ impl Schedule {
             let mut faults = faults.iter();
             faults.any(|fault| fault.is_failure() && fault.loses_memory().is_none())
         })
+    }
+
+    /// Returns `true` if a side of `partition` may serve, and all of its nodes stop before it heals.
+    /// To the other side, that looks like their crash.
+    fn loses_a_side(&self, partition: &Event) -> bool {
+        let stops = |node: usize| {
+            self.events.iter().any(|event| {
+                event.fault.loses_memory() == Some(node)
+                    && partition.overlaps(event.start_ms, event.start_ms)
+            })
+        };
+        let is_lost = |side| {
+            let nodes = 0..self.total_nodes();
+            nodes
+                .filter(|node| partition.fault.side(*node) == Some(side))
+                .all(stops)
+        };
+        !self.is_strict() && partition.fault.is_partition() && (is_lost(true) || is_lost(false))
     }
 
     /// Returns the faults around each start of a node at which they affect all other nodes.

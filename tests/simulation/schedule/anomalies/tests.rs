@@ -543,6 +543,15 @@ fn loss_needs_a_report_and_a_strict_cluster_no_merge() {
     };
     assert!(passes(strict(&crashes), &["replicas"]) && !passes(strict(&crashes), &[]));
     assert!(passes(schedule(&crashes), &["merge"]) && !passes(strict(&crashes), &["merge"]));
+
+    let cut_off = |node| {
+        [
+            (Fault::Isolate { node }, 500, 2_000),
+            (CRASH_0, 1_000, 9_000),
+        ]
+    };
+    assert!(passes(schedule(&cut_off(0)), &[]));
+    assert!(!passes(schedule(&cut_off(1)), &[]) && !passes(strict(&cut_off(0)), &[]));
 }
 
 #[test]
