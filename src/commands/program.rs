@@ -414,6 +414,9 @@ mod tests {
             " a b".repeat(500)
         ));
 
+        let more = String::from_iter((500..1000).map(|number| format!(" {number}")));
+        keyspace.expect(&format!("SADD large{names}{more} => 1000"));
+
         let time = Elapsed {
             cpu: Duration::from_millis(4),
             ..Elapsed::MAX
@@ -436,8 +439,8 @@ mod tests {
         lines.extend(["HSET h", "ZADD z"].map(|command| format!("{command}{pairs}")));
         lines.extend(
             [
-                "SDIFF s s",
-                "SINTERCARD 2 s s",
+                "SDIFF large large",
+                "SINTERCARD 2 large large",
                 "SUNIONSTORE d s",
                 "SPOP s 499",
             ]
