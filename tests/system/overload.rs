@@ -686,8 +686,8 @@ fn read_only_api_key_does_not_keep_a_writer_waiting() {
 fn flushes_of_one_api_key_do_not_fail_those_of_another() {
     let keys = ApiKeys::new();
     let [busy, other] = ["a", "b"].map(|name| keys.issue(&[name, "--prefix", name]));
-    let cluster = Cluster::start_with(3, &keys.flags());
-    let address = cluster[1].address;
+    let node = Node::start("node", &keys.flags());
+    let address = node.address;
 
     let is_done = AtomicBool::new(false);
     let replies = thread::scope(|scope| {
