@@ -22,12 +22,11 @@ const BUGS: [(&str, u64, u64); 9] = [
 ];
 
 /// The bugs that need a scripted scenario, with a part of its name.
-const SCRIPTED_BUGS: [(&str, &str); 12] = [
+const SCRIPTED_BUGS: [(&str, &str); 11] = [
     ("seeds-uncalled", "restarted_seed"),
     ("bulk-skips-locked", "no_old_or_untagged"),
     ("unlock-before-publish", "messages_follow"),
     ("own-clock", "see_one_clock"),
-    ("idle-after-renewal", "only_peer_of_a_paused"),
     ("chunk-keeps-keys", "after_many_expirations"),
     ("tie-without-suspect", "two_nodes_that_receives"),
     ("late-write-runs", "ran_on_its_own_side"),

@@ -212,7 +212,7 @@ fn restarted_seed_without_seeds_of_its_own_starts_no_second_cluster() {
         }
         cluster.put(1, KEYS, "held");
 
-        for _ in 0..4 {
+        for _ in 0..12 {
             cluster.world.kill(0);
             cluster.wait(3_000);
             cluster.world.start(0, 0);

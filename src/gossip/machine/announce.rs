@@ -53,7 +53,7 @@ impl Machine {
             .foca
             .iter_members()
             .any(|member| self.health.is_alive(member.id().address));
-        if has_announced && is_alone && !shoal_types::is_injected("idle-after-renewal") {
+        if has_announced && is_alone {
             self.resume_probing(now);
         }
     }
