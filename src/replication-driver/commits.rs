@@ -10,7 +10,7 @@ use std::time::Duration;
 use shoal_types::Slot;
 
 /// The uptime of each slot's last commit, in microseconds. A commit is noted under its shard's
-/// lock, so whoever has read one of its writes also sees its time.
+/// lock, so a reader of one of its writes also sees its time.
 pub(crate) struct Commits(Box<[AtomicU64]>);
 
 impl Commits {
