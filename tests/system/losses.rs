@@ -67,7 +67,8 @@ fn join_call_refuses_a_node_that_has_flushed_outside_the_cluster() {
     assert!(refusal().contains("restart the new node with --join"));
 
     outsider.signal(Signal::STOP);
-    assert!(refusal().contains("did not answer"));
+    let silence = refusal();
+    assert!(silence.contains("did not answer"), "{silence}");
     outsider.signal(Signal::CONT);
     assert!(cluster.is_replicated() && client.existing(&sessions) == sessions);
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 pub use rustix::process::Signal;
-use rustix::process::{Pid, kill_process};
+use rustix::process::{Pid, WaitId, WaitIdOptions, kill_process, waitid};
 use serde_json::Value;
 
 /// The default timeout for waits in tests that do not check timing.
@@ -121,9 +121,15 @@ impl Process {
         self.child.id()
     }
 
+    /// Sends a signal. After `STOP`, waits until all threads have stopped: on a busy machine, some
+    /// can still answer a request.
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal)
-            .expect("process should exist to receive the signal");
+        let pid = Pid::from_child(&self.child);
+        kill_process(pid, signal).expect("process should exist to receive the signal");
+        if signal == Signal::STOP {
+            let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            waitid(WaitId::Pid(pid), options).expect("process should stop");
+        }
     }
 
     /// Kills the process unless it has already exited.
