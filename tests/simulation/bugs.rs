@@ -22,10 +22,11 @@ const BUGS: [(&str, u64, u64); 9] = [
 ];
 
 /// The bugs that need a scripted scenario, with a part of its name.
-const SCRIPTED_BUGS: [(&str, &str); 11] = [
+const SCRIPTED_BUGS: [(&str, &str); 12] = [
     ("seeds-uncalled", "restarted_seed"),
     ("bulk-skips-locked", "no_old_or_untagged"),
     ("unlock-before-publish", "messages_follow"),
+    ("late-abort", "keeps_no_intents"),
     ("own-clock", "see_one_clock"),
     ("chunk-keeps-keys", "after_many_expirations"),
     ("tie-without-suspect", "two_nodes_that_receives"),

@@ -250,10 +250,8 @@ impl Committer {
                     let known = router.row(slot);
                     let is_stopped = matches!(retry, Retry::NotServing(_));
                     result = Err(router.learn(slot, retry));
-                    // The slot waits for an election, which revokes its locks. The intents in the
-                    // other slots would block their keys until then, for nothing.
-                    if step == Step::Prepare && is_stopped && router.row(slot) == known {
-                        self.commit.abort();
+                    if is_stopped && router.row(slot) == known && !is_injected("late-abort") {
+                        self.commit.record_election(step);
                     }
                     continue;
                 }

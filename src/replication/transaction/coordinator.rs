@@ -183,6 +183,14 @@ impl Commit {
             && self.config.has(Condition::NoRestartInDoubt);
     }
 
+    /// Notes that a slot has refused `step` because it waits for an election. That revokes its locks,
+    /// so intents in the other slots would only block their keys until then.
+    pub fn record_election(&mut self, step: Step) {
+        if step == Step::Prepare {
+            self.abort();
+        }
+    }
+
     /// Gives up on the slots that have not answered, unless the transaction may have committed.
     pub fn abort(&mut self) {
         if let step @ (Step::Confirm | Step::Prepare) = self.step {
