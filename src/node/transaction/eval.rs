@@ -128,7 +128,8 @@ impl Eval {
         share: &Share,
     ) -> Result<Route, NodeError> {
         let mut deadline = coordinator.timeouts.start();
-        let _admitted = share.begin_scripts(1, deadline.at()).await?;
+        let admitted = share.begin_scripts(1, deadline.at());
+        let _admitted = deadline.excluding(admitted).await?;
         if let Err(error) = self.load(coordinator).await {
             return Ok(Route::Done(Reply::Error(error), Tally::default()));
         }
@@ -139,7 +140,6 @@ impl Eval {
         let is_new = self.is_new();
         let job = move || start(&executor, invocation, is_new, &memory);
 
-        deadline.progress();
         let engine = coordinator.executor.scripts.engine();
         let tenant = &self.invocation.rights.tenant;
         engine.run(tenant, deadline.at(), job).await?

@@ -173,13 +173,8 @@ impl Transaction {
         }
 
         self.memory = MemoryPermit::default();
-        self.share
-            .memory
-            .grow(&mut self.memory, self.wanted_bytes)
-            .await?;
-        if self.wanted_bytes > 0 {
-            self.deadline.progress();
-        }
+        let reserved = self.share.memory.grow(&mut self.memory, self.wanted_bytes);
+        self.deadline.excluding(reserved).await?;
 
         tokio::task::yield_now().await;
         self.locks = Some(new_locks(&self.coordinator, self.began_us, self.may_write));
@@ -488,16 +483,15 @@ impl Transaction {
         };
 
         let result = if self.is_expensive {
+            let turn = self.share.turn.take(self.deadline.at());
+            let _turn = self.deadline.excluding(turn).await?;
+            let result = block_in_place(|| throttle.expensive(|allowance| run(allowance).0));
             self.deadline.progress();
-            let _turn = self.share.turn.take(self.deadline.at()).await?;
-            block_in_place(|| throttle.expensive(|allowance| run(allowance).0))
+            result
         } else {
             throttle.cheap(calls, run)
         };
 
-        if self.is_expensive {
-            self.deadline.progress();
-        }
         if let Err(Refusal::NeedsTurn) = result {
             self.is_expensive = true;
             return Err(Stop::Restart);
