@@ -29,3 +29,19 @@ impl Commits {
         uptime.saturating_sub(Duration::from_micros(self.0[slot.index()].load(Relaxed)))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn age_is_never_too_high() {
+        let (commits, slot) = (Commits::new(), Slot::of(b"key"));
+        for noted in [1000, 1001, 1999, 7_000_500].map(Duration::from_nanos) {
+            commits.note(slot, noted);
+            for age in [0, 1, 999, 1000, 5_000_000].map(Duration::from_nanos) {
+                assert!(commits.age(slot, noted + age) <= age);
+            }
+        }
+    }
+}

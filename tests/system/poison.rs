@@ -182,6 +182,11 @@ fn value_too_large_for_a_peer_does_not_block_sync() {
     assert_eq!(length.integer(), (4 << 20) + 1);
 
     let metrics = |name| [1, 2].map(|number| cluster[number].metric(name));
+    let connects = metrics("shoal_link_connects_total");
+    for _ in 0..5 {
+        assert_eq!(cluster[2].get(&key_path(&key)).status, 200);
+    }
+    assert_eq!(metrics("shoal_link_connects_total"), connects);
     assert_eq!(metrics("shoal_link_rejected_total"), [0, 0]);
 }
 
