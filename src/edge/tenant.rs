@@ -2,7 +2,8 @@
 //! anonymous clients together are another, and so are the connections that have yet to
 //! authenticate.
 //!
-//! Invariant: a tenant that exhausts its share delays only its own requests.
+//! Invariant: a tenant that exhausts its share of a budget leaves some of it to the others. The
+//! overdrafts, and the queues at other nodes, know no tenant.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! One tenant's share of a node: the memory and the queues that its commands may use.
 //!
-//! Invariant: a tenant that exhausts its share delays only its own commands.
+//! Invariant: the commands that exceed a share wait here, at their coordinator. What they occupy at
+//! other nodes is shared by all tenants.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
