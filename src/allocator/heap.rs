@@ -39,9 +39,9 @@ impl Heap for Jemalloc {
     fn pack(&self, bytes: usize, work: &mut dyn FnMut()) {
         write(c"thread.tcache.enabled", false);
         if bytes > INLINE_BYTES_MAX {
-            block_in_place(work)
+            block_in_place(work);
         } else {
-            work()
+            work();
         }
         write(c"thread.tcache.enabled", true);
     }
