@@ -17,7 +17,7 @@ use crate::telemetry::{Limit, Metrics};
 
 /// Up to this size, a partially received request is not charged to a memory budget. The threshold
 /// applies separately to the body and to the head (request line and headers). Almost all heads are
-/// smaller, even with a cache key of maximum length.
+/// smaller.
 pub(crate) const UNCOUNTED_BYTES: usize = 4 << 10;
 
 /// Maximum size of a buffer that counts as small.

@@ -16,7 +16,10 @@ use super::{Edge, Tenant};
 use crate::commands::Lookups;
 use crate::runtime::Now;
 use crate::telemetry::{ACCESS_LOG, CommandName, Protocol};
-use crate::types::{Key, KeyText};
+use crate::types::KeyText;
+
+/// The logs have only this much of a key.
+const LOGGED_KEY_BYTES_MAX: usize = 1024;
 
 /// Who has sent a command.
 #[derive(Clone, Copy)]
@@ -62,8 +65,7 @@ impl Edge {
             lookups,
             result,
         } = *answered;
-        // A longer key has been refused.
-        let key = &key[..key.len().min(Key::STORED_BYTES_MAX)];
+        let key = &key[..key.len().min(LOGGED_KEY_BYTES_MAX)];
 
         let stats = self.node.metrics.commands.of(sender.protocol, command);
         stats.add_lookups(lookups.hits, lookups.misses);

@@ -14,7 +14,7 @@ use super::headers;
 use super::shared::{negotiation, request};
 use crate::edge::Principal;
 use crate::security::{Keyring, ReplayGuard, Secret, SignedRequest};
-use crate::types::{NodeId, UnixMs, Version};
+use crate::types::{Key, NodeId, UnixMs, Version};
 
 const VALUE_BYTES_MAX: usize = 1 << 16;
 const HEADERS: [HeaderName; 9] = [
@@ -59,7 +59,7 @@ pub(crate) fn request(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let mut lines = text.split('\n');
     if let Some(Ok(key)) = lines.next().map(request::key) {
-        assert!((1..=1024).contains(&key.as_bytes().len()));
+        assert!((1..=Key::BYTES_MAX).contains(&key.as_bytes().len()));
         assert!(key.slot().index() < 16384);
     }
 

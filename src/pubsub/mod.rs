@@ -25,10 +25,10 @@ use self::outbox::Outboxes;
 pub(crate) use self::outbox::Window;
 use crate::link::{self, Carries};
 use crate::membership::{MembershipError, Peers};
-use crate::types::{Key, packed, wire};
+use crate::types::{packed, wire};
 
 /// The maximum length of a channel's name or of a pattern.
-pub(crate) const NAME_BYTES_MAX: usize = Key::BYTES_MAX;
+pub(crate) const NAME_BYTES_MAX: usize = 1024;
 /// The maximum length of a payload, however much memory a node has.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = 4 << 20;
 

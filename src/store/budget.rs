@@ -16,7 +16,7 @@ use super::buffers::Buffers;
 use super::reads::Reads;
 
 /// An entry may be evicted before one that is older by `1 / AGE_SHARE` of its age.
-const AGE_SHARE: u64 = 16;
+pub(super) const AGE_SHARE: u64 = 16;
 /// The last use of a shard that has nothing to evict.
 const NEVER: i64 = i64::MAX;
 

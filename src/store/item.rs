@@ -91,8 +91,6 @@ const HAS_UNIX_TIME: u16 = 0x1000;
 /// The bit offset of the three-bit index into [`Kind::ALL`].
 const KIND_SHIFT: u32 = 13;
 
-const _: () = assert!(Key::STORED_BYTES_MAX <= KEY_LENGTH as usize);
-
 impl Item {
     /// Creates an item. The key and value are copied, so that a slice of a network buffer does not
     /// keep the whole buffer alive. A large value is kept without a copy if it `is_unshared`: its
@@ -108,7 +106,7 @@ impl Item {
                 entry,
             }))
         };
-        let data = match Layout::of(entry) {
+        let data = match Layout::of(key.as_bytes(), entry) {
             Layout::Small(value) => Data::Small(pack(key.as_bytes(), entry, value)),
             Layout::Buffer(value) if !is_unshared => large(Bytes::copy_from_slice(value).into()),
             Layout::Buffer(_) | Layout::Tree(_) => large(entry.value.clone()),
@@ -131,7 +129,7 @@ impl Item {
     pub(super) fn cost_of(key: &Key, entry: &Entry) -> usize {
         let key = key.as_bytes();
         LIST_NODE
-            + match Layout::of(entry) {
+            + match Layout::of(key, entry) {
                 Layout::Small(_) => cost::allocated(packed_bytes(key, entry)),
                 Layout::Buffer(value) => Large::overhead(key, entry) + buffer_cost(value),
                 Layout::Tree(tree) => Large::overhead(key, entry) + tree.memory_bytes(),
@@ -309,7 +307,7 @@ impl Item {
 const LIST_NODE: usize = cost::allocated(size_of::<Item>() + 2 * size_of::<usize>());
 
 impl Layout<'_> {
-    fn of(entry: &Entry) -> Layout<'_> {
+    fn of<'a>(key: &[u8], entry: &'a Entry) -> Layout<'a> {
         let content_type_bytes = entry
             .content_type
             .as_ref()
@@ -322,7 +320,9 @@ impl Layout<'_> {
                 Layout::NewTree(packed)
             }
             Value::Flat(value)
-                if value.len() <= SMALL_VALUE_BYTES_MAX && content_type_bytes <= u8::MAX.into() =>
+                if value.len() <= SMALL_VALUE_BYTES_MAX
+                    && key.len() <= KEY_LENGTH.into()
+                    && content_type_bytes <= u8::MAX.into() =>
             {
                 Layout::Small(value)
             }
@@ -519,7 +519,7 @@ mod tests {
     proptest! {
         #[test]
         fn item_round_trips_key_and_entry(
-            key in "\\PC{1,255}",
+            key in "\\PC{1,255}|k{2040,2056}",
             value in prop::collection::vec(any::<u8>(), 0..6000),
             content_type in prop::option::of("[ -~]{0,256}"),
             kind in prop::sample::select(&Kind::ALL[..]),

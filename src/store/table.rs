@@ -11,8 +11,8 @@
 //! There is no index of expiration times. Instead, each list tracks its earliest few expiration
 //! times and uses them to decide when a scan for expired items is worthwhile.
 //!
-//! This module does not enforce a budget. Invariant: any two adjacent lists hold more
-//! than [`MERGED_MAX`] items in total.
+//! This module does not enforce a budget. Invariant: any two adjacent lists together
+//! [weigh](List::weight) more than [`MERGED_MAX`].
 
 use std::cell::Cell;
 use std::collections::BinaryHeap;
@@ -22,17 +22,21 @@ use lru::LruCache;
 use shoal_types::{Key, Moment, Position, UptimeMs, prefetch};
 use smallvec::SmallVec;
 
+use super::budget::AGE_SHARE;
 use super::cost::{self, buckets_for, capacity};
 use super::hasher::Seeded;
 use super::item::Item;
 use super::lru_internals::{self, Hint, peek};
 
-/// The length at which an LRU list is split, equal to the capacity of a 2048-bucket hash table.
+/// The weight at which an LRU list is split, equal to the capacity of a 2048-bucket hash table.
 /// Sorting a list of this length takes under half a millisecond. If a split fails, it is retried at
-/// the next multiple of this length.
+/// the next multiple of this weight.
 const SPLIT_AT: usize = capacity(2048);
-/// Adjacent LRU lists are merged when their combined length is at most this value.
+/// Adjacent LRU lists are merged when their combined weight is at most this value.
 const MERGED_MAX: usize = SPLIT_AT / 8;
+/// Keys of this total length weigh as much as one item. Work on a whole list hashes or copies its
+/// keys, so a list has fewer long ones.
+const KEY_BYTES_PER_WEIGHT: usize = 1024;
 /// Eviction checks every list to find the one with the oldest item. To amortize that search, it
 /// then evicts a batch of items from that list: up to `1 / EVICTED_SHARE` of the list's length.
 const EVICTED_SHARE: usize = 64;
@@ -81,6 +85,8 @@ struct List {
     /// The number of buckets in the hash table. It is tracked here because the `lru` crate does not
     /// expose it.
     buckets: usize,
+    /// The total length of the keys.
+    key_bytes: usize,
     /// The earliest last-use time among the items. If the list is not sorted, this is only a lower
     /// bound.
     oldest: Option<Moment>,
@@ -220,8 +226,9 @@ impl Table {
         self.bytes += item.cost();
         self.len += 1;
         let list = self.list_at(position);
+        let weight = self.lists[list].weight();
         self.change(list, |list| list.push(item));
-        if self.lists[list].lru.len().is_multiple_of(SPLIT_AT) {
+        if self.lists[list].weight() / SPLIT_AT > weight / SPLIT_AT {
             let hash_seed = self.hash_seed;
             if let Some((start, upper)) = self.change(list, |list| list.split(hash_seed)) {
                 self.bytes += cost::table(upper.buckets);
@@ -372,8 +379,9 @@ impl Table {
     fn account_removal(&mut self, list: usize, items: &[Item]) {
         self.bytes -= items.iter().map(Item::cost).sum::<usize>();
         self.len -= items.len();
+        self.lists[list].key_bytes -= items.iter().map(|item| item.key().len()).sum::<usize>();
         self.change(list, List::shrink);
-        if self.lists[list].lru.len() <= MERGED_MAX {
+        if self.lists[list].weight() <= MERGED_MAX {
             self.merge_around(list);
         }
     }
@@ -381,9 +389,7 @@ impl Table {
     fn merge_around(&mut self, list: usize) {
         let are_short = |first: &usize| {
             let both = self.lists.get(*first..first + 2);
-            both.is_some_and(|both| {
-                both.iter().map(|list| list.lru.len()).sum::<usize>() <= MERGED_MAX
-            })
+            both.is_some_and(|both| both.iter().map(List::weight).sum::<usize>() <= MERGED_MAX)
         };
         let Some(first) = [Some(list), list.checked_sub(1)]
             .into_iter()
@@ -421,6 +427,7 @@ impl List {
         List {
             lru,
             buckets: 0,
+            key_bytes: 0,
             oldest: None,
             newest: Moment::EARLIEST,
             is_sorted: true,
@@ -437,6 +444,23 @@ impl List {
             list.push(item);
         }
         list
+    }
+
+    /// The number of items, or more if their keys are long.
+    fn weight(&self) -> usize {
+        self.lru.len().max(self.key_bytes / KEY_BYTES_PER_WEIGHT)
+    }
+
+    /// The last use by which eviction ranks the list. Sorting it takes as long as evicting most of
+    /// it would, so that waits until the sorted lists are noticeably younger.
+    fn eviction_rank(&self, now: UptimeMs) -> Option<Moment> {
+        let oldest = self.oldest?;
+        let delay_ms = if self.is_sorted {
+            0
+        } else {
+            oldest.age_ms(now) / AGE_SHARE
+        };
+        Some(Moment::from_ms(oldest.as_ms() + delay_ms as i64))
     }
 
     /// Removes all items, least recently used first.
@@ -513,6 +537,7 @@ impl List {
         // slightly out of order. Such small differences do not justify sorting the list.
         self.is_sorted &= self.lru.is_empty() || self.newest - JITTER_MS <= used_at;
         self.newest = used_at;
+        self.key_bytes += item.key().len();
         self.oldest = Some(self.oldest.map_or(used_at, |oldest| oldest.min(used_at)));
 
         track(

@@ -4,8 +4,8 @@
 //! Invariant: matching takes O(pattern length × key length) time, because it only backtracks to the
 //! most recent `*`.
 
-/// Maximum pattern length: enough for the longest key with every byte escaped.
-pub const BYTES_MAX: usize = 2 * crate::Key::BYTES_MAX;
+/// Maximum pattern length. It bounds the time that one key takes.
+pub const BYTES_MAX: usize = 2048;
 
 /// Returns the pattern's literal prefix. Every matching key starts with this prefix.
 pub fn prefix(pattern: &[u8]) -> &[u8] {

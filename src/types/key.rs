@@ -115,7 +115,7 @@ impl TryFrom<u16> for Slot {
     }
 }
 
-/// A key of 1 to 1024 arbitrary bytes. It caches its position in the `SCAN` order, which includes
+/// A key of 1 to 16,384 arbitrary bytes. It caches its position in the `SCAN` order, which includes
 /// its slot.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Key {
@@ -125,7 +125,7 @@ pub struct Key {
 
 impl Key {
     /// The maximum key length in bytes, not counting a [`Database`] prefix.
-    pub const BYTES_MAX: usize = 1024;
+    pub const BYTES_MAX: usize = 16 << 10;
     /// The maximum key length in bytes, with the longest [`Database`] prefix.
     pub const STORED_BYTES_MAX: usize = Key::BYTES_MAX + 4;
 
@@ -171,8 +171,8 @@ impl Key {
     }
 }
 
-/// The bytes of a key. Short keys are stored inline, because a batch parses and clones each of its
-/// keys several times.
+/// The bytes of a key. A request clones each of its keys several times, so a short one is stored
+/// inline, and the clones of a long one share their bytes.
 ///
 /// Invariant: the length determines the variant, and unused bytes are zero. The derived traits rely
 /// on this.
@@ -182,7 +182,7 @@ enum KeyBytes {
         length: u8,
         bytes: [u8; KeyBytes::INLINE_MAX],
     },
-    Heap(Box<[u8]>),
+    Heap(Arc<[u8]>),
 }
 
 impl KeyBytes {
@@ -283,10 +283,10 @@ impl FromStr for Key {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// The key is empty.
-    #[error("empty key: must be 1 to 1024 bytes")]
+    #[error("empty key: must be 1 to {} bytes", Key::BYTES_MAX)]
     Empty,
     /// The key is longer than [`Key::BYTES_MAX`].
-    #[error("key too long: {bytes} bytes (limit 1024)")]
+    #[error("key too long: {bytes} bytes (limit {})", Key::BYTES_MAX)]
     TooLong {
         /// The length of the key.
         bytes: usize,
@@ -404,21 +404,21 @@ mod tests {
     }
 
     #[test]
-    fn key_length_is_1_to_1024_bytes() {
+    fn key_length_is_1_to_16384_bytes() {
         assert_eq!(Key::parse(""), Err(KeyError::Empty));
-        assert!(Key::parse("k".repeat(1024)).is_ok());
+        assert!(Key::parse("k".repeat(16_384)).is_ok());
         assert_eq!(
-            Key::parse("k".repeat(1025)),
-            Err(KeyError::TooLong { bytes: 1025 })
+            Key::parse("k".repeat(16_385)),
+            Err(KeyError::TooLong { bytes: 16_385 })
         );
         assert_eq!(Key::from_bytes(b"a\xff").unwrap().to_string(), "a\\xff");
         assert_eq!(Key::from_bytes("schön".as_bytes()), Key::parse("schön"));
     }
 
     #[test]
-    fn keys_of_every_length_keep_their_bytes_and_slot() {
+    fn short_and_long_keys_keep_their_bytes_and_slot() {
         let zeros = [0; Key::BYTES_MAX];
-        for length in 1..Key::BYTES_MAX {
+        for length in (1..100).chain([Key::BYTES_MAX - 1]) {
             let bytes: Vec<u8> = (0..length).map(|index| (index + length) as u8).collect();
             let key = Key::from_bytes(&bytes).unwrap();
             assert_eq!((key.as_bytes(), key.slot()), (&bytes[..], Slot::of(&bytes)));

@@ -331,7 +331,7 @@ fn locate_reports_slot_owners_and_holders() {
     }
 
     cluster[1]
-        .get(&format!("/admin/locate/{}", "k".repeat(1025)))
+        .get(&format!("/admin/locate/{}", "k".repeat(16_385)))
         .expect_error(400, "invalid_request");
     assert_eq!(
         cluster[1].get("/admin/locate//admin/locate/a").expect(200)["key"],

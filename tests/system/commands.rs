@@ -146,7 +146,7 @@ fn rename_across_slots_loses_no_concurrent_update() {
 #[test]
 fn key_limit_does_not_count_the_database() {
     let cluster = Cluster::start(2);
-    let (mut redis, key) = (Redis::connect(cluster[1].address), "k".repeat(1024));
+    let (mut redis, key) = (Redis::connect(cluster[1].address), "k".repeat(16_384));
     redis.expect(&[
         ("SELECT 15", "OK"),
         (&format!("SET {key} 1"), "OK"),

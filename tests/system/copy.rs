@@ -38,7 +38,7 @@ const LARGE_KEYS: &str = r"
     end
     redis.call('EXPIRE', 'hash', 3600)";
 const ODD_KEYS: &str = r"
-    for _, key in ipairs({'\255\0\r\n', '{', '}', 'a{}b', '{}{a}', '{a}b', string.rep('k', 1024)}) do
+    for _, key in ipairs({'\255\0\r\n', '{', '}', 'a{}b', '{}{a}', '{a}b', string.rep('k', 16384)}) do
         redis.call('SADD', key, key)
     end";
 
@@ -171,7 +171,7 @@ fn keys_that_cannot_be_copied_are_named_and_counted() {
     };
 
     eval(&mut redis.client(), &[SMALL_KEYS, LARGE_KEYS].concat(), 50);
-    let long = "k".repeat(1025);
+    let long = "k".repeat(16_385);
     redis.client().pipeline(&[
         "XADD a\nstream * f v",
         &format!("SET {long} v"),

@@ -450,10 +450,10 @@ fn ttl_is_reported_and_expires_the_entry(timing: Timing) {
 }
 
 #[test]
-fn keys_may_be_any_text_of_1_to_1024_bytes() {
+fn keys_may_be_any_text_of_1_to_16384_bytes() {
     let _heavy = crate::run_with_all_slots();
     let cluster = Cluster::start(2);
-    let longest = "k".repeat(1024);
+    let longest = "k".repeat(16_384);
     let fish = "🐟".repeat(256);
     let keys = [
         "a b",
@@ -498,9 +498,9 @@ fn empty_and_oversized_keys_are_rejected() {
     let cluster = Cluster::start(1);
     for path in [
         String::new(),
-        "k".repeat(1025),
-        "%FF".repeat(1025),
-        "🐟".repeat(257),
+        "k".repeat(16_385),
+        "%FF".repeat(16_385),
+        "🐟".repeat(4097),
     ] {
         let path = format!("/api/v1/cache/{path}");
         for method in ["GET", "PUT", "DELETE"] {

@@ -59,7 +59,7 @@ async fn batch_results_keep_key_order_across_owners() {
     assert_eq!(found[2501], None);
 
     let removed = client
-        .batch_delete(["key-0", "missing", &"k".repeat(2000)])
+        .batch_delete(["key-0", "missing", &"k".repeat(20_000)])
         .await;
     assert!(matches!(
         removed[..],

@@ -23,7 +23,9 @@ use crate::types::{Key, NodeId, Slot};
 
 /// The number of keys that are requested at once. It bounds the snapshots for which no memory is
 /// reserved yet.
-pub(super) const CLAIMS_AT_ONCE: usize = 256;
+const CLAIMS_AT_ONCE: usize = 256;
+/// The total length of those keys, at which a request still fits in a frame.
+const KEY_BYTES_AT_ONCE: usize = 256 << 10;
 
 /// The locks of one attempt. Dropping this releases those that no commit has taken over.
 pub(in crate::node) struct Locks {
@@ -90,14 +92,14 @@ impl Locks {
         }
         merge(&mut claims);
 
-        let mut chunks = claims.chunks(CLAIMS_AT_ONCE);
-        while let Some(chunk) = chunks.next() {
+        let mut remaining = chunks(&claims);
+        while let Some(chunk) = remaining.next() {
             match self.acquire(coordinator, chunk, deadline).await {
                 Ok(_) => {}
                 Err(Stop::Failed(error)) => return Err(error),
                 Err(Stop::Restart | Stop::Alone) => {
                     *self = Locks::new(coordinator, self.open.id.began_us, true);
-                    chunks = claims.chunks(CLAIMS_AT_ONCE);
+                    remaining = chunks(&claims);
                 }
             }
         }
@@ -263,6 +265,19 @@ impl Drop for Locks {
             self.replicas.unlock(*primary, *slot, self.open.id);
         }
     }
+}
+
+/// Splits claims into those that are requested at once.
+pub(super) fn chunks(mut claims: &[Claim]) -> impl Iterator<Item = &[Claim]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fits = |claim: &&Claim| {
+            bytes += claim.key.as_bytes().len();
+            bytes <= KEY_BYTES_AT_ONCE
+        };
+        let count = claims.iter().take(CLAIMS_AT_ONCE).take_while(fits).count();
+        claims.split_off(..count).filter(|chunk| !chunk.is_empty())
+    })
 }
 
 /// Sorts claims, and leaves the strongest for each key.

@@ -285,7 +285,8 @@ impl Transaction {
 
     async fn lock(&mut self, mut claims: Vec<Claim>) -> Result<(), Stop> {
         locks::merge(&mut claims);
-        for claims in claims.chunks(locks::CLAIMS_AT_ONCE) {
+        let mut chunks = locks::chunks(&claims).peekable();
+        while let Some(claims) = chunks.next() {
             let locks = self
                 .locks
                 .as_mut()
@@ -296,7 +297,7 @@ impl Transaction {
             self.waited_for = locks.waited_for.take().or(self.waited_for.take());
             self.workspace.load(acquired?);
             self.reserve()?;
-            if claims.len() == locks::CLAIMS_AT_ONCE {
+            if chunks.peek().is_some() {
                 self.deadline.progress();
                 tokio::task::yield_now().await;
             }

@@ -31,7 +31,7 @@ const RANDOM_ATTEMPTS: [(usize, usize); 3] = [
     (Slot::COUNT as usize, PAGE_KEYS[0]),
 ];
 
-/// A page of this size needs no reserved memory.
+/// The size of a page that runs beside the tenant's other scans of that size.
 const SAMPLE_KEYS: usize = 7;
 /// The per-key memory overhead in a reply.
 const KEY_OVERHEAD_BYTES: usize = 64;

@@ -130,7 +130,7 @@ fn recently_used_entries_survive_eviction() {
 
 #[test]
 fn one_slot_takes_the_memory_of_older_entries_and_gives_it_back() {
-    let store = store(4 << 20);
+    let store = Store::new(config(4 << 20, 1 << 10));
     assert_eq!(store.shards(), SHARDS_MAX);
     for (round, name) in [key, tagged, key].into_iter().enumerate() {
         let numbers = round * 5000..(round + 1) * 5000;

@@ -42,7 +42,7 @@ fn key_is_percent_decoded_from_the_path() {
     ] {
         assert_eq!(key(path).unwrap().to_string(), decoded);
     }
-    for bad in ["", &"k".repeat(1025)] {
+    for bad in ["", &"k".repeat(16_385)] {
         assert_eq!(key(bad).unwrap_err().code, "invalid_request");
     }
 }
