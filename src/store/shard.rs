@@ -480,7 +480,7 @@ impl Shard {
         while self.total(Usage::Entries) + cost + self.tables[table].growth_at(key.position())
             > budget
         {
-            if is_evictable && used_at < now.into() && self.is_oldest(used_at) {
+            if is_evictable && used_at < now.into() && self.is_oldest(used_at, now) {
                 return self.decline(key, &item, drop_reason(&item, now));
             }
             if !self.make_space(now) {
@@ -527,12 +527,12 @@ impl Shard {
             self.budget.sweep_at[self.number].store(self.tables[EVICTABLE].dense_at().0, Relaxed);
         }
         if !self
-            .publish_oldest()
+            .publish_oldest(now)
             .is_some_and(|used_at| self.budget.is_next(used_at, now))
         {
             return false;
         }
-        let Some(item) = self.tables[EVICTABLE].take_oldest() else {
+        let Some(item) = self.tables[EVICTABLE].take_oldest(now) else {
             return false;
         };
         self.release(&item);
@@ -541,15 +541,15 @@ impl Shard {
     }
 
     /// Returns whether an entry would be evicted before all that the store has.
-    fn is_oldest(&mut self, used_at: Moment) -> bool {
-        self.publish_oldest();
+    fn is_oldest(&mut self, used_at: Moment, now: UptimeMs) -> bool {
+        self.publish_oldest(now);
         self.budget
             .oldest()
             .is_some_and(|(oldest, _)| used_at < oldest)
     }
 
-    fn publish_oldest(&mut self) -> Option<Moment> {
-        let used_at = self.tables[EVICTABLE].oldest();
+    fn publish_oldest(&mut self, now: UptimeMs) -> Option<Moment> {
+        let used_at = self.tables[EVICTABLE].oldest(now);
         self.budget.set_oldest(self.number, used_at);
         used_at
     }

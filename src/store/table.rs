@@ -6,7 +6,8 @@
 //!
 //! Items are ordered by last-use time. An item copied from another node may belong in the middle of
 //! a list, but a list only supports insertion at its ends. Such an item is inserted at the front,
-//! and the list is sorted before its next eviction.
+//! and the list is sorted before its next eviction. A transfer inserts hundreds of items in a row
+//! into one list, so eviction prefers a sorted list whose items are about as old.
 //!
 //! There is no index of expiration times. Instead, each list tracks its earliest few expiration
 //! times and uses them to decide when a scan for expired items is worthwhile.
@@ -252,14 +253,14 @@ impl Table {
     }
 
     /// Returns the last-use time of the item that [`Table::take_oldest`] would remove.
-    pub(super) fn oldest(&mut self) -> Option<Moment> {
-        self.list_to_evict()
+    pub(super) fn oldest(&mut self, now: UptimeMs) -> Option<Moment> {
+        self.list_to_evict(now)
             .and_then(|list| self.lists[list].oldest)
     }
 
     /// Removes and returns the least recently used item. The LRU order across lists is approximate.
-    pub(super) fn take_oldest(&mut self) -> Option<Item> {
-        let list = self.list_to_evict()?;
+    pub(super) fn take_oldest(&mut self, now: UptimeMs) -> Option<Item> {
+        let list = self.list_to_evict(now)?;
         self.evicting.1 -= 1;
         let (item, ()) = self.lists[list].lru.pop_lru()?;
         self.lists[list].update_oldest(item.used_at());
@@ -308,7 +309,7 @@ impl Table {
             .unwrap_or(UptimeMs::NEVER)
     }
 
-    fn list_to_evict(&mut self) -> Option<usize> {
+    fn list_to_evict(&mut self, now: UptimeMs) -> Option<usize> {
         let (last, left) = self.evicting;
         // After a transfer, the list's next item need not be its oldest.
         let next = || self.lists[last].lru.peek_lru();
@@ -321,7 +322,7 @@ impl Table {
         let (count, lists) = (self.lists.len(), &self.lists);
         let turns = (last + 1..count).chain(0..count.min(last + 1));
         let (list, _) = turns
-            .filter_map(|list| Some((list, lists[list].oldest?)))
+            .filter_map(|list| Some((list, lists[list].eviction_rank(now)?)))
             .min_by_key(|pair| pair.1)?;
 
         let hash_seed = self.hash_seed;
@@ -626,29 +627,60 @@ mod tests {
     use super::*;
     use shoal_types::{Entry, Version};
 
+    fn key(name: &str) -> Key {
+        Key::parse(name).unwrap()
+    }
+
+    fn insert(table: &mut Table, name: &str, used_ms: i64) {
+        let entry = crate::tests::entry(1, 1);
+        let item = Item::new(&key(name), &entry, false, Moment::from_ms(used_ms));
+        table.insert(key(name).position(), item);
+    }
+
     #[test]
     fn batch_of_evictions_ends_when_a_transfer_has_replaced_the_oldest_items() {
-        let key = |number: i64| Key::parse(number.to_string()).unwrap();
-        let insert = |table: &mut Table, number, used_ms| {
-            let item = Item::new(
-                &key(number),
-                &crate::tests::entry(1, 1),
-                false,
-                Moment::from_ms(used_ms),
-            );
-            table.insert(key(number).position(), item);
-        };
-        let mut table = Table::new(7);
+        let (mut table, now) = (Table::new(7), UptimeMs(9000));
         for number in 0..200 {
-            insert(&mut table, number, number);
+            insert(&mut table, &number.to_string(), number);
         }
-        insert(&mut table, 200, 9000);
-        table.take_oldest();
-        insert(&mut table, 201, 5000);
+        insert(&mut table, "new", 9000);
+        table.take_oldest(now);
+        insert(&mut table, "copied", 5000);
         for number in 1..200 {
-            table.take(&key(number));
+            table.take(&key(&number.to_string()));
         }
-        assert_eq!(table.take_oldest().unwrap().to_key(), key(201));
+        assert_eq!(table.take_oldest(now).unwrap().to_key(), key("copied"));
+    }
+
+    #[test]
+    fn list_that_a_transfer_is_filling_is_sorted_only_once_the_others_are_younger() {
+        let mut table = Table::new(7);
+        for number in 0..4000 {
+            insert(&mut table, &number.to_string(), number);
+        }
+        insert(&mut table, "copied", -1);
+        let evict = |_| table.take_oldest(UptimeMs(4000)).unwrap().to_key();
+
+        // A sixteenth of its age is 250 ms, in which the other lists have at most 250 items.
+        let place = (0..4000)
+            .map(evict)
+            .position(|evicted| evicted == key("copied"));
+        assert!(
+            place.is_some_and(|place| (50..400).contains(&place)),
+            "{place:?}"
+        );
+    }
+
+    #[test]
+    fn lists_of_long_keys_are_short_and_merge_when_they_empty() {
+        let mut table = Table::new(7);
+        for number in 0..1000 {
+            insert(&mut table, &format!("{number:016384}"), number);
+        }
+        assert!(table.lists.iter().all(|list| list.key_bytes < 2 << 20));
+
+        while table.take_oldest(UptimeMs(1000)).is_some() {}
+        assert!(matches!(&table.lists[..], [list] if list.key_bytes == 0));
     }
 
     /// Checks `List::buckets` against the capacity of a standard `HashMap`, which grows by the same
