@@ -85,7 +85,9 @@ impl Store {
         let Some(heap) = self.heap.get().filter(|_| defrag.is_due()) else {
             return;
         };
+        // What has fit in the headroom is free. It can be megabytes, from many earlier writes.
         let allocated = defrag.allocated_bytes.swap(0, Relaxed);
+        let allocated = allocated.saturating_sub(defrag.headroom_bytes.load(Relaxed));
         let due = (allocated.min(self.measure_excess(*heap)) * MOVES_PER_BYTE).min(self.bytes());
         if due > 0 {
             self.move_while(*heap, due, || self.measure_excess(*heap) > 0);
