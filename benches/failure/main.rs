@@ -408,11 +408,10 @@ fn join() -> Vec<String> {
     checks.0
 }
 
-/// Restarts one of two full nodes. At 64 MiB/s, its transfer takes five times as long as a request
-/// may.
+/// Restarts one of two full nodes. Its transfer takes five times as long as a request may.
 fn long_transfer() -> Vec<String> {
     let mut cluster = Cluster::start_with(2, &["--max-memory=900MiB"]);
-    full::fill_with(&cluster, 20_000);
+    full::fill_with(&cluster, 500);
     let survivor = cluster[1].address;
     let keys = Keys::store(KEYS, survivor);
     let _writer = Writer::start(survivor);

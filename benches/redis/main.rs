@@ -2,13 +2,14 @@
 //! abusive clients.
 //!
 //! To select benchmarks, pass one or more of `commands`, `round-trips`, `sweep`, `collections`,
-//! `bytes`, `publish`, `transactions`, `flush` and `abuse`. The run fails if a benchmark misses its
+//! `bytes`, `publish`, `transactions`, `moves`, `flush` and `abuse`. The run fails if a benchmark misses its
 //! performance target. Those of CPU time per command have none: compare with the previous binary.
 
 mod abuse;
 mod collections;
 mod commands;
 mod flush;
+mod moves;
 mod publish;
 mod round_trips;
 mod transactions;
@@ -23,7 +24,7 @@ use shoal_kit::resp::{connect, encode};
 /// Runs one benchmark, and returns whether it met its performance targets.
 type Benchmark = fn() -> bool;
 
-const BENCHMARKS: [(&str, Benchmark); 9] = [
+const BENCHMARKS: [(&str, Benchmark); 10] = [
     ("commands", commands::run),
     ("round-trips", round_trips::run),
     ("sweep", commands::sweep),
@@ -31,6 +32,7 @@ const BENCHMARKS: [(&str, Benchmark); 9] = [
     ("bytes", collections::bytes),
     ("publish", publish::run),
     ("transactions", transactions::run),
+    ("moves", moves::run),
     ("flush", flush::run),
     ("abuse", abuse::run),
 ];

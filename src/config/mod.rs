@@ -374,7 +374,7 @@ impl TryFrom<&NodeArgs> for Config {
                 join_timeout: args.join_timeout.duration(),
                 quorum: args.quorum.get(),
                 repair_delay: args.repair_delay.duration(),
-                transfer_bytes_per_second: 64 << 20,
+                simulated_transfer_rate: None,
                 endpoints: None,
             },
             gossip: GossipConfig {

@@ -71,8 +71,8 @@ pub struct NodeConfig {
     pub quorum: usize,
     /// How long after the ring has shrunk repair uses only free memory.
     pub repair_delay: Duration,
-    /// The rate limit of transfers. Only the simulation changes it.
-    pub transfer_bytes_per_second: usize,
+    /// See [`ReplicasConfig::simulated_transfer_rate`].
+    pub simulated_transfer_rate: Option<usize>,
     /// The node's Redis endpoints, if any.
     pub endpoints: Option<Arc<Endpoints>>,
 }
@@ -164,7 +164,7 @@ impl Node {
             copies: config.copies,
             quorum: config.quorum,
             repair_delay: config.repair_delay,
-            transfer_bytes_per_second: config.transfer_bytes_per_second,
+            simulated_transfer_rate: config.simulated_transfer_rate,
             store: config.store,
         };
         let transport = Arc::new(LinkTransport(links.clone()));

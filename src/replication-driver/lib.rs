@@ -11,7 +11,8 @@
 //! | `shard` | reads and writes under one lock, and the outputs of `Logs` |
 //! | `control` | runs `Control` on the control thread |
 //! | `outbox` | one ordered stream of packets for each peer and lane |
-//! | `transfer`, `pieces` | digests and chunks, and their rate limit |
+//! | `transfer`, `pieces` | digests and chunks |
+//! | `pacing` | leaves clients most of the time during transfers |
 //! | `maintenance` | ticks, expiration, and freeing what is flushed or has moved |
 //! | `numbers`, `open` | this node's unfinished requests and transactions |
 //! | `commits`, `watches` | what reads without locks need to notice a write |
@@ -27,6 +28,7 @@ mod numbers;
 mod open;
 mod outbox;
 mod outcome;
+mod pacing;
 mod payload;
 mod pieces;
 mod shard;
@@ -64,6 +66,7 @@ pub use self::open::OpenTransaction;
 use self::outbox::Outbox;
 pub use self::outbox::{Envelope, Peer, Transport};
 pub use self::outcome::{Answer, Attempt, Outcome, Refusal, Retry, Sink};
+use self::pacing::Pacer;
 pub use self::payload::{ControlMessage, DataMessage};
 use self::shard::Shards;
 pub use self::shard::{Claim, Evaluated, LockedShard};
@@ -85,9 +88,9 @@ pub struct ReplicasConfig {
     pub quorum: usize,
     /// `--repair-delay`.
     pub repair_delay: Duration,
-    /// The rate at which this node sends entries to learners, measured by the memory that they
-    /// take.
-    pub transfer_bytes_per_second: usize,
+    /// For a simulation, whose clock stands still while a node works: the bytes of entries that this
+    /// node reads for learners in a second.
+    pub simulated_transfer_rate: Option<usize>,
     /// The store's limits.
     pub store: StoreConfig,
 }
@@ -127,7 +130,7 @@ impl Replicas {
             copies,
             quorum,
             repair_delay,
-            transfer_bytes_per_second,
+            simulated_transfer_rate,
             store,
         }: ReplicasConfig,
         transport: Arc<dyn Transport>,
@@ -149,7 +152,7 @@ impl Replicas {
 
         let (to_control, inputs) = unbounded_channel();
         let (to_shards, commands) = unbounded_channel();
-        let (to_transfers, fetches) = unbounded_channel();
+        let (to_pacer, steps) = unbounded_channel();
         let context = Arc::new(Context {
             config,
             store,
@@ -171,7 +174,7 @@ impl Replicas {
             metrics,
         });
 
-        let shards = Arc::new(Shards::new(context.clone(), to_transfers));
+        let shards = Arc::new(Shards::new(context.clone(), Pacer::new(to_pacer)));
         let control = Arc::new(ControlPlane::new(context.clone(), to_shards));
 
         threads.on_control(|| {
@@ -184,7 +187,7 @@ impl Replicas {
             "replication",
             shards.clone().obey(commands),
         )));
-        let transfers = transfer::serve(shards.clone(), fetches, transfer_bytes_per_second);
+        let transfers = pacing::run(shards.clone(), steps, simulated_transfer_rate);
         tasks.spawn(task(critical_forever("transfers", transfers)));
         let shared = context.clone();
         tasks.spawn(task(critical_forever("replication", async move {

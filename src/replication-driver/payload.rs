@@ -62,6 +62,10 @@ impl DataMessage {
         }
     }
 
+    pub(crate) fn is_chunk(&self) -> bool {
+        matches!(self, DataMessage::Protocol(message) if matches!(message.body, logs::Body::Chunk(..)))
+    }
+
     /// Returns the first key that the receiver will look up.
     pub(crate) fn key(&self) -> Option<&Key> {
         match self {

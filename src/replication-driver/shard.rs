@@ -25,14 +25,15 @@ use shoal_replication::{Instance, Logs};
 use shoal_store::{Dropped, ShardGuard};
 use shoal_types::{Key, Slot, SlotSet, UnixMs, UptimeMs, Value};
 use smallvec::SmallVec;
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
+use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::commits::Commits;
 use crate::context::{Context, ToShards};
 use crate::outcome::{Answer, Outcome, Refusal};
+use crate::pacing::Pacer;
 use crate::payload::{Cache, DataMessage};
 use crate::pieces::Prefixes;
-use crate::transfer::{Fetch, MemoryState};
+use crate::transfer::MemoryState;
 use crate::watches::Watches;
 
 /// The number of commands after which requests get their turn on a worker.
@@ -53,8 +54,8 @@ pub(crate) struct Shards {
     /// The uptime until which some node counts as running a bulk script.
     pub(crate) bulk_until_ms: AtomicU64,
     pub(crate) commits: Commits,
+    pub(crate) pacer: Pacer,
     states: Box<[Mutex<State>]>,
-    to_transfers: UnboundedSender<Fetch>,
 }
 
 struct State {
@@ -124,7 +125,7 @@ pub struct Claim {
 }
 
 impl Shards {
-    pub(crate) fn new(context: Arc<Context>, to_transfers: UnboundedSender<Fetch>) -> Shards {
+    pub(crate) fn new(context: Arc<Context>, pacer: Pacer) -> Shards {
         let shard_bytes = context.store.bytes_max() / context.store.shards();
         let state = |number| {
             let slots = context.store.slots_of(number);
@@ -153,7 +154,7 @@ impl Shards {
             commits: Commits::new(),
             context,
             states,
-            to_transfers,
+            pacer,
         }
     }
 
@@ -196,8 +197,20 @@ impl Shards {
     /// one counts as the loss of the rest.
     pub(crate) fn receive_packet(&self, from: Instance, packet: Packet) -> Result<(), PacketError> {
         let Context { store, clock, .. } = &*self.context;
-        drop(store.reserve_copy(packet.len(), clock.uptime_ms()));
-        packet.decode_in_parts(MESSAGES_PER_PART, |messages| self.receive(from, messages))
+        let started = clock.now();
+        drop(store.reserve_copy(packet.len(), started.ms()));
+
+        let mut chunks = 0;
+        let result =
+            packet.decode_in_parts(MESSAGES_PER_PART, |messages: &mut Vec<DataMessage>| {
+                chunks += messages.iter().filter(|message| message.is_chunk()).count();
+                self.receive(from, messages);
+            });
+        if chunks > 0 {
+            self.pacer
+                .note_install(clock.now().since(started) / chunks as u32);
+        }
+        result
     }
 
     /// Handles and removes `messages`.

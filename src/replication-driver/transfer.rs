@@ -1,34 +1,25 @@
-//! The contents of transfers (rule 8), their rate limit, and the state of the memory that they
-//! depend on (rule 9).
+//! The contents of transfers (rule 8), and the state of the memory that they depend on (rule 9).
 //!
 //! Invariant: a chunk evicts nothing before `Control` knows that memory is short, and has kept its
 //! transfer.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
-use shoal_link::Lane;
 use shoal_replication::Instance;
 use shoal_replication::control::{Input, Memory};
 use shoal_replication::logs::{Chunk, Cursor};
 use shoal_store::{EvictionPolicy, Listed, ShardGuard, cost_of};
 use shoal_types::{Kind, Moment, Position, Slot, UptimeMs, is_injected};
-use tokio::sync::mpsc::UnboundedReceiver;
-use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::context::Context;
 use crate::payload::{Cache, Digest, Entries, fingerprint};
 use crate::pieces::{PIECE_BYTES, Piece, Prefixes, Wanted};
-use crate::shard::Shards;
 
 /// A chunk of this size takes no further entry. A larger collection is sent in pieces.
-const CHUNK_BYTES: usize = PIECE_BYTES[0];
+pub(crate) const CHUNK_BYTES: usize = PIECE_BYTES[0];
 /// If two replicas differ by less about an entry's last use, that is only the delay of messages.
 const MISSED_USE_MS: u64 = 250;
-/// How far a sender may be ahead of its rate limit, and how long it waits for a congested stream.
-const PAUSE: Duration = Duration::from_millis(2);
 /// The last `1 / RESERVED_SHARE` of the budget does not count as free. If repair took it, the next
 /// writes would evict, or fail under `volatile-lru`.
 const RESERVED_SHARE: usize = 8;
@@ -41,49 +32,6 @@ pub(crate) struct Fetch {
     pub(crate) learner: Instance,
     pub(crate) cursor: Cursor,
     pub(crate) digest: Digest,
-}
-
-/// Answers requests for chunks. A slow learner does not hold up the others.
-pub(crate) async fn serve(
-    shards: Arc<Shards>,
-    mut fetches: UnboundedReceiver<Fetch>,
-    bytes_per_second: usize,
-) {
-    let has_room = |fetch: &Fetch| {
-        shards
-            .context
-            .outbox
-            .queued_bytes(fetch.learner, Lane::Replication)
-            < CHUNK_BYTES
-    };
-
-    let mut due = Instant::now();
-    let mut waiting = VecDeque::new();
-    while let Some(first) = fetches.recv().await {
-        waiting.push_back(first);
-        while !waiting.is_empty() {
-            if let Some(fetch) = waiting
-                .iter()
-                .position(has_room)
-                .and_then(|index| waiting.remove(index))
-            {
-                let started = shards.context.clock.uptime_ms();
-                let bytes = shards.lock_for(fetch.slot, 0).send_chunk(&fetch);
-                due = due.max(Instant::now())
-                    + Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
-                if shards.context.clock.uptime_ms() > started {
-                    tokio::task::yield_now().await;
-                }
-            } else {
-                sleep(PAUSE).await;
-            }
-
-            if due > Instant::now() + PAUSE {
-                sleep_until(due - PAUSE).await;
-            }
-            waiting.extend(std::iter::from_fn(|| fetches.try_recv().ok()));
-        }
-    }
 }
 
 /// Returns the position in `slot` for [`Cursor::from`].

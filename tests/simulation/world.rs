@@ -39,7 +39,7 @@ pub(crate) const SLOTS: usize = 64;
 /// The bytes available for entries on each node after [`World::shrink_memory`]. The rest of the 1
 /// MiB limit is reserved for fragmentation.
 pub(crate) const SMALL_NODE_BYTES: usize = (1 << 20) / 16 * 15;
-/// The rate limit of transfers after [`World::slow_down_transfers`].
+/// The rate of transfers after [`World::slow_down_transfers`].
 pub(crate) const SLOW_TRANSFER_BYTES_PER_SECOND: usize = 128 << 10;
 /// The name of every simulated cluster.
 pub(crate) const CLUSTER: &str = "simulated";
@@ -165,7 +165,7 @@ impl World {
         self.memory = ["1MiB", "64KiB"];
     }
 
-    /// Lowers the rate limit of transfers, so that a megabyte stands for the data of a large node.
+    /// Makes transfers take time, so that a megabyte stands for the data of a large node.
     /// Applies to nodes started after this call.
     pub(crate) fn slow_down_transfers(&mut self) {
         self.has_slow_transfers = true;
@@ -235,7 +235,7 @@ impl World {
         );
         config.node.quorum = self.quorum;
         if self.has_slow_transfers {
-            config.node.transfer_bytes_per_second = SLOW_TRANSFER_BYTES_PER_SECOND;
+            config.node.simulated_transfer_rate = Some(SLOW_TRANSFER_BYTES_PER_SECOND);
         }
         config.zone = self.zones.get(node).cloned();
 

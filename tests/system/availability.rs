@@ -29,15 +29,20 @@ const WRITES_IN_FLIGHT: &[Job] = &[INCR.unpaced(), LOCK.unpaced(), SCRIPT.unpace
 #[test]
 #[ignore = "needs the optimized binary; run make test SUITE=timing"]
 fn transfer_that_outlasts_the_request_timeout_fails_no_request() {
-    // At 64 MiB/s, the transfer takes over 3 s on any machine.
-    let mut cluster = Cluster::start_with(2, &[&memory(size(256, 400))]);
-    full::fill_with(&cluster, 50_000);
+    // Transfers are paced by their time, which small values take the most of.
+    let mut cluster = Cluster::start_with(2, &[&memory(size(128, 400))]);
+    full::fill_with(&cluster, 200);
     let mut workload = Workload::new("", ALL_JOBS);
 
     workload.during(&cluster.addresses_except(2), || {
         assert!(cluster.terminate(2).success());
         cluster.restart(2);
+        let started = Instant::now();
         wait_until_ready(&cluster);
+        assert!(
+            started.elapsed() > Duration::from_secs(2),
+            "the transfer should outlast a request"
+        );
     });
 
     workload.assert_exact("restart of one node of two");

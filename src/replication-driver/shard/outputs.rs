@@ -15,6 +15,7 @@ use smallvec::smallvec;
 use super::{LockedShard, State};
 use crate::context::Context;
 use crate::outcome::{Outcome, Refusal};
+use crate::pacing::Step;
 use crate::payload::{Cache, DataMessage, Effect, Effects, Recorded, Victim, key_hash};
 use crate::pieces::{PIECE_BYTES, Piece};
 use crate::transfer::{self, Fetch};
@@ -36,7 +37,7 @@ impl LockedShard<'_> {
         visited
     }
 
-    /// Also frees the slots that have moved away. An owner keeps its entries to shorten its next
+    /// Also has the slots freed that have moved away. An owner keeps its entries to shorten its next
     /// transfer, unless it is short of memory that it cannot evict.
     pub(crate) fn tick(&mut self) {
         // A backlog that clients keep long must not defer evictions forever.
@@ -71,12 +72,19 @@ impl LockedShard<'_> {
                 (false, true) if !self.shards.memory.is_exhausted() => {
                     self.state.released.insert(slot);
                 }
-                (false, _) => self.store.clear(slot),
+                (false, _) => self.shards.pacer.push(Step::Free(slot)),
             }
         }
 
         self.state.outputs.shrink_to(SPARE_OUTPUTS);
         self.state.dropped.shrink_to(SPARE_OUTPUTS);
+    }
+
+    /// Frees the entries of a slot that has moved away, unless it has come back since.
+    pub(crate) fn free(&mut self, slot: Slot) {
+        if !self.state.logs.has_replica(slot) {
+            self.store.clear(slot);
+        }
     }
 
     /// Sends the chunk that a learner has asked for, and returns the size of its entries.
@@ -241,6 +249,9 @@ impl LockedShard<'_> {
     fn carry_out(&mut self, output: Output<Cache>) {
         let context = &*self.shards.context;
         match output {
+            Output::Send(to, _, message) if matches!(message.body, Body::Fetch(..)) => {
+                self.shards.pacer.push(Step::Ask(to, message));
+            }
             Output::Send(to, lane, message) => {
                 let lane = if lane == logs::Lane::Small {
                     Lane::Requests
@@ -274,13 +285,12 @@ impl LockedShard<'_> {
                 self.feed(Input::Digest(slot, cursor, digest.into()));
             }
             Output::ReadChunk(slot, learner, cursor, digest) => {
-                // Sending fails only once the node has stopped.
-                let _ = self.shards.to_transfers.send(Fetch {
+                self.shards.pacer.push(Step::Serve(Fetch {
                     slot,
                     learner,
                     cursor,
                     digest: *digest,
-                });
+                }));
             }
             Output::Install(slot, chunk) => {
                 self.observe(chunk.entries.version_time);
@@ -360,6 +370,7 @@ impl LockedShard<'_> {
         match &record.change {
             Change::None | Change::Prepare(_) | Change::End(..) => {}
             Change::Effects(Effects::Writes(effects)) => {
+                self.shards.pacer.note_request(self.now);
                 for effect in effects {
                     if !record.completes_request() {
                         let uptime = self.shards.context.clock.uptime();

@@ -315,6 +315,7 @@ impl LockedShard<'_> {
     }
 
     pub(super) fn get(&mut self, key: &Key) -> Option<Entry> {
+        self.shards.pacer.note_request(self.now);
         let Some((entry, is_news)) = self.store.get(key, self.now) else {
             self.settle();
             return None;
