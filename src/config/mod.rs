@@ -189,7 +189,8 @@ pub struct NodeArgs {
     pub stop_delay: StopTime,
     /// Maximum time for a stopping node to hand off its entries: 0s to 1h. A shutdown takes up to
     /// --stop-delay, plus this timeout, plus 3 s. Keep that total within the grace period of docker
-    /// stop (10 s by default) or Kubernetes (30 s by default)
+    /// stop (10 s by default) or Kubernetes (30 s by default). After shoal leave, only the time
+    /// without progress counts
     #[arg(
         long,
         value_name = "DURATION",

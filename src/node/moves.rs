@@ -100,14 +100,12 @@ impl Moves {
     }
 
     /// Leaves the cluster: announces the departure, and serves until the slots have moved, or for
-    /// `timeout`.
+    /// `timeout`. No service manager waits for a node that an operator removes, so there the timeout
+    /// restarts whenever the handoff makes progress.
     pub async fn leave(&self, timeout: Duration) {
         let entries = self.replicas.store().len();
         self.membership.begin_leave().await;
-        let is_in_time =
-            tokio::time::timeout(timeout, self.drain(timeout.saturating_sub(RESIGN_TIME)))
-                .await
-                .is_ok();
+        let is_in_time = self.drain(timeout).await;
         self.membership.finish_leave().await;
         if !is_in_time {
             let slots = self.replicas.placement().moving;
@@ -126,7 +124,8 @@ impl Moves {
         }
     }
 
-    async fn drain(&self, resign_by: Duration) {
+    /// Returns `false` if it has timed out.
+    async fn drain(&self, timeout: Duration) -> bool {
         let mut progress = Progress::new(self);
         let mut has_resigned = false;
         let mut view = self.membership.watch_view();
@@ -134,14 +133,16 @@ impl Moves {
         // Slots move by elections, which need the quorum.
         let can_hand_off = || !self.is_last() && self.membership.lifecycle().has_quorum();
         while can_hand_off() && !(self.has_left_ring() && self.replicas.is_drained()) {
-            // Repeated, because a member starts its delay only when it sees the new ring.
-            if self.membership.lifecycle().is_decommissioned() {
+            let stalled_for = progress.stalled_for();
+            let waited = if self.membership.lifecycle().is_decommissioned() {
+                // Repeated, because a member starts its delay only when it sees the new ring.
                 self.replicas.repair_now();
-            }
-            if !has_resigned
-                && (progress.stalled_for() >= RESIGN_AFTER
-                    || progress.started.elapsed() >= resign_by)
-            {
+                stalled_for
+            } else {
+                progress.started.elapsed()
+            };
+
+            if !has_resigned && (stalled_for >= RESIGN_AFTER || waited + RESIGN_TIME >= timeout) {
                 info!(
                     slots = self.replicas.placement().moving,
                     "leaving the remaining slots to their other replicas"
@@ -149,10 +150,14 @@ impl Moves {
                 self.replicas.resign();
                 has_resigned = true;
             }
+            if waited >= timeout {
+                return false;
+            }
 
             // A new ring can end the wait at once.
             let _ = tokio::time::timeout(POLL_PERIOD, view.changed()).await;
         }
+        true
     }
 
     /// A rebalance can see the end before [`Moves::announce`] does, and its caller expects current

@@ -50,6 +50,26 @@ fn transfer_that_outlasts_the_request_timeout_fails_no_request() {
 
 #[test]
 #[ignore = "needs the optimized binary; run make test SUITE=timing"]
+fn leave_outlasts_the_drain_timeout_while_it_makes_progress() {
+    let mut cluster = Cluster::start_with(2, &["--copies=1", "--drain-timeout=1s"]);
+    let mut client = Client::connect(cluster[1].address);
+    client.set_all(&keys("key", 0..600_000), "v");
+
+    // Transfers are paced only while clients are active.
+    let mut workload = Workload::new("", &[GET, SET]);
+    let took = workload.during(&cluster.addresses_except(2), || {
+        let started = Instant::now();
+        leave(&mut cluster, 2);
+        started.elapsed()
+    });
+
+    assert!(took > Duration::from_secs(2), "{took:?}");
+    assert!(client.query("DBSIZE").integer() >= 600_000);
+    workload.assert_exact("long leave");
+}
+
+#[test]
+#[ignore = "needs the optimized binary; run make test SUITE=timing"]
 fn pause_of_one_of_two_nodes_under_heavy_deletes_loses_no_write() {
     let mut cluster = full_cluster(2, 4);
     let tag = format!("{{{}}}", cluster.key_owned_by(2));
