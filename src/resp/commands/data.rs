@@ -151,7 +151,7 @@ fn del(call: &mut Call<'_, '_>) -> Planned {
 }
 
 /// Adds up integer replies.
-fn sum(replies: &mut dyn Iterator<Item = Reply>) -> CommandResult {
+pub(super) fn sum(replies: &mut dyn Iterator<Item = Reply>) -> CommandResult {
     let mut sum = 0;
     for reply in replies {
         if let Reply::Integer(number) = reply.into_result()? {

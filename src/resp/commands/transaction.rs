@@ -1,18 +1,19 @@
-//! `MULTI`, `EXEC` and `WATCH`: the state of a connection's transaction. [`Exec`] executes it.
+//! `MULTI`, `EXEC` and `WATCH`: the state of a connection's transaction. [`Exec`] executes it, unless
+//! it is a bulk delete.
 
 use std::mem::take;
 
 use tokio::time::Instant;
 
-use super::data::parse;
-use super::{Call, Plan, Planned, Spec, plan, reply};
-use crate::commands::{Error, Reply};
+use super::data::{parse, sum};
+use super::{Call, OPERATION_OVERHEAD_BYTES, Plan, Planned, Spec, plan, reply};
+use crate::commands::{self, BULK_DELETES, Error, Reply};
 use crate::node::{Action, Exec, NodeError, Operation, Watched};
 use crate::resp::parser::Command;
 use crate::resp::record::Received;
 use crate::resp::session::Session;
 use crate::runtime::SMALL_VALUE_BYTES;
-use crate::types::{Key, Version};
+use crate::types::{Condition, Key, Version};
 
 /// The memory overhead of each watched key. The nodes of a tree can be half empty.
 const WATCH_OVERHEAD_BYTES: usize = size_of::<(Key, Version)>() * 2;
@@ -32,6 +33,9 @@ pub(crate) struct MultiState {
     queued_bytes: usize,
     /// The additional memory that the queued commands take once `EXEC` has arrived.
     execution_bytes: usize,
+    /// The number of queued commands that are `DEL` or `UNLINK`, and of their keys.
+    deletes: usize,
+    deleted_keys: usize,
     /// The time by which the client must finish sending a large transaction.
     pub(crate) deadline: Option<Instant>,
 }
@@ -54,7 +58,18 @@ impl MultiState {
     }
 
     pub(crate) fn execution_bytes(&self) -> usize {
-        self.execution_bytes
+        if self.is_bulk_delete() {
+            OPERATION_OVERHEAD_BYTES * self.deleted_keys
+        } else {
+            self.execution_bytes
+        }
+    }
+
+    /// Whether the transaction only deletes, and more keys than one `DEL` does atomically.
+    fn is_bulk_delete(&self) -> bool {
+        self.deleted_keys > BULK_DELETES
+            && self.queued_count() == Some(self.deletes)
+            && self.watched.is_empty()
     }
 
     /// Records that a command was rejected, so that `EXEC` aborts the open transaction. Frees its
@@ -100,6 +115,10 @@ impl MultiState {
         if !self.has_failed {
             self.queued_bytes += command.memory_bytes() + QUEUE_OVERHEAD_BYTES;
             self.execution_bytes += execution_bytes;
+            if matches!(spec.name, "del" | "unlink") {
+                self.deletes += 1;
+                self.deleted_keys += command.len() - 1;
+            }
             self.queued
                 .get_or_insert_default()
                 .push((spec, command.detached()));
@@ -124,6 +143,7 @@ pub(super) fn multi(call: &mut Call<'_, '_>) -> Planned {
 }
 
 pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
+    let is_bulk_delete = call.session.transaction.is_bulk_delete();
     let MultiState {
         queued,
         watched,
@@ -136,8 +156,13 @@ pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
             "Transaction discarded because of previous errors.",
         ));
     }
+    let queued = queued.unwrap_or_default();
+    if is_bulk_delete {
+        return plan_bulk_delete(call.session, queued);
+    }
+
     let database = call.session.database;
-    let planned = plan_all(call.session, queued.unwrap_or_default(), watched);
+    let planned = plan_all(call.session, queued, watched);
     if planned.is_err() {
         call.session.database = database;
     }
@@ -154,12 +179,7 @@ fn plan_all(
 
     for (spec, command) in queued {
         if spec.data.is_some() {
-            let parsed = parse(&Call {
-                spec,
-                command: &command,
-                session,
-            });
-            match parsed.and_then(|call| session.requester()?.check_call(&call).map(|()| call)) {
+            match parse_queued(session, spec, &command) {
                 Ok(call) => exec.push_call(call),
                 Err(error) => exec.push_reply(Reply::Error(error))?,
             }
@@ -178,6 +198,43 @@ fn plan_all(
 
     let array = |replies: &mut dyn Iterator<Item = Reply>| Ok(Reply::Array(replies.collect()));
     Ok(Plan::Run(Action::Exec(exec), Box::new(array)))
+}
+
+/// Deletes each key by itself. As in any transaction, an invalid command fails alone.
+fn plan_bulk_delete(session: &mut Session<'_>, queued: Vec<(&'static Spec, Command)>) -> Planned {
+    let mut deletes = Vec::with_capacity(queued.len());
+    let mut counts = Vec::with_capacity(queued.len());
+    for (spec, command) in queued {
+        let parsed = parse_queued(session, spec, &command).map_err(Box::new);
+        let keys = parsed.iter().flat_map(commands::Call::keys);
+        deletes.extend(keys.map(|key| Operation::Delete(key.clone(), Condition::Always)));
+        counts.push(parsed.map(|call| call.keys().len()));
+    }
+
+    let sums = move |replies: &mut dyn Iterator<Item = Reply>| {
+        let reply = |count: Result<usize, Box<Error>>| match count {
+            Ok(count) => sum(&mut replies.take(count)),
+            Err(error) => Ok(Reply::Error(*error)),
+        };
+        let replies = counts.into_iter().map(reply).collect::<Result<_, _>>();
+        replies.map(Reply::Array)
+    };
+    Ok(Plan::Run(Action::Each(deletes), Box::new(sums)))
+}
+
+/// Parses a data command, and checks the client's permissions for it.
+fn parse_queued(
+    session: &mut Session<'_>,
+    spec: &'static Spec,
+    command: &Command,
+) -> Result<commands::Call, Error> {
+    let call = parse(&Call {
+        spec,
+        command,
+        session,
+    })?;
+    session.requester()?.check_call(&call)?;
+    Ok(call)
 }
 
 fn push(exec: &mut Exec, plan: Planned) -> Result<(), NodeError> {
