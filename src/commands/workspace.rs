@@ -27,9 +27,13 @@ use crate::{
     format_double,
 };
 
-/// A script that deletes more keys than this is a *bulk* script. Its further deletes take no lock,
-/// and are applied in batches of this size.
+/// A request or script that deletes more keys than this is a *bulk delete*, which is not atomic. The
+/// further deletes of such a script take no lock.
 pub const BULK_DELETES: usize = 1000;
+/// The deletes that wait for the end of their script may take `1 / QUEUED_SHARE` of its memory.
+const QUEUED_SHARE: usize = 4;
+/// The memory of such a delete, or of a key that waits for its lock, apart from the bytes of its name.
+const NAME_BYTES: usize = 2 * size_of::<Key>();
 /// A larger value is omitted from its snapshot.
 const COPIED_BYTES_MAX: usize = 4 << 10;
 /// A dry run costs about as much as fetching this many bytes.
@@ -39,9 +43,15 @@ const LOOKUPS_MAX: usize = 8;
 
 /// After this many trial runs, a script waits for each further key.
 const TRIALS_MAX: u32 = 4;
-/// The commands after which the first trial run ends, because an assumption can make a loop
-/// endless. Each further one gets twice as many.
-const TRIAL_CALLS: usize = 4096;
+/// A trial run that finds this many keys does not count toward [`TRIALS_MAX`], because it costs less
+/// than waiting for each of them would. It must also get further than any run before it: a script
+/// that puts the time into its keys finds new ones in every run.
+const PRODUCTIVE_KEYS: usize = 256;
+/// An assumption can make a loop endless. The first trial run therefore ends after this many
+/// commands that find no key, or after as many keys. Each one that counts doubles both limits.
+const TRIAL_STEPS: usize = 4096;
+/// A trial run may also find this many keys for each one that is locked.
+const TRIAL_GROWTH: usize = 4;
 /// The memory of a key at the coordinator, apart from its name and its values.
 const ROW_BYTES: usize = 512;
 
@@ -58,12 +68,21 @@ pub struct Workspace {
     bytes: usize,
     bytes_max: usize,
     trials: u32,
-    /// The number of commands since the run has become a trial.
-    trial_calls: usize,
-    /// The number of keys that the run's scripts have deleted.
+    /// The memory of the keys that the last trial run has found, and that are not locked yet.
+    found_bytes: usize,
+    /// How many keys the commands of the run's scripts have named, and the most of an earlier run.
+    steps: usize,
+    steps_before: usize,
+    /// The number of commands since the trial run has last found a key.
+    idle_calls: usize,
+    has_scanned: bool,
+    /// The number of keys that the running script has deleted.
     deletes: usize,
-    /// For a bulk script, the keys that it has deleted without a lock, and that still exist.
-    queued: Option<BTreeSet<Key>>,
+    /// Whether any run has exceeded [`BULK_DELETES`].
+    has_bulk_deletes: bool,
+    /// The keys that the run has deleted without a lock, and that still exist.
+    queued: BTreeSet<Key>,
+    queued_bytes: usize,
 }
 
 struct Row {
@@ -128,9 +147,15 @@ impl Workspace {
             bytes: 0,
             bytes_max,
             trials: 0,
-            trial_calls: 0,
+            found_bytes: 0,
+            steps: 0,
+            steps_before: 0,
+            idle_calls: 0,
+            has_scanned: false,
             deletes: 0,
-            queued: None,
+            has_bulk_deletes: false,
+            queued: BTreeSet::new(),
+            queued_bytes: 0,
         }
     }
 
@@ -140,13 +165,12 @@ impl Workspace {
         self.rows.reserve(snapshots.len());
         self.indexes.reserve(snapshots.len());
         for (key, stored) in snapshots {
-            let is_deleted = self
-                .queued
-                .as_mut()
-                .is_some_and(|queued| queued.remove(&key));
+            self.found_bytes = self.found_bytes.saturating_sub(name_bytes(&key));
+            let is_deleted = self.queued.remove(&key);
             self.push(key, stored);
             if is_deleted {
                 let row = &mut self.rows[self.locked];
+                self.queued_bytes -= name_bytes(&row.key);
                 row.is_written = true;
                 row.changed = row.stored.entry.is_some().then(Changed::deleted);
             }
@@ -162,7 +186,7 @@ impl Workspace {
             .drain(self.locked..)
             .map(|row| row.key)
             .zip(self.needs_value.drain(..));
-        let assumed = assumed
+        let assumed: Vec<_> = assumed
             .inspect(|(key, _)| _ = self.indexes.remove(key))
             .collect();
         for row in &mut self.rows {
@@ -170,12 +194,16 @@ impl Workspace {
             row.is_written = false;
         }
         self.bytes = self.rows.iter().map(Row::bytes).sum();
-        self.trials += 1;
-        self.trial_calls = 0;
-        if let Some(queued) = &mut self.queued {
-            queued.clear();
+        self.found_bytes = assumed.iter().map(|(key, _)| name_bytes(key)).sum();
+
+        let is_productive = assumed.len() >= PRODUCTIVE_KEYS && self.steps > self.steps_before;
+        if !is_productive || self.has_scanned {
+            self.trials += 1;
         }
-        self.deletes = 0;
+        self.steps_before = self.steps_before.max(mem::take(&mut self.steps));
+        self.idle_calls = 0;
+        self.queued.clear();
+        self.queued_bytes = 0;
         assumed
     }
 
@@ -198,7 +226,7 @@ impl Workspace {
     /// The memory of the keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + self.found_bytes + self.queued_bytes
     }
 
     /// Checks that `more` bytes fit beside the keys and values.
@@ -206,7 +234,7 @@ impl Workspace {
     /// # Errors
     /// [`Abort::TooLarge`].
     pub fn check_size(&self, more: usize) -> Result<(), Abort> {
-        if self.bytes + more <= self.bytes_max {
+        if self.bytes() + more <= self.bytes_max {
             return Ok(());
         }
         Err(Abort::TooLarge(format!(
@@ -319,7 +347,7 @@ impl Workspace {
     /// Whether the run could not have been a program in one slot.
     #[must_use]
     pub fn spans_slots(&self) -> bool {
-        self.queued.is_some()
+        self.acts_before_commit()
             || self
                 .rows
                 .iter()
@@ -393,45 +421,100 @@ impl Workspace {
         self.trials = TRIALS_MAX;
     }
 
-    /// Makes the script a bulk script. Scans are expensive, so only this run can still become a
-    /// trial. The next one then scans under its locks, instead of acting on a listing from before
-    /// it has waited for them.
+    /// Notes that the script scans. That is expensive, so only this run can still become a trial.
+    /// The next one then scans under its locks, instead of acting on a listing from before it has
+    /// waited for them.
     pub fn note_scan(&mut self) {
         if !self.is_trial() {
             self.trials = self.trials.max(TRIALS_MAX - 1);
-            self.queued.get_or_insert_default();
+            self.has_scanned = true;
         }
     }
 
-    /// The keys that a bulk script has deleted without a lock, or `None` for another script. The
-    /// caller must either delete each and take it out, or lock it, which makes its delete a part of
+    /// Whether a script has scanned, or deleted in bulk. Neither waits for the commit.
+    #[must_use]
+    pub fn acts_before_commit(&self) -> bool {
+        self.has_scanned || self.has_bulk_deletes
+    }
+
+    /// Whether the transaction [acts before its commit](Workspace::acts_before_commit), or has as
+    /// many keys as a bulk delete.
+    #[must_use]
+    pub fn is_bulk(&self) -> bool {
+        self.acts_before_commit() || self.locked > BULK_DELETES
+    }
+
+    /// The keys that the run has deleted without a lock. The caller must either
+    /// [take](Workspace::take_queued) and delete each, or lock it, which makes its delete a part of
     /// the transaction.
-    pub fn queued_deletes(&mut self) -> Option<&mut BTreeSet<Key>> {
-        self.queued.as_mut()
+    #[must_use]
+    pub fn queued(&self) -> &BTreeSet<Key> {
+        &self.queued
+    }
+
+    /// Whether the queued deletes must be applied before the script deletes more.
+    #[must_use]
+    pub fn is_queue_full(&self) -> bool {
+        self.queued_bytes >= self.bytes_max / QUEUED_SHARE
+    }
+
+    /// Takes the queued deletes. They cannot be undone, so the later runs assume nothing.
+    pub fn take_queued(&mut self) -> BTreeSet<Key> {
+        assert!(!self.is_trial(), "a trial run should delete nothing");
+        if !self.queued.is_empty() {
+            self.end_trials();
+        }
+        self.queued_bytes = 0;
+        mem::take(&mut self.queued)
+    }
+
+    /// Queues the delete of a key without a lock. Returns whether that is new.
+    pub fn queue_delete(&mut self, key: &Key) -> bool {
+        let is_new = self.queued.insert(key.clone());
+        if is_new {
+            self.queued_bytes += name_bytes(key);
+        }
+        is_new
+    }
+
+    /// Notes that a script begins. Each has its own [`BULK_DELETES`].
+    pub fn begin_script(&mut self) {
+        self.deletes = 0;
     }
 
     /// Like [`Workspace::run`], but may assume keys or queue deletes. In a trial run, `None` means
-    /// that it should end. Otherwise, it can also mean that a batch of deletes is due.
+    /// that it should end. Otherwise, it can also mean that the queue of deletes is full.
     ///
     /// # Errors
     /// Like [`Workspace::run`].
     pub fn run_for_script(&mut self, call: &Call) -> Result<Option<Reply>, Abort> {
+        if self.is_trial() {
+            if !self.may_go_on() {
+                return Ok(None);
+            }
+            self.idle_calls += 1;
+        }
+        self.steps += call.keys().len();
+
         if call.is_delete() {
             self.deletes += call.keys().len();
             if self.deletes > BULK_DELETES {
-                self.end_trials();
-                if self.queued.get_or_insert_default().len() >= BULK_DELETES || self.is_trial() {
-                    return Ok(None);
-                }
-                return self.delete_in_bulk(call).map(Some);
+                return self.delete_in_bulk(call);
             }
         }
-        if self.trials < TRIALS_MAX && self.trial_calls < TRIAL_CALLS << self.trials {
+        if self.trials < TRIALS_MAX {
             self.assume(call);
-        } else if self.is_trial() {
-            return Ok(None);
         }
         self.run(call)
+    }
+
+    /// Whether a trial run is within its limits.
+    fn may_go_on(&self) -> bool {
+        let steps = TRIAL_STEPS << self.trials;
+        let assumed = self.rows.len() - self.locked;
+        self.trials < TRIALS_MAX
+            && self.idle_calls < steps
+            && assumed < steps.max(TRIAL_GROWTH * self.locked)
     }
 
     fn assume(&mut self, call: &Call) {
@@ -439,10 +522,10 @@ impl Workspace {
             if !self.contains(key) {
                 self.push(key.clone(), Snapshot::default());
                 self.needs_value.push(!call.is_delete());
+                self.idle_calls = 0;
             }
         }
         if self.is_trial() {
-            self.trial_calls += 1;
             for key in call.read_keys() {
                 if self.is_omitted(key) {
                     self.update(key, |row| row.changed = Some(Changed::deleted()));
@@ -452,16 +535,20 @@ impl Workspace {
     }
 
     /// A key without a lock counts as existing.
-    fn delete_in_bulk(&mut self, call: &Call) -> Result<Reply, Abort> {
+    fn delete_in_bulk(&mut self, call: &Call) -> Result<Option<Reply>, Abort> {
+        self.has_bulk_deletes = true;
+        if self.is_queue_full() {
+            return Ok(None);
+        }
         let mut count = 0;
         for key in call.keys() {
             count += usize::from(if self.contains(key) {
                 self.run(&Call::new("del", key.clone(), []))? == Some(true.into())
             } else {
-                self.queued.get_or_insert_default().insert(key.clone())
+                self.queue_delete(key)
             });
         }
-        Ok(Reply::count(count))
+        Ok(Some(Reply::count(count)))
     }
 }
 
@@ -875,6 +962,10 @@ impl Changed {
     fn bytes(&self) -> usize {
         self.entry.as_ref().map_or(0, |entry| entry.value.len())
     }
+}
+
+fn name_bytes(key: &Key) -> usize {
+    NAME_BYTES + key.as_bytes().len()
 }
 
 /// The primary assigns the versions, so any will do here.

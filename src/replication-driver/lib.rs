@@ -370,9 +370,9 @@ impl Replicas {
         std::mem::take(&mut self.context.losses.lock())
     }
 
-    /// Returns whether any node has just said that it runs a bulk script, which holds its locks for
-    /// long.
-    pub fn has_bulk_script(&self) -> bool {
+    /// Returns whether any node has just said that it runs a bulk transaction, which holds its locks
+    /// for long.
+    pub fn has_bulk_transaction(&self) -> bool {
         self.context.clock.uptime_ms().0 < self.shards.bulk_until_ms.load(Relaxed)
     }
 

@@ -63,7 +63,7 @@ pub(crate) async fn run(shards: Arc<Shards>) {
     }
 }
 
-/// Acts on what the ticks have found, and announces this node's bulk scripts.
+/// Acts on what the ticks have found, and announces this node's bulk transactions.
 fn maintain_transactions(shards: &Shards) {
     let Context {
         config,
@@ -88,8 +88,8 @@ fn maintain_transactions(shards: &Shards) {
         has_orphans.notify_one();
     }
     if open.has_bulk() {
-        shards.note_bulk_script();
-        outbox.broadcast(Lane::Requests, &DataMessage::BulkScript);
+        shards.note_bulk_transaction();
+        outbox.broadcast(Lane::Requests, &DataMessage::BulkTransaction);
     }
 }
 

@@ -88,8 +88,8 @@ impl OpenTransactions {
 }
 
 impl OpenTransaction {
-    /// Announces that the transaction is a bulk script; see
-    /// [`Replicas::has_bulk_script`](crate::Replicas::has_bulk_script).
+    /// Announces that this is a bulk transaction; see
+    /// [`Replicas::has_bulk_transaction`](crate::Replicas::has_bulk_transaction).
     pub fn set_bulk(&self) {
         self.all
             .0

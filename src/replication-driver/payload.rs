@@ -48,8 +48,8 @@ pub enum DataMessage {
     Open(Arc<Open>),
     /// See [`logs::Output::Poll`].
     Poll,
-    /// See [`Replicas::has_bulk_script`](crate::Replicas::has_bulk_script).
-    BulkScript,
+    /// See [`Replicas::has_bulk_transaction`](crate::Replicas::has_bulk_transaction).
+    BulkTransaction,
 }
 
 impl DataMessage {
@@ -58,7 +58,9 @@ impl DataMessage {
             DataMessage::Protocol(message) => message.slot,
             DataMessage::Used(key) => key.slot(),
             DataMessage::Signal(slot, ..) | DataMessage::Unlock(slot, _) => *slot,
-            DataMessage::Open(_) | DataMessage::Poll | DataMessage::BulkScript => Slot::of(b""),
+            DataMessage::Open(_) | DataMessage::Poll | DataMessage::BulkTransaction => {
+                Slot::of(b"")
+            }
         }
     }
 
@@ -74,7 +76,7 @@ impl DataMessage {
             | DataMessage::Unlock(..)
             | DataMessage::Open(_)
             | DataMessage::Poll
-            | DataMessage::BulkScript => None,
+            | DataMessage::BulkTransaction => None,
             DataMessage::Protocol(message) => match &message.body {
                 logs::Body::Evict(victim) => Some(&victim.key),
                 logs::Body::Append(record, _) => match &record.change {

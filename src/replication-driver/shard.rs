@@ -51,7 +51,7 @@ pub(crate) struct Shards {
     pub(crate) memory: MemoryState,
     /// How often this node has begun to serve a slot.
     pub(crate) activations: AtomicU64,
-    /// The uptime until which some node counts as running a bulk script.
+    /// The uptime until which some node counts as running a bulk transaction.
     pub(crate) bulk_until_ms: AtomicU64,
     pub(crate) commits: Commits,
     pub(crate) pacer: Pacer,
@@ -261,7 +261,7 @@ impl Shards {
                             &DataMessage::Open(open.answer(config.me)),
                         );
                     }
-                    DataMessage::BulkScript => self.note_bulk_script(),
+                    DataMessage::BulkTransaction => self.note_bulk_transaction(),
                 }
             }
         }
@@ -278,7 +278,7 @@ impl Shards {
         }
     }
 
-    pub(crate) fn note_bulk_script(&self) {
+    pub(crate) fn note_bulk_transaction(&self) {
         let silence_ms = self.context.multiplier.lock().timeout_ms(SILENCE_MS);
         self.bulk_until_ms
             .store(self.context.clock.uptime_ms().0 + silence_ms, Relaxed);

@@ -327,6 +327,55 @@ fn pop_from_a_large_collection_without_its_end_is_a_syntax_error() {
 }
 
 #[test]
+fn scripts_that_each_delete_one_key_are_no_bulk_delete() {
+    let cluster = Cluster::start(2);
+    let mut client = Client::connect(cluster[1].address);
+    let delete = |number| format!("EVAL return(redis.call('del',KEYS[1])) 1 absent:{number}");
+    let deletes = Vec::from_iter((0..1100).map(delete));
+
+    let commands = Vec::from_iter(deletes.iter().map(String::as_str));
+    let replies = exec(&mut client, &commands);
+    assert!(replies.array() == vec![Reply::Integer(0); deletes.len()]);
+}
+
+#[test]
+fn transaction_of_many_deletes_is_a_bulk_delete_with_the_same_replies() {
+    let cluster = Cluster::start_with(2, &["--max-memory", "4MiB", "--max-value-size", "64KiB"]);
+    shoal_kit::full::fill(&cluster);
+    let mut client = Client::connect(cluster[1].address);
+    let keys = shoal_kit::full::keys("key", 0..1200);
+    let deletes = Vec::from_iter(keys[2..].iter().map(|key| format!("DEL {key}")));
+    let too_long = format!("DEL key:0 {}", "k".repeat(20_000));
+    let transactions = || shoal_kit::full::total(&cluster, "shoal_transactions_total");
+
+    // Any other command makes it atomic.
+    for (last, atomic) in [("DEL none", 0), ("EXISTS none", 1)] {
+        client.set_all(&keys, "v");
+        let first = [&*too_long, "UNLINK key:0 none key:1"].into_iter();
+        let commands = Vec::from_iter(
+            first
+                .chain(deletes.iter().map(String::as_str))
+                .chain([last]),
+        );
+        let before = transactions();
+        let replies = exec(&mut client, &commands);
+
+        let [
+            Reply::Error(_),
+            Reply::Integer(2),
+            others @ ..,
+            Reply::Integer(0),
+        ] = replies.array()
+        else {
+            panic!("{:?}", &replies.array()[..3]);
+        };
+        assert_eq!(others, vec![Reply::Integer(1); deletes.len()]);
+        assert!(client.existing(&keys).is_empty());
+        assert_eq!(transactions() - before, atomic);
+    }
+}
+
+#[test]
 fn transaction_that_reads_more_than_its_limit_changes_nothing() {
     let cluster = Cluster::start_with(2, &["--max-memory", "32MiB", "--max-value-size", "1MiB"]);
     let (mut client, keys) = (

@@ -219,9 +219,9 @@ impl<'a> Routed for Acquiring<'a> {
         locking.must_restart() || self.missing.iter().all(is_queued)
     }
 
-    /// A bulk script holds its locks for longer than a request timeout.
+    /// A bulk transaction holds its locks for longer than a request timeout.
     fn has_progressed(&mut self) -> bool {
-        self.locks.replicas.has_bulk_script()
+        self.locks.replicas.has_bulk_transaction()
     }
 }
 

@@ -502,10 +502,18 @@ impl Transaction {
 
     /// Adjusts the reservation to the present size.
     fn reserve(&mut self) -> Result<(), Stop> {
-        self.workspace.check_size(self.output_bytes)?;
+        // A trial run may owe its size to an assumption. It ends at the limit by itself.
+        if !self.workspace.is_trial() {
+            self.workspace.check_size(self.output_bytes)?;
+        }
+        let is_long = self.is_long();
         if let Some(locks) = &mut self.locks {
             locks.is_large = self.workspace.bytes() > SMALL_BYTES;
+            if is_long {
+                locks.open.set_bulk();
+            }
         }
+
         let bytes = self.workspace.bytes() + self.output_bytes + self.heap_bytes;
         if bytes > SMALL_VALUE_BYTES && !self.share.memory.try_charge(&mut self.memory, bytes) {
             self.wanted_bytes = 2 * bytes;
@@ -513,6 +521,11 @@ impl Transaction {
         }
         self.memory = mem::take(&mut self.memory).shrink_to(bytes.max(self.wanted_bytes));
         Ok(())
+    }
+
+    /// Whether the transaction has `--body-timeout`, and others wait that long for its locks.
+    fn is_long(&self) -> bool {
+        !self.is_group && self.workspace.is_bulk()
     }
 
     fn count_if_degraded(&self) -> bool {

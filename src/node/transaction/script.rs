@@ -49,10 +49,11 @@ enum Pause {
 impl Transaction {
     /// Prepares to run a script. Its messages wait for the commit if it `defers_messages`.
     pub(super) fn begin_script(
-        &self,
+        &mut self,
         invocation: Arc<Invocation>,
         defers_messages: bool,
     ) -> ScriptRun {
+        self.workspace.begin_script();
         let time_us = self.coordinator.executor.scripts.reserve_times(1).take_us();
         ScriptRun {
             invocation,
@@ -74,21 +75,14 @@ impl Transaction {
     ) -> Result<Step, Stop> {
         loop {
             let pause = self.run_on_thread(script, reply).await?;
-            let is_bulk = self.workspace.queued_deletes().is_some();
             if self.is_group
-                && (is_bulk
+                && (self.workspace.acts_before_commit()
                     || matches!(
                         pause,
                         Pause::Step(Step::Request(Request { call: None, .. }))
                     ))
             {
                 return Err(Stop::Alone);
-            }
-
-            if let Some(locks) = &self.locks
-                && is_bulk
-            {
-                locks.open.set_bulk();
             }
 
             script.pauses += 1;
@@ -98,9 +92,7 @@ impl Transaction {
 
             self.output_bytes += mem::take(&mut script.message_bytes);
             self.heap_bytes = script.execution.as_ref().map_or(0, Execution::memory_bytes);
-            if script.execution.is_some() {
-                self.reserve()?;
-            }
+            self.reserve()?;
 
             reply = match pause {
                 Pause::Preempted(reply) => reply,
@@ -110,15 +102,14 @@ impl Transaction {
                 Pause::Step(step @ Step::Request(_)) => {
                     return self.delete_queued().await.map(|()| step);
                 }
-                Pause::Step(done) => return self.lock_queued().await.map(|()| done),
+                Pause::Step(done) => return self.finish_deletes().await.map(|()| done),
             };
         }
     }
 
     async fn run_on_thread(&mut self, script: &mut ScriptRun, reply: Reply) -> Result<Pause, Stop> {
         let timeouts = self.coordinator.timeouts;
-        let is_bulk = self.workspace.queued_deletes().is_some();
-        if self.deadline.has_ended() || self.script_time >= timeouts.request && !is_bulk {
+        if self.deadline.has_ended() || self.script_time >= timeouts.request && !self.is_long() {
             let flag = if self.deadline.has_ended() {
                 "--body-timeout"
             } else {
@@ -155,15 +146,9 @@ impl Transaction {
 
     /// Runs a command for which the workspace lacks something.
     async fn serve(&mut self, call: &Call, mode: Mode) -> Result<Reply, Stop> {
-        if self
-            .workspace
-            .queued_deletes()
-            .is_some_and(|queued| queued.len() >= BULK_DELETES)
-        {
+        if call.is_delete() && self.workspace.is_queue_full() {
             self.delete_queued().await?;
-            if call.is_delete()
-                && let Some(reply) = self.workspace.run_for_script(call)?
-            {
+            if let Some(reply) = self.workspace.run_for_script(call)? {
                 return Ok(reply);
             }
         }
@@ -185,42 +170,40 @@ impl Transaction {
         self.run_one(call).await
     }
 
-    /// Applies the deletes of a bulk script at once. A key that another transaction has locked
-    /// joins this one instead, so that the script waits and wounds with its own age.
-    async fn delete_queued(&mut self) -> Result<(), Stop> {
-        let keys = self
-            .workspace
-            .queued_deletes()
-            .map(mem::take)
-            .unwrap_or_default();
-        let delete = |key| Pending::new(Cow::Owned(Operation::Delete(key, Condition::Always)));
-        let mut deletes = Vec::from_iter(keys.into_iter().map(delete));
+    /// Disposes of the queued deletes of a script that has ended. A few still join its transaction.
+    async fn finish_deletes(&mut self) -> Result<(), Stop> {
+        match self.workspace.queued().len() {
+            _ if self.workspace.is_trial() => Ok(()),
+            ..BULK_DELETES => self.lock_queued().await,
+            _ => self.delete_queued().await,
+        }
+    }
 
-        for batch in deletes.chunks_mut(BULK_DELETES) {
-            let mut batch = Vec::from_iter(batch);
-            self.deadline.progress();
+    /// Applies the queued deletes at once. A key that another transaction has locked joins this one
+    /// instead, so that the script waits and wounds with its own age.
+    async fn delete_queued(&mut self) -> Result<(), Stop> {
+        let delete = |key| Pending::new(Cow::Owned(Operation::Delete(key, Condition::Always)));
+        let mut keys = self.workspace.take_queued().into_iter();
+        while keys.len() > 0 {
+            let mut deletes = Vec::from_iter(keys.by_ref().take(BULK_DELETES).map(delete));
+            let mut batch = Vec::from_iter(&mut deletes);
             Box::pin(
                 self.coordinator
                     .send(&mut batch, &mut self.deadline, &mut |_| {}),
             )
             .await;
 
-            for pending in batch {
-                match &pending.result {
+            for pending in deletes {
+                match pending.result {
                     Ok(_) => {}
+                    Err(Failure::Refused(Refusal::Locked(_)))
+                        if is_injected("bulk-skips-locked") => {}
                     Err(Failure::Refused(Refusal::Locked(key))) => {
-                        if let Some(queued) = self.workspace.queued_deletes()
-                            && !is_injected("bulk-skips-locked")
-                        {
-                            queued.insert(key.clone());
-                        }
+                        self.workspace.queue_delete(&key);
                     }
-                    Err(failure) => return Err(NodeError::from(failure.clone()).into()),
+                    Err(failure) => return Err(NodeError::from(failure).into()),
                 }
             }
-        }
-
-        if !deletes.is_empty() {
             self.deadline.progress();
         }
         self.lock_queued().await
@@ -233,13 +216,7 @@ impl Transaction {
             mode: Mode::Exclusive,
             is_read: false,
         };
-        let claims = self
-            .workspace
-            .queued_deletes()
-            .iter()
-            .flat_map(|queued| queued.iter())
-            .map(claim)
-            .collect();
+        let claims = self.workspace.queued().iter().map(claim).collect();
         self.lock(claims).await
     }
 }

@@ -305,6 +305,50 @@ fn invalidation_leaves_no_old_or_untagged_entry() {
     }
 }
 
+/// Each page names the keys of its tags, which no trial run knows before the page is locked. Waiting
+/// for each key would take thousands of round trips.
+#[test]
+fn script_that_discovers_thousands_of_keys_locks_them_in_batches() {
+    const PAGES: usize = 1500;
+    const SCRIPT: &str = "for _,id in pairs(redis.call('smembers','pages')) do redis.call('del','page'..id) \
+        redis.call('srem',redis.call('get','tag'..id) or 'none',id) end return redis.call('del','pages')";
+    let (mut cluster, addresses) = start(1);
+
+    let (took, left) = cluster.run(async move |_| {
+        let each =
+            |text: &str| String::from_iter((0..PAGES).map(|id| text.replace('#', &id.to_string())));
+        call(addresses[0], &format!("MSET{}", each(" page# v tag# in#"))).await;
+        call(addresses[0], &format!("SADD pages{}", each(" #"))).await;
+        let add = format!(
+            "for id=0,{} do redis.call('sadd','in'..id,id) end",
+            PAGES - 1
+        );
+        call(addresses[0], &eval(&add)).await;
+
+        let started = Instant::now();
+        assert_eq!(call(addresses[0], &eval(SCRIPT)).await, ":1");
+        let took = started.elapsed();
+        (
+            took,
+            call(addresses[1], &format!("EXISTS{}", each(" page# in#"))).await,
+        )
+    });
+    assert_eq!(left, ":0");
+    assert!(took < Duration::from_millis(500), "{took:?}");
+}
+
+/// Each trial run finds other keys, so the script has to wait for them one by one.
+#[test]
+fn script_that_puts_the_time_into_many_keys_commits() {
+    const SCRIPT: &str = "local time=redis.call('time') \
+        for i=1,300 do redis.call('set',time[1]..time[2]..':'..i,'v') end";
+    let (mut cluster, addresses) = start(1);
+    cluster.run(async move |_| {
+        call(addresses[0], &eval(SCRIPT)).await;
+        assert_eq!(call(addresses[1], "DBSIZE").await, ":300");
+    });
+}
+
 /// Each script returns 1 only if it is the first to run.
 #[test]
 fn scripts_that_scan_or_delete_in_bulk_have_one_winner() {
