@@ -12,7 +12,6 @@ use tokio::time::timeout;
 
 use crate::node::NodeError;
 use crate::runtime::{Account, MemoryPermit, SMALL_VALUE_BYTES};
-use crate::store::MEASURED_BYTES_MIN;
 use crate::telemetry::{Limit, Metrics};
 
 /// Up to this size, a partially received request is not charged to a memory budget. The threshold
@@ -23,8 +22,8 @@ pub(crate) const UNCOUNTED_BYTES: usize = 4 << 10;
 /// Maximum size of a buffer that counts as small.
 pub(crate) const BUFFER_BYTES_MAX: usize = 64 << 10;
 
-/// Calls [`Store::make_room`](crate::store::Store::make_room).
-pub(crate) type MakeRoom = Arc<dyn Fn(usize) + Send + Sync>;
+/// Calls [`Store::note_growth`](crate::store::Store::note_growth).
+pub(crate) type NoteGrowth = Arc<dyn Fn(usize) + Send + Sync>;
 
 /// Enforces the memory and time limits for request bodies, across all connections of one tenant.
 pub(crate) struct BodyLimiter {
@@ -32,7 +31,7 @@ pub(crate) struct BodyLimiter {
     /// Small buffers, such as a partial body, a request head or the commands of a pipeline.
     pub(crate) buffers: Account,
     requests: Account,
-    make_room: MakeRoom,
+    pub(super) note_growth: NoteGrowth,
     metrics: Arc<Metrics>,
 }
 
@@ -41,8 +40,8 @@ pub(crate) struct BodyLimiter {
 pub(crate) struct BodyPermit {
     small: MemoryPermit,
     large: MemoryPermit,
-    /// The size of the body at the last check of the container.
-    measured_bytes: usize,
+    /// The size of the body that the store knows of.
+    noted_bytes: usize,
 }
 
 impl BodyLimiter {
@@ -51,14 +50,14 @@ impl BodyLimiter {
         timeout: Duration,
         buffers: Account,
         requests: Account,
-        make_room: MakeRoom,
+        note_growth: NoteGrowth,
         metrics: Arc<Metrics>,
     ) -> BodyLimiter {
         BodyLimiter {
             timeout,
             buffers,
             requests,
-            make_room,
+            note_growth,
             metrics,
         }
     }
@@ -139,10 +138,8 @@ impl BodyLimiter {
         if bytes > SMALL_VALUE_BYTES {
             requests.charge(&mut permit.large, bytes).await?;
             permit.small = MemoryPermit::default();
-            if bytes.abs_diff(permit.measured_bytes) >= MEASURED_BYTES_MIN {
-                permit.measured_bytes = bytes;
-                (self.make_room)(MEASURED_BYTES_MIN);
-            }
+            (self.note_growth)(bytes.saturating_sub(permit.noted_bytes));
+            permit.noted_bytes = bytes;
         } else if !is_complete
             && bytes > UNCOUNTED_BYTES
             && !buffers.try_charge(&mut permit.small, bytes)

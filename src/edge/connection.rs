@@ -149,8 +149,9 @@ async fn run<P: Protocol>(
         admission: Arc::new(admission),
     };
     let state = ConnectionState::new(edge.node.metrics.clone());
-    let heads = edge.tenants.unauthenticated.bodies.buffers.clone();
-    let stream = TimeoutStream::new(stream, state.clone(), heads, P::rejection);
+    let bodies = &edge.tenants.unauthenticated.bodies;
+    let (heads, note_growth) = (bodies.buffers.clone(), bodies.note_growth.clone());
+    let stream = TimeoutStream::new(stream, state.clone(), heads, note_growth, P::rejection);
 
     let limits = &edge.limits;
     // Timeouts are checked periodically. The interval is a quarter of the shortest timeout.

@@ -89,14 +89,14 @@ impl Edge {
         let metrics = node.metrics.clone();
         let (sender, receiver) = mpsc::channel(1);
         let shared = node.clone();
-        let make_room =
-            Arc::new(move |bytes| shared.store().make_room(bytes, shared.clock.uptime_ms()));
+        let note_growth =
+            Arc::new(move |bytes| shared.store().note_growth(bytes, shared.clock.uptime_ms()));
 
         Edge(Arc::new(Inner {
             authorizer: Authorizer::new(security, node.clock.clone()),
             tls: security.tls(),
             connections: ConnectionLimiter::new(&limits, metrics.clone(), stopping.clone()),
-            tenants: Tenants::new(&limits, make_room, metrics),
+            tenants: Tenants::new(&limits, note_growth, metrics),
             log_limiter: LogLimiter::default(),
             node,
             limits,

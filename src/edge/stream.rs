@@ -12,11 +12,14 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::bodies::UNCOUNTED_BYTES;
+use super::bodies::{NoteGrowth, UNCOUNTED_BYTES};
 use super::protocol::Rejection;
 use super::timeouts::{ConnectionState, Phase};
 use crate::runtime::{Account, MemoryPermit, SMALL_VALUE_BYTES};
 use crate::security::Stream;
+
+/// The most memory that a connection takes for itself, nearly all of it with its first request.
+const CONNECTION_BYTES: usize = 40 << 10;
 
 /// A stream with timeouts.
 pub(crate) struct TimeoutStream {
@@ -33,6 +36,7 @@ pub(crate) struct TimeoutStream {
     /// The number of bytes received so far for the current request head.
     head_bytes: usize,
     head: MemoryPermit,
+    note_growth: NoteGrowth,
 }
 
 impl TimeoutStream {
@@ -40,6 +44,7 @@ impl TimeoutStream {
         stream: Stream,
         state: Arc<ConnectionState>,
         heads: Account,
+        note_growth: NoteGrowth,
         rejection: fn(Rejection, u8) -> Vec<u8>,
     ) -> TimeoutStream {
         let (unread, head) = (Bytes::new(), MemoryPermit::default());
@@ -52,6 +57,7 @@ impl TimeoutStream {
             heads,
             head_bytes: 0,
             head,
+            note_growth,
         }
     }
 
@@ -135,7 +141,10 @@ impl AsyncRead for TimeoutStream {
         let before = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
         let bytes = buf.filled().len() - before;
-        self.first = self.first.or_else(|| buf.filled().get(before).copied());
+        if bytes > 0 && self.first.is_none() {
+            self.first = Some(buf.filled()[before]);
+            (self.note_growth)(CONNECTION_BYTES);
+        }
         if bytes > 0 && !self.record_head_bytes(bytes) {
             // Discard the bytes just read. An empty read signals EOF, so the protocol handler exits
             // and frees its buffers.

@@ -14,7 +14,7 @@ use parking_lot::RwLock;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
-use super::bodies::{BodyLimiter, MakeRoom};
+use super::bodies::{BodyLimiter, NoteGrowth};
 use super::cpu::{CpuMeter, CpuShare};
 use super::limits::Limits;
 use super::principal::Principal;
@@ -52,7 +52,7 @@ struct Resources {
     budget: MemoryBudget,
     /// A request can need both, so requests and responses have one each.
     overdrafts: [Overdraft; 2],
-    make_room: MakeRoom,
+    note_growth: NoteGrowth,
     metrics: Arc<Metrics>,
 }
 
@@ -84,13 +84,13 @@ pub(crate) struct Tenant {
 }
 
 impl Tenants {
-    pub(crate) fn new(limits: &Limits, make_room: MakeRoom, metrics: Arc<Metrics>) -> Tenants {
+    pub(crate) fn new(limits: &Limits, note_growth: NoteGrowth, metrics: Arc<Metrics>) -> Tenants {
         let budget = MemoryBudget::new(limits.body_memory_bytes, metrics.clone());
         let resources = Resources {
             limits: limits.clone(),
             budget,
             overdrafts: Default::default(),
-            make_room,
+            note_growth,
             metrics,
         };
         Tenants {
@@ -158,7 +158,7 @@ impl Resources {
             limits,
             budget,
             overdrafts,
-            make_room,
+            note_growth,
             metrics,
         } = self;
 
@@ -198,7 +198,7 @@ impl Resources {
                 limits.body_timeout,
                 buffers,
                 requests,
-                make_room.clone(),
+                note_growth.clone(),
                 metrics.clone(),
             ),
             share: Arc::new(Share::new(name, responses.clone())),

@@ -8,7 +8,7 @@
 //!
 //! Some memory has no counter, such as a command's intermediate results, or an overwritten value
 //! that is still being sent. In a container, the store therefore also checks the resident memory,
-//! at each tick and before a large value is processed.
+//! at each tick, before a large value is processed, and whenever such memory has grown by a MiB.
 //!
 //! Invariant: buffers evict nothing while they fit in the allowance and the container.
 
@@ -24,7 +24,7 @@ const UNCOUNTED_COPY_BYTES: usize = 64 << 10;
 /// Buffers leave `1 / KEPT_SHARE` of the budget to entries, so that a burst cannot empty the cache.
 const KEPT_SHARE: usize = 4;
 /// Smaller values are processed without a check of the resident memory, which takes system calls.
-pub const MEASURED_BYTES_MIN: usize = 1 << 20;
+const MEASURED_BYTES_MIN: usize = 1 << 20;
 /// How many copies of a value may appear before the next check: two for a command, and one for a
 /// concurrent request.
 const COPIES_MAX: usize = 3;
@@ -57,6 +57,8 @@ pub(super) struct Buffers {
     container_bytes: AtomicUsize,
     /// By how much a full store would have exceeded the container's limit at the last check.
     shortage_bytes: AtomicUsize,
+    /// The sum of all that [`Store::note_growth`] has been told.
+    grown_bytes: AtomicUsize,
 }
 
 impl Buffers {
@@ -128,6 +130,15 @@ impl Store {
     pub fn make_room(&self, value_bytes: usize, now: UptimeMs) {
         if value_bytes >= MEASURED_BYTES_MIN {
             self.free_container(COPIES_MAX * value_bytes, now);
+        }
+    }
+
+    /// Notes that the memory outside the store grows by `bytes`. Many small allocations can use up
+    /// the container's margin between two ticks. The caller must not hold a shard's lock.
+    pub fn note_growth(&self, bytes: usize, now: UptimeMs) {
+        let before = self.budget.buffers.grown_bytes.fetch_add(bytes, Relaxed);
+        if before % MEASURED_BYTES_MIN + bytes >= MEASURED_BYTES_MIN {
+            self.free_container(0, now);
         }
     }
 

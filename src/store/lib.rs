@@ -45,7 +45,7 @@ use std::sync::{Arc, OnceLock};
 use shoal_types::{Entry, Key, Slot, UptimeMs, shard_of, splitmix};
 
 use self::budget::{Budget, Usage};
-pub use self::buffers::{BufferLimits, MEASURED_BYTES_MIN};
+pub use self::buffers::BufferLimits;
 pub use self::cost::allocated;
 use self::defrag::Defrag;
 pub use self::dropped::{DropReason, Dropped};

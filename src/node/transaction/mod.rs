@@ -82,6 +82,8 @@ struct Transaction {
     /// The time that the attempt's scripts have run.
     script_time: Duration,
     memory: MemoryPermit,
+    /// The size of the transaction that the store knows of.
+    noted_bytes: usize,
     /// The memory of the run's replies and messages.
     output_bytes: usize,
     /// The memory of a suspended script.
@@ -135,6 +137,7 @@ impl Transaction {
             deadline: deadline.unwrap_or(coordinator.timeouts.start()),
             script_time: Duration::ZERO,
             memory: MemoryPermit::default(),
+            noted_bytes: 0,
             output_bytes: 0,
             heap_bytes: 0,
             wanted_bytes: 0,
@@ -520,6 +523,13 @@ impl Transaction {
             return Err(Stop::Restart);
         }
         self.memory = mem::take(&mut self.memory).shrink_to(bytes.max(self.wanted_bytes));
+
+        let grown_bytes = bytes.saturating_sub(mem::replace(&mut self.noted_bytes, bytes));
+        if bytes > SMALL_VALUE_BYTES {
+            let now = self.coordinator.executor.clock.uptime_ms();
+            let store = self.coordinator.replicas.store();
+            store.note_growth(grown_bytes, now);
+        }
         Ok(())
     }
 
