@@ -1,5 +1,5 @@
 //! `shoal config`: prints the effective node configuration as TOML, with the source of each
-//! setting.
+//! setting, and the limits that follow from them.
 
 use std::path::PathBuf;
 
@@ -61,6 +61,11 @@ pub(super) async fn run(args: &ConfigArgs, settings: &Settings) -> Result<(), Fa
         Some(SecretSource::File(_)) => "",
         None => "# No cluster secret is configured.\n",
     });
+
+    text.push_str("\n# These limits follow from the settings:\n");
+    for (subject, value, key) in config.derived_limits() {
+        text.push_str(&format!("# {subject:<48} {value:>9}  ({key})\n"));
+    }
     output::write(text).await
 }
 

@@ -99,6 +99,13 @@ impl Collection {
         Ok(Collection::new(kind, value.to_sequence()))
     }
 
+    /// Accounts for `count` changes at any positions. Each can copy a leaf of the stored tree.
+    pub(crate) fn hold_changes(&self, draft: &mut Draft, count: usize) -> Result<(), Error> {
+        let leaves = if self.kind == Kind::SortedSet { 2 } else { 1 };
+        let bytes = count * leaves * Sequence::LEAF_BYTES_MAX;
+        draft.hold(bytes.min(self.sequence.packed_bytes()))
+    }
+
     /// Stores the changes in `key`, from which the collection was opened.
     pub(crate) fn save(self, draft: &mut Draft, key: &Key) -> Result<(), Error> {
         if self.splices.is_empty() {
@@ -279,6 +286,7 @@ impl Collection {
     /// only its swaps.
     pub(crate) fn choose(&self, draft: &mut Draft, count: usize) -> Result<Vec<Member<'_>>, Error> {
         draft.spend(2 * LOOKUP_WORK_BYTES * count.min(self.len()))?;
+        draft.hold_members(count.min(self.len()))?;
         if count >= self.len() {
             return Ok(self.all().collect());
         }
@@ -442,6 +450,7 @@ pub(crate) fn push_string(
 ) -> Result<(), Error> {
     draft.spend(VISIT_WORK_BYTES + string.len())?;
     draft.check_reply(out.len() + string.len())?;
+    draft.hold(string.len() + 1)?;
     packed::push(out, &[string]);
     Ok(())
 }
@@ -486,6 +495,7 @@ pub(crate) fn change_each(
     change: fn(&mut Collection, &[u8]) -> bool,
 ) -> Result<Reply, Error> {
     let mut collection = Collection::open(draft, call, kind)?;
+    collection.hold_changes(draft, call.from(2).len())?;
     let mut count = 0;
     for name in call.from(2) {
         draft.check_time()?;

@@ -6,6 +6,7 @@
 //! ID.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use shoal_types::{
@@ -14,6 +15,7 @@ use shoal_types::{
 };
 use smallvec::SmallVec;
 
+use crate::memory::{Hold, WorkingMemory};
 use crate::{Abort, Call, Edit, Error, Flags, Reply, ReplySize, Tally, tally};
 
 /// A value of at most this size is replicated whole, because a delta would save little.
@@ -32,12 +34,19 @@ const UNTIMED_BYTES_MAX: usize = 32 << 10;
 const STEP_BYTES: usize = 512;
 /// The work of building, encoding and decoding one element of a reply.
 const ELEMENT_WORK_BYTES: usize = 512;
+/// The memory that a command needs to keep one member in a map or a vector, and to sort it.
+const HELD_MEMBER_BYTES: usize = 128;
 /// Moving rows within a warm buffer is about this many times faster than copying a value.
 const MOVE_DISCOUNT: usize = 8;
 /// Upper bounds on what a write and a splice add to a frame, apart from key, content type and
 /// value.
 pub(crate) const WRITE_BYTES: usize = 128;
 pub(crate) const SPLICE_BYTES: usize = 16;
+/// How errors name the settings of [`CommandContext::collection_bytes_max`] and
+/// [`CommandContext::total_bytes_max`].
+const COLLECTION_SETTING: &str = "an eighth of --max-memory, or --max-value-size if larger";
+pub(crate) const TOTAL_SETTING: &str =
+    "an eighth of --max-memory up to 32 MiB, or --max-value-size if larger";
 
 /// What commands need to know about the node that runs them.
 #[derive(Clone, Copy, Debug)]
@@ -58,7 +67,7 @@ pub struct CommandContext {
 }
 
 /// The work that one program may do.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Allowance {
     /// What it may add to [`Draft::work_bytes`]. That is an estimate, which refuses work before it
     /// is done.
@@ -66,6 +75,8 @@ pub struct Allowance {
     /// The time that it may take. This is the bound, because the estimate can be many times too
     /// low.
     pub time: Elapsed,
+    /// Where its memory is counted. A program needs none if `bytes` is small, which bounds that too.
+    pub memory: Option<Arc<WorkingMemory>>,
 }
 
 impl Allowance {
@@ -73,6 +84,7 @@ impl Allowance {
     pub const UNLIMITED: Allowance = Allowance {
         bytes: usize::MAX,
         time: Elapsed::MAX,
+        memory: None,
     };
 }
 
@@ -104,6 +116,13 @@ pub struct Draft {
     /// The value of `work_bytes` at which the request has used up its allowance.
     allowed_bytes: usize,
     timer: Timer,
+    hold: Option<Hold>,
+    /// The memory of the earlier commands' writes and replies, and of the running command.
+    held_bytes: usize,
+    /// The number of members that the running command holds.
+    held_members: usize,
+    /// Whether other requests have left too little working memory.
+    is_busy: bool,
     /// The statistics of the request.
     pub tally: Tally,
     /// What stands for the versions of the watched keys that are absent.
@@ -152,6 +171,10 @@ impl Draft {
             work_bytes,
             allowed_bytes: usize::MAX,
             timer: Timer::new(Elapsed::MAX),
+            hold: None,
+            held_bytes: 0,
+            held_members: 0,
+            is_busy: false,
             tally: Tally::default(),
             tokens: BTreeSet::new(),
         };
@@ -228,15 +251,15 @@ impl Draft {
     /// so far is within its limit.
     ///
     /// # Errors
-    /// [`Abort::TooLarge`] or [`Abort::OverAllowance`].
+    /// [`Abort::TooLarge`], [`Abort::OverAllowance`] or [`Abort::Busy`].
     pub fn check_size(&self) -> Result<(), Abort> {
         self.check_work()?;
         let bytes_max = self.context.total_bytes_max;
         for (size, what) in [(self.written, "written"), (self.returned, "returned")] {
             if size.value_bytes > bytes_max {
-                let reason =
-                    format!("the values {what} in one slot exceed {bytes_max} bytes in total");
-                return Err(Abort::TooLarge(reason));
+                return Err(Abort::TooLarge(format!(
+                    "the values {what} in one slot exceed {bytes_max} bytes in total ({TOTAL_SETTING})"
+                )));
             }
             if size.overhead_bytes > OVERHEAD_BYTES_MAX {
                 return Err(Abort::TooLarge(format!(
@@ -247,7 +270,7 @@ impl Draft {
         let bytes_max = bytes_max.max(self.context.collection_bytes_max);
         if self.written.heap_bytes > bytes_max {
             return Err(Abort::TooLarge(format!(
-                "the values changed in one slot exceed {bytes_max} bytes in total"
+                "the values changed in one slot exceed {bytes_max} bytes in total ({COLLECTION_SETTING})"
             )));
         }
         Ok(())
@@ -281,6 +304,9 @@ impl Draft {
 
     pub(crate) fn execute(&mut self, call: &Call) -> Result<Reply, Error> {
         tally::count_lookups(self, call);
+        self.held_bytes = self.written.heap_bytes + self.returned.value_bytes;
+        self.held_members = 0;
+
         let result = if call.is_truncated {
             let checked = self.check_length(Kind::String, usize::MAX);
             checked.map(|()| Reply::Null)
@@ -347,6 +373,34 @@ impl Draft {
     pub(crate) fn allow(&mut self, allowance: Allowance) {
         self.allowed_bytes = self.work_bytes.saturating_add(allowance.bytes);
         self.timer = Timer::new(allowance.time);
+        self.hold = allowance.memory.map(Hold::new);
+        self.is_busy = false;
+    }
+
+    /// Accounts for a copy that a command is about to make. The limits on values and replies bound
+    /// its size, so it fails only because of other requests. The program is then aborted.
+    pub(crate) fn hold(&mut self, bytes: usize) -> Result<(), Error> {
+        self.held_bytes += bytes;
+        if let Some(hold) = &mut self.hold
+            && !hold.try_grow(self.held_bytes)
+        {
+            self.is_busy = true;
+            return Err(Error::new(Abort::Busy.to_string()));
+        }
+        Ok(())
+    }
+
+    /// Like `hold`, for members that a command collects. They take many times their stored size, so
+    /// this also fails if they would not fit alone.
+    pub(crate) fn hold_members(&mut self, count: usize) -> Result<(), Error> {
+        self.held_members += count;
+        let bytes_max = self.hold.as_ref().map_or(usize::MAX, Hold::bytes_max);
+        if self.held_members > bytes_max / HELD_MEMBER_BYTES {
+            return Err(Error::too_large(format!(
+                "the command needs more than {bytes_max} bytes for its members, at {HELD_MEMBER_BYTES} each (--max-body-memory)"
+            )));
+        }
+        self.hold(count * HELD_MEMBER_BYTES)
     }
 
     /// Accounts for work that a command is about to do. After an error, the program is aborted.
@@ -373,8 +427,11 @@ impl Draft {
         let bytes_max = WORK_BYTES_MAX.max(self.context.value_bytes_max.saturating_mul(8));
         if self.work_bytes > bytes_max {
             return Err(Abort::TooLarge(format!(
-                "the commands on one slot copy or search more than {bytes_max} bytes"
+                "the commands on one slot copy or search more than {bytes_max} bytes; send smaller ones"
             )));
+        }
+        if self.is_busy {
+            return Err(Abort::Busy);
         }
         if self.work_bytes > self.allowed_bytes || self.timer.has_expired {
             return Err(Abort::OverAllowance);
@@ -531,10 +588,7 @@ impl Draft {
     pub(crate) fn check_length(&self, kind: Kind, bytes: usize) -> Result<(), Error> {
         let (bytes_max, setting) = match kind {
             Kind::String => (self.context.value_bytes_max, "--max-value-size"),
-            _ => (
-                self.context.collection_bytes_max,
-                "an eighth of --max-memory, or --max-value-size if larger",
-            ),
+            _ => (self.context.collection_bytes_max, COLLECTION_SETTING),
         };
         if bytes <= bytes_max {
             return Ok(());
@@ -555,7 +609,7 @@ impl Draft {
         match self.context.total_bytes_max {
             bytes_max if bytes <= bytes_max => Ok(()),
             bytes_max => Err(Error::too_large(format!(
-                "reply exceeds {bytes_max} bytes; read it in parts"
+                "reply exceeds {bytes_max} bytes ({TOTAL_SETTING}); read it in parts"
             ))),
         }
     }

@@ -53,6 +53,7 @@ fn hset(draft: &mut Draft, call: &Call) -> Result<usize, Error> {
         return Err(call.wrong_arity());
     }
     let mut hash = open(draft, call)?;
+    hash.hold_changes(draft, call.from(2).len() / 2)?;
     let mut added = 0;
     for index in (2..call.len()).step_by(2) {
         draft.check_time()?;

@@ -2,6 +2,7 @@
 
 use shoal_types::{Database, Entry, Kind, Value};
 
+use crate::draft::TOTAL_SETTING;
 use crate::table::commands;
 use crate::{Call, Draft, Error, Page, Reply};
 
@@ -53,6 +54,7 @@ fn rename(draft: &mut Draft, call: &Call, replaces: bool) -> Result<bool, Error>
         return Ok(false);
     }
     draft.spend(entry.value.len())?;
+    draft.hold(entry.value.len())?;
     draft.insert(destination, entry)?;
     Ok(draft.delete(source))
 }
@@ -63,11 +65,12 @@ fn export(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     if let Some(Value::Tree(tree)) = &value {
         if !draft.fits_in_frame(tree.packed_bytes()) {
             return Err(Error::too_large(format!(
-                "collection of {} bytes is too large to use with keys of other slots; give them the same hash tag",
+                "collection of {} bytes is too large to move to another node ({TOTAL_SETTING})",
                 tree.packed_bytes()
             )));
         }
         draft.spend(tree.packed_bytes())?;
+        draft.hold(tree.packed_bytes())?;
     }
     Ok(value.map(Value::into_bytes).into())
 }
@@ -125,6 +128,7 @@ fn copy(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     {
         Some(entry) => {
             draft.spend(entry.value.len())?;
+            draft.hold(entry.value.len())?;
             draft.insert(destination, entry).map(|()| true.into())
         }
         None => Ok(false.into()),

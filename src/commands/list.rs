@@ -205,6 +205,7 @@ fn lrem(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
         ..Search::default()
     };
     let mut found = search.run(draft, &list, call.get(3))?;
+    list.hold_changes(draft, found.len())?;
     found.sort_unstable();
     for run in found.chunk_by(|index, next| index + 1 == *next).rev() {
         draft.check_time()?;

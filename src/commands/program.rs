@@ -69,6 +69,9 @@ pub enum Abort {
     /// A script has kept others waiting for too long. The [`Draft`] must be discarded.
     #[error("the node is overloaded")]
     Overloaded,
+    /// Other commands hold the working memory. The [`Draft`] must be discarded.
+    #[error("other commands hold the working memory")]
+    Busy,
     /// A script needs more than its slot. The [`Draft`] must be discarded.
     #[error("the script uses several slots")]
     CrossSlot,
@@ -414,9 +417,6 @@ mod tests {
             " a b".repeat(500)
         ));
 
-        let more = String::from_iter((500..1000).map(|number| format!(" {number}")));
-        keyspace.expect(&format!("SADD large{names}{more} => 1000"));
-
         let time = Elapsed {
             cpu: Duration::from_millis(4),
             ..Elapsed::MAX
@@ -439,8 +439,8 @@ mod tests {
         lines.extend(["HSET h", "ZADD z"].map(|command| format!("{command}{pairs}")));
         lines.extend(
             [
-                "SDIFF large large",
-                "SINTERCARD 2 large large",
+                "SDIFF s s",
+                "SINTERCARD 2 s s",
                 "SUNIONSTORE d s",
                 "SPOP s 499",
             ]

@@ -1,6 +1,7 @@
 //! Sets, and the unions, intersections and differences that sorted sets share with them.
 //! [`crate::collection`] describes how they are stored.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashSet};
 
 use shoal_types::Kind::{self, Set};
@@ -83,7 +84,9 @@ impl Sources {
         operator: Operator,
     ) -> Result<Vec<Scored<'_>>, Error> {
         let mut members = Vec::new();
-        self.for_each(draft, operator, |_, member| {
+        self.for_each(draft, operator, |draft, member| {
+            // A union holds its members already.
+            draft.hold_members(usize::from(operator != Union))?;
             members.push(member);
             Ok(())
         })?;
@@ -110,10 +113,13 @@ impl Sources {
                 for (name, value) in source.all() {
                     draft.check_time()?;
                     let score = number(weigh(value, *weight));
-                    union
-                        .entry(name)
-                        .and_modify(|sum| *sum = aggregate(*sum, score))
-                        .or_insert(score);
+                    match union.entry(name) {
+                        Entry::Occupied(mut sum) => *sum.get_mut() = aggregate(*sum.get(), score),
+                        Entry::Vacant(sum) => {
+                            draft.hold_members(1)?;
+                            sum.insert(score);
+                        }
+                    }
                 }
             }
             return union
@@ -127,6 +133,7 @@ impl Sources {
             let mut score = number(weigh(value, *weight));
             for (other, weight) in &sources[1..] {
                 draft.spend(LOOKUP_WORK_BYTES + name.len())?;
+                draft.check_time()?;
                 match (other.get(name), operator) {
                     (Some(value), Intersection) => score = aggregate(score, weigh(value, *weight)),
                     (None, Difference) => {}
@@ -162,6 +169,9 @@ pub(crate) fn store(
     let name_bytes: usize = members.iter().map(|(name, _)| name.len()).sum();
     draft.check_length(kind, name_bytes + members.len())?;
     draft.spend(LOOKUP_WORK_BYTES / 2 * members.len() + 4 * name_bytes)?;
+    // The names are packed, and then copied into a tree. A sorted set has each twice.
+    draft.hold(name_bytes * if kind == Set { 2 } else { 4 })?;
+
     let mut scores = Vec::new();
     if kind != Set {
         sort_by_score(&mut members);
@@ -275,6 +285,7 @@ fn spop(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
         bulk(draft, names().next())?
     };
 
+    set.hold_changes(draft, chosen.len())?;
     for name in names() {
         draft.check_time()?;
         set.remove(name);

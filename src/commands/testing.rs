@@ -109,7 +109,7 @@ impl Keyspace {
         let replies = program.run(
             &mut draft,
             Version::new(self.requests, 1),
-            self.allowance.unwrap_or(Allowance::UNLIMITED),
+            self.allowance.clone().unwrap_or(Allowance::UNLIMITED),
             &mut |_, _| unreachable!(),
         )?;
 

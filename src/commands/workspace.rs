@@ -212,12 +212,16 @@ impl Workspace {
         self.draft = begin(context, wall);
     }
 
-    /// Limits the work of the next commands.
-    pub fn allow(&mut self, allowance: Allowance) {
+    /// Calls `work`, whose commands are limited by `allowance`. They hold their working memory only
+    /// until it returns, because what they leave counts in [`Workspace::bytes`].
+    pub fn within<T>(&mut self, allowance: Allowance, work: impl FnOnce(&mut Self) -> T) -> T {
         self.draft.renew(allowance);
+        let result = work(self);
+        self.draft.allow(Allowance::UNLIMITED);
+        result
     }
 
-    /// See [`Draft::work_bytes`]. It counts from the last [`Workspace::allow`].
+    /// See [`Draft::work_bytes`]. It counts from the last [`Workspace::within`].
     #[must_use]
     pub fn work_bytes(&self) -> usize {
         self.draft.work_bytes()
@@ -264,7 +268,7 @@ impl Workspace {
     /// value.
     ///
     /// # Errors
-    /// [`Abort::TooLarge`] or [`Abort::OverAllowance`]. The run cannot go on then.
+    /// [`Abort::TooLarge`], [`Abort::OverAllowance`] or [`Abort::Busy`]. The run cannot go on then.
     pub fn run(&mut self, call: &Call) -> Result<Option<Reply>, Abort> {
         let indexes = call.keys().iter().map(|key| self.indexes.get(key).copied());
         let Some(mut indexes) = indexes.collect::<Option<SmallVec<[usize; 2]>>>() else {

@@ -155,6 +155,7 @@ fn remove_from_index(
     let kept_bytes = set.sequence.packed_bytes() / len * (len - ranks.len());
     if ranks.len() > REBUILD_SHARE.max(len / REBUILD_SHARE) && draft.fits_in_frame(kept_bytes) {
         draft.spend(VISIT_WORK_BYTES * len + set.sequence.packed_bytes())?;
+        draft.hold(kept_bytes)?;
         let ends = removed(false).next()..=removed(true).next();
         set.retain(|(name, score)| !ends.contains(&Some((score, name))));
     } else {
@@ -163,6 +164,7 @@ fn remove_from_index(
                 .map(|(_, name)| 2 * LOOKUP_WORK_BYTES + name.len())
                 .sum(),
         )?;
+        set.hold_changes(draft, ranks.len())?;
         for (_, name) in removed(false) {
             draft.check_time()?;
             set.remove(name);
@@ -210,6 +212,7 @@ fn zadd(draft: &mut Draft, call: &Call, is_increment: bool) -> Result<Reply, Err
         .collect();
     let (scores, mut set, mut count, mut last) =
         (scores.ok_or(NOT_FLOAT)?, open(draft, call)?, 0, Reply::Null);
+    set.hold_changes(draft, scores.len())?;
 
     for (name, score) in call.from(first + 1).step_by(2).zip(scores) {
         draft.check_time()?;
@@ -452,6 +455,7 @@ fn zrangestore(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     );
     let ranks = selection.ranks(&set);
     draft.spend(VISIT_WORK_BYTES * ranks.len())?;
+    draft.hold_members(ranks.len())?;
     set::store(
         draft,
         call.key(),

@@ -41,13 +41,14 @@ pub struct LimitArgs {
         env = "SHOAL_IDLE_TIMEOUT"
     )]
     pub idle_timeout: Timeout,
-    /// Memory for all requests and responses in flight: 1MiB to 1TiB. One connection may use a
-    /// third of it. Larger values are accepted one at a time [default: 1/6 of --max-memory, or
-    /// without that flag 1/9 of the available memory; between 8MiB and 384MiB]
+    /// Memory for all requests and responses in flight: 1MiB to 1TiB. It is also the limit on
+    /// one request or transaction. Those that need over a third of it run one at a time [default:
+    /// 1/6 of --max-memory, or without that flag 1/9 of the available memory; between 8MiB and
+    /// 384MiB]
     #[arg(long, value_name = "SIZE", env = "SHOAL_MAX_BODY_MEMORY")]
     pub max_body_memory: Option<BodyMemory>,
     /// Maximum number of open connections: 1 to 1000000. At the limit, the client with the most
-    /// connections loses one to make room for a new connection [default: one per 256KiB of
+    /// connections loses one to make room for a new connection [default: one per 128KiB of
     /// available memory, up to 8192]
     #[arg(long, value_name = "N", env = "SHOAL_MAX_CONNECTIONS")]
     pub max_connections: Option<LargeCount>,

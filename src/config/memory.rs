@@ -8,7 +8,7 @@ use std::fmt;
 use super::units::Size;
 use super::{ConfigError, invalid_flag};
 use crate::runtime::AvailableMemory;
-use crate::scripts::script_memory_bytes;
+use crate::scripts::{heap_bytes_max, script_memory_bytes};
 use crate::store::BufferLimits;
 
 const MIB: usize = 1 << 20;
@@ -32,12 +32,15 @@ const VALUE_RANGE: [usize; 2] = [MIB, 8 * MIB];
 /// The default connection limit allows one connection per this many bytes of available memory.
 ///
 /// A connection uses from 17 KiB up to 39 KiB (with TLS and 16 KiB of headers). At the default
-/// limit, connections therefore use at most about 15% of the available memory.
-const BYTES_PER_CONNECTION: usize = 256 << 10;
+/// limit, connections therefore use at most about 30% of the available memory.
+const BYTES_PER_CONNECTION: usize = 128 << 10;
 const CONNECTIONS_RANGE: [usize; 2] = [64, 8192];
 /// Frames from other nodes get half as much memory as `--max-body-memory`, but at most this much,
 /// which is what a link can queue.
 const TRANSFER_BYTES_MAX: usize = 64 * MIB;
+/// How often `--max-body-memory` can be taken outside the budget: by a request that is being
+/// received, by a transaction, and by the working memory of commands.
+const LARGE_REQUESTS: usize = 3;
 /// Fixed memory overhead of the process. It covers the memory that the process uses at startup, the
 /// allocator's caches, and an allowance for connections.
 const PROCESS_OVERHEAD_BYTES: usize = 16 * MIB;
@@ -47,8 +50,12 @@ const PROCESS_OVERHEAD_BYTES: usize = 16 * MIB;
 pub struct EntryMemory {
     /// The memory limit for entries, in bytes.
     pub bytes: usize,
-    /// The maximum memory use of the whole process, in bytes.
+    /// The maximum memory use of the whole process, in bytes, apart from large requests.
     pub process_bytes: usize,
+    /// The part of it that scripts may take.
+    script_bytes: usize,
+    /// What large requests can add. In a container, they evict entries instead.
+    large_request_bytes: Option<usize>,
     /// The available memory from which `bytes` was derived, or `None` if `bytes` comes from
     /// `--max-memory`.
     derived_from: Option<AvailableMemory>,
@@ -117,7 +124,8 @@ fn buffers(bodies: usize, value_bytes_max: usize) -> usize {
 fn without_buffers(entries: usize, bodies: usize, value_bytes_max: usize) -> usize {
     // One request and one response can be in flight outside `--max-body-memory`.
     let overdrafts = value_bytes_max.saturating_mul(2);
-    [entries, bodies, overdrafts, script_memory_bytes(entries)]
+    let scripts = script_memory_bytes(heap_bytes_max(entries, bodies));
+    [entries, bodies, overdrafts, scripts]
         .into_iter()
         .fold(PROCESS_OVERHEAD_BYTES, usize::saturating_add)
 }
@@ -164,6 +172,9 @@ pub(super) fn process(
         ));
     }
 
+    let script_bytes = script_memory_bytes(heap_bytes_max(entries, bodies));
+    let large_request_bytes =
+        (!available.is_limited).then(|| bodies.saturating_mul(LARGE_REQUESTS));
     let Some(given) = given else {
         let process_bytes = if available.is_limited {
             process_bytes.min(available.bytes)
@@ -173,6 +184,8 @@ pub(super) fn process(
         return Ok(EntryMemory {
             bytes: entries,
             process_bytes,
+            script_bytes,
+            large_request_bytes,
             derived_from: Some(available),
         });
     };
@@ -193,6 +206,8 @@ pub(super) fn process(
     Ok(EntryMemory {
         bytes: entries,
         process_bytes,
+        script_bytes,
+        large_request_bytes,
         derived_from: None,
     })
 }
@@ -239,12 +254,8 @@ pub(super) fn connections(available: AvailableMemory) -> usize {
 
 impl fmt::Display for EntryMemory {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [entries, scripts, process] = [
-            self.bytes,
-            script_memory_bytes(self.bytes),
-            self.process_bytes,
-        ]
-        .map(|bytes| bytes / MIB);
+        let [entries, scripts, process] =
+            [self.bytes, self.script_bytes, self.process_bytes].map(|bytes| bytes / MIB);
         write!(out, "entries {entries}MiB, whole process {process}MiB")?;
         // A container's limit can cap the total, which is then not a sum.
         if self
@@ -255,6 +266,9 @@ impl fmt::Display for EntryMemory {
         }
         if let Some(available) = self.derived_from {
             write!(out, " (default, because {available})")?;
+        }
+        if let Some(bytes) = self.large_request_bytes {
+            write!(out, "; large requests can briefly add {}MiB", bytes / MIB)?;
         }
         Ok(())
     }
@@ -298,7 +312,7 @@ mod tests {
         };
 
         assert_eq!(memory(container(128), None), Ok([85, 128]));
-        assert_eq!(memory(container(4096), None), Ok([2744, 3278]));
+        assert_eq!(memory(container(4096), None), Ok([2744, 3502]));
         assert_eq!(
             memory(container(64), None),
             Ok([42, 64]),
@@ -306,7 +320,7 @@ mod tests {
         );
         assert_eq!(memory(container(8), None), Ok([1, 8]));
 
-        assert_eq!(memory(machine(24 << 10), None), Ok([256, 790]));
+        assert_eq!(memory(machine(24 << 10), None), Ok([256, 1014]));
         assert_eq!(memory(machine(256), None), Ok([171, 300]));
 
         assert_eq!(
@@ -315,7 +329,7 @@ mod tests {
         );
         assert_eq!(
             [8, 128, 512, 4096].map(|mib| connections(container(mib))),
-            [64, 512, 2048, 8192]
+            [64, 1024, 4096, 8192]
         );
     }
 
@@ -329,11 +343,11 @@ mod tests {
         let limits = [128, 512, 4096].map(|mib| flags.resolve(container(mib)));
         assert_eq!(
             limits.map(|limits| limits.buffers.allowance_bytes / MIB),
-            [8, 41, 80]
+            [8, 35, 80]
         );
         assert_eq!(
             limits.map(|limits| limits.buffers.evictable_bytes / MIB),
-            [15, 2, 0]
+            [15, 8, 0]
         );
     }
 
@@ -362,7 +376,7 @@ mod tests {
             Ok([85, 181]),
             "a value up to the default is always accepted"
         );
-        assert_eq!(memory(container(1024), Some("700MiB")), Ok([700, 960]));
+        assert_eq!(memory(container(1024), Some("700MiB")), Ok([700, 1006]));
         assert_eq!(
             memory(
                 AvailableMemory {
@@ -371,7 +385,7 @@ mod tests {
                 },
                 Some("1GiB")
             ),
-            Ok([1024, 1344])
+            Ok([1024, 1426])
         );
 
         assert_eq!(

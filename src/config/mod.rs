@@ -34,8 +34,11 @@ pub use self::units::{ClusterName, Count, HostName, HostPort, List, Size, Span, 
 use crate::edge::Limits;
 use crate::gossip::{Detection, GossipConfig};
 use crate::http::HttpConfig;
-use crate::node::NodeConfig;
+use crate::link::BATCH_BYTES_MAX;
+use crate::node::{NodeConfig, read_bytes_max, request_bytes_max};
+use crate::pubsub::PAYLOAD_BYTES_MAX;
 use crate::runtime::AvailableMemory;
+use crate::scripts::heap_bytes_max;
 use crate::security::SecurityConfig;
 use crate::store::{EvictionPolicy, StoreConfig};
 use crate::telemetry::{LogFilter, LogFormat};
@@ -367,6 +370,7 @@ impl TryFrom<&NodeArgs> for Config {
                         random.random(),
                     )
                 },
+                body_bytes,
                 request_timeout: args.request_timeout.duration(),
                 total_timeout: limits.body_timeout,
                 detection_timeout: detection.timeout(),
@@ -432,6 +436,57 @@ impl Config {
             ("max-body-memory", bytes(self.limits.body_memory_bytes)),
             ("max-connections", self.limits.connections.to_string()),
         ]
+    }
+
+    /// Returns the limits on requests that follow from the settings: each with its subject, its
+    /// value, and the flag that raises it.
+    #[must_use]
+    pub fn derived_limits(&self) -> Vec<(&'static str, String, &'static str)> {
+        let NodeConfig {
+            store,
+            body_bytes,
+            request_timeout,
+            ..
+        } = &self.node;
+        let value_bytes = store.value_bytes_max;
+        let read_bytes = read_bytes_max(store).max(value_bytes);
+        let read_flag = if read_bytes < BATCH_BYTES_MAX {
+            "max-memory"
+        } else {
+            "max-value-size"
+        };
+
+        let body = "max-body-memory";
+        let sizes = [
+            ("Collection", store.collection_bytes_max(), "max-memory"),
+            (
+                "Reply, or values written whole in one slot",
+                read_bytes,
+                read_flag,
+            ),
+            (
+                "Command or transaction",
+                request_bytes_max(*body_bytes, value_bytes),
+                body,
+            ),
+            (
+                "Script heap",
+                heap_bytes_max(store.memory_bytes_max, *body_bytes),
+                body,
+            ),
+            (
+                "Unread pipeline; subscriptions; unread messages",
+                body_bytes / 3,
+                body,
+            ),
+            ("Message", PAYLOAD_BYTES_MAX.min(body_bytes / 12), body),
+        ];
+        let mib = |bytes: usize| format!("{:.1}MiB", bytes as f64 / f64::from(1 << 20));
+        let mut limits = Vec::from(sizes.map(|(subject, bytes, flag)| (subject, mib(bytes), flag)));
+
+        let cpu_time = format!("{}ms", request_timeout.as_millis() / 4);
+        limits.push(("CPU time of a command", cpu_time, "request-timeout"));
+        limits
     }
 }
 

@@ -124,6 +124,11 @@ impl Tenants {
         self.resources.budget.permit_bytes_max()
     }
 
+    /// The value of `--max-body-memory`.
+    pub(crate) fn bytes_max(&self) -> usize {
+        self.resources.budget.bytes_max()
+    }
+
     /// Changes the memory budget that the tenants share.
     pub(crate) fn resize(&self, bytes_max: usize) {
         self.resources.budget.resize(bytes_max);

@@ -60,7 +60,7 @@ pub enum Limit {
     #[error("node overloaded: the script keeps other requests waiting")]
     Overload,
     /// The script's heap, its commands or its reply would take more than this many bytes.
-    #[error("script exceeded its memory limit of {0} bytes (--max-memory)")]
+    #[error("script exceeded its memory limit of {0} bytes (a third of --max-body-memory)")]
     Memory(usize),
     /// A search could take too long, and cannot be interrupted.
     #[error(

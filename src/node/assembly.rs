@@ -19,9 +19,10 @@ use super::deadline::Timeouts;
 use super::error::NodeError;
 use super::executor::Executor;
 use super::keyspace::{Keyspace, Queries};
+use super::limits::{read_bytes_max, request_bytes_max};
 use super::local::LocalTable;
 use super::losses::Losses;
-use super::memory::{ReplyMemory, read_bytes_max};
+use super::memory::ReplyMemory;
 use super::message::{Links, Reply, Request};
 use super::moves::Moves;
 use super::operation::{Done, Operation, first_page};
@@ -30,6 +31,7 @@ use super::share::Share;
 use super::throttle::{SHORT_TIME, Throttle};
 use super::transaction::{Exec, recover_orphans};
 use super::wave::Wave;
+use crate::commands::WorkingMemory;
 use crate::gossip::{Gossip, Members};
 use crate::link::LinkError;
 use crate::membership::{Dependents, Endpoints, Lifecycle, Membership, MembershipConfig, Peers};
@@ -41,7 +43,7 @@ use crate::ring::Ring;
 use crate::runtime::{
     MemoryPermit, NodeClock, SMALL_VALUE_BYTES, critical, critical_forever, task,
 };
-use crate::scripts::{Engine, Scripts};
+use crate::scripts::{Engine, Scripts, heap_bytes_max};
 use crate::store::{BufferLimits, Store, StoreConfig};
 use crate::telemetry::Metrics;
 use crate::types::NodeId;
@@ -53,6 +55,8 @@ pub struct NodeConfig {
     pub copies: NonZeroU8,
     /// The store's limits.
     pub store: StoreConfig,
+    /// `--max-body-memory` at the start.
+    pub body_bytes: usize,
     /// The total time allowed for one request.
     pub request_timeout: Duration,
     /// The time allowed for a request that keeps making progress.
@@ -177,12 +181,13 @@ impl Node {
             tasks,
         ));
 
-        let throttle = Throttle::new(clock.clone(), config.request_timeout);
+        let memory = working_memory(&config, replicas.clone(), clock.clone());
+        let throttle = Throttle::new(clock.clone(), config.request_timeout, memory);
         let engine = Engine::new(
             links.threads().clone(),
-            config.store.memory_bytes_max,
+            heap_bytes_max(config.store.memory_bytes_max, config.body_bytes),
             SHORT_TIME,
-            throttle.allowance_max().time.cpu,
+            throttle.time_max.cpu,
         );
         let peers = || Peers::new(membership.clone());
         let scripts = Arc::new(Scripts::new(engine, clock.clone(), peers()));
@@ -420,6 +425,13 @@ impl Node {
         self.links.frame_memory().set_limit(limits.allowance_bytes);
     }
 
+    /// Changes `--max-body-memory`, which bounds the memory of each command and transaction.
+    pub(crate) fn limit_requests(&self, body_bytes: usize) {
+        let bytes_max = request_bytes_max(body_bytes, self.store().value_bytes_max());
+        let throttle = &self.coordinator.executor.throttle;
+        throttle.memory.set_bytes_max(bytes_max);
+    }
+
     /// Reports the memory of large incoming frames to the store. Call this once.
     pub(crate) fn count_frames(&self) {
         // Weak, because the node owns the links, which own the observer.
@@ -464,6 +476,14 @@ impl Node {
     pub(crate) fn deadline(&self) -> Instant {
         self.membership.deadline()
     }
+}
+
+/// Creates the memory of the expensive commands, for which the store makes room in its container.
+fn working_memory(config: &NodeConfig, replicas: Arc<Replicas>, clock: NodeClock) -> WorkingMemory {
+    let bytes_max = request_bytes_max(config.body_bytes, config.store.value_bytes_max);
+    WorkingMemory::new(bytes_max, move |bytes| {
+        replicas.store().free_container(bytes, clock.uptime_ms());
+    })
 }
 
 impl Dependents for Node {

@@ -135,9 +135,11 @@ impl From<Refusal> for NodeError {
             Refusal::Locked(key) => NodeError::Overloaded(format!(
                 "timed out waiting for a transaction that has locked the key {key:?} (--request-timeout)"
             )),
-            Refusal::Overloaded | Refusal::Preempted | Refusal::NeedsTurn | Refusal::CrossSlot => {
-                NodeError::Overloaded(refusal.to_string())
-            }
+            Refusal::Overloaded
+            | Refusal::Busy
+            | Refusal::Preempted
+            | Refusal::NeedsTurn
+            | Refusal::CrossSlot => NodeError::Overloaded(refusal.to_string()),
             Refusal::Invalid(reason) => NodeError::DecodeFailed(reason),
         }
     }

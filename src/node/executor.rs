@@ -142,7 +142,7 @@ impl Executor {
         }: Job,
     ) {
         let attempt = self.read(&operation);
-        if attempt.is_ok() {
+        if !matches!(attempt, Err(Retry::NotServing(_))) {
             return answer.send(attempt);
         }
 
@@ -222,6 +222,7 @@ impl Executor {
                 .run(program, &mut draft, UNUSED_VERSION, &mut no_script)
                 .result
             {
+                Err(Refusal::Busy) => return Err(Retry::Busy),
                 // The limit is not that of a batch, so running the command alone would not help.
                 Err(Refusal::TooLarge(reason))
                     if program.calls().len() == 1 && !program.is_dry_run() =>
@@ -363,12 +364,9 @@ impl Executor {
         let slot = job.request.slot;
         let bytes = job.operation.value_bytes();
         let read = &|key: &Key| self.replicas.lock(slot, 0).peek(key);
-        let mut scripts = self.scripts.begin(
-            program,
-            read,
-            self.throttle.allowance_max().time.wall,
-            inline_vm,
-        );
+        let mut scripts = self
+            .scripts
+            .begin(program, read, self.throttle.time_max.wall, inline_vm);
         if job.is_late() || self.throttle.is_suspended(program) {
             return job.answer.send(Err(Retry::Busy));
         }
@@ -403,6 +401,9 @@ impl Executor {
             })
         };
         let mut evaluated = draft.map_or_else(Evaluated::from, run);
+        if let Err(Refusal::Busy) = evaluated.result {
+            return job.answer.send(Err(Retry::Busy));
+        }
 
         let mut shard = self.replicas.lock(slot, bytes);
         // Only now are the keys of a script known.
@@ -474,6 +475,11 @@ impl Executor {
             writes,
             unchanged,
         }
+    }
+
+    /// The limit on the memory of one command or transaction, in bytes.
+    pub(super) fn request_bytes_max(&self) -> usize {
+        self.throttle.memory.bytes_max()
     }
 
     pub(super) fn context(&self, now: UptimeMs) -> CommandContext {

@@ -6,13 +6,8 @@
 use std::mem;
 
 use super::error::NodeError;
-use crate::link::BATCH_BYTES_MAX;
 use crate::replication_driver::Outcome;
 use crate::runtime::{Account, MemoryPermit, SMALL_VALUE_BYTES};
-use crate::store::StoreConfig;
-
-/// The replies of a batch may take this many bytes even if the store is small.
-const READ_BYTES_MIN: usize = 4 << 20;
 
 /// The reservation for the replies of one batch. Dropping it releases the memory.
 pub(crate) struct ReplyMemory<'a> {
@@ -134,15 +129,8 @@ impl<'a> ReplyMemory<'a> {
         }
         self.is_exhausted = true;
         Err(NodeError::TooLarge(format!(
-            "batch too large: the requested values exceed {} bytes in total",
+            "batch too large: the requested values exceed {} bytes in total (an eighth of --max-memory, up to 32 MiB)",
             self.bytes_max
         )))
     }
-}
-
-/// Returns the limit on the replies of a batch.
-pub(super) fn read_bytes_max(store: &StoreConfig) -> usize {
-    (store.memory_bytes_max / 8)
-        .max(store.value_bytes_max)
-        .clamp(READ_BYTES_MIN, BATCH_BYTES_MAX)
 }

@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | `order`, `batch` | which commands run together, and their waves |
 //! | `wave`, `memory`, `share` | obtains locks, memory and turns from a tenant's share |
+//! | `limits` | the limits that follow from the memory settings |
 //! | `coordinator`, `router`, `deadline` | routes requests, and retries them |
 //! | `executor`, `throttle` | turns operations into replies and effects, within limits on their work |
 //! | `transaction` | locks, runs and commits work across slots |
@@ -28,6 +29,7 @@ mod executor;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod keyspace;
+mod limits;
 mod local;
 mod losses;
 mod memory;
@@ -52,6 +54,7 @@ pub(crate) use self::batch::{Action, Batch, Finished, Order};
 pub use self::deadline::Timeouts;
 pub use self::error::NodeError;
 pub use self::keyspace::Keyspace;
+pub use self::limits::{read_bytes_max, request_bytes_max};
 pub use self::losses::{Losses, RecentLoss};
 pub(crate) use self::memory::ReplyMemory;
 pub use self::moves::Moves;

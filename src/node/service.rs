@@ -139,7 +139,7 @@ pub(super) fn fit_in_frame(
     };
     let too_large = || {
         Refusal::TooLarge(format!(
-            "batch too large: the responses exceed {bytes_max} bytes in total"
+            "batch too large: the responses exceed {bytes_max} bytes in total (an eighth of --max-memory, up to 32 MiB)"
         ))
     };
 

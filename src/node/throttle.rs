@@ -11,13 +11,14 @@
 //! - Even that holds its slot only for a part of the request timeout.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
 
 use super::error::NodeError;
-use crate::commands::{Abort, Allowance, Draft, Program, Replies, RunScript};
+use crate::commands::{Abort, Allowance, Draft, Program, Replies, RunScript, WorkingMemory};
 use crate::replication_driver::Refusal;
 use crate::runtime::{NodeClock, TimeQuota};
 use crate::types::{Elapsed, Version, splitmix};
@@ -40,7 +41,9 @@ const UNCHARGED_TIME: Duration = Duration::from_millis(100);
 pub(crate) struct Throttle {
     clock: NodeClock,
     /// The time that an expensive program may take.
-    time_max: Elapsed,
+    pub(super) time_max: Elapsed,
+    /// What all expensive programs together may hold.
+    pub(super) memory: Arc<WorkingMemory>,
     spare: TimeQuota,
     /// The tenants whose expensive programs are refused, and until when; see [`Throttle::charge`].
     suspended: parking_lot::Mutex<BTreeMap<u64, Instant>>,
@@ -54,7 +57,11 @@ pub(super) struct Turn {
 }
 
 impl Throttle {
-    pub(crate) fn new(clock: NodeClock, request_timeout: Duration) -> Throttle {
+    pub(crate) fn new(
+        clock: NodeClock,
+        request_timeout: Duration,
+        memory: WorkingMemory,
+    ) -> Throttle {
         // On a machine that is short of CPU, the others that wait for the slot must not time out
         // either.
         let time_max = Elapsed {
@@ -64,6 +71,7 @@ impl Throttle {
         Throttle {
             clock,
             time_max,
+            memory: memory.into(),
             spare: TimeQuota::new(SPARE_PERIOD),
             suspended: BTreeMap::new().into(),
         }
@@ -123,6 +131,7 @@ impl Throttle {
                 cpu: SHORT_TIME,
                 ..Elapsed::MAX
             },
+            memory: None,
         });
         if has_capacity && work_bytes > free_bytes {
             self.spare.charge(started, self.clock.uptime());
@@ -133,8 +142,9 @@ impl Throttle {
     /// The allowance of commands that have a thread of their own.
     pub(super) fn allowance_max(&self) -> Allowance {
         Allowance {
+            bytes: usize::MAX,
             time: self.time_max,
-            ..Allowance::UNLIMITED
+            memory: Some(self.memory.clone()),
         }
     }
 

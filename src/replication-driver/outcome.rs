@@ -149,6 +149,9 @@ pub enum Refusal {
     /// A script was aborted, so that other requests can run.
     #[error("node overloaded: the script keeps other requests waiting")]
     Preempted,
+    /// Other commands hold the node's working memory. An owner answers with [`Retry::Busy`] instead.
+    #[error("node overloaded: other commands hold the working memory (--max-body-memory)")]
+    Busy,
 }
 
 impl From<StoreError> for Refusal {
@@ -166,6 +169,7 @@ impl From<Abort> for Refusal {
             Abort::ConditionFailed(reason) => Refusal::PreconditionFailed(reason),
             Abort::TooLarge(reason) => Refusal::TooLarge(reason),
             Abort::Overloaded => Refusal::Preempted,
+            Abort::Busy => Refusal::Busy,
             Abort::CrossSlot => Refusal::CrossSlot,
             Abort::OverAllowance => Refusal::NeedsTurn,
         }

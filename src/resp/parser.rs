@@ -12,6 +12,7 @@ use std::ops::Range;
 use bytes::{Buf, Bytes, BytesMut};
 use smallvec::SmallVec;
 
+use crate::node::request_bytes_max;
 use crate::runtime::SMALL_VALUE_BYTES;
 use crate::types::integer;
 
@@ -48,12 +49,10 @@ impl CommandLimits {
 
     /// Returns the limits for an authenticated client. The maximum argument size is at least 64
     /// KiB, so that scripts and patterns fit even if `value_bytes_max` is small. The store enforces
-    /// the value size limit separately. A command may take `memory_bytes`, or enough for two values
-    /// if that is more.
-    pub(super) fn new(value_bytes_max: usize, memory_bytes: usize) -> CommandLimits {
+    /// the value size limit separately. `body_bytes` is `--max-body-memory`.
+    pub(super) fn new(value_bytes_max: usize, body_bytes: usize) -> CommandLimits {
         let argument_bytes = value_bytes_max.max(INLINE_BYTES_MAX);
-        let command_bytes =
-            (2 * argument_bytes + INLINE_BYTES_MAX).max(memory_bytes.min(SKIPPED_BYTES_MAX));
+        let command_bytes = request_bytes_max(body_bytes.min(SKIPPED_BYTES_MAX), argument_bytes);
         let arguments = command_bytes / (ARGUMENT_BYTES_MIN + ARGUMENT_OVERHEAD_BYTES);
         CommandLimits {
             arguments,

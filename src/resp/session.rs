@@ -296,7 +296,7 @@ impl<'a> Session<'a> {
         if self.requester.is_ok() {
             CommandLimits::new(
                 self.shared.value_bytes_max,
-                self.shared.edge.tenants.connection_bytes_max(),
+                self.shared.edge.tenants.bytes_max(),
             )
         } else {
             CommandLimits::UNAUTHENTICATED

@@ -150,11 +150,17 @@ impl MemoryBudget {
         }))
     }
 
+    /// The size of the budget.
+    #[must_use]
+    pub fn bytes_max(&self) -> usize {
+        self.totals.bytes_max.load(SeqCst)
+    }
+
     /// The size of the largest reservation that needs no overdraft. It is less than an account can
     /// hold, so that one connection cannot lock out the others that share its account.
     #[must_use]
     pub fn permit_bytes_max(&self) -> usize {
-        (self.totals.bytes_max.load(SeqCst) / 3) / GRANULARITY_BYTES * GRANULARITY_BYTES
+        (self.bytes_max() / 3) / GRANULARITY_BYTES * GRANULARITY_BYTES
     }
 }
 
@@ -163,12 +169,6 @@ impl Account {
     #[must_use]
     pub fn reserved_bytes(&self) -> usize {
         self.0.reserved.load(SeqCst)
-    }
-
-    /// See [`MemoryBudget::permit_bytes_max`].
-    #[must_use]
-    pub fn permit_bytes_max(&self) -> usize {
-        self.0.budget.permit_bytes_max()
     }
 
     /// Returns whether any reservation is waiting for memory.
@@ -233,6 +233,17 @@ impl Account {
         permit.is_unbounded()
             || bytes <= permit.bytes
             || !self.has_waiters() && self.try_acquire(permit, bytes)
+    }
+
+    /// Moves `permit` to the overdraft, if that is free. Returns whether it was.
+    pub fn try_overdraw(&self, permit: &mut MemoryPermit) -> bool {
+        let overdraft = self.0.rules.overdraft.as_ref();
+        let Some(Ok(overdraft)) = overdraft.map(|own| own.0.clone().try_acquire_owned()) else {
+            return false;
+        };
+        permit.release(0);
+        permit.overdraft = Some(overdraft);
+        true
     }
 
     /// Tries to grow `permit` to `bytes`. A permit of another account moves to this one.

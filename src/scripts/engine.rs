@@ -29,7 +29,8 @@ use crate::telemetry::LogLimiter;
 const THREADS_MAX: usize = 2;
 /// The number of idle states that are kept. Each takes at most 1 MiB.
 const IDLE_VMS_MAX: usize = 4;
-/// A script's heap may take an eighth of the store's memory, within this range.
+/// Whatever `--max-body-memory` is, a script's heap may take an eighth of the store's memory, within
+/// this range.
 const HEAP_BYTES: [usize; 2] = [2 << 20, 16 << 20];
 
 /// The period over which the time of the scripts on the workers is averaged.
@@ -90,21 +91,23 @@ struct Place<'a> {
     number: u64,
 }
 
-/// Returns the memory that running and cached scripts may take on a node whose store has
-/// `store_bytes`.
+/// Returns the memory that running and cached scripts may take, given the limit on one heap.
 #[must_use]
-pub fn script_memory_bytes(store_bytes: usize) -> usize {
-    THREADS_MAX * heap_bytes_max(store_bytes) + (IDLE_VMS_MAX << 20) + cache::BYTES_MAX
+pub fn script_memory_bytes(heap_bytes_max: usize) -> usize {
+    THREADS_MAX * heap_bytes_max + (IDLE_VMS_MAX << 20) + cache::BYTES_MAX
 }
 
-fn heap_bytes_max(store_bytes: usize) -> usize {
-    (store_bytes / 8).clamp(HEAP_BYTES[0], HEAP_BYTES[1])
+/// Returns the limit on a script's heap, given the memory of the store and `--max-body-memory`.
+#[must_use]
+pub fn heap_bytes_max(store_bytes: usize, body_bytes: usize) -> usize {
+    let least = (store_bytes / 8).clamp(HEAP_BYTES[0], HEAP_BYTES[1]);
+    least.max(body_bytes / 3)
 }
 
 impl Engine {
     pub(crate) fn new(
         threads: Threads,
-        store_bytes: usize,
+        heap_bytes_max: usize,
         short_time: Duration,
         time_max: Duration,
     ) -> Engine {
@@ -112,7 +115,7 @@ impl Engine {
         let queues = Queues::default();
         Engine {
             threads,
-            heap_bytes_max: heap_bytes_max(store_bytes),
+            heap_bytes_max,
             short_time,
             time_max,
             inline_quota: TimeQuota::new(INLINE_PERIOD),

@@ -396,6 +396,7 @@ impl Server {
         let store = self.edge.node.store();
         store.set_bytes_max(StoreConfig::for_resident(entry_bytes, 0, 0).memory_bytes_max);
         self.edge.node.limit_buffers(buffers);
+        self.edge.node.limit_requests(body_bytes);
         self.edge.tenants.resize(body_bytes);
     }
 

@@ -143,8 +143,8 @@ impl Store {
     }
 
     /// Adjusts the budget so that `bytes` bytes of the container are free, or its margin if that is
-    /// more.
-    pub(super) fn free_container(&self, bytes: usize, now: UptimeMs) {
+    /// more. The caller must not hold a shard's lock.
+    pub fn free_container(&self, bytes: usize, now: UptimeMs) {
         let container_bytes = self.budget.buffers.container_bytes.load(Relaxed);
         if container_bytes > 0
             && let Some(heap) = self.heap.get()

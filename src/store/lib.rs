@@ -125,6 +125,12 @@ impl StoreConfig {
             policy,
         }
     }
+
+    /// See [`Store::collection_bytes_max`].
+    #[must_use]
+    pub fn collection_bytes_max(&self) -> usize {
+        collection_bytes_max(self.memory_bytes_max, self.value_bytes_max)
+    }
 }
 
 /// A thread-safe, in-memory store for a node's entries.
@@ -254,7 +260,7 @@ impl Store {
     /// or that of a string. The store takes a larger one, because another replica can have more
     /// memory.
     pub fn collection_bytes_max(&self) -> usize {
-        self.value_bytes_max.max(self.bytes_max() / 15 * 2)
+        collection_bytes_max(self.bytes_max(), self.value_bytes_max)
     }
 
     /// Returns the size to which clients may grow a string, in bytes.
@@ -305,6 +311,10 @@ impl Store {
 /// table.
 pub fn cost_of(key: &Key, entry: &Entry) -> usize {
     Item::cost_of(key, entry) + cost::TABLE_BYTES_PER_ITEM
+}
+
+fn collection_bytes_max(memory_bytes_max: usize, value_bytes_max: usize) -> usize {
+    value_bytes_max.max(memory_bytes_max / 15 * 2)
 }
 
 fn slots_of(shard: usize, shards: usize) -> Range<usize> {

@@ -112,7 +112,7 @@ fn bulk_jobs_succeed_with_the_default_limits() {
 
 #[test]
 fn command_over_a_limit_fails_alone() {
-    let node = start(&["--max-body-memory", "3MiB", "--max-value-size", "64KiB"]);
+    let node = start(&["--max-body-memory", "1MiB", "--max-value-size", "64KiB"]);
     let mut client = Client::connect(node.address);
     for (command, flag) in [
         (

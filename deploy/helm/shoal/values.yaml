@@ -85,7 +85,7 @@ monitoring:
   dashboard: false
 
 # Entries use up to 67% of the memory limit. Raise the CPU request with the load: a CPU-starved node is declared dead.
-# A pod accepts 4 connections per MiB of the limit, so 2048 here, and at most 8192. settings.max-connections overrides this.
+# A pod accepts 8 connections per MiB of the limit, so 4096 here, and at most 8192. settings.max-connections overrides this.
 resources:
   requests: {cpu: 100m, memory: 512Mi}
   limits: {memory: 512Mi}

@@ -306,11 +306,11 @@ impl Exec {
 
     /// Never waits, because the memory is already allocated.
     fn reserve(&mut self, bytes: usize) -> Result<(), NodeError> {
-        let bytes_max = self.coordinator.executor.read_bytes_max;
+        let bytes_max = self.coordinator.executor.request_bytes_max();
         self.bytes += bytes;
         if self.bytes > bytes_max {
             return Err(NodeError::TooLarge(format!(
-                "the transaction's replies exceed {bytes_max} bytes (--max-memory)"
+                "the transaction's replies exceed {bytes_max} bytes (--max-body-memory)"
             )));
         }
         if self.bytes > SMALL_VALUE_BYTES

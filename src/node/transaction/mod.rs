@@ -119,12 +119,7 @@ impl Transaction {
         let coordinator = exec.coordinator.clone();
         let executor = &coordinator.executor;
         let began_us = executor.scripts.clock().now_us();
-
-        // It must be able to read the largest value, and to write it under another key.
-        let largest_bytes = 2 * (executor.replicas.store().value_bytes_max() + SMALL_VALUE_BYTES);
-        let bytes_max = largest_bytes
-            .max(executor.read_bytes_max)
-            .max(exec.share.memory.permit_bytes_max());
+        let bytes_max = executor.request_bytes_max();
 
         Transaction {
             workspace: empty_workspace(&coordinator, bytes_max),
@@ -482,8 +477,8 @@ impl Transaction {
     ) -> Result<T, Stop> {
         let throttle = &self.coordinator.executor.throttle;
         let run = |allowance| {
-            self.workspace.allow(allowance);
-            (work(&mut self.workspace), self.workspace.work_bytes())
+            let result = self.workspace.within(allowance, work);
+            (result, self.workspace.work_bytes())
         };
 
         let result = if self.is_expensive {
@@ -518,7 +513,11 @@ impl Transaction {
         }
 
         let bytes = self.workspace.bytes() + self.output_bytes + self.heap_bytes;
-        if bytes > SMALL_VALUE_BYTES && !self.share.memory.try_charge(&mut self.memory, bytes) {
+        let account = &self.share.memory;
+        if bytes > SMALL_VALUE_BYTES
+            && !account.try_charge(&mut self.memory, bytes)
+            && !account.try_overdraw(&mut self.memory)
+        {
             self.wanted_bytes = 2 * bytes;
             return Err(Stop::Restart);
         }

@@ -237,7 +237,8 @@ impl ScriptRun {
             .take()
             .unwrap_or_else(|| Execution::new(engine.vm(tenant), invocation.clone()));
 
-        let pause = match self.run(executor, &mut execution, workspace, reply) {
+        let run = |workspace: &mut Workspace| self.run(executor, &mut execution, workspace, reply);
+        let pause = match workspace.within(executor.throttle.allowance_max(), run) {
             // The error may be due to an assumption.
             Ok(Pause::Step(_)) | Err(_) if workspace.is_trial() => {
                 Ok(Pause::Step(Step::Done(Reply::Null)))
@@ -267,7 +268,6 @@ impl ScriptRun {
         mut reply: Reply,
     ) -> Result<Pause, Abort> {
         let preempt_at = executor.clock.uptime() + SHORT_TIME;
-        workspace.allow(executor.throttle.allowance_max());
         executor.scripts.engine().time_limit().start();
 
         loop {

@@ -400,7 +400,7 @@ impl Search {
             next = self.page(first, PAGE_KEYS[1]).await?;
             if self.bytes > bytes_max {
                 return Err(Error::too_large(format!(
-                    "reply too large: the matching keys exceed {bytes_max} bytes; use SCAN instead"
+                    "reply too large: the matching keys exceed {bytes_max} bytes (an eighth of --max-memory, up to 32 MiB); use SCAN instead"
                 )));
             }
         }

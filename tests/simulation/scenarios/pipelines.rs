@@ -133,7 +133,7 @@ fn transactions_that_cannot_share_a_commit_each_get_their_own_time() {
     cluster.run(async move |_| {
         let mut client = connect(address).await;
         call_all(&mut client, &["SETRANGE k0 60000 v"]).await;
-        let transaction = ["MULTI", "GET k0", "GET k0", "GET k0", "INCR k1", "EXEC"];
+        let transaction = [&["MULTI"][..], &["GET k0"; 6], &["INCR k1", "EXEC"]].concat();
         let started = Instant::now();
         call_all(&mut client, &transaction.repeat(30)).await;
         assert!(
