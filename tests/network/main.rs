@@ -8,6 +8,7 @@
 mod clocks;
 mod cuts;
 mod fault;
+mod limits;
 mod memory;
 mod overload;
 mod quorum;
