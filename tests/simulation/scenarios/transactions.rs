@@ -56,7 +56,10 @@ fn unreachable_coordinator_keeps_no_intents_that_it_cannot_commit() {
         assert_eq!(call(addresses[2], &write).await, "+OK");
         started.elapsed()
     });
-    assert!(blocked < Duration::from_millis(400), "{blocked:?}");
+    assert!(
+        blocked < Duration::from_millis(400),
+        "seed 1: wrong wait for the intents: {blocked:?}"
+    );
 }
 
 /// Injects `fault` at each stage of a transaction that the first node coordinates.
