@@ -160,7 +160,7 @@ fn the_schema_has_every_setting_that_the_chart_does_not_own() {
         .lines()
         .filter(|line| !line.starts_with('#') || line.ends_with(" is not set."));
     let mut settings: Vec<_> = lines
-        .filter_map(|line| line.trim_start_matches("# ").split(' ').next())
+        .filter_map(|line| line.trim_start_matches("# ").split_whitespace().next())
         .collect();
 
     known.sort_unstable();
