@@ -253,8 +253,8 @@ fn node_joining_during_a_handoff_misses_no_key() {
         assert_eq!(cluster[1].request("PUT", path, &[], &value).status, 204);
     }
 
-    // n2 holds about half of the keys, so its handoff takes a second or two. The new node joins
-    // during that time.
+    // n2 holds about half of the keys, so its handoff takes much longer than the start of the new
+    // node.
     cluster.request_shutdown(2);
     let newcomer = cluster.add(&flags);
     cluster.wait_until("the new node is ready", WAIT_TIMEOUT, || {
