@@ -418,7 +418,7 @@ mod tests {
     #[test]
     fn short_and_long_keys_keep_their_bytes_and_slot() {
         let zeros = [0; Key::BYTES_MAX];
-        for length in (1..100).chain([Key::BYTES_MAX - 1]) {
+        for length in (1..1024).chain([Key::BYTES_MAX - 1]) {
             let bytes: Vec<u8> = (0..length).map(|index| (index + length) as u8).collect();
             let key = Key::from_bytes(&bytes).unwrap();
             assert_eq!((key.as_bytes(), key.slot()), (&bytes[..], Slot::of(&bytes)));
