@@ -36,8 +36,8 @@ use crate::gossip::{Detection, GossipConfig};
 use crate::http::HttpConfig;
 use crate::link::BATCH_BYTES_MAX;
 use crate::node::{NodeConfig, read_bytes_max, request_bytes_max};
-use crate::pubsub::PAYLOAD_BYTES_MAX;
-use crate::runtime::AvailableMemory;
+use crate::pubsub::payload_bytes_max;
+use crate::runtime::{AvailableMemory, MemoryBudget};
 use crate::scripts::heap_bytes_max;
 use crate::security::SecurityConfig;
 use crate::store::{EvictionPolicy, StoreConfig};
@@ -456,6 +456,8 @@ impl Config {
             "max-value-size"
         };
 
+        let unread_bytes = MemoryBudget::permit_bytes_within(*body_bytes);
+
         let body = "max-body-memory";
         let sizes = [
             ("Collection", store.collection_bytes_max(), "max-memory"),
@@ -476,10 +478,10 @@ impl Config {
             ),
             (
                 "Unread pipeline; subscriptions; unread messages",
-                body_bytes / 3,
+                unread_bytes,
                 body,
             ),
-            ("Message", PAYLOAD_BYTES_MAX.min(body_bytes / 12), body),
+            ("Message", payload_bytes_max(unread_bytes), body),
         ];
         let mib = |bytes: usize| format!("{:.1}MiB", bytes as f64 / f64::from(1 << 20));
         let mut limits = Vec::from(sizes.map(|(subject, bytes, flag)| (subject, mib(bytes), flag)));

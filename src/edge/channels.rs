@@ -6,15 +6,14 @@ use bytes::Bytes;
 
 use super::{Denial, Edge, Principal};
 use crate::node::NodeError;
-use crate::pubsub::{Broker, Message, NAME_BYTES_MAX, Namespace, PAYLOAD_BYTES_MAX, Subscriber};
+use crate::pubsub::{Broker, Message, NAME_BYTES_MAX, Namespace, Subscriber, payload_bytes_max};
 use crate::security::Right;
 use crate::types::glob;
 
 impl Edge {
-    /// The maximum length of a payload. Several such messages fit in the memory of a tenant's
-    /// subscribers.
+    /// The maximum length of a payload.
     pub(crate) fn payload_bytes_max(&self) -> usize {
-        PAYLOAD_BYTES_MAX.min(self.tenants.connection_bytes_max() / 4)
+        payload_bytes_max(self.tenants.connection_bytes_max())
     }
 
     /// Checks that `principal` may publish `message`.

@@ -30,7 +30,13 @@ use crate::types::{packed, wire};
 /// The maximum length of a channel's name or of a pattern.
 pub(crate) const NAME_BYTES_MAX: usize = 1024;
 /// The maximum length of a payload, however much memory a node has.
-pub(crate) const PAYLOAD_BYTES_MAX: usize = 4 << 20;
+const PAYLOAD_BYTES_MAX: usize = 4 << 20;
+
+/// Returns the maximum length of a payload. Several such messages fit in the `unread_bytes` that a
+/// tenant's subscribers may hold.
+pub(crate) fn payload_bytes_max(unread_bytes: usize) -> usize {
+    PAYLOAD_BYTES_MAX.min(unread_bytes / 4)
+}
 
 /// One node's subscribers and outgoing messages. `M` is the message type of the links.
 pub(crate) struct PubSub<M: link::Message> {

@@ -160,7 +160,13 @@ impl MemoryBudget {
     /// hold, so that one connection cannot lock out the others that share its account.
     #[must_use]
     pub fn permit_bytes_max(&self) -> usize {
-        (self.bytes_max() / 3) / GRANULARITY_BYTES * GRANULARITY_BYTES
+        MemoryBudget::permit_bytes_within(self.bytes_max())
+    }
+
+    /// Returns [`MemoryBudget::permit_bytes_max`] for a budget of `bytes_max` bytes.
+    #[must_use]
+    pub fn permit_bytes_within(bytes_max: usize) -> usize {
+        (bytes_max / 3) / GRANULARITY_BYTES * GRANULARITY_BYTES
     }
 }
 
