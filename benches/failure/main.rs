@@ -408,7 +408,7 @@ fn join() -> Vec<String> {
     checks.0
 }
 
-/// Restarts one of two full nodes. Its transfer takes five times as long as a request may.
+/// Restarts one of two full nodes. Its transfer takes longer than a request may.
 fn long_transfer() -> Vec<String> {
     let mut cluster = Cluster::start_with(2, &["--max-memory=900MiB"]);
     full::fill_with(&cluster, 500);

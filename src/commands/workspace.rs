@@ -71,8 +71,8 @@ pub struct Workspace {
     /// The memory of the keys that the last trial run has found, and that are not locked yet.
     found_bytes: usize,
     /// How many keys the commands of the run's scripts have named, and the most of an earlier run.
-    steps: usize,
-    steps_before: usize,
+    named_keys: usize,
+    named_before: usize,
     /// The number of commands since the trial run has last found a key.
     idle_calls: usize,
     has_scanned: bool,
@@ -148,8 +148,8 @@ impl Workspace {
             bytes_max,
             trials: 0,
             found_bytes: 0,
-            steps: 0,
-            steps_before: 0,
+            named_keys: 0,
+            named_before: 0,
             idle_calls: 0,
             has_scanned: false,
             deletes: 0,
@@ -196,11 +196,11 @@ impl Workspace {
         self.bytes = self.rows.iter().map(Row::bytes).sum();
         self.found_bytes = assumed.iter().map(|(key, _)| name_bytes(key)).sum();
 
-        let is_productive = assumed.len() >= PRODUCTIVE_KEYS && self.steps > self.steps_before;
+        let is_productive = assumed.len() >= PRODUCTIVE_KEYS && self.named_keys > self.named_before;
         if !is_productive || self.has_scanned {
             self.trials += 1;
         }
-        self.steps_before = self.steps_before.max(mem::take(&mut self.steps));
+        self.named_before = self.named_before.max(mem::take(&mut self.named_keys));
         self.idle_calls = 0;
         self.queued.clear();
         self.queued_bytes = 0;
@@ -498,7 +498,7 @@ impl Workspace {
             }
             self.idle_calls += 1;
         }
-        self.steps += call.keys().len();
+        self.named_keys += call.keys().len();
 
         if call.is_delete() {
             self.deletes += call.keys().len();

@@ -6,9 +6,9 @@
 //! exceeds a fixed allowance therefore counts against the store's budget, as client buffers count
 //! against Redis' `maxmemory`.
 //!
-//! Some memory has no counter, such as a command's intermediate results, or an overwritten value
-//! that is still being sent. In a container, the store therefore also checks the resident memory,
-//! at each tick, before a large value is processed, and whenever such memory has grown by a MiB.
+//! The store has no counter for other memory, such as connections, or an overwritten value that is
+//! still being sent. In a container, it therefore also checks the resident memory: at each tick,
+//! before a large value is processed, and whenever such memory has grown by a MiB.
 //!
 //! Invariant: buffers evict nothing while they fit in the allowance and the container.
 
@@ -127,7 +127,7 @@ impl Store {
     }
 
     /// Evicts entries until the container has room to process a value of `value_bytes` bytes.
-    pub fn make_room(&self, value_bytes: usize, now: UptimeMs) {
+    pub(super) fn make_room(&self, value_bytes: usize, now: UptimeMs) {
         if value_bytes >= MEASURED_BYTES_MIN {
             self.free_container(COPIES_MAX * value_bytes, now);
         }

@@ -72,7 +72,8 @@ impl Defrag {
 }
 
 impl Store {
-    /// Enables defragmentation and [`Store::make_room`]. `heap` must describe the global allocator.
+    /// Enables defragmentation and [`Store::free_container`]. `heap` must describe the global
+    /// allocator.
     /// Further calls have no effect.
     pub fn set_heap(&self, heap: &'static dyn Heap) {
         self.heap.get_or_init(|| heap);
