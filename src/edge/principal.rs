@@ -201,6 +201,12 @@ impl Principal {
         }
     }
 
+    /// Whether a client may give `name` beside this API key: the key's own name, or none, for which
+    /// Redis clients send `default`.
+    pub(crate) fn has_username(&self, name: &[u8]) -> bool {
+        matches!(name, b"" | b"default") || self.key_name().map(str::as_bytes) == Some(name)
+    }
+
     /// Returns the key prefixes that the principal may read or write. An empty list means no
     /// restriction.
     pub(crate) fn prefixes(&self) -> &[String] {

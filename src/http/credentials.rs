@@ -1,13 +1,14 @@
 //! Determines which credential a path requires, and extracts that credential from the request
 //! headers. [`crate::edge`] then validates it.
 //!
-//! A malicious web page could make a browser send requests that need no credential. This module
-//! rejects such cross-site requests.
+//! A malicious web page could make a browser send requests that need no credential, or with the
+//! Basic credentials that it remembers. This module rejects such cross-site requests.
 //!
 //! Invariant: a path is public only if this module explicitly lists it as public.
 
 use std::collections::BTreeMap;
 
+use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
 use hyper::Request;
 use hyper::header::HeaderName;
 use parking_lot::Mutex;
@@ -97,6 +98,9 @@ impl AccessRules {
             .as_deref()
             .or_else(|| credential(fields, "bearer"));
         let token = token.or_else(|| fields.api_key?.to_str().ok());
+        // This comes last, because it may be meant for a proxy in front of the node.
+        let basic = token.is_none().then(|| Basic::of(fields)).flatten();
+        let token = token.or(basic.as_ref().map(|basic| &*basic.password));
 
         let token_holder = |denial| {
             token
@@ -138,8 +142,18 @@ impl AccessRules {
             client()?
         };
 
-        if let Principal::Anonymous = principal {
-            self.check_site(fields, edge)?;
+        match (&principal, &basic) {
+            (Principal::Anonymous, _) => {
+                self.check_host(fields)?;
+                check_site(fields, edge)?;
+            }
+            (_, Some(Basic { user, .. })) if !principal.has_username(user.as_bytes()) => {
+                return Err(ApiError::unauthorized(
+                    "wrong username: use the name of the API key, or none",
+                ));
+            }
+            (_, Some(_)) => check_site(fields, edge)?,
+            (_, None) => {}
         }
         Ok(Admitted::As(principal))
     }
@@ -206,28 +220,47 @@ impl AccessRules {
             .map_err(|error| ApiError::unauthorized(error.to_string()))
     }
 
-    /// Rejects cross-site browser requests. Called only for requests that need no credential.
-    ///
-    /// A malicious web page can make a browser send requests to this node. The attack shows up as
-    /// an unexpected `Host` (DNS rebinding) or `Origin` (CSRF).
-    ///
-    /// Another member's address is allowed as the `Origin`, so that its web console can switch to
-    /// this node if that member goes down.
-    fn check_site(&self, fields: &Fields<'_>, edge: &Edge) -> Result<(), ApiError> {
-        if let Some(host) = fields.host.filter(|host| !self.hosts.allows(*host)) {
-            return Err(ApiError::forbidden(format!(
+    /// Rejects a request for another site's name, as after DNS rebinding.
+    fn check_host(&self, fields: &Fields<'_>) -> Result<(), ApiError> {
+        match fields.host.filter(|host| !self.hosts.allows(*host)) {
+            Some(host) => Err(ApiError::forbidden(format!(
                 "host {} is not allowed without authentication: expected {}. Use --allow-host to add a name",
                 excerpt(host.text),
                 self.hosts.accepted()
-            )));
+            ))),
+            None => Ok(()),
         }
-        if is_cross_site(fields) && console::member_origin(&edge.node, fields.origin).is_none() {
-            return Err(ApiError::forbidden(
-                "cross-site browser requests are not allowed when authentication is disabled",
-            ));
-        }
-        Ok(())
     }
+}
+
+/// The credentials of Basic authentication (RFC 7617), which clients take from a URL.
+struct Basic {
+    user: String,
+    password: String,
+}
+
+impl Basic {
+    fn of(fields: &Fields<'_>) -> Option<Basic> {
+        let decoded = BASE64.decode(credential(fields, "basic")?).ok()?;
+        let (user, password) = str::from_utf8(&decoded).ok()?.split_once(':')?;
+        Some(Basic {
+            user: user.into(),
+            password: password.into(),
+        })
+    }
+}
+
+/// Rejects a request that another site has made a browser send (CSRF).
+///
+/// Another member's address is allowed as the `Origin`, so that its web console can switch to this
+/// node if that member goes down.
+fn check_site(fields: &Fields<'_>, edge: &Edge) -> Result<(), ApiError> {
+    if is_cross_site(fields) && console::member_origin(&edge.node, fields.origin).is_none() {
+        return Err(ApiError::forbidden(
+            "cross-site browser requests are not allowed without `Authorization: Bearer KEY`",
+        ));
+    }
+    Ok(())
 }
 
 /// Returns the credential in the `Authorization` header, if the header uses `scheme`.

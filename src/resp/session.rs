@@ -187,14 +187,9 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Authenticates the connection with an API key. `name` is the Redis username. It must be
-    /// `default`, or the client name listed for this key in the API keys file.
+    /// Authenticates the connection with an API key. `name` is the Redis username.
     pub(super) fn authenticate(&mut self, name: &[u8], api_key: &[u8]) -> Result<(), Error> {
         let api_key = String::from_utf8_lossy(api_key);
-        let name_matches = |requester: &Requester| {
-            name == b"default" || requester.principal.key_name().map(str::as_bytes) == Some(name)
-        };
-
         match identify(self.shared, self.caller, Some(&api_key)) {
             Ok(requester)
                 if self
@@ -206,7 +201,7 @@ impl<'a> Session<'a> {
                     "cannot change the API key of a connection that has subscriptions",
                 ))
             }
-            Ok(requester) if name_matches(&requester) => {
+            Ok(requester) if requester.principal.has_username(name) => {
                 // If no API keys are configured, `AUTH` accepts any string. Do not store such a
                 // string, because a client could waste memory by sending a very large one.
                 self.api_key =

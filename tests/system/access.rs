@@ -5,7 +5,9 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Instant;
 
+use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
 use serde_json::json;
+use shoal_kit::files::ApiKeys;
 use shoal_kit::resp::{Client, Reply};
 
 use crate::cluster::Cluster;
@@ -34,6 +36,36 @@ fn issue_key(arguments: &[&str]) -> (String, String) {
 
 fn bearer(key: &str) -> String {
     format!("Bearer {key}")
+}
+
+#[test]
+fn basic_authentication_accepts_what_auth_accepts() {
+    let api_keys = ApiKeys::new();
+    let key = api_keys.issue(&["ci"]);
+    let node = Node::start("n1", &api_keys.flags());
+    assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
+
+    let put = |user: &str, password: &str, other: (&str, &str)| {
+        let basic = format!("Basic {}", BASE64.encode(format!("{user}:{password}")));
+        let headers = [("authorization", &*basic), other];
+        node.request("PUT", "/api/v1/cache/a", &headers, b"").status
+    };
+    for (user, password, status) in [
+        ("ci", &*key, 204),
+        ("default", &key, 204),
+        ("", &key, 204),
+        ("other", &key, 401),
+        ("ci", "wrong", 401),
+    ] {
+        assert_eq!(put(user, password, ("accept", "*/*")), status, "{user}");
+        let mut client = Client::connect(node.address);
+        client.send(&shoal_kit::resp::encode(&["AUTH", user, password]));
+        assert_eq!(matches!(client.reply(), Reply::Error(_)), status == 401);
+    }
+
+    // A browser adds the credentials that it remembers to the requests of any page.
+    assert_eq!(put("ci", &key, ("sec-fetch-site", "cross-site")), 403);
+    assert_eq!(put("proxy", "its own", ("x-api-key", &key)), 204);
 }
 
 #[test]
@@ -159,7 +191,10 @@ fn api_key_allows_only_granted_operations() {
     ] {
         let response = cluster[1].request("GET", path, &[], b"");
         response.expect_error(401, "unauthorized");
-        assert_eq!(response.header("www-authenticate"), Some("Bearer"));
+        assert_eq!(
+            response.header("www-authenticate"),
+            Some(r#"Basic realm="shoal", Bearer"#)
+        );
     }
 
     let last = if web.ends_with('A') { 'B' } else { 'A' };

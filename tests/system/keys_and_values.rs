@@ -5,13 +5,14 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use shoal_kit::files::ApiKeys;
 use shoal_kit::resp::Client;
 
 use crate::cluster::Cluster;
 use crate::files::TempDir;
 use crate::needs::{Need, skip_if_missing};
 use crate::node::{Node, key_path};
-use crate::process::run;
+use crate::process::{WAIT_TIMEOUT, poll, run};
 use crate::timing::{Timing, with_timing};
 
 const MIB: usize = 1 << 20;
@@ -362,36 +363,42 @@ fn client_without_a_preference_gets_a_value_as_it_was_stored() {
 }
 
 #[test]
-fn ccache_gets_hits() {
+fn ccache_gets_hits_with_credentials_in_its_url() {
     if skip_if_missing(&[Need::Tool("ccache"), Need::Tool("cc")]) {
         return;
     }
 
-    let cluster = Cluster::start(2);
+    let api_keys = ApiKeys::new();
+    let key = api_keys.issue(&["ci"]);
+    let node = Node::start("n1", &api_keys.flags());
+    assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
     let dir = TempDir::new();
     dir.write("main.c", "int main(void) { return 0; }");
 
-    // Each node has its own local cache, so the second compilation can only get a remote hit.
-    let ccache = |node: &Node, arguments: &[&str]| {
+    // Each machine has its own local cache, so the second compilation can only get a remote hit.
+    let ccache = |machine: &str, arguments: &[&str]| {
         let mut command = Command::new("ccache");
         command
             .args(arguments)
             .current_dir(dir.path(""))
-            .env("CCACHE_DIR", dir.path(&node.id));
+            .env("CCACHE_DIR", dir.path(machine));
         command.env(
             "CCACHE_REMOTE_STORAGE",
-            format!("http://{}/api/v1/cache|connect-timeout=10000", node.address),
+            format!(
+                "http://ci:{key}@{}/api/v1/cache|connect-timeout=10000",
+                node.address
+            ),
         );
         let output = command.output().expect("ccache should start");
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
 
-    for node in cluster.running() {
-        ccache(node, &["cc", "-c", "main.c"]);
+    for machine in ["first", "second"] {
+        ccache(machine, &["cc", "-c", "main.c"]);
     }
 
-    let statistics = ccache(&cluster[2], &["--print-stats"]);
+    let statistics = ccache("second", &["--print-stats"]);
     assert!(
         statistics.lines().any(|line| line == "cache_miss\t0"),
         "{statistics}"

@@ -23,6 +23,9 @@ pub(crate) const HEAD_BYTES_MAX: usize = 64 << 10;
 /// input, which can be very long.
 const MESSAGE_CHARS_MAX: usize = 1000;
 
+/// Some clients send the credentials in their URL only after a challenge, and read only the first.
+const CHALLENGES: &str = r#"Basic realm="shoal", Bearer"#;
+
 /// An API error, sent to clients as `{"error","message","timestamp"}`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ApiError {
@@ -193,7 +196,7 @@ impl ApiError {
                 headers.insert(RETRY_AFTER, HeaderValue::from_static("1"))
             }
             StatusCode::UNAUTHORIZED => {
-                headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
+                headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static(CHALLENGES))
             }
             // Close the connection instead of waiting for the rest of the request.
             StatusCode::REQUEST_TIMEOUT => {
@@ -272,7 +275,7 @@ impl From<Denial> for ApiError {
     fn from(denial: Denial) -> ApiError {
         match denial {
             Denial::NoKey => ApiError::unauthorized(format!(
-                "{denial}; send the key as `Authorization: Bearer KEY` or `X-API-Key: KEY`"
+                "{denial}; send the key as `Authorization: Bearer KEY`, as `X-API-Key: KEY`, or as the password of Basic authentication"
             )),
             Denial::UnknownKey => ApiError::unauthorized(denial.to_string()),
             Denial::NoKeys => ApiError::new(StatusCode::FORBIDDEN, "no_keys", denial.to_string()),
