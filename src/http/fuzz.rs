@@ -48,7 +48,9 @@ pub(crate) fn batch(bytes: &[u8]) {
     for operation in operations {
         match operation {
             Ok(operation) => assert!(!operation.key().as_bytes().is_empty()),
-            Err(error) => assert!(error.status.is_client_error() && !error.message.is_empty()),
+            Err(batch::Invalid { error, .. }) => {
+                assert!(error.status.is_client_error() && !error.message.is_empty());
+            }
         }
     }
 }

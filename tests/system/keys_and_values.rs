@@ -11,7 +11,7 @@ use shoal_kit::resp::Client;
 use crate::cluster::Cluster;
 use crate::files::TempDir;
 use crate::needs::{Need, skip_if_missing};
-use crate::node::{Node, key_path};
+use crate::node::{Node, batch, key_path};
 use crate::process::{WAIT_TIMEOUT, poll, run};
 use crate::timing::{Timing, with_timing};
 
@@ -220,7 +220,6 @@ fn values_round_trip_up_to_the_size_limit() {
             }
         }
 
-        cluster[1].put(key, "kept");
         let long = vec![b'x'; VALUE_BYTES_MAX + 1];
         let raw = cluster[1].request("PUT", &key_path(key), &[], &long);
         assert!(raw.expect_error(413, "too_large").contains("8388608"));
@@ -228,18 +227,34 @@ fn values_round_trip_up_to_the_size_limit() {
         cluster[1]
             .put_json(key, &json!({"value": text}))
             .expect_error(413, "too_large");
-        assert_eq!(cluster[2].value(key).as_deref(), Some("kept"));
     }
 }
 
 #[test]
-fn max_value_size_is_enforced() {
-    let mut cluster = Cluster::default();
-    cluster.add(&["--max-value-size", "1KiB"]);
-    put_raw(&cluster[1], "key", "", &[], &[7; 1024]);
-    cluster[1]
-        .request("PUT", &key_path("key"), &[], &[7; 1025])
-        .expect_error(413, "too_large");
+fn value_over_the_limit_deletes_the_one_that_it_would_replace() {
+    let cluster = Cluster::start_with(1, &["--max-value-size", "1KiB"]);
+    let (node, long) = (&cluster[1], "v".repeat(1025));
+    let raw = |headers: &[(&str, &str)], body: &str| {
+        node.request("PUT", &key_path("key"), headers, body.as_bytes())
+            .status
+    };
+    let in_batch = |condition: Option<&str>| {
+        let put = json!({"op": "put", "key": "key", "value": long, "if_match": condition});
+        let results = batch(node.address, &[put, json!({"op": "get", "key": "key"})]).unwrap();
+        [0, 1].map(|index| results[index]["status"].as_u64().unwrap())
+    };
+
+    assert_eq!(raw(&[], &long[1..]), 204);
+    assert_eq!(raw(&[("if-match", "*")], &long), 413);
+    assert_eq!(in_batch(Some("*")), [413, 200]);
+    assert_eq!(in_batch(None), [413, 404]);
+
+    let json = json!({"value": long}).to_string();
+    for (kind, body) in [("text/plain", &long), ("application/json", &json)] {
+        node.put("key", "old");
+        assert_eq!(raw(&[("content-type", kind)], body), 413);
+        assert_eq!(node.value("key"), None);
+    }
 }
 
 #[test]

@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer};
 use super::rmw::{Delta, JsonRmw};
 use super::ttl::JsonTtl;
 use super::value::JsonValue;
-use super::{condition, json, reply, rmw};
+use super::{condition, json, reply, rmw, value};
 use crate::edge::{Caller, Principal, is_degraded};
 use crate::http::shared::error::{ApiError, excerpt};
 use crate::http::shared::record::{self, Requester};
@@ -25,7 +25,7 @@ use crate::node::{
 };
 use crate::security::Right;
 use crate::telemetry::Limit;
-use crate::types::Condition;
+use crate::types::{Condition, Key};
 
 /// Maximum size of a batch request body. It leaves room for values totaling half of
 /// `BATCH_BYTES_MAX`, even if JSON escaping doubles their size.
@@ -230,15 +230,20 @@ pub(crate) async fn serve(
     let serving = node.membership.check_serving(node.deadline()).await;
     serving.map_err(NodeError::from)?;
 
-    // Only the valid operations run. `errors` puts the others back in request order.
+    // `errors` puts the invalid operations back in request order, each with whether a delete runs in
+    // its place.
     let mut actions = Vec::with_capacity(parsed.len());
     let mut errors = Vec::with_capacity(parsed.len());
     for operation in parsed {
-        errors.push(
-            operation
-                .map(|valid| actions.push(Action::One(valid)))
-                .err(),
-        );
+        let (operation, error) = match operation {
+            Ok(valid) => (Some(valid), None),
+            Err(Invalid { error, stale }) => {
+                let delete = stale.map(|key| Operation::Delete(*key, Condition::Always));
+                (delete, Some(error))
+            }
+        };
+        errors.push(error.map(|error| (error, operation.is_some())));
+        actions.extend(operation.map(Action::One));
     }
 
     let requester = Requester {
@@ -250,7 +255,10 @@ pub(crate) async fn serve(
     let mut results = Vec::with_capacity(errors.len());
     for error in errors {
         results.push(match error {
-            Some(error) => {
+            Some((mut error, deletes)) => {
+                if deletes && let Err(failure) = running.next().await.results.remove(0) {
+                    error = failure.into();
+                }
                 requester.record(&edge, &record::OTHER, b"", Duration::ZERO, Err(&error));
                 Err(error)
             }
@@ -260,6 +268,22 @@ pub(crate) async fn serve(
 
     let body = response_body(&edge, results, running.into_memory()).await?;
     Ok(response::json(StatusCode::OK, body).map(Into::into))
+}
+
+/// An operation that cannot run.
+pub(crate) struct Invalid {
+    pub(crate) error: ApiError,
+    /// The key to delete instead; see [`value::is_stale`].
+    stale: Option<Box<Key>>,
+}
+
+impl<E: Into<ApiError>> From<E> for Invalid {
+    fn from(error: E) -> Invalid {
+        Invalid {
+            error: error.into(),
+            stale: None,
+        }
+    }
 }
 
 /// An operation that has succeeded.
@@ -392,7 +416,7 @@ pub(crate) fn parse_body(
     body: &[u8],
     bytes_max: usize,
     principal: &Principal,
-) -> Result<(Vec<Result<Operation, ApiError>>, usize), ApiError> {
+) -> Result<(Vec<Result<Operation, Invalid>>, usize), ApiError> {
     let batch: Batch = request::parse_json(body, "{\"operations\": [{\"op\", \"key\", …}, …]}")?;
     let Items { first, count } = batch.operations;
     Ok((
@@ -404,7 +428,7 @@ pub(crate) fn parse_body(
     ))
 }
 
-fn parse(item: Item, bytes_max: usize, principal: &Principal) -> Result<Operation, ApiError> {
+fn parse(item: Item, bytes_max: usize, principal: &Principal) -> Result<Operation, Invalid> {
     let Item {
         op,
         key,
@@ -432,20 +456,22 @@ fn parse(item: Item, bytes_max: usize, principal: &Principal) -> Result<Operatio
     if let Some(name) = unknown {
         return Err(ApiError::invalid(format!(
             "unknown field {name} in operation; expected \"op\", \"key\", \"key_encoding\", \"value\", \"ttl\", \"encoding\", \"by\", \"if_match\" or \"if_none_match\""
-        )));
+        )).into());
     }
 
     let has_value = value.is_some() || ttl.is_some() || encoding.is_some();
     match op {
         Op::Get | Op::Put | Op::Delete if by.is_some() => {
-            Err(ApiError::invalid("\"by\" is only valid with \"increment\""))
+            Err(ApiError::invalid("\"by\" is only valid with \"increment\"").into())
         }
         Op::Get | Op::Delete if has_value => Err(ApiError::invalid(
             "\"value\", \"ttl\" and \"encoding\" are only valid with \"put\"",
-        )),
+        )
+        .into()),
         Op::Get if condition != Condition::Always => Err(ApiError::invalid(
             "\"if_match\" and \"if_none_match\" are not valid with \"get\"",
-        )),
+        )
+        .into()),
         Op::Get => Ok(Operation::Get(key)),
         Op::Delete => Ok(Operation::Delete(key, condition)),
         Op::Put => {
@@ -454,8 +480,14 @@ fn parse(item: Item, bytes_max: usize, principal: &Principal) -> Result<Operatio
                 ttl,
                 encoding,
             }
-            .into_value(bytes_max)?;
-            Ok(Operation::Put(key, value.into(), condition))
+            .into_value(bytes_max);
+            match value {
+                Ok(value) => Ok(Operation::Put(key, value.into(), condition)),
+                Err(error) => Err(Invalid {
+                    stale: value::is_stale(&error, &condition).then(|| key.into()),
+                    error,
+                }),
+            }
         }
         Op::Other(op) => {
             let rmw = JsonRmw { op, by, ttl }.into_operation(
@@ -466,7 +498,8 @@ fn parse(item: Item, bytes_max: usize, principal: &Principal) -> Result<Operatio
             if value.is_some() || encoding.is_some() {
                 return Err(ApiError::invalid(
                     "\"value\" and \"encoding\" are only valid with \"put\"",
-                ));
+                )
+                .into());
             }
             // A read-modify-write can return the key's value, so it also requires read permission.
             principal.check(Right::Read, rmw.key())?;

@@ -23,7 +23,7 @@ use crate::http::shared::state::HttpEdge;
 use crate::http::shared::{bodies, negotiation, request, response};
 use crate::node::{Done, NodeError, Operation, Outcome};
 use crate::security::Right;
-use crate::types::{ContentType, Entry, Key, Kind, UnixMs, UptimeMs};
+use crate::types::{Condition, ContentType, Entry, Key, Kind, UnixMs, UptimeMs};
 
 /// The headers of a collection's page.
 const TYPE: HeaderName = HeaderName::from_static("shoal-type");
@@ -300,10 +300,17 @@ where
                 bytes_max,
                 bodies,
             ))
-            .await?;
+            .await;
             let condition = condition::for_put(&head.headers)?;
+            if new
+                .as_ref()
+                .is_err_and(|error| value::is_stale(error, &condition))
+            {
+                let delete = Operation::Delete(key.clone(), Condition::Always);
+                Box::pin(edge.perform(tenant, &delete, reach, |_| false)).await?;
+            }
             Ok((
-                Operation::Put(key, new.into(), condition),
+                Operation::Put(key, new?.into(), condition),
                 if format == Format::Json {
                     ResponseFormat::Json
                 } else {

@@ -4,9 +4,9 @@
 use std::fmt;
 
 use bytes::Bytes;
-use hyper::HeaderMap;
 use hyper::body::Body;
 use hyper::header::CONTENT_TYPE;
+use hyper::{HeaderMap, StatusCode};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -19,7 +19,7 @@ use crate::http::shared::error::{ApiError, excerpt};
 use crate::http::shared::request::{
     Format, decode, invalid_content_type, json_bytes_max, key_text, parse_json,
 };
-use crate::types::{ContentType, Key, Kind, NewValue};
+use crate::types::{Condition, ContentType, Key, Kind, NewValue};
 
 /// Reads the value from the body of a PUT. Depending on the [`Format`], the body is raw bytes or a
 /// JSON object.
@@ -81,6 +81,12 @@ where
             })
         }
     }
+}
+
+/// Whether a put that has failed with `error` must delete its key, as an oversized `SET` does. A
+/// client that ignores the error would otherwise go on reading the old value.
+pub(crate) fn is_stale(error: &ApiError, condition: &Condition) -> bool {
+    error.status == StatusCode::PAYLOAD_TOO_LARGE && *condition == Condition::Always
 }
 
 /// The JSON body of a PUT. The fields of a GET response, such as `found`, are accepted and ignored,
