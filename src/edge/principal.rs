@@ -10,7 +10,7 @@ use arc_swap::ArcSwap;
 
 use crate::runtime::NodeClock;
 use crate::security::{ApiKeys, Grant, Hash, OpenTo, Right, Security, TokenIssuer};
-use crate::types::{Database, Key, UptimeMs};
+use crate::types::{Database, Key, Scope, UptimeMs};
 
 /// Authenticates clients by their API keys.
 pub(crate) struct Authorizer {
@@ -215,6 +215,26 @@ impl Principal {
         } else {
             &[]
         }
+    }
+
+    /// Returns the parts of `wanted` for which the principal has the permission `right`. They do not
+    /// overlap.
+    ///
+    /// # Errors
+    /// Returns [`Denial::Right`].
+    pub(crate) fn scopes(&self, right: Right, wanted: Scope) -> Result<Vec<Scope>, Denial> {
+        self.check_any(right)?;
+        let database = Database::of(wanted.prefix());
+        let granted = self.prefixes().iter();
+        let mut granted = Vec::from_iter(granted.map(|prefix| database.scope(prefix.as_bytes())));
+        if granted.is_empty() || granted.iter().any(|scope| scope.contains(&wanted)) {
+            return Ok(vec![wanted]);
+        }
+
+        granted.retain(|scope| scope.prefix().starts_with(wanted.prefix()));
+        granted.sort();
+        granted.dedup_by(|later, earlier| earlier.contains(later));
+        Ok(granted)
     }
 
     /// Checks that the principal has the permission `right` for the cache key `key`.

@@ -69,6 +69,27 @@ fn basic_authentication_accepts_what_auth_accepts() {
 }
 
 #[test]
+fn api_key_with_prefixes_lists_its_own_keys_in_both_protocols() {
+    let api_keys = ApiKeys::new();
+    let all = api_keys.issue(&["all"]);
+    let app = api_keys.issue(&["app", "--prefix=app:a", "--prefix=app:b"]);
+    let node = Node::start("n1", &api_keys.flags());
+    assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
+    Client::login(node.address, &all).query("MSET app:a1 v app:c1 v other v");
+
+    let list = |prefix: &str| {
+        let path = format!("/api/v1/keys?prefix={prefix}");
+        node.request("GET", &path, &[("x-api-key", &app)], b"")
+    };
+    for prefix in ["", "app:", "app:a1"] {
+        let scanned = Client::login(node.address, &app).scan(&format!("MATCH {prefix}*"));
+        assert_eq!(scanned, ["app:a1"]);
+        assert_eq!(list(prefix).expect(200)["keys"], json!(scanned));
+    }
+    list("app:c").expect_error(403, "forbidden");
+}
+
+#[test]
 fn api_key_allows_only_granted_operations() {
     let dir = TempDir::new();
     let (flags, [admin, _]) = init(&dir);

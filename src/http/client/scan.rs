@@ -15,7 +15,7 @@ use crate::http::shared::state::HttpEdge;
 use crate::node::NodeError;
 use crate::runtime::block_in_place;
 use crate::security::Right;
-use crate::types::{Listing, Position, Scope};
+use crate::types::{Filter, Listing, Position, Scope};
 
 /// The default page size.
 const DEFAULT_LIMIT: usize = 1000;
@@ -46,7 +46,15 @@ pub(crate) async fn serve(
             "{error}; supported parameters: prefix=TEXT, cursor=CURSOR, limit=NUMBER"
         ))
     })?;
-    principal.check_prefix(Right::Read, prefix.as_bytes())?;
+    // As with `SCAN`, an API key with prefixes lists its own keys. Only a prefix that has none of
+    // them is an error.
+    let filter = Filter {
+        scopes: principal.scopes(Right::Read, Scope::new(prefix.as_bytes()))?,
+        ..Scope::default().into()
+    };
+    if filter.scopes.is_empty() {
+        principal.check_prefix(Right::Read, prefix.as_bytes())?;
+    }
 
     let first = Position::new(cursor).ok_or_else(|| {
         ApiError::invalid(format!(
@@ -70,11 +78,7 @@ pub(crate) async fn serve(
         .await
         .map_err(NodeError::from)?;
 
-    let page = edge
-        .node
-        .keyspace
-        .scan(&Scope::new(prefix.as_bytes()).into(), first, limit)
-        .await?;
+    let page = edge.node.keyspace.scan(&filter, first, limit).await?;
 
     let body = block_in_place(|| {
         // Clients expect `keys` to be a list of strings, so non-UTF-8 keys go in a separate list.

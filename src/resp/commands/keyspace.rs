@@ -44,7 +44,7 @@ pub(super) fn dbsize(call: &mut Call<'_, '_>) -> Planned {
 /// read.
 pub(super) fn count(call: &Call<'_, '_>, slots: SlotSet) -> Planned {
     let requester = call.requester()?;
-    let scopes = scopes(&requester, Right::Read, call.session.database)?;
+    let scopes = scopes(&requester, Right::Read, call.session.database.scope(b""))?;
 
     let is_counted = |key: &Key| {
         slots.contains(key.slot()) && scopes.iter().any(|scope| scope.covers(key.as_bytes()))
@@ -225,13 +225,18 @@ pub(super) fn randomkey(call: &mut Call<'_, '_>) -> Planned {
 pub(super) fn flushdb(call: &mut Call<'_, '_>) -> Planned {
     flush(
         call,
-        scopes(&call.requester()?, Right::Write, call.session.database)?,
+        scopes(
+            &call.requester()?,
+            Right::Write,
+            call.session.database.scope(b""),
+        )?,
     )
 }
 
 pub(super) fn flushall(call: &mut Call<'_, '_>) -> Planned {
     let requester = call.requester()?;
-    let each = Database::all().map(|database| scopes(&requester, Right::Write, database));
+    let each =
+        Database::all().map(|database| scopes(&requester, Right::Write, database.scope(b"")));
     let each = each.collect::<Result<Vec<_>, _>>()?.concat();
     flush(
         call,
@@ -255,26 +260,10 @@ fn flush(call: &Call<'_, '_>, scopes: Vec<Scope>) -> Planned {
     Ok(Plan::Flush(scopes))
 }
 
-/// Returns the key prefixes in `database` for which the client has the permission `right`. The
-/// prefixes do not overlap.
-fn scopes(requester: &Requester, right: Right, database: Database) -> Result<Vec<Scope>, Error> {
-    requester
-        .principal
-        .check_any(right)
-        .map_err(|denial| requester.deny(&denial))?;
-    let mut scopes: Vec<Scope> = requester
-        .principal
-        .prefixes()
-        .iter()
-        .map(|prefix| database.scope(prefix.as_bytes()))
-        .collect();
-    scopes.sort();
-    scopes.dedup_by(|later, earlier| earlier.contains(later));
-    Ok(if scopes.is_empty() {
-        vec![database.scope(b"")]
-    } else {
-        scopes
-    })
+/// See [`Principal::scopes`](crate::edge::Principal::scopes).
+fn scopes(requester: &Requester, right: Right, wanted: Scope) -> Result<Vec<Scope>, Error> {
+    let scopes = requester.principal.scopes(right, wanted);
+    scopes.map_err(|denial| requester.deny(&denial))
 }
 
 pub(super) fn slots(call: &Call<'_, '_>) -> SlotSet {
@@ -299,7 +288,6 @@ struct Search {
 impl Search {
     fn new(call: &Call<'_, '_>, pattern: &[u8]) -> Result<Search, Error> {
         let (requester, database) = (call.requester()?, call.session.database);
-        let granted = scopes(&requester, Right::Read, database)?;
         if pattern.len() > glob::BYTES_MAX {
             return Err(Error::too_large(format!(
                 "pattern too long: limit is {} bytes",
@@ -311,13 +299,7 @@ impl Search {
         // match only keys that the client may read. Otherwise, the cursors would reveal something
         // about the others.
         let wanted = database.scope(glob::prefix(pattern));
-        let scopes = match granted.iter().any(|scope| scope.contains(&wanted)) {
-            true => vec![wanted],
-            false => granted
-                .into_iter()
-                .filter(|scope| scope.prefix().starts_with(wanted.prefix()))
-                .collect(),
-        };
+        let scopes = scopes(&requester, Right::Read, wanted)?;
 
         let filter = Filter {
             scopes,
