@@ -63,7 +63,7 @@ pub enum ClientError {
 }
 
 /// The error codes that indicate that a failed write may still have been applied.
-const AMBIGUOUS: [&str; 2] = ["forward_failed", "decode_failed"];
+const AMBIGUOUS: [&str; 3] = ["forward_failed", "decode_failed", "cache_error"];
 /// The error codes for transient failures. Retrying later or on another node may succeed.
 const TRANSIENT: [&str; 6] = [
     "joining",

@@ -1,11 +1,12 @@
 //! Serves an HTTP connection with hyper: authorizes each request and dispatches it to its handler.
 //!
 //! Connection limits and timeouts come from the `edge` module. Invariant: every response passes
-//! through [`Http::handle`], which adds the browser security headers.
+//! through [`Http::handle`] or `or_cache_error`, which add the browser security headers.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
+use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::response::IntoResponse;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use http_body_util::{BodyExt, Either, Full};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, HeaderValue, ORIGIN, TRANSFER_ENCODING};
@@ -71,11 +73,12 @@ impl Protocol for Http {
         if traces::is_enabled() {
             // Box this branch's future. Otherwise it would make every connection's future larger,
             // even with tracing disabled.
-            let service = service_fn(|request| self.handle_traced(caller, state, request));
+            let service =
+                service_fn(|request| or_cache_error(self.handle_traced(caller, state, request)));
             return Box::pin(self.serve_with(service, io, state)).await;
         }
         self.serve_with(
-            service_fn(|request| self.handle(caller, state, request)),
+            service_fn(|request| or_cache_error(self.handle(caller, state, request))),
             io,
             state,
         )
@@ -440,6 +443,23 @@ impl Http {
     }
 }
 
+/// Answers a request whose handler has panicked. A closed connection would look like a dead node,
+/// and the client would try all others.
+fn or_cache_error(
+    handling: impl Future<Output = Result<HttpResponse, Infallible>>,
+) -> impl Future<Output = Result<HttpResponse, Infallible>> {
+    AssertUnwindSafe(handling).catch_unwind().map(|result| {
+        result.unwrap_or_else(|_| {
+            let error = ApiError::cache_error("internal error; see the node's log");
+            let mut response = error.to_response().map(Either::Left);
+            let headers = response.headers_mut();
+            response::add_security_headers(headers);
+            headers.insert(CONNECTION, HeaderValue::from_static("close"));
+            Ok(response)
+        })
+    })
+}
+
 /// The approximate size of the request head in bytes.
 fn head_bytes<B>(request: &Request<B>) -> usize {
     let target = request
@@ -492,5 +512,20 @@ fn count_failure(edge: &Edge, response: &HttpResponse) {
         StatusCode::UNAUTHORIZED => metrics.refuse(Limit::Unauthorized),
         StatusCode::FORBIDDEN => metrics.refuse(Limit::Forbidden),
         _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn panic_of_a_handler_is_a_cache_error() {
+        let Ok(response) = or_cache_error(async { panic!("a bug") }).await;
+        let error: &ApiError = response.extensions().get().unwrap();
+        assert_eq!(
+            (response.status().as_u16(), error.code),
+            (500, "cache_error")
+        );
     }
 }

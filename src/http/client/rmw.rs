@@ -124,9 +124,7 @@ pub(crate) fn convert_to_read(done: &mut Done) -> Result<(), ApiError> {
         return Ok(());
     };
     done.outcome = match &replies[..] {
-        [Reply::Error(error), ..] | [.., Reply::Error(error)] => {
-            return Err(ApiError::wrong_value(error.message.to_string()));
-        }
+        [Reply::Error(error), ..] | [.., Reply::Error(error)] => return Err(error.into()),
         [.., Reply::Metadata(entry), Reply::Bulk(value)] => Outcome::Hit(Entry {
             value: value.clone().into(),
             ..Entry::clone(entry)

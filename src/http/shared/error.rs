@@ -11,6 +11,7 @@ use response::SECURITY_HEADERS;
 use serde_json::json;
 
 use super::response;
+use crate::commands;
 use crate::edge::{Denial, Rejection};
 use crate::node::NodeError;
 use crate::runtime::timestamp;
@@ -179,6 +180,11 @@ impl ApiError {
         ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, code, message)
     }
 
+    /// Creates a 500 error for an internal failure that has no code of its own.
+    pub(crate) fn cache_error(message: impl Into<String>) -> ApiError {
+        ApiError::internal("cache_error", message)
+    }
+
     pub(crate) fn body(&self) -> serde_json::Value {
         json!({
             "error": self.code,
@@ -251,6 +257,18 @@ impl From<NodeError> for ApiError {
             NodeError::NodeNotFound(_) => ApiError::internal("node_not_found", message),
             NodeError::ForwardFailed(_) => ApiError::internal("forward_failed", message),
             NodeError::DecodeFailed(_) => ApiError::internal("decode_failed", message),
+        }
+    }
+}
+
+/// The error of a command that an operation has run.
+impl From<&commands::Error> for ApiError {
+    fn from(error: &commands::Error) -> ApiError {
+        let message = error.message.to_string();
+        match &*error.code {
+            "ERR" | "WRONGTYPE" => ApiError::wrong_value(message),
+            commands::Error::TOO_LARGE => ApiError::too_large(message),
+            _ => ApiError::cache_error(message),
         }
     }
 }
