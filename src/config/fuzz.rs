@@ -39,8 +39,13 @@ pub(crate) fn corpus() -> Vec<Vec<u8>> {
     use rand::SeedableRng;
     let mut random = rand::rngs::StdRng::seed_from_u64(3);
     let secret = crate::security::Secret::generate(&mut random).to_text();
-    let (_, grant) = Grant::issue("web", &Right::ALL, &["page/".into()], &mut random)
-        .expect("client name should be valid");
+    let (_, grant) = Grant::issue(
+        "web",
+        &[Right::Read, Right::Write],
+        &["page/".into()],
+        &mut random,
+    )
+    .expect("client name should be valid");
     let values =
         "256MiB\n18446744073709551615GiB\n500ms\n1h\n[::1]:8001\n127.0.0.1:8001\nhost:99999\n7\n";
     vec![

@@ -79,7 +79,7 @@ impl Authorizer {
     }
 
     /// Authenticates the sender of an admin request, and checks that the sender has the permission
-    /// `right`. Ignores any prefix restrictions on the API key.
+    /// `right`.
     ///
     /// # Errors
     /// Returns the same errors as [`Authorizer::client`], or [`Denial::Right`] if the sender lacks

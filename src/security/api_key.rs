@@ -39,6 +39,11 @@ pub enum ApiKeyError {
     /// A prefix is empty or contains whitespace. The API keys file cannot represent such a prefix.
     #[error("invalid prefix {0:?}: must be non-empty and contain no whitespace")]
     Prefix(String),
+    /// The prefixes would not hide other keys from this client.
+    #[error(
+        "the operate right shows the names of all cache keys, and cannot be limited to prefixes; use two API keys"
+    )]
+    OperatorWithPrefixes,
     /// Two lines have the same API key.
     #[error("client {0} has the same API key as an earlier line")]
     Duplicate(String),
@@ -118,7 +123,8 @@ impl Grant {
     /// the API keys file.
     ///
     /// # Errors
-    /// Fails if the name or a prefix contains characters that the file format does not allow.
+    /// Fails if the name or a prefix contains characters that the file format does not allow, or
+    /// if [`Right::Operate`] has prefixes.
     pub fn issue(
         name: &str,
         rights: &[Right],
@@ -143,7 +149,7 @@ impl Grant {
             hash: hash(key.as_bytes()),
             expires_at: UptimeMs::NEVER,
         };
-        Ok((key, grant))
+        Ok((key, grant.checked()?))
     }
 
     /// Returns whether the client has the permission `right` on the cache key `key`.
@@ -177,6 +183,13 @@ impl Grant {
             .collect();
         prefixes.join(" or ")
     }
+
+    fn checked(self) -> Result<Grant, ApiKeyError> {
+        if self.has(Right::Operate) && !self.prefixes.is_empty() {
+            return Err(ApiKeyError::OperatorWithPrefixes);
+        }
+        Ok(self)
+    }
 }
 
 impl fmt::Display for Grant {
@@ -209,13 +222,14 @@ impl FromStr for Grant {
             .collect::<Result<_, _>>()?;
         let prefixes = prefixes.iter().map(ToString::to_string).collect();
         let hash = parse_hash(hash).ok_or(ApiKeyError::Hash)?;
-        Ok(Grant {
+        let grant = Grant {
             name: name.into(),
             rights,
             prefixes,
             hash,
             expires_at: UptimeMs::NEVER,
-        })
+        };
+        grant.checked()
     }
 }
 
@@ -391,6 +405,17 @@ mod tests {
     fn stored_hash_is_sha256_of_key() {
         let line = "any 2c70e12b7a0646f92279f427c7b38e7334d8e5389cff167a1dc30e73f826b683 read";
         assert!(ApiKeys::parse(line).unwrap().grant("key").is_some());
+    }
+
+    #[test]
+    fn operator_cannot_have_prefixes() {
+        let line = format!("admin {} read,operate app:", "0".repeat(64));
+        assert_eq!(
+            line.parse::<Grant>(),
+            Err(ApiKeyError::OperatorWithPrefixes)
+        );
+        let issued = Grant::issue("admin", &Right::ALL, &["app:".into()], &mut rand::rng());
+        assert_eq!(issued, Err(ApiKeyError::OperatorWithPrefixes));
     }
 
     #[test]
