@@ -409,6 +409,13 @@ pub(super) fn validate(
         )));
     }
 
+    // The whole transaction runs, and is logged, for one API key.
+    if session.transaction.is_open() && logs_in(spec, command) {
+        return Err(Error::unsupported(
+            "authentication is not allowed in a transaction; send it before MULTI",
+        ));
+    }
+
     if spec.class != Class::NoAuth {
         let requester = session.requester()?;
         // Inside a transaction, check permissions before queuing the command, so that a denial
@@ -429,6 +436,11 @@ pub(super) fn validate(
         }
     }
     Ok(spec)
+}
+
+fn logs_in(spec: &Spec, command: &Command) -> bool {
+    let is_auth = |word: &[u8]| word.eq_ignore_ascii_case(b"auth");
+    spec.class == Class::NoAuth && command.from(0).any(is_auth)
 }
 
 fn unknown(command: &Command) -> Error {

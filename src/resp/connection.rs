@@ -455,9 +455,7 @@ impl<'a> Connection<'a> {
         let (plan, received) = self.plan(spec, command, execution_bytes);
         let mode = self.session.next_reply_mode(received);
 
-        let may_log_in = |name: &str| matches!(name, "auth" | "hello" | "reset");
-        let mut queued = mode.received.iter().flat_map(|received| &received.queued);
-        if may_log_in(name) || queued.any(|queued| may_log_in(queued.command.name)) {
+        if matches!(name, "auth" | "hello" | "reset") {
             // The earlier commands run at the expense of the client that sent them.
             if !Arc::ptr_eq(self.session.tenant(), &self.wire.tenant) {
                 Box::pin(self.flush_pipeline()).await?;

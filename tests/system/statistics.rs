@@ -305,6 +305,11 @@ fn logs_name_the_client_and_hide_values_and_other_api_keys() {
             .any(|word| word.text() == "private")
     };
     assert!(matches!(app.query("SLOWLOG RESET"), Reply::Error(_)));
+    let mut both = Client::login(node.address, &password);
+    for login in ["AUTH", "HELLO 2 AUTH default"] {
+        let replies = both.pipeline(&["MULTI", &format!("{login} {password}"), "EXEC"]);
+        assert!(matches!(&replies[2], Reply::Error(error) if error.starts_with("EXECABORT")));
+    }
     assert!(has_key(&mut admin) && !has_key(&mut other));
     assert_eq!(other.query("INFO commandstats").text(), "");
 
