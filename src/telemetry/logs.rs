@@ -25,7 +25,7 @@ use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, fmt, reload};
 
-use self::format::{JsonLines, LineFormatter};
+use self::format::{JsonLines, LineFormatter, text_fields};
 use self::queue::{LogClass, Queue};
 use super::Counter;
 
@@ -103,7 +103,11 @@ impl Logs {
         let (formatter, lines) = match format {
             LogFormat::Text => (
                 LineFormatter::Text,
-                lines.with_ansi(is_terminal).with_target(false).boxed(),
+                lines
+                    .with_ansi(is_terminal)
+                    .with_target(false)
+                    .fmt_fields(text_fields())
+                    .boxed(),
             ),
             LogFormat::Json => {
                 let json = JsonLines {

@@ -1,13 +1,15 @@
 //! Tests that logging failures (a full disk, a closed pipe or a stalled reader) do not affect
-//! normal operation.
+//! normal operation, and that clients cannot forge lines.
 
 use std::fs::File;
 use std::io::{PipeReader, PipeWriter, Read, Write, pipe};
+use std::net::TcpStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
+use shoal_kit::resp::{Client, encode};
 
 use crate::cluster::Cluster;
 use crate::files::TempDir;
@@ -266,6 +268,25 @@ fn startup_failure_sets_exit_code_even_if_log_is_unwritable(timing: Timing) {
                 "{fault:?} {arguments:?}"
             );
         }
+    }
+}
+
+#[test]
+fn client_cannot_forge_a_line_or_a_field() {
+    let address = unused_address();
+    let listen = format!("--listen={address}");
+    let node = Process::spawn(["node", &listen, "--access-log", "--log-format=text"]);
+    assert!(poll(WAIT_TIMEOUT, || TcpStream::connect(address).is_ok()));
+
+    let mut client = Client::connect(address);
+    for (key, logged) in [
+        ("x\x1b[2J\nFORGED", r#"key="x\u{1b}[2J\nFORGED" "#),
+        ("x status=hit", r#"key="x status=hit" "#),
+        (r#""x" status="hit""#, r#"key="\"x\" status=\"hit\"" "#),
+        ("plain", "key=plain "),
+    ] {
+        client.send(&encode(&["GET", key]));
+        assert!(node.log().wait_for(logged), "{}", node.log().tail(5));
     }
 }
 

@@ -1,11 +1,15 @@
 //! Text and JSON formatting of log lines.
+//!
+//! Invariant: no value can end its line or its field, or send a command to a terminal. Many values
+//! come from clients.
 
 use std::fmt::{self, Write as _};
 
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::field::MakeExt;
+use tracing_subscriber::fmt::format::{Writer, debug_fn};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
@@ -22,6 +26,7 @@ impl LineFormatter {
     pub(super) fn line(&self, level: Level, message: &str, fields: &[(&str, Value)]) -> String {
         match self {
             LineFormatter::Text => {
+                let message = escaped(message);
                 let mut line =
                     format!("{} {:>5} {message}", jiff::Timestamp::now(), level.as_str());
                 for (name, value) in fields {
@@ -43,6 +48,50 @@ impl LineFormatter {
             }
         }
     }
+}
+
+/// Formats the fields of a line of text as `name=value`, with quotes where a value needs them.
+pub(super) fn text_fields() -> impl for<'a> FormatFields<'a> {
+    let write = |out: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug| {
+        let text = format!("{value:?}");
+        match field.name() {
+            "message" => out.write_str(&escaped(&text)),
+            name if is_one_value(&text) => write!(out, "{name}={text}"),
+            name => write!(out, "{name}={text:?}"),
+        }
+    };
+    debug_fn(write).delimited(" ")
+}
+
+/// Whether `text` is a single word, or a string in quotes, as `Debug` writes it.
+fn is_one_value(text: &str) -> bool {
+    let quoted = text
+        .strip_prefix('"')
+        .and_then(|rest| rest.strip_suffix('"'));
+    let is_delimited = match quoted {
+        Some(inner) => {
+            let unescaped = inner.replace(r"\\", "").replace("\\\"", "");
+            !unescaped.contains('"') && !unescaped.ends_with('\\')
+        }
+        None => !text.contains([' ', '=', '"']),
+    };
+    is_delimited && text.chars().all(is_printable)
+}
+
+fn escaped(text: &str) -> String {
+    let mut line = String::with_capacity(text.len());
+    for c in text.chars() {
+        if is_printable(c) {
+            line.push(c);
+        } else {
+            line.extend(c.escape_debug());
+        }
+    }
+    line
+}
+
+fn is_printable(c: char) -> bool {
+    matches!(c, '"' | '\'' | '\\') || c.escape_debug().len() == 1
 }
 
 /// Formats each event as one JSON object per line, with the node ID as a top-level field.
