@@ -101,7 +101,7 @@ pub struct HotKey {
     pub key: String,
     /// The request rate, in requests per second.
     pub rate: f64,
-    /// The size of the value, in bytes.
+    /// The memory of one replica in bytes, or 0 if the key does not exist.
     pub bytes: u64,
     /// The ID of the node that received the most requests for this key.
     pub node_id: String,

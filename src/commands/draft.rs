@@ -62,6 +62,8 @@ pub struct CommandContext {
     /// The limit on the total size of the values written, and on that of the values returned, in
     /// bytes.
     pub total_bytes_max: usize,
+    /// Returns the memory that an entry takes in the store, in bytes.
+    pub memory_of: fn(&Key, &Entry) -> usize,
     /// Reads the clocks that limit a program.
     pub clock: fn() -> Elapsed,
 }
@@ -437,6 +439,11 @@ impl Draft {
             return Err(Abort::OverAllowance);
         }
         Ok(())
+    }
+
+    /// The memory that a key takes in the store, in bytes.
+    pub(crate) fn memory_of(&self, key: &Key) -> Option<usize> {
+        Some((self.context.memory_of)(key, self.get(key)?))
     }
 
     pub(crate) fn now(&self) -> UptimeMs {

@@ -22,10 +22,6 @@ commands! {
     "export"     2 [READ DATA INTERNAL]       FIRST export;
 }
 
-/// The memory that the store needs for an entry besides its key and value, before the allocator
-/// rounds it up.
-const ENTRY_OVERHEAD_BYTES: usize = 72;
-
 fn del(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     Ok(Reply::count(
         call.keys().iter().filter(|key| draft.delete(key)).count(),
@@ -179,19 +175,9 @@ fn memory(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
         }
     }
 
-    let value_bytes = |value: &Value| {
-        if let Value::Tree(tree) = value {
-            tree.memory_bytes()
-        } else {
-            value.len()
-        }
-    };
-    let bytes = |entry: &Entry| {
-        ENTRY_OVERHEAD_BYTES + call.key().as_bytes().len() + value_bytes(&entry.value)
-    };
     Ok(draft
-        .get(call.key())
-        .map_or(Reply::Null, |entry| Reply::count(bytes(entry))))
+        .memory_of(call.key())
+        .map_or(Reply::Null, Reply::count))
 }
 
 /// Returns a key's version, TTL and types, for `WATCH` and for HTTP responses.
@@ -218,7 +204,7 @@ mod tests {
             OBJECT FREQ b => UNSUPPORTED OBJECT FREQ is not supported; run `shoal hot`…
             OBJECT IDLETIME b => UNSUPPORTED…
             OBJECT HELP => UNSUPPORTED unknown subcommand 'HELP'…
-            MEMORY USAGE a SAMPLES 0 => 79
+            MEMORY USAGE a SAMPLES 0 => 101
             MEMORY USAGE c => nil
             DEL a a b c => 2"#,
         );

@@ -257,7 +257,6 @@ impl Program {
             replies.push(reply);
         }
 
-        draft.tally.value_bytes = draft.get(self.key()).map_or(0, |entry| entry.value.len());
         Ok(replies)
     }
 }

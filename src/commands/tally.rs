@@ -21,8 +21,6 @@ const ROWS_MAX: usize = 128;
 pub struct Tally {
     /// One row for each command and error code.
     pub rows: Vec<TallyRow>,
-    /// The size of the first key's value after the program, in bytes.
-    pub value_bytes: usize,
 }
 
 /// The part of a [`Tally`] for one command.

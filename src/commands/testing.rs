@@ -97,6 +97,7 @@ impl Keyspace {
             value_bytes_max,
             collection_bytes_max: value_bytes_max,
             total_bytes_max,
+            memory_of: |_, entry| 100 + entry.value.len(),
             clock,
         };
 

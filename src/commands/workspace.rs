@@ -369,12 +369,10 @@ impl Workspace {
         self.rows.iter().map(|row| (&row.key, row.is_written))
     }
 
-    /// Returns the locked keys, each with the length of its stored value.
+    /// Returns the locked keys.
     #[must_use]
-    pub fn into_keys(self) -> Vec<(Key, usize)> {
-        let length = |stored: &Snapshot| stored.bytes() + stored.omitted_bytes;
-        let rows = self.rows.into_iter();
-        rows.map(|row| (row.key, length(&row.stored))).collect()
+    pub fn into_keys(self) -> Vec<Key> {
+        self.rows.into_iter().map(|row| row.key).collect()
     }
 
     /// Returns what is to be committed, sorted by key and therefore by slot.

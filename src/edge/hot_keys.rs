@@ -34,7 +34,6 @@ struct Counter {
     /// The part of `weight` that was taken over from the replaced counter. This part counts
     /// requests for other keys, so the reported rate excludes it.
     inherited: f64,
-    value_bytes: u32,
 }
 
 /// A frequently requested key.
@@ -44,8 +43,6 @@ pub(crate) struct HotKey {
     pub(crate) key: Box<[u8]>,
     /// A lower bound on the requests per second.
     pub(crate) rate: f64,
-    /// The size of the key's value in bytes, as of the last recorded request.
-    pub(crate) value_bytes: u32,
 }
 
 impl HotKeys {
@@ -54,9 +51,9 @@ impl HotKeys {
     pub(crate) const WINDOW_MS: u64 = 15_000;
 
     /// Adds `requests` to the request count of a key at time `now`.
-    pub(crate) fn record(&mut self, key: &Key, value_bytes: usize, requests: f64, now: UptimeMs) {
+    pub(crate) fn record(&mut self, key: &Key, requests: f64, now: UptimeMs) {
         let weight = requests * self.weight(now);
-        let (hash, value_bytes) = (u64::from(key.position()), value_bytes as u32);
+        let hash = u64::from(key.position());
 
         let known = self
             .counters
@@ -64,7 +61,6 @@ impl HotKeys {
             .find(|counter| counter.hash == hash && *counter.key == *key.as_bytes());
         if let Some(counter) = known {
             counter.weight += weight;
-            counter.value_bytes = value_bytes;
             return;
         }
 
@@ -82,7 +78,6 @@ impl HotKeys {
             key,
             weight: inherited + weight,
             inherited,
-            value_bytes,
         });
     }
 
@@ -103,7 +98,6 @@ impl HotKeys {
         let report = |counter: &Counter| HotKey {
             key: counter.key.clone(),
             rate: rate(counter),
-            value_bytes: counter.value_bytes,
         };
         top.into_iter().take(count).map(report).collect()
     }
@@ -163,22 +157,20 @@ mod tests {
         for tick in 0..100_000_u64 {
             let now = UptimeMs(tick);
             if tick % 25 == 0 {
-                hot.record(&key("hot"), 7, 1.0, now);
+                hot.record(&key("hot"), 1.0, now);
             }
             if tick % 50 == 0 {
-                hot.record(&key("warm"), 8, 1.0, now);
+                hot.record(&key("warm"), 1.0, now);
             }
             if tick % 3 == 0 {
-                hot.record(&key(&format!("cold-{tick}")), 9, 1.0, now);
+                hot.record(&key(&format!("cold-{tick}")), 1.0, now);
             }
         }
 
         let top = hot.top(2, UptimeMs(100_000));
         assert_eq!(
-            top.iter()
-                .map(|hot_key| (&*hot_key.key, hot_key.value_bytes))
-                .collect::<Vec<_>>(),
-            [(&b"hot"[..], 7), (&b"warm"[..], 8)]
+            top.iter().map(|hot_key| &*hot_key.key).collect::<Vec<_>>(),
+            [&b"hot"[..], &b"warm"[..]]
         );
         for (found, real) in top.iter().zip([40.0, 20.0]) {
             assert!(
@@ -192,7 +184,7 @@ mod tests {
     fn rate_is_accurate_from_startup_and_decays() {
         let mut hot = HotKeys::default();
         for tick in 0..2000 {
-            hot.record(&key("hot"), 0, 1.0, UptimeMs(tick));
+            hot.record(&key("hot"), 1.0, UptimeMs(tick));
         }
         let rate = |now| {
             hot.top(1, UptimeMs(now))
@@ -209,13 +201,12 @@ mod tests {
         let mut hot = HotKeys::default();
         let week = 7 * 24 * 3_600_000;
         for tick in 0..1000 {
-            hot.record(&key("hot"), 0, 1.0, UptimeMs(week / 1000 * tick));
+            hot.record(&key("hot"), 1.0, UptimeMs(week / 1000 * tick));
         }
         for tick in 0..1000 {
-            hot.record(&key("hot"), 0, 1.0, UptimeMs(week + tick * 100));
+            hot.record(&key("hot"), 1.0, UptimeMs(week + tick * 100));
             hot.record(
                 &key(&format!("{tick:01024}")),
-                0,
                 1.0,
                 UptimeMs(week + tick * 100),
             );

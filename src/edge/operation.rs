@@ -103,7 +103,7 @@ impl Edge {
             other => *other == Outcome::Miss,
         };
         let found = self.node.read_locally(&operation).filter(is_final)?;
-        self.record_key_access(&operation, Some(&found));
+        self.record_key_access(operation.key());
         self.node.metrics.record_operations(Route::Local, 1);
         Some(if let Outcome::Hit(entry) = found {
             Some(entry.value.into_bytes())
@@ -160,7 +160,7 @@ impl Edge {
 
     /// Samples the key of an operation, and counts it by its route, which it returns.
     fn record_operation(&self, operation: &Operation, result: &Result<Done, NodeError>) -> Route {
-        self.record_key_access(operation, result.as_ref().ok().map(|done| &done.outcome));
+        self.record_key_access(operation.key());
         let route = match result {
             Ok(done) if done.node_id != *self.node.id() => Route::Forwarded,
             _ => Route::Local,
@@ -186,8 +186,8 @@ impl<'a> Running<'a> {
         for (operation, result) in finished.operations.iter().zip(&finished.results) {
             self.edge.record_operation(operation, result);
         }
-        if let Some(report) = &finished.report {
-            self.edge.record_transaction(&report.keys);
+        for key in finished.report.iter().flat_map(|report| &report.keys) {
+            self.edge.record_key_access(key);
         }
         finished
     }

@@ -32,7 +32,7 @@ struct SamplerState {
 }
 
 impl HotKeySampler {
-    pub(super) fn record(&self, key: &Key, value_bytes: usize, now: impl Fn() -> UptimeMs) {
+    pub(super) fn record(&self, key: &Key, now: impl Fn() -> UptimeMs) {
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
         let interval = if self.is_sampling.load(Ordering::Relaxed) {
             SAMPLE_INTERVAL
@@ -46,7 +46,7 @@ impl HotKeySampler {
         }
         if let Some(mut state) = self.state.try_lock() {
             let now = now();
-            state.keys.record(key, value_bytes, interval as f64, now);
+            state.keys.record(key, interval as f64, now);
             self.update_sampling(&mut state, now);
         }
     }
@@ -80,7 +80,7 @@ mod tests {
     fn low_rates_are_exact_and_sampled_rates_are_close() {
         let sampler = HotKeySampler::default();
         let get = |name: &str, at| {
-            sampler.record(&Key::parse(name).unwrap(), 0, || UptimeMs(at));
+            sampler.record(&Key::parse(name).unwrap(), || UptimeMs(at));
         };
         let rate = |name: &str, now| {
             let top = sampler.top(10, UptimeMs(now));

@@ -19,7 +19,7 @@ use super::problems::Problems;
 use super::sampler::HotKeySampler;
 use super::tenant::{Tenant, Tenants};
 use crate::membership::Readiness;
-use crate::node::{Node, NodeError, Operation, Outcome};
+use crate::node::{Node, NodeError};
 use crate::security::{Security, Session, Tls, TlsFailure};
 use crate::telemetry::{LogLimiter, NodeSnapshot};
 use crate::types::{Key, UnixMs};
@@ -158,23 +158,9 @@ impl Edge {
     }
 
     /// Reports a key access to the hot-key tracker.
-    pub(super) fn record_key_access(&self, operation: &Operation, outcome: Option<&Outcome>) {
-        let value_bytes = match (operation, outcome) {
-            (_, Some(Outcome::Hit(entry))) => entry.value.len(),
-            (_, Some(Outcome::Ran { tally, .. })) => tally.value_bytes,
-            (Operation::Put(_, new, _), _) => new.value.len(),
-            _ => 0,
-        };
+    pub(super) fn record_key_access(&self, key: &Key) {
         self.hot_key_sampler
-            .record(operation.key(), value_bytes, || self.node.clock.uptime_ms());
-    }
-
-    /// Records an access to each key of a transaction, given with the size of its value.
-    pub(super) fn record_transaction(&self, keys: &[(Key, usize)]) {
-        for (key, value_bytes) in keys {
-            self.hot_key_sampler
-                .record(key, *value_bytes, || self.node.clock.uptime_ms());
-        }
+            .record(key, || self.node.clock.uptime_ms());
     }
 
     /// Returns the current values of the node's gauges, including buffer usage and certificate

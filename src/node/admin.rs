@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -19,7 +20,7 @@ use crate::link::LinkError;
 use crate::membership::{Endpoints, Readiness};
 use crate::ring::Ring;
 use crate::runtime::block_in_place;
-use crate::store::EvictionPolicy;
+use crate::store::{EvictionPolicy, memory_of};
 use crate::telemetry::NodeSnapshot;
 use crate::types::{Key, NodeId, splitmix};
 
@@ -31,9 +32,43 @@ const ADD_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Location {
     /// The key's slot.
     pub slot: u16,
-    /// The key's owners, primary first. Each is paired with whether it has the key, or with `None`
-    /// if it did not respond.
-    pub owners: Vec<(NodeId, Option<bool>)>,
+    /// The key's owners, primary first.
+    pub owners: Vec<(NodeId, Presence)>,
+}
+
+/// What an owner has of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Presence {
+    /// It has the key.
+    Present(KeyUsage),
+    /// It does not.
+    Absent,
+    /// It has not responded.
+    Unknown,
+}
+
+/// What one replica of a key takes, and when it was last used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyUsage {
+    /// See [`memory_of`].
+    pub bytes: usize,
+    /// The time since the last read or write of which this replica knows.
+    pub idle_ms: u64,
+}
+
+impl Location {
+    /// Returns the usage at the owner that has served the key last.
+    #[must_use]
+    pub fn usage(&self) -> Option<KeyUsage> {
+        let present = self
+            .owners
+            .iter()
+            .filter_map(|(_, presence)| match presence {
+                Presence::Present(usage) => Some(*usage),
+                Presence::Absent | Presence::Unknown => None,
+            });
+        present.min_by_key(|usage| usage.idle_ms)
+    }
 }
 
 /// The routing table: the members of the ring and the primary of each slot.
@@ -99,21 +134,18 @@ impl Node {
     /// Looks up the slot and the owners of a key, and checks which owners have the key.
     pub async fn locate(&self, key: &Key) -> Location {
         let ring = self.ring();
-        let request = Request::Holds(key.clone());
+        let request = Request::Inspect(key.clone());
         let ask = async |owner: &NodeId| {
             let reply = if owner == self.id() {
-                Ok(Reply::Holds(self.holds(key)))
+                Ok(Reply::Inspected(self.inspect(key)))
             } else {
                 self.call_member(owner, &request).await
             };
-            (
-                owner.clone(),
-                if let Ok(Reply::Holds(holds)) = reply {
-                    Some(holds)
-                } else {
-                    None
-                },
-            )
+            let presence = match reply {
+                Ok(Reply::Inspected(usage)) => usage.map_or(Presence::Absent, Presence::Present),
+                _ => Presence::Unknown,
+            };
+            (owner.clone(), presence)
         };
         Location {
             slot: key.slot().index() as u16,
@@ -136,8 +168,8 @@ impl Node {
                 .links
                 .call((node_id, address), &Request::HasWritten, deadline);
             match call.await {
-                Ok(Reply::Holds(false)) => break,
-                Ok(Reply::Holds(true)) => {
+                Ok(Reply::HasWritten(false)) => break,
+                Ok(Reply::HasWritten(true)) => {
                     return Err(NodeError::PreconditionFailed(format!(
                         "{node_id} at {address} has accepted writes in another cluster, and a merge could delete keys; restart the new node with --join"
                     )));
@@ -157,8 +189,12 @@ impl Node {
         self.replicas.numbers().has_reserved() || !self.store().is_empty()
     }
 
-    pub(super) fn holds(&self, key: &Key) -> bool {
-        self.replicas.lock(key.slot(), 0).version(key).is_some()
+    pub(super) fn inspect(&self, key: &Key) -> Option<KeyUsage> {
+        let mut shard = self.replicas.lock(key.slot(), 0);
+        Some(KeyUsage {
+            bytes: memory_of(key, &shard.peek(key)?),
+            idle_ms: shard.idle_ms(key)?,
+        })
     }
 
     async fn call_member(&self, member: &NodeId, request: &Request) -> Result<Reply, LinkError> {
@@ -190,8 +226,8 @@ impl Node {
         }
     }
 
-    /// Returns the keys with the largest values in the local store, each with its value size in
-    /// bytes. Scans the whole store.
+    /// Returns the largest keys in the local store, each with its memory in bytes. Scans the whole
+    /// store.
     #[must_use]
     pub fn largest_keys(&self, count: usize) -> Vec<(Key, usize)> {
         block_in_place(|| self.store().largest(count, self.clock.uptime_ms()))

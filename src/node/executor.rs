@@ -490,6 +490,7 @@ impl Executor {
             value_bytes_max,
             collection_bytes_max: self.replicas.store().collection_bytes_max(),
             total_bytes_max: self.read_bytes_max.max(value_bytes_max),
+            memory_of: crate::store::memory_of,
             clock: self.clock.work_clock(),
         }
     }

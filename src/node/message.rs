@@ -15,7 +15,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-pub use super::losses::LossReport;
+pub use super::admin::KeyUsage;
+use super::losses::LossReport;
 use super::operation::Operation;
 pub use super::transaction::message::{CommitRequest, LockReply, LockRequest, Part};
 use crate::link::{Carries, Lane, LinkReply, Message, Pool};
@@ -39,8 +40,8 @@ pub enum Request {
     Replication(Envelope),
     /// Lists, counts or flushes keys at the primary of their slots.
     Slots(Box<Query>),
-    /// Asks whether the receiver's store has a key, current or not.
-    Holds(Key),
+    /// Asks what the receiver's store has of a key, current or not.
+    Inspect(Key),
     /// Heartbeats, joins and leaves.
     Membership(membership::Request),
     /// Relays a request to a member that the sender cannot reach.
@@ -85,8 +86,8 @@ pub enum Reply {
     Executed(Executed),
     /// Reply to `Request::Slots`.
     Slots(SlotsReply),
-    /// Reply to `Request::Holds` and `Request::HasWritten`.
-    Holds(bool),
+    /// Reply to `Request::HasWritten`.
+    HasWritten(bool),
     /// Reply to `Request::Membership`. Its `Leaving` also rejects other requests while the
     /// responder shuts down.
     Membership(membership::Reply),
@@ -117,6 +118,8 @@ pub enum Reply {
     Locked(LockReply),
     /// Reply to `Request::Commit`.
     Verdicts(Attempts),
+    /// Reply to `Request::Inspect`.
+    Inspected(Option<KeyUsage>),
 }
 
 /// One attempt of some operations, which are either all reads or all writes.

@@ -47,7 +47,7 @@ mod throttle;
 mod transaction;
 mod wave;
 
-pub use self::admin::{Location, Routes};
+pub use self::admin::{KeyUsage, Location, Presence, Routes};
 pub use self::assembly::{Components, Node, NodeConfig, PeerAdminRequest};
 pub use self::batch::PIPELINE_MAX;
 pub(crate) use self::batch::{Action, Batch, Finished, Order};

@@ -227,7 +227,7 @@ impl Done {
             replies,
             is_written,
             degraded,
-            tally,
+            ..
         } = &mut self.outcome
         else {
             return self.clone();
@@ -238,10 +238,7 @@ impl Done {
                 replies: replies.drain(first..).collect(),
                 is_written: *is_written,
                 degraded: *degraded,
-                tally: Tally {
-                    rows: Vec::new(),
-                    value_bytes: tally.value_bytes,
-                },
+                tally: Tally::default(),
             },
             node_id: self.node_id.clone(),
         }

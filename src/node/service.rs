@@ -36,8 +36,8 @@ impl Service for Node {
                     request.serve(&executor, |verdicts| reply.send(verdicts));
                 }))
             }
-            Request::Holds(key) => ServiceReply::Ready(Reply::Holds(self.holds(&key))),
-            Request::HasWritten => ServiceReply::Ready(Reply::Holds(self.has_written())),
+            Request::Inspect(key) => ServiceReply::Ready(Reply::Inspected(self.inspect(&key))),
+            Request::HasWritten => ServiceReply::Ready(Reply::HasWritten(self.has_written())),
             Request::Loss(report) => {
                 self.losses.record(report);
                 ServiceReply::Ready(Reply::Ack)

@@ -307,10 +307,15 @@ impl Store {
     }
 }
 
-/// Returns the memory that an entry takes in a store, in bytes, with a generous share of a hash
-/// table.
+/// Returns the memory that an entry takes in a store, in bytes. This is the size of a key wherever
+/// an operator sees one.
+pub fn memory_of(key: &Key, entry: &Entry) -> usize {
+    Item::cost_of(key, entry)
+}
+
+/// Like [`memory_of`], with a generous share of a hash table.
 pub fn cost_of(key: &Key, entry: &Entry) -> usize {
-    Item::cost_of(key, entry) + cost::TABLE_BYTES_PER_ITEM
+    memory_of(key, entry) + cost::TABLE_BYTES_PER_ITEM
 }
 
 fn collection_bytes_max(memory_bytes_max: usize, value_bytes_max: usize) -> usize {

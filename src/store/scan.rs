@@ -141,7 +141,7 @@ impl Store {
         end?.next_in(slots)
     }
 
-    /// Returns the `count` keys with the largest values, and their value lengths. This scans every
+    /// Returns the `count` largest keys, each with [its memory](super::memory_of). This scans every
     /// shard in turn.
     pub fn largest(&self, count: usize, now: UptimeMs) -> Vec<(Key, usize)> {
         let mut largest: Vec<(usize, Box<[u8]>)> = Vec::new();
@@ -149,7 +149,7 @@ impl Store {
             let shard = shard.lock();
             let items = shard.tables.iter().flat_map(Table::iter);
             for item in items.filter(|item| !item.is_expired(now) && !shard.flushes.hides(item)) {
-                let bytes = item.value_bytes();
+                let bytes = item.cost();
                 if largest.len() == count && largest.last().is_none_or(|(least, _)| bytes <= *least)
                 {
                     continue;

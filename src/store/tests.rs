@@ -413,12 +413,19 @@ fn entries_stay_readable_while_store_grows_and_shrinks() {
 fn the_largest_entries_are_found_in_all_shards() {
     let store = store(64 << 20);
     for number in 0..100 {
-        put(&store, number, &entry(1, 100 + 10 * number));
+        put(&store, number, &entry(1, 2000 * number));
     }
-    put(&store, 200, &until(NOW + 1, entry(2, 10_000)));
+    put(&store, 200, &until(NOW + 1, entry(2, 300_000)));
     let largest = store.largest(3, NOW + 1);
-    assert_eq!(largest, [(key(99), 1090), (key(98), 1080), (key(97), 1070)]);
-    assert_eq!(store.largest(1, NOW), [(key(200), 10_000)]);
+    let sized = |number| {
+        (
+            key(number),
+            memory_of(&key(number), &entry(1, 2000 * number)),
+        )
+    };
+    assert_eq!(largest[0], sized(99));
+    assert_eq!(largest[2].1, sized(97).1);
+    assert_eq!(store.largest(1, NOW)[0].0, key(200));
 }
 
 #[test]

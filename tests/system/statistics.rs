@@ -212,8 +212,30 @@ fn cli_shows_every_lookup_and_write() {
             .text()
             .contains(r#"{access="write",command="incrby""#)
     );
-    let hot = cli(node, &["hot"]);
-    assert!(hot.lines().any(|line| line.ends_with(" 5 n")), "{hot}");
+}
+
+#[test]
+fn key_has_the_same_size_in_every_view() {
+    let cluster = Cluster::start(3);
+    let mut client = Client::connect(cluster[1].address);
+    let long = "v".repeat(50_000);
+    client.set_up(&[
+        format!("MSET a {long} b 1"),
+        "HSET hash name Alice".into(),
+        format!("RPUSH list {long} {long}"),
+    ]);
+
+    let get = |path: &str| cluster[2].get(path).expect(200);
+    for key in ["a", "b", "hash", "list"] {
+        let bytes = client.query(&format!("MEMORY USAGE {key}")).integer();
+        assert_eq!(get(&format!("/admin/locate/{key}"))["bytes"], bytes);
+        for (path, list, name) in [("hot-keys", "keys", "key"), ("largest-keys", "keys", "key")] {
+            let ranking = get(&format!("/admin/{path}?cluster=true"));
+            let mut rows = ranking[list].as_array().unwrap().iter();
+            let row = rows.find(|row| row[name] == key).expect(key);
+            assert_eq!(row["bytes"], bytes, "{key} in {path}");
+        }
+    }
 }
 
 #[test]

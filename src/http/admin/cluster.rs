@@ -16,6 +16,8 @@ use crate::http::shared::request;
 use crate::http::shared::state::HttpEdge;
 use crate::http::shared::status::{cache_stats, cluster_stats, now};
 use crate::membership::rfc3339;
+use crate::node::Presence;
+use crate::types::NodeId;
 
 /// `GET /admin/cluster`
 pub(crate) async fn cluster(State(edge): State<HttpEdge>) -> Json<Value> {
@@ -125,11 +127,11 @@ pub(crate) async fn locate(
     let _in_flight = edge.tenants.operators.begin(1).await?;
     let location = edge.node.locate(&key).await;
 
-    let owners: Vec<_> = location
-        .owners
-        .iter()
-        .map(|(node_id, holds)| json!({"node_id": node_id, "holds": holds}))
-        .collect();
+    let describe = |(node_id, presence): &(NodeId, Presence)| {
+        let holds = (*presence != Presence::Unknown).then_some(*presence != Presence::Absent);
+        json!({"node_id": node_id, "holds": holds})
+    };
+    let owners = Vec::from_iter(location.owners.iter().map(describe));
     let (key, encoding) = request::key_text(key.as_bytes());
     let mut located = json!({
         "key": key,
@@ -138,6 +140,10 @@ pub(crate) async fn locate(
         "node_id": edge.node.id(),
         "timestamp": now(&edge.node),
     });
+    if let Some(usage) = location.usage() {
+        located["bytes"] = usage.bytes.into();
+        located["idle_ms"] = usage.idle_ms.into();
+    }
     if let Some(encoding) = encoding {
         located["key_encoding"] = encoding.into();
     }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::client::{PrefixUsage, SlowCommand};
 use crate::edge::HotKeys;
 use crate::http::shared::error::ApiError;
-use crate::http::shared::request::key_text;
+use crate::http::shared::request::{json_key, key_text};
 use crate::http::shared::state::HttpEdge;
 use crate::membership::rfc3339;
 use crate::node::Node;
@@ -35,6 +35,9 @@ struct Params {
     /// Whether to rank keys across all members.
     #[serde(default)]
     cluster: bool,
+    /// Set by a member that merges the rankings of all.
+    #[serde(default)]
+    partial: bool,
     /// Accepted but unused. The proxy has already handled `node=` by the time this handler runs.
     #[serde(rename = "node")]
     _node: Option<String>,
@@ -49,6 +52,7 @@ struct Ranked {
     /// Requests per second. Set only for hot keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     rate: Option<f64>,
+    /// The memory of one replica. 0 for a hot key that does not exist.
     bytes: usize,
     /// For hot keys, the node that received the most requests for the key. For largest keys, a node
     /// that stores the key.
@@ -74,12 +78,24 @@ pub(crate) async fn hot(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<V
     let params = parse_params(&uri, false)?;
     let local = edge.hot_keys(KEYS_MAX).into_iter().map(|hot_key| Ranked {
         rate: Some((hot_key.rate * 100.0).round() / 100.0),
-        ..Ranked::new(&hot_key.key, hot_key.value_bytes as usize, &edge.node)
+        ..Ranked::new(&hot_key.key, 0, &edge.node)
     });
-    let keys = rank(&edge.node, uri.path(), &params, local.collect(), |key| {
+    let mut keys = rank(&edge.node, uri.path(), &params, local.collect(), |key| {
         key.rate.unwrap_or_default()
     })
     .await;
+
+    // Only a key's owners know its size.
+    let measure = async |ranked: &mut Ranked| {
+        if let Ok(key) = json_key(&ranked.key, ranked.key_encoding.as_deref()) {
+            let usage = edge.node.locate(&key).await.usage();
+            ranked.bytes = usage.map_or(0, |usage| usage.bytes);
+        }
+    };
+    if !params.partial {
+        join_all(keys.iter_mut().map(measure)).await;
+    }
+
     let window = HotKeys::WINDOW_MS as f64 / 1000.0;
     Ok(Json(
         json!({"keys": keys, "window_s": window, "timestamp": rfc3339(edge.node.clock.wall())}),
@@ -186,7 +202,10 @@ async fn from_peers<T: DeserializeOwned>(
         .prefix
         .as_ref()
         .map(|text| format!("&prefix={}", utf8_percent_encode(text, NON_ALPHANUMERIC)));
-    let target = format!("{path}?limit={KEYS_MAX}{}", prefix.unwrap_or_default());
+    let target = format!(
+        "{path}?partial=true&limit={KEYS_MAX}{}",
+        prefix.unwrap_or_default()
+    );
     let members = node.members();
     let requests = members
         .peers()

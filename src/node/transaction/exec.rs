@@ -111,8 +111,8 @@ pub(crate) enum Keyless {
 /// What an [`Exec`] leaves apart from its replies.
 #[derive(Default)]
 pub(crate) struct Report {
-    /// The keys of a transaction, each with the size of its value.
-    pub(crate) keys: Vec<(Key, usize)>,
+    /// The keys of a transaction.
+    pub(crate) keys: Vec<Key>,
     /// The last key for which it has waited.
     pub(crate) waited_for: Option<Key>,
     /// The memory of the replies: its own, and that of its group.

@@ -95,6 +95,11 @@ impl LockedShard<'_> {
         version
     }
 
+    /// Returns the time since a key was last used, in milliseconds.
+    pub fn idle_ms(&self, key: &Key) -> Option<u64> {
+        self.store.idle_ms(key, self.now)
+    }
+
     /// Returns a key's version. If it is absent, returns its token, which it gets now if it has
     /// none. Only the primary may call this.
     pub fn watch(&mut self, key: &Key) -> Version {
