@@ -17,10 +17,10 @@ commands! {
     "expireat"    -3 [READ WRITE TTL] FIRST |draft, call| expire(draft, call, EXAT);
     "pexpireat"   -3 [READ WRITE TTL] FIRST |draft, call| expire(draft, call, PXAT);
     "persist"      2 [READ WRITE TTL] FIRST persist;
-    "ttl"          2 [READ]           FIRST |draft, call| ttl(draft, call, EX);
-    "pttl"         2 [READ]           FIRST |draft, call| ttl(draft, call, PX);
-    "expiretime"   2 [READ]           FIRST |draft, call| ttl(draft, call, EXAT);
-    "pexpiretime"  2 [READ]           FIRST |draft, call| ttl(draft, call, PXAT);
+    "ttl"          2 [READ PEEK]      FIRST |draft, call| ttl(draft, call, EX);
+    "pttl"         2 [READ PEEK]      FIRST |draft, call| ttl(draft, call, PX);
+    "expiretime"   2 [READ PEEK]      FIRST |draft, call| ttl(draft, call, EXAT);
+    "pexpiretime"  2 [READ PEEK]      FIRST |draft, call| ttl(draft, call, PXAT);
 }
 
 /// The time unit of an argument.

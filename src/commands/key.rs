@@ -9,14 +9,14 @@ use crate::{Call, Draft, Error, Page, Reply};
 commands! {
     "del"       -2 [WRITE DELETE]  ALL    del;
     "unlink"    -2 [WRITE DELETE]  ALL    del;
-    "exists"    -2 [READ]          ALL    exists;
+    "exists"    -2 [READ PEEK]     ALL    exists;
     "touch"     -2 [READ]          ALL    exists;
-    "type"       2 [READ]          FIRST  kind;
+    "type"       2 [READ PEEK]     FIRST  kind;
     "rename"     3 [READ WRITE]    TWO    |draft, call| rename(draft, call, true).map(|_| Reply::OK);
     "renamenx"   3 [READ WRITE]    TWO    |draft, call| rename(draft, call, false).map(Reply::from);
     "copy"      -3 [READ WRITE]    TWO    copy;
-    "object"    -2 [READ]          SECOND object;
-    "memory"    -2 [READ]          SECOND memory;
+    "object"    -2 [READ PEEK]     SECOND object;
+    "memory"    -2 [READ PEEK]     SECOND memory;
     "metadata"   2 [READ INTERNAL] FIRST  metadata;
     "page"       3 [READ DATA INTERNAL]       FIRST page;
     "export"     2 [READ DATA INTERNAL]       FIRST export;
@@ -140,11 +140,6 @@ fn object(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
                 "OBJECT FREQ is not supported; run `shoal hot` to find the busiest keys",
             ));
         }
-        ("idletime", 3) => {
-            return Err(Error::unsupported(
-                "OBJECT IDLETIME is not supported; to remove idle keys, renew a TTL on each read with GETEX or EXPIRE",
-            ));
-        }
         _ => return Err(call.unknown_subcommand()),
     };
     Ok(draft.get(call.key()).map_or(Reply::Null, describe))
@@ -202,7 +197,6 @@ mod tests {
             TYPE c => none
             OBJECT ENCODING b => "listpack"
             OBJECT FREQ b => UNSUPPORTED OBJECT FREQ is not supported; run `shoal hot`…
-            OBJECT IDLETIME b => UNSUPPORTED…
             OBJECT HELP => UNSUPPORTED unknown subcommand 'HELP'…
             MEMORY USAGE a SAMPLES 0 => 101
             MEMORY USAGE c => nil

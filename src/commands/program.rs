@@ -192,6 +192,14 @@ impl Program {
         self.calls.iter().any(|call| call.flags().contains(flag))
     }
 
+    /// Whether all calls have [`Flags::PEEK`].
+    #[must_use]
+    pub fn only_peeks(&self) -> bool {
+        self.calls
+            .iter()
+            .all(|call| call.flags().contains(Flags::PEEK))
+    }
+
     /// Runs the program on `draft`, which must hold all of its keys. As in Redis, a call that fails
     /// does not stop the others. `id` determines the versions of the writes, and its time must be
     /// above all loaded versions.

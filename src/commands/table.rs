@@ -53,6 +53,13 @@ impl Spec {
         .flatten()
     }
 
+    /// Whether only all owners of its key together can answer the command, given its first
+    /// `argument`. It then runs like a command without keys, and not on a [`Draft`].
+    #[must_use]
+    pub fn asks_all_owners(&self, argument: &[u8]) -> bool {
+        self.name == "object" && argument.eq_ignore_ascii_case(b"idletime")
+    }
+
     /// Looks up a command by its lowercase name.
     #[must_use]
     pub fn find(name: &str) -> Option<&'static Spec> {
@@ -96,6 +103,8 @@ impl Flags {
     pub const LIST: Flags = Flags(128);
     /// The command changes at most a TTL.
     pub const TTL: Flags = Flags(256);
+    /// The command only describes a key, which does not count as a use.
+    pub const PEEK: Flags = Flags(512);
 
     /// Returns the union of two sets of flags.
     #[must_use]

@@ -308,6 +308,7 @@ impl Execution {
     fn dispatch_as(&mut self, name: &str, arguments: Vec<Bytes>) -> Result<Step, Error> {
         let call = match Spec::find(name).filter(|spec| !spec.flags.contains(Flags::INTERNAL)) {
             Some(spec) if !accepts_arity(spec.arity, arguments.len()) => return Err(WRONG_ARITY),
+            Some(spec) if spec.asks_all_owners(&arguments[1]) => None,
             Some(spec) => Some(Call::parse(
                 spec,
                 self.database,

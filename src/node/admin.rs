@@ -153,6 +153,28 @@ impl Node {
         }
     }
 
+    /// Returns the time since a key was last read or written at any owner that responds, or `None` if
+    /// it does not exist.
+    ///
+    /// # Errors
+    /// Fails if this node is not serving, or no owner responds.
+    pub async fn idle_time(&self, key: &Key) -> Result<Option<Duration>, NodeError> {
+        self.membership.check_serving(self.deadline()).await?;
+        let location = self.locate(key).await;
+        if location
+            .owners
+            .iter()
+            .all(|(_, presence)| *presence == Presence::Unknown)
+        {
+            return Err(NodeError::Undecided(
+                "no owner of the key has responded".into(),
+            ));
+        }
+        Ok(location
+            .usage()
+            .map(|usage| Duration::from_millis(usage.idle_ms)))
+    }
+
     /// Makes the node at `address` a member.
     ///
     /// # Errors

@@ -131,7 +131,7 @@ impl Executor {
 
     /// Runs an operation that neither writes nor has a script.
     pub(super) fn read(&self, operation: &Operation) -> Attempt {
-        self.read_by(operation, LockedShard::read)
+        self.read_by(operation, LockedShard::check_read)
     }
 
     /// Like `read`, but a primary may also wait until its followers have the writes in flight.
@@ -147,7 +147,7 @@ impl Executor {
         }
 
         let since = self.replicas.activations();
-        match self.read_by(&operation, LockedShard::read_ahead) {
+        match self.read_by(&operation, LockedShard::check_read_ahead) {
             Ok(result) => {
                 let slot = operation.slot();
                 let answer = answer.holding(result);
@@ -187,25 +187,29 @@ impl Executor {
     fn read_by<'a>(
         &'a self,
         operation: &Operation,
-        read: impl Fn(&mut LockedShard<'a>, &Key) -> Result<Option<Entry>, Retry>,
+        check: impl Fn(&mut LockedShard<'a>, &Key) -> Result<(), Retry>,
     ) -> Attempt {
         let mut shard = self.replicas.lock(operation.slot(), 0);
         let Some(program) = operation.program() else {
-            let entry = match read(&mut shard, operation.key()) {
-                Ok(entry) => entry,
-                Err(retry) => return refuse_read(&shard, operation, retry),
-            };
+            if let Err(retry) = check(&mut shard, operation.key()) {
+                return refuse_read(&shard, operation, retry);
+            }
+            let entry = shard.get(operation.key());
             drop(shard);
             return Ok(Ok(first_page(entry)));
         };
 
-        // A dry run names the version that it needs, so any copy of that will do.
         let mut read = |key| {
+            // A dry run names the version that it needs, so any copy of that will do.
             if program.is_dry_run() {
-                Ok(shard.peek(key))
-            } else {
-                read(&mut shard, key)
+                return Ok(shard.peek(key));
             }
+            check(&mut shard, key)?;
+            Ok(if program.only_peeks() {
+                shard.peek(key)
+            } else {
+                shard.get(key)
+            })
         };
         let entries: SmallVec<[_; 1]> = match distinct_keys(program)
             .map(|key| Ok((key.clone(), read(key)?)))

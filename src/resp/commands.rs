@@ -533,6 +533,12 @@ impl Spec {
         self.class == Class::Read
     }
 
+    /// See [`commands::Spec::asks_all_owners`].
+    fn asks_all_owners(&self, command: &Command) -> bool {
+        self.data
+            .is_some_and(|data| data.asks_all_owners(command.get(1)))
+    }
+
     fn is_pubsub(&self) -> bool {
         self.name.ends_with("subscribe") || matches!(self.name, "publish" | "spublish" | "pubsub")
     }

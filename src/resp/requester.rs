@@ -55,7 +55,7 @@ impl Requester {
         Ok(())
     }
 
-    fn check_key(&self, right: Right, key: &Key) -> Result<(), Error> {
+    pub(super) fn check_key(&self, right: Right, key: &Key) -> Result<(), Error> {
         self.principal
             .check(right, key)
             .map_err(|denial| self.deny(&denial))

@@ -239,6 +239,46 @@ fn key_has_the_same_size_in_every_view() {
 }
 
 #[test]
+fn idle_time_counts_from_the_last_use_at_any_node() {
+    let cluster = Cluster::start(3);
+    let mut clients = [1, 2, 3].map(|number| Client::connect(cluster[number].address));
+    let keys = ["k1", "k2", "k3"];
+    clients[0].query("MSET k1 v k2 v k3 v unused v");
+    for client in &mut clients {
+        client.query("MGET k1 k2 k3");
+    }
+
+    let describe = ["TYPE", "TTL", "EXISTS", "MEMORY USAGE", "OBJECT IDLETIME"];
+    let describe = describe.map(|command| format!("{command} unused"));
+    let idle = |client: &mut Client| client.pipeline(&describe)[4].integer();
+    assert!(poll(WAIT_TIMEOUT, || idle(&mut clients[0]) >= 3));
+
+    let script = "return redis.call('object', 'idletime', 'unused')";
+    let before = clients[1].eval(script).integer();
+    assert!(before >= 3);
+    let replies = clients[1].pipeline(&[
+        "MULTI",
+        "SET new v",
+        "OBJECT IDLETIME new",
+        "OBJECT IDLETIME none",
+        "OBJECT IDLETIME unused",
+        "EXEC",
+    ]);
+    assert_eq!(replies[5].array()[1..3], [Reply::Integer(0), Reply::Nil]);
+    assert!(replies[5].array()[3].integer() >= before);
+
+    for (client, key) in clients.iter_mut().zip(keys) {
+        client.query(&format!("GET {key}"));
+    }
+    for client in &mut clients {
+        let unused = idle(client);
+        for key in keys {
+            assert!(client.query(&format!("OBJECT IDLETIME {key}")).integer() < unused - 1);
+        }
+    }
+}
+
+#[test]
 fn clients_cannot_make_up_labels() {
     let cluster = Cluster::start(1);
     let commands = [

@@ -21,11 +21,11 @@ impl LockedShard<'_> {
         self.now
     }
 
-    /// Reads a key for a client, and marks it as used at all replicas.
+    /// Checks that this node may read a key for a client.
     ///
     /// # Errors
     /// [`Retry::NotServing`].
-    pub fn read(&mut self, key: &Key) -> Result<Option<Entry>, Retry> {
+    pub fn check_read(&mut self, key: &Key) -> Result<(), Retry> {
         // The lookup reports the key's eviction, on which `can_read` depends.
         if self.store.has_deferred() {
             self.version(key);
@@ -36,21 +36,21 @@ impl LockedShard<'_> {
             key.slot(),
             key,
         ) {
-            Ok(self.get(key))
+            Ok(())
         } else {
             Err(self.not_serving(key.slot()))
         }
     }
 
-    /// Like [`LockedShard::read`], at a primary that
+    /// Like [`LockedShard::check_read`], at a primary that
     /// [should](super::Logs::can_read_behind_barrier) also show the writes in flight. The result
     /// may go to a client only after a [barrier](LockedShard::barrier).
     ///
     /// # Errors
     /// [`Retry::NotServing`].
-    pub fn read_ahead(&mut self, key: &Key) -> Result<Option<Entry>, Retry> {
+    pub fn check_read_ahead(&mut self, key: &Key) -> Result<(), Retry> {
         if self.state.logs.can_read_behind_barrier(key.slot(), key) {
-            Ok(self.get(key))
+            Ok(())
         } else {
             Err(self.not_serving(key.slot()))
         }
@@ -319,7 +319,8 @@ impl LockedShard<'_> {
         *time
     }
 
-    pub(super) fn get(&mut self, key: &Key) -> Option<Entry> {
+    /// Like [`LockedShard::peek`], and marks the key as used at all replicas.
+    pub fn get(&mut self, key: &Key) -> Option<Entry> {
         self.shards.pacer.note_request(self.now);
         let Some((entry, is_news)) = self.store.get(key, self.now) else {
             self.settle();

@@ -56,7 +56,7 @@ pub(super) fn client(call: &mut Call<'_, '_>) -> Planned {
         ("no-evict", "on" | "off", 3) | ("no-touch", "off", 3) => {}
         ("no-touch", "on", 3) => {
             return Err(Error::unsupported(
-                "CLIENT NO-TOUCH is not supported; every read counts as a use, but SCAN and KEYS do not",
+                "CLIENT NO-TOUCH is not supported; every read of a value counts as a use, but SCAN, TYPE and TTL do not",
             ));
         }
         ("tracking", ..) => {

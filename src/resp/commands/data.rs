@@ -8,10 +8,11 @@
 //! Invariant: a fast form has the replies and the effects of the general one. Only a command with
 //! more than a thousand keys is not atomic.
 
-use super::{Call, Plan, Planned, first};
+use super::{Call, Plan, Planned, first, reply};
 use crate::commands::{self, BULK_DELETES, Error, Program, Reply, Spec};
 use crate::node::{Action, BATCH_OPERATIONS_MAX, Operation};
 use crate::resp::error::CommandResult;
+use crate::security::Right;
 use crate::telemetry::Limit;
 use crate::types::{Condition, NewValue};
 
@@ -24,6 +25,7 @@ pub(super) fn planner(spec: &Spec) -> fn(&mut Call<'_, '_>) -> Planned {
         "mget" => mget,
         "del" | "unlink" => del,
         "exists" | "touch" => exists,
+        "object" => object,
         _ => run,
     }
 }
@@ -116,9 +118,9 @@ fn mget(call: &mut Call<'_, '_>) -> Planned {
 }
 
 fn exists(call: &mut Call<'_, '_>) -> Planned {
-    let wall = call.wall();
+    let (name, wall) = (call.spec.name, call.wall());
     let exists = |key| {
-        let program = Program::new(commands::Call::new("exists", key, []), wall);
+        let program = Program::new(commands::Call::new(name, key, []), wall);
         program
             .expect("a call with one key should have one slot")
             .into()
@@ -127,6 +129,30 @@ fn exists(call: &mut Call<'_, '_>) -> Planned {
         Some(action) => Ok(Plan::Run(action, Box::new(sum))),
         None => run(call),
     }
+}
+
+/// For `OBJECT IDLETIME`, asks all owners, because a replica learns of another's reads only after up
+/// to a minute.
+fn object(call: &mut Call<'_, '_>) -> Planned {
+    if !call.spec.asks_all_owners(call.command) {
+        return run(call);
+    }
+    if call.len() != 3 {
+        return Err(Error::wrong_arity("object|idletime"));
+    }
+
+    let (requester, key) = (call.requester()?, call.key(2)?);
+    requester.check_key(Right::Read, &key)?;
+    let uncommitted = call.session.uncommitted.as_ref();
+    if let Some([_, kind]) = uncommitted.and_then(|own| own.get(&key)) {
+        return reply(kind.map_or(Reply::Null, |_| Reply::Integer(0)));
+    }
+
+    Plan::sequential(async move {
+        let _in_flight = requester.tenant.begin(1).await?;
+        let idle = requester.edge.node.idle_time(&key).await?;
+        Ok(idle.map_or(Reply::Null, |idle| Reply::Integer(idle.as_secs() as i64)))
+    })
 }
 
 /// Returns how to run one read for each key, or `None` if one program can read them all.

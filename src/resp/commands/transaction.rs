@@ -178,14 +178,14 @@ fn plan_all(
     exec.watch(watched);
 
     for (spec, command) in queued {
-        if spec.data.is_some() {
+        if spec.data.is_some() && !spec.asks_all_owners(&command) {
             match parse_queued(session, spec, &command) {
                 Ok(call) => exec.push_call(call),
                 Err(error) => exec.push_reply(Reply::Error(error))?,
             }
         } else if matches!(
             spec.name,
-            "scan" | "keys" | "dbsize" | "randomkey" | "flushdb" | "flushall"
+            "scan" | "keys" | "dbsize" | "randomkey" | "flushdb" | "flushall" | "object"
         ) {
             let mut client = Box::new(session.detach()?);
             client.gone = Some(session.gone.get_or_insert_default().clone());
