@@ -38,7 +38,14 @@ fn row(slow: SlowCommand) -> [String; 7] {
     };
     [
         output::duration(slow.duration_us as f64 / 1e6),
-        output::command(&slow.protocol, &slow.command) + &calls,
+        format!(
+            "{} {}",
+            output::command(&slow.protocol, &slow.command),
+            slow.subject
+        )
+        .trim_end()
+        .to_string()
+            + &calls,
         format!("{} {}", slow.client, slow.client_name)
             .trim_end()
             .into(),

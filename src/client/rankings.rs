@@ -20,11 +20,15 @@ pub struct SlowCommand {
     pub protocol: String,
     /// The command's name, in lowercase.
     pub command: String,
-    /// How many calls of the command ran together, in a pipeline, a transaction or a batch.
+    /// How many calls of the command were slow, in a pipeline, a transaction or a batch. The other
+    /// fields describe the slowest.
     pub calls: u64,
-    /// The first key, or the one for which a transaction has waited, with `\xNN` for bytes that are
+    /// The first key, or the one that has made a transaction slow, with `\xNN` for bytes that are
     /// not UTF-8. Empty if there is none.
     pub key: String,
+    /// The SHA-1 of a script, the pattern of a scan, or the prefix of a flush. Empty if there is
+    /// none.
+    pub subject: String,
     /// The client's address.
     pub client: String,
     /// The name from `CLIENT SETNAME`, or empty.

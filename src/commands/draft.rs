@@ -446,6 +446,10 @@ impl Draft {
         Some((self.context.memory_of)(key, self.get(key)?))
     }
 
+    pub(crate) fn clock(&self) -> Elapsed {
+        (self.context.clock)()
+    }
+
     pub(crate) fn now(&self) -> UptimeMs {
         self.context.now
     }

@@ -3,6 +3,7 @@
 //! Invariant: a program has at least one key, and all of its keys are in one slot.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -243,7 +244,12 @@ impl Program {
     #[inline]
     fn run_calls(&self, draft: &mut Draft, run_script: RunScript<'_>) -> Result<Replies, Abort> {
         let mut replies = Replies::with_capacity(self.calls.len());
-        for call in &self.calls {
+        // Reading the clock takes a system call, and only an expensive program can take long.
+        let is_timed = self.turn.is_some() && self.calls.len() > 1;
+        let mut longest = Duration::ZERO;
+
+        for (index, call) in self.calls.iter().enumerate() {
+            let started = is_timed.then(|| draft.clock());
             let stored_bytes = draft.stored_bytes(call);
             let mut reply = match (replies.last(), &call.script) {
                 (Some(error @ Reply::Error(_)), _) if call.is_dependent => error.clone(),
@@ -263,6 +269,13 @@ impl Program {
 
             draft.check_size()?;
             replies.push(reply);
+
+            if let Some(time) = started.map(|started| draft.clock().since(started).cpu)
+                && time > longest
+            {
+                longest = time;
+                draft.tally.slowest_call = Some(index);
+            }
         }
 
         Ok(replies)
@@ -300,8 +313,6 @@ impl TryFrom<Unchecked> for Program {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use shoal_types::Elapsed;
 
     use super::*;

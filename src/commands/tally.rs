@@ -21,6 +21,8 @@ const ROWS_MAX: usize = 128;
 pub struct Tally {
     /// One row for each command and error code.
     pub rows: Vec<TallyRow>,
+    /// If the program is expensive and has several calls, the index of the one that took longest.
+    pub slowest_call: Option<usize>,
 }
 
 /// The part of a [`Tally`] for one command.

@@ -369,6 +369,16 @@ impl Workspace {
         self.rows.iter().map(|row| (&row.key, row.is_written))
     }
 
+    /// The key with the largest stored value, unless all fit in their snapshots.
+    #[must_use]
+    pub fn largest_key(&self) -> Option<&Key> {
+        let bytes = |row: &&Row| row.stored.bytes() + row.stored.omitted_bytes;
+        let largest = self.rows.iter().max_by_key(bytes);
+        largest
+            .filter(|row| bytes(row) > COPIED_BYTES_MAX)
+            .map(|row| &row.key)
+    }
+
     /// Returns the locked keys.
     #[must_use]
     pub fn into_keys(self) -> Vec<Key> {

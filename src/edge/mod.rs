@@ -35,7 +35,7 @@ pub(crate) use self::operation::{Routing, Running, is_degraded};
 pub(crate) use self::principal::{Denial, Principal};
 pub(crate) use self::problems::Cause;
 pub(crate) use self::protocol::{Protocol, Rejection};
-pub(crate) use self::record::{Answered, Failure, Sender};
+pub(crate) use self::record::{Answered, Failure, Sender, Subject};
 pub(crate) use self::slow_log::{SlowCommand, SlowLog};
 pub(crate) use self::state::Edge;
 pub use self::state::ReloadResult;

@@ -49,7 +49,8 @@ pub(crate) struct Running<'a> {
     operations: usize,
     /// Why it was not admitted. Its other commands would wait as long again.
     rejection: Option<NodeError>,
-    elapsed: Duration,
+    /// How long the latest commands have waited to be admitted.
+    waited: Duration,
 }
 
 impl Edge {
@@ -127,7 +128,7 @@ impl Edge {
             batch: self.node.batch(&tenant.share, order, actions),
             operations: operations.min(PIPELINE_MAX),
             rejection: None,
-            elapsed: Duration::ZERO,
+            waited: Duration::ZERO,
         }
     }
 
@@ -175,13 +176,14 @@ impl Edge {
 impl<'a> Running<'a> {
     /// Returns the result of the next command, of which there must be one.
     pub(crate) async fn next(&mut self) -> Finished {
-        let finished = loop {
+        let mut finished = loop {
             match self.batch.pop() {
                 Some(finished) => break finished,
                 // Boxed to keep the future of a connection small.
                 None => Box::pin(self.advance()).await,
             }
         };
+        finished.elapsed += self.waited;
 
         for (operation, result) in finished.operations.iter().zip(&finished.results) {
             self.edge.record_operation(operation, result);
@@ -190,11 +192,6 @@ impl<'a> Running<'a> {
             self.edge.record_key_access(key);
         }
         finished
-    }
-
-    /// How long the last command, and those that ran with it, have taken.
-    pub(crate) fn elapsed(&self) -> Duration {
-        self.elapsed
     }
 
     /// Returns the reservation for the replies.
@@ -209,11 +206,12 @@ impl<'a> Running<'a> {
 
         let clock = &self.edge.node.clock;
         let started = clock.now();
-        match self.tenant.begin(self.operations).await {
+        let admitted = self.tenant.begin(self.operations).await;
+        self.waited = clock.now().since(started);
+        match admitted {
             Ok(_in_flight) => self.batch.advance().await,
             Err(error) => self.rejection = Some(error),
         }
-        self.elapsed = clock.now().since(started);
     }
 }
 

@@ -8,12 +8,14 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tracing::{info, warn};
 
 use super::problems::{Cause, Problem};
 use super::slow_log::SlowCommand;
 use super::{Edge, Tenant};
 use crate::commands::Lookups;
+use crate::lua::sha1;
 use crate::runtime::Now;
 use crate::telemetry::{ACCESS_LOG, CommandName, Protocol};
 use crate::types::KeyText;
@@ -38,10 +40,29 @@ pub(crate) struct Answered<'a> {
     pub(crate) command: &'static CommandName,
     /// The first key. Empty if there is none.
     pub(crate) key: &'a [u8],
+    pub(crate) subject: Option<&'a Subject>,
     pub(crate) elapsed: Duration,
     pub(crate) lookups: Lookups,
     /// The status for the access log, such as `hit` or `stored`.
     pub(crate) result: Result<&'static str, Failure<'a>>,
+}
+
+/// What tells the calls of a command apart in the slow log, other than their keys.
+#[derive(Debug)]
+pub(crate) enum Subject {
+    /// A pattern, a prefix, or the SHA-1 of a script.
+    Text(Bytes),
+    /// The text of a script. The log has its SHA-1, because it can contain values.
+    Script(Bytes),
+}
+
+impl Subject {
+    fn logged(&self) -> Box<[u8]> {
+        match self {
+            Subject::Text(text) => text[..text.len().min(LOGGED_KEY_BYTES_MAX)].into(),
+            Subject::Script(source) => sha1(source).as_bytes().into(),
+        }
+    }
 }
 
 /// The error that a client has got.
@@ -61,6 +82,7 @@ impl Edge {
         let Answered {
             command,
             key,
+            subject,
             elapsed,
             lookups,
             result,
@@ -94,6 +116,7 @@ impl Edge {
                     calls: 1,
                     batch: sender.batch,
                     key: key.into(),
+                    subject: subject.map(Subject::logged).unwrap_or_default(),
                     address: sender.address,
                     client_name: (sender.name)(),
                     api_key: sender.tenant.name.clone(),

@@ -4,7 +4,7 @@
 //! Half of the log has the latest commands, and half the slowest of the last hour. One slow command
 //! delays many others, which must not displace it.
 //!
-//! Invariant: an entry has no argument but one key.
+//! Invariant: an entry has no argument but one key, and a pattern or the SHA-1 of a script.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -34,12 +34,14 @@ pub(crate) struct SlowCommand {
     pub(crate) elapsed: Duration,
     pub(crate) protocol: Protocol,
     pub(crate) command: &'static str,
-    /// How many calls of the command ran together, in a pipeline or a transaction. `key` is that of
-    /// the first.
+    /// How many calls of the command were slow, in a pipeline or a transaction. The other fields
+    /// describe the slowest.
     pub(crate) calls: u64,
     /// See [`Sender::batch`](super::Sender::batch).
     pub(super) batch: Option<Now>,
     pub(crate) key: Box<[u8]>,
+    /// See [`Subject`](super::Subject). Empty if there is none.
+    pub(crate) subject: Box<[u8]>,
     pub(crate) address: SocketAddr,
     pub(crate) client_name: String,
     pub(crate) api_key: Option<Arc<str>>,
@@ -49,9 +51,8 @@ impl SlowLog {
     /// The number of entries that are kept, as by default in Redis.
     pub(crate) const ENTRIES_MAX: usize = 128;
 
-    /// Adds the `entry` of a command. Commands that ran together have the same `batch` and
-    /// `elapsed`, and share one entry for each name. Otherwise, the fast commands of a pipeline
-    /// would displace the one that held them up.
+    /// Adds the `entry` of a command. Those of one `batch` share an entry for each name.
+    /// Otherwise, one pipeline that has waited for a failover would displace all others.
     pub(super) fn add(
         &mut self,
         command: &str,
@@ -61,13 +62,19 @@ impl SlowLog {
         entry: impl FnOnce() -> SlowCommand,
     ) {
         let is_same = |other: &&mut SlowCommand| {
-            (other.batch, other.elapsed, other.address, other.command)
-                == (batch, elapsed, address, command)
+            (other.batch, other.address, other.command) == (batch, address, command)
         };
         if batch.is_some()
             && let Some(same) = self.0.iter_mut().take(BATCH_ENTRIES_MAX).find(is_same)
         {
             same.calls += 1;
+            if elapsed > same.elapsed {
+                *same = SlowCommand {
+                    id: same.id,
+                    calls: same.calls,
+                    ..entry()
+                };
+            }
             return;
         }
         let entry = entry();
@@ -107,7 +114,7 @@ mod tests {
                 SocketAddr::from(([127, 0, 0, 1], 1)),
                 Duration::from_millis(ms),
             );
-            let (id, at, key, client_name, api_key) = Default::default();
+            let (id, at, key, subject, client_name, api_key) = Default::default();
             let (protocol, uptime) = (Protocol::Redis, UptimeMs(now));
             let entry = SlowCommand {
                 id,
@@ -119,6 +126,7 @@ mod tests {
                 calls: 1,
                 batch: None,
                 key,
+                subject,
                 address,
                 client_name,
                 api_key,

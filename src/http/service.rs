@@ -237,17 +237,19 @@ impl Http {
         }
 
         let has_body = !request.body().is_end_stream();
-        let requester = Requester {
-            caller,
-            tenant: &tenant,
-            batch: None,
-        };
         let is_for_key =
             matches!(admitted, Ok(Admitted::As(_))) && request.uri().path().starts_with(PREFIX);
         // A request for one key is recorded by its handler, which knows the key.
         let recorded = record::name_of_request(request.method(), request.uri().path())
             .filter(|_| !is_for_key)
             .map(|command| (command, self.edge.node.clock.now()));
+        let subject = recorded.and_then(|_| record::subject_of_request(request.uri()));
+        let requester = Requester {
+            caller,
+            tenant: &tenant,
+            batch: None,
+            subject: subject.as_ref(),
+        };
 
         let (mut response, unread) = match admitted {
             Ok(Admitted::As(principal)) if is_for_key => {

@@ -9,6 +9,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 use std::{mem, slice};
 
 use smallvec::{SmallVec, smallvec};
@@ -25,7 +26,7 @@ use super::wave::{Task, Wave};
 use crate::commands::Reply;
 use crate::pubsub::Message;
 use crate::replication_driver::{Outcome, Refusal};
-use crate::runtime::{MemoryPermit, run_to_completion};
+use crate::runtime::{MemoryPermit, Now, run_to_completion};
 use crate::types::Key;
 
 /// The number of commands, and of keys, from which a pipeline continues in another batch.
@@ -64,6 +65,9 @@ pub(crate) struct Finished {
     pub(crate) results: SmallVec<[Result<Done, NodeError>; 1]>,
     /// Must be kept until the reply is sent.
     pub(crate) report: Option<Box<Report>>,
+    /// How long it has taken, without its wait for other commands of the batch. If it shares an
+    /// expensive program with others, the slowest of them has all of the time.
+    pub(crate) elapsed: Duration,
 }
 
 /// The commands of a batch whose results have not been taken yet.
@@ -90,6 +94,7 @@ enum State {
 struct Partial {
     results: SmallVec<[Option<Result<Done, NodeError>>; 1]>,
     report: Option<Box<Report>>,
+    elapsed: Duration,
 }
 
 /// The waves of one [`Stage`].
@@ -176,6 +181,7 @@ impl<'a> Batch<'a> {
         let partial = Partial {
             results: smallvec![Some(Err(error)); action.operations().len().max(1)],
             report: None,
+            elapsed: Duration::ZERO,
         };
         self.commands[0] = State::Finished(action.finish(partial));
     }
@@ -186,12 +192,18 @@ impl<'a> Batch<'a> {
     }
 
     async fn run_alone(&mut self) {
-        let finished = match self.commands[0].take_action() {
+        let started = self.now();
+        let mut finished = match self.commands[0].take_action() {
             Action::Exec(exec) => run_to_completion(exec.run()).await,
             Action::Each(operations) => self.run_each(operations).await,
             _ => unreachable!("any other command should run in a wave"),
         };
+        finished.elapsed = self.now().since(started);
         self.commands[0] = State::Finished(finished);
+    }
+
+    fn now(&self) -> Now {
+        self.coordinator.executor.clock.now()
     }
 
     async fn run_each(&mut self, operations: Vec<Operation>) -> Finished {
@@ -204,7 +216,7 @@ impl<'a> Batch<'a> {
         Finished {
             operations: operations.into(),
             results,
-            report: None,
+            ..Finished::default()
         }
     }
 
@@ -218,7 +230,9 @@ impl<'a> Batch<'a> {
         }
 
         let group = async move { (Exec::run_group(&mut members).await, members) };
+        let started = self.now();
         let (finished, members) = run_to_completion(group).await;
+        let elapsed = self.now().since(started);
         let transactions = &self.coordinator.metrics.transactions;
         transactions.inc_by(finished.len() as u64);
         if finished.is_empty() {
@@ -228,7 +242,10 @@ impl<'a> Batch<'a> {
         let mut finished = finished.into_iter();
         for (command, exec) in self.commands.iter_mut().zip(members) {
             *command = match finished.next() {
-                Some(finished) => State::Finished(finished),
+                Some(finished) => State::Finished(Finished {
+                    elapsed,
+                    ..finished
+                }),
                 None => State::Waiting(Action::Exec(Box::new(exec))),
             };
         }
@@ -306,7 +323,11 @@ impl<'a> Waves<'a, '_> {
             match task.failure() {
                 _ if is_refused && (is_read() || is_refusal(&task, members)) => {}
                 Some(Failure::Torn) => is_torn = true,
-                _ => is_complete &= self.distribute(members, task.into_result()),
+                _ => {
+                    let elapsed = task.elapsed;
+                    is_complete &= self.distribute(members, task.into_result());
+                    self.note_time(members, elapsed);
+                }
             }
         }
         if is_complete && !is_torn {
@@ -408,6 +429,19 @@ impl<'a> Waves<'a, '_> {
         true
     }
 
+    /// Notes that the operation of `members` has taken `elapsed`.
+    fn note_time(&mut self, members: &[Place], elapsed: Duration) {
+        let has_slowest_call = |place: &&Place| {
+            let result = &self.partials[place.command].results[place.part];
+            matches!(result, Some(Ok(done)) if done.slowest_call().is_some())
+        };
+        let slowest = members.iter().find(has_slowest_call);
+        for place in slowest.map_or(members, slice::from_ref) {
+            let own = &mut self.partials[place.command].elapsed;
+            *own = elapsed.max(*own);
+        }
+    }
+
     /// Repeats the reads of a command under locks.
     async fn read_in_transaction(&mut self, command: usize, deadline: Deadline) {
         let State::Waiting(Action::Read(operations)) = &self.commands[command] else {
@@ -422,7 +456,10 @@ impl<'a> Waves<'a, '_> {
         }
 
         let partial = &mut self.partials[command];
+        let clock = &self.coordinator.executor.clock;
+        let started = clock.now();
         let mut finished = run_to_completion(Box::new(exec).run()).await;
+        partial.elapsed += clock.now().since(started);
         partial.report = finished.report;
         if let Some(report) = &mut partial.report {
             // The operations have them.
@@ -447,10 +484,15 @@ impl<'a> Waves<'a, '_> {
             }
         }
 
+        let clock = &self.coordinator.executor.clock;
+        let started = clock.now();
         let results = self.share.publish(self.coordinator, &messages).await;
+        let elapsed = clock.now().since(started);
+
         let done = |count| Done::of(&self.coordinator.id, smallvec![Reply::count(count)]);
         for (partial, result) in partials.into_iter().zip(results) {
             partial.results[0] = Some(result.map(done));
+            partial.elapsed = elapsed;
         }
     }
 
@@ -518,7 +560,14 @@ impl Action {
         }
     }
 
-    fn finish(self, Partial { results, report }: Partial) -> Finished {
+    fn finish(
+        self,
+        Partial {
+            results,
+            report,
+            elapsed,
+        }: Partial,
+    ) -> Finished {
         let mut results = results.into_iter().flatten();
         let operations = match self {
             Action::One(operation) => [operation].into(),
@@ -526,16 +575,37 @@ impl Action {
             Action::Publish(_) => SmallVec::new(),
             Action::Exec(mut exec) => {
                 let result = results.next().expect("a program should have a result");
-                return exec.finish_program(result, MemoryPermit::default());
+                let finished = exec.finish_program(result, MemoryPermit::default());
+                return Finished {
+                    elapsed,
+                    ..finished
+                };
             }
         };
         let mut finished = Finished {
             results: SmallVec::with_capacity(operations.len()),
             operations,
             report,
+            elapsed,
         };
         finished.results.extend(results);
         finished
+    }
+}
+
+impl Finished {
+    /// The key that explains best why the command has taken long, if that is known.
+    pub(crate) fn slowest_key(&self) -> Option<&Key> {
+        let of_program = || {
+            let index = self.results[0].as_ref().ok()?.slowest_call()?;
+            let program = self.operations.first()?.program()?;
+            program.calls().get(index)?.keys().first()
+        };
+        let of_transaction = || {
+            let report = self.report.as_ref()?;
+            report.waited_for.as_ref().or(report.largest.as_ref())
+        };
+        of_transaction().or_else(of_program)
     }
 }
 
@@ -576,6 +646,7 @@ impl Partial {
         Partial {
             results: smallvec![None; count],
             report: None,
+            elapsed: Duration::ZERO,
         }
     }
 }

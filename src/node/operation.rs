@@ -220,6 +220,14 @@ impl Done {
         self.outcome.memory_bytes()
     }
 
+    /// See [`Tally::slowest_call`].
+    pub(super) fn slowest_call(&self) -> Option<usize> {
+        match &self.outcome {
+            Outcome::Ran { tally, .. } => tally.slowest_call,
+            _ => None,
+        }
+    }
+
     /// Removes the last `count` replies of a program, and returns them as an outcome of their own.
     /// The statistics stay with the rest.
     pub(super) fn split_off(&mut self, count: usize) -> Done {
@@ -227,18 +235,22 @@ impl Done {
             replies,
             is_written,
             degraded,
-            ..
+            tally,
         } = &mut self.outcome
         else {
             return self.clone();
         };
         let first = replies.len().saturating_sub(count);
+        let slowest_call = tally.slowest_call.take_if(|index| *index >= first);
         Done {
             outcome: Outcome::Ran {
                 replies: replies.drain(first..).collect(),
                 is_written: *is_written,
                 degraded: *degraded,
-                tally: Tally::default(),
+                tally: Tally {
+                    rows: Vec::new(),
+                    slowest_call: slowest_call.map(|index| index - first),
+                },
             },
             node_id: self.node_id.clone(),
         }

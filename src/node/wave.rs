@@ -8,6 +8,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use smallvec::SmallVec;
 use tokio::sync::MutexGuard;
@@ -43,6 +44,8 @@ pub(super) struct Task<'o> {
     pending: Pending<'o>,
     shortages: u32,
     is_finished: bool,
+    /// The time of the rounds in which it has taken part.
+    pub(super) elapsed: Duration,
 }
 
 /// Some tasks of a wave, by their indexes.
@@ -91,6 +94,13 @@ impl<'a, 'm> Wave<'a, 'm> {
 
     /// Runs each task until it has its result.
     pub(super) async fn run(&mut self, tasks: &mut [Task<'_>], deadline: &mut Deadline) {
+        let clock = &self.coordinator.executor.clock;
+        let mut since = clock.now();
+        let mut lap = || {
+            let now = clock.now();
+            now.since(std::mem::replace(&mut since, now))
+        };
+
         let slots = tasks.iter().map(|task| task.operation().slot());
         self.coordinator.replicas.prefetch(slots);
         for task in &mut *tasks {
@@ -103,9 +113,16 @@ impl<'a, 'm> Wave<'a, 'm> {
             fail(tasks, |_| true, &Failure::Permanent(error.into()));
         }
 
+        let elapsed = lap();
+        for task in &mut *tasks {
+            task.elapsed = elapsed;
+        }
+
         let mut locks = None;
         let mut backoff = Backoff::default();
         while tasks.iter().any(|task| !task.is_finished) {
+            let open =
+                Round::from_iter((0..tasks.len()).filter(|index| !tasks[*index].is_finished));
             if tasks.iter().any(Task::is_blocked) {
                 // Boxed to keep the common future small.
                 Box::pin(self.lock(tasks, &mut locks, &mut backoff, deadline)).await;
@@ -120,6 +137,14 @@ impl<'a, 'm> Wave<'a, 'm> {
             }
             self.send(tasks, &round, deadline).await;
             drop(turn);
+
+            // A task can also end while it waits for a lock, for memory or for its turn.
+            let elapsed = lap();
+            for index in open {
+                if tasks[index].is_finished || round.binary_search(&index).is_ok() {
+                    tasks[index].elapsed += elapsed;
+                }
+            }
 
             // The tasks that remain have only waited for other commands of their client.
             let is_over = |index: &usize| !tasks[*index].is_blocked();
@@ -354,6 +379,7 @@ impl<'o> Task<'o> {
             },
             shortages: 0,
             is_finished: false,
+            elapsed: Duration::ZERO,
         }
     }
 

@@ -604,7 +604,7 @@ impl<'a> Connection<'a> {
         let keys = operations.len();
         let mut running = edge.run(&tenant, Order::ByKey, [Action::Each(operations)], keys);
         let finished = running.next().await;
-        mode.add_time(running.elapsed());
+        mode.add_time(finished.elapsed);
 
         let checked = results::check(edge, &finished);
         for (operation, result) in finished.operations.into_iter().zip(finished.results) {

@@ -60,10 +60,9 @@ impl ReplyMode {
         (!self.is_muted).then_some(reply)
     }
 
-    /// Gives the slow log the key for which a transaction has waited.
-    fn note_wait(&mut self, finished: &Finished) {
-        let report = finished.report.as_ref();
-        if let Some(key) = report.and_then(|report| report.waited_for.as_ref())
+    /// Gives the slow log the key that has made a transaction slow.
+    fn note_slowest_key(&mut self, finished: &Finished) {
+        if let Some(key) = finished.slowest_key()
             && let Some(received) = &mut self.received
         {
             received.key = Database::strip(key.as_bytes()).to_vec().into();
@@ -154,8 +153,8 @@ impl Pipeline {
                         None => running.next().await,
                     };
                     has_run = finished.results.iter().all(Result::is_ok);
-                    mode.add_time(running.elapsed());
-                    mode.note_wait(&finished);
+                    mode.add_time(finished.elapsed);
+                    mode.note_slowest_key(&finished);
                     results::reply(edge, &tenant, &mut finished, finish)
                 }
             };

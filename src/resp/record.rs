@@ -1,8 +1,8 @@
 //! Describes Redis commands and their replies to [`Edge::record`].
 //!
 //! Commands count as in Redis: those of a transaction when `EXEC` runs them, and those of a script
-//! beside the script. Commands that run together, in a pipeline or a transaction, all take as long
-//! as the slowest.
+//! beside the script. The commands of a transaction all take as long as it does, unless one key is
+//! known to be the cause.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::commands::{Spec, names};
 use super::parser::Command;
 use super::session::Session;
 use crate::commands::{Error, Lookups, Reply, Tally, TallyRow};
-use crate::edge::{Answered, Cause, Edge, Failure, Sender, Tenant};
+use crate::edge::{Answered, Cause, Edge, Failure, Sender, Subject, Tenant};
 use crate::telemetry::{Access, CommandName, Protocol};
 
 /// shoal's error codes. A script can return any other, which counts as `OTHER`.
@@ -41,8 +41,10 @@ const CODES: [(&str, Option<Cause>); 17] = [
 #[derive(Debug)]
 pub(super) struct Received {
     pub(super) command: &'static CommandName,
-    /// The first key, or the one for which a transaction has waited. Empty if there is none.
+    /// The first key, or the one that has made a transaction slow. Empty if there is none.
     pub(super) key: Bytes,
+    /// Boxed, because few commands have one.
+    subject: Option<Box<Subject>>,
     /// The number of arguments after the name.
     arguments: u32,
     /// Whether the command was refused before it was planned.
@@ -58,6 +60,7 @@ impl Received {
         let key = spec.and_then(|spec| spec.first_key(&command));
         Received {
             command: names::of(spec, &command),
+            subject: spec.and_then(|spec| subject(spec, &command)).map(Box::new),
             arguments: command.len() as u32 - 1,
             key: key
                 .map(|index| command.into_value(index))
@@ -70,10 +73,11 @@ impl Received {
 
     /// Like `new`, for a valid `GET`.
     pub(super) fn get(command: Command) -> Received {
-        let (is_rejected, elapsed, queued) = Default::default();
+        let (subject, is_rejected, elapsed, queued) = Default::default();
         Received {
             command: *names::GET,
             key: command.into_value(1),
+            subject,
             arguments: 1,
             is_rejected,
             elapsed,
@@ -83,10 +87,11 @@ impl Received {
 
     /// Describes a rejected command of which only the name is known.
     pub(super) fn rejected(command: &'static CommandName) -> Received {
-        let (key, arguments, elapsed, queued) = Default::default();
+        let (key, subject, arguments, elapsed, queued) = Default::default();
         Received {
             command,
             key,
+            subject,
             arguments,
             is_rejected: true,
             elapsed,
@@ -98,8 +103,15 @@ impl Received {
     /// change.
     pub(super) fn record(&self, session: &Session<'_>, tenant: &Tenant, reply: &Reply) {
         if let Reply::Array(replies) = reply {
+            let is_cause = |queued: &Received| !self.key.is_empty() && queued.key == self.key;
+            let has_cause = self.queued.iter().any(is_cause);
             for (queued, reply) in self.queued.iter().zip(replies) {
-                record(session, tenant, &queued.answered(reply, self.elapsed));
+                let elapsed = if has_cause && !is_cause(queued) {
+                    Duration::ZERO
+                } else {
+                    self.elapsed
+                };
+                record(session, tenant, &queued.answered(reply, elapsed));
             }
         }
         record(session, tenant, &self.answered(reply, self.elapsed));
@@ -114,6 +126,7 @@ impl Received {
         Answered {
             command: self.command,
             key: &self.key,
+            subject: self.subject.as_deref(),
             elapsed,
             lookups,
             result,
@@ -160,6 +173,7 @@ pub(super) fn record_get(session: &Session<'_>, key: &[u8], is_hit: bool, elapse
         &Answered {
             command: *names::GET,
             key,
+            subject: None,
             elapsed,
             lookups,
             result,
@@ -222,6 +236,19 @@ fn record(session: &Session<'_>, tenant: &Tenant, answered: &Answered<'_>) {
         name,
     };
     session.shared.edge.record(sender, answered);
+}
+
+fn subject(spec: &Spec, command: &Command) -> Option<Subject> {
+    match spec.name() {
+        "eval" | "eval_ro" => Some(Subject::Script(command.value(1))),
+        "evalsha" | "evalsha_ro" | "keys" => Some(Subject::Text(command.value(1))),
+        "scan" => {
+            let is_match = |index: &usize| command.get(*index).eq_ignore_ascii_case(b"match");
+            let option = (2..command.len()).step_by(2).rfind(is_match)?;
+            Some(Subject::Text(command.value(option + 1)))
+        }
+        _ => None,
+    }
 }
 
 fn classify(code: &str) -> (&'static str, Option<Cause>) {

@@ -319,6 +319,68 @@ fn slow_command_is_found_from_any_node() {
     );
 }
 
+#[test]
+fn slow_log_names_the_cause() {
+    let cluster = Cluster::start_with(2, &["--slow-log-threshold=0s", "--max-memory=256MiB"]);
+    let mut client = Client::connect(cluster[1].address);
+    for tag in ["", "{one}"] {
+        client.add_all(
+            &format!("SADD {tag}huge"),
+            (0..50_000).map(|number| number.to_string()),
+        );
+        client.query(&format!("SADD {tag}tiny 1"));
+    }
+
+    // Returns the words of the slowest entry that is neither `EXEC` nor the reset.
+    let mut slowest = |commands: &[&str]| {
+        client.query("SLOWLOG RESET");
+        client.pipeline(commands);
+        let log = client.query("SLOWLOG GET -1");
+        let words = |entry: &Reply| {
+            Vec::from_iter(entry.array()[3].array().iter().map(Reply::text)).join(" ")
+        };
+        let entries = log.array().iter().filter(|entry| {
+            !["EXEC", "SLOWLOG", "MULTI"]
+                .iter()
+                .any(|name| words(entry).starts_with(name))
+        });
+        words(
+            entries
+                .max_by_key(|entry| entry.array()[2].integer())
+                .unwrap(),
+        )
+    };
+
+    for tag in ["", "{one}"] {
+        let union = |key: &str| format!("SUNION {tag}{key} {tag}{{{key}}}2");
+        let (tiny, huge, get) = (union("tiny"), union("huge"), format!("GET {tag}none"));
+        let commands = [&*get, &tiny, &get, &huge, &get, &tiny, &get];
+        let expected = format!("SUNION {tag}huge");
+        assert_eq!(slowest(&commands), expected);
+        assert_eq!(
+            slowest(&[&["MULTI"], &commands[..], &["EXEC"]].concat()),
+            expected
+        );
+    }
+
+    let sha = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
+    Client::connect(cluster[1].address).eval("return 1");
+    assert_eq!(
+        slowest(&[&format!("EVALSHA {sha} 1 k")]),
+        format!("EVALSHA {sha} k")
+    );
+    assert_eq!(slowest(&["KEYS user:*"]), "KEYS user:*");
+    assert_eq!(slowest(&["SCAN 0 COUNT 5 MATCH user:*"]), "SCAN user:*");
+
+    Client::connect(cluster[1].address).eval("return 1");
+    cluster[1].get("/api/v1/keys?prefix=user%3A");
+    let log = cli(&cluster[2], &["slowlog"]);
+    assert!(
+        log.contains(&format!("EVAL {sha}")) && log.contains("KEYS (http) user:"),
+        "{log}"
+    );
+}
+
 /// Starts a node, and logs in as `app`, `other` and the operator `admin`.
 fn start_with_api_keys(api_keys: &ApiKeys, flags: &[&str]) -> (Node, [Client; 3], String) {
     let grants = [

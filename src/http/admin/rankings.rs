@@ -177,6 +177,7 @@ pub(crate) async fn slow(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<
         command: entry.command.into(),
         calls: entry.calls,
         key: KeyText(&entry.key).to_string(),
+        subject: KeyText(&entry.subject).to_string(),
         client: entry.address.to_string(),
         client_name: entry.client_name,
         api_key: entry.api_key.as_deref().map(String::from),

@@ -250,6 +250,7 @@ pub(crate) async fn serve(
         caller: &caller,
         tenant: &tenant,
         batch: Some(node.clock.now()),
+        subject: None,
     };
     let mut running = edge.run(&tenant, Order::ByKey, actions, 0);
     let mut results = Vec::with_capacity(errors.len());
@@ -262,7 +263,7 @@ pub(crate) async fn serve(
                 requester.record(&edge, &record::OTHER, b"", Duration::ZERO, Err(&error));
                 Err(error)
             }
-            None => Served::record(&edge, &requester, running.next().await, running.elapsed()),
+            None => Served::record(&edge, &requester, running.next().await),
         });
     }
 
@@ -294,12 +295,11 @@ struct Served {
 }
 
 impl Served {
-    /// Records an operation that has taken `elapsed`, and returns its result.
+    /// Records an operation, and returns its result.
     fn record(
         edge: &HttpEdge,
         requester: &Requester<'_>,
         mut finished: Finished,
-        elapsed: Duration,
     ) -> Result<Served, ApiError> {
         let operation = finished.operations.remove(0);
         let done = finished.results.remove(0);
@@ -313,7 +313,13 @@ impl Served {
         let effect = done
             .as_ref()
             .map(|done| record::effect(&operation, &done.outcome));
-        requester.record(edge, name, operation.key().as_bytes(), elapsed, effect);
+        requester.record(
+            edge,
+            name,
+            operation.key().as_bytes(),
+            finished.elapsed,
+            effect,
+        );
 
         Ok(Served {
             operation,

@@ -30,6 +30,7 @@ where
         caller,
         tenant: &edge.tenants.operators,
         batch: None,
+        subject: None,
     };
     keys::serve(edge, requester, Routing::Local, principal, head, body).await
 }

@@ -5,12 +5,13 @@
 
 use std::time::Duration;
 
-use hyper::{Method, StatusCode};
+use hyper::{Method, StatusCode, Uri};
+use percent_encoding::percent_decode_str;
 
 use super::error::ApiError;
 use super::paths::{BATCH, PREFIX};
 use crate::commands::{Flags, Lookups};
-use crate::edge::{Answered, Caller, Cause, Edge, Failure, Sender, Tenant};
+use crate::edge::{Answered, Caller, Cause, Edge, Failure, Sender, Subject, Tenant};
 use crate::node::{Operation, Outcome};
 use crate::runtime::Now;
 use crate::telemetry::{Access, CommandName, Protocol};
@@ -54,6 +55,8 @@ pub(crate) struct Requester<'a> {
     pub(crate) tenant: &'a Tenant,
     /// See [`Sender::batch`].
     pub(crate) batch: Option<Now>,
+    /// The prefix of a listing or a flush.
+    pub(crate) subject: Option<&'a Subject>,
 }
 
 impl Requester<'_> {
@@ -70,6 +73,7 @@ impl Requester<'_> {
             caller,
             tenant,
             batch,
+            subject,
         } = self;
         tenant.requests.inc();
         let sender = Sender {
@@ -86,6 +90,7 @@ impl Requester<'_> {
             &Answered {
                 command,
                 key,
+                subject,
                 elapsed,
                 lookups,
                 result,
@@ -125,6 +130,13 @@ pub(crate) fn name_of_request(method: &Method, path: &str) -> Option<&'static Co
         },
         _ => return None,
     })
+}
+
+/// Returns the parameter `prefix` of a request.
+pub(crate) fn subject_of_request(uri: &Uri) -> Option<Subject> {
+    let mut parameters = uri.query()?.split('&');
+    let prefix = parameters.find_map(|parameter| parameter.strip_prefix("prefix="))?;
+    Some(Subject::Text(percent_decode_str(prefix).collect()))
 }
 
 /// Returns the name of a request for one key.

@@ -220,6 +220,7 @@ impl Driver {
         let memory = Arc::new(memory);
         let is_written = workspace.has_writes();
         let mut tally = mem::take(workspace.tally());
+        let largest = workspace.largest_key().cloned();
         let mut keys = workspace.into_keys();
         let mut replies = self.replies.into_iter();
 
@@ -227,6 +228,7 @@ impl Driver {
             let mut report = exec.report();
             report.memory.1 = Some(memory.clone());
             report.waited_for.clone_from(&waited_for);
+            report.largest.clone_from(&largest);
             let result = result.clone().map(|degraded| {
                 report.keys = mem::take(&mut keys);
                 tally.append(mem::take(&mut exec.tally));

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -115,6 +116,8 @@ pub(crate) struct Report {
     pub(crate) keys: Vec<Key>,
     /// The last key for which it has waited.
     pub(crate) waited_for: Option<Key>,
+    /// Its largest key, if that is large.
+    pub(crate) largest: Option<Key>,
     /// The memory of the replies: its own, and that of its group.
     pub(super) memory: (MemoryPermit, Option<Arc<MemoryPermit>>),
 }
@@ -273,6 +276,7 @@ impl Exec {
             operations: self.program.take().into_iter().collect(),
             results: [result].into(),
             report: is_reserved.then(|| Box::new(self.report())),
+            elapsed: Duration::ZERO,
         }
     }
 
@@ -477,6 +481,7 @@ impl Finished {
             operations: SmallVec::new(),
             results: [result].into(),
             report: Some(Box::new(report)),
+            elapsed: Duration::ZERO,
         }
     }
 }

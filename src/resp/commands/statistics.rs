@@ -56,12 +56,13 @@ fn describe(entry: &SlowCommand) -> Reply {
         .command
         .split('|')
         .map(|word| Reply::bulk(word.to_ascii_uppercase()));
-    let key = (!entry.key.is_empty()).then(|| Reply::bulk(&entry.key));
+    let arguments = [&entry.subject, &entry.key].into_iter();
+    let arguments = arguments.filter(|text| !text.is_empty()).map(Reply::bulk);
     Reply::Array(vec![
         Reply::Integer(entry.id as i64),
         Reply::Integer((entry.at.0 / 1000) as i64),
         Reply::Integer(entry.elapsed.as_micros() as i64),
-        Reply::Array(words.chain(key).collect()),
+        Reply::Array(words.chain(arguments).collect()),
         Reply::bulk(entry.address.to_string()),
         Reply::bulk(&entry.client_name),
     ])
