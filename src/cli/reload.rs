@@ -22,7 +22,7 @@ use crate::server::Server;
 use crate::telemetry::Logs;
 
 /// IDs of the flags that can change without a restart.
-const RELOADABLE: [&str; 3] = ["log", "access_log", "quorum"];
+const RELOADABLE: [&str; 4] = ["log", "access_log", "slow_log_threshold", "quorum"];
 /// Interval between checks for changed files. Polling faster would gain little, because Kubernetes
 /// takes about a minute to propagate a changed secret to a pod.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -80,6 +80,7 @@ fn reload(server: &Server, logs: &Logs, old: &Settings) -> Result<Settings, Stri
     server.reload().map_err(|error| error.to_string())?;
     logs.set_filter(&args.log);
     server.set_access_log(args.access_log);
+    server.set_slow_log_threshold(args.limits.slow_log_threshold.duration());
     server.node().set_quorum(args.quorum.get());
     let need_restart: Vec<_> = old
         .changed(&new)

@@ -31,7 +31,7 @@ pub struct Limits {
     pub event_streams: usize,
     /// Up to this many commands of a Redis connection run in turn.
     pub ordered_commands: usize,
-    /// The time from which a command goes to the slow log.
+    /// The time from which a command goes to the slow log, until a reload changes it.
     pub slow_log_threshold: Duration,
 }
 

@@ -99,7 +99,7 @@ impl Edge {
             self.report(sender.tenant, Some(sender.address), command.name, failure);
         }
 
-        if elapsed >= self.limits.slow_log_threshold {
+        if elapsed >= self.slow_log_threshold() {
             self.node.metrics.slow_commands.inc();
             sender.tenant.slow_log.lock().add(
                 command.name,

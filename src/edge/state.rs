@@ -6,6 +6,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -32,6 +33,7 @@ pub(crate) struct Inner {
     pub(crate) node: Node,
     pub(crate) limits: Limits,
     pub(super) has_access_log: AtomicBool,
+    slow_log_threshold_us: AtomicU64,
     pub(crate) authorizer: Authorizer,
     pub(super) tls: Option<Arc<Tls>>,
     pub(super) connections: ConnectionLimiter,
@@ -99,6 +101,7 @@ impl Edge {
             tenants: Tenants::new(&limits, note_growth, metrics),
             log_limiter: LogLimiter::default(),
             node,
+            slow_log_threshold_us: (limits.slow_log_threshold.as_micros() as u64).into(),
             limits,
             has_access_log: has_access_log.into(),
             hot_key_sampler: HotKeySampler::default(),
@@ -184,6 +187,16 @@ impl Edge {
     /// Enables or disables the access log.
     pub(crate) fn set_access_log(&self, is_on: bool) {
         self.has_access_log.store(is_on, Ordering::Relaxed);
+    }
+
+    /// The time from which a command goes to the slow log.
+    pub(crate) fn slow_log_threshold(&self) -> Duration {
+        Duration::from_micros(self.slow_log_threshold_us.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn set_slow_log_threshold(&self, threshold: Duration) {
+        self.slow_log_threshold_us
+            .store(threshold.as_micros() as u64, Ordering::Relaxed);
     }
 
     /// Reloads the process's configuration and files.

@@ -405,6 +405,11 @@ impl Server {
         self.edge.set_access_log(enabled);
     }
 
+    /// Changes `--slow-log-threshold`.
+    pub fn set_slow_log_threshold(&self, threshold: Duration) {
+        self.edge.set_slow_log_threshold(threshold);
+    }
+
     /// Waits until the node needs to stop, because it was asked to leave the cluster or hit a fatal
     /// error.
     pub async fn stop_requested(&self) -> Stop {

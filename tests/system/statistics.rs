@@ -9,7 +9,7 @@ use std::process::Command;
 use serde_json::json;
 use shoal_kit::baseline::Server;
 use shoal_kit::cluster::Cluster;
-use shoal_kit::files::ApiKeys;
+use shoal_kit::files::{ApiKeys, TempDir};
 use shoal_kit::full::keys;
 use shoal_kit::needs::Need::Tool;
 use shoal_kit::needs::skip_if_missing;
@@ -379,6 +379,28 @@ fn slow_log_names_the_cause() {
         log.contains(&format!("EVAL {sha}")) && log.contains("KEYS (http) user:"),
         "{log}"
     );
+}
+
+#[test]
+fn slow_log_threshold_is_reloaded() {
+    let dir = TempDir::new();
+    let node = Node::start(
+        "n1",
+        &[
+            "--config",
+            &dir.write("shoal.toml", "slow-log-threshold = '1h'"),
+        ],
+    );
+    assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
+    let mut client = Client::connect(node.address);
+    assert_eq!(client.pipeline(&["GET a", "SLOWLOG LEN"])[1].integer(), 0);
+
+    dir.write("shoal.toml", "slow-log-threshold = '0s'");
+    cli(&node, &["reload"]);
+    let setting = client.query("CONFIG GET slowlog-log-slower-than");
+    assert_eq!(setting.array()[1].text(), "0");
+    assert!(client.query("SLOWLOG LEN").integer() > 0);
+    assert!(!node.log().text().contains("require a restart"));
 }
 
 /// Starts a node, and logs in as `app`, `other` and the operator `admin`.

@@ -27,7 +27,7 @@ serviceAccount:
   name: ""
   annotations: {}
 
-# The flags of `shoal node`, without the leading dashes. Running nodes reload log, access-log and quorum; any other change triggers a
+# The flags of `shoal node`, without the leading dashes. Running nodes reload log, access-log, slow-log-threshold and quorum; any other change triggers a
 # rolling restart. copies and cluster cannot change after the install. If tls-cert is set, probes and URLs use TLS.
 settings:
   log: info

@@ -279,12 +279,7 @@ pub(super) fn config(call: &mut Call<'_, '_>) -> Planned {
         ("save", String::new()),
         (
             "slowlog-log-slower-than",
-            shared
-                .edge
-                .limits
-                .slow_log_threshold
-                .as_micros()
-                .to_string(),
+            shared.edge.slow_log_threshold().as_micros().to_string(),
         ),
         ("slowlog-max-len", SlowLog::ENTRIES_MAX.to_string()),
         ("timeout", "0".into()),

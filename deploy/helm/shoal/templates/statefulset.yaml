@@ -21,7 +21,7 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: shoal
         # Covers the settings that need a restart. The quorum is not among them, so scaling restarts no pod.
-        checksum/settings: {{ omit .Values.settings "log" "access-log" "quorum" "join-timeout" | toJson | sha256sum | quote }}
+        checksum/settings: {{ omit .Values.settings "log" "access-log" "slow-log-threshold" "quorum" "join-timeout" | toJson | sha256sum | quote }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
