@@ -25,8 +25,8 @@ class Call(NamedTuple):
     has_failed: bool
 
 
-def shoal(victim):
-    """Returns the calls of a client of node 0."""
+def shoal(kills_master):
+    """Returns the calls of a client while its own node, or another one, is killed."""
     binary = os.environ["TEST_BINARY"]
     with servers() as (start, _):
         nodes = [
@@ -36,7 +36,8 @@ def shoal(victim):
         ]
         for port in PORTS:
             subprocess.run([binary, "wait", f"--node=127.0.0.1:{port}", "--healthy=3"], check=True)
-        return record(nodes[victim])
+        master = PORTS.index(int(redis.Redis(port=SENTINELS[0]).sentinel_master("mymaster")["port"]))
+        return record(nodes[master if kills_master else master - 1])
 
 
 def redis_with_sentinel():

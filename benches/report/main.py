@@ -33,8 +33,8 @@ BLUE, ORANGE, GRAY, RED = "#0072b2", "#e69f00", "#999999", "#d55e00"
 
 def main():
     runs = {
-        "shoal: another node": failover.shoal(victim=1),
-        "shoal: the client's node": failover.shoal(victim=0),
+        "shoal: another node": failover.shoal(kills_master=False),
+        "shoal: the client's node": failover.shoal(kills_master=True),
         "Redis with Sentinel: the primary": failover.redis_with_sentinel(),
     }
     cpu = table(bench("commands", "--rows", ";".join(ROWS), "--rounds", "7"))

@@ -14,8 +14,8 @@ use crate::membership::Endpoints;
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Redis")]
 pub struct RedisArgs {
-    /// Address to listen on for Redis Sentinel clients: host:port or :port. The node reports itself
-    /// as the master [default: none]
+    /// Address to listen on for Redis Sentinel clients: host:port or :port. All nodes name the same
+    /// master to one client host [default: none]
     #[arg(long, value_name = "ADDR", env = "SHOAL_REDIS_SENTINEL_LISTEN")]
     pub redis_sentinel_listen: Option<Listen>,
     /// Master name for Redis Sentinel clients

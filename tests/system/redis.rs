@@ -687,7 +687,7 @@ fn client_that_never_reads_gets_backpressure_and_is_disconnected() {
 }
 
 #[test]
-fn sentinel_reports_its_own_node_and_other_sentinels() {
+fn sentinels_report_the_same_master_and_each_other() {
     let cluster = Cluster::start_with(
         2,
         &[
@@ -699,11 +699,17 @@ fn sentinel_reports_its_own_node_and_other_sentinels() {
     );
 
     let mut sentinel = Redis::connect(redis_port(&cluster[1], "sentinel"));
-    let master = format!("[127.0.0.1 {}]", cluster[1].address.port());
-    sentinel.expect(&[
-        ("SENTINEL get-master-addr-by-name any", &master),
-        ("SENTINEL MASTERS", "[[name cache ip 127.0.0.1…"),
-    ]);
+    let mut second = Redis::connect(redis_port(&cluster[2], "sentinel"));
+    let master = |sentinel: &mut Redis| sentinel.query("SENTINEL get-master-addr-by-name any");
+    assert!(poll(WAIT_TIMEOUT, || master(&mut sentinel)
+        == master(&mut second)));
+    let is_master =
+        |node: &&Node| master(&mut second) == format!("[127.0.0.1 {}]", node.address.port());
+    let port = cluster.running().find(is_master).unwrap().address.port();
+    sentinel.expect(&[(
+        "SENTINEL MASTERS",
+        &format!("[[name cache ip 127.0.0.1 port {port} …"),
+    )]);
     sentinel.expect(&[
         ("ROLE", "[sentinel [cache]]"),
         ("GET k", "-ERR unknown command…"),

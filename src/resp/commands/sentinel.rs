@@ -1,10 +1,12 @@
-//! Redis Sentinel emulation: every node reports itself as the master.
+//! Redis Sentinel emulation. Any node can serve any key, so any node can be a client's master.
 //!
-//! Any node can serve any key, so the node that a client queries as a sentinel can also be that
-//! client's master. Some clients do not ask again after an error, but wait for `+switch-master`.
+//! All sentinels name the same master to one client host, because some clients drop their
+//! connections whenever the answer changes. Others do not ask again after an error, but wait for
+//! `+switch-master`.
 //!
 //! Invariant: a node that is not serving reports no master, so the client tries the next sentinel.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -12,7 +14,8 @@ use tokio::time::sleep;
 use super::cluster::id;
 use super::{Call, Planned, reply};
 use crate::commands::{Error, Reply, excerpt};
-use crate::membership::Readiness;
+use crate::edge::Caller;
+use crate::membership::{Endpoints, Readiness};
 use crate::pubsub::{Broker, Message};
 use crate::resp::Port;
 use crate::resp::session::Session;
@@ -20,6 +23,9 @@ use crate::types::{NodeId, splitmix};
 
 /// How often a subscribed connection checks which nodes are serving.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A node that is serving clients.
+type Serving = (NodeId, Arc<Endpoints>);
 
 pub(super) fn role(call: &mut Call<'_, '_>) -> Planned {
     reply(Reply::Array(match call.session.port {
@@ -41,8 +47,8 @@ pub(super) fn role(call: &mut Call<'_, '_>) -> Planned {
     }))
 }
 
-/// Implements `SENTINEL`. Reports this node as the master regardless of the requested master name,
-/// because most clients never check the name.
+/// Implements `SENTINEL`. Reports a master regardless of the requested name, because most clients
+/// never check it.
 pub(super) fn sentinel(call: &mut Call<'_, '_>) -> Planned {
     let (shared, node) = (call.session.shared, &call.session.shared.edge.node);
     let is_serving = call.readiness() == Readiness::Serving;
@@ -50,32 +56,31 @@ pub(super) fn sentinel(call: &mut Call<'_, '_>) -> Planned {
         call.session.master_name = Some(excerpt(call.get(2)).into());
     }
 
-    let mut others = node.endpoints();
-    others.retain(|(member, endpoints)| member != node.id() && endpoints.sentinel.is_some());
-    let master = |name: &str| {
-        instance(
+    let serving = node.endpoints();
+    let master = master_of(call.session.caller, &serving).filter(|_| is_serving);
+    let has_sentinel =
+        |(member, endpoints): &&Serving| member != node.id() && endpoints.sentinel.is_some();
+    let others = Vec::from_iter(serving.iter().filter(has_sentinel));
+    let describe = |name: &str| {
+        let (member, endpoints) = master?;
+        Some(instance(
             name,
-            node.id(),
-            &shared.endpoints.plain,
+            member,
+            &endpoints.plain,
             "master",
             others.len(),
-        )
+        ))
     };
 
     reply(match (&*call.keyword(1), call.len()) {
-        ("get-master-addr-by-name", 3) if is_serving => {
-            let (host, port) = &shared.endpoints.plain;
+        ("get-master-addr-by-name", 3) => master.map_or(Reply::NullArray, |(_, endpoints)| {
+            let (host, port) = &endpoints.plain;
             Reply::Array(vec![Reply::bulk(host), Reply::bulk(port.to_string())])
+        }),
+        ("masters", 2) => Reply::Array(describe(&shared.sentinel_name).into_iter().collect()),
+        ("master", 3) => {
+            describe(&excerpt(call.get(2))).ok_or(Error::new("No such master with that name"))?
         }
-        ("get-master-addr-by-name", 3) => Reply::NullArray,
-        ("masters", 2) => Reply::Array(
-            is_serving
-                .then(|| master(&shared.sentinel_name))
-                .into_iter()
-                .collect(),
-        ),
-        ("master", 3) if is_serving => master(&excerpt(call.get(2))),
-        ("master", 3) => return Err(Error::new("No such master with that name")),
         ("sentinels", 3) => {
             let sentinels = others.iter().filter_map(|(member, endpoints)| {
                 Some(instance(
@@ -104,15 +109,12 @@ pub(super) fn sentinel(call: &mut Call<'_, '_>) -> Planned {
 }
 
 /// Publishes `+switch-master` whenever a node stops serving, because the client may have been given
-/// any of them. All sentinels name the same successor to one client host, by rendezvous hashing.
+/// any of them.
 pub(crate) fn announce_failovers(
     session: &Session<'_>,
     broker: Broker,
 ) -> impl Future<Output = ()> + use<> {
-    let (node, client) = (
-        session.shared.edge.node.clone(),
-        session.caller.address.ip().to_canonical().to_string(),
-    );
+    let (node, caller) = (session.shared.edge.node.clone(), session.caller.clone());
     let name = session
         .master_name
         .clone()
@@ -128,9 +130,7 @@ pub(crate) fn announce_failovers(
                 continue;
             }
 
-            let weight = |member: &NodeId| splitmix::hash(member.hash64(), client.as_bytes());
-            let Some((_, successor)) = serving.iter().max_by_key(|(member, _)| weight(member))
-            else {
+            let Some((_, successor)) = master_of(&caller, &serving) else {
                 continue;
             };
 
@@ -158,11 +158,9 @@ pub(super) fn info(call: &Call<'_, '_>) -> String {
             "odown"
         },
     );
-    let (name, (host, port), nodes) = (
-        &shared.sentinel_name,
-        &shared.endpoints.plain,
-        shared.edge.node.endpoints(),
-    );
+    let (name, nodes) = (&shared.sentinel_name, shared.edge.node.endpoints());
+    let master = master_of(call.session.caller, &nodes);
+    let (host, port) = master.map_or(&shared.endpoints.plain, |(_, endpoints)| &endpoints.plain);
     let sentinels = nodes
         .iter()
         .filter(|(_, endpoints)| endpoints.sentinel.is_some())
@@ -170,6 +168,15 @@ pub(super) fn info(call: &Call<'_, '_>) -> String {
     format!(
         "sentinel_masters:1 sentinel_tilt:0 master0:name={name},status={status},address={host}:{port},slaves=0,sentinels={sentinels}"
     )
+}
+
+/// Picks the master of a client's host by rendezvous hashing, so that a change of the members moves
+/// few hosts.
+fn master_of<'a>(caller: &Caller, serving: &'a [Serving]) -> Option<&'a Serving> {
+    let host = caller.address.ip().to_canonical().to_string();
+    serving
+        .iter()
+        .max_by_key(|(member, _)| splitmix::hash(member.hash64(), host.as_bytes()))
 }
 
 /// Builds the `SENTINEL` reply that describes one master or sentinel. Includes only the fields that

@@ -30,23 +30,27 @@ CLIENTS = [
     ("Node.js, node-redis", ["node", HERE / "client.js"], "plain cluster"),
     ("Go, go-redis", [WORK / "client-go"], "plain sentinel"),
 ]
-# A plain client connects only to the node that stays up. The other modes start at the node that is killed.
-ADDRESSES = {"plain": PORTS[2:3], "sentinel": [port + SENTINEL for port in PORTS[:3]], "cluster": [port + CLUSTER for port in PORTS[:3]]}
+# The ports start with that of the sentinels' master, which is killed. A plain client connects only to the node that stays up.
+ADDRESSES = {
+    "plain": lambda ports: ports[2:],
+    "sentinel": lambda ports: [port + SENTINEL for port in ports],
+    "cluster": lambda ports: [port + CLUSTER for port in ports],
+}
 EVENTS = {
-    "kill -9": lambda nodes: nodes.kill(PORTS[0]),
-    "restart": lambda nodes: nodes.start(PORTS[0]),
-    "SIGTERM": lambda nodes: nodes.kill(PORTS[1], signal.SIGTERM),
-    "join": lambda nodes: nodes.start(PORTS[3]),
+    "kill -9": lambda nodes, ports: nodes.kill(ports[0]),
+    "restart": lambda nodes, ports: nodes.start(ports[0]),
+    "SIGTERM": lambda nodes, ports: nodes.kill(ports[1], signal.SIGTERM),
+    "join": lambda nodes, _: nodes.start(PORTS[3]),
 }
 KEYS, PAUSE_S, SLOW_S, BETWEEN_S = 16, 0.02, 0.25, 8
 
 
 class Caller(threading.Thread):
-    def __init__(self, name, command, mode):
+    def __init__(self, name, command, mode, ports):
         super().__init__(daemon=True)
         self.name, self.mode, self.is_stopped = name, mode, False
         variables = {**os.environ, "NODE_PATH": "/usr/share/nodejs"}
-        command = [*command, mode, *map(str, ADDRESSES[mode])]
+        command = [*command, mode, *map(str, ADDRESSES[mode](ports))]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1, env=variables)
         # The start time, end time and error of each call.
         self.calls, self.twice, self.lost = [], 0, 0
@@ -85,12 +89,15 @@ def main():
         subprocess.run(["go", "build", "-o", WORK / "client-go", HERE / "client.go"], env=variables, check=True)
         sys.exit(subprocess.run(in_namespace("--inside")).returncode)
     with open(WORK / "failures.log", "w") as log, Nodes(log) as nodes:
-        callers = [Caller(name, command, mode) for name, command, modes in CLIENTS for mode in modes.split()]
+        ask = ["redis-cli", "-p", str(PORTS[0] + SENTINEL), "sentinel", "get-master-addr-by-name", "mymaster"]
+        master = int(subprocess.check_output(ask).split()[1])
+        ports = sorted(PORTS[:3], key=lambda port: port != master)
+        callers = [Caller(name, command, mode, ports) for name, command, modes in CLIENTS for mode in modes.split()]
         times = []
-        for event in [*EVENTS.values(), lambda _: None]:
+        for event in [*EVENTS.values(), lambda *_: None]:
             time.sleep(BETWEEN_S)
             times.append(time.time())
-            event(nodes)
+            event(nodes, ports)
         times[-1] = math.inf
         for caller in callers:
             caller.is_stopped = True
