@@ -329,10 +329,15 @@ impl Error {
         } else {
             Error::UNSUPPORTED
         };
+        let alternative = match &*name {
+            "MEMORY" => " For the others, use INFO memory or `shoal memory`.",
+            "LATENCY" => " For the others, use SLOWLOG or `shoal stats`.",
+            _ => "",
+        };
         Error::with_code(
             code,
             format!(
-                "unknown subcommand '{given}' or wrong number of arguments. See docs/compatibility.md for the supported {name} subcommands."
+                "unknown subcommand '{given}' or wrong number of arguments. See docs/compatibility.md for the supported {name} subcommands.{alternative}"
             ),
         )
     }

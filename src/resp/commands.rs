@@ -284,36 +284,51 @@ const OTHER_COMMANDS: &[Spec] = table! {
     "asking"       1 Server NONE  |_| reply(Reply::OK);
 };
 
-/// Redis features that shoal does not support. Each entry lists the feature's most common commands.
-const UNSUPPORTED: [(&str, &str); 7] = [
+/// The common commands of Redis that shoal lacks, each group with what to use instead.
+const UNSUPPORTED: [(&str, &str); 16] = [
     (
-        "blocking commands",
         "blpop brpop blmove brpoplpush blmpop bzpopmin bzpopmax bzmpop",
+        "shoal has no blocking commands; poll with LPOP, LMOVE or ZPOPMIN",
     ),
     (
-        "streams",
         "xadd xread xreadgroup xrange xrevrange xlen xdel xtrim xack xgroup xinfo xpending xclaim xautoclaim xsetid xdelex xackdel",
+        "shoal has no streams; use a list, or PUBLISH",
     ),
     (
-        "bitmaps and HyperLogLogs",
         "setbit getbit bitcount bitpos bitop bitfield bitfield_ro pfadd pfcount pfmerge pfdebug pfselftest",
+        "shoal has no bitmaps or HyperLogLogs; use a set",
     ),
     (
-        "geospatial indexes",
         "geoadd geodist geohash geopos geosearch geosearchstore georadius georadius_ro georadiusbymember georadiusbymember_ro",
+        "shoal has no geospatial indexes; keep them on Redis",
     ),
     (
-        "persistence or migration",
-        "save bgsave bgrewriteaof lastsave dump restore migrate move swapdb restore-asking failover sync psync replconf",
+        "save bgsave bgrewriteaof lastsave dump restore migrate restore-asking sync psync replconf",
+        "use `shoal copy` to copy keys to a file or another server",
     ),
+    ("move swapdb", "use COPY with the option DB, and DEL"),
     (
-        "field expiration",
         "hexpire hexpireat hexpiretime hpexpire hpexpireat hpexpiretime hpersist httl hpttl hgetex hsetex",
+        "fields have no TTL; use EXPIRE, or a key for each field",
+    ),
+    ("delex digest hgetdel lcs msetex", "use MULTI or a script"),
+    ("fcall fcall_ro", "shoal has no functions; use EVAL"),
+    (
+        "sort sort_ro",
+        "use a sorted set, or sort in the application",
     ),
     (
-        "this command",
-        "acl debug delex digest fcall fcall_ro hgetdel lcs lolwut module monitor msetex replicaof shutdown slaveof sort sort_ro",
+        "monitor",
+        "turn on the setting access-log, which needs no restart",
     ),
+    ("acl", "use `shoal key` to create API keys"),
+    (
+        "failover replicaof slaveof",
+        "nodes replicate and fail over by themselves; use --join",
+    ),
+    ("shutdown", "use `shoal leave`, or SIGTERM"),
+    ("debug lolwut", "use INFO, or `shoal doctor`"),
+    ("module", "shoal has no modules; use EVAL"),
 ];
 
 /// Returns the memory that planning and executing `command` takes, in bytes. `spec` is its row in
@@ -450,14 +465,10 @@ fn unknown(command: &Command) -> Error {
         .take(3)
         .map(|argument| format!("'{:.40}' ", excerpt(argument)))
         .collect();
-    let hint = unsupported(command.get(0)).map_or(String::new(), |feature| {
-        format!("(shoal is a cache and does not support {feature})")
-    });
-    // The names of module commands have a dot. Anything else gets the same `ERR` as from Redis.
-    let code = if hint.is_empty() && !name.contains('.') {
-        "ERR"
-    } else {
-        Error::UNSUPPORTED
+    // A mistyped command gets the same `ERR` as from Redis.
+    let (code, hint) = match alternative(command.get(0)) {
+        Some(alternative) => (Error::UNSUPPORTED, format!("({alternative})")),
+        None => ("ERR", String::new()),
     };
     Error::with_code(
         code,
@@ -465,8 +476,14 @@ fn unknown(command: &Command) -> Error {
     )
 }
 
-/// Returns the feature of a command in `UNSUPPORTED`.
-fn unsupported(name: &[u8]) -> Option<&'static str> {
+/// Returns what to use instead of a command of Redis that shoal lacks.
+fn alternative(name: &[u8]) -> Option<&'static str> {
+    // The names of module commands have a dot.
+    let name = if name.contains(&b'.') {
+        b"module"
+    } else {
+        name
+    };
     let is_listed = |names: &str| {
         names
             .split(' ')
@@ -474,8 +491,8 @@ fn unsupported(name: &[u8]) -> Option<&'static str> {
     };
     UNSUPPORTED
         .into_iter()
-        .find(|(_, names)| is_listed(names))
-        .map(|(feature, _)| feature)
+        .find(|(names, _)| is_listed(names))
+        .map(|(_, alternative)| alternative)
 }
 
 impl Spec {

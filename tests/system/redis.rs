@@ -183,7 +183,20 @@ fn redis_and_http_share_one_keyspace() {
         ("HELLO 3", "{server=redis…"),
         ("HGETALL user", "{name=Alice age=7}"),
     ]);
-    redis.expect(&[("GET none", "null"), ("BLPOP a b", "-UNSUPPORTED unknown command 'BLPOP', with args beginning with: 'a' 'b' (shoal is a cache and does not support blocking commands)")]);
+    redis.expect(&[("GET none", "null"), ("BLPOP a b", "-UNSUPPORTED unknown command 'BLPOP', with args beginning with: 'a' 'b' (shoal has no blocking commands; poll with LPOP, LMOVE or ZPOPMIN)")]);
+    for (command, alternative) in [
+        ("MONITOR", "access-log"),
+        ("DUMP a", "shoal copy"),
+        ("JSON.GET a", "EVAL"),
+        ("MEMORY DOCTOR", "shoal memory"),
+        ("CONFIG SET slowlog-log-slower-than 0", "shoal reload"),
+    ] {
+        let reply = redis.query(command);
+        assert!(
+            reply.starts_with("-UNSUPPORTED") && reply.contains(alternative),
+            "{reply}"
+        );
+    }
 }
 
 #[test]

@@ -30,7 +30,7 @@ const NAME_BYTES_MAX: usize = 32;
 static NAMES: LazyLock<Vec<CommandName>> = LazyLock::new(|| {
     let lists = UNSUPPORTED
         .iter()
-        .map(|(_, names)| *names)
+        .map(|(names, _)| *names)
         .chain([SUBCOMMANDS, OTHER]);
     let others = lists
         .flat_map(|names| names.split(' '))

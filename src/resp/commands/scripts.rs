@@ -114,7 +114,7 @@ pub(super) fn function(call: &mut Call<'_, '_>) -> Planned {
     if call.keyword(1) == "flush" {
         reply(Reply::OK)
     } else {
-        Err(call.unknown_subcommand())
+        Err(Error::unsupported("shoal has no functions; use EVAL"))
     }
 }
 

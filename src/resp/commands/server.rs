@@ -195,7 +195,12 @@ pub(super) fn command(call: &mut Call<'_, '_>) -> Planned {
                     .collect(),
             )
         }
-        ("docs", _) => Reply::Map(Vec::new()),
+        // After an error, redis-cli uses its own help and hints. After an empty reply, it has none.
+        ("docs", _) => {
+            return Err(Error::new(
+                "COMMAND DOCS is not supported; use COMMAND INFO",
+            ));
+        }
         ("getkeys", 3..) => Reply::Array(
             keys(call)?
                 .map(|index| Reply::Bulk(call.value(2 + index)))
@@ -255,7 +260,7 @@ fn keys(call: &Call<'_, '_>) -> Result<impl Iterator<Item = usize> + use<>, Erro
 pub(super) fn config(call: &mut Call<'_, '_>) -> Planned {
     if call.keyword(1) != "get" || call.len() < 3 {
         return Err(Error::unsupported(
-            "only CONFIG GET is supported; change the flag or the configuration file, and restart the nodes one at a time",
+            "only CONFIG GET is supported; change the configuration file, and run `shoal reload`, whose log says if a restart is needed",
         ));
     }
     if call.len() - 2 > PATTERNS_MAX {
