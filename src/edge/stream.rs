@@ -110,6 +110,9 @@ impl TimeoutStream {
 
     fn record_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         self.release_head();
+        if let Poll::Ready(Ok(bytes)) = written {
+            self.state.metrics.client_sent_bytes.inc_by(bytes as u64);
+        }
         self.state.record_write(written)
     }
 }
@@ -141,11 +144,19 @@ impl AsyncRead for TimeoutStream {
         let before = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
         let bytes = buf.filled().len() - before;
-        if bytes > 0 && self.first.is_none() {
+        if bytes == 0 {
+            return read;
+        }
+
+        self.state
+            .metrics
+            .client_received_bytes
+            .inc_by(bytes as u64);
+        if self.first.is_none() {
             self.first = Some(buf.filled()[before]);
             (self.note_growth)(CONNECTION_BYTES);
         }
-        if bytes > 0 && !self.record_head_bytes(bytes) {
+        if !self.record_head_bytes(bytes) {
             // Discard the bytes just read. An empty read signals EOF, so the protocol handler exits
             // and frees its buffers.
             buf.set_filled(before);

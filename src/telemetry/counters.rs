@@ -32,6 +32,8 @@ counters! {
     gossip_sent_bytes: "shoal_gossip_sent_bytes_total", "Gossip bytes sent.";
     gossip_received: "shoal_gossip_received_total", "Gossip datagrams received.";
     gossip_received_bytes: "shoal_gossip_received_bytes_total", "Gossip bytes received.";
+    client_sent_bytes: "shoal_client_sent_bytes_total", "Bytes sent to HTTP and Redis clients.";
+    client_received_bytes: "shoal_client_received_bytes_total", "Bytes received from HTTP and Redis clients.";
     link_sent_bytes: "shoal_link_sent_bytes_total", "Bytes sent to peers over RPC links.";
     link_received_bytes: "shoal_link_received_bytes_total", "Bytes received from peers over RPC links.";
     link_connects: "shoal_link_connects_total", "RPC connections opened to peers.";

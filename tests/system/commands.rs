@@ -216,6 +216,7 @@ fn info_counts_keys_by_database_and_commands() {
     );
     assert_eq!(client.info("total_commands_processed"), "607");
     let mut bytes = |field| client.info(field).parse::<u64>().unwrap();
+    assert!(bytes("total_net_input_bytes") > 600 * 20 && bytes("total_net_output_bytes") > 600 * 5);
     assert!(
         bytes("used_memory_rss") > bytes("used_memory_peak") && bytes("used_memory_peak") > 10_000
     );

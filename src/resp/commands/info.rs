@@ -18,18 +18,22 @@ use crate::resp::{Port, Shared};
 use crate::telemetry::{CommandStats, Limit, ProcessUsage};
 use crate::types::UptimeMs;
 
-/// The shortest time over which `instantaneous_ops_per_sec` is averaged.
+/// The shortest time over which an `instantaneous` field is averaged.
 const RATE_WINDOW_MS: u64 = 1000;
 
 /// The statistics that only `INFO` reports.
 #[derive(Default)]
 pub(crate) struct Stats {
-    /// The start of the current window, the number of commands by then, and the previous window's
-    /// rate.
-    rate: Mutex<(UptimeMs, u64, u64)>,
+    commands: Rate,
+    input_bytes: Rate,
+    output_bytes: Rate,
     /// The highest `used_memory` reported so far.
     peak_bytes: AtomicUsize,
 }
+
+/// The start of the current window, the count by then, and the previous window's rate.
+#[derive(Default)]
+struct Rate(Mutex<(UptimeMs, u64, u64)>);
 
 /// A section's title and its fields, separated by whitespace.
 pub(super) type Section = (&'static str, String);
@@ -192,12 +196,31 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
     let commands = statistics::of_redis(&metrics.commands)
         .map(CommandStats::calls)
         .sum();
+    let now = node.clock.uptime_ms();
+    let traffic = [
+        (
+            "input",
+            &metrics.client_received_bytes,
+            &shared.stats.input_bytes,
+        ),
+        (
+            "output",
+            &metrics.client_sent_bytes,
+            &shared.stats.output_bytes,
+        ),
+    ];
+    let traffic = traffic.map(|(direction, counter, rate)| {
+        let bytes = counter.get();
+        let kib = rate.update(bytes, now) as f64 / 1024.0;
+        format!("total_net_{direction}_bytes:{bytes} instantaneous_{direction}_kbps:{kib:.2} ")
+    });
+    let traffic = traffic.concat();
     let stats = format!(
         "total_connections_received:{} total_commands_processed:{commands} instantaneous_ops_per_sec:{} \
-         rejected_connections:{} expired_keys:{} evicted_keys:{} keyspace_hits:{} keyspace_misses:{} \
+         {traffic} rejected_connections:{} expired_keys:{} evicted_keys:{} keyspace_hits:{} keyspace_misses:{} \
          pubsub_channels:{} pubsub_patterns:{} pubsubshard_channels:{} total_error_replies:{}",
         shared.clients.last_id.load(Ordering::Relaxed),
-        shared.stats.rate(commands, node.clock.uptime_ms()),
+        shared.stats.commands.update(commands, now),
         metrics.refused(Limit::Connections) + metrics.refused(Limit::ConnectionsPerAddress),
         metrics.expirations.get(),
         metrics.evictions.get(),
@@ -210,7 +233,7 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
     );
 
     let cpu = format!(
-        "used_cpu_sys:{:.6} used_cpu_user:{:.6}",
+        "used_cpu_sys:{:.6} used_cpu_user:{:.6} used_cpu_sys_children:0.000000 used_cpu_user_children:0.000000",
         usage.system.as_secs_f64(),
         usage.user.as_secs_f64()
     );
@@ -223,14 +246,13 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
     ]
 }
 
-impl Stats {
-    /// Returns the commands per second since an earlier `INFO`, given that there were `commands`
-    /// until `now`.
-    fn rate(&self, commands: u64, now: UptimeMs) -> u64 {
-        let (started, before, rate) = &mut *self.rate.lock();
+impl Rate {
+    /// Returns the increase per second since an earlier `INFO`, given the `count` until `now`.
+    fn update(&self, count: u64, now: UptimeMs) -> u64 {
+        let (started, before, rate) = &mut *self.0.lock();
         if now.since(*started) >= RATE_WINDOW_MS {
-            *rate = commands.saturating_sub(*before) * 1000 / now.since(*started);
-            (*started, *before) = (now, commands);
+            *rate = count.saturating_sub(*before) * 1000 / now.since(*started);
+            (*started, *before) = (now, count);
         }
         *rate
     }

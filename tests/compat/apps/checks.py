@@ -66,6 +66,47 @@ def cacheops():
     yield {"stale rows after 20 saves beside three readers": stale_rows}
 
 
+def redisboard():
+    import django
+    import redis
+    from django.conf import settings
+    from django.core.management import call_command
+
+    apps = ["admin", "auth", "contenttypes", "sessions", "messages"]
+    middleware = ["sessions.middleware.Session", "auth.middleware.Authentication", "messages.middleware.Message"]
+    settings.configure(
+        INSTALLED_APPS=[*(f"django.contrib.{app}" for app in apps), "redisboard"],
+        MIDDLEWARE=[f"django.contrib.{name}Middleware" for name in middleware],
+        TEMPLATES=[{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}],
+        DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+        ALLOWED_HOSTS=["*"],
+        ROOT_URLCONF=__name__,
+        SECRET_KEY="test",
+        STATIC_URL="/static/",
+    )
+    django.setup()
+    call_command("migrate", verbosity=0)
+    from django.contrib import admin
+    from django.contrib.auth.models import User
+    from django.test import Client
+    from django.urls import path
+    from redisboard.models import RedisServer
+
+    globals()["urlpatterns"] = [path("admin/", admin.site.urls)]
+    browser, server = Client(), RedisServer.objects.create(url=URL)
+    browser.force_login(User.objects.create_superuser("admin"))
+    redis.from_url(URL).hset("profile", "name", "Alice")
+
+    def shows(page, text, _):
+        html = browser.get(f"/admin/redisboard/redisserver/{page}").content.decode()
+        if text not in html:
+            raise LookupError(html[-2000:])
+        return True
+
+    pages = {"": "UP", "details/": "used_memory", "inspect/": "UP", "inspect/0/": "profile", "inspect/0/key/profile/": "Alice"}
+    yield {f"page /{page} shows {text}": partial(shows, page and f"{server.pk}/{page}", text) for page, text in pages.items()}
+
+
 def channels():
     from channels_redis.pubsub import RedisPubSubChannelLayer
 

@@ -24,13 +24,14 @@ from nodes import PORTS, ROOT, Nodes, in_namespace
 
 WORK = ROOT / "target/apps"
 PYTHON, TRAEFIK = WORK / "venv/bin/python", WORK / "traefik/bin/traefik"
-PACKAGES = ["limits==5.8.0", "channels-redis==4.3.0", "redis==7.4.1", "django==5.2.7", "django-cacheops==7.2"]
+PACKAGES = ["limits==5.8.0", "channels-redis==4.3.0", "redis==7.4.1", "django==5.2.7", "django-cacheops==7.2", "django-redisboard==9.0.0"]
 QUICK = {
     "laravel": ["php", HERE / "laravel.php"],
     "symfony": ["php", HERE / "symfony.php"],
     "shapes": ["php", HERE / "shapes.php"],
     "limits": [PYTHON, HERE / "checks.py", "limits"],
     "cacheops": [PYTHON, HERE / "checks.py", "cacheops"],
+    "redisboard": [PYTHON, HERE / "checks.py", "redisboard"],
     "channels": [PYTHON, HERE / "checks.py", "channels"],
     "traefik": [PYTHON, HERE / "checks.py", "traefik", TRAEFIK],
 }

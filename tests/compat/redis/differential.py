@@ -205,7 +205,7 @@ DIFFERENCES = {
     ),
     "Internals": (
         lambda name, ours, theirs: name in ("object", "memory")
-        and (shape(ours) == shape(theirs) or re.search("UNSUPPORTED OBJECT (FREQ|IDLETIME)", str(ours))),
+        and (shape(ours) == shape(theirs) or re.search("UNSUPPORTED OBJECT FREQ", str(ours))),
         False,
     ),
     "Floats": (lambda name, ours, theirs: name.endswith("incrbyfloat") and is_close(ours, theirs, rel_tol=1e-15), True),
