@@ -15,6 +15,7 @@
 //! | 5 | [`http`] | the client, internal and admin HTTP APIs, and the web console |
 //! | 5 | [`resp`] | the Redis protocol: sessions, pipelines, transactions and server commands |
 //! | 4 | [`edge`] | connections, limits, authentication, statistics and logs, for all client protocols |
+//! | 4 | `findings`, `wording` | what is wrong with a cluster, for `shoal doctor`, `shoal top` and the console |
 //! | 3 | [`node`] | routing, retrying and executing requests; scans and flushes |
 //! | 3 | [`pubsub`] | numbered messages to all members, and their delivery to subscribers |
 //! | 3 | [`scripts`] | the threads for Lua scripts, and the cache of their texts |
@@ -97,6 +98,7 @@ pub use shoal_types as types;
 pub mod cli;
 pub mod config;
 pub mod edge;
+mod findings;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 pub mod http;
@@ -106,3 +108,4 @@ pub mod pubsub;
 pub mod resp;
 pub mod scripts;
 pub mod server;
+mod wording;

@@ -157,7 +157,7 @@ enum Command {
     #[command(after_help = "Example:\n  shoal wait --healthy 3 --timeout 30s")]
     Wait(wait::WaitArgs),
     /// Check all nodes for failing commands and for network, clock, configuration and resource
-    /// problems, and suggest fixes
+    /// problems, and suggest fixes. The exit code is 1 if a problem is critical
     #[command(after_help = "Example:\n  shoal doctor --node 127.0.0.1:8002")]
     Doctor(Target),
     /// Decommission a node: hand off its entries, leave the cluster and stop

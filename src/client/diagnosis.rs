@@ -1,8 +1,66 @@
-//! The diagnostic report that a node provides for `shoal doctor`.
+//! The diagnostic report that a node provides for `shoal doctor`, and what is found in those of
+//! all nodes.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
-use serde::Deserialize;
+use hyper::Method;
+use serde::{Deserialize, Serialize};
+
+use super::call::{Call, JSON};
+use super::{Client, Result};
+
+/// Something that is wrong with a cluster, or worth knowing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    /// How much it matters.
+    pub severity: Severity,
+    /// A fixed word for the kind of problem, such as `dead`, `lost_keys` or `refused`.
+    pub kind: String,
+    /// The node or the command that it concerns. Empty if there is none.
+    pub subject: String,
+    /// What is wrong.
+    pub problem: String,
+    /// What to do. Empty for a note.
+    pub remedy: String,
+}
+
+/// How much a [`Finding`] matters. The most severe sorts first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// The cluster has lost nodes or keys, fails valid commands, or is set up to do so.
+    Critical,
+    /// The cluster works, but a client or a setting needs attention.
+    Warning,
+    /// Nothing is wrong.
+    Note,
+}
+
+impl fmt::Display for Severity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Severity::Critical => "critical",
+            Severity::Warning => "warning",
+            Severity::Note => "note",
+        })
+    }
+}
+
+impl Client {
+    /// Returns what is wrong with the cluster, the most severe first. Requires the `operate` right.
+    ///
+    /// # Errors
+    /// See [`ClientError`](super::ClientError).
+    pub async fn findings(&self) -> Result<Vec<Finding>> {
+        #[derive(Deserialize)]
+        struct Report {
+            findings: Vec<Finding>,
+        }
+        let call = Call::new(Method::GET, "/admin/findings", JSON);
+        Ok(self.call(&call).await?.json::<Report>()?.findings)
+    }
+}
 
 /// A node's diagnostic report. It lists the problems that the node has detected, and the settings
 /// that must match across nodes.

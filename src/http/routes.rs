@@ -82,6 +82,7 @@ fn admin_api() -> Router<HttpEdge> {
         .route(LEAVE, post(admin::cluster::leave))
         .route(REBALANCE, post(admin::cluster::rebalance))
         .route("/admin/diagnosis", get(admin::diagnosis::serve))
+        .route("/admin/findings", get(admin::diagnosis::findings))
         .route(RELOAD, post(admin::cluster::reload))
         .route(TOKEN, post(admin::token::issue))
         .route(

@@ -183,6 +183,24 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         faults.into_iter().flatten().collect()
     }
 
+    /// Like [`Membership::path_faults`], from what is known without a test.
+    #[must_use]
+    pub fn known_path_faults(&self) -> Vec<PathFault> {
+        let members = self.members();
+        let unreachable = members
+            .peers()
+            .filter(|member| self.describe(member).unreachable_from.contains(&self.id));
+        let fault = |member: &Member| PathFault {
+            node_id: member.node_id.clone(),
+            address: member.address,
+            reason: format!(
+                "{} is unreachable; `shoal doctor` tests why",
+                member.address
+            ),
+        };
+        unreachable.map(fault).collect()
+    }
+
     async fn path_fault(&self, member: &Member, deadline: Instant) -> Option<PathFault> {
         let Member {
             node_id, address, ..

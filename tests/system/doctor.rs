@@ -21,7 +21,7 @@ pub(crate) fn finds(node: SocketAddr, problem: &str, remedy: &str) -> bool {
     if !is_found {
         eprintln!("{}{}", result.stdout, result.stderr);
     }
-    is_found && result.code == 1
+    is_found && result.code == i32::from(result.stdout.starts_with("critical: "))
 }
 
 #[test]
@@ -242,6 +242,34 @@ fn doctor_and_the_log_name_refused_commands_and_a_full_memory() {
     );
     assert!(cluster[2].log().wait_for("command failed"));
     assert_eq!(cluster[2].log().with_message("command refused").len(), 3);
+}
+
+#[test]
+fn refused_command_is_a_warning_and_a_dead_node_is_critical() {
+    if skip_if_missing(&[OpenFiles(8704)]) {
+        return;
+    }
+    let mut cluster = Cluster::start(3);
+    Client::connect(cluster[2].address).query("BRPOP jobs 1");
+    let examine = |node: &Node| {
+        let response = node.get("/admin/findings").expect(200);
+        let findings = response["findings"].as_array().unwrap().iter();
+        let problems = findings.filter(|finding| finding["severity"] != "note");
+        let words = problems.flat_map(|finding| {
+            ["severity", "kind", "subject"].map(|field| finding[field].as_str().unwrap())
+        });
+        let doctor = run(&["doctor", "--node", &node.address.to_string()]);
+        (Vec::from_iter(words).join(" "), doctor.code)
+    };
+    assert_eq!(examine(&cluster[1]), ("warning refused BRPOP".into(), 0));
+
+    cluster.kill(3);
+    let expected = ("critical dead n3 warning refused BRPOP".into(), 1);
+    assert!(
+        poll(WAIT_TIMEOUT, || examine(&cluster[1]) == expected),
+        "{:?}",
+        examine(&cluster[1])
+    );
 }
 
 #[test]

@@ -1,20 +1,82 @@
-//! `GET /admin/diagnosis`: returns this node's diagnostic state. `shoal doctor` compares the
-//! responses of all nodes.
+//! `GET /admin/diagnosis` returns this node's diagnostic state, and `GET /admin/findings` what is
+//! wrong according to that of all nodes.
 
 use std::collections::BTreeMap;
 
 use axum::Json;
-use axum::extract::State;
+use axum::extract::{Query, State};
+use hyper::Uri;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::proxy::ask_peers;
+use crate::client::{Diagnosis, Member};
+use crate::findings::examine;
+use crate::http::shared::error::ApiError;
 use crate::http::shared::state::HttpEdge;
 use crate::membership::rfc3339;
 use crate::runtime::{AvailableMemory, block_in_place, open_files_max};
 use crate::types::KeyText;
 
-pub(crate) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
+#[derive(Deserialize)]
+struct Params {
+    /// Whether to test the paths to the other members and to scan the store, which is too slow to
+    /// repeat every few seconds. The default is to do so.
+    probe: Option<bool>,
+}
+
+/// `GET /admin/diagnosis`
+pub(crate) async fn serve(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
+    let Query(Params { probe }) = Query::try_from_uri(&uri)
+        .map_err(|error| ApiError::invalid(format!("{error}; use probe=true or probe=false")))?;
+    Ok(Json(diagnose(&edge, probe.unwrap_or(true)).await))
+}
+
+/// `GET /admin/findings`
+pub(crate) async fn findings(State(edge): State<HttpEdge>) -> Result<Json<Value>, ApiError> {
     let node = &edge.node;
-    let (members, faults) = (node.members(), node.membership.path_faults().await);
+    let mut nodes: Vec<Diagnosis> = vec![convert(diagnose(&edge, false).await)?];
+    let mut unanswered = Vec::new();
+    for (member, answer) in ask_peers(node, "/admin/diagnosis?probe=false").await {
+        match answer {
+            Ok(diagnosis) => nodes.push(diagnosis),
+            Err(reason) => unanswered.push((member.to_string(), reason)),
+        }
+    }
+
+    let members = node.members();
+    let members = members
+        .iter()
+        .map(|member| node.membership.describe(member));
+    let members: Vec<Member> = convert(json!(Vec::from_iter(members)))?;
+    // A member may have died meanwhile.
+    unanswered.retain(|(name, _)| {
+        let is_dead = |member: &Member| member.node_id == *name && member.status == "unhealthy";
+        !members.iter().any(is_dead)
+    });
+
+    let now = node.clock.wall();
+    let findings = examine(&members, &nodes, &unanswered, now.0);
+    Ok(Json(
+        json!({"findings": findings, "timestamp": rfc3339(now)}),
+    ))
+}
+
+/// Reads a response of this node as a client would.
+fn convert<T: DeserializeOwned>(response: Value) -> Result<T, ApiError> {
+    serde_json::from_value(response).map_err(|error| ApiError::cache_error(error.to_string()))
+}
+
+async fn diagnose(edge: &HttpEdge, probes: bool) -> Value {
+    let node = &edge.node;
+    let members = node.members();
+    let faults = if probes {
+        node.membership.path_faults().await
+    } else {
+        node.membership.known_path_faults()
+    };
+
     let offsets = members.peers().map(|member| {
         (
             &member.node_id,
@@ -44,11 +106,12 @@ pub(crate) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
 
     let store = node.store();
     let percent = |bytes| 100 * bytes / store.bytes_max();
-    let scanning = edge.tenants.operators.begin_scan().await.ok();
-    let tag =
-        scanning.and_then(|_scanning| block_in_place(|| store.largest_tag(node.clock.uptime_ms())));
+    let mut tag = None;
+    if probes && let Ok(_scanning) = edge.tenants.operators.begin_scan().await {
+        tag = block_in_place(|| store.largest_tag(node.clock.uptime_ms()));
+    }
 
-    Json(json!({
+    json!({
         "node_id": node.id(),
         "version": env!("CARGO_PKG_VERSION"),
         "joining": node.lifecycle().why_not_admitted(),
@@ -81,5 +144,5 @@ pub(crate) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
         "slowest_command": slowest.map(|slow| (slow.command, slow.elapsed.as_micros() as u64)),
         "repair_waiting_slots": node.readings().repair_waiting_slots,
         "timestamp": rfc3339(node.clock.wall()),
-    }))
+    })
 }

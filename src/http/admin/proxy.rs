@@ -9,9 +9,11 @@ use axum::Router;
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use http_body_util::{BodyExt, Limited};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, StatusCode, Uri};
+use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tower_service::Service as _;
 
@@ -20,8 +22,8 @@ use crate::edge::Principal;
 use crate::http::shared::error::ApiError;
 use crate::http::shared::state::HttpEdge;
 use crate::http::shared::{paths, response};
-use crate::node::PeerAdminRequest;
 use crate::node::message::Reply;
+use crate::node::{Node, PeerAdminRequest};
 use crate::runtime::spawn;
 use crate::types::NodeId;
 
@@ -98,6 +100,25 @@ pub(crate) async fn fetch(
             .insert(CONTENT_TYPE, HeaderValue::from_static(metrics::TEXT));
     }
     Ok(response.map(Body::from))
+}
+
+/// Sends a GET request for `target` to each live peer. Returns its JSON response, or why there is
+/// none.
+pub(super) async fn ask_peers<T: DeserializeOwned>(
+    node: &Node,
+    target: &str,
+) -> Vec<(NodeId, Result<T, String>)> {
+    let ask = async |member: &NodeId| {
+        let response = node.admin_request(member, target).await;
+        let (status, body) = response.map_err(|error| error.to_string())?;
+        serde_json::from_slice(&body)
+            .map_err(|_| format!("unexpected response with status {status}"))
+    };
+    let members = node.members();
+    let requests = members
+        .peers()
+        .map(async |member| (member.node_id.clone(), ask(&member.node_id).await));
+    join_all(requests).await
 }
 
 /// Serves the admin requests that other members forward to this node.

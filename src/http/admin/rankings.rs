@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::proxy::ask_peers;
 use crate::client::{PrefixUsage, SlowCommand};
 use crate::edge::HotKeys;
 use crate::http::shared::error::ApiError;
@@ -207,20 +208,15 @@ async fn from_peers<T: DeserializeOwned>(
         "{path}?partial=true&limit={KEYS_MAX}{}",
         prefix.unwrap_or_default()
     );
-    let members = node.members();
-    let requests = members
-        .peers()
-        .filter(|_| params.cluster)
-        .map(async |member| {
-            let (_, body) = node.admin_request(&member.node_id, &target).await.ok()?;
-            Vec::<T>::deserialize(serde_json::from_slice::<Value>(&body).ok()?.get(field)?).ok()
-        });
-    join_all(requests)
-        .await
-        .into_iter()
-        .flatten()
-        .flatten()
-        .collect()
+
+    let mut items = Vec::new();
+    if params.cluster {
+        for (_, ranking) in ask_peers::<Value>(node, &target).await {
+            let parsed = ranking.map(|ranking| Vec::<T>::deserialize(&ranking[field]));
+            items.extend(parsed.into_iter().flatten().flatten());
+        }
+    }
+    items
 }
 
 fn parse_params(uri: &Uri, takes_prefix: bool) -> Result<Params, ApiError> {

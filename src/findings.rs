@@ -1,0 +1,690 @@
+//! Finds what is wrong with a cluster, as a pure function of what its nodes report.
+//!
+//! Invariant: a problem that only concerns one client, or that passes by itself, is never
+//! [critical](Severity::Critical).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::client::Severity::{self, Critical, Note, Warning};
+use crate::client::{Diagnosis, Finding, Loss, Member, Problem};
+use crate::security::RENEWAL_DAYS;
+use crate::wording;
+
+/// Maximum tolerated clock skew. Skew shifts absolute expiration times, and a large one makes
+/// signed requests fail.
+const CLOCK_OFFSET_MS_MAX: i64 = 1000;
+
+/// Fewer denials of a command are taken for a mistyped password or a probe. They are only logged.
+const DENIALS_MIN: u64 = 5;
+/// A node is full from this percentage of its memory on.
+const FULL_PERCENT: u64 = 95;
+/// A smaller difference between two nodes can be due to the placement of slots.
+const UNEVEN_PERCENT: u64 = 30;
+/// A hash tag that takes less of a node's memory does not explain why it is full.
+const LARGE_TAG_PERCENT: u64 = 5;
+
+/// Returns the findings, the most severe first. `nodes` starts with the report of the node whose
+/// `members` these are. `unanswered` has each other member that is not dead, with the reason why
+/// its report is missing.
+pub(crate) fn examine(
+    members: &[Member],
+    nodes: &[Diagnosis],
+    unanswered: &[(String, String)],
+    now_ms: u64,
+) -> Vec<Finding> {
+    let dead = members.iter().filter(|member| member.status == "unhealthy");
+    let mut findings = Vec::from_iter(dead.map(dead_member));
+    findings.extend(unanswered.iter().map(|(name, reason)| {
+        let problem = format!("cannot get diagnostics from {name}: {reason}");
+        let remedy = "check the node's log and its network; `shoal doctor` must reach all nodes, with an API key that has the `operate` right";
+        finding(Critical, ("unreachable", name), problem, remedy)
+    }));
+    findings.extend(find_problems(nodes, now_ms));
+
+    let note = |text| finding(Note, ("note", ""), text, "");
+    findings.extend(notes(nodes).into_iter().map(note));
+    findings.sort_by_key(|finding| finding.severity);
+    findings
+}
+
+fn finding(
+    severity: Severity,
+    (kind, subject): (&str, &str),
+    problem: String,
+    remedy: &str,
+) -> Finding {
+    Finding {
+        severity,
+        kind: kind.into(),
+        subject: subject.into(),
+        problem,
+        remedy: remedy.into(),
+    }
+}
+
+/// Returns what is worth knowing, but is normal in development, passes by itself, or may have
+/// passed.
+fn notes(nodes: &[Diagnosis]) -> Vec<String> {
+    let mut notes = Vec::new();
+    if nodes.iter().all(|node| node.quorum > 1) {
+        notes.push("strict mode: only a quorum of nodes serves".into());
+    } else {
+        notes.push(
+            "default mode: every side of a partition serves, and can grant the same lock; see --quorum"
+                .into(),
+        );
+    }
+    if nodes.len() > 1 && nodes[0].zones == 1 {
+        notes.push("all nodes are in one zone, so its loss would lose every key".into());
+    }
+
+    for node in nodes.iter().filter(|node| node.joining.is_none()) {
+        let name = &node.node_id;
+        if !node.not_ready.is_empty() {
+            notes.push(format!(
+                "{name} is not ready, so stop no other node: {}",
+                node.not_ready.join("; ")
+            ));
+        }
+    }
+
+    if let Some((name, us)) = nodes
+        .iter()
+        .filter_map(|node| node.slowest_command.as_ref())
+        .max_by_key(|(_, us)| us)
+    {
+        let duration = wording::duration(*us as f64 / 1e6);
+        notes.push(format!(
+            "{} has taken {duration}; see `shoal slowlog`",
+            wording::command("redis", name)
+        ));
+    }
+    notes
+}
+
+/// Returns one finding for each command and error code that clients have got.
+fn client_errors(nodes: &[Diagnosis]) -> Vec<Finding> {
+    let mut grouped: BTreeMap<_, Vec<(&str, &Problem)>> = BTreeMap::new();
+    for node in nodes {
+        for problem in &node.problems {
+            grouped
+                .entry((&problem.code, &problem.command))
+                .or_default()
+                .push((&node.node_id, problem));
+        }
+    }
+
+    let describe = |group: Vec<(&str, &Problem)>| {
+        let (_, latest) = group.iter().min_by_key(|(_, problem)| problem.age_ms)?;
+        let Problem {
+            cause,
+            command,
+            code,
+            message,
+            client,
+            api_key,
+            age_ms,
+            ..
+        } = latest;
+
+        let name = (command != "other").then(|| wording::command("redis", command));
+        let command = name.as_deref().unwrap_or("a command");
+        let what = match &**cause {
+            "closed" => "a client was disconnected".into(),
+            "failed" => format!("{command} failed with {code}"),
+            _ => format!("{command} was {cause} with {code}"),
+        };
+
+        let count = group.iter().map(|(_, problem)| problem.count).sum();
+        if cause == "denied" && count < DENIALS_MIN {
+            return None;
+        }
+
+        let times = wording::count(count, "time");
+        let names = Vec::from_iter(group.iter().map(|(name, _)| *name)).join(", ");
+        let client = client
+            .as_ref()
+            .map(|address| format!(" for {address}"))
+            .unwrap_or_default();
+        let api_key = api_key
+            .as_ref()
+            .map(|name| format!(" (API key {name})"))
+            .unwrap_or_default();
+        let problem = format!(
+            "{what} {times} on {names}, last {} s ago{client}{api_key}: {message}",
+            age_ms / 1000
+        );
+        let severity = if cause == "failed" { Critical } else { Warning };
+        let about = (&**cause, name.as_deref().unwrap_or_default());
+        Some(finding(severity, about, problem, remedy_for_error(latest)))
+    };
+
+    grouped.into_values().filter_map(describe).collect()
+}
+
+fn remedy_for_error(problem: &Problem) -> &'static str {
+    match (&*problem.cause, &*problem.code) {
+        (_, "OOM" | "out_of_memory") => {
+            "keys without a TTL fill the memory (`shoal memory`); give them a TTL, add memory, or use --eviction-policy allkeys-lru"
+        }
+        (_, "TOOLARGE" | "too_large") => {
+            "send less at once, or raise the limit that the error names"
+        }
+        ("refused", _) => {
+            "turn off the feature in the application, or keep it on Redis; docs/compatibility.md lists the commands"
+        }
+        ("denied", _) => {
+            "give the client a current API key with the rights and prefixes that it needs"
+        }
+        ("closed", _) => {
+            "if this recurs, raise the limit that the reason names, or find the client with CLIENT LIST"
+        }
+        _ => {
+            "if this recurs, fix the other problems first; then check `shoal slowlog` and the limit that the error names"
+        }
+    }
+}
+
+fn dead_member(member: &Member) -> Finding {
+    finding(
+        Critical,
+        ("dead", &member.node_id),
+        format!("{} at {} is dead", member.node_id, member.address),
+        "restart the node; if it is already running, check its log and its connectivity to the other nodes",
+    )
+}
+
+/// Returns one finding for each cause of lost keys.
+fn losses(nodes: &[Diagnosis]) -> Vec<Finding> {
+    // Several nodes know of each loss, and one may have missed a part of it.
+    let mut by_cause: BTreeMap<&str, BTreeMap<&str, &Loss>> = BTreeMap::new();
+    for loss in nodes.iter().flat_map(|node| &node.losses) {
+        let by_node = by_cause.entry(&loss.cause).or_default();
+        let largest = by_node.entry(&loss.node_id).or_insert(loss);
+        if loss.slots > largest.slots {
+            *largest = loss;
+        }
+    }
+
+    let mut findings = Vec::new();
+    for (cause, by_node) in by_cause {
+        let age_s = by_node.values().map(|loss| loss.age_ms / 1000).min();
+        let places = by_node
+            .values()
+            .map(|loss| format!("{} on {}", wording::count(loss.slots, "slot"), loss.node_id));
+        let remedy = if cause == "merge" {
+            "sessions and locks may be gone; keep --quorum at a majority, start new nodes with --join, and start none during a partition"
+        } else {
+            "sessions and locks may be gone; stop one node at a time, or raise --copies"
+        };
+
+        let problem = format!(
+            "keys were lost {} s ago, because {}: {}",
+            age_s.unwrap_or_default(),
+            wording::loss(cause),
+            Vec::from_iter(places).join(", ")
+        );
+        let remedy = format!("{remedy}; this finding lasts for an hour");
+        findings.push(finding(Critical, ("lost_keys", ""), problem, &remedy));
+    }
+    findings
+}
+
+fn waiting_repair(node: &Diagnosis) -> Option<Finding> {
+    let slots = wording::count(node.repair_waiting_slots, "slot");
+    (node.repair_waiting_slots > 0).then(|| {
+        finding(
+            Warning,
+            ("memory", &node.node_id),
+            format!("{} has no free memory to repair {slots}", node.node_id),
+            "restart the missing node or add one; otherwise, repair evicts entries after --repair-delay, or at \
+             once after POST /admin/cluster/rebalance",
+        )
+    })
+}
+
+fn uneven_memory(node: &Diagnosis, nodes: &[Diagnosis]) -> Option<Finding> {
+    let settled = nodes
+        .iter()
+        .filter(|other| other.not_ready.is_empty() && !node.excluded.contains(&other.node_id));
+    let emptiest = settled.min_by_key(|other| other.used_percent)?;
+    if node.used_percent < FULL_PERCENT.max(emptiest.used_percent + UNEVEN_PERCENT) {
+        return None;
+    }
+
+    let problem = format!(
+        "{} is full, but {} uses only {}% of its memory",
+        node.node_id, emptiest.node_id, emptiest.used_percent
+    );
+    let (problem, remedy) = match &node.largest_tag {
+        Some((tag, percent @ LARGE_TAG_PERCENT..)) => (
+            format!(
+                "{problem}: the hash tag or key {{{tag}}} takes {percent}% of {}",
+                node.node_id
+            ),
+            "remove the tag from the keys; transactions and scripts do not need it",
+        ),
+        _ => (
+            problem,
+            "if this persists, look for a large key or hash tag with `shoal doctor`, and give all nodes the same --max-memory",
+        ),
+    };
+    Some(finding(Warning, ("memory", &node.node_id), problem, remedy))
+}
+
+/// Finds all problems in the diagnostics that the nodes reported.
+fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
+    let mut findings = losses(nodes);
+    let mut report = |severity, about: (&str, &str), problem, remedy: &str| {
+        findings.push(finding(severity, about, problem, remedy));
+    };
+
+    for node in nodes {
+        let name = &node.node_id;
+        if let Some(reason) = &node.joining {
+            report(
+                Critical,
+                ("not_joined", name),
+                format!("{name} has not joined: {reason}"),
+                remedy_for(reason),
+            );
+        } else if let Some(reason) = &node.incompatible {
+            report(
+                Critical,
+                ("not_joined", name),
+                format!("{name} is incompatible with a node listed in --join: {reason}"),
+                remedy_for(reason),
+            );
+        } else if let Some(reason) = &node.alone {
+            report(
+                Critical,
+                ("not_joined", name),
+                format!("{name} has no peers although --join is set: {reason}"),
+                remedy_for(reason),
+            );
+        }
+
+        if let Some(error) = &node.reload_error {
+            report(
+                Critical,
+                ("configuration", name),
+                format!(
+                    "{name} failed to reload its configuration, and cannot restart with it: {error}"
+                ),
+                "fix the file, then run `shoal reload`; until then, the node keeps its previous configuration",
+            );
+        }
+
+        if let Some(reason) = node.no_quorum.as_ref().filter(|_| node.joining.is_none()) {
+            report(
+                Critical,
+                ("no_quorum", name),
+                format!("{name} refuses its clients: {reason}"),
+                "fix the network or restart the missing nodes, but add no node while they may still run; if they are gone for good, send POST /admin/cluster/leave?node=NAME for each, and lower --quorum",
+            );
+        }
+
+        for fault in &node.faults {
+            report(
+                Critical,
+                ("unreachable", &fault.node_id),
+                format!(
+                    "communication problem between {name} and {}: {}",
+                    fault.node_id, fault.reason
+                ),
+                remedy_for(&fault.reason),
+            );
+        }
+
+        for (member, offset_ms) in &node.clock_offsets_ms {
+            // If A is ahead of B, then B is behind A. Ignore negative offsets to report each pair
+            // once.
+            if *offset_ms > CLOCK_OFFSET_MS_MAX {
+                let skew_s = *offset_ms as f64 / 1000.0;
+                report(
+                    Critical,
+                    ("clock", name),
+                    format!("clock skew: {member} is {skew_s:.1} s ahead of {name}"),
+                    CLOCK_SKEW_REMEDY,
+                );
+            }
+        }
+
+        if let Some(days) = node
+            .certificate_expiry_ms
+            .map(|at| days_until(at, now_ms))
+            .filter(|days| *days < RENEWAL_DAYS)
+        {
+            report(
+                Critical,
+                ("certificate", name),
+                format!("the certificate or CA certificate of {name} expires in {days} day(s)"),
+                "renew the certificate; see docs/security.md for how to rotate certificates without downtime",
+            );
+        }
+
+        if let Some(max) = node
+            .open_files
+            .max
+            .filter(|max| *max < node.open_files.wanted)
+        {
+            let problem = format!(
+                "{name} has an open file limit of {max} but needs {}",
+                node.open_files.wanted
+            );
+            report(
+                Critical,
+                ("configuration", name),
+                problem,
+                "raise the limit (ulimit -n, or LimitNOFILE= in the systemd unit), or lower --max-connections",
+            );
+        }
+
+        if let Some(max) = node.memory.max.filter(|max| *max < node.memory.wanted) {
+            let [wanted, max] = [node.memory.wanted, max].map(|bytes| bytes >> 20);
+            let problem =
+                format!("{name} may use up to {wanted}MiB of memory but is limited to {max}MiB");
+            report(
+                Critical,
+                ("configuration", name),
+                problem,
+                "raise the memory limit of the container or systemd unit, or lower --max-memory",
+            );
+        }
+    }
+
+    for name in BTreeSet::from_iter(nodes.iter().flat_map(|node| &node.excluded)) {
+        report(
+            Critical,
+            ("excluded", name),
+            format!(
+                "{name} is excluded from the ring and owns no slots, because it is slow or unreachable"
+            ),
+            "check its CPU limit, its host's load and its network; it returns by itself once it responds in time",
+        );
+    }
+
+    let members = nodes
+        .iter()
+        .map(|node| node.ring_members)
+        .max()
+        .unwrap_or_default();
+    if let Some(quorum) = nodes
+        .iter()
+        .map(|node| node.quorum)
+        .find(|quorum| (1..=members / 2).contains(quorum))
+    {
+        report(
+            Critical,
+            ("configuration", ""),
+            format!(
+                "--quorum {quorum} is no majority of the {members} members, so both sides of a partition could serve"
+            ),
+            &format!("set --quorum to a majority ({})", members / 2 + 1),
+        );
+    }
+
+    if let Some(node) = nodes
+        .iter()
+        .find(|node| node.zones > 1 && node.copies > 1 && node.single_zone_slots > 0)
+    {
+        report(
+            Warning,
+            ("zones", ""),
+            format!(
+                "{} slots have all replicas in one zone, because the zones are uneven",
+                node.single_zone_slots
+            ),
+            "run about the same number of nodes in each zone; `shoal nodes` lists the zones",
+        );
+    }
+
+    for (severity, problem, setting, remedy) in MUST_MATCH {
+        let mut nodes_by_value: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        for node in nodes {
+            nodes_by_value
+                .entry(setting(node))
+                .or_default()
+                .push(&node.node_id);
+        }
+        if nodes_by_value.len() > 1 {
+            let groups = nodes_by_value
+                .iter()
+                .map(|(value, nodes)| format!("{value} on {}", nodes.join(", ")));
+            report(
+                severity,
+                ("configuration", ""),
+                format!("{problem}: {}", groups.collect::<Vec<_>>().join("; ")),
+                remedy,
+            );
+        }
+    }
+
+    findings.extend(nodes.iter().filter_map(waiting_repair));
+    findings.extend(nodes.iter().filter_map(|node| uneven_memory(node, nodes)));
+    findings.extend(client_errors(nodes));
+    findings
+}
+
+/// Whole days from `now_ms` until `at_ms`; negative if `at_ms` is in the past.
+fn days_until(at_ms: u64, now_ms: u64) -> i64 {
+    (at_ms as i64 - now_ms as i64).div_euclid(24 * 3600 * 1000)
+}
+
+const CLOCK_SKEW_REMEDY: &str = "synchronize the clocks of all hosts with NTP";
+
+type Setting = fn(&Diagnosis) -> String;
+
+/// The settings that must match on all nodes. Each tuple is (severity, problem, getter, suggested
+/// fix).
+const MUST_MATCH: [(Severity, &str, Setting, &str); 6] = [
+    (
+        Critical,
+        "quorum mismatch",
+        |node| node.quorum.to_string(),
+        "use the same --quorum on all nodes",
+    ),
+    (
+        Critical,
+        "maximum value size mismatch",
+        |node| format!("{} bytes", node.max_value_size),
+        "use the same --max-value-size on all nodes",
+    ),
+    (
+        Critical,
+        "cluster secret mismatch",
+        |node| {
+            if node.secrets.is_empty() {
+                "none".into()
+            } else {
+                node.secrets.join(",")
+            }
+        },
+        "use the same cluster secret file on all nodes",
+    ),
+    (
+        Critical,
+        "access policy mismatch",
+        |node| node.open_to.clone(),
+        "use the same --api-keys-file, --anonymous-clients, --insecure and --tls-client-ca on all nodes",
+    ),
+    (
+        Warning,
+        "version mismatch",
+        |node| node.version.clone(),
+        "upgrade all nodes to the same version",
+    ),
+    (
+        Warning,
+        "ring mismatch",
+        |node| node.ring.clone(),
+        "if this persists for more than a few seconds, check the network between these nodes",
+    ),
+];
+
+/// Suggests a fix by searching a node's error message for known keywords. The first match wins.
+fn remedy_for(reason: &str) -> &'static str {
+    let remedies = [
+        ("--copies", "use the same --copies on all nodes"),
+        (
+            "MTU",
+            "lower the MTU of the nodes' network interfaces to the path MTU, or allow ICMP",
+        ),
+        (
+            "certificate",
+            "renew the certificates, or use the same --tls-ca on all nodes",
+        ),
+        ("clock", CLOCK_SKEW_REMEDY),
+        ("UDP", "allow UDP on the --listen port in both directions"),
+        ("secret", "use the same cluster secret file on all nodes"),
+        (
+            "cannot be resolved",
+            "check the host names in --join and the DNS configuration",
+        ),
+        ("duplicate node ID", "give each node a unique --id"),
+        (
+            "cannot reach this node",
+            "set --advertise to an address that the other nodes can reach",
+        ),
+        (
+            "quorum",
+            "start more nodes, and check that --join points to them",
+        ),
+    ];
+
+    let matched = remedies
+        .iter()
+        .find(|(keyword, _)| reason.contains(keyword));
+    let fallback = "allow TCP and UDP on the --listen port, and check --join and --advertise";
+    matched.map_or(fallback, |(_, remedy)| remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn node(name: &str) -> serde_json::Value {
+        json!({
+            "node_id": name, "version": "1.0.0", "joining": null, "alone": null, "quorum": 0, "ring_members": 2, "ring": "00ff", "copies": 2, "max_value_size": 1,
+            "secrets": ["a"], "open_to": "everyone", "certificate_expiry_ms": null, "clock_offsets_ms": {}, "faults": [], "open_files": {"wanted": 10, "max": 10},
+            "memory": {"wanted": 10, "max": 10}, "zones": 2, "single_zone_slots": 0,
+            "excluded": [], "not_ready": [], "problems": [], "repair_waiting_slots": 0,
+        })
+    }
+
+    /// Returns the problems found in a two-node cluster whose second node has `field` set to
+    /// `value`.
+    fn problems_with(field: &str, value: serde_json::Value) -> Vec<String> {
+        let mut modified = node("b");
+        modified[field] = value;
+        let nodes: Vec<Diagnosis> = serde_json::from_value(json!([node("a"), modified])).unwrap();
+        find_problems(&nodes, 0)
+            .into_iter()
+            .map(|finding| finding.problem)
+            .collect()
+    }
+
+    #[test]
+    fn healthy_cluster_has_no_findings() {
+        assert_eq!(problems_with("copies", json!(2)), Vec::<String>::new());
+    }
+
+    #[test]
+    fn quorum_must_be_a_majority() {
+        let problems = |members: usize, quorum: usize| {
+            let mut node = node("a");
+            (node["ring_members"], node["quorum"]) = (json!(members), json!(quorum));
+            let findings = find_problems(&[serde_json::from_value(node).unwrap()], 0);
+            findings
+                .into_iter()
+                .map(|finding| finding.problem)
+                .collect::<String>()
+        };
+        assert_eq!(
+            [problems(3, 2), problems(2, 2), problems(4, 0)],
+            ["", "", ""]
+        );
+        assert!(problems(4, 2).starts_with("--quorum 2 is no majority of the 4 members"));
+    }
+
+    #[test]
+    fn denials_are_a_problem_only_if_they_recur() {
+        let denied = |count| json!([{"cause": "denied", "command": "auth", "code": "WRONGPASS", "message": "", "count": count, "age_ms": 0}]);
+        assert_eq!(
+            [1, 5].map(|count| problems_with("problems", denied(count)).len()),
+            [0, 1]
+        );
+    }
+
+    #[test]
+    fn each_problem_is_reported_once() {
+        for (field, value, problem) in [
+            (
+                "secrets",
+                json!(["b", "a"]),
+                "cluster secret mismatch: a on a; b,a on b",
+            ),
+            (
+                "certificate_expiry_ms",
+                json!(86_400_001),
+                "the certificate or CA certificate of b expires in 1 day(s)",
+            ),
+            (
+                "open_to",
+                json!("clients"),
+                "access policy mismatch: clients on b; everyone on a",
+            ),
+            (
+                "version",
+                json!("1.1.0"),
+                "version mismatch: 1.0.0 on a; 1.1.0 on b",
+            ),
+            (
+                "clock_offsets_ms",
+                json!({"a": 20_000}),
+                "clock skew: a is 20.0 s ahead of b",
+            ),
+            (
+                "open_files",
+                json!({"wanted": 10, "max": 9}),
+                "b has an open file limit of 9 but needs 10",
+            ),
+            (
+                "memory",
+                json!({"wanted": 9 << 20, "max": 8 << 20}),
+                "b may use up to 9MiB of memory but is limited to 8MiB",
+            ),
+            (
+                "joining",
+                json!("duplicate node ID"),
+                "b has not joined: duplicate node ID",
+            ),
+            (
+                "alone",
+                json!("nothing listens"),
+                "b has no peers although --join is set: nothing listens",
+            ),
+            (
+                "incompatible",
+                json!("--copies"),
+                "b is incompatible with a node listed in --join: --copies",
+            ),
+            (
+                "repair_waiting_slots",
+                json!(7),
+                "b has no free memory to repair 7 slots",
+            ),
+            ("quorum", json!(2), "quorum mismatch: 0 on a; 2 on b"),
+        ] {
+            assert_eq!(problems_with(field, value), [problem]);
+        }
+
+        assert_eq!(
+            problems_with("clock_offsets_ms", json!({"a": -20_000})),
+            Vec::<String>::new(),
+            "a negative offset is reported by the other node"
+        );
+    }
+}
