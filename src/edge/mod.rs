@@ -10,6 +10,7 @@
 mod accept;
 mod bodies;
 mod channels;
+mod clients;
 mod connection;
 mod connections;
 mod cpu;
@@ -28,6 +29,7 @@ mod tenant;
 mod timeouts;
 
 pub(crate) use self::bodies::{BUFFER_BYTES_MAX, BodyLimiter, BodyPermit, UNCOUNTED_BYTES};
+pub(crate) use self::clients::{Activity, Buffers, Client, ClientState};
 pub(crate) use self::connection::{Caller, send_and_close};
 pub(crate) use self::hot_keys::HotKeys;
 pub use self::limits::Limits;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+use super::clients::Clients;
 use super::connection::Caller;
 use super::connections::ConnectionLimiter;
 use super::hot_keys::HotKey;
@@ -37,6 +38,8 @@ pub(crate) struct Inner {
     pub(crate) authorizer: Authorizer,
     pub(super) tls: Option<Arc<Tls>>,
     pub(super) connections: ConnectionLimiter,
+    pub(crate) redis_clients: Clients,
+    pub(crate) http_clients: Clients,
     pub(crate) tenants: Tenants,
     pub(super) log_limiter: LogLimiter<LogKind>,
     hot_key_sampler: HotKeySampler,
@@ -98,6 +101,8 @@ impl Edge {
             authorizer: Authorizer::new(security, node.clock.clone()),
             tls: security.tls(),
             connections: ConnectionLimiter::new(&limits, metrics.clone(), stopping.clone()),
+            redis_clients: Clients::default(),
+            http_clients: Clients::default(),
             tenants: Tenants::new(&limits, note_growth, metrics),
             log_limiter: LogLimiter::default(),
             node,

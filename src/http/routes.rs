@@ -96,6 +96,7 @@ fn admin_api() -> Router<HttpEdge> {
         .route("/admin/largest-keys", get(admin::rankings::largest))
         .route("/admin/largest-prefixes", get(admin::rankings::prefixes))
         .route("/admin/slow-commands", get(admin::rankings::slow))
+        .route("/admin/clients", get(admin::rankings::clients))
         .route(EVENTS, get(admin::events::serve))
         .route(METRICS, get(admin::metrics::serve))
 }

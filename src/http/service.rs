@@ -34,7 +34,7 @@ use super::credentials::{AccessRules, Admitted};
 use super::host::AllowedHosts;
 use super::shared::error::{ApiError, HEAD_BYTES_MAX, excerpt};
 use super::shared::paths::{INTERNAL_PREFIX, PREFIX, RING};
-use super::shared::record::{self, Requester};
+use super::shared::record::{self, Listed, Requester};
 use super::shared::response::HttpResponse;
 use super::shared::state::{HttpConfig, HttpEdge, LogKind};
 use super::shared::stream::{HttpStream, WriteBuffer};
@@ -70,15 +70,16 @@ impl Protocol for Http {
         state: &ConnectionState,
     ) -> io::Result<()> {
         let io = HttpStream::new(stream, self.edge.node.metrics.clone());
+        let client = &Listed::new(&self.edge, caller);
         if traces::is_enabled() {
             // Box this branch's future. Otherwise it would make every connection's future larger,
             // even with tracing disabled.
             let service =
-                service_fn(|request| or_cache_error(self.handle_traced(caller, state, request)));
+                service_fn(|request| or_cache_error(self.handle_traced(client, state, request)));
             return Box::pin(self.serve_with(service, io, state)).await;
         }
         self.serve_with(
-            service_fn(|request| or_cache_error(self.handle(caller, state, request))),
+            service_fn(|request| or_cache_error(self.handle(client, state, request))),
             io,
             state,
         )
@@ -159,7 +160,7 @@ impl Http {
     /// Calls [`Http::handle`], inside a span if the request is traced.
     async fn handle_traced(
         &self,
-        caller: &Caller,
+        client: &Listed<'_>,
         state: &ConnectionState,
         request: Request<Incoming>,
     ) -> Result<HttpResponse, Infallible> {
@@ -167,7 +168,7 @@ impl Http {
         let span = route.and_then(|route| {
             traces::client_request_span(request.method(), route, request.headers())
         });
-        let handling = self.handle(caller, state, request);
+        let handling = self.handle(client, state, request);
         let Some(span) = span else {
             return handling.await;
         };
@@ -182,11 +183,12 @@ impl Http {
     /// used handlers are boxed.
     async fn handle(
         &self,
-        caller: &Caller,
+        client: &Listed<'_>,
         state: &ConnectionState,
         request: Request<Incoming>,
     ) -> Result<HttpResponse, Infallible> {
         let _serving = state.begin();
+        let caller = &client.client.caller;
         let fields = headers::check(&request);
 
         // To prevent request smuggling, close the connection after any request that has
@@ -239,8 +241,12 @@ impl Http {
         let has_body = !request.body().is_end_stream();
         let is_for_key =
             matches!(admitted, Ok(Admitted::As(_))) && request.uri().path().starts_with(PREFIX);
+        let command = record::name_of_request(request.method(), request.uri().path());
+        if let Some(command) = command {
+            client.note_request(command, &tenant);
+        }
         // A request for one key is recorded by its handler, which knows the key.
-        let recorded = record::name_of_request(request.method(), request.uri().path())
+        let recorded = command
             .filter(|_| !is_for_key)
             .map(|command| (command, self.edge.node.clock.now()));
         let subject = recorded.and_then(|_| record::subject_of_request(request.uri()));

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
 use super::Resp;
-use super::clients::Activity;
 use super::commands::transaction::MultiState;
 use super::commands::{self, Finish, OPERATION_OVERHEAD_BYTES, Plan, Spec, cluster, names};
 use super::error::{CANCELED, CommandResult};
@@ -24,7 +23,7 @@ use super::shed::Shed;
 use super::subscriptions::Change;
 use super::wire::Wire;
 use crate::commands::{Error, Reply};
-use crate::edge::{Caller, ConnectionState, Rejection, TimeoutStream};
+use crate::edge::{Activity, Caller, ConnectionState, Rejection, TimeoutStream};
 use crate::node::{Action, Eval, Job, NodeError, Operation, Order, Outcome};
 use crate::runtime::{Now, SMALL_VALUE_BYTES};
 use crate::security::Right;
@@ -171,7 +170,7 @@ impl<'a> Connection<'a> {
             last_command: self.last_command,
             commands: self.processed,
             database: *database,
-            resp_version: *resp_version,
+            resp_version: *resp_version as u8,
             subscriptions: subscriptions.as_ref().map(|own| own.describe()),
             queued: transaction.queued_count(),
             transaction_bytes: transaction.bytes(),

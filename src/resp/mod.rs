@@ -11,7 +11,7 @@
 //!   them, and `results` turns their results into replies.
 //! - `subscriptions` sends published messages.
 //! - `requester` checks permissions.
-//! - `record` counts and logs each command, and `clients` lists the connections.
+//! - `record` counts and logs each command, and `clients` describes the connections.
 //!
 //! Invariant: replies are sent in the order in which the commands arrived.
 
@@ -35,7 +35,6 @@ mod wire;
 use std::io;
 use std::sync::Arc;
 
-use self::clients::Clients;
 use self::commands::{cluster::Tables, info::Stats};
 use self::connection::Connection;
 use crate::commands::Error;
@@ -69,7 +68,6 @@ struct Shared {
     cluster_name: String,
     sentinel_name: String,
     value_bytes_max: usize,
-    clients: Clients,
     tables: Tables,
     stats: Stats,
     /// Rate-limits the warning about invalid API keys.
@@ -85,14 +83,13 @@ impl Resp {
         sentinel_name: String,
         value_bytes_max: usize,
     ) -> Resp {
-        let (clients, tables, stats, log_limiter) = Default::default();
+        let (tables, stats, log_limiter) = Default::default();
         let shared = Shared {
             edge,
             endpoints,
             cluster_name,
             sentinel_name,
             value_bytes_max,
-            clients,
             tables,
             stats,
             log_limiter,

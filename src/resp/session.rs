@@ -11,7 +11,6 @@ use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::clients::Client;
 use super::commands::cluster::Redirects;
 use super::commands::transaction::MultiState;
 use super::commands::{self, Plan, Spec};
@@ -24,7 +23,7 @@ use super::requester::Requester;
 use super::subscriptions::Subscriptions;
 use super::{Port, Resp, Shared};
 use crate::commands::{Error, Reply, Uncommitted};
-use crate::edge::{Caller, Denial, Principal, Tenant};
+use crate::edge::{Caller, Client, Denial, Principal, Tenant};
 use crate::node::{self, Keyless, NodeError};
 use crate::pubsub::Message;
 use crate::runtime::Now;
@@ -127,7 +126,8 @@ impl<'a> Session<'a> {
     pub(super) fn new(Resp { shared, port }: &'a Resp, caller: &'a Caller) -> Session<'a> {
         let mut session = Session::unlisted(shared, *port, caller, identify(shared, caller, None));
         session.client = shared
-            .clients
+            .edge
+            .redis_clients
             .add(caller, shared.edge.node.clock.uptime_ms());
         session.redirects.known = (*port == Port::Cluster).then(|| shared.table());
         session
@@ -330,7 +330,7 @@ impl<'a> Session<'a> {
 
 impl Drop for Session<'_> {
     fn drop(&mut self) {
-        self.shared.clients.open.lock().remove(&self.client.id);
+        self.shared.edge.redis_clients.remove(&self.client);
     }
 }
 

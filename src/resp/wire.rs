@@ -17,13 +17,13 @@ use smallvec::{SmallVec, smallvec};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::clients::{Buffers, Client};
 use super::parser::{CommandLimits, Parser};
 use super::reply::{Elements, Output, Remainder, RespVersion};
 use super::shed::Shed;
 use crate::commands::Reply;
 use crate::edge::{
-    BUFFER_BYTES_MAX, BodyPermit, Tenant, TimeoutStream, UNCOUNTED_BYTES, send_and_close,
+    BUFFER_BYTES_MAX, BodyPermit, Buffers, Client, Tenant, TimeoutStream, UNCOUNTED_BYTES,
+    send_and_close,
 };
 use crate::node::NodeError;
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};

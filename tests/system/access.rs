@@ -246,7 +246,13 @@ fn api_key_allows_only_granted_operations() {
     }
 
     assert_eq!(cluster[1].get("/api/v1/health").status, 200);
-    for path in ["/admin/nodes", "/metrics"] {
+    for path in [
+        "/admin/nodes",
+        "/admin/clients",
+        "/admin/findings",
+        "/admin/history",
+        "/metrics",
+    ] {
         cluster[1].get(path).expect_error(401, "unauthorized");
         assert!(
             send("GET", path, &web, b"")

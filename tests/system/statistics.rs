@@ -551,6 +551,43 @@ fn operator_finds_and_kills_clients() {
 }
 
 #[test]
+fn clients_of_both_protocols_are_grouped_across_nodes() {
+    let cluster = Cluster::start(2);
+    let mut redis = [1, 2, 2].map(|number| Client::connect(cluster[number].address));
+    for client in &mut redis {
+        client.pipeline(&["CLIENT SETNAME worker", "GET a"]);
+    }
+    let mut http = connect(cluster[2].address);
+    std::io::Write::write_all(
+        &mut http,
+        b"GET /api/v1/cache/a HTTP/1.1\r\nhost: localhost\r\n\r\n",
+    )
+    .unwrap();
+    http.read_exact(&mut [0]).unwrap();
+
+    let groups = || {
+        let response = cluster[1].get("/admin/clients?cluster=true").expect(200);
+        let fields = [
+            "protocol",
+            "name",
+            "connections",
+            "commands",
+            "last_command",
+        ];
+        let groups = response["clients"].as_array().unwrap().iter();
+        json!(Vec::from_iter(
+            groups.map(|group| fields.map(|field| &group[field]))
+        ))
+    };
+    assert_eq!(
+        groups(),
+        json!([["redis", "worker", 3, 6, "get"], ["http", "", 1, 1, "get"]])
+    );
+    drop((redis, http));
+    assert!(poll(WAIT_TIMEOUT, || groups() == json!([])));
+}
+
+#[test]
 fn client_info_has_the_fields_of_redis() {
     if skip_if_missing(&[Tool("redis-server")]) {
         return;

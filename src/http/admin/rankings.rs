@@ -1,8 +1,11 @@
-//! The hottest and the largest keys, the largest prefixes and the slowest commands, for this node
-//! or the whole cluster.
+//! The hottest and the largest keys, the largest prefixes, the slowest commands and the busiest
+//! clients, for this node or the whole cluster.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::net::IpAddr;
+use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Query, State};
@@ -15,14 +18,15 @@ use serde_json::{Value, json};
 
 use super::proxy::ask_peers;
 use crate::client::{PrefixUsage, SlowCommand};
-use crate::edge::HotKeys;
+use crate::edge::{Client, HotKeys};
 use crate::http::shared::error::ApiError;
 use crate::http::shared::request::{json_key, key_text};
 use crate::http::shared::state::HttpEdge;
 use crate::membership::rfc3339;
 use crate::node::Node;
 use crate::runtime::block_in_place;
-use crate::types::KeyText;
+use crate::telemetry::Protocol;
+use crate::types::{KeyText, UptimeMs};
 
 const DEFAULT_LIMIT: usize = 20;
 const KEYS_MAX: usize = 100;
@@ -70,6 +74,55 @@ impl Ranked {
             rate: None,
             bytes,
             node_id: node.id().to_string(),
+        }
+    }
+}
+
+/// The open connections of one application on one host.
+#[derive(Serialize, Deserialize)]
+struct ClientGroup {
+    #[serde(flatten)]
+    identity: ClientIdentity,
+    connections: usize,
+    commands: usize,
+    last_command: String,
+    idle_ms: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct ClientIdentity {
+    host: IpAddr,
+    protocol: String,
+    api_key: Option<String>,
+    name: String,
+    library: String,
+}
+
+impl ClientGroup {
+    /// Returns `None` for a connection that has sent no command, such as a health check.
+    fn of(client: &Client, protocol: Protocol, now: UptimeMs) -> Option<ClientGroup> {
+        let state = client.state.lock();
+        Some(ClientGroup {
+            last_command: state.activity.last_command?.into(),
+            identity: ClientIdentity {
+                host: client.caller.address.ip().to_canonical(),
+                protocol: protocol.as_str().into(),
+                api_key: state.user.as_deref().map(String::from),
+                name: state.name.clone(),
+                library: state.library.clone(),
+            },
+            connections: 1,
+            commands: state.activity.commands,
+            idle_ms: now.since(state.activity.at),
+        })
+    }
+
+    fn add(&mut self, other: ClientGroup) {
+        self.connections += other.connections;
+        self.commands += other.commands;
+        if other.idle_ms < self.idle_ms {
+            self.idle_ms = other.idle_ms;
+            self.last_command = other.last_command;
         }
     }
 }
@@ -189,6 +242,38 @@ pub(crate) async fn slow(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<
     commands.truncate(params.limit.unwrap_or(DEFAULT_LIMIT));
     Ok(Json(
         json!({"commands": commands, "timestamp": rfc3339(edge.node.clock.wall())}),
+    ))
+}
+
+/// `GET /admin/clients`
+pub(crate) async fn clients(
+    State(edge): State<HttpEdge>,
+    uri: Uri,
+) -> Result<Json<Value>, ApiError> {
+    let params = parse_params(&uri, false)?;
+    let node = &edge.node;
+    let mut all = from_peers(node, uri.path(), &params, "clients").await;
+    let now = node.clock.uptime_ms();
+    for (protocol, clients) in [
+        (Protocol::Redis, &edge.redis_clients),
+        (Protocol::Http, &edge.http_clients),
+    ] {
+        let describe = |client: Arc<Client>| ClientGroup::of(&client, protocol, now);
+        all.extend(clients.all().into_iter().filter_map(describe));
+    }
+
+    let mut groups = BTreeMap::<_, ClientGroup>::new();
+    for group in all {
+        match groups.entry(group.identity.clone()) {
+            Entry::Occupied(same) => same.into_mut().add(group),
+            Entry::Vacant(new) => _ = new.insert(group),
+        }
+    }
+    let mut groups = Vec::from_iter(groups.into_values());
+    groups.sort_by_key(|group| Reverse(group.commands));
+    groups.truncate(params.limit.unwrap_or(DEFAULT_LIMIT));
+    Ok(Json(
+        json!({"clients": groups, "timestamp": rfc3339(node.clock.wall())}),
     ))
 }
 

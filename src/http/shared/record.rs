@@ -3,6 +3,7 @@
 //! A request for one key counts under its method. So does each operation of a batch, beside the
 //! batch itself.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::{Method, StatusCode, Uri};
@@ -11,7 +12,7 @@ use percent_encoding::percent_decode_str;
 use super::error::ApiError;
 use super::paths::{BATCH, PREFIX};
 use crate::commands::{Flags, Lookups};
-use crate::edge::{Answered, Caller, Cause, Edge, Failure, Sender, Subject, Tenant};
+use crate::edge::{Answered, Caller, Cause, Client, Edge, Failure, Sender, Subject, Tenant};
 use crate::node::{Operation, Outcome};
 use crate::runtime::Now;
 use crate::telemetry::{Access, CommandName, Protocol};
@@ -96,6 +97,35 @@ impl Requester<'_> {
                 result,
             },
         );
+    }
+}
+
+/// Keeps a connection in the node's list of clients.
+pub(crate) struct Listed<'a> {
+    edge: &'a Edge,
+    pub(crate) client: Arc<Client>,
+}
+
+impl<'a> Listed<'a> {
+    pub(crate) fn new(edge: &'a Edge, caller: &Caller) -> Listed<'a> {
+        let client = edge.http_clients.add(caller, edge.node.clock.uptime_ms());
+        Listed { edge, client }
+    }
+
+    pub(crate) fn note_request(&self, command: &CommandName, tenant: &Tenant) {
+        let mut state = self.client.state.lock();
+        state.activity.at = self.edge.node.clock.uptime_ms();
+        state.activity.last_command = Some(command.name);
+        state.activity.commands += 1;
+        if state.user != tenant.name {
+            state.user.clone_from(&tenant.name);
+        }
+    }
+}
+
+impl Drop for Listed<'_> {
+    fn drop(&mut self) {
+        self.edge.http_clients.remove(&self.client);
     }
 }
 

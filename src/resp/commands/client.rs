@@ -8,7 +8,7 @@ use tracing::info;
 
 use super::{Call, Planned, reply};
 use crate::commands::{Error, Reply, excerpt};
-use crate::resp::clients::{Client, ClientState};
+use crate::edge::{Client, ClientState};
 use crate::resp::session::Replies;
 
 /// Maximum length of a client name or library name.
@@ -82,7 +82,7 @@ pub(super) fn name(bytes: &[u8]) -> Result<String, Error> {
 fn list(call: &Call<'_, '_>, is_wanted: impl Fn(&Client) -> bool) -> Planned {
     let session = &call.session;
     let visible = if session.is_operator() {
-        session.shared.clients.all()
+        session.shared.edge.redis_clients.all()
     } else {
         vec![session.client.clone()]
     };
@@ -110,11 +110,11 @@ fn kill(call: &Call<'_, '_>) -> Planned {
         filters(call)?
     };
 
-    let mut killed = session.shared.clients.all();
+    let mut killed = session.shared.edge.redis_clients.all();
     killed.retain(|client| filters.iter().all(|matches| matches(client)));
     if !killed.is_empty() {
         for client in &killed {
-            session.shared.clients.kill(client);
+            session.shared.edge.redis_clients.kill(client);
         }
         let key = session.tenant().name.as_deref();
         info!(peer = %session.caller.address, key, connections = killed.len(), "connections killed by client");

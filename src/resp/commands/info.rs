@@ -172,7 +172,7 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
 
     let clients = format!(
         "connected_clients:{} maxclients:{} blocked_clients:0 tracking_clients:0",
-        shared.clients.open.lock().len(),
+        shared.edge.redis_clients.open.lock().len(),
         shared.edge.limits.connections
     );
 
@@ -219,7 +219,7 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
         "total_connections_received:{} total_commands_processed:{commands} instantaneous_ops_per_sec:{} \
          {traffic} rejected_connections:{} expired_keys:{} evicted_keys:{} keyspace_hits:{} keyspace_misses:{} \
          pubsub_channels:{} pubsub_patterns:{} pubsubshard_channels:{} total_error_replies:{}",
-        shared.clients.last_id.load(Ordering::Relaxed),
+        shared.edge.redis_clients.last_id.load(Ordering::Relaxed),
         shared.stats.commands.update(commands, now),
         metrics.refused(Limit::Connections) + metrics.refused(Limit::ConnectionsPerAddress),
         metrics.expirations.get(),
