@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::clients::Clients;
 use super::connection::Caller;
 use super::connections::ConnectionLimiter;
+use super::history::History;
 use super::hot_keys::HotKey;
 use super::limits::Limits;
 use super::principal::Authorizer;
@@ -43,6 +44,7 @@ pub(crate) struct Inner {
     pub(crate) tenants: Tenants,
     pub(super) log_limiter: LogLimiter<LogKind>,
     hot_key_sampler: HotKeySampler,
+    pub(crate) history: History,
     pub(super) next_slow_id: AtomicU64,
     pub(crate) problems: parking_lot::Mutex<Problems>,
     reloads: Reloads,
@@ -110,6 +112,7 @@ impl Edge {
             limits,
             has_access_log: has_access_log.into(),
             hot_key_sampler: HotKeySampler::default(),
+            history: History::default(),
             next_slow_id: AtomicU64::default(),
             problems: parking_lot::Mutex::default(),
             reload_error: parking_lot::Mutex::default(),

@@ -97,6 +97,7 @@ fn admin_api() -> Router<HttpEdge> {
         .route("/admin/largest-prefixes", get(admin::rankings::prefixes))
         .route("/admin/slow-commands", get(admin::rankings::slow))
         .route("/admin/clients", get(admin::rankings::clients))
+        .route("/admin/history", get(admin::history::serve))
         .route(EVENTS, get(admin::events::serve))
         .route(METRICS, get(admin::metrics::serve))
 }

@@ -140,6 +140,13 @@ impl<M: Message> Membership<M> {
         )
     }
 
+    /// Returns the recent events from `time` on, oldest first.
+    pub(crate) fn events_since(&self, time: UnixMs) -> Vec<PastEvent> {
+        let (_, mut recent, _) = self.events.subscribe();
+        recent.retain(|past| past.data.time >= time);
+        recent
+    }
+
     /// Sends an event to all subscribers.
     pub(crate) fn publish(&self, kind: &'static str, payload: EventPayload) {
         self.events.publish(kind, self.clock.wall(), payload);

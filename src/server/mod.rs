@@ -298,6 +298,11 @@ pub fn start(
         http.serve_admin_requests(admin_receiver),
     ));
 
+    let sampled = edge.clone();
+    tasks.spawn(critical_forever("history", async move {
+        sampled.history.record(&sampled.node).await;
+    }));
+
     let extra_ports = bound.redis.into_iter().map(|(port, listener, address)| {
         info!(%address, mode = port.mode(), "listening for Redis clients");
         if port == Port::Cluster {

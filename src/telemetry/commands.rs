@@ -20,10 +20,12 @@ use super::{Access, Protocol};
 
 /// The upper bounds of the latency buckets, in microseconds: from a local hit to a request that
 /// times out.
-const BOUNDS_US: [u64; 17] = [
+pub const LATENCY_BOUNDS_US: [u64; 17] = [
     10, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
     750_000, 1_000_000, 2_500_000,
 ];
+/// The number of latency buckets. The last has no upper bound.
+pub const LATENCY_BUCKETS: usize = LATENCY_BOUNDS_US.len() + 1;
 /// The limit on [`CommandName::index`].
 const NAMES_MAX: usize = 384;
 
@@ -47,8 +49,8 @@ pub struct CommandStats {
     pub protocol: Protocol,
     /// The command.
     pub command: &'static CommandName,
-    /// The calls by latency. The last bucket has no upper bound.
-    buckets: [AtomicU64; BOUNDS_US.len() + 1],
+    /// The calls by latency.
+    buckets: [AtomicU64; LATENCY_BUCKETS],
     nanoseconds: AtomicU64,
     hits: AtomicU64,
     misses: AtomicU64,
@@ -146,7 +148,7 @@ impl CommandStats {
     #[inline]
     pub fn add_calls(&self, calls: u64, elapsed: Duration) {
         let nanoseconds = elapsed.as_nanos() as u64;
-        let bucket = BOUNDS_US
+        let bucket = LATENCY_BOUNDS_US
             .iter()
             .take_while(|bound| **bound * 1000 < nanoseconds)
             .count();
@@ -173,6 +175,11 @@ impl CommandStats {
         self.buckets.iter().map(|calls| calls.load(Relaxed)).sum()
     }
 
+    /// The calls in each bucket of [`LATENCY_BOUNDS_US`].
+    pub fn buckets(&self) -> [u64; LATENCY_BUCKETS] {
+        self.buckets.each_ref().map(|calls| calls.load(Relaxed))
+    }
+
     /// The total time of the calls.
     pub fn time(&self) -> Duration {
         Duration::from_nanos(self.nanoseconds.load(Relaxed))
@@ -191,7 +198,7 @@ impl CommandStats {
     /// The cumulative histogram of the calls: each bucket's upper bound in seconds, and the calls
     /// up to it.
     pub fn histogram(&self) -> Vec<(f64, f64)> {
-        let bounds = BOUNDS_US
+        let bounds = LATENCY_BOUNDS_US
             .iter()
             .map(|us| *us as f64 / 1e6)
             .chain([f64::INFINITY]);
@@ -213,11 +220,11 @@ impl CommandStats {
 
     fn write_histogram(&self, out: &mut String, name: &str, labels: &str) -> fmt::Result {
         let histogram = self.histogram();
-        let (_, calls) = histogram[BOUNDS_US.len()];
+        let (_, calls) = histogram[LATENCY_BOUNDS_US.len()];
         if self.protocol == Protocol::Script || calls == 0.0 {
             return Ok(());
         }
-        for (bound, calls) in &histogram[..BOUNDS_US.len()] {
+        for (bound, calls) in &histogram[..LATENCY_BOUNDS_US.len()] {
             writeln!(out, "{name}_bucket{{{labels},le=\"{bound}\"}} {calls}")?;
         }
         writeln!(out, "{name}_bucket{{{labels},le=\"+Inf\"}} {calls}")?;

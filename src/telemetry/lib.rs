@@ -23,7 +23,9 @@ use prometheus::core::{AtomicU64, Collector, GenericCounter};
 use prometheus::{Gauge, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 use shoal_types::NodeId;
 
-pub use self::commands::{CommandName, CommandStats, Commands, quantile};
+pub use self::commands::{
+    CommandName, CommandStats, Commands, LATENCY_BOUNDS_US, LATENCY_BUCKETS, quantile,
+};
 use self::counters::Counters;
 use self::gauges::Gauges;
 pub use self::gauges::{NodeSnapshot, PeerSnapshot};

@@ -3,6 +3,7 @@
 pub(super) mod cluster;
 pub(super) mod diagnosis;
 pub(super) mod events;
+pub(super) mod history;
 pub(super) mod metrics;
 pub(super) mod profiles;
 pub(super) mod proxy;
