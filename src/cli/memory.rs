@@ -1,4 +1,4 @@
-//! `shoal memory`: prints the key prefixes that take the most memory.
+//! `shoal memory`: prints the key prefixes and the keys that take the most memory.
 
 use clap::Args;
 
@@ -9,7 +9,7 @@ use crate::config::Count;
 
 #[derive(Args, Debug)]
 pub(super) struct MemoryArgs {
-    /// Break down only the keys that start with this prefix
+    /// Break down only the keys that start with this prefix, in which * stands for an ID
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
     /// Number of prefixes to show: 1 to 100
@@ -28,31 +28,31 @@ pub(super) async fn run(args: &MemoryArgs) -> Result<(), Failure> {
     let [used, limit] =
         ["shoal_store_bytes", "shoal_store_max_bytes"].map(|name| samples.sum(name, &[]));
 
-    let row = |PrefixUsage {
-                   prefix,
-                   bytes,
-                   entries,
-               }| {
-        let name = if prefix == args.prefix {
-            format!("{prefix}(other keys)")
-        } else {
-            prefix
+    let nodes = samples.values_of("shoal_store_bytes", &[], "node").len() as f64;
+    let replicas = nodes.min(samples.sum("shoal_copies", &[]) / nodes);
+
+    let row = |usage: PrefixUsage| {
+        let name = match usage.prefix {
+            key if usage.is_key => format!("{key} (one key)"),
+            prefix if prefix == args.prefix => format!("{prefix}(other keys)"),
+            prefix => prefix,
         };
         [
-            output::size(bytes as f64),
-            output::percent(bytes as f64 / used),
-            entries.to_string(),
+            output::size(usage.bytes as f64),
+            output::percent(usage.bytes as f64 * replicas / used),
+            usage.entries.to_string(),
             name,
         ]
     };
     let table = output::table(
-        ["MEMORY", "SHARE", "ENTRIES", "PREFIX"],
+        ["MEMORY", "SHARE", "KEYS", "PREFIX"],
         prefixes.into_iter().map(row),
     );
 
     let [used, limit] = [used, limit].map(output::size);
+    let replicas = output::count(replicas as u64, "replica");
     output::line(&format!(
-        "{table}{used} of {limit} used; estimated from a sample, counting each replica"
+        "{table}estimated from a sample, for one replica; with {replicas}, {used} of {limit} are used"
     ))
     .await
 }

@@ -145,7 +145,7 @@ enum Command {
     /// Show the slowest recent commands, with their keys and clients
     #[command(after_help = "Examples:\n  shoal slowlog\n  shoal slowlog --limit 5")]
     Slowlog(slowlog::SlowlogArgs),
-    /// Show the key prefixes that take the most memory
+    /// Show the key prefixes and the keys that take the most memory
     #[command(after_help = "Examples:\n  shoal memory\n  shoal memory session:")]
     Memory(memory::MemoryArgs),
     /// Check a node's liveness or readiness; no API key required

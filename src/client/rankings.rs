@@ -37,11 +37,13 @@ pub struct SlowCommand {
     pub api_key: Option<String>,
 }
 
-/// The estimated total of the entries that share a prefix. Each replica counts.
+/// The estimated total of the keys that share a prefix. Each key counts once, with one replica.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PrefixUsage {
-    /// The prefix, with `\xNN` for bytes that are not UTF-8.
+    /// The prefix, with `*` in the place of IDs, and `\xNN` for bytes that are not UTF-8.
     pub prefix: String,
+    /// Whether this is just one large key, whose name is `prefix`.
+    pub is_key: bool,
     /// The memory of the entries, in bytes.
     pub bytes: u64,
     /// The number of entries.
@@ -68,8 +70,8 @@ impl Client {
     }
 
     /// Groups the keys that start with `parent` by their next part, and returns up to `limit` (1
-    /// to 100) groups, largest first. Keys without a further part are listed under `parent`.
-    /// Requires the `operate` right.
+    /// to 100) groups, largest first. Keys without a further part are listed under `parent`,
+    /// unless they are large. Requires the `operate` right.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).

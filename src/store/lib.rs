@@ -53,7 +53,7 @@ pub use self::heap::Heap;
 use self::item::Item;
 pub use self::lock::ShardGuard;
 use self::lock::ShardLock;
-pub use self::prefixes::PrefixUsage;
+pub use self::prefixes::{KeyGroup, PrefixUsage};
 pub use self::results::{Evicted, Statistics, StoreError};
 pub use self::scan::Listed;
 pub use self::shard::Shard;

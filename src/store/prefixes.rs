@@ -4,82 +4,139 @@
 //! "On the Theory of Systematic Sampling, II"), so a few large values are found as surely as many
 //! small ones.
 //!
-//! Invariant: the time and the memory of an estimate are bounded, however many entries the store
-//! has.
+//! Invariant: the memory of an estimate is bounded, however many entries the store has.
 
 use std::collections::BTreeMap;
 
-use shoal_types::{Database, UptimeMs, hash_tag};
+use shoal_types::{Database, Slot, SlotSet, UptimeMs, hash_tag};
 
 use super::Store;
 
-/// The number of entries whose size is read, roughly. A larger store skips LRU lists.
+/// The number of entries whose size is read in search of a hash tag, roughly. A larger store skips
+/// LRU lists.
 const VISITED_MAX: usize = 1_000_000;
 /// The number of entries whose key is read, roughly.
 const SAMPLES: usize = 10_000;
+/// An estimate from fewer samples says little.
+const SAMPLES_MIN: usize = 10;
+/// A key that takes this percentage of the store is listed by its name.
+const LARGE_PERCENT: usize = 1;
 /// What ends a part of a key, in order of preference.
 const SEPARATORS: [&[u8]; 2] = [b":/|", b"_-."];
-/// A longer part is probably an ID.
+/// A longer part is not grouped.
 const PART_BYTES_MAX: usize = 64;
-/// So is one that has this many hexadecimal digits, and nothing else.
+/// A part that has this many hexadecimal digits, and nothing else, is an ID.
 const ID_DIGITS_MIN: usize = 8;
+/// Stands for any one part of a key.
+const WILDCARD: u8 = b'*';
 
-/// The estimated total of the entries that share a prefix.
+/// The entries of one row in an estimate.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KeyGroup {
+    /// Those that share a prefix, in any database. It has `*` in the place of IDs.
+    Prefix(Vec<u8>),
+    /// One large key.
+    Key(Vec<u8>),
+}
+
+/// The estimated total of some entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct PrefixUsage {
     /// The memory of the entries, without their share of the hash tables.
     pub bytes: usize,
     /// The number of entries.
     pub entries: f64,
+    samples: usize,
 }
 
 impl Store {
-    /// Groups the keys that start with `parent`, in any database, by their next part. Those that
-    /// have no further separator are listed under `parent` itself.
-    pub fn usage_by_prefix(&self, parent: &[u8], now: UptimeMs) -> BTreeMap<Vec<u8>, PrefixUsage> {
-        self.usage_by(|key| prefix(key, parent), now)
+    /// Groups the keys that start with `parent` by their next part. Those that have no further
+    /// separator are listed under `parent` itself, unless they are large. Covers the slots of which
+    /// this node is the primary, so the sum over all nodes has each key once.
+    pub fn usage_by_prefix(&self, parent: &[u8], now: UptimeMs) -> BTreeMap<KeyGroup, PrefixUsage> {
+        let is_primary = |slot: &Slot| {
+            self.shards[self.shard_of(*slot)]
+                .lock()
+                .slots
+                .is_primary(*slot)
+        };
+        let large_bytes = self.bytes() * LARGE_PERCENT / 100;
+        let group = |key: &[u8], bytes| {
+            let prefix = prefix(Database::strip(key), parent)?;
+            Some(if prefix == parent && bytes >= large_bytes {
+                KeyGroup::Key(key.into())
+            } else {
+                KeyGroup::Prefix(prefix)
+            })
+        };
+        let groups = self.usage_by(&Slot::all().filter(is_primary).collect(), 1, group, now);
+
+        // Such a part is probably an ID too, and its one sample stands for many others.
+        let mut merged = BTreeMap::<_, PrefixUsage>::new();
+        for (group, usage) in groups {
+            let is_rare = usage.samples < SAMPLES_MIN && usage.entries > usage.samples as f64;
+            let group = match group {
+                KeyGroup::Prefix(prefix) if is_rare && prefix != parent => {
+                    KeyGroup::Prefix(any_part(parent, prefix[prefix.len() - 1]))
+                }
+                other => other,
+            };
+            merged.entry(group).or_default().add(usage);
+        }
+        merged
     }
 
     /// Returns the hash tag whose keys take the most memory. A key without a tag is its own.
     pub fn largest_tag(&self, now: UptimeMs) -> Option<(Vec<u8>, PrefixUsage)> {
-        self.usage_by(|key| Some(hash_tag(key)), now)
+        let stride = self.len().div_ceil(VISITED_MAX).max(1);
+        let tag = |key: &[u8], _| Some(hash_tag(Database::strip(key)).to_vec());
+        self.usage_by(&SlotSet::full(), stride, tag, now)
             .into_iter()
             .max_by_key(|(_, usage)| usage.bytes)
     }
 
-    fn usage_by(
+    /// Samples one in `stride` LRU lists. `group` gets an entry's key and memory.
+    fn usage_by<G: Ord>(
         &self,
-        group: impl Fn(&[u8]) -> Option<&[u8]>,
+        slots: &SlotSet,
+        stride: usize,
+        group: impl Fn(&[u8], usize) -> Option<G>,
         now: UptimeMs,
-    ) -> BTreeMap<Vec<u8>, PrefixUsage> {
-        let stride = self.len().div_ceil(VISITED_MAX).max(1);
+    ) -> BTreeMap<G, PrefixUsage> {
         let interval = (self.bytes() / stride / SAMPLES).max(1);
         let mut usage = BTreeMap::<_, PrefixUsage>::new();
         let mut passed = 0;
-        self.visit_lists(stride, |item| {
+        self.visit_lists(slots, stride, |item| {
             let cost = item.cost();
             passed += cost.min(interval);
             if passed < interval {
                 return;
             }
             passed -= interval;
-            if let Some(prefix) =
-                group(Database::strip(item.key())).filter(|_| !item.is_expired(now))
-            {
+            if let Some(group) = group(item.key(), cost).filter(|_| !item.is_expired(now)) {
                 let bytes = cost.max(interval) * stride;
-                let total = usage.entry(prefix.to_vec()).or_default();
-                total.bytes += bytes;
-                total.entries += bytes as f64 / cost as f64;
+                usage.entry(group).or_default().add(PrefixUsage {
+                    bytes,
+                    entries: bytes as f64 / cost as f64,
+                    samples: 1,
+                });
             }
         });
         usage
     }
 }
 
-/// Returns `key` up to the end of the part after `parent`, or `None` if it does not start with
-/// `parent`.
-fn prefix<'a>(key: &'a [u8], parent: &[u8]) -> Option<&'a [u8]> {
-    let rest = key.strip_prefix(parent)?;
+impl PrefixUsage {
+    fn add(&mut self, other: PrefixUsage) {
+        self.bytes += other.bytes;
+        self.entries += other.entries;
+        self.samples += other.samples;
+    }
+}
+
+/// Returns `parent` and the next part of `key`, or `None` if `key` does not start with `parent`.
+fn prefix(key: &[u8], parent: &[u8]) -> Option<Vec<u8>> {
+    let rest = strip(key, parent)?;
 
     // Django's keys start with `:1:`, which says nothing about them. After a name, a number is an
     // ID.
@@ -96,17 +153,49 @@ fn prefix<'a>(key: &'a [u8], parent: &[u8]) -> Option<&'a [u8]> {
             .take(PART_BYTES_MAX)
             .position(|byte| separators.contains(byte))
     };
-    let length = SEPARATORS
-        .into_iter()
-        .find_map(end)
-        .map_or(0, |end| skipped + end + 1);
+    Some(
+        match SEPARATORS
+            .into_iter()
+            .find_map(end)
+            .map(|end| skipped + end)
+        {
+            None => parent.into(),
+            // A row for each ID would hide their total.
+            Some(end) if is_id(&rest[..end]) => any_part(parent, rest[end]),
+            Some(end) => [parent, &rest[..=end]].concat(),
+        },
+    )
+}
 
-    // A row for each UUID or hash would hide their total.
-    let is_id = length > ID_DIGITS_MIN
-        && rest[..length - 1]
-            .iter()
-            .all(|byte| byte.is_ascii_hexdigit() || *byte == b'-');
-    Some(&key[..parent.len() + if is_id { 0 } else { length }])
+/// Returns what follows `parent` in `key`. A wildcard matches up to the separator after it.
+fn strip<'a>(mut key: &'a [u8], parent: &[u8]) -> Option<&'a [u8]> {
+    for (index, literal) in parent.split(|byte| *byte == WILDCARD).enumerate() {
+        if let Some(separator) = literal.first().filter(|_| index > 0) {
+            key = &key[key.iter().position(|byte| byte == separator)?..];
+        }
+        key = key.strip_prefix(literal)?;
+    }
+    Some(key)
+}
+
+/// Whether a part is a number, a UUID or a hash, also as a hash tag.
+fn is_id(part: &[u8]) -> bool {
+    let part = part.strip_prefix(b"{").unwrap_or(part);
+    let part = part.strip_suffix(b"}").unwrap_or(part);
+    let is_hexadecimal = part
+        .iter()
+        .all(|byte| byte.is_ascii_hexdigit() || *byte == b'-');
+    !part.is_empty() && part.iter().all(u8::is_ascii_digit)
+        || is_hexadecimal && part.len() >= ID_DIGITS_MIN
+}
+
+/// Returns the group of all parts after `parent` that end in `separator`. Keys without a common
+/// parent have nothing in common.
+fn any_part(parent: &[u8], separator: u8) -> Vec<u8> {
+    if parent.is_empty() {
+        return Vec::new();
+    }
+    [parent, &[WILDCARD, separator]].concat()
 }
 
 #[cfg(test)]
@@ -117,7 +206,11 @@ mod tests {
     fn prefix_ends_at_the_next_separator() {
         for (key, parent, expected) in [
             ("user:7:name", "", Some("user:")),
-            ("user:7:name", "user:", Some("user:7:")),
+            ("user:7:name", "user:", Some("user:*:")),
+            ("user:{7}:name", "user:", Some("user:*:")),
+            ("user:all:name", "user:", Some("user:all:")),
+            ("user:7:cart:1", "user:*:", Some("user:*:cart:")),
+            ("user:7", "user:*:", None),
             ("user:7", "user:", Some("user:")),
             ("user:7", "page:", None),
             ("my_app/a.png", "", Some("my_app/")),
@@ -126,7 +219,7 @@ mod tests {
             ("9f86d081-884c-4d65", "", Some("")),
         ] {
             assert_eq!(
-                prefix(key.as_bytes(), parent.as_bytes()),
+                prefix(key.as_bytes(), parent.as_bytes()).as_deref(),
                 expected.map(str::as_bytes),
                 "{key}"
             );

@@ -101,10 +101,14 @@ impl Store {
         })
     }
 
-    /// Calls `visitor` on the entries of one in `stride` LRU lists, including those that have
-    /// expired.
-    pub(super) fn visit_lists(&self, stride: usize, mut visitor: impl FnMut(&Item)) {
-        let slots = &Slot::all().collect();
+    /// Calls `visitor` on the entries of `slots` in one in `stride` LRU lists, including those that
+    /// have expired.
+    pub(super) fn visit_lists(
+        &self,
+        slots: &SlotSet,
+        stride: usize,
+        mut visitor: impl FnMut(&Item),
+    ) {
         let mut at = Some(Position::START);
         for step in 0.. {
             let Some(first) = at else { return };

@@ -229,7 +229,11 @@ fn key_has_the_same_size_in_every_view() {
     for key in ["a", "b", "hash", "list"] {
         let bytes = client.query(&format!("MEMORY USAGE {key}")).integer();
         assert_eq!(get(&format!("/admin/locate/{key}"))["bytes"], bytes);
-        for (path, list, name) in [("hot-keys", "keys", "key"), ("largest-keys", "keys", "key")] {
+        let mut views = vec![("hot-keys", "keys", "key"), ("largest-keys", "keys", "key")];
+        if bytes > 50_000 {
+            views.push(("largest-prefixes", "prefixes", "prefix"));
+        }
+        for (path, list, name) in views {
             let ranking = get(&format!("/admin/{path}?cluster=true"));
             let mut rows = ranking[list].as_array().unwrap().iter();
             let row = rows.find(|row| row[name] == key).expect(key);
@@ -630,7 +634,7 @@ fn full_cache_shows_its_greedy_prefix_and_the_age_of_evicted_entries() {
         ["app:report:", "app:session:"]
     );
     assert!(
-        (19_000..21_000).contains(&second["entries"].as_u64().unwrap()),
+        (9500..10_500).contains(&second["entries"].as_u64().unwrap()),
         "{second}"
     );
 
@@ -640,6 +644,39 @@ fn full_cache_shows_its_greedy_prefix_and_the_age_of_evicted_entries() {
         row.contains(" MiB of ") && row.ends_with('s') && !row.ends_with(" 0.00 ms"),
         "{stats}"
     );
+}
+
+#[test]
+fn memory_names_large_keys_and_groups_ids() {
+    let cluster = Cluster::start_with(2, &["--max-memory=256MiB"]);
+    let mut client = Client::connect(cluster[1].address);
+    client.add_all("RPUSH queue", (0..4000).map(|_| "v".repeat(5000)));
+    let users =
+        (0..3000).flat_map(|id| [format!("user:{id}:cart:1"), format!("user:name{id}:cart:1")]);
+    client.set_all(&Vec::from_iter(users), &"v".repeat(100));
+
+    let rows = |prefix: &str| {
+        Vec::from_iter(
+            cli(&cluster[2], &["memory", prefix])
+                .lines()
+                .map(String::from),
+        )
+    };
+    assert!(
+        rows("")[1].ends_with(" % 1 queue (one key)"),
+        "{:?}",
+        rows("")
+    );
+    for (prefix, group) in [("user:", "user:*:"), ("user:*:", "user:*:cart:")] {
+        let [_, row, _] = &rows(prefix)[..] else {
+            panic!("{:?}", rows(prefix))
+        };
+        let words = Vec::from_iter(row.rsplit(' '));
+        assert!(
+            words[0] == group && (5500..6500).contains(&words[1].parse().unwrap()),
+            "{row}"
+        );
+    }
 }
 
 #[test]

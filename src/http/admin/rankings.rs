@@ -25,6 +25,7 @@ use crate::http::shared::state::HttpEdge;
 use crate::membership::rfc3339;
 use crate::node::Node;
 use crate::runtime::block_in_place;
+use crate::store::KeyGroup;
 use crate::telemetry::Protocol;
 use crate::types::{KeyText, UptimeMs};
 
@@ -193,23 +194,27 @@ pub(crate) async fn prefixes(
     let local = block_in_place(|| node.store().usage_by_prefix(parent, node.clock.uptime_ms()));
     drop(scanning);
 
-    let local = local.into_iter().map(|(prefix, usage)| PrefixUsage {
-        prefix: KeyText(&prefix).to_string(),
-        bytes: usage.bytes as u64,
-        entries: usage.entries.round() as u64,
+    let local = local.into_iter().map(|(group, usage)| {
+        let (KeyGroup::Prefix(name) | KeyGroup::Key(name)) = &group;
+        PrefixUsage {
+            prefix: KeyText(name).to_string(),
+            is_key: matches!(group, KeyGroup::Key(_)),
+            bytes: usage.bytes as u64,
+            entries: usage.entries.round() as u64,
+        }
     });
     let mut prefixes =
         Vec::from_iter(local.chain(from_peers(node, uri.path(), &params, "prefixes").await));
-    prefixes.sort_by(|left, right| left.prefix.cmp(&right.prefix));
+    prefixes.sort_by(|left, right| (left.is_key, &left.prefix).cmp(&(right.is_key, &right.prefix)));
 
     let total = |same: &[PrefixUsage]| PrefixUsage {
-        prefix: same[0].prefix.clone(),
         bytes: same.iter().map(|usage| usage.bytes).sum(),
         entries: same.iter().map(|usage| usage.entries).sum(),
+        ..same[0].clone()
     };
     let mut totals = Vec::from_iter(
         prefixes
-            .chunk_by(|left, right| left.prefix == right.prefix)
+            .chunk_by(|left, right| (left.is_key, &left.prefix) == (right.is_key, &right.prefix))
             .map(total),
     );
     totals.sort_by_key(|usage| Reverse(usage.bytes));
