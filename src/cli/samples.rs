@@ -89,6 +89,12 @@ impl Samples {
         self.sum("shoal_api_key_requests_total", selector)
     }
 
+    /// The number of errors that clients have got.
+    pub(super) fn errors(&self, selector: Selector<'_>) -> f64 {
+        let name = "shoal_command_errors_total";
+        self.sum(name, selector) - self.sum(name, &[selector, &[("protocol", "script")]].concat())
+    }
+
     /// The share of lookups that were hits. NaN if there was none.
     pub(super) fn hit_ratio(&self, selector: Selector<'_>) -> f64 {
         let name = "shoal_command_lookups_total";

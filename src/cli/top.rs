@@ -1,7 +1,8 @@
-//! `shoal top`: a live terminal view of members, hit ratios, latency, hot keys and events.
+//! `shoal top`: a live terminal view of problems, members, hit ratios, latency, hot keys and events.
 
 use std::time::{Duration, Instant};
 
+use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, KeyCode, KeyEventKind, KeyModifiers};
@@ -14,12 +15,15 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::samples::Samples;
 use super::{Failure, Target, output, watch};
-use crate::client::{Client, ClientError, Cluster, Event, EventStream, HotKey, Member};
+use crate::client::{
+    Client, ClientError, Cluster, Event, EventStream, Finding, HotKey, Member, Severity,
+};
 
 /// Interval between refreshes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const EVENTS_MAX: usize = 100;
 const HOT_KEYS: usize = 20;
+const PROBLEMS_SHOWN: usize = 4;
 
 /// The data that `shoal top` displays.
 #[derive(Default)]
@@ -30,7 +34,11 @@ struct View {
     /// The metrics between the last two refreshes, which were `elapsed` apart.
     change: Samples,
     elapsed: Duration,
+    /// The findings other than notes, the most severe first.
+    problems: Vec<Finding>,
     hot_keys: Vec<HotKey>,
+    /// The events from before the first snapshot, until that arrives.
+    past: Option<Vec<Event>>,
     /// Recent events, newest first.
     events: Vec<String>,
     /// The error from the last refresh, if it failed.
@@ -39,7 +47,10 @@ struct View {
 
 pub(super) async fn run(target: &Target) -> Result<(), Failure> {
     let client = target.cluster()?;
-    let mut view = View::default();
+    let mut view = View {
+        past: Some(client.past_events().await?),
+        ..View::default()
+    };
     // Refresh once before switching to the alternate screen, so that any initial error is printed
     // to the normal screen and stays visible.
     view.refresh(&client, REFRESH_INTERVAL).await?;
@@ -116,12 +127,16 @@ fn quit_key() -> mpsc::Receiver<()> {
 
 impl View {
     async fn refresh(&mut self, client: &Client, elapsed: Duration) -> Result<(), ClientError> {
-        let (cluster, metrics, hot_keys) = tokio::join!(
+        let (cluster, findings, metrics, hot_keys) = tokio::join!(
             client.cluster(),
+            client.findings(),
             client.metrics(),
             client.hot_keys(HOT_KEYS)
         );
         self.cluster = Some(cluster?);
+        self.problems = findings?;
+        self.problems
+            .retain(|finding| finding.severity != Severity::Note);
         self.hot_keys = hot_keys?;
         let totals = Samples::parse(&metrics?);
         self.change = totals
@@ -133,19 +148,13 @@ impl View {
     }
 
     fn add_event(&mut self, event: &Event) {
-        let mut shown = vec![event.clone()];
-        if event.kind == "snapshot" {
-            // A loss matters also to an operator who comes later.
-            let recent = event.data["recent"].as_array().into_iter().flatten();
-            let losses =
-                recent.filter(|past| past["event"] == "keys_lost" && self.events.is_empty());
-            shown = Vec::from_iter(losses.map(|past| Event {
-                kind: "keys_lost".into(),
-                data: past.clone(),
-                ..event.clone()
-            }));
-        }
-
+        let shown = match &*event.kind {
+            "snapshot" => self
+                .past
+                .take()
+                .map_or(Vec::new(), |past| history(past, event)),
+            _ => vec![event.clone()],
+        };
         for event in &shown {
             self.events
                 .splice(..0, watch::render(event, &TimeZone::system()));
@@ -154,27 +163,42 @@ impl View {
     }
 }
 
+/// Returns the recent events in a `snapshot`, after those in `past` that are older. Its node may have
+/// started later.
+fn history(mut past: Vec<Event>, snapshot: &Event) -> Vec<Event> {
+    let time = |event: &Event| event.data["time"].as_str()?.parse::<Timestamp>().ok();
+    let recent = snapshot.data["recent"].as_array().into_iter().flatten();
+    let recent = Vec::from_iter(recent.cloned().map(Event::from_past));
+    let first = time(recent.first().unwrap_or(snapshot));
+    past.retain(|event| time(event) < first);
+    past.extend(recent);
+    past
+}
+
 fn draw(view: &View, frame: &mut Frame<'_>) {
     let Some(cluster) = &view.cluster else { return };
     let status = &cluster.cluster_status;
     let members = u16::try_from(status.nodes.len())
         .unwrap_or(u16::MAX)
         .saturating_add(2);
-    let [head, table, below] = Layout::vertical([
+    let [head, problems, table, below] = Layout::vertical([
         Constraint::Length(1),
+        Constraint::Length(view.problems.len().min(PROBLEMS_SHOWN) as u16),
         Constraint::Max(members.min(16)),
         Constraint::Fill(1),
     ])
     .areas(frame.area());
 
     let health = format!(
-        "healthy nodes: {} of {}",
-        status.healthy_nodes, status.total_nodes
+        "healthy nodes: {} of {}, problems: {}",
+        status.healthy_nodes,
+        status.total_nodes,
+        view.problems.len()
     );
-    let color = if status.healthy_nodes == status.total_nodes {
-        Color::Green
-    } else {
-        Color::Red
+    let color = match view.problems.first() {
+        Some(worst) => color_of(worst),
+        None if status.healthy_nodes < status.total_nodes => Color::Yellow,
+        None => Color::Green,
     };
     let text = match &view.error {
         Some(error) => Line::from(format!("shoal  {error}")).red(),
@@ -186,15 +210,25 @@ fn draw(view: &View, frame: &mut Frame<'_>) {
     };
     frame.render_widget(text, head);
 
+    let lines = view.problems.iter().map(|finding| {
+        let text = format!(
+            "{}: {}",
+            finding.severity,
+            output::escaped(&finding.problem)
+        );
+        Line::from(text).fg(color_of(finding))
+    });
+    frame.render_widget(Paragraph::new(Vec::from_iter(lines)), problems);
+
     let id_width = status
         .nodes
         .iter()
         .map(|member| member.node_id.len())
         .fold("NODE".len(), usize::max);
-    let others = [8, 8, 17, 6, 7, 7, 7].map(Constraint::Length);
+    let others = [8, 8, 17, 6, 6, 7, 7, 7].map(Constraint::Length);
     let widths = [Constraint::Max(id_width as u16)].into_iter().chain(others);
     let names = [
-        "NODE", "STATUS", "ENTRIES", "MEMORY", "REQ/S", "HITS", "P99", "EVICT/S",
+        "NODE", "STATUS", "ENTRIES", "MEMORY", "REQ/S", "ERR/S", "HITS", "P99", "EVICT/S",
     ];
     let rows = status.nodes.iter().map(|member| row(member, view));
     frame.render_widget(
@@ -220,11 +254,18 @@ fn draw(view: &View, frame: &mut Frame<'_>) {
     let hot = view
         .hot_keys
         .iter()
-        .map(|key| Line::from(format!("{:>8.1}  {}", key.rate, key.key)));
+        .map(|key| Line::from(format!("{:>8.1}  {}", key.rate, output::escaped(&key.key))));
     frame.render_widget(
         Paragraph::new(hot.collect::<Vec<_>>()).block(titled("Hot keys (requests/s) ")),
         keys,
     );
+}
+
+fn color_of(finding: &Finding) -> Color {
+    match finding.severity {
+        Severity::Critical => Color::Red,
+        Severity::Warning | Severity::Note => Color::Yellow,
+    }
 }
 
 fn row<'a>(member: &'a Member, view: &View) -> Row<'a> {
@@ -247,6 +288,7 @@ fn row<'a>(member: &'a Member, view: &View) -> Row<'a> {
             output::size(limit)
         ),
         rate(view.change.requests(selector)),
+        rate(view.change.errors(selector)),
         output::percent(view.change.hit_ratio(selector)),
         output::duration(view.change.p99(selector)),
         rate(sum("shoal_evictions_total")),
@@ -271,6 +313,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn events_start_before_the_node_that_streams_them() {
+        let event =
+            |kind, second| json!({"event": kind, "time": format!("2027-01-01T00:00:0{second}Z")});
+        let past = [event("member_down", 1), event("member_up", 3)];
+        let mut view = View {
+            past: Some(past.map(Event::from_past).into()),
+            ..View::default()
+        };
+        let snapshot =
+            Event::from_past(json!({"event": "snapshot", "recent": [event("member_up", 2)]}));
+        view.add_event(&snapshot);
+        view.add_event(&snapshot);
+        let endings = view
+            .events
+            .iter()
+            .map(|line| line.rsplit(' ').next().unwrap());
+        assert_eq!(Vec::from_iter(endings), ["up", "dead"]);
+    }
+
+    #[test]
     fn view_fits_a_standard_terminal() {
         let cluster = json!({"current_node": "n1", "ring": "00e707d17ae1bba5", "cluster_status": {
         "total_nodes": 2, "healthy_nodes": 1, "nodes": [
@@ -284,7 +346,9 @@ shoal_api_key_requests_total{node="n1"} 8
 shoal_command_lookups_total{result="hit",node="n1"} 1
 shoal_command_lookups_total{result="miss",node="n1"} 3
 shoal_command_duration_seconds_bucket{node="n1",le="0.001"} 8
+shoal_command_errors_total{protocol="redis",node="n1"} 4
 shoal_evictions_total{node="n1"} 6"#;
+        let problem = json!({"severity": "warning", "kind": "refused", "subject": "BRPOP", "problem": "BRPOP was refused", "remedy": ""});
 
         let view = View {
             cluster: Some(serde_json::from_value(cluster).unwrap()),
@@ -298,7 +362,8 @@ shoal_evictions_total{node="n1"} 6"#;
                 bytes: 3,
                 node_id: "n1".into(),
             }],
-            error: None,
+            problems: vec![serde_json::from_value(problem).unwrap()],
+            ..View::default()
         };
 
         let mut terminal = Terminal::new(TestBackend::new(80, 24)).unwrap();
@@ -308,9 +373,10 @@ shoal_evictions_total{node="n1"} 6"#;
         for text in [
             "healthy nodes: 1 of 2",
             "n1",
-            "3b8e66bb0f8e- dead     -",
+            "warning: BRPOP was refused",
+            "3b8e66 dead     -",
             "1234",
-            "50% of 4.0 MiB    4      25.0 %  0.99 ms 3",
+            "50% of 4.0 MiB    4      2      25.0 %  0.99 ms 3",
             "n2 (127.0.0.1:8002) is dead",
             "12.5  user:7",
         ] {

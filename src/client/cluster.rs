@@ -7,8 +7,10 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use super::Event;
 use hyper::Method;
 use serde::Deserialize;
+use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::Instrument;
@@ -219,6 +221,21 @@ impl Client {
             .await?
             .success()?;
         Ok(String::from_utf8_lossy(&response.body).into_owned())
+    }
+
+    /// Returns the events of the last ten minutes, oldest first, as the member that has run longest
+    /// has seen them. Requires the `operate` right.
+    ///
+    /// # Errors
+    /// See [`ClientError`](super::ClientError).
+    pub async fn past_events(&self) -> Result<Vec<Event>> {
+        #[derive(Deserialize)]
+        struct History {
+            events: Vec<Value>,
+        }
+        let call = Call::new(Method::GET, "/admin/history?cluster=true", JSON);
+        let events = self.call(&call).await?.json::<History>()?.events;
+        Ok(events.into_iter().map(Event::from_past).collect())
     }
 
     /// Subscribes to cluster events from one node. The first event is a snapshot of the cluster.

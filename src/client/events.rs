@@ -38,6 +38,18 @@ pub struct Event {
     pub data: Value,
 }
 
+impl Event {
+    /// Converts an entry of a list of past events, such as `recent` in a snapshot.
+    #[must_use]
+    pub fn from_past(data: Value) -> Event {
+        Event {
+            id: data["id"].to_string(),
+            kind: data["event"].as_str().unwrap_or_default().into(),
+            data,
+        }
+    }
+}
+
 /// An ordered stream of events from one node.
 pub struct EventStream {
     pub(super) address: String,
