@@ -114,7 +114,7 @@ enum Command {
     List(list::ListArgs),
     /// Copy keys with their TTLs between shoal, Redis and files
     #[command(
-        after_help = "Examples:\n  shoal copy redis://:PASSWORD@old:6379 redis://:KEY@cache:8001\n  \
+        after_help = "Examples:\n  shoal copy redis://old:6379 redis://cache:8001 --source-key-file password --target-key-file app-key\n  \
         shoal copy redis://127.0.0.1:8001 sessions.keys --match 'session:*'\n  \
         shoal copy sessions.keys rediss://cache:8001 --target-key-file app-key --tls-ca ca.pem"
     )]

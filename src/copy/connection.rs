@@ -1,31 +1,35 @@
 //! A connection to a server.
 //!
-//! Invariant: every wait is bounded, and every error names the server.
+//! Invariant: every wait and every reply is bounded, and every error names the server.
 
+use std::collections::HashMap;
 use std::time::Duration;
 use std::{fmt, io};
 
-use redis::aio::MultiplexedConnection;
-use redis::{
-    AsyncConnectionConfig, Cmd, FromRedisValue, Pipeline, RedisConnectionInfo, Value, cmd,
-};
+use redis::{Cmd, FromRedisValue, Pipeline, Value, cmd};
 use shoal_client::ClientTls;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
-use tokio_util::either::Either;
 
+use crate::reply::{REPLIES_BYTES_MAX, Replies};
 use crate::{Error, Options, Server};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The retries after `TRYAGAIN` or `LOADING` outlast a failover, or the start of a node.
 const RETRIES: usize = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+const SCAN_COUNT: u64 = 1000;
 
 pub(crate) struct Connection<'a> {
     pub(crate) server: &'a Server,
-    redis: MultiplexedConnection,
+    input: Input,
+    output: Output,
     database: u16,
 }
+
+type Input = BufReader<Box<dyn AsyncRead + Unpin>>;
+type Output = Box<dyn AsyncWrite + Unpin>;
 
 impl<'a> Connection<'a> {
     pub(crate) async fn open(
@@ -37,13 +41,14 @@ impl<'a> Connection<'a> {
         ));
         let tls = server.uses_tls.then_some(tls).transpose()?;
 
-        let redis = timeout(TIMEOUT, connect(server, tls))
+        let connected = timeout(TIMEOUT, connect(server, tls))
             .await
             .unwrap_or_else(|late| Err(late.into()));
-        let redis = redis.map_err(|error| connection_failed(server, error))?;
+        let (input, output) = connected.map_err(|error| connection_failed(server, error))?;
         let mut connection = Connection {
             server,
-            redis,
+            input,
+            output,
             database: 0,
         };
 
@@ -82,14 +87,47 @@ impl<'a> Connection<'a> {
         Ok(true)
     }
 
-    /// Returns a number in `INFO`, or 0 if the server does not reveal it.
-    pub(crate) async fn info(&mut self, section: &str, field: &str) -> Result<u64, Error> {
+    /// Returns a field of `INFO`, or `None` if the server does not reveal it.
+    pub(crate) async fn info(
+        &mut self,
+        section: &str,
+        field: &str,
+    ) -> Result<Option<String>, Error> {
         let reply = self.send(cmd("INFO").arg(section)).await?;
         let text: String = self.parse(reply).unwrap_or_default();
-        Ok(text
+        let value = text
             .lines()
-            .find_map(|line| line.strip_prefix(field)?.strip_prefix(':')?.parse().ok())
-            .unwrap_or(0))
+            .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        Ok(value.map(String::from))
+    }
+
+    /// Returns a field of `HELLO`, which needs no right. `None` before Redis 6.
+    pub(crate) async fn hello(&mut self, field: &str) -> Result<Option<String>, Error> {
+        let reply = self.send(cmd("HELLO").arg(2)).await?;
+        let mut fields: HashMap<String, Value> = self.parse(reply).unwrap_or_default();
+        Ok(fields
+            .remove(field)
+            .and_then(|value| self.parse(value).ok()))
+    }
+
+    pub(crate) async fn is_cluster(&mut self) -> Result<bool, Error> {
+        Ok(match self.hello("mode").await? {
+            Some(mode) => mode == "cluster",
+            None => self.info("cluster", "cluster_enabled").await?.as_deref() == Some("1"),
+        })
+    }
+
+    /// Returns the next cursor, if there is one, and a page of the keys that `options` selects.
+    pub(crate) async fn scan(
+        &mut self,
+        cursor: u64,
+        options: &Options,
+    ) -> Result<(Option<u64>, Vec<Vec<u8>>), Error> {
+        let pattern = options.pattern.as_deref().unwrap_or("*");
+        let (next, names) = self
+            .query(cmd("SCAN").arg((cursor, "MATCH", pattern, "COUNT", SCAN_COUNT)))
+            .await?;
+        Ok(((next != 0).then_some(next), names))
     }
 
     pub(crate) async fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, Error> {
@@ -101,28 +139,40 @@ impl<'a> Connection<'a> {
     pub(crate) async fn send(&mut self, command: &Cmd) -> Result<Value, Error> {
         let mut retries = 0..RETRIES;
         loop {
-            match self.redis.send_packed_command(command).await {
-                Ok(Value::ServerError(error))
+            match self
+                .exchange(&command.get_packed_command(), 1)
+                .await?
+                .remove(0)
+            {
+                Value::ServerError(error)
                     if matches!(error.code(), "TRYAGAIN" | "LOADING")
                         && retries.next().is_some() =>
                 {
                     sleep(RETRY_DELAY).await;
                 }
-                reply => return reply.map_err(|error| connection_failed(self.server, error)),
+                reply => return Ok(reply),
             }
         }
     }
 
     /// Returns the reply to each command, which may be an error.
     pub(crate) async fn pipeline(&mut self, commands: &Pipeline) -> Result<Vec<Value>, Error> {
-        if commands.is_empty() {
-            return Ok(Vec::new());
+        self.exchange(&commands.get_packed_pipeline(), commands.len())
+            .await
+    }
+
+    /// Reads while it writes, because a server may stop reading until its replies are taken.
+    async fn exchange(&mut self, commands: &[u8], count: usize) -> Result<Vec<Value>, Error> {
+        let write = async {
+            self.output.write_all(commands).await?;
+            self.output.flush().await
+        };
+        let read = Replies::read(&mut self.input, count, REPLIES_BYTES_MAX);
+        let exchanged = timeout(TIMEOUT, async { tokio::try_join!(write, read) }).await;
+        match exchanged.unwrap_or_else(|late| Err(late.into())) {
+            Ok(((), replies)) => Ok(replies),
+            Err(error) => Err(connection_failed(self.server, error)),
         }
-        let replies = self
-            .redis
-            .send_packed_commands(commands, 0, commands.len())
-            .await;
-        replies.map_err(|error| connection_failed(self.server, error))
     }
 
     /// Ends `commands`, which start with `MULTI`, and returns the reply to `EXEC`.
@@ -171,23 +221,21 @@ pub(crate) fn multi() -> Pipeline {
     commands
 }
 
-async fn connect(server: &Server, tls: Option<&ClientTls>) -> io::Result<MultiplexedConnection> {
+async fn connect(server: &Server, tls: Option<&ClientTls>) -> io::Result<(Input, Output)> {
     let stream = TcpStream::connect(server.to_string()).await?;
     stream.set_nodelay(true)?;
-    let stream = match tls {
-        Some(tls) => Either::Left(
+    Ok(match tls {
+        Some(tls) => split(
             tls.connect(stream, server.host.trim_matches(['[', ']']))
                 .await?,
         ),
-        None => Either::Right(stream),
-    };
-    let settings = RedisConnectionInfo::default().set_skip_set_lib_name();
-    let config = AsyncConnectionConfig::new().set_response_timeout(Some(TIMEOUT));
-    let (connection, driver) = MultiplexedConnection::new_with_config(&settings, stream, config)
-        .await
-        .map_err(io::Error::other)?;
-    tokio::spawn(driver);
-    Ok(connection)
+        None => split(stream),
+    })
+}
+
+fn split(stream: impl AsyncRead + AsyncWrite + 'static) -> (Input, Output) {
+    let (input, output) = tokio::io::split(stream);
+    (BufReader::new(Box::new(input)), Box::new(output))
 }
 
 fn connection_failed(server: &Server, error: impl fmt::Display) -> Error {

@@ -15,15 +15,17 @@ use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut};
 use crc::{CRC_64_XZ, Crc, Digest, Table};
-use shoal_types::glob;
 use tokio::fs::{self, File};
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt, BufReader};
 
 use crate::record::{Entry, Key, Kind, Record};
+use crate::reply::REPLIES_BYTES_MAX;
 use crate::{Error, Options, Outcome, Progress, Queue, Target};
 
 const HEADER: &[u8] = b"shoal keys 1\n";
 const TRAILER_BYTES: u64 = 16;
+/// A record is smaller than the replies from which it was made.
+const RECORD_BYTES_MAX: u64 = 2 * REPLIES_BYTES_MAX;
 const BUFFER_BYTES: usize = 1 << 20;
 static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_XZ);
 
@@ -134,18 +136,19 @@ pub(crate) async fn read(
 
     file.seek(SeekFrom::Start(HEADER.len() as u64)).await?;
     let mut records = BufReader::with_capacity(BUFFER_BYTES, file).take(record_bytes);
-    let pattern = options.pattern.as_ref().map(String::as_bytes);
-    let matches =
-        |entry: &Entry| pattern.is_none_or(|pattern| glob::matches(pattern, &entry.key.name));
+    let matches = |entry: &Entry| options.selects(&entry.key.name);
+    // The value whose pages have begun.
+    let mut open = None;
 
     while records.limit() > 0 {
         let length = records.read_u64().await?;
-        if length > records.limit() {
+        if length > records.limit().min(RECORD_BYTES_MAX) {
             return Err(corrupt());
         }
         let mut bytes = vec![0; length as usize];
         records.read_exact(&mut bytes).await?;
-        let mut record = decode(&bytes).ok_or_else(corrupt)?;
+        let record = decode(&bytes).filter(|record| may_follow(record, &mut open));
+        let mut record = record.ok_or_else(corrupt)?;
 
         match &mut record {
             Record::Batch(entries) => entries.retain(matches),
@@ -154,7 +157,28 @@ pub(crate) async fn read(
         }
         queue.send(record).await;
     }
-    Ok(())
+    open.map_or(Ok(()), |_| Err(corrupt()))
+}
+
+/// Whether a server's scan could have produced `record` next. Anybody can compute a checksum.
+fn may_follow(record: &Record, open: &mut Option<(Key, Kind)>) -> bool {
+    let before = open.take();
+    match record {
+        Record::Batch(entries) => {
+            let is_valid = |entry: &Entry| {
+                entry.has_valid_items() && entry.key.database == entries[0].key.database
+            };
+            before.is_none() && entries.iter().all(is_valid)
+        }
+        Record::Page(page) => {
+            *open = Some((page.key.clone(), page.kind));
+            page.has_valid_items() && (before.is_none() || before == *open)
+        }
+        Record::Commit(entry) => {
+            before.is_none_or(|value| value == (entry.key.clone(), entry.kind))
+        }
+        Record::Abort => true,
+    }
 }
 
 /// Checks the header and the checksum. Returns the size of the records, and the number of keys.

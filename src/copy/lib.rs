@@ -12,6 +12,7 @@ mod connection;
 mod endpoint;
 mod file;
 mod record;
+mod reply;
 mod restore;
 mod scan;
 
@@ -21,6 +22,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use shoal_client::ClientTls;
+use shoal_types::glob;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::time::{Instant, sleep_until};
 
@@ -44,6 +46,14 @@ pub struct Options {
     pub keys_per_second: Option<NonZeroU32>,
     /// Required for `rediss://` URLs.
     pub tls: Option<ClientTls>,
+}
+
+impl Options {
+    /// Whether a key is to be copied. A source that lists another is not followed.
+    fn selects(&self, name: &[u8]) -> bool {
+        let pattern = self.pattern.as_ref();
+        pattern.is_none_or(|pattern| glob::matches(pattern.as_bytes(), name))
+    }
 }
 
 /// Observes a copy.
@@ -82,7 +92,7 @@ pub enum Error {
     /// A server replied with an error, or with something unexpected.
     #[error("{0}")]
     Refused(String),
-    /// A file is inaccessible, or corrupt. Corruption is found before anything is written.
+    /// A file is inaccessible, or corrupt. Its checksum is verified before anything is written.
     #[error("{}: {}", .0.display(), .1)]
     File(PathBuf, io::Error),
 }

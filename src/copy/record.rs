@@ -49,6 +49,30 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
+    /// Creates an entry without a TTL.
+    pub(crate) fn new(key: &Key, kind: Kind, items: Vec<Vec<u8>>) -> Entry {
+        Entry {
+            key: key.clone(),
+            kind,
+            expires_at_ms: None,
+            items,
+        }
+    }
+
+    /// Whether the items are data of the entry's type. Any others could become options of the command
+    /// that writes them, such as `NX`.
+    pub(crate) fn has_valid_items(&self) -> bool {
+        let is_score =
+            |text: &Vec<u8>| str::from_utf8(text).is_ok_and(|text| text.parse::<f64>().is_ok());
+        let is_complete =
+            !self.items.is_empty() && self.items.len().is_multiple_of(self.kind.width());
+        match self.kind {
+            Kind::String => self.items.len() == 1,
+            Kind::SortedSet => is_complete && self.items.iter().step_by(2).all(is_score),
+            Kind::List | Kind::Set | Kind::Hash => is_complete,
+        }
+    }
+
     /// The remaining TTL, which is 0 if the key has expired.
     pub(crate) fn ttl_ms(&self) -> Option<u64> {
         self.expires_at_ms.map(|time| time.saturating_sub(now_ms()))
@@ -56,7 +80,7 @@ impl Entry {
 }
 
 /// A key of the source. It is displayed with escapes, as `redis-cli` accepts it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Key {
     pub(crate) database: u16,
     pub(crate) name: Vec<u8>,
@@ -97,6 +121,11 @@ impl Kind {
         Kind::ALL
             .into_iter()
             .find(|kind| ["string", "list", "set", "hash", "zset"][*kind as usize] == name)
+    }
+
+    /// The number of items for each member.
+    pub(crate) fn width(self) -> usize {
+        [1, 1, 1, 2, 2][self as usize]
     }
 
     pub(crate) fn add_command(self) -> &'static str {

@@ -3,16 +3,21 @@
 //! transaction atomic on shoal. A collection that would be too large to rename is renamed early, and
 //! completed in place.
 //!
-//! Invariant: outside a transaction, an incomplete value has a TTL, so a killed copy leaves nothing
-//! for long.
+//! Invariants:
+//! - Outside a transaction, an incomplete value has a TTL, so a killed copy leaves nothing for long.
+//!   One that is completed in place also has a *marker*, so the next copy replaces it.
+//! - A copy succeeds only if the server lists all keys at its end. No counter would show an eviction
+//!   at another node, or the loss of one.
 
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::LazyLock;
 
 use redis::{Pipeline, Value, cmd};
-use shoal_types::{Database, Slot};
+use shoal_types::{Database, Slot, splitmix};
 
 use crate::connection::{Connection, multi};
-use crate::record::{Entry, Key, Kind, Record};
+use crate::record::{Entry, Key, Kind, Record, now_ms};
 use crate::{Error, Options, Outcome, Progress, Server, Target};
 
 pub(crate) const TEMPORARY_SUFFIX: &str = ".shoal-copy-partial";
@@ -25,15 +30,19 @@ const PREFIX_BYTES_MAX: usize = 512;
 const RENAMED_BYTES_MAX: usize = 16 << 20;
 /// An upper bound on what shoal stores for each item, apart from two copies of it.
 const ITEM_OVERHEAD_BYTES: usize = 16;
+/// A key that is missing this shortly before its time has expired, by the server's clock.
+const EXPIRY_MARGIN_MS: u64 = 1000;
 
 pub(crate) struct Restorer<'a> {
     connection: Connection<'a>,
-    replaces: bool,
+    options: &'a Options,
     progress: &'a dyn Progress,
     /// How much of its key the temporary key of a transaction repeats. If the rights allow it, this
     /// is 0, so that the temporary key is short.
     prefix_bytes: usize,
-    evictions_before: u64,
+    /// For each database, a hash of each key that it must have, and until when.
+    expected: BTreeMap<u16, BTreeMap<u64, u64>>,
+    hasher: RandomState,
     upload: Option<Upload>,
 }
 
@@ -41,6 +50,8 @@ pub(crate) struct Restorer<'a> {
 struct Upload {
     /// Where the pages go: a temporary key at first, and the value's own once that is too large.
     key: Vec<u8>,
+    /// A key that exists from then on.
+    marker: Vec<u8>,
     /// The number of bytes or members written so far.
     length: usize,
     /// An upper bound on their size in a collection.
@@ -52,11 +63,11 @@ struct Upload {
 impl<'a> Restorer<'a> {
     pub(crate) async fn open(
         server: &'a Server,
-        options: &Options,
+        options: &'a Options,
         progress: &'a dyn Progress,
     ) -> Result<Restorer<'a>, Error> {
         let mut connection = Connection::open(server, options).await?;
-        if connection.info("cluster", "cluster_enabled").await? == 1 {
+        if connection.is_cluster().await? {
             return Err(Error::Usage(
                 "the target must not be in cluster mode; for shoal, use its --listen port",
             ));
@@ -73,13 +84,16 @@ impl<'a> Restorer<'a> {
             PREFIX_BYTES_MAX
         };
 
-        let evictions_before = connection.info("stats", "evicted_keys").await?;
+        // The copy could not be verified.
+        connection.scan(0, options).await?;
+
         Ok(Restorer {
             connection,
-            replaces: options.replaces,
+            options,
             progress,
             prefix_bytes,
-            evictions_before,
+            expected: BTreeMap::new(),
+            hasher: RandomState::new(),
             upload: None,
         })
     }
@@ -91,14 +105,25 @@ impl<'a> Restorer<'a> {
             if matches!(outcome, Outcome::Failed(_)) {
                 outcome = self.create_one(entry, None).await?;
             }
-            self.progress.report(&entry.key, outcome);
+            self.report(entry, outcome);
         }
         Ok(())
     }
 
+    fn report(&mut self, entry: &Entry, outcome: Outcome) {
+        if matches!(outcome, Outcome::Copied | Outcome::Exists) {
+            let keys = self.expected.entry(self.database(&entry.key)).or_default();
+            let hash = self.hasher.hash_one(&entry.key.name);
+            keys.insert(hash, entry.expires_at_ms.unwrap_or(u64::MAX));
+        }
+        self.progress.report(&entry.key, outcome);
+    }
+
     async fn write_page(&mut self, page: &Entry) -> Result<(), Error> {
         let database = self.database(&page.key);
+        let marker = self.marker(&page.key);
         let start = || Upload {
+            marker,
             key: temporary_key(database, &page.key.name, PREFIX_BYTES_MAX, rand::random()),
             length: 0,
             bytes: 0,
@@ -116,13 +141,7 @@ impl<'a> Restorer<'a> {
 
     async fn append(&mut self, upload: &mut Upload, page: &Entry) -> Result<(), Error> {
         self.connection.select(self.database(&page.key)).await?;
-        if upload.length == 0
-            && !self.replaces
-            && self
-                .connection
-                .query(cmd("EXISTS").arg(&page.key.name))
-                .await?
-        {
+        if upload.length == 0 && self.is_kept(&page.key).await? {
             upload.outcome = Some(Outcome::Exists);
             return Ok(());
         }
@@ -134,6 +153,9 @@ impl<'a> Restorer<'a> {
         let is_large = upload.bytes > RENAMED_BYTES_MAX && page.kind != Kind::String;
         if is_large && upload.length > 0 && upload.key != page.key.name {
             let mut commands = multi();
+            commands
+                .cmd("PSETEX")
+                .arg((&upload.marker, TEMPORARY_TTL_MS, ""));
             self.queue_rename(&mut commands, &upload.key, &page.key.name, None);
             let reply = self.connection.exec(&mut commands).await?;
             match self.outcome(self.connection.parse(reply)?)? {
@@ -147,6 +169,23 @@ impl<'a> Restorer<'a> {
         self.add_items(upload, page).await
     }
 
+    /// Returns whether the server has a value for the key that must not be replaced. Deletes what a
+    /// killed copy has left of it.
+    async fn is_kept(&mut self, key: &Key) -> Result<bool, Error> {
+        let marker = self.marker(key);
+        if self.connection.query(cmd("EXISTS").arg(&marker)).await? {
+            self.connection
+                .query::<()>(cmd("UNLINK").arg((&key.name, marker)))
+                .await?;
+        }
+        Ok(!self.options.replaces && self.connection.query(cmd("EXISTS").arg(&key.name)).await?)
+    }
+
+    fn marker(&self, key: &Key) -> Vec<u8> {
+        let id = splitmix::hash(0, &key.name);
+        temporary_key(self.database(key), &key.name, PREFIX_BYTES_MAX, id)
+    }
+
     async fn add_items(&mut self, upload: &mut Upload, page: &Entry) -> Result<(), Error> {
         let mut commands = multi();
         commands
@@ -157,9 +196,13 @@ impl<'a> Restorer<'a> {
             .cmd("PEXPIRE")
             .arg(&upload.key)
             .arg(TEMPORARY_TTL_MS);
+        commands
+            .cmd("PEXPIRE")
+            .arg(&upload.marker)
+            .arg(TEMPORARY_TTL_MS);
         commands.cmd(page.kind.length_command()).arg(&upload.key);
         let reply = self.connection.exec(&mut commands).await?;
-        let (added, (), length): (usize, (), usize) = self.connection.parse(reply)?;
+        let (added, (), (), length): (usize, (), (), usize) = self.connection.parse(reply)?;
 
         upload.length += match page.kind {
             Kind::String => page.items.iter().map(Vec::len).sum(),
@@ -186,7 +229,7 @@ impl<'a> Restorer<'a> {
             Some(upload) => self.create_one(entry, Some(&upload.key.clone())).await?,
             None => Outcome::Failed("value is empty".into()),
         };
-        self.progress.report(&entry.key, outcome);
+        self.report(entry, outcome);
         self.discard_upload().await
     }
 
@@ -200,8 +243,9 @@ impl<'a> Restorer<'a> {
             None => commands.cmd("PERSIST").arg(name),
         };
         commands.cmd(entry.kind.length_command()).arg(name);
+        commands.cmd("UNLINK").arg(self.marker(&entry.key));
         let reply = self.connection.exec(&mut commands).await?;
-        let ((), length): ((), usize) = self.connection.parse(reply)?;
+        let ((), length, ()): ((), usize, ()) = self.connection.parse(reply)?;
 
         match self.upload.take_if(|upload| upload.length == length) {
             Some(_) => Ok(Outcome::Copied),
@@ -211,7 +255,9 @@ impl<'a> Restorer<'a> {
 
     async fn discard_upload(&mut self) -> Result<(), Error> {
         if let Some(upload) = self.upload.take() {
-            self.connection.send(cmd("UNLINK").arg(upload.key)).await?;
+            self.connection
+                .send(cmd("UNLINK").arg((upload.key, upload.marker)))
+                .await?;
         }
         Ok(())
     }
@@ -270,7 +316,7 @@ impl<'a> Restorer<'a> {
                 commands.cmd("SET").arg(name).arg(&entry.items);
                 commands
                     .arg(ttl_ms.map(|ttl_ms| ("PX", ttl_ms)))
-                    .arg((!self.replaces).then_some("NX"));
+                    .arg((!self.options.replaces).then_some("NX"));
             }
             (ttl_ms, None) => {
                 let temporary =
@@ -296,7 +342,11 @@ impl<'a> Restorer<'a> {
             commands.cmd("PEXPIRE").arg(temporary).arg(ttl_ms);
         }
         commands
-            .cmd(if self.replaces { "RENAME" } else { "RENAMENX" })
+            .cmd(if self.options.replaces {
+                "RENAME"
+            } else {
+                "RENAMENX"
+            })
             .arg(temporary)
             .arg(name);
         commands.cmd("UNLINK").arg(temporary);
@@ -332,9 +382,28 @@ impl Target for Restorer<'_> {
     }
 
     async fn finish(mut self) -> Result<(), Error> {
-        if self.connection.info("stats", "evicted_keys").await? > self.evictions_before {
-            let reason = "the target evicted keys during the copy, so copied keys may be missing";
-            return Err(Error::Refused(reason.into()));
+        let mut missing = 0;
+        for (database, mut keys) in std::mem::take(&mut self.expected) {
+            self.connection.select(database).await?;
+            let mut cursor = Some(0);
+            while let Some(position) = cursor {
+                let (next, names) = self.connection.scan(position, self.options).await?;
+                for name in names {
+                    keys.remove(&self.hasher.hash_one(name));
+                }
+                cursor = next;
+            }
+            let now_ms = now_ms() + EXPIRY_MARGIN_MS;
+            missing += keys
+                .values()
+                .filter(|expires_at_ms| **expires_at_ms > now_ms)
+                .count();
+        }
+
+        if missing > 0 {
+            return Err(Error::Refused(format!(
+                "the target has evicted, lost or deleted {missing} of the copied keys; give it more memory, and keep clients away from it"
+            )));
         }
         Ok(())
     }

@@ -1,15 +1,20 @@
 //! Reads the keys of a server. Their sizes are requested first, to bound the replies. Small keys
 //! are read in pipelined batches. A key that is large, or that fails in a batch, is read alone and
-//! in pages.
+//! sent in pages.
 //!
-//! Invariant: a value is one that its key had at some moment. It is read by one command, or under
-//! `WATCH`.
+//! It sends only read commands, and no `MULTI` or `WATCH`. Those need further rights, fail in a full
+//! server, and take the renewal of a TTL for a change.
+//!
+//! Invariant: a value is one that its key had at some moment. It is read by one command, or twice
+//! with the same result (double collect; Afek et al. 1993, "Atomic Snapshots of Shared Memory").
 
+use std::hash::{BuildHasher, RandomState};
 use std::mem::take;
+use std::slice;
 
 use redis::{Cmd, Pipeline, Value, cmd};
 
-use crate::connection::{Connection, multi};
+use crate::connection::Connection;
 use crate::record::{Entry, Key, Kind, Record, now_ms};
 use crate::restore::TEMPORARY_SUFFIX;
 use crate::{Error, Options, Outcome, Progress, Queue, Server};
@@ -17,18 +22,34 @@ use crate::{Error, Options, Outcome, Progress, Queue, Server};
 /// The size of a batch or a page, in the server's memory. Tiny members take up to 50 times as much
 /// here.
 const RECORD_BYTES: u64 = 256 << 10;
-/// The number of keys or members to request at a time.
+/// The number of members to request at a time.
 const COUNT: u64 = 1000;
 /// The assumed size of a member if the server refuses `MEMORY USAGE`.
 const UNKNOWN_MEMBER_BYTES: u64 = 8 << 10;
+/// A value of up to this size, and with up to this many members, is read by one command.
+const WHOLE_BYTES_MAX: u64 = 8 << 20;
+const WHOLE_MEMBERS_MAX: u64 = 50_000;
+/// How often a larger value is read if it changes meanwhile.
+const ATTEMPTS: usize = 3;
 /// The reply to `PTTL` for a missing key.
 const MISSING: i64 = -2;
 
 pub(crate) struct Scanner<'a> {
     connection: Connection<'a>,
-    pattern: &'a str,
+    options: &'a Options,
+    /// Whether the server may have TTLs for the fields of a hash, as from Redis 7.4 on.
+    has_field_ttls: bool,
+    hasher: RandomState,
     progress: &'a dyn Progress,
     queue: Queue,
+}
+
+/// How one attempt to read a value has ended.
+enum Reading {
+    /// Its pages were sent. The entry commits them.
+    Complete(Entry),
+    Gone,
+    Changed,
 }
 
 impl<'a> Scanner<'a> {
@@ -39,33 +60,38 @@ impl<'a> Scanner<'a> {
         queue: Queue,
     ) -> Result<Scanner<'a>, Error> {
         let mut connection = Connection::open(server, options).await?;
-        if connection.info("cluster", "cluster_enabled").await? == 1 {
+        if connection.is_cluster().await? {
             progress.warn(
                 "the source is in cluster mode and lists only its own keys; copy from each primary",
             );
         }
+        let command = connection
+            .send(cmd("COMMAND").arg(("INFO", "HPTTL")))
+            .await?;
         Ok(Scanner {
             connection,
-            pattern: options.pattern.as_deref().unwrap_or("*"),
+            options,
+            has_field_ttls: command != Value::Array(vec![Value::Nil]),
+            hasher: RandomState::new(),
             progress,
             queue,
         })
     }
 
     pub(crate) async fn run(mut self) -> Result<(), Error> {
+        self.check_replication().await?;
         let databases = self.databases().await?;
-        self.progress
-            .start(databases.iter().map(|(_, keys)| keys).sum());
+        let sizes = databases.iter().map(|(_, keys)| *keys);
+        self.progress.start(sizes.fold(0, u64::saturating_add));
 
         for (database, _) in databases.into_iter().filter(|(_, keys)| *keys > 0) {
             self.connection.select(database).await?;
             let mut cursor = Some(0);
             while let Some(position) = cursor {
-                let mut scan = cmd("SCAN");
-                scan.arg((position, "MATCH", self.pattern, "COUNT", COUNT));
-                let (next, mut names): (u64, Vec<Vec<u8>>) = self.connection.query(&scan).await?;
-
-                names.retain(|name| !name.ends_with(TEMPORARY_SUFFIX.as_bytes()));
+                let (next, mut names) = self.connection.scan(position, self.options).await?;
+                names.retain(|name| {
+                    self.options.selects(name) && !name.ends_with(TEMPORARY_SUFFIX.as_bytes())
+                });
                 self.read_keys(
                     names
                         .into_iter()
@@ -73,10 +99,25 @@ impl<'a> Scanner<'a> {
                         .collect(),
                 )
                 .await?;
-                cursor = (next != 0).then_some(next);
+                cursor = next;
             }
         }
-        Ok(())
+        self.check_replication().await
+    }
+
+    /// Fails if the server is a replica that may lack its primary's writes.
+    async fn check_replication(&mut self) -> Result<(), Error> {
+        let connection = &mut self.connection;
+        match connection.info("replication", "master_link_status").await?.as_deref() {
+            Some("up") => Ok(()),
+            Some(_) => Err(connection.refused(
+                "the source is a replica that has no link to its primary, so its keys may be stale; copy from the primary",
+            )),
+            None if connection.hello("role").await?.as_deref() == Some("replica") => Err(connection.refused(
+                "the source is a replica, and only INFO tells whether it is in sync; allow INFO, or copy from the primary",
+            )),
+            None => Ok(()),
+        }
     }
 
     /// Returns each database with its number of keys. `INFO keyspace` is empty for some API keys.
@@ -134,15 +175,9 @@ impl<'a> Scanner<'a> {
 
     async fn read_batch(&mut self, keys: Vec<(Key, Kind)>) -> Result<(), Error> {
         let mut commands = Pipeline::new();
-        for (Key { name, .. }, kind) in &keys {
-            match kind {
-                Kind::String => commands.cmd("GET").arg(name),
-                Kind::List => commands.cmd("LRANGE").arg((name, 0, -1)),
-                Kind::Set => commands.cmd("SMEMBERS").arg(name),
-                Kind::Hash => commands.cmd("HGETALL").arg(name),
-                Kind::SortedSet => commands.cmd("ZRANGE").arg((name, 0, -1, "WITHSCORES")),
-            };
-            commands.cmd("PTTL").arg(name);
+        for (key, kind) in &keys {
+            commands.add_command(read_whole(key, *kind));
+            commands.cmd("PTTL").arg(&key.name);
         }
 
         let sent_ms = now_ms();
@@ -150,84 +185,134 @@ impl<'a> Scanner<'a> {
 
         let mut entries = Vec::with_capacity(keys.len());
         for ((key, kind), (value, ttl)) in keys.into_iter().zip(pairs(replies)) {
-            match (self.items(kind, value), ttl) {
-                (Ok(items), Value::Int(ttl)) if !items.is_empty() && ttl != MISSING => {
-                    entries.push(Entry {
-                        key,
-                        kind,
-                        expires_at_ms: expiration(sent_ms, ttl),
-                        items,
-                    });
-                }
+            match (self.entry(&key, kind, value), ttl) {
+                (Ok(Some(entry)), Value::Int(ttl)) if ttl != MISSING => entries.push(Entry {
+                    expires_at_ms: expiration(sent_ms, ttl),
+                    ..entry
+                }),
                 _ => self.read_alone(&key).await?,
             }
         }
 
-        self.queue.send(Record::Batch(entries)).await;
+        let checks = self.check_fields(&entries).await?;
+        let mut batch = Vec::with_capacity(entries.len());
+        for (entry, check) in entries.into_iter().zip(checks) {
+            match check {
+                Ok(()) => batch.push(entry),
+                Err(error) => self.progress.report(&entry.key, error.into_outcome()?),
+            }
+        }
+        self.queue.send(Record::Batch(batch)).await;
         Ok(())
     }
 
+    /// Checks for each entry that none of its fields has a TTL, without which it would live forever.
+    async fn check_fields(&mut self, entries: &[Entry]) -> Result<Vec<Result<(), Error>>, Error> {
+        let has_field_ttls = self.has_field_ttls;
+        let is_checked = |entry: &&Entry| has_field_ttls && entry.kind == Kind::Hash;
+        let mut commands = Pipeline::new();
+        for Entry { key, items, .. } in entries.iter().filter(is_checked) {
+            let fields = Vec::from_iter(items.iter().step_by(2));
+            commands
+                .cmd("HPTTL")
+                .arg((&key.name, "FIELDS", fields.len(), fields));
+        }
+
+        let mut replies = self.connection.pipeline(&commands).await?.into_iter();
+        let check = |reply| match self.connection.parse::<Vec<i64>>(reply) {
+            Ok(ttls) if ttls.iter().any(|ttl| *ttl >= 0) => Err(Error::Refused(
+                "fields have TTLs, which cannot be copied".into(),
+            )),
+            // The server has refused to say which commands it has.
+            Err(Error::Refused(reason)) if reason.contains("unknown command") => Ok(()),
+            result => result.map(drop),
+        };
+        let reply = |entry| is_checked(&entry).then(|| replies.next()).flatten();
+        let replies = entries.iter().map(reply);
+        Ok(replies.map(|reply| reply.map_or(Ok(()), check)).collect())
+    }
+
     async fn read_alone(&mut self, key: &Key) -> Result<(), Error> {
-        let outcome = match self.read_watched(key).await {
-            Ok(Some(entry)) => {
+        let mut outcome = Outcome::Failed("value changed while it was being read".into());
+        for _ in 0..ATTEMPTS {
+            let reading = self.read_value(key).await;
+            if let Ok(Reading::Complete(entry)) = reading {
                 self.queue.send(Record::Commit(entry)).await;
                 return Ok(());
             }
-            Ok(None) => Outcome::Expired,
-            Err(error) => error.into_outcome()?,
-        };
+
+            self.queue.send(Record::Abort).await;
+            outcome = match reading {
+                Ok(Reading::Changed) => continue,
+                Ok(_) => Outcome::Expired,
+                Err(error) => error.into_outcome()?,
+            };
+            break;
+        }
         self.progress.report(key, outcome);
-        self.queue.send(Record::Abort).await;
-        self.connection.send(&cmd("UNWATCH")).await.map(drop)
+        Ok(())
     }
 
-    /// Sends the pages of a key. Returns the entry that commits them, or `None` if the key is gone.
-    async fn read_watched(&mut self, key: &Key) -> Result<Option<Entry>, Error> {
-        self.connection
-            .query::<()>(cmd("WATCH").arg(&key.name))
-            .await?;
+    async fn read_value(&mut self, key: &Key) -> Result<Reading, Error> {
         let name: String = self.connection.query(cmd("TYPE").arg(&key.name)).await?;
         let kind = match Kind::from_name(&name) {
             Some(kind) => kind,
-            None if name == "none" => return Ok(None),
+            None if name == "none" => return Ok(Reading::Gone),
             None => return Err(Error::Refused(format!("unsupported type {name}"))),
         };
 
-        self.read_pages(key, kind).await?;
-        let sent_ms = now_ms();
-        let reply = self
-            .connection
-            .exec(multi().cmd("PTTL").arg(&key.name))
-            .await?;
-        match self.connection.parse(reply)? {
-            Some((ttl,)) if ttl != MISSING => {
-                let expires_at_ms = expiration(sent_ms, ttl);
-                Ok(Some(Entry {
-                    key: key.clone(),
-                    kind,
-                    expires_at_ms,
-                    items: Vec::new(),
-                }))
+        let length = self.length(key, kind).await?;
+        let bytes = self.bytes(key, kind, length).await?;
+        // How many bytes, or members of the average size, fill a page.
+        let page_length = match kind {
+            Kind::String => RECORD_BYTES,
+            _ => (RECORD_BYTES.saturating_mul(length) / bytes.max(1)).clamp(1, COUNT),
+        };
+
+        if bytes <= WHOLE_BYTES_MAX && (kind == Kind::String || length <= WHOLE_MEMBERS_MAX) {
+            let reply = self.connection.send(&read_whole(key, kind)).await?;
+            let Some(entry) = self.entry(key, kind, reply)? else {
+                return Ok(Reading::Gone);
+            };
+            for items in entry.items.chunks(page_length as usize * kind.width()) {
+                self.send_page(Entry::new(key, kind, items.into())).await?;
             }
-            None if self.connection.query(cmd("EXISTS").arg(&key.name)).await? => Err(
-                Error::Refused("value changed while it was being read".into()),
-            ),
-            _ => Ok(None),
+        } else {
+            let sent = self.read_pages(key, kind, page_length, true).await?;
+            if self.read_pages(key, kind, page_length, false).await? != sent {
+                return Ok(Reading::Changed);
+            }
         }
+
+        let sent_ms = now_ms();
+        Ok(
+            match self.connection.query(cmd("PTTL").arg(&key.name)).await? {
+                MISSING => Reading::Gone,
+                ttl => Reading::Complete(Entry {
+                    expires_at_ms: expiration(sent_ms, ttl),
+                    ..Entry::new(key, kind, Vec::new())
+                }),
+            },
+        )
     }
 
-    async fn read_pages(&mut self, key: &Key, kind: Kind) -> Result<(), Error> {
-        let length: u64 = self
-            .connection
-            .query(cmd(kind.length_command()).arg(&key.name))
-            .await?;
-        let count = self.page_length(key, kind, length).await?;
+    /// Reads a value in pages, and passes them on if it `sends`. Returns a hash of the value.
+    async fn read_pages(
+        &mut self,
+        key: &Key,
+        kind: Kind,
+        count: u64,
+        sends: bool,
+    ) -> Result<u64, Error> {
+        let is_ordered = matches!(kind, Kind::String | Kind::List);
+        let length = self.length(key, kind).await?;
+        let mut hash = 0_u64;
 
-        let mut cursor = Some(0);
+        let mut cursor = Some(0_u64);
         while let Some(position) = cursor {
             let mut command = cmd(kind.page_command());
             command.arg((&key.name, position));
-            let page = if matches!(kind, Kind::String | Kind::List) {
+            let page = if is_ordered {
                 cursor = Some(position + count).filter(|next| *next < length);
                 self.connection
                     .query(command.arg(position + count - 1))
@@ -237,36 +322,46 @@ impl<'a> Scanner<'a> {
                 cursor = (next != 0).then_some(next);
                 page
             };
+            let Some(page) = self.entry(key, kind, page)? else {
+                continue;
+            };
 
-            let items = self.items(kind, page)?;
-            if !items.is_empty() {
-                self.queue
-                    .send(Record::Page(Entry {
-                        key: key.clone(),
-                        kind,
-                        expires_at_ms: None,
-                        items,
-                    }))
-                    .await;
+            // A sum does not depend on the order, in which two scans can differ.
+            for (index, member) in page.items.chunks(kind.width()).enumerate() {
+                let place = is_ordered.then_some((position, index));
+                hash = hash.wrapping_add(self.hasher.hash_one((place, member)));
+            }
+            if sends {
+                self.send_page(page).await?;
             }
         }
+        Ok(hash)
+    }
+
+    async fn send_page(&mut self, page: Entry) -> Result<(), Error> {
+        self.check_fields(slice::from_ref(&page)).await?.remove(0)?;
+        self.queue.send(Record::Page(page)).await;
         Ok(())
     }
 
-    /// Returns how many bytes, or members of the average size, fill a page.
-    async fn page_length(&mut self, key: &Key, kind: Kind, length: u64) -> Result<u64, Error> {
-        if kind == Kind::String {
-            return Ok(RECORD_BYTES);
-        }
-        let reply = self.connection.send(&memory_usage(key)).await?;
-        let bytes: u64 = self
-            .connection
-            .parse(reply)
-            .unwrap_or(length * UNKNOWN_MEMBER_BYTES);
-        Ok((RECORD_BYTES * length / bytes.max(1)).clamp(1, COUNT))
+    async fn length(&mut self, key: &Key, kind: Kind) -> Result<u64, Error> {
+        self.connection
+            .query(cmd(kind.length_command()).arg(&key.name))
+            .await
     }
 
-    fn items(&self, kind: Kind, reply: Value) -> Result<Vec<Vec<u8>>, Error> {
+    /// Estimates the size of a value that has this `length`.
+    async fn bytes(&mut self, key: &Key, kind: Kind, length: u64) -> Result<u64, Error> {
+        if kind == Kind::String {
+            return Ok(length);
+        }
+        let reply = self.connection.send(&memory_usage(key)).await?;
+        let assumed = length.saturating_mul(UNKNOWN_MEMBER_BYTES);
+        Ok(self.connection.parse(reply).unwrap_or(assumed))
+    }
+
+    /// Converts a value, or a part of one. Returns `None` if it has no items.
+    fn entry(&self, key: &Key, kind: Kind, reply: Value) -> Result<Option<Entry>, Error> {
         let mut items = match reply {
             Value::BulkString(string) => vec![string],
             members => self.connection.parse(members)?,
@@ -277,8 +372,25 @@ impl<'a> Scanner<'a> {
                 pair.reverse();
             }
         }
-        Ok(items)
+
+        let entry = Entry::new(key, kind, items);
+        if !entry.items.is_empty() && !entry.has_valid_items() {
+            return Err(self.connection.refused("unexpected reply"));
+        }
+        Ok((!entry.items.is_empty()).then_some(entry))
     }
+}
+
+fn read_whole(key: &Key, kind: Kind) -> Cmd {
+    let mut command = Cmd::new();
+    match kind {
+        Kind::String => command.arg(("GET", &key.name)),
+        Kind::List => command.arg(("LRANGE", &key.name, 0, -1)),
+        Kind::Set => command.arg(("SMEMBERS", &key.name)),
+        Kind::Hash => command.arg(("HGETALL", &key.name)),
+        Kind::SortedSet => command.arg(("ZRANGE", &key.name, 0, -1, "WITHSCORES")),
+    };
+    command
 }
 
 fn memory_usage(key: &Key) -> Cmd {

@@ -2,6 +2,8 @@
 
 use std::cell::RefCell;
 use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
 use std::path::Path;
 
 use shoal_kit::baseline;
@@ -115,6 +117,120 @@ async fn damaged_file_is_refused_before_any_key_is_written() {
 }
 
 #[tokio::test]
+async fn file_cannot_smuggle_options_or_mix_values() {
+    let other = |entry: Entry| {
+        Entry::new(
+            &Key {
+                database: 1,
+                ..entry.key
+            },
+            entry.kind,
+            entry.items,
+        )
+    };
+    let member = || entry(Kind::Set, &["m"]);
+    for records in [
+        vec![Record::Batch(vec![entry(Kind::String, &[])])],
+        vec![Record::Batch(vec![entry(Kind::String, &["v", "KEEPTTL"])])],
+        vec![Record::Batch(vec![entry(
+            Kind::SortedSet,
+            &["XX", "CH", "1", "m"],
+        )])],
+        vec![Record::Batch(vec![member(), other(member())])],
+        vec![Record::Page(member()), Record::Commit(other(member()))],
+        vec![Record::Page(member())],
+    ] {
+        let (dir, outcomes, options) = (TempDir::new(), Outcomes::default(), Options::default());
+        let path = dir.path("source");
+        let mut writer = file::Writer::create(&path, &options, &outcomes)
+            .await
+            .unwrap();
+        for record in records {
+            writer.write(record).await.unwrap();
+        }
+        writer.finish().await.unwrap();
+
+        let [source, target] = ["source", "target"].map(|name| Endpoint::File(dir.path(name)));
+        let result = copy(&source, &target, &options, &outcomes).await;
+        assert!(matches!(result, Err(Error::File(..))), "{result:?}");
+    }
+}
+
+/// Starts a server that answers each command with what `reply` returns for its name.
+fn fake_server(reply: fn(&str) -> &'static str) -> Server {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("redis://{}/0", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let mut stream = listener.accept().unwrap().0;
+        let mut lines = BufReader::new(stream.try_clone().unwrap())
+            .lines()
+            .map_while(Result::ok);
+        while let Some(count) = lines.next() {
+            let words = Vec::from_iter(
+                lines
+                    .by_ref()
+                    .take(2 * count[1..].parse::<usize>().unwrap()),
+            );
+            let reply = format!("{}\r\n", reply(&words[1]).replace(' ', "\r\n"));
+            stream.write_all(reply.as_bytes()).unwrap();
+        }
+    });
+    let Ok(Endpoint::Server(server)) = url.parse() else {
+        unreachable!()
+    };
+    server
+}
+
+#[tokio::test]
+async fn server_cannot_add_keys_or_fields_with_ttls() {
+    let source = fake_server(|command| match command {
+        "SCAN" => "*2 $1 0 *2 $6 page:1 $13 session:admin",
+        "TYPE" => "+hash",
+        "HGETALL" => "*2 $1 f $1 v",
+        "HPTTL" => "*1 :5000",
+        "DBSIZE" | "MEMORY" | "PTTL" => ":100",
+        _ => "+OK",
+    });
+    let options = Options {
+        pattern: Some("page:*".into()),
+        ..Options::default()
+    };
+    let (dir, outcomes) = (TempDir::new(), Outcomes::default());
+    let target = Endpoint::File(dir.path("keys"));
+    copy(&Endpoint::Server(source), &target, &options, &outcomes)
+        .await
+        .unwrap();
+    outcomes.expect_failure("fields have TTLs");
+}
+
+#[tokio::test]
+async fn value_that_a_killed_copy_has_left_incomplete_is_replaced() {
+    let Some((server, mut client, _redis)) = redis() else {
+        return;
+    };
+    let (outcomes, options) = (Outcomes::default(), Options::default());
+    let item = "v".repeat(5 << 20);
+    for pages in [2, 3] {
+        let mut target = Restorer::open(&server, &options, &outcomes).await.unwrap();
+        for _ in 0..pages {
+            target
+                .write(Record::Page(entry(Kind::List, &[&item])))
+                .await
+                .unwrap();
+        }
+        assert_eq!(client.query("LLEN k").integer(), pages);
+        if pages == 3 {
+            target
+                .write(Record::Commit(entry(Kind::List, &[])))
+                .await
+                .unwrap();
+        }
+    }
+    assert_eq!(outcomes.0.take(), [Outcome::Copied]);
+    assert_eq!(client.scan("MATCH *"), ["k"]);
+}
+
+#[tokio::test]
 async fn key_expires_in_a_file() {
     let Some((server, mut client, _redis)) = redis() else {
         return;
@@ -141,9 +257,8 @@ async fn value_that_is_evicted_between_pages_is_not_committed() {
         return;
     };
     let outcomes = Outcomes::default();
-    let mut target = Restorer::open(&server, &Options::default(), &outcomes)
-        .await
-        .unwrap();
+    let options = Options::default();
+    let mut target = Restorer::open(&server, &options, &outcomes).await.unwrap();
 
     for kind in [Kind::String, Kind::List, Kind::Set] {
         target
@@ -171,9 +286,8 @@ async fn key_that_is_created_between_pages_is_kept() {
         return;
     };
     let outcomes = Outcomes::default();
-    let mut target = Restorer::open(&server, &Options::default(), &outcomes)
-        .await
-        .unwrap();
+    let options = Options::default();
+    let mut target = Restorer::open(&server, &options, &outcomes).await.unwrap();
 
     target
         .write(Record::Page(entry(Kind::Set, &["a"])))
@@ -194,8 +308,12 @@ async fn key_that_is_created_between_pages_is_kept() {
     assert_eq!(client.query("DBSIZE").integer(), 1);
 }
 
-/// Scans a server, and calls `change` after the first record. Returns the other records.
-async fn scan_during(server: &Server, outcomes: &Outcomes, change: impl FnOnce()) -> Vec<Record> {
+/// Scans a server, and calls `change` with the number of each record. Returns the records.
+async fn scan_during(
+    server: &Server,
+    outcomes: &Outcomes,
+    mut change: impl FnMut(usize),
+) -> Vec<Record> {
     let (sender, mut receiver) = mpsc::channel(1);
     let options = Options::default();
     let scanner = Scanner::open(server, &options, outcomes, Queue(sender))
@@ -203,9 +321,9 @@ async fn scan_during(server: &Server, outcomes: &Outcomes, change: impl FnOnce()
         .unwrap();
     let mut records = Vec::new();
     let receive = async {
-        receiver.recv().await;
-        change();
-        while receiver.recv_many(&mut records, 1).await > 0 {}
+        while receiver.recv_many(&mut records, 1).await > 0 {
+            change(records.len());
+        }
     };
     tokio::join!(scanner.run(), receive).0.unwrap();
     records
@@ -217,17 +335,24 @@ async fn value_that_changes_between_pages_is_not_committed() {
         return;
     };
     let outcomes = Outcomes::default();
-    client.query("SETRANGE k 4000000 a");
-    let mut records =
-        scan_during(&server, &outcomes, || drop(client.query("SETRANGE k 0 b"))).await;
-    outcomes.expect_failure("changed");
-    records.extend(scan_during(&server, &outcomes, || drop(client.query("DEL k"))).await);
-    assert_eq!(outcomes.0.take(), [Outcome::Expired]);
-    assert!(
-        !records
+    client.query("SETRANGE k 9000000 a");
+    let mut is_committed = async |command: &dyn Fn(usize) -> String| {
+        let records = scan_during(&server, &outcomes, |number| {
+            drop(client.query(&command(number)))
+        })
+        .await;
+        records
             .iter()
             .any(|record| matches!(record, Record::Commit(_)))
-    );
+    };
+
+    assert!(!is_committed(&|number| format!("SETRANGE k 0 {number}")).await);
+    outcomes.expect_failure("changed");
+    // An application that only reads may still renew the TTL. One change costs one more attempt.
+    assert!(is_committed(&|number| format!("EXPIRE k {}", 1000 + number)).await);
+    assert!(is_committed(&|_| "SETRANGE k 0 once".into()).await);
+    assert!(!is_committed(&|_| "DEL k".into()).await);
+    assert_eq!(outcomes.0.take(), [Outcome::Expired]);
 }
 
 #[tokio::test]
@@ -238,8 +363,8 @@ async fn key_that_changes_its_type_is_read_again() {
     let outcomes = Outcomes::default();
     // Each key fills a batch.
     client.retrying((0..9).map(|key| format!("SETRANGE {key} 150000 a")));
-    let changes = (0..9).flat_map(|key| [format!("DEL {key}"), format!("SADD {key} a")]);
-    let records = scan_during(&server, &outcomes, || drop(client.retrying(changes))).await;
+    let mut changes = (0..9).flat_map(|key| [format!("DEL {key}"), format!("SADD {key} a")]);
+    let records = scan_during(&server, &outcomes, |_| drop(client.retrying(&mut changes))).await;
     assert!(records.iter().any(|record| matches!(
         record,
         Record::Commit(Entry {

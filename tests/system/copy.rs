@@ -13,6 +13,7 @@ use crate::cluster::Cluster;
 use crate::needs::Need::Tool;
 use crate::needs::skip_if_missing;
 use crate::node::Node;
+use crate::ports::unused_address;
 use crate::process::{Process, Signal, WAIT_TIMEOUT, poll, run};
 use crate::tls::TestCa;
 
@@ -280,7 +281,7 @@ fn eviction_and_cluster_mode_are_reported() {
     copy(
         &[&url(redis.address), &url(node.address)],
         1,
-        "the target evicted keys",
+        "the target has evicted",
     );
     copy(
         &[&cluster_port, &url(redis.address)],
@@ -288,6 +289,60 @@ fn eviction_and_cluster_mode_are_reported() {
         "copy from each primary",
     );
     copy(&[&url(redis.address), &cluster_port], 2, "cluster mode");
+}
+
+#[test]
+fn eviction_at_another_node_is_reported() {
+    let Some([redis]) = redis_servers() else {
+        return;
+    };
+    let fill = (0..2000).map(|key| format!("SETRANGE {{app}}:{key} 10000 v"));
+    redis.client().retrying(fill);
+
+    let cluster = Cluster::start_with(3, &["--max-memory=8MiB", "--max-value-size=64KiB"]);
+    let owners = cluster.owners_of("app");
+    let other = cluster
+        .running()
+        .find(|node| !owners.contains(&node.id))
+        .unwrap();
+    copy(
+        &[&url(redis.address), &url(other.address)],
+        1,
+        "the target has evicted",
+    );
+    assert_eq!(other.metric("shoal_evictions_total"), 0);
+}
+
+#[test]
+fn source_may_be_full_and_read_only_but_not_a_detached_replica() {
+    let Some([redis, target]) = redis_servers() else {
+        return;
+    };
+    let mut client = redis.client();
+    eval(&mut client, LARGE_KEYS, 0);
+    client.set_up(&[
+        "SETRANGE huge 9000000 v",
+        "ACL SETUSER reader on >password ~* +@read +@connection",
+        "CONFIG SET maxmemory 1",
+    ]);
+
+    let sources = [
+        url(redis.address),
+        format!("redis://reader:password@{}", redis.address),
+    ];
+    for source in &sources {
+        copy(&[source, &url(target.address), "--replace"], 0, "6 copied");
+        assert_eq!(digest(&redis), digest(&target));
+    }
+
+    client.query(&format!("REPLICAOF 127.0.0.1 {}", unused_address().port()));
+    for source in &sources {
+        copy(
+            &[source, &url(target.address)],
+            1,
+            "the source is a replica",
+        );
+    }
 }
 
 #[test]
