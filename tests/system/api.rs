@@ -604,12 +604,18 @@ fn null_fields_are_accepted_where_openapi_allows_them() {
     let node = Node::start("n1", &[]);
     let document = node.get("/api/openapi.json").expect(200);
     let schemas = &document["components"]["schemas"];
-    let patches = &schemas["ReadModifyWrite"]["oneOf"];
     let requests = [
         ("PUT", &schemas["Put"], json!({"value": "1"})),
-        ("PATCH", &patches[0], json!({"op": "increment"})),
-        ("PATCH", &patches[1], json!({"op": "expire", "ttl": 600})),
-        ("PATCH", &patches[2], json!({"op": "persist"})),
+        (
+            "PATCH",
+            &schemas["ReadModifyWrite"],
+            json!({"op": "increment"}),
+        ),
+        (
+            "PATCH",
+            &schemas["ReadModifyWrite"],
+            json!({"op": "persist"}),
+        ),
     ];
 
     let allows_null = |property: &Value| match &property["type"] {

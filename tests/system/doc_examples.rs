@@ -5,8 +5,9 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
+use crate::cluster::Cluster;
 use crate::files::TempDir;
 use crate::needs::Need::Tool;
 use crate::needs::skip_if_missing;
@@ -282,4 +283,58 @@ fn documented_commands_print_the_documented_output() {
         &format!("127.0.0.1:{port}"),
     ]);
     assert_eq!(waited.code, 0, "{}", waited.stderr);
+}
+
+#[test]
+fn go_example_survives_a_kill_and_reuses_its_connections() {
+    if skip_if_missing(&[Tool("go")]) {
+        return;
+    }
+    let mut cluster = Cluster::start(3);
+    let nodes = cluster
+        .running()
+        .map(|node| format!("\"http://{}\",", node.address));
+    let rounds = format!(
+        r#"func main() {{
+            cache := NewCache({})
+            for round := 0; ; round++ {{
+                values := map[string]string{{"a": fmt.Sprint(round), "b": "", "c": "3"}}
+                if err := cache.BatchSet(values, time.Minute); err != nil {{ panic(err) }}
+                found, err := cache.BatchGet("a", "b", "c", "none")
+                if err != nil || fmt.Sprint(found) != fmt.Sprint(values) {{ panic(fmt.Sprint(found, err)) }}
+                fmt.Println(round)
+            }}
+        }}"#,
+        String::from_iter(nodes)
+    );
+
+    let page = blocks(include_str!("../../docs/clients.md"));
+    let (_, example) = page.iter().find(|(language, _)| *language == "go").unwrap();
+    let (client, _) = example.split_once("func main()").unwrap();
+    let terminal = Terminal::open();
+    terminal
+        .dir
+        .write("rounds.go", &format!("{client}{rounds}"));
+    terminal.run("go", &["build", "rounds.go"]);
+
+    let connections = |cluster: &Cluster| cluster[1].metric("shoal_http_connections_total");
+    let before = connections(&cluster);
+    let program = Process::of(
+        Command::new(terminal.dir.path("rounds"))
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped()),
+    );
+    let run_100_rounds = || {
+        let rounds = || program.output().text().lines().count();
+        let wanted = rounds() + 100;
+        assert!(
+            poll(WAIT_TIMEOUT, || rounds() >= wanted),
+            "{}",
+            program.log().tail(9)
+        );
+    };
+    run_100_rounds();
+    assert!(connections(&cluster) - before < 20);
+    cluster.kill(2);
+    run_100_rounds();
 }
