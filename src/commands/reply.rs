@@ -366,6 +366,7 @@ pub fn format_double(number: f64) -> String {
         size if size.fract() == 0.0 && size <= (i64::MAX / 2) as f64 => {
             itoa::Buffer::new().format(number as i64).into()
         }
+        size if size.is_nan() => "nan".into(),
         1e-6..1e17 => number.to_string(),
         1.0.. => format!("{number:e}").replace('e', "e+"),
         _ => format!("{number:e}"),

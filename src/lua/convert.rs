@@ -137,7 +137,7 @@ impl Encoder<'_> {
                 ("err", Value::String(text), _) => return self.line(b'-', line(&text.as_bytes())),
                 ("ok", Value::String(text), _) => return self.line(b'+', line(&text.as_bytes())),
                 ("double", _, Some(number)) => {
-                    return self.resp3_line(b',', &format_number(number, 17));
+                    return self.resp3_line(b',', &format_double(number));
                 }
                 ("big_number", Value::String(text), _) => {
                     return self.resp3_line(b'(', &line(&text.as_bytes()));

@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mlua::{IntoLuaMulti, MultiValue, Table, Thread, Value};
-use shoal_commands::{Call, Error, Flags, Invocation, Reply, Spec, Tally, accepts_arity, excerpt};
+use shoal_commands::{
+    Call, Error, Flags, Invocation, Reply, Spec, Tally, accepts_arity, excerpt, format_double,
+};
 use shoal_types::{Database, integer};
 
 use crate::budget::Limit;
@@ -280,7 +282,7 @@ impl Execution {
             let value = list.raw_get(index)?;
             let argument: Bytes = match (&value, convert::number(&value)) {
                 (Value::String(string), _) => string.as_bytes().to_vec().into(),
-                (_, Some(number)) => convert::format_number(number, 17).into(),
+                (_, Some(number)) => format_double(number).into(),
                 _ => {
                     return Ok(Err(Error::new(
                         "Lua redis lib command arguments must be strings or integers",

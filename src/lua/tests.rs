@@ -318,6 +318,15 @@ fn settings_do_not_reach_the_next_script() {
 }
 
 // `PROPTEST_CASES=1000000` makes these a fuzzing run.
+/// Redis 7.2.4 passes `1e+8`, which is no integer. Earlier and later releases pass the digits.
+#[test]
+fn round_number_is_passed_as_an_integer() {
+    assert_eq!(
+        run("return redis.call('echo', 1e8)", &[]),
+        "$9 100000000"
+    );
+}
+
 proptest! {
     #[test]
     fn decoders_accept_or_reject_any_input(
@@ -340,7 +349,7 @@ proptest! {
             assert(cjson.decode(cjson.encode({[s] = {s}}))[s][1] == s)
             assert(cmsgpack.unpack(cmsgpack.pack({[s] = {n}}))[s][1] == n)
             assert(struct.unpack('>Hc0', struct.pack('>Hc0', #s, s)) == s)
-            assert(n == 0 or cjson.encode(n) == tostring(n) and redis.call('echo', n) == ('%.17g'):format(n))
+            assert(n == 0 or cjson.encode(n) == tostring(n) and tonumber(redis.call('echo', n)) == n)
             return 1";
         prop_assert_eq!(run(source, &[&bytes, &number.to_le_bytes()]), ":1");
     }
