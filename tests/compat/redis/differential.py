@@ -19,7 +19,7 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
-from nodes import PORTS, ROOT, WORK, Nodes, in_namespace
+from nodes import PORTS, ROOT, WORK, Nodes, fetch_oracle, in_namespace, oracle
 
 KEYS = ["{t}a", "{t}b", "{t}c", "x", "y", "z"]
 INTEGERS = [0, 1, 1, 2, 3, 7, -1, -2, -7, 700, 2**31, 2**63 - 1, -(2**63), 2**63, "007", "+1", "1.5", " 1", ""]
@@ -111,8 +111,10 @@ class Generator:
         if "BYLEX" in command or "lex" in self.name:
             # Redis defines the order of names only among equal scores.
             command[1 + (self.name == "zrangestore")] = LEX_KEY
-        # Redis 7.2 has given ZRANK an option.
-        if len(words) == 1 and self.name not in ("zrank", "zrevrank") and self.random.random() < 0.1:
+        if self.name == "lset" and command[2] in (2**63 - 1, -(2**63)):
+            # Redis 7.2.4 cuts the index to 32 bits, and overwrites an item.
+            command[2] = 700
+        if len(words) == 1 and self.random.random() < 0.1:
             # Only words, because a small number could become a TTL that races with the test.
             return self.random.choice([command[:-1], command + [self.random.choice(self.tokens)], command + ["junk"]])
         return command
@@ -337,18 +339,13 @@ def main():
     if "--inside" not in sys.argv:
         table = (ROOT / "docs/compatibility.md").read_text().split("### Replies that differ")[1].split("\n#")[0]
         assert re.findall(r"^\| \*\*(.+?)\*\*", table, re.M) == list(DIFFERENCES), "docs/compatibility.md must list the same differences"
+        fetch_oracle()
         sys.exit(subprocess.run(in_namespace("--inside", *arguments)).returncode)
     seed, steps = (int(word) for word in [*arguments, *[1, 10_000][len(arguments) :]])
     WORK.mkdir(parents=True, exist_ok=True)
-    with open(WORK / "differential.servers.log", "w") as log, Nodes(log):
-        redis = subprocess.Popen(["redis-server", "--port", str(PORTS[3]), "--save", ""], stdout=log, cwd=WORK)
-        try:
-            while subprocess.run(["redis-cli", "-p", str(PORTS[3]), "ping"], capture_output=True).returncode:
-                time.sleep(0.05)
-            run(seed, steps)
-            run_concurrently(seed, steps // 50)
-        finally:
-            redis.kill()
+    with open(WORK / "differential.servers.log", "w") as log, Nodes(log), oracle(PORTS[3], log):
+        run(seed, steps)
+        run_concurrently(seed, steps // 50)
 
 
 main()

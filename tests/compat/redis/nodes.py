@@ -1,8 +1,11 @@
-"""Runs nodes on fixed ports in a private network namespace."""
+"""Runs nodes, and Redis as their oracle, on fixed ports in a private network namespace."""
 
+import contextlib
 import os
 import subprocess
 import sys
+import tempfile
+import time
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -12,12 +15,41 @@ SHOAL = os.environ.get("TEST_BINARY", str(ROOT / "target/debug/shoal"))
 # The upstream suites are configured to use the first two ports.
 PORTS = [6379, 6360, 6361, 6362]
 SENTINEL, CLUSTER = 20000, 10000
+# The version that shoal reports in INFO.
+ORACLE_VERSION = "7.2.4"
+ORACLE = WORK / f"oracle-{ORACLE_VERSION}"
 
 
 def in_namespace(*arguments):
     """Returns the command that reruns this script in a new network namespace."""
     up = 'ip link set lo up && exec "$@"'
     return ["unshare", "--map-root-user", "--net", "sh", "-c", up, "sh", sys.executable, sys.argv[0], *arguments]
+
+
+def fetch_oracle():
+    if not (ORACLE / "bin/redis-cli").exists():
+        channel = ["--override-channels", "--channel", "conda-forge"]
+        subprocess.run(["micromamba", "create", "--yes", "--quiet", "--prefix", ORACLE, *channel, f"redis-server={ORACLE_VERSION}"], check=True)
+
+
+def redis_cli(*arguments):
+    """Returns the output, which is empty if there is no server."""
+    return subprocess.run([ORACLE / "bin/redis-cli", *map(str, arguments)], capture_output=True, text=True).stdout
+
+
+@contextlib.contextmanager
+def oracle(port, log, *flags):
+    """Runs a real Redis, in an empty directory."""
+    with tempfile.TemporaryDirectory() as directory:
+        server = subprocess.Popen([ORACLE / "bin/redis-server", "--port", str(port), "--save", "", *flags], stdout=log, cwd=directory)
+        try:
+            while "PONG" not in redis_cli("-p", port, "ping"):
+                assert server.poll() is None, f"Redis has exited; see {log.name}"
+                time.sleep(0.05)
+            yield
+        finally:
+            server.kill()
+            server.wait()
 
 
 class Nodes:

@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
 """Runs the upstream test suites of Redis and its clients, unmodified, against three nodes.
 
-    suites.py [SUITE...]            every test in lists/ must pass, except those in differences.txt
-    suites.py --oracle [SUITE...]   regenerates lists/: the tests that Redis 7 passes when restricted to shoal's commands
+    suites.py [SUITE...]            every test in lists/ must pass, and those in differences.txt must fail
+    suites.py --oracle [SUITE...]   regenerates lists/: the tests that Redis passes when restricted to shoal's commands
     suites.py --fetch               only downloads the suites
 
-The suites are fetched into target/redis, and their output is kept there.
+Both also check the counts that docs/compatibility.md publishes. The suites are fetched into target/redis, and their output is kept there.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from nodes import PORTS, PYTHON, WORK, Nodes, in_namespace
+from nodes import CLUSTER, PORTS, PYTHON, ROOT, WORK, Nodes, fetch_oracle, in_namespace, oracle, redis_cli
 
 HERE = Path(__file__).resolve().parent
 # The source packages include the tests.
@@ -34,7 +34,9 @@ COMMANDS = """get set setex psetex setnx getset getdel getex mget mset msetnx de
     client|getname client|no-evict client|reply command info time role readonly readwrite asking config|get object function|flush
     multi exec discard watch unwatch hset hmset hget hmget hgetall hdel hexists hlen hkeys hvals hincrby
     hincrbyfloat hsetnx hstrlen hrandfield hscan rename renamenx copy memory|usage
-    eval evalsha eval_ro evalsha_ro script|load script|exists script|flush
+    eval evalsha eval_ro evalsha_ro script|load script|exists script|flush script|kill client|kill client|setinfo wait waitaof
+    slowlog|get slowlog|len slowlog|reset latency|histogram latency|latest latency|history
+    cluster|slots cluster|shards cluster|nodes cluster|info cluster|myid cluster|keyslot
     @set @sortedset @list @pubsub""".split()
 # What the categories above include, but shoal does not have.
 EXCLUDED = ["@blocking", "sort", "sort_ro"]
@@ -44,8 +46,7 @@ def tcl(*units):
     tags = "-needs:debug -needs:repl -needs:save -needs:reset -needs:config-maxmemory -slow"
     flags = ["--host", "127.0.0.1", "--port", str(PORTS[0]), "--singledb", "--ignore-encoding", "--ignore-digest", "--durable"]
     singles = [word for unit in units for word in ("--single", f"unit/{unit}")]
-    skipped = ["--skipfile", HERE / "never-end.txt"]
-    return "redis-7", ["tclsh", "tests/test_helper.tcl", *flags, *skipped, "--timeout", "300", "--tags", tags, *singles]
+    return "redis-7", ["tclsh", "tests/test_helper.tcl", *flags, "--timeout", "300", "--tags", tags, *singles]
 
 
 def pytest(directory, *arguments):
@@ -56,6 +57,11 @@ def redis_py(protocol, *files):
     urls = [f"--redis-url=redis://127.0.0.1:{PORTS[0]}/0", "--redis-mod-url=redis://127.0.0.1:1"]
     marks = "not redismod and not ssl and not replica and not onlycluster"
     return pytest("redis-8", *urls, f"--protocol={protocol}", "-m", marks, *(f"tests/test_{file}.py" for file in files))
+
+
+def redis_py_cluster(*files):
+    cluster = [f"--redis-url=redis://127.0.0.1:{PORTS[0] + CLUSTER}/0", "--redis-cluster-nodes=3", "--redis-mod-url=redis://127.0.0.1:1"]
+    return pytest("redis-8", *cluster, *(f"tests/test_{file}.py" for file in files))
 
 
 CLIENT = ["commands", "pipeline", "encoding", "connection", "connection_pool", "scripting", "pubsub"]
@@ -74,6 +80,7 @@ SUITES = {
     "redis-py+resp3": redis_py(3, *CLIENT),
     "redis-py": redis_py(2, *CLIENT),
     "redis-py-lock": redis_py(3, "lock"),
+    "redis-py-cluster": redis_py_cluster("cluster_transaction"),
     "tcl-scripting": tcl("scripting"),
     "tcl-multi": tcl("multi"),
     "tcl-pubsub": tcl("pubsub"),
@@ -82,6 +89,7 @@ SUITES = {
 
 def fetch():
     """Downloads the suites. The Redis tests come from Debian 12's source package, 7.0.15, which is BSD-licensed."""
+    fetch_oracle()
     encodings = (HERE / "encodings.tcl").read_text()
     done, wanted = WORK / "fetched", " ".join(SOURCES + TOOLS) + encodings
     if done.exists() and done.read_text() == wanted:
@@ -106,18 +114,22 @@ def fetch():
 
 
 @contextlib.contextmanager
-def oracle(log):
-    rules = [f"+{command}" for command in COMMANDS] + [f"-{command}" for command in EXCLUDED]
-    user = ["--user", "default", "on", "nopass", "~*", "&*", "-@all", *rules]
-    servers = [subprocess.Popen(["redis-server", "--port", str(port), "--save", "", *user], stdout=log, cwd=WORK) for port in PORTS[:2]]
-    for port in PORTS[:2]:
-        while subprocess.run(["redis-cli", "-p", str(port), "ping"], capture_output=True).returncode:
-            time.sleep(0.05)
-    try:
+def oracles(name, log, is_restricted):
+    """Runs Redis on the ports that a suite uses."""
+    is_cluster = name.endswith("-cluster")
+    ports = [port + CLUSTER for port in PORTS[:3]] if is_cluster else PORTS[:2]
+    with contextlib.ExitStack() as servers:
+        for port in ports:
+            servers.enter_context(oracle(port, log, "--cluster-enabled", "yes" if is_cluster else "no"))
+        if is_cluster:
+            redis_cli("--cluster", "create", *(f"127.0.0.1:{port}" for port in ports), "--cluster-yes")
+            while not all("cluster_state:ok" in redis_cli("-p", port, "cluster", "info") for port in ports):
+                time.sleep(0.05)
+
+        rules = [f"+{command}" for command in COMMANDS] + [f"-{command}" for command in EXCLUDED]
+        for port in ports if is_restricted else []:
+            assert redis_cli("-p", port, "acl", "setuser", "default", "-@all", *rules) == "OK\n"
         yield
-    finally:
-        for server in servers:
-            server.kill()
 
 
 def kill_in_turn(nodes, ports, stop):
@@ -132,13 +144,16 @@ def kill_in_turn(nodes, ports, stop):
         nodes.wait(3)
 
 
-def run_suite(name, is_oracle):
-    """Runs a suite in its own network namespace and passes its output through."""
+def run_suite(name, server):
+    """Runs a suite and passes its output through. `server` is "shoal", "redis" or "restricted"."""
     directory, command = SUITES[name]
     variables = {**os.environ, "PYTHONPATH": str(HERE), "PYTHONDONTWRITEBYTECODE": "1", "CI": "true", "TERM": "dumb"}
-    if not is_oracle:
+    if server == "shoal":
         variables["LISTED"] = str(listing(name))
-    with open(WORK / f"{name}.servers.log", "w") as log, oracle(log) if is_oracle else Nodes(log) as nodes:
+    if server != "redis" and name.startswith("tcl"):
+        command = [*command, "--skipfile", HERE / "never-end.txt"]
+
+    with open(WORK / f"{name}.servers.log", "w") as log, Nodes(log) if server == "shoal" else oracles(name, log, server == "restricted") as nodes:
         stop, client_port = threading.Event(), PORTS[name.startswith("cachelib")]
         killing = threading.Thread(target=kill_in_turn, args=(nodes, [port for port in PORTS[:3] if port != client_port], stop))
         if name.endswith("+kills"):
@@ -159,39 +174,67 @@ def passed_in(output):
     return Counter(of_django + re.findall(r"^\[ok\]: (.*?)(?: \(\d+ ms\))?$", output, re.M))
 
 
-def check(name, is_oracle):
-    """Runs a suite and returns whether every listed test passed or is a known difference."""
-    started, flags = time.time(), ["--oracle"] * is_oracle
-    output = subprocess.run(in_namespace("--inside", *flags, name), stdout=subprocess.PIPE, text=True, errors="replace").stdout
-    (WORK / f"{name}.log").write_text(output)
-    passed = passed_in(output)
-    if is_oracle:
-        listing(name).write_text("".join(f"{test}\n" for test in sorted(passed.elements())))
-    listed = listing(name).read_text().splitlines()
+def output_of(name, server):
+    """Runs a suite in its own network namespace."""
+    output = subprocess.run(in_namespace("--inside", name, server), stdout=subprocess.PIPE, text=True, errors="replace").stdout
+    (WORK / f"{name}.{server}.log").write_text(output)
+    return output
+
+
+def differences(name):
+    """Returns the reason for each test of a suite that is known to fail."""
     rows = [line.split(" | ") for line in (HERE / "differences.txt").read_text().splitlines() if " | " in line]
-    reasons = {test: reason for suite, test, reason in rows if suite == listing(name).stem}
+    return {test: reason for suite, test, reason in rows if suite == listing(name).stem}
+
+
+def published(name):
+    """Returns how many tests pass with Redis, need only shoal's commands, and pass with shoal, according to the docs."""
+    row = re.search(rf"^\| `{listing(name).stem}` .*\| (\d+) \| (\d+) \| (\d+) \|$", (ROOT / "docs/compatibility.md").read_text(), re.M)
+    return [int(count) for count in row.groups()] if row else [None] * 3
+
+
+def regenerate(name):
+    """Rewrites a suite's list, and returns whether the docs have the number of tests that Redis passes."""
+    listed = passed_in(output_of(name, "restricted"))
+    listing(name).write_text("".join(f"{test}\n" for test in sorted(listed.elements())))
+    total = (passed_in(output_of(name, "redis")) | listed).total()
+    print(f"{name}: Redis passes {total}, and {listed.total()} with shoal's commands; the docs say {published(name)}", flush=True)
+    return total == published(name)[0]
+
+
+def check(name):
+    """Runs a suite and returns whether exactly the known differences failed."""
+    started, output = time.time(), output_of(name, "shoal")
+    listed, reasons = listing(name).read_text().splitlines(), differences(name)
     # Two tests may have the same name.
-    failed = list((Counter(listed) - passed).elements())
+    failed = list((Counter(listed) - passed_in(output)).elements())
+    faults = [f"{test}: FAILS; see target/redis/{name}.shoal.log" for test in failed if test not in reasons]
+    for test, reason in reasons.items():
+        if test not in listed or not (test in failed or reason.startswith("It can fail")):
+            faults.append(f"{test}: NO LONGER FAILS; remove it from differences.txt")
+    counts = [len(listed), sum(test not in reasons for test in listed)]
+    if counts != published(name)[1:]:
+        faults.append(f"the row in docs/compatibility.md should end with {counts}")
+
     lines = [f"{name}: {len(listed) - len(failed)} of {len(listed)} pass, in {time.time() - started:.0f} s"]
-    lines += [f"  {test}: {reasons.get(test, f'FAILS; see target/redis/{name}.log')}" for test in failed]
-    is_ok = bool(listed) and all(test in reasons for test in failed)
+    lines += [f"  {test}: {reasons[test]}" for test in failed if test in reasons] + [f"  {fault}" for fault in faults]
     # CI does not keep the log file, so print the failures.
-    lines += [] if is_ok else re.findall(r"^(?:\[(?:err|exception)\]|Expected |E  |FAIL|ERROR|\S*Error).*", output, re.M)[:40]
+    lines += re.findall(r"^(?:\[(?:err|exception)\]|Expected |E  |FAIL|ERROR|\S*Error).*", output, re.M)[:40] if faults else []
     print("\n".join(lines), flush=True)
-    return is_ok
+    return not faults
 
 
 def main():
     is_oracle, names = "--oracle" in sys.argv, [word for word in sys.argv[1:] if not word.startswith("--")]
     if "--inside" in sys.argv:
-        return run_suite(names[0], is_oracle)
+        return run_suite(*names)
     fetch()
     if "--fetch" in sys.argv:
         return
     names = [name for name in names or SUITES if not (is_oracle and "+" in name)]
     # Most tests wait for a TTL to expire.
     with ThreadPoolExecutor(3) as threads:
-        sys.exit(not all(list(threads.map(lambda name: check(name, is_oracle), names))))
+        sys.exit(not all(list(threads.map(regenerate if is_oracle else check, names))))
 
 
 main()
