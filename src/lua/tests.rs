@@ -321,10 +321,7 @@ fn settings_do_not_reach_the_next_script() {
 /// Redis 7.2.4 passes `1e+8`, which is no integer. Earlier and later releases pass the digits.
 #[test]
 fn round_number_is_passed_as_an_integer() {
-    assert_eq!(
-        run("return redis.call('echo', 1e8)", &[]),
-        "$9 100000000"
-    );
+    assert_eq!(run("return redis.call('echo', 1e8)", &[]), "$9 100000000");
 }
 
 proptest! {

@@ -40,7 +40,7 @@ export class Cluster extends EventTarget {
       // A slow node still has its port. If it dies instead, its event stream ends.
       if (error.name !== 'TimeoutError') this.#distrust(base);
       await this.#failOver(base);
-      if (method !== 'GET') throw error;
+      if (!['GET', 'HEAD'].includes(method)) throw error;
       return this.#fetch(this.base, path, { method, signal: AbortSignal.timeout(timeout), ...options });
     }
   }

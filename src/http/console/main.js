@@ -3,28 +3,36 @@
 import { chart } from './chart.js';
 import { Cluster, HOME, HttpError, sleep } from './cluster.js';
 import { showDialog } from './dialog.js';
-import { $, bytes, duration, h, round, show, time } from './dom.js';
-import { History, aggregate, parse, quantile } from './metrics.js';
+import { $, bytes, duration, h, round, show } from './dom.js';
+import { Events } from './events.js';
+import { notes, problems, withProblems } from './findings.js';
+import { History } from './history.js';
 import { Key } from './key.js';
-import { health, mode, table, warnings } from './members.js';
+import { health, memberTable, missingReplicas, mode } from './members.js';
+import { commands, parse } from './metrics.js';
 import { Ring } from './ring.js';
+import { clientGroups, commandTotals, hotKeys, largestKeys, largestPrefixes, slowCommands } from './tables.js';
 import { t, translate } from './texts.js';
 
 const POLL_INTERVAL_MS = 2000;
-const KEYS_SHOWN = 10;
-const EVENTS_MAX = 500;
-const EVENT_RETENTION_MS = 3_600_000;
+const ROWS_SHOWN = 10;
+const CLIENTS_SHOWN = 50;
+/** For a request that the connected node passes on to the other members. */
+const CLUSTER_TIMEOUT = { timeout: 3000 };
 
 const cluster = new Cluster();
-const histories = new Map();
-const events = [];
+const history = new History();
+const events = new Events();
 /** The members, as seen by the connected node. */
 let members = [];
 let chosen = null;
 /** When the current membership change was first observed, and how long the ring took to converge. */
 let change = { since: null, agreedAfter: null };
-let hottest = [];
-let slowest = [];
+/** The series of each node, and when they were scraped. */
+let scrape = { nodes: new Map(), at: 0 };
+/** Null until the first response. */
+let findings = null;
+const rows = { commands: [], clients: [], hottest: [], slowest: [] };
 /** Null until the user requests a scan. */
 let largest = null;
 let breakdown = null;
@@ -45,8 +53,7 @@ function onEvent(kind, data) {
   const now = Date.now();
   if (kind === 'snapshot') {
     setMembers(data.members);
-    // After a failover, the new node replays the same events.
-    if (!events.length) for (const past of data.recent) recordEvent(past.event, past, Date.parse(past.time));
+    events.addOlder(data.recent, nameOf(cluster.base));
   } else if (kind.startsWith('member_')) {
     const member = members.find(({ node_id }) => node_id === data.node_id);
     if (member && data.status) member.status = data.status;
@@ -54,27 +61,21 @@ function onEvent(kind, data) {
     if (kind !== 'member_reachable' && kind !== 'member_unreachable') change.since ??= now;
   }
   if (kind === 'ring_changed') change.since ??= now;
-  recordEvent(kind, data, now);
+  events.add(kind, data, nameOf(cluster.base));
   if (kind === 'sync_done' && incident) {
     // With as many suspects as replicas, a loss may still follow.
-    const owners = events.find((event) => event.kind === 'ring_changed')?.data.members;
+    const owners = events.latest('ring_changed')?.data.members;
     const isIntact = members.every(({ copies }) => !(copies > owners || copies <= incident.suspects.size)) && !hasLoss();
-    if (isIntact) events.unshift({ kind: 'repaired', data: { seconds: (now - incident.since) / 1000 }, at: now });
+    if (isIntact) events.add('repaired', { seconds: (now - incident.since) / 1000 });
     incident = null;
   }
-  while (events.length > EVENTS_MAX || events.at(-1)?.at < now - EVENT_RETENTION_MS) events.pop();
   draw();
   fetchMembers().catch(() => {});
   compareRings();
 }
 
-function recordEvent(kind, data, at) {
-  // Most syncs transfer nothing and are not worth showing.
-  if (kind !== 'sync_started' && data.keys !== 0) events.unshift({ kind, data: { node_id: nameOf(cluster.base), ...data }, at });
-}
-
 function hasLoss() {
-  return events.some(({ kind, at }) => kind === 'keys_lost' && at > Date.now() - EVENT_RETENTION_MS);
+  return Boolean(events.latest('keys_lost') ?? findings?.some(({ kind }) => kind === 'lost_keys'));
 }
 
 function nameOf(origin) {
@@ -92,13 +93,40 @@ async function fetchMembers() {
   draw();
 }
 
-/** The connected node collects the metrics of the other members. */
 async function fetchMetrics() {
-  const text = await (await cluster.request('/metrics?cluster=true', { timeout: 3000 })).text();
-  for (const [name, series] of parse(text)) {
-    if (!histories.has(name)) histories.set(name, new History());
-    histories.get(name).add(series);
-  }
+  const nodes = parse(await (await cluster.request('/metrics?cluster=true', CLUSTER_TIMEOUT)).text());
+  rows.commands = commands(nodes, scrape.nodes, (Date.now() - scrape.at) / 1000);
+  scrape = { nodes, at: Date.now() };
+}
+
+async function fetchHistory() {
+  const isFirst = !history.fetchedAt;
+  const report = await cluster.json(`/admin/history?cluster=true&seconds=${history.missingSeconds()}`, CLUSTER_TIMEOUT);
+  history.add(report);
+  // The events are those of the node that has run longest.
+  const witness = report.nodes.reduce((one, other) => (other.uptime_ms > one.uptime_ms ? other : one));
+  if (isFirst) events.addOlder(report.events, witness.node_id);
+}
+
+async function fetchFindings() {
+  ({ findings } = await cluster.json('/admin/findings', CLUSTER_TIMEOUT));
+}
+
+async function fetchRows() {
+  const ranking = (name, limit) => cluster.json(`/admin/${name}?cluster=true&limit=${limit}`, CLUSTER_TIMEOUT);
+  const [hot, slow, connected] = await Promise.all([ranking('hot-keys', ROWS_SHOWN), ranking('slow-commands', ROWS_SHOWN), ranking('clients', CLIENTS_SHOWN)]);
+  Object.assign(rows, { hottest: hot.keys, slowest: slow.commands, clients: connected.clients });
+}
+
+async function fetchLargestKeys() {
+  largest = (await cluster.json(`/admin/largest-keys?cluster=true&limit=${ROWS_SHOWN}`, { timeout: 10_000 })).keys;
+  drawTables();
+}
+
+async function fetchPrefixes(parent) {
+  const path = `/admin/largest-prefixes?cluster=true&limit=${ROWS_SHOWN}&prefix=${encodeURIComponent(parent)}`;
+  breakdown = { parent, ...await cluster.json(path, { timeout: 10_000 }) };
+  drawTables();
 }
 
 /** Polls rapidly while the nodes use different rings, to measure the convergence time. */
@@ -131,15 +159,16 @@ function draw() {
 }
 
 function drawMembers() {
-  for (const member of members) {
-    const history = histories.get(member.node_id);
-    Object.assign(member, { metrics: history?.latest, rates: history?.now() });
-  }
-  if (members.length) showHealth(health(members, hasLoss()));
-  ring.draw(members, members.find((member) => member.node_id === chosen));
-  show($('members'), table(members, { chosen, choose, leave: leaveCluster }));
+  for (const member of members) Object.assign(member, { metrics: scrape.nodes.get(member.node_id), rates: history.latest(member.node_id) });
+  if (members.length) showHealth(withProblems(health(members, hasLoss()), findings ?? []));
+  show($('findings'), problems(findings ?? []));
+  show($('notes'), notes(findings ?? []));
+
+  const shortage = missingReplicas(members);
+  ring.draw(members, members.find((member) => member.node_id === chosen), Boolean(shortage));
+  show($('members'), memberTable(members, { chosen, choose, leave: leaveCluster }));
   $('agreement').textContent = members.length ? `${agreement()} ${mode(members)}` : '';
-  show($('warnings'), warnings(members));
+  $('replicas').textContent = shortage;
 }
 
 /** Describes whether the ring has converged, which shows operators that a membership change is complete. */
@@ -155,20 +184,9 @@ function showHealth({ text, status }) {
 }
 
 function drawEvents() {
-  show($('events'), events.map(({ kind, data, at }) => h('li', {},
-    h('time', { datetime: new Date(at).toISOString() }, time(at)),
-    h('span', { 'data-status': { member_down: 'unhealthy', keys_lost: 'unhealthy', member_suspect: 'suspect', repaired: 'healthy' }[kind] }, describeEvent(kind, data)))));
-}
-
-function describeEvent(kind, data) {
-  switch (kind) {
-    case 'ring_changed': return t(kind, data.members);
-    case 'sync_done': return t(kind, data.node_id, data.keys);
-    case 'keys_lost': return t(`lost_${data.cause}`, data.node_id, data.slots);
-    case 'repaired': return t(kind, data.seconds.toFixed(1));
-    case 'moved': return t(kind, data.from, data.to);
-    default: return t(kind, data.node_id, data.protocol?.toUpperCase());
-  }
+  const loss = h('span', { 'data-status': hasLoss() && 'unhealthy' }, t(hasLoss() ? 'someLoss' : 'noLoss'));
+  show($('failures'), events.deaths().map((death) => `${death} `), findings && loss);
+  show($('events'), events.items());
 }
 
 function drawCharts() {
@@ -176,77 +194,26 @@ function drawCharts() {
   const selected = $('shown').value;
   show($('shown'), h('option', { value: '' }, t('allNodes')), names.map((name) => h('option', { value: name }, name)));
   $('shown').value = names.includes(selected) ? selected : '';
-  const wanted = [...histories].filter(([name]) => !$('shown').value || name === $('shown').value).map(([, history]) => history);
-  const points = wanted.length ? aggregate(wanted) : [];
-  const percentile = (fraction) => (point) => quantile(point.buckets, fraction);
+  const points = history.points($('shown').value);
+  const percentile = (fraction) => (point) => history.quantile(point, fraction);
   show($('charts'),
     chart(t('requests'), points, [[t('reads'), (point) => point.reads], [t('writes'), (point) => point.writes]], round),
+    chart(t('errors'), points, [['', (point) => point.errors]], round),
     chart(t('time'), points, [['p50', percentile(0.5)], ['p99', percentile(0.99)]], duration),
     chart(t('hitRatio'), points, [['', (point) => 100 * point.hits / (point.hits + point.misses)]], (value) => Number.isFinite(value) ? `${round(value)} %` : '–', 100),
     chart(t('memory'), points, [[t('used'), (point) => point.memory], [t('limit'), (point) => point.limit]], bytes),
     chart(t('removals'), points, [[t('evicted'), (point) => point.evictions], [t('expired'), (point) => point.expirations]], round),
     chart(t('evictedAge'), points, [['', (point) => point.weightedAge / point.evictions]], duration),
-    chart(t('errors'), points, [['', (point) => point.errors]], round),
-    chart(t('synced'), points, [['', (point) => point.moved]], (value) => Number.isFinite(value) ? `${bytes(value)}/s` : '–'));
+    chart(t('synced'), points, [['', (point) => point.sync_bytes]], (value) => Number.isFinite(value) ? `${bytes(value)}/s` : '–'));
 }
 
-/** A table of `items`. A column is the name of its title, its class, and a function that reads an item's cell. */
-function ranking(items, ...columns) {
-  if (!items.length) return h('p', {}, t('none'));
-  return h('table', {},
-    h('thead', {}, h('tr', {}, columns.map(([title, kind]) => h('th', { class: kind }, t(title))))),
-    h('tbody', {}, items.map((item) => h('tr', {}, columns.map(([, kind, read]) => h('td', { class: kind }, read(item)))))));
-}
-
-/** Clicking a key looks it up. The form accepts only text, so it would treat a base64 encoding as a different key. */
-function keyLink({ key: name, key_encoding: encoding }) {
-  return encoding ? `${name} (${encoding})` : h('button', { class: 'plain', onclick: () => key.find(name), 'data-focus': `key ${name}` }, name);
-}
-
-/** Clicking a prefix breaks it down. */
-function prefixLink({ prefix }) {
-  return prefix === breakdown.parent ? t('otherKeys', prefix)
-    : h('button', { class: 'plain', onclick: () => fetchPrefixes(prefix).catch(() => {}) }, prefix);
-}
-
-function commandName({ command, protocol, calls }) {
-  return `${command.toUpperCase().replace('|', ' ')}${protocol === 'http' ? ' (HTTP)' : ''}${calls > 1 ? ` × ${calls}` : ''}`;
-}
-
-async function fetchHotKeys() {
-  hottest = (await cluster.json(`/admin/hot-keys?cluster=true&limit=${KEYS_SHOWN}`)).keys;
-}
-
-async function fetchSlowCommands() {
-  slowest = (await cluster.json(`/admin/slow-commands?cluster=true&limit=${KEYS_SHOWN}`, { timeout: 3000 })).commands;
-}
-
-async function fetchLargestKeys() {
-  largest = (await cluster.json(`/admin/largest-keys?cluster=true&limit=${KEYS_SHOWN}`, { timeout: 10_000 })).keys;
-  drawRankings();
-}
-
-async function fetchPrefixes(parent) {
-  const path = `/admin/largest-prefixes?cluster=true&limit=${KEYS_SHOWN}&prefix=${encodeURIComponent(parent)}`;
-  breakdown = { parent, ...await cluster.json(path, { timeout: 10_000 }) };
-  drawRankings();
-}
-
-function drawRankings() {
-  const name = ['keyName', 'long', keyLink];
-  const size = ['size', 'number', (one) => bytes(one.bytes)];
-  const node = ['node', null, (one) => one.node_id];
-  show($('hot'), ranking(hottest, name, ['rate', 'number', (one) => round(one.rate)], size));
-  if (largest) show($('large'), ranking(largest, name, node, size));
-  if (breakdown) show($('prefixes'), ranking(breakdown.prefixes, ['prefix', 'long', prefixLink], ['entries', 'number', (one) => round(one.entries)], size));
-  show($('slow'), ranking(slowest,
-    ['duration', null, (one) => duration(one.duration_us / 1e6)],
-    ['command', null, commandName],
-    ['keyName', 'long', (one) => one.key],
-    ['client', 'long', (one) => `${one.client} ${one.client_name}`],
-    ['apiKey', null, (one) => one.api_key ?? '–'],
-    node,
-    ['at', null, (one) => time(one.time)]));
+function drawTables() {
+  show($('commands'), commandTotals(rows.commands));
+  show($('clients'), clientGroups(rows.clients));
+  show($('slow'), slowCommands(rows.slowest));
+  show($('hot'), hotKeys(rows.hottest, key.open));
+  if (largest) show($('large'), largestKeys(largest, key.open));
+  if (breakdown) show($('prefixes'), largestPrefixes(breakdown, key.open, (prefix) => fetchPrefixes(prefix).catch(() => {})));
 }
 
 // --- user actions ---
@@ -261,8 +228,10 @@ async function runAction(path, notice) {
 }
 
 async function leaveCluster(name) {
-  const message = t(members.length > 1 ? 'confirmLeave' : 'confirmLeaveLast', name);
-  if (await showDialog(message, t('yesLeave'))) await runAction(`/admin/cluster/leave?node=${name}`);
+  const isDead = members.find((member) => member.node_id === name)?.status === 'unhealthy';
+  const [question, answer] = isDead ? ['confirmForget', 'yesForget'] : [members.length > 1 ? 'confirmLeave' : 'confirmLeaveLast', 'yesLeave'];
+  if (!await showDialog(t(question, name), t(answer))) return;
+  await runAction(`/admin/cluster/leave?node=${name}`);
 }
 
 async function rebalance() {
@@ -287,7 +256,7 @@ function applyLanguage(toggle) {
   if (!members.length) showHealth({ text: t('connecting'), status: 'suspect' });
   draw();
   drawCharts();
-  drawRankings();
+  drawTables();
 }
 
 cluster.addEventListener('locked', unlock);
@@ -308,10 +277,10 @@ cluster.follow(onEvent);
 for (;;) {
   try {
     if (members.length && !unlock.isPrompting) {
-      if (!document.hidden) await Promise.all([fetchMetrics(), fetchHotKeys(), fetchSlowCommands()]);
-      drawMembers();
+      if (!document.hidden) await Promise.all([fetchMetrics(), fetchHistory(), fetchFindings(), fetchRows()]);
+      draw();
       drawCharts();
-      drawRankings();
+      drawTables();
     }
   } catch (error) {
     if (!(error instanceof HttpError)) showHealth({ text: t('noResponse'), status: 'unhealthy' });

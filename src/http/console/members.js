@@ -1,14 +1,12 @@
-// The health summary, the member table, and warnings about the configuration.
+// The health summary and the member table.
 
 import { bytes, h, round } from './dom.js';
 import { sum } from './metrics.js';
-import { fingerprint } from './ring.js';
+import { fingerprint, statusOf } from './ring.js';
 import { list, t } from './texts.js';
 
 const COLUMNS = ['node', 'zone', 'status', 'share', 'entries', 'memory', 'requests', 'ring'];
 const NUMBERS = ['share', 'entries', 'memory', 'requests'];
-
-const statusOf = ({ status, excluded }) => (excluded && status !== 'unhealthy' ? 'excluded' : status);
 
 /** Returns a summary of the cluster's health, and the status that determines its color. `hasLoss` says that keys were recently lost. */
 export function health(members, hasLoss) {
@@ -40,13 +38,14 @@ export function mode(members) {
 }
 
 /** Returns the table's header and rows. `choose` and `leave` are callbacks for user actions. */
-export function table(members, { chosen, choose, leave }) {
+export function memberTable(members, { chosen, choose, leave }) {
   const head = (name) => h('th', { scope: 'col', class: NUMBERS.includes(name) && 'number' }, t(name));
   const row = (member) => {
     const name = member.node_id;
     const attributes = { class: chosen === name && 'chosen', onpointerenter: () => choose(name), onpointerleave: () => choose(null) };
-    return h('tr', attributes, cells(member), h('td', {}, member.status === 'unhealthy' ? null
-      : h('button', { class: 'quiet', onclick: () => leave(name), 'aria-label': `${name}: ${t('leave')}`, 'data-focus': `leave ${name}` }, t('leave'))));
+    const action = t(member.status === 'unhealthy' ? 'forget' : 'leave');
+    return h('tr', attributes, cells(member), h('td', {},
+      h('button', { class: 'quiet', onclick: () => leave(name), 'aria-label': `${name}: ${action}`, 'data-focus': `leave ${name}` }, action)));
   };
   return [
     h('thead', {}, h('tr', {}, COLUMNS.map(head), h('td'))),
@@ -73,39 +72,9 @@ function cells(member) {
   ];
 }
 
-/** Returns the warnings as list items. */
-export function warnings(members) {
-  return [...missingReplicas(members), ...waitingRepairs(members), ...unevenZones(members), ...differingSettings(members)];
-}
-
-/** Warns if there are too few healthy members for all replicas. */
-function missingReplicas(members) {
+/** Says so if there are too few healthy members for all replicas. */
+export function missingReplicas(members) {
   const healthy = members.filter((member) => statusOf(member) === 'healthy');
   const copies = healthy[0]?.copies;
-  return healthy.length < copies ? [h('li', {}, t('fewReplicas', healthy.length, copies))] : [];
-}
-
-function waitingRepairs(members) {
-  const known = members.filter((member) => member.status === 'healthy' && member.metrics?.size);
-  const slots = known.reduce((total, member) => total + sum(member.metrics, 'shoal_repair_waiting_slots'), 0);
-  return slots ? [h('li', {}, t('repairWaiting', slots))] : [];
-}
-
-function unevenZones(members) {
-  const metrics = members.find((member) => member.status === 'healthy' && member.metrics?.size)?.metrics;
-  const canSeparate = metrics && sum(metrics, 'shoal_zones') > 1 && sum(metrics, 'shoal_copies') > 1;
-  const slots = canSeparate ? sum(metrics, 'shoal_single_zone_slots') : 0;
-  return slots ? [h('li', {}, t('singleZone', slots))] : [];
-}
-
-/** Lists the settings that should match on all nodes but differ. */
-function differingSettings(members) {
-  const settings = [
-    [t('versionName'), (member) => member.version],
-    ['--copies', (member) => member.copies],
-    [t('memory'), (member) => bytes(member.max_memory)],
-  ];
-  const known = members.filter((member) => member.status === 'healthy' && member.version);
-  return settings.filter(([, read]) => new Set(known.map(read)).size > 1).map(([name, read]) =>
-    h('li', {}, t('differing', name, known.map((member) => `${member.node_id} ${read(member)}`).join(', '))));
+  return healthy.length < copies ? t('fewReplicas', healthy.length, copies) : '';
 }

@@ -37,12 +37,17 @@ files! {
     "cluster.js": "text/javascript; charset=utf-8",
     "dialog.js": "text/javascript; charset=utf-8",
     "dom.js": "text/javascript; charset=utf-8",
+    "events.js": "text/javascript; charset=utf-8",
+    "findings.js": "text/javascript; charset=utf-8",
+    "history.js": "text/javascript; charset=utf-8",
     "key.js": "text/javascript; charset=utf-8",
     "main.js": "text/javascript; charset=utf-8",
     "members.js": "text/javascript; charset=utf-8",
     "metrics.js": "text/javascript; charset=utf-8",
     "ring.js": "text/javascript; charset=utf-8",
+    "tables.js": "text/javascript; charset=utf-8",
     "texts.js": "text/javascript; charset=utf-8",
+    "value.js": "text/javascript; charset=utf-8",
 }
 
 /// Serves a console file, or returns `None` if the request is for something else. `/` redirects to
@@ -153,7 +158,7 @@ pub(crate) fn add_cors_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.insert(
         ACCESS_CONTROL_EXPOSE_HEADERS,
-        HeaderValue::from_static("etag, cache-control, shoal-type, shoal-next-cursor"),
+        HeaderValue::from_static("etag, cache-control, shoal-type"),
     );
     headers.append(VARY, HeaderValue::from_static("origin"));
 }

@@ -174,6 +174,10 @@ impl Browser {
         );
     }
 
+    pub(crate) fn click(&self, selector: &str) {
+        self.run(&format!("document.querySelector({selector:?}).click()"));
+    }
+
     /// Presses keys in sequence, like a keyboard-only user. `\u{e004}` is Tab and `\u{e007}` is
     /// Enter.
     pub(crate) fn press(&self, keys: &str) {

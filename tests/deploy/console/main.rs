@@ -10,13 +10,15 @@ use std::net::TcpListener;
 use std::sync::mpsc;
 
 use browser::Browser;
+use serde_json::json;
 use shoal_kit::cluster::Cluster;
 use shoal_kit::files::TempDir;
 use shoal_kit::node::Node;
 use shoal_kit::process::{WAIT_TIMEOUT, poll, run};
 use shoal_kit::resp::Client;
 
-const WINDOW: (u32, u32) = (1280, 1400);
+const WINDOW: (u32, u32) = (1280, 2400);
+const FITS_WINDOW: &str = "return document.documentElement.scrollWidth <= innerWidth";
 
 fn open(cluster: &Cluster, node: usize) -> Browser {
     let browser = Browser::open(&format!("http://{}/", cluster[node].address), WINDOW);
@@ -47,10 +49,15 @@ fn console_shows_node_failure_and_fails_over() {
     page.wait_for("#events", "Repaired, ");
     page.screenshot("3-dead");
 
+    // A node that has restarted does not know of its own death, or of earlier traffic.
     cluster.restart(3);
     page.wait_for("#health", "All 3 nodes are healthy");
-    let late = open(&cluster, 2);
+    let late = open(&cluster, 3);
     late.wait_for("#events", "n3 is dead");
+    late.wait_for("#failures", "n3 died ");
+    late.wait_for("#failures", "No node reports lost keys");
+    let highest_rate = || late.text("#charts .axis.y span").parse().unwrap_or(0.0);
+    assert!(poll(WAIT_TIMEOUT, || highest_rate() > 1.0));
     late.screenshot("3-opened-later");
     drop(late);
 
@@ -83,7 +90,7 @@ fn console_shows_zones_and_warns_if_they_are_uneven() {
     let page = open(&cluster, 1);
     cluster.add(&["--zone=west"]);
     page.wait_for("#members", "west");
-    page.wait_for("#warnings", "4096 slots have all replicas in one zone");
+    page.wait_for("#findings", "4096 slots have all replicas in one zone");
 }
 
 #[test]
@@ -108,14 +115,11 @@ fn console_shows_hits_writes_slow_commands_and_prefixes() {
         }));
 
         page.wait_for("#slow", "n2");
-        page.run("document.querySelector('#measure').click()");
+        page.click("#measure");
         page.wait_for("#prefixes", "rate:");
 
         page.screenshot(&format!("10-statistics-{name}"));
-        assert_eq!(
-            page.run("return document.documentElement.scrollWidth <= innerWidth"),
-            true
-        );
+        assert_eq!(page.run(FITS_WINDOW), true);
         assert_eq!(page.accessibility_violations(), [""; 0]);
         assert_eq!(page.console_errors(), [""; 0]);
     }
@@ -131,13 +135,84 @@ fn last_node_is_described_in_the_singular_and_its_loss_not_as_repaired() {
     page.wait_for("#events", "n1 lost the keys of ");
     page.wait_for("#health", "keys were lost");
     page.wait_for("#health", "1 of 3 nodes is healthy; n2 and n3 are dead");
-    page.wait_for("#warnings", "Each key has 1 replica instead of 2");
+    page.wait_for("#replicas", "Each key has 1 replica instead of 2");
     page.wait_for("#events", "New ring of 1 node");
+    page.wait_for("#failures", "Keys were lost");
+    page.wait_for("#findings", "Critical: keys were lost");
     page.screenshot("11-last-node");
+    let dead_labels = "return [...document.querySelectorAll('#ring text[data-status=unhealthy]')].map((label) => label.textContent)";
+    assert_eq!(page.run(dead_labels), json!(["n2", "n3"]));
     assert_eq!(
         page.run("return /1 nodes|Repaired/.test(document.querySelector('#events').textContent)"),
         false
     );
+
+    page.click("[aria-label='n2: Remove …']");
+    page.click("#dialog .danger");
+    page.wait_for("#health", "1 of 2 nodes is healthy; n3 is dead");
+}
+
+#[test]
+fn console_names_a_refused_command_and_its_client() {
+    let cluster = Cluster::start(3);
+    let mut client = Client::connect(cluster[2].address);
+    client.pipeline(&["CLIENT SETNAME worker", "SET a 1", "XADD jobs * a 1"]);
+
+    for (name, window) in [("wide", WINDOW), ("narrow", (400, 4200))] {
+        let page = Browser::open(&format!("http://{}/", cluster[1].address), window);
+        page.wait_for("#findings", "Warning: XADD is refused");
+        page.wait_for("#health", "All 3 nodes are healthy; 1 warning");
+        assert_eq!(
+            page.run("return document.querySelector('#health').dataset.status"),
+            "suspect"
+        );
+        page.wait_for("#commands", "1 (UNSUPPORTED)");
+        page.wait_for("#clients", "worker");
+        page.screenshot(&format!("12-refused-{name}"));
+
+        page.click("#language");
+        page.wait_for("#findings", "警告：XADD 被拒绝");
+        page.screenshot(&format!("12-refused-{name}-zh"));
+        assert_eq!(page.run(FITS_WINDOW), true);
+        assert_eq!(page.accessibility_violations(), [""; 0]);
+        assert_eq!(page.console_errors(), [""; 0]);
+    }
+}
+
+#[test]
+fn keys_are_listed_by_prefix_and_the_largest_is_shown_as_a_table() {
+    let cluster = Cluster::start(3);
+    let mut client = Client::connect(cluster[2].address);
+    client.set_all(&Vec::from_iter((0..150).map(|n| format!("user:{n}"))), "v");
+    client.add_all("RPUSH queue", (0..1500).map(|n| format!("job-{n}")));
+    client.set_up(&["SELECT 3", "HSET user:x name <b>Alice</b>"]);
+    let page = open(&cluster, 1);
+
+    page.tab_to("#key");
+    page.press("user:");
+    page.click("#list");
+    page.wait_for("#listed", "100 keys; there may be more");
+    page.click("#more-keys");
+    page.wait_for("#listed", "50 keys");
+
+    page.run("document.querySelector('#database').value = 3");
+    page.click("#list");
+    page.wait_for("#listed", "user:x (database 3)");
+    page.click("#listed li button");
+    page.wait_for("#collection", "name\t<b>Alice</b>");
+
+    page.click("#measure");
+    page.wait_for("#large tbody tr", "queue");
+    page.click("#large tbody button");
+    page.wait_for("#found", "1,500 members");
+    let size = page.text("#large tbody td:last-child");
+    assert!(page.text("#found dl").contains(&size), "{size}");
+    page.click("#next-page");
+    page.wait_for("#collection", "1499\tjob-1499");
+
+    page.screenshot("13-collection");
+    assert_eq!(page.accessibility_violations(), [""; 0]);
+    assert_eq!(page.console_errors(), [""; 0]);
 }
 
 fn cluster_addresses(cluster: &Cluster) -> Vec<String> {
@@ -320,7 +395,7 @@ fn console_does_not_send_the_key_to_another_process_on_the_port() {
         None
     );
 
-    page.run("document.querySelector('#dialog button').click()");
+    page.click("#dialog button");
     let mut later = std::iter::from_fn(|| requests.recv_timeout(WAIT_TIMEOUT).ok()).take(100);
     assert!(
         later.any(|request| request.contains(key.trim())),
