@@ -168,7 +168,7 @@ impl Report {
 
     fn summary(&self) -> String {
         format!(
-            "{} copied, {} already in the target, {} expired, {} failed ({:.1} s)",
+            "{} copied, {} already in the target, {} expired or deleted, {} failed ({:.1} s)",
             self.counts.copied.get(),
             self.counts.existing.get(),
             self.counts.expired.get(),

@@ -402,7 +402,7 @@ impl Target for Restorer<'_> {
 
         if missing > 0 {
             return Err(Error::Refused(format!(
-                "the target has evicted, lost or deleted {missing} of the copied keys; give it more memory, and keep clients away from it"
+                "the target has evicted, lost or deleted {missing} of the source's keys; give it more memory, keep clients away from it, and use --replace if its own keys expire"
             )));
         }
         Ok(())

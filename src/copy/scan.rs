@@ -81,8 +81,8 @@ impl<'a> Scanner<'a> {
     pub(crate) async fn run(mut self) -> Result<(), Error> {
         self.check_replication().await?;
         let databases = self.databases().await?;
-        let sizes = databases.iter().map(|(_, keys)| *keys);
-        self.progress.start(sizes.fold(0, u64::saturating_add));
+        let keys_before = total_keys(&databases);
+        self.progress.start(keys_before);
 
         for (database, _) in databases.into_iter().filter(|(_, keys)| *keys > 0) {
             self.connection.select(database).await?;
@@ -101,6 +101,14 @@ impl<'a> Scanner<'a> {
                 .await?;
                 cursor = next;
             }
+        }
+
+        // Only a warning, because no server says which of these has happened.
+        let keys_after = total_keys(&self.databases().await?);
+        if keys_after < keys_before - keys_before / 100 {
+            self.progress.warn(&format!(
+                "the source has shrunk from {keys_before} to {keys_after} keys; the copy may lack those that have expired, or were deleted, evicted or lost"
+            ));
         }
         self.check_replication().await
     }
@@ -407,4 +415,9 @@ fn expiration(sent_ms: u64, ttl_ms: i64) -> Option<u64> {
 fn pairs(replies: Vec<Value>) -> impl Iterator<Item = (Value, Value)> {
     let mut replies = replies.into_iter();
     std::iter::from_fn(move || replies.next().zip(replies.next()))
+}
+
+fn total_keys(databases: &[(u16, u64)]) -> u64 {
+    let sizes = databases.iter().map(|(_, keys)| *keys);
+    sizes.fold(0, u64::saturating_add)
 }

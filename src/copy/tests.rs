@@ -15,12 +15,15 @@ use super::*;
 use crate::record::{Entry, Kind, now_ms};
 
 #[derive(Default)]
-struct Outcomes(RefCell<Vec<Outcome>>);
+struct Outcomes {
+    all: RefCell<Vec<Outcome>>,
+    warnings: RefCell<String>,
+}
 
 impl Outcomes {
     #[track_caller]
     fn expect_failure(&self, text: &str) {
-        let all = self.0.take();
+        let all = self.all.take();
         assert!(
             matches!(&all[..], [Outcome::Failed(reason)] if reason.contains(text)),
             "{all:?}"
@@ -32,10 +35,12 @@ impl Progress for Outcomes {
     fn start(&self, _: u64) {}
 
     fn report(&self, _: &Key, outcome: Outcome) {
-        self.0.borrow_mut().push(outcome);
+        self.all.borrow_mut().push(outcome);
     }
 
-    fn warn(&self, _: &str) {}
+    fn warn(&self, message: &str) {
+        self.warnings.borrow_mut().push_str(message);
+    }
 }
 
 fn entry(kind: Kind, items: &[&str]) -> Entry {
@@ -112,7 +117,7 @@ async fn damaged_file_is_refused_before_any_key_is_written() {
         }
     }
 
-    assert_eq!(outcomes.0.take(), []);
+    assert_eq!(outcomes.all.take(), []);
     assert_eq!(fs::read_dir(dir.path("")).unwrap().count(), 1);
 }
 
@@ -226,7 +231,7 @@ async fn value_that_a_killed_copy_has_left_incomplete_is_replaced() {
                 .unwrap();
         }
     }
-    assert_eq!(outcomes.0.take(), [Outcome::Copied]);
+    assert_eq!(outcomes.all.take(), [Outcome::Copied]);
     assert_eq!(client.scan("MATCH *"), ["k"]);
 }
 
@@ -247,7 +252,7 @@ async fn key_expires_in_a_file() {
     )
     .await
     .unwrap();
-    assert_eq!(outcomes.0.take(), [Outcome::Expired]);
+    assert_eq!(outcomes.all.take(), [Outcome::Expired]);
     assert_eq!(client.query("DBSIZE").integer(), 0);
 }
 
@@ -303,7 +308,7 @@ async fn key_that_is_created_between_pages_is_kept() {
         .await
         .unwrap();
 
-    assert_eq!(outcomes.0.take(), [Outcome::Exists]);
+    assert_eq!(outcomes.all.take(), [Outcome::Exists]);
     assert_eq!(client.query("GET k").text(), "newer");
     assert_eq!(client.query("DBSIZE").integer(), 1);
 }
@@ -330,6 +335,20 @@ async fn scan_during(
 }
 
 #[tokio::test]
+async fn source_that_shrinks_is_reported() {
+    let Some((server, mut client, _redis)) = redis() else {
+        return;
+    };
+    let outcomes = Outcomes::default();
+    client.set_up(&["SETRANGE k 9000000 a", "SET other a"]);
+    scan_during(&server, &outcomes, |_| {
+        client.query("FLUSHALL");
+    })
+    .await;
+    assert!(outcomes.warnings.take().contains("from 2 to 0 keys"));
+}
+
+#[tokio::test]
 async fn value_that_changes_between_pages_is_not_committed() {
     let Some((server, mut client, _redis)) = redis() else {
         return;
@@ -338,7 +357,7 @@ async fn value_that_changes_between_pages_is_not_committed() {
     client.query("SETRANGE k 9000000 a");
     let mut is_committed = async |command: &dyn Fn(usize) -> String| {
         let records = scan_during(&server, &outcomes, |number| {
-            drop(client.query(&command(number)))
+            client.query(&command(number));
         })
         .await;
         records
@@ -352,7 +371,7 @@ async fn value_that_changes_between_pages_is_not_committed() {
     assert!(is_committed(&|number| format!("EXPIRE k {}", 1000 + number)).await);
     assert!(is_committed(&|_| "SETRANGE k 0 once".into()).await);
     assert!(!is_committed(&|_| "DEL k".into()).await);
-    assert_eq!(outcomes.0.take(), [Outcome::Expired]);
+    assert_eq!(outcomes.all.take(), [Outcome::Expired]);
 }
 
 #[tokio::test]
@@ -372,5 +391,5 @@ async fn key_that_changes_its_type_is_read_again() {
             ..
         })
     )));
-    assert_eq!(outcomes.0.take(), []);
+    assert_eq!(outcomes.all.take(), []);
 }

@@ -147,7 +147,7 @@ fn existing_keys_are_overwritten_only_on_request() {
     copy(
         &[&source, &target],
         0,
-        "7 copied, 3 already in the target, 0 expired, 0 failed",
+        "7 copied, 3 already in the target, 0 expired or deleted, 0 failed",
     );
     assert!(
         client
@@ -185,7 +185,7 @@ fn keys_that_cannot_be_copied_are_named_and_counted() {
         &["--max-value-size", "300KiB", "--max-memory", "2400KiB"],
     );
 
-    let summary = "50 copied, 0 already in the target, 0 expired, 8 failed";
+    let summary = "50 copied, 0 already in the target, 0 expired or deleted, 8 failed";
     let output = copy(&[&url(redis.address), &url(node.address)], 1, summary);
     for text in [
         r#""a\nstream" in database 0: unsupported type"#,
