@@ -1,5 +1,7 @@
 //! Formats numbers and names for people, in the same way for every command and finding.
 
+use crate::types::Database;
+
 /// Formats a size, such as `1.5 MiB`.
 pub(crate) fn size(bytes: f64) -> String {
     let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
@@ -44,6 +46,15 @@ pub(crate) fn command(protocol: &str, name: &str) -> String {
     }
 }
 
+/// Formats a stored key or prefix, with its Redis database unless that is 0.
+pub(crate) fn key(stored: &str) -> String {
+    let database = Database::of(stored.as_bytes());
+    match &stored[database.prefix().len()..] {
+        name if database == Database::default() => name.into(),
+        name => format!("{name} (database {database})"),
+    }
+}
+
 /// Formats a number with its noun, such as `1 key` or `2 keys`.
 pub(crate) fn count(amount: u64, noun: &str) -> String {
     format!("{amount} {noun}{}", if amount == 1 { "" } else { "s" })
@@ -65,5 +76,13 @@ pub(crate) fn loss(cause: &str) -> &str {
         "merge" => "two sides of a partition had accepted writes",
         "transaction" => "the outcome of a transaction was lost",
         other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn key_is_named_with_its_database() {
+        assert_eq!(["a", "\u{0}3\0a"].map(super::key), ["a", "a (database 3)"]);
     }
 }

@@ -21,7 +21,7 @@ pub(super) async fn run(args: &HotArgs) -> Result<(), Failure> {
             "{:>12.1}{:>12}  {}\n",
             key.rate,
             key.bytes,
-            output::escaped(&key.key)
+            output::escaped(&output::key(&key.key))
         );
     }
     output::write(text).await

@@ -33,9 +33,9 @@ pub(super) async fn run(args: &MemoryArgs) -> Result<(), Failure> {
 
     let row = |usage: PrefixUsage| {
         let name = match usage.prefix {
-            key if usage.is_key => format!("{key} (one key)"),
+            key if usage.is_key => format!("{} (one key)", output::key(&key)),
             prefix if prefix == args.prefix => format!("{prefix}(other keys)"),
-            prefix => prefix,
+            prefix => output::key(&prefix),
         };
         [
             output::size(usage.bytes as f64),

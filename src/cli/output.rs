@@ -11,7 +11,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::Failure;
-pub(super) use crate::wording::{command, count, duration, loss, percent, size, status};
+pub(super) use crate::wording::{command, count, duration, key, loss, percent, size, status};
 
 /// Timeout for writing an error message to stderr.
 const ERROR_WRITE_TIMEOUT: Duration = Duration::from_millis(500);

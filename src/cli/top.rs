@@ -251,10 +251,13 @@ fn draw(view: &View, frame: &mut Frame<'_>) {
         events,
     );
 
-    let hot = view
-        .hot_keys
-        .iter()
-        .map(|key| Line::from(format!("{:>8.1}  {}", key.rate, output::escaped(&key.key))));
+    let hot = view.hot_keys.iter().map(|key| {
+        Line::from(format!(
+            "{:>8.1}  {}",
+            key.rate,
+            output::escaped(&output::key(&key.key))
+        ))
+    });
     frame.render_widget(
         Paragraph::new(hot.collect::<Vec<_>>()).block(titled("Hot keys (requests/s) ")),
         keys,
