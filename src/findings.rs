@@ -16,6 +16,8 @@ const CLOCK_OFFSET_MS_MAX: i64 = 1000;
 
 /// Fewer denials of a command are taken for a mistyped password or a probe. They are only logged.
 const DENIALS_MIN: u64 = 5;
+/// A command that has not failed for this long has recovered.
+const FAILING_MS: u64 = 30_000;
 /// A node is full from this percentage of its memory on.
 const FULL_PERCENT: u64 = 95;
 /// A smaller difference between two nodes can be due to the placement of slots.
@@ -154,7 +156,8 @@ fn client_errors(nodes: &[Diagnosis]) -> Vec<Finding> {
             "{what} {times} on {names}, last {} s ago{client}{api_key}: {message}",
             age_ms / 1000
         );
-        let severity = if cause == "failed" { Critical } else { Warning };
+        let is_failing = cause == "failed" && *age_ms < FAILING_MS;
+        let severity = if is_failing { Critical } else { Warning };
         let about = (&**cause, name.as_deref().unwrap_or_default());
         Some(finding(severity, about, problem, remedy_for_error(latest)))
     };
@@ -616,6 +619,16 @@ mod tests {
             [1, 5].map(|count| problems_with("problems", denied(count)).len()),
             [0, 1]
         );
+    }
+
+    #[test]
+    fn failure_that_has_ended_is_a_warning() {
+        let severity = |age_ms: u64| {
+            let mut node = node("a");
+            node["problems"] = json!([{"cause": "failed", "command": "set", "code": "TRYAGAIN", "message": "", "count": 9, "age_ms": age_ms}]);
+            client_errors(&[serde_json::from_value(node).unwrap()])[0].severity
+        };
+        assert_eq!([1000, 60_000].map(severity), [Critical, Warning]);
     }
 
     #[test]
