@@ -72,7 +72,9 @@ export class Key {
   /** Returns the `headers` of a key, with the `page` of a collection or the `value` of a string. Null if the key is missing. */
   async #read(key, cursor) {
     // Only a request without `Accept` gets the content type that the value was stored with.
-    const { ok, headers } = await this.cluster.request(path(key), { method: 'HEAD', timeout: TIMEOUT_MS });
+    const { ok, headers } = await this.cluster.request(path(key), { method: 'HEAD', timeout: TIMEOUT_MS })
+      // Only the response to a GET says why it has failed.
+      .catch(() => this.cluster.request(path(key), { timeout: TIMEOUT_MS }));
     if (!ok) return null;
     const isCollection = headers.has('shoal-type');
     const options = { timeout: TIMEOUT_MS, headers: { accept: isCollection ? JSON_TYPE : 'application/octet-stream' } };
@@ -91,14 +93,15 @@ export class Key {
   #stringForm(key, entry) {
     const { text, isExact } = asText(entry?.value ?? new Uint8Array());
     const area = Object.assign(h('textarea', { id: 'value', rows: 4 }), { value: text, readOnly: !isExact });
-    const ttl = h('input', { id: 'ttl', type: 'number', min: 1, max: 1e9 });
+    const ttl = h('input', { id: 'ttl', type: 'number', min: 1, value: entry && secondsLeft(entry) });
     // An edit keeps the content type, because it decides what other clients receive.
     const type = entry?.headers.get('content-type') ?? JSON_TYPE;
     const store = async (event) => {
       event.preventDefault();
       const query = ttl.value ? `&ttl=${ttl.value}` : '';
       const body = type === JSON_TYPE ? JSON.stringify({ value: area.value }) : area.value;
-      await this.#change(`${path(key)}${query}`, { method: 'PUT', body, headers: { 'content-type': type } }, key, t('stored'));
+      const condition = entry ? { 'if-match': entry.headers.get('etag') } : { 'if-none-match': '*' };
+      await this.#change(`${path(key)}${query}`, { method: 'PUT', body, headers: { 'content-type': type, ...condition } }, key, t('stored'));
     };
     return h('form', { onsubmit: store },
       h('label', { for: 'value' }, t(isExact ? 'value' : 'readOnlyValue')), area,
@@ -119,7 +122,9 @@ export class Key {
       await this.cluster.request(target, { timeout: 5000, ...options });
       await this.find(key, { notice });
     } catch (error) {
-      show($('found'), failure(error));
+      // The form stays, so that the edit is not lost.
+      $('found').querySelector('.error')?.remove();
+      $('found').append(error.status === 412 ? h('p', { class: 'error' }, t('changed')) : failure(error));
     }
   }
 }
@@ -129,16 +134,22 @@ function details(located, entry) {
   const rows = [['slot', located.slot], ['owners', owners.join(', ')]];
   if (entry) {
     const { headers, page, value } = entry;
-    const age = headers.get('cache-control')?.match(/max-age=(\d+)/)?.[1];
+    const seconds = secondsLeft(entry);
     rows.push(
       ['type', page?.type ?? headers.get('content-type')],
       ['length', page ? t('members', round(page.length), page.length) : bytes(value.length)],
       ['size', bytes(located.bytes)],
       ['idle', duration(located.idle_ms / 1000)],
-      ['expires', age ? t('inSeconds', age) : t('never')],
+      ['expires', seconds ? t('inSeconds', seconds) : t('never')],
       ['versionName', headers.get('etag') ?? '–']);
   }
   return h('dl', {}, rows.map(([label, detail]) => [h('dt', {}, t(label)), h('dd', {}, `${detail}`)]));
+}
+
+/** Returns the TTL of an entry, at least 1, or null. */
+function secondsLeft({ headers }) {
+  const age = headers.get('cache-control')?.match(/max-age=(\d+)/);
+  return age ? Math.max(1, age[1]) : null;
 }
 
 const failure = (error) => h('p', { class: 'error' }, t('failed', error instanceof HttpError ? error.message : t('noResponse')));

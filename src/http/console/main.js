@@ -30,6 +30,8 @@ let chosen = null;
 let change = { since: null, agreedAfter: null };
 /** The series of each node, and when they were scraped. */
 let scrape = { nodes: new Map(), at: 0 };
+/** The longest uptime. No node knows of an earlier loss. */
+let witnessedSeconds = 0;
 /** Null until the first response. */
 let findings = null;
 const rows = { commands: [], clients: [], hottest: [], slowest: [] };
@@ -53,7 +55,7 @@ function onEvent(kind, data) {
   const now = Date.now();
   if (kind === 'snapshot') {
     setMembers(data.members);
-    events.addOlder(data.recent, nameOf(cluster.base));
+    for (const past of data.recent) events.add(past.event, past, data.node_id);
   } else if (kind.startsWith('member_')) {
     const member = members.find(({ node_id }) => node_id === data.node_id);
     if (member && data.status) member.status = data.status;
@@ -100,12 +102,11 @@ async function fetchMetrics() {
 }
 
 async function fetchHistory() {
-  const isFirst = !history.fetchedAt;
   const report = await cluster.json(`/admin/history?cluster=true&seconds=${history.missingSeconds()}`, CLUSTER_TIMEOUT);
   history.add(report);
-  // The events are those of the node that has run longest.
-  const witness = report.nodes.reduce((one, other) => (other.uptime_ms > one.uptime_ms ? other : one));
-  if (isFirst) events.addOlder(report.events, witness.node_id);
+  // The stream lacks what happened before its node started, and during a failover.
+  for (const past of report.events) events.add(past.event, past, report.nodes[0].node_id);
+  witnessedSeconds = report.nodes[0].uptime_ms / 1000;
 }
 
 async function fetchFindings() {
@@ -184,8 +185,8 @@ function showHealth({ text, status }) {
 }
 
 function drawEvents() {
-  const loss = h('span', { 'data-status': hasLoss() && 'unhealthy' }, t(hasLoss() ? 'someLoss' : 'noLoss'));
-  show($('failures'), events.deaths().map((death) => `${death} `), findings && loss);
+  const loss = h('span', { 'data-status': hasLoss() && 'unhealthy' }, t(hasLoss() ? 'someLoss' : 'noLoss', duration(Math.min(witnessedSeconds, 3600))));
+  show($('failures'), events.failures().map((failure) => `${failure} `), findings && loss);
   show($('events'), events.items());
 }
 
@@ -218,12 +219,15 @@ function drawTables() {
 
 // --- user actions ---
 
+/** Resolves to whether the action has succeeded. */
 async function runAction(path, notice) {
   try {
     await cluster.request(path, { method: 'POST', timeout: 60_000 });
     if (notice) $('agreement').textContent = notice;
+    return true;
   } catch (error) {
     $('agreement').textContent = t('failed', error instanceof HttpError ? error.message : t('noResponse'));
+    return false;
   }
 }
 
@@ -231,7 +235,11 @@ async function leaveCluster(name) {
   const isDead = members.find((member) => member.node_id === name)?.status === 'unhealthy';
   const [question, answer] = isDead ? ['confirmForget', 'yesForget'] : [members.length > 1 ? 'confirmLeave' : 'confirmLeaveLast', 'yesLeave'];
   if (!await showDialog(t(question, name), t(answer))) return;
-  await runAction(`/admin/cluster/leave?node=${name}`);
+  const isHome = nameOf(HOME) === name;
+  const isDone = await runAction(`/admin/cluster/leave?node=${name}`);
+  // The nodes accept requests only from the page of a member.
+  const other = members.find((member) => member.node_id !== name && member.status === 'healthy');
+  if (isDone && isHome && other) location.assign(`${location.protocol}//${other.address}/console`);
 }
 
 async function rebalance() {

@@ -147,7 +147,7 @@ pub(crate) fn preflight() -> Response<Body> {
     );
     headers.insert(
         ACCESS_CONTROL_ALLOW_HEADERS,
-        HeaderValue::from_static("authorization, accept, content-type"),
+        HeaderValue::from_static("authorization, accept, content-type, if-match, if-none-match"),
     );
     headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("600"));
     response

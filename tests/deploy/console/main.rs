@@ -55,6 +55,7 @@ fn console_shows_node_failure_and_fails_over() {
     let late = open(&cluster, 3);
     late.wait_for("#events", "n3 is dead");
     late.wait_for("#failures", "n3 died ");
+    late.wait_for("#failures", "n3 restarted ");
     late.wait_for("#failures", "No node reports lost keys");
     let highest_rate = || late.text("#charts .axis.y span").parse().unwrap_or(0.0);
     assert!(poll(WAIT_TIMEOUT, || highest_rate() > 1.0));
@@ -81,6 +82,11 @@ fn console_shows_node_failure_and_fails_over() {
         external, [""; 0],
         "the page should only contact cluster members"
     );
+
+    // The others refuse a page of n1 once it is no member.
+    page.click("[aria-label='n1: Remove …']");
+    page.click("#dialog .danger");
+    page.wait_for("#health", "Both nodes are healthy");
 }
 
 #[test]
@@ -258,11 +264,11 @@ fn key_can_be_written_read_and_deleted_by_keyboard() {
 }
 
 #[test]
-fn edited_value_keeps_its_content_type() {
+fn edit_keeps_the_content_type_and_the_ttl_and_overwrites_no_other_write() {
     let cluster = Cluster::start(3);
     cluster[1].request(
         "PUT",
-        "/api/v1/cache/a",
+        "/api/v1/cache/a?ttl=5000",
         &[("content-type", "text/csv")],
         b"1,2",
     );
@@ -277,6 +283,13 @@ fn edited_value_keeps_its_content_type() {
         cluster[1].get("/api/v1/cache/a").header("content-type"),
         Some("text/csv")
     );
+    let mut client = Client::connect(cluster[1].address);
+    assert!(client.query("TTL a").integer() > 4000);
+
+    client.query("SET a newer");
+    page.click("#found form button");
+    page.wait_for("#found", "the key has changed meanwhile");
+    assert_eq!(client.query("GET a").text(), "newer");
 }
 
 #[test]
