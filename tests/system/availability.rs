@@ -53,7 +53,7 @@ fn transfer_that_outlasts_the_request_timeout_fails_no_request() {
 fn leave_outlasts_the_drain_timeout_while_it_makes_progress() {
     let mut cluster = Cluster::start_with(2, &["--copies=1", "--drain-timeout=1s"]);
     let mut client = Client::connect(cluster[1].address);
-    client.set_all(&keys("key", 0..600_000), "v");
+    client.set_all(&keys("key", 0..1_200_000), "v");
 
     // Transfers are paced only while clients are active.
     let mut workload = Workload::new("", &[GET, SET]);
@@ -64,7 +64,7 @@ fn leave_outlasts_the_drain_timeout_while_it_makes_progress() {
     });
 
     assert!(took > Duration::from_secs(2), "{took:?}");
-    assert!(client.query("DBSIZE").integer() >= 600_000);
+    assert!(client.query("DBSIZE").integer() >= 1_200_000);
     workload.assert_exact("long leave");
 }
 
