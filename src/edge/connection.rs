@@ -131,13 +131,12 @@ async fn run<P: Protocol>(
             .is_missing_certificate(session.as_ref())
             .then_some(Rejection::NoCertificate),
     };
+    let report = |rejection: Rejection| {
+        let tenant = &edge.tenants.unauthenticated;
+        edge.report_closed(tenant, address, "connect", &rejection.to_string());
+    };
     if let Admission::Rejected(rejection, _) = &admission {
-        edge.report_closed(
-            &edge.tenants.unauthenticated,
-            address,
-            "connect",
-            &rejection.to_string(),
-        );
+        report(*rejection);
     }
 
     let caller = Caller {
@@ -201,6 +200,9 @@ async fn run<P: Protocol>(
         watched.push(next_check());
     };
 
+    if state.lacks_head_memory() {
+        report(Rejection::HeadMemory);
+    }
     if let Err(error) = served {
         debug!(%error, "connection closed with an error");
     }

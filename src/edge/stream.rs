@@ -160,7 +160,7 @@ impl AsyncRead for TimeoutStream {
             // Discard the bytes just read. An empty read signals EOF, so the protocol handler exits
             // and frees its buffers.
             buf.set_filled(before);
-            self.state.metrics.refuse(Rejection::HeadMemory.limit());
+            self.state.record_lack_of_head_memory();
             self.reject(cx, Rejection::HeadMemory);
         }
         read

@@ -61,6 +61,8 @@ pub(crate) struct ConnectionState {
     /// `keep_head`.
     keeps_head: AtomicBool,
     may_have_large_head: AtomicBool,
+    /// Whether the connection was closed because there was no memory for its request head.
+    lacks_head_memory: AtomicBool,
     /// The client that exempts the connection from the idle timeout, for as long as its API key is
     /// valid.
     idle_principal: Mutex<Option<Principal>>,
@@ -94,6 +96,7 @@ impl ConnectionState {
             is_closing: AtomicBool::new(false),
             keeps_head: AtomicBool::new(false),
             may_have_large_head: AtomicBool::new(false),
+            lacks_head_memory: AtomicBool::new(false),
             idle_principal: Mutex::default(),
             unauthenticated: AtomicU32::new(0),
             probes: AtomicU32::new(0),
@@ -157,6 +160,15 @@ impl ConnectionState {
     /// probes do.
     pub(crate) fn count_probe(&self) -> bool {
         self.probes.fetch_add(1, Ordering::Relaxed) >= UNAUTHENTICATED_MAX
+    }
+
+    pub(super) fn record_lack_of_head_memory(&self) {
+        self.metrics.refuse(Limit::HeadMemory);
+        self.lacks_head_memory.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn lacks_head_memory(&self) -> bool {
+        self.lacks_head_memory.load(Ordering::Relaxed)
     }
 
     pub(super) fn keeps_head(&self) -> bool {

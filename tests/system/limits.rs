@@ -10,6 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 
 use crate::cluster::Cluster;
+use crate::doctor::finds;
 use crate::http::{self, Response, exchange};
 use crate::malformed_http::refused;
 use crate::needs::Need::{OpenFiles, Tool};
@@ -480,6 +481,9 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
         cluster.wait_until("the memory is released", WAIT_TIMEOUT, || {
             accepts_large_requests(&cluster)
         });
+        if refused(&cluster[1], "head_memory") > 0 {
+            assert!(finds(to, "too many large requests", "raise the limit"));
+        }
     }
 }
 
