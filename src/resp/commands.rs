@@ -338,18 +338,17 @@ pub(super) fn execution_bytes(
     spec: Option<&Spec>,
     command: &Command,
 ) -> usize {
-    match spec {
-        Some(Spec { name: "exec", .. }) => {
-            OPERATION_OVERHEAD_BYTES + session.transaction.execution_bytes()
-        }
+    // Planning copies each key out of the command.
+    let key_bytes = |index| OPERATION_OVERHEAD_BYTES + Key::heap_bytes(command.get(index).len());
+    let argument_bytes = match spec {
+        Some(Spec { name: "exec", .. }) => session.transaction.execution_bytes(),
         Some(spec) if spec.name.starts_with("eval") || spec.is_pubsub() => {
-            OPERATION_OVERHEAD_BYTES * command.len()
+            OPERATION_OVERHEAD_BYTES * (command.len() - 1)
         }
-        _ => {
-            OPERATION_OVERHEAD_BYTES
-                * (1 + spec.map_or(0, |spec| spec.key_indexes(command).count()))
-        }
-    }
+        Some(spec) => spec.key_indexes(command).map(key_bytes).sum(),
+        None => 0,
+    };
+    OPERATION_OVERHEAD_BYTES + argument_bytes
 }
 
 /// Whether a valid command waits for `EXEC`.

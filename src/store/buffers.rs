@@ -87,6 +87,10 @@ impl Buffers {
             .saturating_sub(self.allowance_bytes.load(Relaxed));
         counted.max(self.shortage_bytes.load(Relaxed))
     }
+
+    fn margin_bytes(&self) -> usize {
+        (self.container_bytes.load(Relaxed) / MARGIN_SHARE).min(MARGIN_BYTES_MAX)
+    }
 }
 
 impl Store {
@@ -127,18 +131,20 @@ impl Store {
     }
 
     /// Evicts entries until the container has room to process a value of `value_bytes` bytes.
-    pub(super) fn make_room(&self, value_bytes: usize, now: UptimeMs) {
+    /// The caller must not hold a shard's lock.
+    pub fn make_room(&self, value_bytes: usize, now: UptimeMs) {
         if value_bytes >= MEASURED_BYTES_MIN {
             self.free_container(COPIES_MAX * value_bytes, now);
         }
     }
 
-    /// Notes that the memory outside the store grows by `bytes`. Many small allocations can use up
-    /// the container's margin between two ticks. The caller must not hold a shard's lock.
+    /// Makes room for `bytes` that are about to be allocated outside the store. Many small
+    /// allocations can use up the container's margin between two ticks. The caller must not hold a
+    /// shard's lock.
     pub fn note_growth(&self, bytes: usize, now: UptimeMs) {
         let before = self.budget.buffers.grown_bytes.fetch_add(bytes, Relaxed);
         if before % MEASURED_BYTES_MIN + bytes >= MEASURED_BYTES_MIN {
-            self.free_container(0, now);
+            self.free_container(self.budget.buffers.margin_bytes() + bytes, now);
         }
     }
 
@@ -154,7 +160,7 @@ impl Store {
                 .fragmented_bytes()
                 .saturating_sub(self.tolerated_fragmentation());
             let others = resident.saturating_sub(self.bytes() + recoverable) + KERNEL_BYTES;
-            let bytes = bytes.max((container_bytes / MARGIN_SHARE).min(MARGIN_BYTES_MAX));
+            let bytes = bytes.max(self.budget.buffers.margin_bytes());
             let shortage = (self.bytes_max() + others + bytes).saturating_sub(container_bytes);
             let before = self.budget.buffers.shortage_bytes.swap(shortage, Relaxed);
             self.displace_entries(shortage.saturating_sub(before), now);

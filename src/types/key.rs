@@ -152,6 +152,15 @@ impl Key {
         }
     }
 
+    /// Returns the memory that a key of `length` bytes takes outside of the struct, in bytes.
+    pub fn heap_bytes(length: usize) -> usize {
+        if length > KeyBytes::INLINE_MAX {
+            length
+        } else {
+            0
+        }
+    }
+
     /// Returns the key as a byte slice.
     pub fn as_bytes(&self) -> &[u8] {
         match &self.bytes {

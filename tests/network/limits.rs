@@ -175,6 +175,31 @@ fn longest_keys_fill_a_small_container_and_are_locked_listed_and_deleted() {
         });
 }
 
+/// A node copies keys more often than values. The smaller commands just fit in the limit.
+#[test]
+fn no_command_with_many_long_keys_gets_a_node_killed() {
+    let containers = Containers::start(128);
+    let cluster = &containers.cluster;
+    let mut client = Client::connect(cluster[1].address);
+    let keys = Vec::from_iter((0..10_000).map(|number| format!("{number:016384}")));
+    client.set_all(&keys, "v");
+
+    for (count, fits) in [(420, true), (800, false)] {
+        for name in ["MSET", "MGET", "EXISTS", "WATCH", "SUNION", "DEL"] {
+            client.set_all(&keys[..2000], "v");
+            let width = if name == "MSET" { 2 } else { 1 };
+            let arguments = keys[2000 - count..2000].iter();
+            let arguments = arguments.flat_map(|key| [key, "w"].into_iter().take(width));
+            let command = Vec::from_iter([name].into_iter().chain(arguments)).join(" ");
+
+            let reply = Client::connect(cluster[1].address).query(&command);
+            let is_refused = matches!(&reply, Reply::Error(text) if text.starts_with("TOOLARGE"));
+            assert_eq!(is_refused, !fits, "{name} of {count} keys");
+        }
+    }
+    assert_eq!(cluster.running().count(), 3);
+}
+
 #[test]
 fn scripts_delete_by_pattern_and_by_tag_without_a_container() {
     const BY_KEYS: &str = "local keys = redis.call('KEYS', 'page:*')

@@ -242,6 +242,7 @@ impl Transaction {
         let accesses = prepares.then(|| self.workspace.accesses());
         if let Some(accesses) = &accesses {
             check_intents(accesses)?;
+            self.make_room_for_keys(accesses);
         }
 
         let locks = self.locks.take().expect("an attempt should commit once");
@@ -530,6 +531,14 @@ impl Transaction {
             store.note_growth(grown_bytes, now);
         }
         Ok(())
+    }
+
+    /// The frames and the intents of a commit share its values, but each has a copy of its keys.
+    fn make_room_for_keys(&self, accesses: &[Access]) {
+        let key_bytes = accesses.iter().map(|access| access.key.as_bytes().len());
+        let now = self.coordinator.executor.clock.uptime_ms();
+        let store = self.coordinator.replicas.store();
+        store.make_room(key_bytes.sum(), now);
     }
 
     /// Whether the transaction has `--body-timeout`, and others wait that long for its locks.

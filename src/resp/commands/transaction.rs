@@ -59,7 +59,8 @@ impl MultiState {
 
     pub(crate) fn execution_bytes(&self) -> usize {
         if self.is_bulk_delete() {
-            OPERATION_OVERHEAD_BYTES * self.deleted_keys
+            // Only its keys become operations.
+            self.execution_bytes - OPERATION_OVERHEAD_BYTES * self.deletes
         } else {
             self.execution_bytes
         }
