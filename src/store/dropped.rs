@@ -17,6 +17,8 @@ use shoal_types::{Key, Position, Slot, Version, is_injected};
 const KEPT_CAPACITY: usize = 64;
 /// While the queue is this long, further reports are deferred.
 const QUEUED_MAX: usize = 256;
+/// Likewise for the total length of its keys, each of which is copied into a frame.
+const QUEUED_BYTES_MAX: usize = 64 << 10;
 /// A page of deferred reports is split at this size. Each miss searches one page.
 const PAGE_BYTES: usize = 4 << 10;
 /// The size of a packed report before its key.
@@ -87,12 +89,13 @@ impl Dropped {
 
 impl DroppedQueue {
     pub(super) fn push(&mut self, key: Key, version: Version, reason: DropReason) {
+        let queued_max = QUEUED_MAX.min(QUEUED_BYTES_MAX / key.as_bytes().len());
         let dropped = Dropped {
             key,
             version,
             reason,
         };
-        if self.queue.len() < QUEUED_MAX && !is_injected("late-evictions") {
+        if self.queue.len() < queued_max && !is_injected("late-evictions") {
             return self.queue.push(dropped);
         }
         let page = self

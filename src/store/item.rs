@@ -128,7 +128,7 @@ impl Item {
     /// Returns the [`Item::cost`] of an entry without building its item.
     pub(super) fn cost_of(key: &Key, entry: &Entry) -> usize {
         let key = key.as_bytes();
-        LIST_NODE
+        let bytes = LIST_NODE
             + match Layout::of(key, entry) {
                 Layout::Small(_) => cost::allocated(packed_bytes(key, entry)),
                 Layout::Buffer(value) => Large::overhead(key, entry) + buffer_cost(value),
@@ -136,7 +136,8 @@ impl Item {
                 Layout::NewTree(packed) => {
                     Large::overhead(key, entry) + Sequence::memory_bytes_of(packed)
                 }
-            }
+            };
+        bytes.max(cost_min(key))
     }
 
     /// Moves the parts of the item that are in slabs to new allocations; see [`super::defrag`].
@@ -295,12 +296,19 @@ impl Item {
 
     /// Returns the item's memory cost in bytes, excluding its table bucket.
     pub(super) fn cost(&self) -> usize {
-        LIST_NODE
+        let bytes = LIST_NODE
             + match &self.data {
                 Data::Small(packed) => cost::allocated(packed.len()),
                 Data::Large(large) => large.cost(),
-            }
+            };
+        bytes.max(cost_min(self.key()))
     }
+}
+
+/// An eviction keeps its key until all replicas have confirmed it. A store of little but long keys
+/// could therefore not make room for a large request in time, so it must have that room to spare.
+fn cost_min(key: &[u8]) -> usize {
+    2 * key.len()
 }
 
 /// The size in bytes of an LRU list node, which holds an item and two pointers.

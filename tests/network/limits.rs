@@ -175,7 +175,8 @@ fn longest_keys_fill_a_small_container_and_are_locked_listed_and_deleted() {
         });
 }
 
-/// A node copies keys more often than values. The smaller commands just fit in the limit.
+/// A node copies keys more often than values, and evicting them frees no memory at first. The
+/// smaller commands just fit in the limit.
 #[test]
 fn no_command_with_many_long_keys_gets_a_node_killed() {
     let containers = Containers::start(128);
