@@ -242,7 +242,7 @@ impl Transaction {
         let accesses = prepares.then(|| self.workspace.accesses());
         if let Some(accesses) = &accesses {
             check_intents(accesses)?;
-            self.make_room_for_keys(accesses);
+            self.make_room_for_commit(accesses);
         }
 
         let locks = self.locks.take().expect("an attempt should commit once");
@@ -533,12 +533,13 @@ impl Transaction {
         Ok(())
     }
 
-    /// The frames and the intents of a commit share its values, but each has a copy of its keys.
-    fn make_room_for_keys(&self, accesses: &[Access]) {
-        let key_bytes = accesses.iter().map(|access| access.key.as_bytes().len());
+    /// The frames, intents and records of a commit share its values, but copy all the rest.
+    fn make_room_for_commit(&self, accesses: &[Access]) {
+        let [_, value_bytes] = message::sizes(accesses);
+        let copied_bytes = self.workspace.bytes().saturating_sub(value_bytes);
         let now = self.coordinator.executor.clock.uptime_ms();
         let store = self.coordinator.replicas.store();
-        store.make_room(key_bytes.sum(), now);
+        store.make_room(copied_bytes, now);
     }
 
     /// Whether the transaction has `--body-timeout`, and others wait that long for its locks.
