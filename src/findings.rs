@@ -42,6 +42,7 @@ pub(crate) fn examine(
         finding(Critical, ("unreachable", name), problem, remedy)
     }));
     findings.extend(find_problems(nodes, now_ms));
+    findings.extend(queue_without_quorum(nodes));
 
     let note = |text| finding(Note, ("note", ""), text, "");
     findings.extend(notes(nodes).into_iter().map(note));
@@ -62,6 +63,20 @@ fn finding(
         problem,
         remedy: remedy.into(),
     }
+}
+
+/// A single node has no partitions, and no quorum would help it.
+fn queue_without_quorum(nodes: &[Diagnosis]) -> Option<Finding> {
+    let is_at_risk = nodes
+        .iter()
+        .any(|node| node.quorum <= 1 && node.ring_members > 1);
+    let worker = nodes.iter().find(|node| node.blocking_pops > 0)?;
+    let problem = format!(
+        "clients of {} use blocking pops, but there is no quorum: a network partition can lose or repeat their jobs",
+        worker.node_id
+    );
+    let remedy = "run at least three nodes, and set --quorum to a majority of them";
+    is_at_risk.then(|| finding(Warning, ("queue_without_quorum", ""), problem, remedy))
 }
 
 /// Returns what is worth knowing, but is normal in development, passes by itself, or may have

@@ -17,6 +17,7 @@
 //! | 4 | [`edge`] | connections, limits, authentication, statistics and logs, for all client protocols |
 //! | 4 | `findings`, `wording` | what is wrong with a cluster, for `shoal doctor`, `shoal top` and the console |
 //! | 3 | [`node`] | routing, retrying and executing requests; scans and flushes |
+//! | 3 | [`feed`] | polls primaries for changed keys, for blocking commands, tracking and HTTP waits |
 //! | 3 | [`pubsub`] | numbered messages to all members, and their delivery to subscribers |
 //! | 3 | [`scripts`] | the threads for Lua scripts, and the cache of their texts |
 //! | 3 | [`membership`] | join and leave, heartbeats, quorum, reachability, ring changes and events |
@@ -98,6 +99,7 @@ pub use shoal_types as types;
 pub mod cli;
 pub mod config;
 pub mod edge;
+pub mod feed;
 mod findings;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;

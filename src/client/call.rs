@@ -21,6 +21,10 @@ pub(super) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~');
 pub(super) const OCTETS: &str = "application/octet-stream";
 pub(super) const JSON: &str = "application/json";
+/// The `Prefer` header (RFC 7240).
+pub(super) const PREFER: HeaderName = HeaderName::from_static("prefer");
+/// The longest that a node holds a request.
+const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// An API request that can be sent to any node.
 #[derive(Clone, Debug)]
@@ -33,6 +37,8 @@ pub(super) struct Call {
     pub(super) slot: Option<Slot>,
     /// Whether the request is safe to execute more than once.
     pub(super) is_idempotent: bool,
+    /// How long the node may hold the request on purpose.
+    pub(super) wait: Duration,
 }
 
 /// The optional parameters of a write.
@@ -59,6 +65,7 @@ impl Call {
             body: Bytes::new(),
             slot: None,
             is_idempotent: true,
+            wait: Duration::ZERO,
         }
     }
 
@@ -81,6 +88,23 @@ impl Call {
             path: format!("{}&cursor={cursor}", call.path),
             ..call
         }
+    }
+
+    /// Builds a read that takes a lease of this duration if the key is absent.
+    pub(super) fn fill(key: &str, lease: Duration) -> Call {
+        let call = Call::get(key);
+        Call {
+            path: format!("{}&fill={}", call.path, lease.as_secs_f64()),
+            ..call
+        }
+    }
+
+    /// Lets the node hold a read for `wait`, in whole seconds and up to its limit.
+    pub(super) fn waiting(mut self, wait: Duration) -> Result<Call> {
+        let seconds = wait.min(WAIT_MAX).as_secs_f64().ceil() as u64;
+        self.add_header(PREFER, &format!("wait={seconds}"))?;
+        self.wait = Duration::from_secs(seconds);
+        Ok(self)
     }
 
     pub(super) fn put(key: &str, value: Bytes, options: &WriteOptions) -> Result<Call> {

@@ -302,7 +302,7 @@ impl Client {
 
     async fn try_nodes(&self, call: &Call) -> Result<RawResponse> {
         let router = &self.0.router;
-        let deadline = Instant::now() + router.config.call_timeout;
+        let deadline = Instant::now() + router.config.call_timeout + call.wait;
         let (mut tried, mut backoff, mut ambiguous_error, mut last_error) =
             (Vec::new(), BACKOFF[0], None, None);
         // The minimum wait before the next pass over the nodes. If every node was overloaded, this

@@ -38,6 +38,10 @@ pub struct ClientConfig {
     /// Maximum number of connections per node, which also limits concurrent calls to that node.
     /// Additional calls wait for a free connection.
     pub connections_per_node: usize,
+    /// How long a computation of [`Client::get_or_insert_with`](crate::Client::get_or_insert_with)
+    /// may take, up to 300 s. The value of a longer one is returned, but not stored. If a process
+    /// dies while it computes, the other callers wait for this long.
+    pub fill_lease: Duration,
     /// A callback invoked after each attempt, for example to record metrics. It must not block.
     pub on_attempt: Option<OnAttempt>,
 }
@@ -51,6 +55,7 @@ impl Default for ClientConfig {
             access: Access::default(),
             call_timeout: Duration::from_secs(5),
             attempt_timeout: Duration::from_secs(1),
+            fill_lease: Duration::from_secs(10),
             connections_per_node: 32,
             on_attempt: None,
         }
@@ -64,6 +69,7 @@ impl fmt::Debug for ClientConfig {
             .field("access", &self.access)
             .field("call_timeout", &self.call_timeout)
             .field("attempt_timeout", &self.attempt_timeout)
+            .field("fill_lease", &self.fill_lease)
             .field("connections_per_node", &self.connections_per_node)
             .finish_non_exhaustive()
     }

@@ -133,6 +133,9 @@ pub struct Diagnosis {
     pub slowest_command: Option<(String, u64)>,
     /// The number of slots that the node owns, but does not copy yet for lack of free memory.
     pub repair_waiting_slots: u64,
+    /// The number of blocking commands that the node has received since its start.
+    #[serde(default)]
+    pub blocking_pops: u64,
 }
 
 /// The keys that one node has deleted for one cause, because their latest values are lost.

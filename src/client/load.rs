@@ -1,5 +1,5 @@
-//! Cache-aside loading with request coalescing: concurrent misses for the same key on one client
-//! compute the value only once.
+//! Cache-aside loading, and waiting for keys. Of all callers that miss a key, the one with its
+//! lease computes the value. Those of one client also share one request for the lease.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,9 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
+use tokio::time::Instant;
 
-use super::{Client, ClientError};
+use super::call::Call;
+use super::response::RawResponse;
+use super::{Client, ClientError, Hit, Version};
 
 /// The values that `get_or_insert_with` is currently computing, by key.
 #[derive(Default)]
@@ -55,9 +59,12 @@ impl Drop for Load<'_> {
 impl Client {
     /// Reads a key, or computes and stores its value on a miss.
     ///
-    /// Concurrent misses for the same key on this client and its clones share a single call to
-    /// `compute`. If that call fails, the next waiting caller runs its own `compute`. If the
-    /// cluster is unreachable, the value is still computed and returned.
+    /// Of all callers that miss the key, in any process, one runs `compute` and the others wait for
+    /// its value. If it fails or is canceled, the next caller runs its own `compute`.
+    ///
+    /// The value is returned but not stored if the key is written, deleted or flushed meanwhile, if
+    /// it takes longer than [`ClientConfig::fill_lease`](crate::ClientConfig::fill_lease), or if the
+    /// cluster is unreachable.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -90,18 +97,41 @@ impl Client {
         }
         let load = self.loads().join(key);
         let value = load.value.get_or_try_init(|| async {
-            // Check the cache again, because another caller may have stored the value since the
-            // first lookup.
-            if let Some(value) = self.find(key).await? {
-                return Ok(value);
-            }
+            let lease = match self.fill(key).await {
+                Ok(Fill::Found(value)) => return Ok(value),
+                Ok(Fill::Leased(lease)) => Some(lease),
+                Err(error) if !error.is_transient() => return Err(error.into()),
+                Ok(Fill::Held) | Err(_) => None,
+            };
+
             let value: Bytes = compute().await?.into();
-            match self.put(key, value.clone()).ttl(ttl).await {
-                Err(error) if !error.is_transient() => Err(error.into()),
-                _ => Ok(value),
+            if let Some(lease) = lease {
+                lease.store(value.clone(), ttl.into()).await?;
             }
+            Ok(value)
         });
         value.await.cloned()
+    }
+
+    /// Reads a key as soon as it exists. Returns `None` if it is still absent after `timeout`, which
+    /// is rounded up to whole seconds.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use shoal_client::{Client, ClientError};
+    /// # shoal::server::example(async |address| {
+    /// # let cache = Client::new([address]);
+    /// let waiting = cache.wait_for("report", Duration::from_secs(60));
+    /// let (report, _) = tokio::try_join!(waiting, cache.put("report", "done").into_future())?;
+    /// assert_eq!(report.map(|hit| hit.value), Some("done".into()));
+    /// # Ok::<(), ClientError>(())
+    /// # });
+    /// ```
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn wait_for(&self, key: &str, timeout: Duration) -> Result<Option<Hit>, ClientError> {
+        wait_for(key, timeout, |call| async move { self.call(&call).await }).await
     }
 
     /// Reads a key, treating transient errors as a miss.
@@ -110,6 +140,85 @@ impl Client {
             Ok(hit) => Ok(hit.map(|hit| hit.value)),
             Err(error) if error.is_transient() => Ok(None),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Takes the lease on a key, or waits for the caller that has it. The first attempt does not wait,
+    /// so that it can use a pooled connection.
+    async fn fill(&self, key: &str) -> Result<Fill, ClientError> {
+        let lease = self.config().fill_lease;
+        for wait in [Duration::ZERO, lease + Duration::from_secs(1)] {
+            let response = self.call(&Call::fill(key, lease).waiting(wait)?).await?;
+            match (response.version(), response.hit()?) {
+                (_, Some(hit)) => return Ok(Fill::Found(hit.value)),
+                (Ok(version), None) => {
+                    return Ok(Fill::Leased(Lease {
+                        client: self.clone(),
+                        key: key.into(),
+                        version: Some(version),
+                    }));
+                }
+                (Err(_), None) => {}
+            }
+        }
+        Ok(Fill::Held)
+    }
+}
+
+/// Repeats a read that waits, because a node holds each one only briefly.
+pub(super) async fn wait_for<F: Future<Output = Result<RawResponse, ClientError>>>(
+    key: &str,
+    timeout: Duration,
+    send: impl Fn(Call) -> F,
+) -> Result<Option<Hit>, ClientError> {
+    let started = Instant::now();
+    loop {
+        let left = timeout.saturating_sub(started.elapsed());
+        let hit = send(Call::get(key).waiting(left)?).await?.hit()?;
+        if hit.is_some() || started.elapsed() >= timeout {
+            return Ok(hit);
+        }
+    }
+}
+
+/// What a caller that has missed a key finds next.
+enum Fill {
+    Found(Bytes),
+    Leased(Lease),
+    /// Other callers have had the lease throughout the wait.
+    Held,
+}
+
+/// The right to fill a key. Dropping it unused passes it on to the next caller.
+struct Lease {
+    client: Client,
+    key: Box<str>,
+    /// `None` once it has been used.
+    version: Option<Version>,
+}
+
+impl Lease {
+    /// Stores a value, unless the key has changed or the cluster is unreachable.
+    async fn store(mut self, value: Bytes, ttl: Option<Duration>) -> Result<(), ClientError> {
+        let Some(version) = &self.version else {
+            return Ok(());
+        };
+        let put = self.client.put(&self.key, value).ttl(ttl);
+        match put.if_version(version).await {
+            Ok(_) | Err(ClientError::PreconditionFailed(_)) => self.version = None,
+            Err(error) if error.is_transient() => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        if let (Some(version), Ok(runtime)) = (self.version.take(), Handle::try_current()) {
+            let (client, key) = (self.client.clone(), std::mem::take(&mut self.key));
+            // If this fails, the lease expires.
+            runtime.spawn(async move { _ = client.delete(&key).if_version(&version).await });
         }
     }
 }

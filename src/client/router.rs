@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use hyper::header::{HeaderName, IF_NONE_MATCH};
+use hyper::header::IF_NONE_MATCH;
 use hyper::{Method, StatusCode};
 use shoal_types::Slot;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
-use super::call::{Call, JSON};
+use super::call::{Call, JSON, PREFER};
 use super::connections::ConnectionPool;
 use super::response::RawResponse;
 use super::ring::{Node, Ring, RingResponse};
@@ -26,8 +26,6 @@ const PROBE_BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The long-poll duration: how long a node waits for a ring change before it responds with 304.
 const RING_WAIT: Duration = Duration::from_secs(20);
-/// The `Prefer` header (RFC 7240).
-const PREFER: HeaderName = HeaderName::from_static("prefer");
 /// The slowest upload rate that the client tolerates. Each attempt's timeout is extended by the
 /// time needed to upload the request body at this rate.
 const BYTES_PER_SECOND_MIN: f64 = 1e6;
@@ -89,12 +87,19 @@ impl Router {
     ) -> Result<RawResponse> {
         let started = Instant::now();
         let upload_time = Duration::from_secs_f64(call.body.len() as f64 / BYTES_PER_SECOND_MIN);
-        let head_deadline = deadline.min(started + self.config.attempt_timeout + upload_time);
+        let head_deadline =
+            deadline.min(started + self.config.attempt_timeout + upload_time + call.wait);
 
-        let exchanged = node
-            .connections
-            .exchange(call, head_deadline, deadline)
-            .await;
+        // A call that waits must not keep the others from the pool's connections.
+        let exchanged = if call.wait.is_zero() {
+            node.connections
+                .exchange(call, head_deadline, deadline)
+                .await
+        } else {
+            node.connections
+                .exchange_dedicated(call, head_deadline, deadline)
+                .await
+        };
         let result = exchanged.and_then(|response| {
             let status = response.head.status;
             if !status.is_server_error() && status != StatusCode::FORBIDDEN {

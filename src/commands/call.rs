@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 
 use crate::key::CopyOptions;
 use crate::table::UNKNOWN;
-use crate::{Error, Flags, Invocation, Spec, accepts_arity, excerpt, string};
+use crate::{Error, Flags, Invocation, KeyPositions, Spec, accepts_arity, excerpt, string};
 
 /// A command with its keys and other arguments.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -165,11 +165,10 @@ impl Call {
                     .keys
                     .indexes(self.len(), |index| self.get(index))
                     .count();
-        if let Some(index) = self
-            .spec
-            .keys
-            .count
-            .filter(|index| is_complete && self.keys.len() < *index)
+        let destinations = usize::from(self.spec.keys == KeyPositions::STORE);
+        if let Some(index) = self.spec.keys.count
+            && is_complete
+            && self.keys.len() <= destinations
         {
             return Err(self.invalid_key_count(index));
         }
@@ -225,12 +224,15 @@ impl Call {
         matches!(self.spec.name, "del" | "unlink")
     }
 
-    /// Returns a command with [`KeyPositions::COUNTED`](crate::KeyPositions::COUNTED) for just one
-    /// of its keys, unless that leaves too few arguments.
+    /// Returns a command with a list of keys for just one of them, unless that leaves too few
+    /// arguments.
     pub(crate) fn narrowed_to(&self, key: &Key) -> Option<Call> {
-        let arguments = [&[Argument("1".into())], &self.arguments[self.keys.len()..]]
-            .concat()
-            .into();
+        let mut arguments = self.arguments.clone();
+        let first = self.spec.keys.count.unwrap_or(0);
+        arguments.drain(first + 1..first + self.keys.len());
+        if let Some(index) = self.spec.keys.count {
+            arguments[index - 1] = Argument("1".into());
+        }
         Call {
             keys: [key.clone()].into(),
             arguments,
@@ -239,6 +241,15 @@ impl Call {
         }
         .checked()
         .ok()
+    }
+
+    /// Copies the arguments, so that they do not keep a request's buffer alive.
+    pub(crate) fn detached(&self) -> Call {
+        let copy = |argument: &Bytes| Argument(Bytes::copy_from_slice(argument));
+        Call {
+            arguments: self.from(1).map(copy).collect(),
+            ..self.clone()
+        }
     }
 
     /// The first key.
@@ -309,7 +320,9 @@ impl Call {
                 Error::new("Number of keys can't be greater than number of args")
             }
             (_, Some(1..)) => Error::SYNTAX,
-            ("sintercard" | "lmpop" | "zmpop", _) => Error::new("numkeys should be greater than 0"),
+            ("sintercard" | "lmpop" | "zmpop" | "blmpop" | "bzmpop", _) => {
+                Error::new("numkeys should be greater than 0")
+            }
             (_, None) => Error::NOT_INTEGER,
             (name, _) => Error::new(format!(
                 "at least 1 input key is needed for '{name}' command"

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use shoal_types::{Database, Key, Kind, Sequence, Splice, Value, glob, packed, splitmix};
 
 use crate::zset::{SCORE_BYTES, decode_score};
-use crate::{Call, Draft, Error, Layout, Reply, format_double};
+use crate::{Call, Draft, Error, Layout, Reply, blocking, format_double};
 
 /// The number of members, and the size, up to which a collection has no index.
 const SMALL_MEMBERS_MAX: usize = 128;
@@ -508,19 +508,12 @@ pub(crate) fn change_each(
         .map(|()| Reply::count(count))
 }
 
-/// `LMPOP` and `ZMPOP`: `numkeys key… end [COUNT count]`. `pop` gets the count, and whether the end
-/// is `ends[1]`.
-pub(crate) fn pop_first(
-    draft: &mut Draft,
-    call: &Call,
-    (kind, ends): (Kind, [&str; 2]),
-    pop: fn(&mut Draft, &mut Collection, usize, bool) -> Result<Reply, Error>,
-) -> Result<Reply, Error> {
-    let end = 2 + call.keys().len();
-    let (is_last, has_count) = (
-        call.choice(end, ends)?,
-        call.keyword(end + 1) == "count" && call.len() > end + 2,
-    );
+/// Parses what follows the keys of `LMPOP` and its relatives: `end [COUNT count]`. Returns whether
+/// that is the second of the `ends`, and the count.
+pub(crate) fn pop_options(call: &Call, ends: [&str; 2]) -> Result<(bool, usize), Error> {
+    let end = call.spec.keys.count.unwrap_or(0) + 1 + call.keys().len();
+    let is_last = call.choice(end, ends)?;
+    let has_count = call.keyword(end + 1) == "count" && call.len() > end + 2;
     let count = if has_count {
         call.at_least(end + 2, 1, "count should be greater than 0")?
     } else {
@@ -529,14 +522,23 @@ pub(crate) fn pop_first(
     if call.len() != end + if has_count { 3 } else { 1 } {
         return Err(Error::SYNTAX);
     }
+    Ok((is_last, count))
+}
 
+/// Pops from the first of the call's keys that is not empty. The reply is that key's name, followed
+/// by the replies of `pop`.
+pub(crate) fn pop_first(
+    draft: &mut Draft,
+    call: &Call,
+    kind: Kind,
+    pop: impl FnOnce(&mut Draft, &mut Collection) -> Result<Vec<Reply>, Error>,
+) -> Result<Reply, Error> {
+    blocking::timeout(call)?;
     for (index, key) in call.keys().iter().enumerate() {
         let mut collection = Collection::open_nth(draft, call, index, &[kind])?;
         if !collection.is_empty() {
-            let reply = vec![
-                Reply::bulk(Database::strip(key.as_bytes())),
-                pop(draft, &mut collection, count, is_last)?,
-            ];
+            let mut reply = vec![Reply::bulk(Database::strip(key.as_bytes()))];
+            reply.extend(pop(draft, &mut collection)?);
             return collection.save(draft, key).map(|()| Reply::Array(reply));
         }
     }

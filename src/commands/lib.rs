@@ -18,6 +18,7 @@
 
 #![forbid(unsafe_code)]
 
+mod blocking;
 mod call;
 mod collection;
 mod draft;
@@ -40,6 +41,7 @@ mod testing;
 mod workspace;
 mod zset;
 
+pub use self::blocking::{BlockingPop, member_count};
 pub use self::call::{Argument, Call};
 pub use self::draft::{Allowance, CommandContext, Draft, KeyUpdate};
 pub use self::edit::Edit;

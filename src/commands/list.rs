@@ -5,7 +5,7 @@ use shoal_types::packed;
 
 use crate::collection::{self, Collection, LOOKUP_WORK_BYTES, VISIT_WORK_BYTES, bulk, index_range};
 use crate::table::commands;
-use crate::{Call, Draft, Error, Layout, Reply};
+use crate::{Call, Draft, Error, Layout, Reply, blocking};
 
 commands! {
     "llen"       2 [READ]                 FIRST   |draft, call| collection::len(draft, call, List);
@@ -22,9 +22,15 @@ commands! {
     "ltrim"      4 [READ WRITE LIST]      FIRST   ltrim;
     "lpop"      -2 [READ WRITE LIST DATA] FIRST   |draft, call| pop(draft, call, LEFT);
     "rpop"      -2 [READ WRITE LIST DATA] FIRST   |draft, call| pop(draft, call, RIGHT);
-    "lmpop"     -4 [READ WRITE LIST DATA] COUNTED |draft, call| collection::pop_first(draft, call, (List, ENDS), take);
+    "lmpop"     -4 [READ WRITE LIST DATA] COUNTED lmpop;
     "lmove"      5 [READ WRITE LIST DATA] TWO     |draft, call| lmove(draft, call, call.choice(3, ENDS)?, call.choice(4, ENDS)?);
     "rpoplpush"  3 [READ WRITE LIST DATA] TWO     |draft, call| lmove(draft, call, RIGHT, LEFT);
+
+    "blpop"     -3 [READ WRITE LIST DATA BLOCKING] INITIAL |draft, call| bpop(draft, call, LEFT);
+    "brpop"     -3 [READ WRITE LIST DATA BLOCKING] INITIAL |draft, call| bpop(draft, call, RIGHT);
+    "blmpop"    -5 [READ WRITE LIST DATA BLOCKING] TIMED   lmpop;
+    "blmove"     6 [READ WRITE LIST DATA BLOCKING] TWO     |draft, call| lmove(draft, call, call.choice(3, ENDS)?, call.choice(4, ENDS)?);
+    "brpoplpush" 4 [READ WRITE LIST DATA BLOCKING] TWO     |draft, call| lmove(draft, call, RIGHT, LEFT);
 }
 
 pub(crate) const ENDS: [&str; 2] = ["left", "right"];
@@ -261,7 +267,23 @@ fn pop(draft: &mut Draft, call: &Call, end: bool) -> Result<Reply, Error> {
     list.save(draft, call.key()).map(|()| reply)
 }
 
+/// `LMPOP numkeys key… LEFT | RIGHT [COUNT count]`, and `BLMPOP`.
+fn lmpop(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let (end, count) = collection::pop_options(call, ENDS)?;
+    collection::pop_first(draft, call, List, |draft, list| {
+        Ok(vec![take(draft, list, count, end)?])
+    })
+}
+
+/// `BLPOP key… timeout`, and `BRPOP`.
+fn bpop(draft: &mut Draft, call: &Call, end: bool) -> Result<Reply, Error> {
+    collection::pop_first(draft, call, List, |draft, list| {
+        Ok(vec![take_one(draft, list, end)?])
+    })
+}
+
 fn lmove(draft: &mut Draft, call: &Call, from: bool, to: bool) -> Result<Reply, Error> {
+    blocking::timeout(call)?;
     let mut source = open(draft, call)?;
     let Reply::Bulk(item) = take_one(draft, &mut source, from)? else {
         return Ok(Reply::Null);

@@ -40,13 +40,19 @@ commands! {
 pub(crate) const NOT_FLOAT: Error = Error::from_static("ERR", "value is not a valid float");
 
 fn get(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    Ok(draft.string(call.key())?.cloned().into())
+    Ok(value(draft, call.key())?.into())
+}
+
+/// Returns a key's string. A placeholder has none.
+fn value(draft: &Draft, key: &Key) -> Result<Option<Bytes>, Error> {
+    let is_placeholder = draft.get(key).is_some_and(Entry::is_placeholder);
+    Ok(draft.string(key)?.filter(|_| !is_placeholder).cloned())
 }
 
 /// `MGET` returns nil rather than an error for a key of another type.
 fn mget(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    let value = |key| draft.string(key).unwrap_or_default().cloned().into();
-    Ok(Reply::Array(call.keys().iter().map(value).collect()))
+    let reply = |key| value(draft, key).unwrap_or_default().into();
+    Ok(Reply::Array(call.keys().iter().map(reply).collect()))
 }
 
 fn length(draft: &Draft, key: &Key) -> Result<usize, Error> {
@@ -271,6 +277,7 @@ fn getex(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     }
     let value = get(draft, call)?;
     match (draft.get(key), options.ttl) {
+        _ if value == Reply::Null => {}
         (Some(_), Some(Ttl::Set(unit, index))) => {
             draft.expire(
                 key,

@@ -105,6 +105,8 @@ impl Flags {
     pub const TTL: Flags = Flags(256);
     /// The command only describes a key, which does not count as a use.
     pub const PEEK: Flags = Flags(512);
+    /// The command waits for an element, unless it is in a transaction or a script.
+    pub const BLOCKING: Flags = Flags(1024);
 
     /// Returns the union of two sets of flags.
     #[must_use]
@@ -154,6 +156,11 @@ impl KeyPositions {
         fixed: [1, -1, 1],
         count: None,
     };
+    /// Every argument but the last.
+    pub const INITIAL: KeyPositions = KeyPositions {
+        fixed: [1, -2, 1],
+        count: None,
+    };
     /// The first of each pair of arguments.
     pub const PAIRS: KeyPositions = KeyPositions {
         fixed: [1, -1, 2],
@@ -162,6 +169,11 @@ impl KeyPositions {
     /// The number of keys, and the keys.
     pub const COUNTED: KeyPositions = KeyPositions {
         count: Some(1),
+        ..KeyPositions::NONE
+    };
+    /// A timeout, the number of keys, and the keys.
+    pub const TIMED: KeyPositions = KeyPositions {
+        count: Some(2),
         ..KeyPositions::NONE
     };
     /// A destination, the number of sources, and the sources.
@@ -178,7 +190,10 @@ impl KeyPositions {
         argument: impl FnOnce(usize) -> &'a [u8],
     ) -> Chain<StepBy<Range<usize>>, Range<usize>> {
         let [first, last, step] = self.fixed;
-        let end = usize::try_from(last).map_or(length, |last| length.min(last + 1));
+        let end = match usize::try_from(last) {
+            Ok(last) => length.min(last + 1),
+            Err(_) => length.saturating_add_signed(last as isize + 1),
+        };
         let counted = self.count.and_then(|index| {
             let count = usize::try_from(integer(argument(index))?).ok()?;
             (index + count < length).then_some(index + 1..index + 1 + count)

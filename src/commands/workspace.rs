@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use shoal_types::{Condition, Delta, Entry, Key, Kind, Scope, UnixMs, Value, Version, packed};
 use smallvec::SmallVec;
 
+use crate::blocking;
 use crate::draft::{self, is_shorter};
 use crate::list::ENDS;
 use crate::program::DryRun;
@@ -676,20 +677,22 @@ impl Workspace {
             Some(names[usize::from(call.choice(index, ENDS).ok()?)])
         };
 
+        blocking::timeout(call).ok()?;
         let (kind, take, put) = match call.spec.name {
-            "lmpop" | "zmpop" => {
+            "lmpop" | "zmpop" | "blmpop" | "bzmpop" | "blpop" | "brpop" | "bzpopmin"
+            | "bzpopmax" => {
                 let first = call.keys().iter().find(|key| kind_of(key).is_some())?;
                 return Some(Move {
                     take: call.narrowed_to(first)?,
                     put: None,
                 });
             }
-            "lmove" => (
+            "lmove" | "blmove" => (
                 Kind::List,
                 by_end(3, ["lpop", "rpop"])?,
                 by_end(4, ["lpush", "rpush"])?,
             ),
-            "rpoplpush" => (Kind::List, "rpop", "lpush"),
+            "rpoplpush" | "brpoplpush" => (Kind::List, "rpop", "lpush"),
             "smove" => (Kind::Set, "srem", "sadd"),
             _ => return None,
         };

@@ -24,6 +24,9 @@ commands! {
     "zpopmin"          -2 [READ WRITE LIST DATA]     FIRST   |draft, call| zpop(draft, call, false);
     "zpopmax"          -2 [READ WRITE LIST DATA]     FIRST   |draft, call| zpop(draft, call, true);
     "zmpop"            -4 [READ WRITE LIST DATA]     COUNTED zmpop;
+    "bzpopmin"         -3 [READ WRITE LIST DATA BLOCKING] INITIAL |draft, call| bzpop(draft, call, false);
+    "bzpopmax"         -3 [READ WRITE LIST DATA BLOCKING] INITIAL |draft, call| bzpop(draft, call, true);
+    "bzmpop"           -5 [READ WRITE LIST DATA BLOCKING] TIMED   zmpop;
     "zcard"             2 [READ]                     FIRST   |draft, call| collection::len(draft, call, SortedSet);
     "zscore"            3 [READ]                     FIRST   |draft, call| Ok(score_reply(open(draft, call)?.get(call.get(2))));
     "zmscore"          -3 [READ DATA]                FIRST   zmscore;
@@ -49,6 +52,7 @@ commands! {
     "zdiffstore"       -4 [READ WRITE LIST COMBINES] STORE   |draft, call| combine(draft, call, Difference);
 }
 
+pub(crate) const ENDS: [&str; 2] = ["min", "max"];
 pub(crate) const SCORE_BYTES: usize = size_of::<f64>();
 const SIGN: u64 = 1 << 63;
 /// The types that can be combined into a sorted set.
@@ -493,33 +497,48 @@ fn end_ranks(set: &Collection, count: usize, is_max: bool) -> Range<usize> {
 
 fn zpop(draft: &mut Draft, call: &Call, is_max: bool) -> Result<Reply, Error> {
     let (count, mut set) = (collection::pop_count(call)?, open(draft, call)?);
-    let ranks = end_ranks(&set, count.unwrap_or(1), is_max);
-    let reply = match (count, set.members(ranks.clone(), false).next()) {
-        (None, Some((name, score))) => Reply::Array(vec![
-            bulk(draft, Some(name))?,
-            Reply::Double(decode_score(score)),
-        ]),
-        _ => set.reply(draft, Layout::Scores, set.members(ranks.clone(), is_max))?,
+    let reply = match count {
+        None => Reply::Array(take_one(draft, &mut set, is_max)?),
+        Some(count) => take(draft, &mut set, (count, is_max), Layout::Scores)?,
     };
-    remove_range(draft, &mut set, ranks)?;
     set.save(draft, call.key()).map(|()| reply)
 }
 
+/// `ZMPOP numkeys key… MIN | MAX [COUNT count]`, and `BZMPOP`.
 fn zmpop(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
-    collection::pop_first(
-        draft,
-        call,
-        (SortedSet, ["min", "max"]),
-        |draft, set, count, is_max| {
-            let ranks = end_ranks(set, count, is_max);
-            let reply = set.reply(
-                draft,
-                Layout::NestedScores,
-                set.members(ranks.clone(), is_max),
-            )?;
-            remove_range(draft, set, ranks).map(|()| reply)
-        },
-    )
+    let (is_max, count) = collection::pop_options(call, ENDS)?;
+    collection::pop_first(draft, call, SortedSet, |draft, set| {
+        take(draft, set, (count, is_max), Layout::NestedScores).map(|reply| vec![reply])
+    })
+}
+
+/// `BZPOPMIN key… timeout`, and `BZPOPMAX`.
+fn bzpop(draft: &mut Draft, call: &Call, is_max: bool) -> Result<Reply, Error> {
+    collection::pop_first(draft, call, SortedSet, |draft, set| {
+        take_one(draft, set, is_max)
+    })
+}
+
+/// Removes up to `count` members from one end, and returns them with their scores.
+fn take(
+    draft: &mut Draft,
+    set: &mut Collection,
+    (count, is_max): (usize, bool),
+    layout: Layout,
+) -> Result<Reply, Error> {
+    let ranks = end_ranks(set, count, is_max);
+    let reply = set.reply(draft, layout, set.members(ranks.clone(), is_max))?;
+    remove_range(draft, set, ranks).map(|()| reply)
+}
+
+/// Removes the member at one end, if there is one, and returns its name and its score.
+fn take_one(draft: &mut Draft, set: &mut Collection, is_max: bool) -> Result<Vec<Reply>, Error> {
+    let ranks = end_ranks(set, 1, is_max);
+    let Some((name, score)) = set.members(ranks.clone(), false).next() else {
+        return Ok(Vec::new());
+    };
+    let replies = vec![bulk(draft, Some(name))?, Reply::Double(decode_score(score))];
+    remove_range(draft, set, ranks).map(|()| replies)
 }
 
 /// `ZUNION [destination] numkeys key… [WEIGHTS weight…] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`,

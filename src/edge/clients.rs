@@ -8,15 +8,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use tokio::sync::SetOnce;
 
-use super::Caller;
+use super::{Caller, Invalidations, Principal};
 use crate::pubsub::Backlog;
-use crate::types::{Database, UptimeMs};
+use crate::replication::Instance;
+use crate::types::{Database, UptimeMs, splitmix};
 
 /// The open connections of one protocol.
 #[derive(Default)]
 pub(crate) struct Clients {
-    pub(crate) last_id: AtomicU64,
+    /// The IDs follow this one.
+    first_id: u64,
+    /// The number of connections so far.
+    pub(crate) total: AtomicU64,
     pub(crate) open: Mutex<BTreeMap<u64, Arc<Client>>>,
 }
 
@@ -27,6 +32,8 @@ pub(crate) struct Client {
     pub(crate) since: UptimeMs,
     is_killed: AtomicBool,
     pub(crate) state: Mutex<ClientState>,
+    /// Set once another connection sends its invalidations to this one.
+    pub(crate) redirected: SetOnce<Invalidations>,
 }
 
 /// What a connection has last said about itself.
@@ -37,6 +44,8 @@ pub(crate) struct ClientState {
     pub(crate) library_version: String,
     /// The name of the API key.
     pub(crate) user: Option<Arc<str>>,
+    /// Who an authenticated Redis client is.
+    pub(crate) principal: Option<Principal>,
     pub(crate) activity: Activity,
     pub(crate) buffers: Buffers,
 }
@@ -55,6 +64,17 @@ pub(crate) struct Activity {
     /// The number of commands in the open transaction.
     pub(crate) queued: Option<usize>,
     pub(crate) transaction_bytes: usize,
+    pub(crate) tracking: Option<TrackingState>,
+}
+
+/// How a Redis client tracks keys.
+#[derive(Clone, Copy)]
+pub(crate) struct TrackingState {
+    pub(crate) is_broadcast: bool,
+    /// The ID of the client that gets the invalidations, or 0 for this one.
+    pub(crate) redirect: u64,
+    /// Whether that client has closed.
+    pub(crate) is_broken: bool,
 }
 
 /// The sizes of a connection's buffers, in bytes.
@@ -71,10 +91,19 @@ pub(crate) struct Buffers {
 }
 
 impl Clients {
+    /// Creates a list whose IDs no other node has, unless by a rare chance. They stay below 2^53,
+    /// which JavaScript can count to.
+    pub(super) fn of(node: Instance) -> Clients {
+        Clients {
+            first_id: splitmix::mix(node.0) >> 12,
+            ..Clients::default()
+        }
+    }
+
     /// Adds a connection.
     pub(crate) fn add(&self, caller: &Caller, now: UptimeMs) -> Arc<Client> {
         let client = Client::new(
-            self.last_id.fetch_add(1, Ordering::Relaxed) + 1,
+            self.first_id + self.total.fetch_add(1, Ordering::Relaxed) + 1,
             caller,
             now,
         );
@@ -85,6 +114,15 @@ impl Clients {
     /// Returns the connections, oldest first.
     pub(crate) fn all(&self) -> Vec<Arc<Client>> {
         self.open.lock().values().cloned().collect()
+    }
+
+    pub(crate) fn get(&self, id: u64) -> Option<Arc<Client>> {
+        self.open.lock().get(&id).cloned()
+    }
+
+    /// Counts the connections that meet a condition.
+    pub(crate) fn count(&self, condition: impl Fn(&Client) -> bool) -> usize {
+        self.all().iter().filter(|client| condition(client)).count()
     }
 
     /// Removes a connection that has ended.
@@ -102,14 +140,19 @@ impl Clients {
 
 impl Client {
     pub(crate) fn new(id: u64, caller: &Caller, now: UptimeMs) -> Arc<Client> {
-        let (is_killed, state) = Default::default();
+        let (is_killed, state, redirected) = Default::default();
         Arc::new(Client {
             id,
             caller: caller.clone(),
             since: now,
             is_killed,
             state,
+            redirected,
         })
+    }
+
+    pub(crate) fn is_tracking(&self) -> bool {
+        self.state.lock().activity.tracking.is_some()
     }
 
     pub(crate) fn is_killed(&self) -> bool {

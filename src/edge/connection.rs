@@ -8,6 +8,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
@@ -48,6 +49,8 @@ pub(crate) struct Caller {
     pub(crate) rejection: Option<Rejection>,
     /// Measures the connection's CPU time; see [`Tenant::turn`](super::Tenant::turn).
     pub(crate) cpu: Arc<CpuMeter>,
+    /// See [`Caller::block`].
+    is_blocked: Arc<AtomicBool>,
     /// Counts this connection toward the connection limits until the last clone of this `Caller` is
     /// dropped.
     admission: Arc<Admission>,
@@ -82,12 +85,31 @@ impl Caller {
         }
     }
 
+    /// Shows the client as waiting for a key, until the guard is dropped.
+    pub(crate) fn block(&self) -> Blocked<'_> {
+        self.is_blocked.store(true, Ordering::Relaxed);
+        Blocked(self)
+    }
+
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.is_blocked.load(Ordering::Relaxed)
+    }
+
     /// Exempts the connection from eviction. Called when the connection is upgraded to a
     /// node-to-node link.
     pub(crate) fn exempt_from_eviction(&self) {
         if let Admission::Admitted(permit) = &*self.admission {
             permit.exempt_from_eviction();
         }
+    }
+}
+
+/// See [`Caller::block`].
+pub(crate) struct Blocked<'a>(&'a Caller);
+
+impl Drop for Blocked<'_> {
+    fn drop(&mut self) {
+        self.0.is_blocked.store(false, Ordering::Relaxed);
     }
 }
 
@@ -145,6 +167,7 @@ async fn run<P: Protocol>(
         session: session.map(Arc::new),
         rejection,
         cpu: cpu.clone(),
+        is_blocked: Arc::default(),
         admission: Arc::new(admission),
     };
     let state = ConnectionState::new(edge.node.metrics.clone());

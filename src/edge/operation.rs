@@ -173,6 +173,16 @@ impl Edge {
     }
 }
 
+impl Completed {
+    /// Stops counting the request as in flight.
+    pub(crate) fn released(self) -> Completed {
+        Completed {
+            in_flight: MemoryPermit::default(),
+            ..self
+        }
+    }
+}
+
 impl<'a> Running<'a> {
     /// Returns the result of the next command, of which there must be one.
     pub(crate) async fn next(&mut self) -> Finished {
@@ -225,6 +235,7 @@ pub(crate) fn is_degraded(outcome: &Outcome) -> bool {
         | Outcome::Miss
         | Outcome::Verdict(_)
         | Outcome::Watched(_)
+        | Outcome::Probed(_)
         | Outcome::Acknowledged => false,
     }
 }

@@ -4,7 +4,9 @@
 //! without a valid API key is accepted only if the operator has explicitly enabled anonymous
 //! access.
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 
 use arc_swap::ArcSwap;
 
@@ -166,6 +168,19 @@ impl Authorizer {
             }
             _ => true,
         }
+    }
+
+    /// Waits until [`Authorizer::is_still_valid`] fails. No task is woken for that, but each timeout
+    /// check polls a client's connection.
+    pub(crate) async fn until_changed(&self, principal: &Principal) {
+        poll_fn(|_| {
+            if self.is_still_valid(principal) {
+                Poll::Pending
+            } else {
+                Poll::Ready(())
+            }
+        })
+        .await;
     }
 
     /// Returns `true` if the principal's API key has been removed, and not merely given other

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::clients::Clients;
+use super::clients::{Client, Clients};
 use super::connection::Caller;
 use super::connections::ConnectionLimiter;
 use super::history::History;
@@ -103,7 +103,7 @@ impl Edge {
             authorizer: Authorizer::new(security, node.clock.clone()),
             tls: security.tls(),
             connections: ConnectionLimiter::new(&limits, metrics.clone(), stopping.clone()),
-            redis_clients: Clients::default(),
+            redis_clients: Clients::of(node.replicas.me()),
             http_clients: Clients::default(),
             tenants: Tenants::new(&limits, note_growth, metrics),
             log_limiter: LogLimiter::default(),
@@ -177,13 +177,19 @@ impl Edge {
     /// Returns the current values of the node's gauges, including buffer usage and certificate
     /// expiry.
     pub(crate) fn readings(&self) -> NodeSnapshot {
+        let is_blocked = |client: &Client| client.caller.is_blocked();
         NodeSnapshot {
             request_bytes: self.tenants.sum(Tenant::request_bytes),
             response_bytes: self.tenants.sum(|tenant| {
                 tenant.responses.reserved_bytes()
                     + tenant.subscribers.subscriptions.reserved_bytes()
                     + tenant.subscribers.messages.reserved_bytes()
+                    + tenant.tracked.reserved_bytes()
             }),
+            blocked_clients: self.redis_clients.count(is_blocked)
+                + self.http_clients.count(is_blocked),
+            tracking_clients: self.redis_clients.count(Client::is_tracking),
+            watched_keys: self.node.feed.watch_counts().0,
             certificate_expiry: self
                 .certificate_expiry()
                 .map_or(0, |at| (at.0 / 1000) as usize),

@@ -71,7 +71,10 @@ pub(crate) struct Tenant {
     /// Values and key listings in responses.
     pub(crate) responses: Account,
     /// Subscriptions, and their unread messages.
-    pub(super) subscribers: Accounts,
+    pub(crate) subscribers: Accounts,
+    /// Tracked keys, and their unread invalidations. They fill whatever they may take, so they do
+    /// not share the account of the subscriptions.
+    pub(super) tracked: Account,
     operations: Account,
     /// The most that one batch reserves in `operations`, which is always available to the tenant.
     batch_bytes_max: usize,
@@ -212,6 +215,7 @@ impl Resources {
                 subscriptions: account(usize::MAX, None),
                 messages: account(usize::MAX, None),
             },
+            tracked: account(limits.body_memory_bytes / 4, None),
             operations: budget.account(operations),
             batch_bytes_max,
             scanning: Semaphore::new(SAMPLES_MAX as usize),

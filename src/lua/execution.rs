@@ -30,8 +30,8 @@ const KEYSPACE: [&str; 8] = [
     "pubsub",
 ];
 const PUBLISH: [&str; 2] = ["publish", "spublish"];
-/// The commands that need a connection or block. Redis refuses them in scripts, too.
-const NOT_ALLOWED: &str = "auth blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin client cluster config \
+/// The commands that need a connection. Redis refuses them in scripts, too.
+const NOT_ALLOWED: &str = "auth client cluster config \
     discard eval eval_ro evalsha evalsha_ro exec function hello multi quit reset script unwatch wait waitaof watch \
     psubscribe punsubscribe ssubscribe subscribe sunsubscribe unsubscribe";
 /// The maximum number of arguments of one command.

@@ -26,12 +26,14 @@ use super::memory::ReplyMemory;
 use super::message::{Links, Reply, Request};
 use super::moves::Moves;
 use super::operation::{Done, Operation, first_page};
+use super::redirects::Redirects;
 use super::scan::Scanner;
 use super::share::Share;
 use super::throttle::{SHORT_TIME, Throttle};
 use super::transaction::{Exec, recover_orphans};
 use super::wave::Wave;
-use crate::commands::WorkingMemory;
+use crate::commands::{BlockingPop, WorkingMemory};
+use crate::feed::{Feed, Waiter};
 use crate::gossip::{Gossip, Members};
 use crate::link::LinkError;
 use crate::membership::{Dependents, Endpoints, Lifecycle, Membership, MembershipConfig, Peers};
@@ -41,7 +43,7 @@ use crate::replication::{Instance, Status};
 use crate::replication_driver::{Envelope, Outcome, Peer, Replicas, ReplicasConfig, Transport};
 use crate::ring::Ring;
 use crate::runtime::{
-    MemoryPermit, NodeClock, SMALL_VALUE_BYTES, critical, critical_forever, task,
+    Account, MemoryPermit, NodeClock, SMALL_VALUE_BYTES, critical, critical_forever, task,
 };
 use crate::scripts::{Engine, Scripts, heap_bytes_max};
 use crate::store::{BufferLimits, Store, StoreConfig};
@@ -129,6 +131,8 @@ pub struct Components {
     pub replicas: Arc<Replicas>,
     pub(crate) scripts: Arc<Scripts<Request>>,
     pub(crate) pubsub: Arc<PubSub<Request>>,
+    pub(crate) feed: Arc<Feed>,
+    pub(crate) redirects: Redirects,
     pub(super) coordinator: Arc<Coordinator>,
     /// Delivers admin requests received from other members to the local HTTP API.
     pub(super) admin_requests: mpsc::Sender<PeerAdminRequest>,
@@ -193,6 +197,7 @@ impl Node {
         let scripts = Arc::new(Scripts::new(engine, clock.clone(), peers()));
         let executor = Arc::new(Executor {
             programs: 0.into(),
+            tickets: Mutex::default(),
             replicas: replicas.clone(),
             scripts: scripts.clone(),
             throttle,
@@ -223,6 +228,8 @@ impl Node {
 
         let node = Node(Arc::new(Components {
             pubsub,
+            feed: Arc::new(Feed::new(replicas.clone(), clock.clone(), metrics.clone())),
+            redirects: Redirects::new(peers()),
             keyspace: Keyspace::new(coordinator.clone()),
             moves: Arc::new(Moves::new(
                 replicas.clone(),
@@ -272,6 +279,9 @@ impl Node {
             "transactions",
             recover_orphans(self.coordinator.clone()),
         )));
+
+        let polls = self.feed.clone().run(Peers::new(membership()));
+        tasks.spawn(task(critical_forever("change feed", polls)));
 
         let node = self.clone();
         tasks.spawn(task(critical_forever("losses", async move {
@@ -341,6 +351,17 @@ impl Node {
         actions: impl IntoIterator<Item = Action>,
     ) -> Batch<'a> {
         Batch::new(&self.coordinator, share, order, actions)
+    }
+
+    /// Queues a client behind the others that wait for the same keys. Its keys count toward
+    /// `account`.
+    ///
+    /// # Errors
+    /// [`NodeError::TooLarge`].
+    pub(crate) fn waiter(&self, pop: &BlockingPop, account: &Account) -> Result<Waiter, NodeError> {
+        // The nodes agree on this clock, whatever their own say.
+        let now_us = self.scripts.clock().now_us();
+        Ok(self.feed.waiter(pop.sources(), pop.kind, now_us, account)?)
     }
 
     /// Begins a list of commands that run atomically, for a client that `may_write` or only read.

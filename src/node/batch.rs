@@ -27,7 +27,7 @@ use crate::commands::Reply;
 use crate::pubsub::Message;
 use crate::replication_driver::{Outcome, Refusal};
 use crate::runtime::{MemoryPermit, Now, run_to_completion};
-use crate::types::Key;
+use crate::types::{Key, Slot};
 
 /// The number of commands, and of keys, from which a pipeline continues in another batch.
 pub const PIPELINE_MAX: usize = 256;
@@ -550,6 +550,15 @@ impl Action {
             && !self.operations().iter().any(Operation::is_write)
     }
 
+    /// The keys that a tracking client may cache something of after the command.
+    pub(crate) fn tracked_keys(&self) -> Vec<Key> {
+        if let Action::Exec(exec) = self {
+            return exec.tracked_keys();
+        }
+        let reads = self.operations().iter().filter(|one| !one.is_write());
+        reads.flat_map(Operation::keys).cloned().collect()
+    }
+
     /// The operations that a wave would run.
     pub(crate) fn operations(&self) -> &[Operation] {
         match self {
@@ -594,6 +603,19 @@ impl Action {
 }
 
 impl Finished {
+    /// The slots that the command may have changed.
+    pub(crate) fn written_slots(&self) -> impl Iterator<Item = Slot> {
+        let has_written = self.results.iter().any(|result| match result {
+            Ok(done) => done.has_written(),
+            Err(error) => error.may_be_applied(),
+        });
+        let keys = self.report.iter().flat_map(|report| &report.keys);
+        let slots = self.operations.iter().map(Operation::slot);
+        slots
+            .chain(keys.map(Key::slot))
+            .filter(move |_| has_written)
+    }
+
     /// The key that explains best why the command has taken long, if that is known.
     pub(crate) fn slowest_key(&self) -> Option<&Key> {
         let of_program = || {

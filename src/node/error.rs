@@ -8,6 +8,7 @@
 
 use super::message::Reply;
 use crate::commands::Error;
+use crate::feed::NoMemory;
 use crate::link::LinkError;
 use crate::membership::MembershipError;
 use crate::pubsub::{self, PublishError};
@@ -116,6 +117,12 @@ impl From<pubsub::Refusal> for NodeError {
             pubsub::Refusal::Overloaded => Refusal::Overloaded,
             pubsub::Refusal::Invalid(reason) => Refusal::Invalid(reason),
         })
+    }
+}
+
+impl From<NoMemory> for NodeError {
+    fn from(error: NoMemory) -> NodeError {
+        NodeError::TooLarge(error.to_string())
     }
 }
 

@@ -21,6 +21,7 @@ use crate::commands::{
     Abort, CommandContext, Draft, Error, Invocation, KeyUpdate, Program, Reply, ReplySize,
     RunScript,
 };
+use crate::feed::{Ticket, Tickets};
 use crate::lua::Vm;
 use crate::replication::logs;
 use crate::replication_driver::{
@@ -47,6 +48,7 @@ pub(super) struct Executor {
     pub(super) read_bytes_max: usize,
     /// Counts programs, so that each has another seed.
     pub(super) programs: AtomicU64,
+    pub(super) tickets: Mutex<Tickets>,
 }
 
 /// One attempt of one operation.
@@ -184,6 +186,19 @@ impl Executor {
         shard.barrier(slot, since, job.answer.holding(result));
     }
 
+    /// Looks at a key for a blocked client. That is only a hint, so it waits for no lock and no
+    /// replica: a write in flight fires the client's watch later.
+    fn probe(&self, key: &Key, ticket: Ticket, request: logs::Request) -> Attempt {
+        let mut shard = self.replicas.lock(request.slot, 0);
+        shard.validate(request.slot, self.replicas.activations())?;
+        let entry = shard.peek(key);
+        drop(shard);
+
+        let mut tickets = self.tickets.lock();
+        let probed = tickets.probe(key, entry.as_ref(), request.id.coordinator, ticket);
+        Ok(Ok(probed.map_or(Outcome::Miss, Outcome::Probed)))
+    }
+
     fn read_by<'a>(
         &'a self,
         operation: &Operation,
@@ -275,6 +290,8 @@ impl Executor {
             );
         } else if job.operation.is_watch() {
             self.answer_watch(job);
+        } else if let Operation::Probe(key, ticket) = &job.operation {
+            job.answer.send(self.probe(key, **ticket, job.request));
         } else {
             self.answer_read(job);
         }
@@ -314,7 +331,9 @@ impl Executor {
                 let mut draft = self.load(shard, &program);
                 self.run(&program, &mut draft, version, &mut no_script)
             }
-            Operation::Get(_) | Operation::Watch(_) => unreachable!("a read is not a write"),
+            Operation::Get(_) | Operation::Watch(_) | Operation::Probe(..) => {
+                unreachable!("a read is not a write")
+            }
         };
         shard.commit(permit, evaluated, job.answer);
     }

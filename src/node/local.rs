@@ -71,9 +71,9 @@ impl LocalTable {
                     degraded: false,
                 })
             }
-            Operation::Run(_) | Operation::Watch(_) => Err(Refusal::Invalid(
-                "a program can run only at the primary".into(),
-            )),
+            Operation::Run(_) | Operation::Watch(_) | Operation::Probe(..) => Err(
+                Refusal::Invalid("a program can run only at the primary".into()),
+            ),
         }
     }
 

@@ -18,12 +18,13 @@ use smallvec::SmallVec;
 pub use super::admin::KeyUsage;
 use super::losses::LossReport;
 use super::operation::Operation;
+pub use super::redirects::Redirect;
 pub use super::transaction::message::{CommitRequest, LockReply, LockRequest, Part};
 use crate::link::{Carries, Lane, LinkReply, Message, Pool};
 use crate::replication::logs::{self, RequestId};
 use crate::replication::transaction::Step;
 use crate::replication::{Epoch, Instance};
-pub use crate::replication_driver::{Attempt, Envelope, Refusal};
+pub use crate::replication_driver::{Attempt, Changes, Envelope, Poll, Refusal};
 pub use crate::scripts::{Script, ScriptRequest};
 use crate::types::{Filter, Key, NodeId, Position, Scope, Slot, SlotSet, UptimeMs, wire};
 use crate::{membership, pubsub};
@@ -77,6 +78,10 @@ pub enum Request {
     Loss(LossReport),
     /// Asks a node that is not a member whether it has accepted a write.
     HasWritten,
+    /// Asks a primary which keys have changed.
+    Changes(Box<Poll>),
+    /// Asks the node that has a client to send it invalidations.
+    Redirect(Box<Redirect>),
 }
 
 /// The reply to a request. Large, rarely used variants are boxed to keep the enum cheap to move.
@@ -120,6 +125,10 @@ pub enum Reply {
     Verdicts(Attempts),
     /// Reply to `Request::Inspect`.
     Inspected(Option<KeyUsage>),
+    /// Reply to `Request::Changes`.
+    Changes(Box<Changes>),
+    /// Reply to `Request::Redirect`: whether the receiver has the client, and has done so.
+    Redirected(bool),
 }
 
 /// One attempt of some operations, which are either all reads or all writes.
@@ -266,6 +275,8 @@ impl Message for Request {
     fn waits_for_deadline(&self) -> bool {
         match self {
             Request::Relay { route, .. } => route.waits_for_deadline,
+            // A primary holds a poll on purpose, so there is no need to ping it meanwhile.
+            Request::Changes(_) => true,
             // Control requests test whether the peer is reachable, so they must not fail fast even
             // if the peer has been unresponsive.
             _ => self.lane() != Lane::Requests,
@@ -372,6 +383,34 @@ impl Carries<pubsub::Request, pubsub::Reply> for Request {
                 other => pubsub::Refusal::Invalid(other.to_string()),
             })),
             _ => None,
+        }
+    }
+}
+
+impl Carries<Poll, Changes> for Request {
+    fn embed(poll: Poll) -> Request {
+        Request::Changes(Box::new(poll))
+    }
+
+    fn extract(reply: Reply) -> Option<Changes> {
+        if let Reply::Changes(changes) = reply {
+            Some(*changes)
+        } else {
+            None
+        }
+    }
+}
+
+impl Carries<Redirect, bool> for Request {
+    fn embed(redirect: Redirect) -> Request {
+        Request::Redirect(Box::new(redirect))
+    }
+
+    fn extract(reply: Reply) -> Option<bool> {
+        if let Reply::Redirected(is_done) = reply {
+            Some(is_done)
+        } else {
+            None
         }
     }
 }

@@ -16,6 +16,7 @@
 //! | `local` | the values that `/internal/cache` keeps at a node that does not own them |
 //! | `moves` | reports and awaits the movement of slots: sync events, rebalancing, leaving |
 //! | `losses` | reports lost keys |
+//! | `redirects` | finds the client at another node that is to get another's invalidations |
 //! | `message`, `service` | the requests between nodes, and their dispatch |
 //! | `assembly`, `admin` | [`Node`] itself |
 
@@ -37,6 +38,7 @@ pub mod message;
 mod moves;
 mod operation;
 mod order;
+mod redirects;
 mod router;
 mod scan;
 mod service;
@@ -59,6 +61,7 @@ pub use self::losses::{Losses, RecentLoss};
 pub(crate) use self::memory::ReplyMemory;
 pub use self::moves::Moves;
 pub use self::operation::{Done, Operation};
+pub use self::redirects::Redirect;
 pub use self::share::Share;
 pub(crate) use self::transaction::{Client, Eval, Exec, Job, Keyless, Watched};
 pub use crate::replication_driver::{BATCH_OPERATIONS_MAX, Outcome};

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::commands::{Call, Flags, Page, Program, Replies, Tally};
+use crate::feed::Ticket;
 use crate::link::ItemSize;
 use crate::replication_driver::Outcome;
 use crate::runtime::SMALL_VALUE_BYTES;
@@ -31,6 +32,8 @@ pub enum Operation {
     Run(#[serde(deserialize_with = "wire::shared")] Arc<Program>),
     /// Returns the key's [`Outcome::Watched`].
     Watch(Key),
+    /// Returns the key's [`Outcome::Probed`], or a miss, and leaves a ticket at its primary.
+    Probe(Key, Box<Ticket>),
 }
 
 /// The outcome of an operation, and the node that produced it.
@@ -50,7 +53,8 @@ impl Operation {
             Operation::Get(key)
             | Operation::Put(key, ..)
             | Operation::Delete(key, _)
-            | Operation::Watch(key) => key,
+            | Operation::Watch(key)
+            | Operation::Probe(key, _) => key,
             Operation::Run(program) => program.key(),
         }
     }
@@ -84,7 +88,7 @@ impl Operation {
 
     pub(crate) fn name(&self) -> &'static str {
         match self {
-            Operation::Get(_) | Operation::Watch(_) => "get",
+            Operation::Get(_) | Operation::Watch(_) | Operation::Probe(..) => "get",
             Operation::Put(..) => "put",
             Operation::Delete(..) => "delete",
             Operation::Run(_) if self.is_write() => "rmw",
@@ -114,7 +118,7 @@ impl Operation {
     #[must_use]
     pub fn is_write(&self) -> bool {
         match self {
-            Operation::Get(_) | Operation::Watch(_) => false,
+            Operation::Get(_) | Operation::Watch(_) | Operation::Probe(..) => false,
             Operation::Put(..) | Operation::Delete(..) => true,
             Operation::Run(program) => program.has(Flags::WRITE) && !program.is_dry_run(),
         }
@@ -122,7 +126,14 @@ impl Operation {
 
     /// Whether only the slot's primary can run the operation even if it is no write.
     pub(super) fn reads_at_primary(&self) -> bool {
-        self.has_script() || self.is_watch() || self.program().is_some_and(Program::is_dry_run)
+        self.has_script()
+            || self.is_watch()
+            || self.is_probe()
+            || self.program().is_some_and(Program::is_dry_run)
+    }
+
+    fn is_probe(&self) -> bool {
+        matches!(self, Operation::Probe(..))
     }
 
     /// Whether the operation takes or checks a watch. Only the primary knows those of absent keys.
@@ -133,7 +144,7 @@ impl Operation {
 
     /// Whether a replica can answer the operation at once.
     pub(super) fn is_plain_read(&self) -> bool {
-        !self.is_write() && !self.is_slow() && !self.is_watch()
+        !self.is_write() && !self.is_slow() && !self.is_watch() && !self.is_probe()
     }
 
     pub(super) fn has_script(&self) -> bool {
@@ -177,7 +188,9 @@ impl Operation {
                 }
                 Call::new("set", key.clone(), arguments)
             }
-            Operation::Watch(_) => unreachable!("a watch should run by itself"),
+            Operation::Watch(_) | Operation::Probe(..) => {
+                unreachable!("a watch or a probe should run by itself")
+            }
         };
         Program::new(call, wall).expect("a call with one key should have one slot")
     }
@@ -185,7 +198,10 @@ impl Operation {
     /// The size of the data in the operation.
     pub(super) fn value_bytes(&self) -> usize {
         match self {
-            Operation::Get(_) | Operation::Delete(..) | Operation::Watch(_) => 0,
+            Operation::Get(_)
+            | Operation::Delete(..)
+            | Operation::Watch(_)
+            | Operation::Probe(..) => 0,
             Operation::Put(_, new, _) => new.value.len(),
             Operation::Run(program) => program.calls().iter().map(Call::argument_bytes).sum(),
         }
@@ -218,6 +234,16 @@ impl Done {
     /// See [`Outcome::memory_bytes`].
     pub(crate) fn memory_bytes(&self) -> usize {
         self.outcome.memory_bytes()
+    }
+
+    /// Whether the operation has changed a key.
+    pub(super) fn has_written(&self) -> bool {
+        match self.outcome {
+            Outcome::Stored { .. } => true,
+            Outcome::Deleted { found, .. } => found,
+            Outcome::Ran { is_written, .. } => is_written,
+            _ => false,
+        }
     }
 
     /// See [`Tally::slowest_call`].
@@ -274,6 +300,7 @@ pub(super) fn reserved_bytes(program: &Program) -> usize {
 /// Returns the outcome of a `Get`, which never moves all of a collection.
 pub(super) fn first_page(entry: Option<Entry>) -> Outcome {
     match entry {
+        Some(entry) if entry.is_placeholder() => Outcome::Miss,
         Some(entry) if entry.kind == Kind::String => Outcome::Hit(entry),
         Some(entry) => Outcome::Hit(Entry {
             value: Page::first(&entry).into(),

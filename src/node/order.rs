@@ -324,7 +324,7 @@ impl Class {
     /// Returns the class of an operation's last write, ignoring changes of the TTL.
     fn of(operation: &Operation) -> Option<Class> {
         let program = match operation {
-            Operation::Get(_) | Operation::Watch(_) => return None,
+            Operation::Get(_) | Operation::Watch(_) | Operation::Probe(..) => return None,
             Operation::Put(.., Condition::Absent) => return Some(Class::Lock),
             Operation::Put(..) => return Some(Class::Value),
             Operation::Delete(..) => return Some(Class::Delete),

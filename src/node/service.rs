@@ -38,6 +38,12 @@ impl Service for Node {
             }
             Request::Inspect(key) => ServiceReply::Ready(Reply::Inspected(self.inspect(&key))),
             Request::HasWritten => ServiceReply::Ready(Reply::HasWritten(self.has_written())),
+            Request::Changes(poll) => self.defer(async move |node| {
+                Reply::Changes(Box::new(node.replicas.changes(&poll).await))
+            }),
+            Request::Redirect(redirect) => {
+                self.defer(async |node| Reply::Redirected(node.redirects.serve(*redirect).await))
+            }
             Request::Loss(report) => {
                 self.losses.record(report);
                 ServiceReply::Ready(Reply::Ack)

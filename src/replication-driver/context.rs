@@ -20,6 +20,7 @@ use shoal_types::{Slot, SlotSet};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 
+use crate::journal::SharedJournal;
 use crate::numbers::Numbers;
 use crate::open::OpenTransactions;
 use crate::outbox::Outbox;
@@ -36,6 +37,7 @@ pub(crate) struct Context {
     pub(crate) multiplier: Mutex<Multiplier>,
     /// See [`Replicas::changed`](crate::Replicas::changed).
     pub(crate) changed: Notify,
+    pub(crate) journal: SharedJournal,
     pub(crate) outbox: Outbox,
     pub(crate) numbers: Numbers,
     pub(crate) open: OpenTransactions,

@@ -16,6 +16,7 @@
 //! | `maintenance` | ticks, expiration, and freeing what is flushed or has moved |
 //! | `numbers`, `open` | this node's unfinished requests and transactions |
 //! | `commits`, `watches` | what reads without locks need to notice a write |
+//! | `journal` | the recent changes of this primary, for the nodes whose clients wait for keys |
 //! | `payload`, `outcome` | what records contain |
 
 #![forbid(unsafe_code)]
@@ -23,6 +24,7 @@
 mod commits;
 mod context;
 mod control;
+mod journal;
 mod maintenance;
 mod numbers;
 mod open;
@@ -61,11 +63,13 @@ use tracing::debug;
 
 use self::context::Context;
 use self::control::ControlPlane;
+use self::journal::SharedJournal;
+pub use self::journal::{COVER_MS, Change, Changes, Poll};
 pub use self::numbers::{Numbers, Reservation};
 pub use self::open::OpenTransaction;
 use self::outbox::Outbox;
 pub use self::outbox::{Envelope, Peer, Transport};
-pub use self::outcome::{Answer, Attempt, Outcome, Refusal, Retry, Sink};
+pub use self::outcome::{Answer, Attempt, Outcome, Probed, Refusal, Retry, Sink};
 use self::pacing::Pacer;
 pub use self::payload::{ControlMessage, DataMessage};
 use self::shard::Shards;
@@ -155,6 +159,7 @@ impl Replicas {
         let (to_pacer, steps) = unbounded_channel();
         let context = Arc::new(Context {
             config,
+            journal: SharedJournal::new(store.bytes_max()),
             store,
             routes: RwLock::new(Routes::new(config)),
             view: Arc::new(View::new(Vec::new(), Vec::new(), 0)).into(),
@@ -503,6 +508,23 @@ impl Replicas {
             }
             current.intersection(slots)
         })
+    }
+
+    /// Answers a poll for the changes of this primary's slots.
+    pub async fn changes(&self, poll: &Poll) -> Changes {
+        // It is for an earlier process at this address.
+        if poll.primary != self.me() {
+            return Changes::default();
+        }
+
+        let changes = self.context.journal.read(poll).await;
+        let covered = if is_injected("cover-without-leases") {
+            let mut own = self.by_primary(&poll.slots);
+            own.remove(&self.me()).unwrap_or_default()
+        } else {
+            self.current(&poll.slots)
+        };
+        Changes { covered, ..changes }
     }
 
     /// Returns how often this node has begun to serve a slot; see [`LockedShard::validate`].

@@ -25,20 +25,25 @@ const SPARSE_VISITS_PER_TICK: usize = 8192;
 const FEW_ENTRIES: usize = 100;
 
 pub(crate) async fn run(shards: Arc<Shards>) {
-    let Context { store, clock, .. } = &*shards.context;
+    let Context {
+        store,
+        clock,
+        journal,
+        ..
+    } = &*shards.context;
     let mut next_shard = 0;
-    let mut lock_bytes = 0;
+    let mut buffer_bytes = 0;
 
     loop {
         let next_tick = Instant::now() + PERIOD * shards.context.multiplier.lock().periods();
         store.tick(clock.uptime_ms());
 
-        let old_bytes = std::mem::take(&mut lock_bytes);
+        let old_bytes = std::mem::replace(&mut buffer_bytes, journal.tick(clock.uptime_ms()));
         for mut shard in shards.iter() {
             shard.tick();
-            lock_bytes += shard.lock_bytes();
+            buffer_bytes += shard.lock_bytes();
         }
-        store.resize_buffer(old_bytes, lock_bytes, clock.uptime_ms());
+        store.resize_buffer(old_bytes, buffer_bytes, clock.uptime_ms());
 
         maintain_transactions(&shards);
         shards.memory.measure();

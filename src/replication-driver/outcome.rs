@@ -12,7 +12,7 @@ use shoal_commands::{Abort, Replies, Reply, ReplySize, Tally};
 use shoal_replication::Row;
 use shoal_replication::transaction::Verdict;
 use shoal_store::StoreError;
-use shoal_types::{Entry, Key, Value, Version};
+use shoal_types::{Entry, Key, Kind, Value, Version};
 
 /// The result of one attempt of an operation.
 pub type Attempt = Result<Result<Outcome, Refusal>, Retry>;
@@ -56,6 +56,19 @@ pub enum Outcome {
     Watched(Version),
     /// All replicas have a flush, or have passed a barrier.
     Acknowledged,
+    /// A probe has found a key that a blocked client waits for.
+    Probed(Probed),
+}
+
+/// A key as its primary has it.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Probed {
+    /// Its type.
+    pub kind: Kind,
+    /// Its version.
+    pub version: Version,
+    /// The number of its elements that are not due to the older waiters of other nodes.
+    pub available: usize,
 }
 
 impl Outcome {

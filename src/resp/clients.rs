@@ -30,6 +30,7 @@ impl Client {
             transaction_bytes,
             subscriptions,
             queued,
+            tracking,
             ..
         } = activity;
         let Buffers {
@@ -45,18 +46,27 @@ impl Client {
             .as_ref()
             .map(|(counts, backlog)| (*counts, backlog.size()))
             .unwrap_or_default();
-        let flags = match (subscriptions, queued) {
-            (None, None) => "N",
-            (None, Some(_)) => "x",
-            (Some(_), None) => "P",
-            (Some(_), Some(_)) => "Px",
-        };
+        let flags = [
+            ('P', subscriptions.is_some()),
+            ('x', queued.is_some()),
+            ('b', self.caller.is_blocked()),
+            ('t', tracking.is_some()),
+            ('R', tracking.is_some_and(|tracking| tracking.is_broken)),
+            ('B', tracking.is_some_and(|tracking| tracking.is_broadcast)),
+        ];
+        let flags = String::from_iter(
+            flags
+                .iter()
+                .filter(|(_, is_set)| *is_set)
+                .map(|(flag, _)| flag),
+        );
+        let flags = if flags.is_empty() { "N" } else { &flags };
 
         format!(
             "id={id} addr={addr} laddr={laddr} fd={fd} name={name} age={age} idle={idle} flags={flags} db={database} \
              sub={sub} psub={psub} ssub={ssub} multi={multi} qbuf={input} qbuf-free={input_free} argv-mem={arguments} \
              multi-mem={transaction_bytes} rbs={output_capacity} rbp={output_peak} obl={blocked} oll={messages} \
-             omem={omem} tot-mem={total} events={events} cmd={cmd} user={user} redir=-1 resp={resp} \
+             omem={omem} tot-mem={total} events={events} cmd={cmd} user={user} redir={redir} resp={resp} \
              lib-name={library} lib-ver={library_version} tot-cmds={commands}\n",
             id = self.id,
             addr = self.caller.address,
@@ -75,6 +85,7 @@ impl Client {
             events = if *blocked > 0 { "rw" } else { "r" },
             cmd = activity.last_command.unwrap_or("NULL"),
             user = state.user(),
+            redir = tracking.map_or(-1, |tracking| tracking.redirect as i64),
             resp = activity.resp_version.max(2),
         )
     }

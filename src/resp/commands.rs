@@ -7,7 +7,7 @@
 
 mod client;
 pub(super) mod cluster;
-mod data;
+pub(super) mod data;
 pub(super) mod info;
 mod keyspace;
 pub(super) mod names;
@@ -16,6 +16,7 @@ mod scripts;
 pub(super) mod sentinel;
 mod server;
 mod statistics;
+mod tracking;
 pub(super) mod transaction;
 
 use std::sync::LazyLock;
@@ -28,7 +29,10 @@ use super::parser::Command;
 use super::requester::Requester;
 use super::session::Session;
 use super::subscriptions::Change;
-use crate::commands::{self, Error, Flags, KeyPositions, Reply, accepts_arity, excerpt};
+use super::tracking::TrackingOptions;
+use crate::commands::{
+    self, BlockingPop, Error, Flags, KeyPositions, Reply, accepts_arity, excerpt,
+};
 use crate::membership::Readiness;
 use crate::node::{Action, Eval, Job, Operation};
 use crate::security::Right;
@@ -53,6 +57,10 @@ pub(super) enum Plan {
     Eval(Box<Eval>),
     /// Change the connection's subscriptions.
     Subscribe(Box<Change>),
+    /// Wait for an element, and pop it.
+    Block(Box<BlockingPop>),
+    /// Turn client tracking on, or add to it.
+    Track(Box<TrackingOptions>),
 }
 
 /// A callback that builds a command's reply from the replies of its operations.
@@ -285,11 +293,7 @@ const OTHER_COMMANDS: &[Spec] = table! {
 };
 
 /// The common commands of Redis that shoal lacks, each group with what to use instead.
-const UNSUPPORTED: [(&str, &str); 16] = [
-    (
-        "blpop brpop blmove brpoplpush blmpop bzpopmin bzpopmax bzmpop",
-        "shoal has no blocking commands; poll with LPOP, LMOVE or ZPOPMIN",
-    ),
+const UNSUPPORTED: [(&str, &str); 15] = [
     (
         "xadd xread xreadgroup xrange xrevrange xlen xdel xtrim xack xgroup xinfo xpending xclaim xautoclaim xsetid xdelex xackdel",
         "shoal has no streams; use a list, or PUBLISH",

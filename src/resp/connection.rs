@@ -10,25 +10,28 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
 use super::Resp;
+use super::blocking::Blocked;
 use super::commands::transaction::MultiState;
 use super::commands::{self, Finish, OPERATION_OVERHEAD_BYTES, Plan, Spec, cluster, names};
 use super::error::{CANCELED, CommandResult};
 use super::parser::{ARGUMENT_OVERHEAD_BYTES, Command, ParseError};
 use super::pipeline::{Pipeline, ReplyMode};
+use super::pushes;
 use super::record::{Received, record_get};
 use super::requester::Requester;
 use super::results;
 use super::session::Session;
 use super::shed::Shed;
 use super::subscriptions::Change;
+use super::tracking::{self, Tracking, TrackingOptions};
 use super::wire::Wire;
-use crate::commands::{Error, Reply};
+use crate::commands::{BlockingPop, Error, Reply};
 use crate::edge::{Activity, Caller, ConnectionState, Rejection, TimeoutStream};
 use crate::node::{Action, Eval, Job, NodeError, Operation, Order, Outcome};
 use crate::runtime::{Now, SMALL_VALUE_BYTES};
 use crate::security::Right;
 use crate::telemetry::{CommandName, Limit};
-use crate::types::{Key, Scope};
+use crate::types::{Key, Scope, Slot};
 
 /// The number of pipelined commands that a connection starts in one turn.
 const COMMANDS_PER_TURN: usize = 32;
@@ -71,9 +74,8 @@ impl<'a> Connection<'a> {
     }
 
     pub(super) async fn serve(mut self) -> io::Result<()> {
-        // Boxed to keep the future of an ordinary connection small.
-        while if self.session.subscriptions.is_some() {
-            Box::pin(self.listen()).await?
+        while if pushes::may_get(&self.session) {
+            self.listen().await?
         } else {
             self.wire.read().await?
         } {
@@ -92,24 +94,17 @@ impl<'a> Connection<'a> {
         Ok(())
     }
 
-    /// Sends published messages until input arrives. Returns `false` at EOF.
+    /// Sends messages and invalidations until input arrives. Returns `false` at EOF.
     async fn listen(&mut self) -> io::Result<bool> {
-        while let Some(subscriptions) = self
-            .session
-            .subscriptions
-            .as_ref()
-            .filter(|_| !self.wire.has_new_input)
-        {
+        while !self.wire.has_new_input {
             tokio::select! {
                 biased;
                 read = self.wire.read() => return read,
-                () = subscriptions.ready() => {}
+                () = pushes::ready(&self.session) => {}
             }
             let _serving = self.state.begin();
-            self.wire.turn().await;
-            subscriptions
-                .send_messages(self.session.resp_version, &mut self.wire)
-                .await?;
+            // Boxed to keep the future of an ordinary connection small.
+            Box::pin(pushes::send(&mut self.session, &mut self.wire)).await?;
         }
         Ok(true)
     }
@@ -130,17 +125,19 @@ impl<'a> Connection<'a> {
                 .user
                 .clone_from(&self.session.tenant().name);
         }
+        let requester = self.session.requester.as_ref().ok();
+        let principal = requester.map(|requester| requester.principal.clone());
+        self.session
+            .client
+            .state
+            .lock()
+            .principal
+            .clone_from(&principal);
         (self.wire.tenant, self.wire.limits) =
             (self.session.tenant().clone(), self.session.command_limits());
         // Redis clients keep pooled connections for hours, and many of them return an error instead
         // of reconnecting when a pooled connection has been closed.
-        self.state.allow_idling(
-            self.session
-                .requester
-                .as_ref()
-                .ok()
-                .map(|requester| requester.principal.clone()),
-        );
+        self.state.allow_idling(principal);
     }
 
     /// Counts a whole pipeline at once, because all connections of a tenant share the counter.
@@ -160,6 +157,7 @@ impl<'a> Connection<'a> {
             resp_version,
             transaction,
             subscriptions,
+            tracking,
             ..
         } = &self.session;
 
@@ -174,6 +172,7 @@ impl<'a> Connection<'a> {
             subscriptions: subscriptions.as_ref().map(|own| own.describe()),
             queued: transaction.queued_count(),
             transaction_bytes: transaction.bytes(),
+            tracking: tracking.as_ref().map(|tracking| tracking.state()),
         };
         self.wire.measure(&mut state.buffers);
         now
@@ -193,9 +192,8 @@ impl<'a> Connection<'a> {
                 self.adopt_identity();
             }
             self.wire.limits = self.session.command_limits();
-            if let Some(subscriptions) = &self.session.subscriptions {
-                Box::pin(subscriptions.send_messages(self.session.resp_version, &mut self.wire))
-                    .await?;
+            if pushes::has_source(&self.session) {
+                Box::pin(pushes::send(&mut self.session, &mut self.wire)).await?;
             }
 
             self.wire.read_rest()?;
@@ -207,6 +205,9 @@ impl<'a> Connection<'a> {
 
             self.flush_pipeline().await?;
             self.update_client();
+            if self.session.tracking.is_some() {
+                Box::pin(tracking::send(&mut self.session, &mut self.wire)).await?;
+            }
             self.wire.flush().await?;
             if self.wire.shrink(self.session.transaction.bytes()) {
                 self.update_client();
@@ -390,7 +391,11 @@ impl<'a> Connection<'a> {
     /// pipeline has room.
     fn plain_get(&mut self, command: &Command) -> Option<Key> {
         let is_get = command.len() == 2 && command.get(0).eq_ignore_ascii_case(b"get");
-        if !is_get || !self.session.is_plain() || self.wire.is_disconnected {
+        if !is_get
+            || !self.session.is_plain()
+            || self.session.tracking.is_some()
+            || self.wire.is_disconnected
+        {
             return None;
         }
         self.session
@@ -464,7 +469,7 @@ impl<'a> Connection<'a> {
         self.count_unauthenticated();
 
         // Boxed to keep the future of the common commands small.
-        match plan {
+        let processed = match plan {
             Ok(Plan::Run(action, finish)) => {
                 self.push(action, finish, mode).await?;
                 // The next command is planned for the database that this `EXEC` has selected.
@@ -477,6 +482,8 @@ impl<'a> Connection<'a> {
             Ok(Plan::Watch(operations)) => Box::pin(self.watch(operations, mode)).await,
             Ok(Plan::Flush(scopes)) => Box::pin(self.flush_keys(scopes, mode)).await,
             Ok(Plan::Subscribe(change)) => Box::pin(self.subscribe(*change, mode)).await,
+            Ok(Plan::Block(pop)) => Box::pin(self.block(*pop, mode)).await,
+            Ok(Plan::Track(options)) => Box::pin(self.track(*options, mode)).await,
             Ok(Plan::Sequential(job)) => {
                 Box::pin(self.run_job(job, spec.is_some_and(Spec::is_read), mode)).await
             }
@@ -487,7 +494,16 @@ impl<'a> Connection<'a> {
             }
             Ok(Plan::Reply(reply)) => self.reply(Ok(reply), mode).await,
             Err(error) => self.reply(Err(error), mode).await,
+        };
+
+        // `CLIENT CACHING` applies to the next command, or to all of the next transaction.
+        if let Some(tracking) = &mut self.session.tracking
+            && name != "client"
+            && !self.session.transaction.is_open()
+        {
+            tracking.caching = None;
         }
+        processed
     }
 
     /// Plans a command, or queues it in the open transaction. Also returns what to record with its
@@ -540,6 +556,28 @@ impl<'a> Connection<'a> {
         self.reply(result.map(|()| Reply::OK), mode).await
     }
 
+    async fn track(&mut self, options: TrackingOptions, mode: ReplyMode) -> io::Result<()> {
+        self.flush_pipeline().await?;
+        let result = Tracking::turn_on(&mut self.session, options).await;
+        self.reply(result.map(|()| Reply::OK), mode).await
+    }
+
+    async fn block(&mut self, pop: BlockingPop, mut mode: ReplyMode) -> io::Result<()> {
+        self.flush_pipeline().await?;
+        self.update_client();
+        if let Some(received) = &mut mode.received {
+            received.detach();
+        }
+
+        let blocked = Blocked::new(&mut self.session, &mut self.wire, self.state);
+        let (result, elapsed) = blocked.pop(&pop).await?;
+        mode.add_time(elapsed);
+        mode.is_muted |= self.session.is_closing;
+        // The session has noticed if its API key has changed.
+        self.adopt_identity();
+        self.reply(result, mode).await
+    }
+
     /// Sends a reply that can be large although it has no stored data, such as that of
     /// `CLIENT LIST`.
     async fn send_listing(&mut self, reply: Reply, mode: ReplyMode) -> io::Result<()> {
@@ -580,6 +618,9 @@ impl<'a> Connection<'a> {
         }
         if !self.pipeline.has_room(action.key_count()) {
             Box::pin(self.flush_pipeline()).await?;
+        }
+        if let Some(tracking) = &mut self.session.tracking {
+            tracking.note_reads(&action);
         }
         self.pipeline.push(action, finish, mode);
         Ok(())
@@ -629,7 +670,11 @@ impl<'a> Connection<'a> {
             flushed.inspect_err(|error| edge.count_failure(error))?;
             Ok(Reply::OK)
         };
-        self.run_job(Box::pin(flush), false, mode).await
+        self.run_job(Box::pin(flush), false, mode).await?;
+        if let Some(tracking) = &mut self.session.tracking {
+            tracking.note_writes(Slot::all());
+        }
+        Ok(())
     }
 
     /// Runs a command after all earlier ones. One that `is_read` is abandoned if the client goes
@@ -673,7 +718,7 @@ impl<'a> Connection<'a> {
         self.turn_left = 0;
         let gone = self.session.gone.take();
         self.pipeline
-            .flush(&self.session, &mut self.wire, gone)
+            .flush(&mut self.session, &mut self.wire, gone)
             .await
     }
 

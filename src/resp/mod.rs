@@ -9,12 +9,14 @@
 //!   I/O.
 //! - `pipeline` hands the commands that arrive together to [`crate::node`], which orders and runs
 //!   them, and `results` turns their results into replies.
-//! - `subscriptions` sends published messages.
+//! - `blocking` waits for an element to pop.
+//! - `subscriptions` sends published messages, and `tracking` invalidations. `pushes` waits for both.
 //! - `requester` checks permissions.
 //! - `record` counts and logs each command, and `clients` describes the connections.
 //!
 //! Invariant: replies are sent in the order in which the commands arrived.
 
+mod blocking;
 mod clients;
 mod commands;
 mod connection;
@@ -23,6 +25,7 @@ mod error;
 pub(crate) mod fuzz;
 mod parser;
 mod pipeline;
+mod pushes;
 mod record;
 mod reply;
 mod requester;
@@ -30,6 +33,7 @@ mod results;
 mod session;
 mod shed;
 mod subscriptions;
+mod tracking;
 mod wire;
 
 use std::io;

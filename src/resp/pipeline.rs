@@ -130,10 +130,14 @@ impl Pipeline {
     /// run. `gone` is canceled once the client has gone.
     pub(super) async fn flush(
         &mut self,
-        session: &Session<'_>,
+        session: &mut Session<'_>,
         wire: &mut Wire,
         gone: Option<CancellationToken>,
     ) -> io::Result<bool> {
+        if let Some(tracking) = &mut session.tracking {
+            Box::pin(tracking.watch()).await;
+        }
+
         let edge = &session.shared.edge;
         let tenant = wire.tenant.clone();
         let order = Order::Pipeline(edge.limits.ordered_commands);
@@ -155,6 +159,9 @@ impl Pipeline {
                     has_run = finished.results.iter().all(Result::is_ok);
                     mode.add_time(finished.elapsed);
                     mode.note_slowest_key(&finished);
+                    if let Some(tracking) = &mut session.tracking {
+                        tracking.note_writes(finished.written_slots());
+                    }
                     results::reply(edge, &tenant, &mut finished, finish)
                 }
             };

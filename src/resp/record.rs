@@ -99,6 +99,11 @@ impl Received {
         }
     }
 
+    /// Copies the key, so that it does not keep the connection's input buffer alive.
+    pub(super) fn detach(&mut self) {
+        self.key = Bytes::copy_from_slice(&self.key);
+    }
+
     /// Records the command. `tenant` is the one that has sent it, which a later `AUTH` does not
     /// change.
     pub(super) fn record(&self, session: &Session<'_>, tenant: &Tenant, reply: &Reply) {
@@ -140,7 +145,7 @@ impl Received {
         let is_from_lua = matches!(error.code, Cow::Owned(_));
         let cause = match (code, self.command.name) {
             // Client libraries expect `ERR` for these.
-            ("ERR", names::OTHER | "client|tracking") => Some(Cause::Refused),
+            ("ERR", names::OTHER) => Some(Cause::Refused),
             // Health checks, and the handshakes of some libraries, come without a password.
             ("NOAUTH", _) if self.key.is_empty() => None,
             // A script can raise any code. Its tally has the commands that really failed.

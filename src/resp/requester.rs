@@ -26,7 +26,9 @@ impl Requester {
     /// Checks the client's permissions for an operation.
     pub(super) fn check(&self, operation: &Operation) -> Result<(), Error> {
         match operation {
-            Operation::Get(key) | Operation::Watch(key) => self.check_key(Right::Read, key),
+            Operation::Get(key) | Operation::Watch(key) | Operation::Probe(key, _) => {
+                self.check_key(Right::Read, key)
+            }
             Operation::Put(key, ..) | Operation::Delete(key, _) => {
                 self.check_key(Right::Write, key)
             }

@@ -79,9 +79,11 @@ fn replies(outcome: Outcome) -> Replies {
             ..
         }) => Reply::Bulk(value.into_bytes()),
         Outcome::Hit(_) => Reply::Error(Error::WRONG_TYPE),
-        Outcome::Miss | Outcome::Verdict(_) | Outcome::Watched(_) | Outcome::Acknowledged => {
-            Reply::Null
-        }
+        Outcome::Miss
+        | Outcome::Verdict(_)
+        | Outcome::Watched(_)
+        | Outcome::Probed(_)
+        | Outcome::Acknowledged => Reply::Null,
         Outcome::Stored { .. } => Reply::OK,
         Outcome::Deleted { found, .. } => found.into(),
     };

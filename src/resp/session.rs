@@ -21,6 +21,7 @@ use super::record::Received;
 use super::reply::RespVersion;
 use super::requester::Requester;
 use super::subscriptions::Subscriptions;
+use super::tracking::Tracking;
 use super::{Port, Resp, Shared};
 use crate::commands::{Error, Reply, Uncommitted};
 use crate::edge::{Caller, Client, Denial, Principal, Tenant};
@@ -45,6 +46,8 @@ pub(super) struct Session<'a> {
     pub(super) transaction: MultiState,
     /// `None` while there is no subscription.
     pub(super) subscriptions: Option<Box<Subscriptions>>,
+    /// `None` while client tracking is off.
+    pub(super) tracking: Option<Box<Tracking>>,
     /// The name of the master that the client has asked this sentinel for.
     pub(super) master_name: Option<String>,
     pub(super) redirects: Redirects,
@@ -152,6 +155,7 @@ impl<'a> Session<'a> {
             replies: Replies::All,
             transaction: MultiState::default(),
             subscriptions: None,
+            tracking: None,
             master_name: None,
             redirects: Redirects::default(),
             degraded_before: None,
@@ -199,6 +203,16 @@ impl<'a> Session<'a> {
             {
                 Err(Error::new(
                     "cannot change the API key of a connection that has subscriptions",
+                ))
+            }
+            Ok(requester)
+                if self
+                    .tracking
+                    .as_ref()
+                    .is_some_and(|own| !own.is_for(&requester)) =>
+            {
+                Err(Error::new(
+                    "cannot change the API key of a connection that tracks keys",
                 ))
             }
             Ok(requester) if requester.principal.has_username(name) => {
@@ -257,6 +271,7 @@ impl<'a> Session<'a> {
             self.resp_version,
             self.transaction,
             self.subscriptions,
+            self.tracking,
         ) = Default::default();
         self.replies = Replies::All;
         self.client.state.lock().name.clear();

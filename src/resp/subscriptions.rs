@@ -16,11 +16,13 @@ use super::commands::sentinel;
 use super::reply::RespVersion;
 use super::requester::Requester;
 use super::session::Session;
+use super::tracking::INVALIDATE_CHANNEL;
 use super::wire::Wire;
 use crate::commands::{Error, Reply};
 use crate::node::NodeError;
 use crate::pubsub::{Backlog, Broker, Namespace, Subscriber};
 use crate::runtime::task;
+use crate::security::Right;
 
 /// A `SUBSCRIBE` or `UNSUBSCRIBE` that the client has the right to.
 pub(super) struct Change {
@@ -101,6 +103,9 @@ impl Subscriptions {
         let sending = async {
             for delivery in (0..self.subscriber.backlog()).map_while(|_| self.subscriber.pop()) {
                 let message = &delivery.message;
+                if !self.may_read(&message.channel) {
+                    continue;
+                }
                 let [channel, payload] =
                     [&message.channel, &message.payload].map(|bytes| Reply::Bulk(bytes.clone()));
                 let kind = |name: &'static str| Reply::Bulk(name.into());
@@ -146,6 +151,13 @@ impl Subscriptions {
             }
             sent = sending => sent,
         }
+    }
+
+    /// Any API key may subscribe to one channel, and must not get what another publishes there.
+    fn may_read(&self, channel: &[u8]) -> bool {
+        let principal = &self.requester.principal;
+        channel != INVALIDATE_CHANNEL.as_bytes()
+            || principal.check_name(Right::Read, channel).is_ok()
     }
 
     /// No task is woken when a key is revoked, but each timeout check polls the connection.

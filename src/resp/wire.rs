@@ -67,6 +67,13 @@ pub(super) struct Wire {
     pub(super) is_disconnected: bool,
 }
 
+/// Why [`Wire::read_ahead`] has stopped.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum InputEnd {
+    Closed,
+    NoMemory,
+}
+
 /// What happened while a write was blocked.
 enum Progress {
     Written,
@@ -349,14 +356,22 @@ impl Wire {
             )
             .await;
         }
+        if self.read_ahead().await == InputEnd::NoMemory {
+            pending().await
+        }
+    }
+
+    /// Buffers the commands after the present one, to learn when the client has gone.
+    pub(super) async fn read_ahead(&mut self) -> InputEnd {
         while !self.is_disconnected && !self.has_canceled {
             if self.input.len() >= UNCOUNTED_BYTES
                 && !self.try_reserve(self.input.len() + UNCOUNTED_BYTES)
             {
-                return pending().await;
+                return InputEnd::NoMemory;
             }
             self.has_canceled = !matches!(self.read_at_most(UNCOUNTED_BYTES).await, Ok(true));
         }
+        InputEnd::Closed
     }
 
     /// Sends all buffered replies and closes the connection, lingering briefly so that the client

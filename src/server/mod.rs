@@ -298,6 +298,11 @@ pub fn start(
         http.serve_admin_requests(admin_receiver),
     ));
 
+    tasks.spawn(critical_forever(
+        "redirects",
+        edge.clone().serve_redirects(),
+    ));
+
     let sampled = edge.clone();
     tasks.spawn(critical_forever("history", async move {
         sampled.history.record(&sampled.node).await;

@@ -47,6 +47,8 @@ counters! {
     transactions: "shoal_transactions_total", "Scripts, MULTI blocks and commands that this node has coordinated as transactions across slots.";
     transaction_restarts: "shoal_transaction_restarts_total", "Attempts of transactions that were repeated, after a conflict or an election, or to obtain more memory or CPU time.";
     lock_waits: "shoal_lock_waits_total", "Times that a request has waited for a key that a transaction had locked.";
+    blocking_pops: "shoal_blocking_pops_total", "Blocking commands that clients have sent outside of transactions and scripts.";
+    feed_polls: "shoal_feed_polls_total", "Polls for changed keys that this node has sent, for its blocked, waiting and tracking clients.";
     subscriber_gaps: "shoal_subscriber_gaps_total", "Subscribers disconnected because this node missed a message from another node.";
     slow_subscribers: "shoal_slow_subscribers_total", "Subscribers disconnected because their unread messages or their patterns exceeded a limit.";
     link_relayed: "shoal_link_relayed_total", "Requests relayed through another member.";

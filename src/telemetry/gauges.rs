@@ -72,6 +72,9 @@ gauges! {
     under_replicated_slots: "shoal_under_replicated_slots", "Slots that this node holds, and whose in-sync replicas differ from their owners in the ring.";
     out_of_sync_slots: "shoal_out_of_sync_slots", "Slots that this node owns in the ring, but does not serve.";
     repair_waiting_slots: "shoal_repair_waiting_slots", "Slots that this node owns, but does not copy yet for lack of free memory (--repair-delay).";
+    blocked_clients: "shoal_blocked_clients", "Clients that wait for a key, in a blocking command or an HTTP request.";
+    tracking_clients: "shoal_tracking_clients", "Redis clients that have turned on CLIENT TRACKING.";
+    watched_keys: "shoal_watched_keys", "Keys that this node watches for its clients, counted once for each client.";
     request_bytes: "shoal_request_memory_bytes", "Bytes reserved for request bodies, pipelines, transactions and operations in flight.";
     response_bytes: "shoal_response_memory_bytes", "Bytes reserved for large values being sent to clients.";
     certificate_expiry: "shoal_tls_certificate_expiry_timestamp_seconds", "Expiry time of the node's TLS certificate or CA certificate in Unix seconds, or 0 if TLS is disabled.";

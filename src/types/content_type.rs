@@ -20,6 +20,9 @@ impl ContentType {
     /// The default Content-Type for raw values.
     pub const OCTETS: &str = "application/octet-stream";
 
+    /// Marks a [placeholder](crate::Entry::is_placeholder). Clients cannot store it.
+    pub const PLACEHOLDER: &str = "application/vnd.shoal.placeholder";
+
     /// Validates a string and converts it to a `ContentType`.
     ///
     /// # Errors

@@ -104,6 +104,14 @@ impl NewValue {
         }
     }
 
+    /// Creates a [placeholder](Entry::is_placeholder).
+    pub fn placeholder(ttl: Duration) -> NewValue {
+        NewValue {
+            content_type: ContentType::parse(ContentType::PLACEHOLDER).ok(),
+            ..NewValue::string(Bytes::new(), Some(ttl))
+        }
+    }
+
     /// Returns the entry that results if the value is stored under `version` at `now`.
     pub fn into_entry(self, version: Version, now: UptimeMs) -> Entry {
         let NewValue {
@@ -151,6 +159,13 @@ impl Entry {
         } else {
             None
         }
+    }
+
+    /// Whether the entry only holds the place of a value that a client is computing. A read of the
+    /// value reports it as a miss.
+    pub fn is_placeholder(&self) -> bool {
+        let content_type = self.content_type.as_ref().map(ContentType::as_str);
+        content_type == Some(ContentType::PLACEHOLDER) && self.value.is_empty()
     }
 
     /// Whether the entry has expired.

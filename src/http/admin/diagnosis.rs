@@ -143,6 +143,7 @@ async fn diagnose(edge: &HttpEdge, probes: bool) -> Value {
         "problems": edge.problems.lock().recent(node.clock.uptime_ms()),
         "slowest_command": slowest.map(|slow| (slow.command, slow.elapsed.as_micros() as u64)),
         "repair_waiting_slots": node.readings().repair_waiting_slots,
+        "blocking_pops": node.metrics.blocking_pops.get(),
         "timestamp": rfc3339(node.clock.wall()),
     })
 }

@@ -85,6 +85,10 @@ struct ClientGroup {
     #[serde(flatten)]
     identity: ClientIdentity,
     connections: usize,
+    /// How many of the connections wait for a key.
+    blocked: usize,
+    /// How many have turned on client tracking.
+    tracking: usize,
     commands: usize,
     last_command: String,
     idle_ms: u64,
@@ -113,6 +117,8 @@ impl ClientGroup {
                 library: state.library.clone(),
             },
             connections: 1,
+            blocked: client.caller.is_blocked().into(),
+            tracking: state.activity.tracking.is_some().into(),
             commands: state.activity.commands,
             idle_ms: now.since(state.activity.at),
         })
@@ -120,6 +126,8 @@ impl ClientGroup {
 
     fn add(&mut self, other: ClientGroup) {
         self.connections += other.connections;
+        self.blocked += other.blocked;
+        self.tracking += other.tracking;
         self.commands += other.commands;
         if other.idle_ms < self.idle_ms {
             self.idle_ms = other.idle_ms;

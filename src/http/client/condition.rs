@@ -60,6 +60,11 @@ impl ReadConditions {
         })))
     }
 
+    /// Whether there is an `If-None-Match`.
+    pub(crate) fn has_known_version(&self) -> bool {
+        self.if_none_match.is_some()
+    }
+
     /// Evaluates the preconditions against an entry's version.
     pub(crate) fn evaluate(&self, version: Version) -> Verdict {
         let version = version.to_string();

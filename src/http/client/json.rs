@@ -83,7 +83,14 @@ pub(crate) fn write_body(
                 object.field("ttl", &ceil_seconds(remaining));
             }
         }
-        (Outcome::Miss | Outcome::Verdict(_) | Outcome::Watched(_) | Outcome::Acknowledged, _) => {
+        (
+            Outcome::Miss
+            | Outcome::Verdict(_)
+            | Outcome::Watched(_)
+            | Outcome::Probed(_)
+            | Outcome::Acknowledged,
+            _,
+        ) => {
             object.key(operation.key());
             object.found(false);
             object.field("message", "key not found");

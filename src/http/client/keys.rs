@@ -5,11 +5,12 @@ use bytes::Bytes;
 use http_body_util::Either;
 use hyper::Method;
 use hyper::body::Body;
-use hyper::header::{HeaderName, HeaderValue};
+use hyper::header::{CACHE_CONTROL, ETAG, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 
 use super::condition::{ReadConditions, Verdict};
 use super::rmw::JsonRmw;
+use super::wait::{Wait, Waiting};
 use super::{condition, json, reply, rmw, value};
 use crate::commands::{Call, Page, Program};
 use crate::edge::{Denial, Principal, Routing, Tenant, is_degraded};
@@ -22,6 +23,7 @@ use crate::http::shared::response::HttpResponse;
 use crate::http::shared::state::HttpEdge;
 use crate::http::shared::{bodies, negotiation, request, response};
 use crate::node::{Done, NodeError, Operation, Outcome};
+use crate::runtime::Now;
 use crate::security::Right;
 use crate::types::{Condition, ContentType, Entry, Key, Kind, UnixMs, UptimeMs};
 
@@ -29,6 +31,13 @@ use crate::types::{Condition, ContentType, Entry, Key, Kind, UnixMs, UptimeMs};
 const TYPE: HeaderName = HeaderName::from_static("shoal-type");
 const ENCODING: HeaderName = HeaderName::from_static("shoal-encoding");
 const NEXT_CURSOR: HeaderName = HeaderName::from_static("shoal-next-cursor");
+
+/// What the statistics need to know about a request.
+struct Notes {
+    /// When it started, or last stopped waiting.
+    started: Now,
+    effect: Effect,
+}
 
 /// Serves a request for a single key. The path must start with [`PREFIX`] if `reach` is
 /// `Routing::Cluster`, and with [`INTERNAL_PREFIX`] otherwise.
@@ -43,7 +52,6 @@ pub(crate) async fn serve<B>(
 where
     B: Body<Data = Bytes, Error: std::fmt::Display> + Unpin,
 {
-    let started = edge.node.clock.now();
     let prefix = if reach == Routing::Cluster {
         PREFIX
     } else {
@@ -52,17 +60,20 @@ where
     let command = record::name_of_method(&head.method);
     let key = request::target_key(&head.uri.path()[prefix.len()..], head.uri.query());
 
-    let mut effect = record::OK;
+    let mut notes = Notes {
+        started: edge.node.clock.now(),
+        effect: record::OK,
+    };
     let result = match &key {
         Ok(key) => match check_rights(principal, &head.method, key) {
             Ok(()) => {
                 handle(
                     edge,
-                    requester.tenant,
+                    (requester, principal),
                     reach,
                     key.clone(),
                     (head, body),
-                    &mut effect,
+                    &mut notes,
                 )
                 .await
             }
@@ -71,13 +82,13 @@ where
         Err(error) => Err(error.clone()),
     };
 
-    let elapsed = edge.node.clock.now().since(started);
+    let elapsed = edge.node.clock.now().since(notes.started);
     requester.record(
         edge,
         command,
         key.as_ref().map_or(&[], Key::as_bytes),
         elapsed,
-        result.as_ref().map(|_| effect),
+        result.as_ref().map(|_| notes.effect),
     );
     result.unwrap_or_else(|error| error.to_response().map(Either::Left))
 }
@@ -95,26 +106,48 @@ fn check_rights(principal: &Principal, method: &Method, key: &Key) -> Result<(),
 
 async fn handle<B>(
     edge: &HttpEdge,
-    tenant: &Tenant,
+    (requester, principal): (Requester<'_>, &Principal),
     reach: Routing,
     key: Key,
-    request: (Parts, B),
-    effect: &mut Effect,
+    (head, body): (Parts, B),
+    notes: &mut Notes,
 ) -> Result<HttpResponse, ApiError>
 where
     B: Body<Data = Bytes, Error: std::fmt::Display> + Unpin,
 {
+    let tenant = requester.tenant;
+    let wait = match head.method {
+        Method::GET | Method::HEAD if reach == Routing::Cluster => {
+            Wait::parse(&head.headers, head.uri.query())?
+        }
+        _ => None,
+    };
     let (operation, response_format, conditions) =
-        parse_request(edge, tenant, reach, key, request).await?;
+        parse_request(edge, tenant, reach, key, (head, body)).await?;
     let conditions = conditions.as_deref();
     let is_wanted = |entry: &Entry| {
         conditions.is_none_or(|expected| expected.evaluate(entry.version) == Verdict::Send)
     };
 
-    let mut performed = edge.perform(tenant, &operation, reach, is_wanted).await?;
+    let (mut performed, lease) = if let Some(wait) = wait {
+        let waiting = Waiting {
+            edge,
+            requester,
+            principal,
+            read: &operation,
+            conditions,
+        };
+        // Boxed to keep the future of other requests small.
+        Box::pin(waiting.run(wait, &mut notes.started)).await?
+    } else {
+        (
+            edge.perform(tenant, &operation, reach, is_wanted).await?,
+            None,
+        )
+    };
     let is_degraded = is_degraded(&performed.done.outcome);
     rmw::convert_to_read(&mut performed.done)?;
-    *effect = record::effect(&operation, &performed.done.outcome);
+    notes.effect = record::effect(&operation, &performed.done.outcome);
 
     let (done, now) = (&performed.done, performed.at.ms());
     if let Some(response) = check_preconditions(done, conditions, now)? {
@@ -148,6 +181,14 @@ where
                 }
                 Choice::Neither => return Err(not_acceptable(entry)),
             }
+        }
+        (Outcome::Miss, _) if wait.is_some() => {
+            let mut response = reply::to_response(&operation, done, false, now);
+            // An HTTP cache must not hand one lease to several clients.
+            let headers = response.headers_mut();
+            headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+            headers.extend(lease.map(|version| (ETAG, reply::etag(version))));
+            response
         }
         (Outcome::Stored { version, .. }, ResponseFormat::Raw) => {
             reply::mark_degraded(reply::stored_raw(*version), is_degraded).map(response::buffered)

@@ -14,3 +14,4 @@ pub(super) mod scan;
 pub(super) mod status;
 pub(super) mod ttl;
 pub(super) mod value;
+mod wait;

@@ -141,6 +141,7 @@ pub(crate) fn status(outcome: &Outcome) -> StatusCode {
         | Outcome::Ran { .. }
         | Outcome::Verdict(_)
         | Outcome::Watched(_)
+        | Outcome::Probed(_)
         | Outcome::Acknowledged => StatusCode::OK,
     }
 }
@@ -166,7 +167,7 @@ pub(crate) fn with_headers(body: Bytes, entry: &Entry, now: UptimeMs) -> Respons
     response
 }
 
-fn etag(version: Version) -> HeaderValue {
+pub(crate) fn etag(version: Version) -> HeaderValue {
     let mut quoted = [b'"'; Version::TEXT_BYTES + 2];
     quoted[1..=Version::TEXT_BYTES].copy_from_slice(&version.to_ascii());
     HeaderValue::from_bytes(&quoted).unwrap_or(HeaderValue::from_static("\"\""))

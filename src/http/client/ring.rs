@@ -11,12 +11,13 @@ use axum::extract::{Extension, State};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use hyper::header::{ETAG, HeaderMap, HeaderName, HeaderValue};
+use hyper::header::{ETAG, HeaderMap, HeaderValue};
 use hyper::{Response, StatusCode};
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
 use super::condition;
+use super::wait::{WAIT_MAX, preferred_wait};
 use crate::edge::Principal;
 use crate::http::shared::error::ApiError;
 use crate::http::shared::response;
@@ -25,10 +26,6 @@ use crate::node::{Node, Routes};
 use crate::security::Right;
 use crate::types::Slot;
 
-/// The `Prefer` header (RFC 7240).
-const PREFER: HeaderName = HeaderName::from_static("prefer");
-/// Maximum long-poll duration. It is well below the 60 s timeout that is common in proxies.
-const WAIT_SECONDS_MAX: u64 = 30;
 /// The response encodes each slot's primary as a one-byte index into the member list. This value
 /// means that the slot has no owner, or that the primary's index does not fit in a byte.
 const UNKNOWN_PRIMARY: u8 = u8::MAX;
@@ -72,19 +69,8 @@ pub(crate) async fn serve(
 
 /// Parses the long-poll duration from `Prefer: wait=SECONDS`.
 fn wait_duration(headers: &HeaderMap) -> Duration {
-    let preferences = headers
-        .get_all(PREFER)
-        .iter()
-        .filter_map(|value| value.to_str().ok());
-    let seconds = preferences
-        .flat_map(|value| value.split(','))
-        .find_map(|preference| {
-            let (name, seconds) = preference.split_once('=')?;
-            name.trim()
-                .eq_ignore_ascii_case("wait")
-                .then(|| seconds.trim().parse().ok())?
-        });
-    Duration::from_secs(seconds.unwrap_or(0).min(WAIT_SECONDS_MAX))
+    let seconds = preferred_wait(headers).and_then(|text| text.parse().ok());
+    WAIT_MAX.min(Duration::from_secs(seconds.unwrap_or(0)))
 }
 
 fn ring_response(node: &Node, routes: &Routes, version: &str) -> Response<Bytes> {
@@ -124,6 +110,8 @@ fn with_version(mut response: Response<Bytes>, version: &str) -> Response<Bytes>
 
 #[cfg(test)]
 mod tests {
+    use hyper::header::HeaderName;
+
     use super::*;
 
     #[test]
@@ -135,7 +123,10 @@ mod tests {
             ("wait=soon", 0),
             ("", 0),
         ] {
-            let headers = HeaderMap::from_iter([(PREFER, HeaderValue::from_static(preferences))]);
+            let headers = HeaderMap::from_iter([(
+                HeaderName::from_static("prefer"),
+                HeaderValue::from_static(preferences),
+            )]);
             assert_eq!(
                 wait_duration(&headers),
                 Duration::from_secs(seconds),

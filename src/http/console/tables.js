@@ -74,6 +74,8 @@ export function clientGroups(clients) {
     ['clientName', 'long', (one) => [one.name, one.library].filter(Boolean).join(', ') || '–'],
     apiKey,
     ['connections', 'number', (one) => round(one.connections)],
+    ['blocked', 'number', (one) => (one.blocked ? round(one.blocked) : '–')],
+    ['tracking', 'number', (one) => (one.tracking ? round(one.tracking) : '–')],
     ['calls', 'number', (one) => round(one.commands)],
     ['lastCommand', null, (one) => commandName(one.last_command, one.protocol)],
     ['idle', 'number', (one) => duration(one.idle_ms / 1000)]);

@@ -38,6 +38,8 @@ const TEXTS = {
   host: ['Host', '主机'],
   clientName: ['Name', '名称'],
   connections: ['Connections', '连接数'],
+  blocked: ['Blocked', '阻塞中'],
+  tracking: ['Tracking', '跟踪中'],
   lastCommand: ['Last command', '最近的命令'],
   idle: ['Idle', '闲置时间'],
 
@@ -83,6 +85,7 @@ const TEXTS = {
   finding_no_quorum: ['{0} is below the quorum', '{0} 未达到法定人数'],
   finding_clock: ['the clocks differ', '时钟不一致'],
   finding_certificate: ['a certificate of {0} expires soon', '{0} 的证书即将过期'],
+  finding_queue_without_quorum: ['Blocking pops are used without a quorum', '使用了阻塞式弹出命令，但未设置法定人数'],
   finding_excluded: ['{0} is excluded from the ring', '{0} 已被排除在环外'],
   finding_zones: ['the zones are uneven', '各区域的节点数不均'],
   finding_memory: ['{0} is short of memory', '{0} 内存不足'],

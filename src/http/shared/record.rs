@@ -183,7 +183,7 @@ pub(crate) fn name_of_method(method: &Method) -> &'static CommandName {
 /// Returns the name of an operation of a batch.
 pub(crate) fn name_of_operation(operation: &Operation) -> &'static CommandName {
     match operation {
-        Operation::Get(_) | Operation::Watch(_) => &GET,
+        Operation::Get(_) | Operation::Watch(_) | Operation::Probe(..) => &GET,
         Operation::Put(..) => &PUT,
         Operation::Delete(..) => &DELETE,
         Operation::Run(_) => &PATCH,
@@ -210,6 +210,7 @@ pub(crate) fn effect(operation: &Operation, outcome: &Outcome) -> Effect {
         | Outcome::Ran { .. }
         | Outcome::Verdict(_)
         | Outcome::Watched(_)
+        | Outcome::Probed(_)
         | Outcome::Acknowledged => (Lookups::default(), "stored"),
     }
 }

@@ -131,6 +131,12 @@ pub(crate) fn format(headers: &HeaderMap) -> Result<Format, ApiError> {
         .map_err(|_| ApiError::invalid("the Content-Type header is not ASCII"))?;
     ContentType::check(text).map_err(|error| invalid_content_type(&error))?;
 
+    if text == ContentType::PLACEHOLDER {
+        return Err(ApiError::invalid(format!(
+            "the Content-Type {text} is reserved; take a lease with GET and fill=SECONDS"
+        )));
+    }
+
     let mut parts = text.split(';').map(str::trim);
     let essence = parts.next().unwrap_or_default();
     if essence.eq_ignore_ascii_case("application/x-www-form-urlencoded") {

@@ -196,6 +196,20 @@ impl Exec {
         keys + self.scripts().count()
     }
 
+    /// The keys of the commands that only read, and the `KEYS` of the scripts.
+    pub(in crate::node) fn tracked_keys(&self) -> Vec<Key> {
+        let reads = self
+            .calls
+            .iter()
+            .filter(|call| call.written_keys().is_empty());
+        let mut keys = Vec::from_iter(reads.flat_map(Call::keys).cloned());
+        for Eval { invocation, .. } in self.scripts() {
+            let names = invocation.keys.iter();
+            keys.extend(names.filter_map(|name| invocation.database.key(&name.0).ok()));
+        }
+        keys
+    }
+
     pub(in crate::node) fn program(&self) -> Option<&Operation> {
         self.program.as_ref()
     }

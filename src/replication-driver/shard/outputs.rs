@@ -161,9 +161,14 @@ impl LockedShard<'_> {
             let uptime = self.shards.context.clock.uptime();
             self.shards.commits.note(slot, uptime);
         }
+
+        let was_primary = self.state.logs.is_primary(slot);
         self.step(Input::Command(slot, command));
-        self.store
-            .set_primary(slot, self.state.logs.is_primary(slot));
+        let is_primary = self.state.logs.is_primary(slot);
+        self.store.set_primary(slot, is_primary);
+        if is_primary != was_primary {
+            self.shards.context.journal.record_election(slot);
+        }
     }
 
     /// Each delete is a record, and clients need room for theirs.
@@ -269,7 +274,14 @@ impl LockedShard<'_> {
                 }
             }
             Output::Event(slot, event) => context.tell(control::Input::Event(slot, event)),
-            Output::Apply(slot, record) => self.apply(slot, &record),
+            Output::Apply(slot, record) => {
+                self.apply(slot, &record);
+                if is_injected("change-before-commit") {
+                    context.journal.record(slot, &record.change);
+                }
+            }
+            Output::Committed(..) if is_injected("change-before-commit") => {}
+            Output::Committed(slot, record) => context.journal.record(slot, &record.change),
             Output::Reply(slot, id, Recorded(result)) => self.answer(slot, id, result),
             Output::Passed(slot, id) => self.answer(slot, id, Ok(Outcome::Acknowledged)),
             Output::Retry(slot, id) => _ = self.state.answers.remove(&(id, slot)),

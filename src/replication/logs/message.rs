@@ -97,6 +97,9 @@ pub enum Output<P: Payload> {
     /// Apply a record to the store. A delta to an entry that is absent or has another version drops
     /// the entry.
     Apply(Slot, Arc<Record<P>>),
+    /// Every member has a record of [`Output::Apply`], so no read can miss it any more. Only the
+    /// primary reports this, before the reply, and not for the records that an election carries on.
+    Committed(Slot, Arc<Record<P>>),
     /// Answer a write.
     Reply(Slot, RequestId, P::Reply),
     /// Answer the request that waits for a [barrier](super::Logs::barrier).

@@ -3,25 +3,30 @@
 //!
 //! Invariant: the backlog has every record that a follower has not acknowledged.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use shoal_types::Slot;
 use smallvec::SmallVec;
 
 use super::log::Log;
-use super::message::{Body, Change, Chunk, Lane, Output, Payload, Record, RequestId, Subscription};
+use super::message::{
+    Body, Change, Chunk, Completion, Lane, Output, Payload, Record, RequestId, Subscription,
+};
 use super::shared::Turn;
 use crate::local::Event;
 use crate::timing::{BULK_LAG_FACTOR, HEARTBEAT_MS, LEARNER_TICKS, RESEND_TICKS};
 use crate::{Condition, Instance, Row};
 
 #[derive(Clone, Debug, Hash)]
-pub(super) struct Primary {
+pub(super) struct Primary<P: Payload> {
     followers: SmallVec<[Follower; 1]>,
     /// The sequence number up to which every member has the log: Kafka's high watermark.
     committed: u64,
     /// The requests that wait for a sequence number without a record of their own.
     barriers: Vec<(u64, RequestId)>,
+    /// What each uncommitted [`Change::End`] has done to the store, in order.
+    endings: VecDeque<Arc<Record<P>>>,
 }
 
 #[derive(Clone, Debug, Hash)]
@@ -37,9 +42,9 @@ struct Follower {
     awaits_chunk: bool,
 }
 
-impl Primary {
+impl<P: Payload> Primary<P> {
     /// All members have started the epoch at `sequence`.
-    pub(super) fn new(row: &Row, sequence: u64) -> Primary {
+    pub(super) fn new(row: &Row, sequence: u64) -> Self {
         let followers = row
             .others(row.primary())
             .map(|node| Follower::new(node, true, sequence))
@@ -48,16 +53,20 @@ impl Primary {
             followers,
             committed: sequence,
             barriers: Vec::new(),
+            endings: VecDeque::new(),
         }
     }
 
-    /// Sends the record that was just appended to the log.
-    pub(super) fn replicate<P: Payload>(
+    /// Sends the record that was just appended to the log. If it ends an intent, `ending` is what
+    /// that has done to the store.
+    pub(super) fn replicate(
         &mut self,
         turn: &mut Turn<P>,
         log: &mut Log<P>,
         record: &Arc<Record<P>>,
+        ending: Option<Arc<Record<P>>>,
     ) {
+        self.endings.extend(ending);
         for follower in &self.followers {
             self.send(turn, log, follower, record);
         }
@@ -71,28 +80,18 @@ impl Primary {
         }
     }
 
-    pub(super) fn barrier<P: Payload>(
-        &mut self,
-        turn: &mut Turn<P>,
-        log: &mut Log<P>,
-        id: RequestId,
-    ) {
+    pub(super) fn barrier(&mut self, turn: &mut Turn<P>, log: &mut Log<P>, id: RequestId) {
         self.barriers.push((log.end(), id));
         self.advance(turn, log);
     }
 
     /// Returns whether a client has changed a key, and some member may not have that yet.
-    pub(super) fn has_uncommitted_write<P: Payload>(&self, log: &Log<P>) -> bool {
+    pub(super) fn has_uncommitted_write(&self, log: &Log<P>) -> bool {
         log.has_write_after(self.committed)
     }
 
     /// Returns the waiting requests to their coordinators.
-    pub(super) fn step_down<P: Payload>(
-        &self,
-        slot: Slot,
-        log: &Log<P>,
-        outputs: &mut Vec<Output<P>>,
-    ) {
+    pub(super) fn step_down(&self, slot: Slot, log: &Log<P>, outputs: &mut Vec<Output<P>>) {
         let writes = log
             .between(self.committed, log.end())
             .filter_map(|record| Some(record.completion.as_ref()?.id));
@@ -103,7 +102,7 @@ impl Primary {
         );
     }
 
-    pub(super) fn receive<P: Payload>(
+    pub(super) fn receive(
         &mut self,
         turn: &mut Turn<P>,
         log: &mut Log<P>,
@@ -148,7 +147,7 @@ impl Primary {
         }
     }
 
-    pub(super) fn send_chunk<P: Payload>(
+    pub(super) fn send_chunk(
         &mut self,
         turn: &mut Turn<P>,
         log: &Log<P>,
@@ -167,7 +166,7 @@ impl Primary {
 
     /// Probes the followers that are late. Only an election removes a member, but a learner is
     /// simply dropped.
-    pub(super) fn tick<P: Payload>(&mut self, turn: &mut Turn<P>, log: &mut Log<P>) {
+    pub(super) fn tick(&mut self, turn: &mut Turn<P>, log: &mut Log<P>) {
         for follower in self
             .followers
             .iter_mut()
@@ -210,13 +209,7 @@ impl Primary {
         self.advance(turn, log);
     }
 
-    fn acknowledge<P: Payload>(
-        &mut self,
-        turn: &mut Turn<P>,
-        log: &mut Log<P>,
-        index: usize,
-        sequence: u64,
-    ) {
+    fn acknowledge(&mut self, turn: &mut Turn<P>, log: &mut Log<P>, index: usize, sequence: u64) {
         let follower = &mut self.followers[index];
         let is_progress = sequence > follower.acknowledged;
         if is_progress {
@@ -237,13 +230,7 @@ impl Primary {
         }
     }
 
-    fn resend<P: Payload>(
-        &mut self,
-        turn: &mut Turn<P>,
-        log: &mut Log<P>,
-        index: usize,
-        sequence: u64,
-    ) {
+    fn resend(&mut self, turn: &mut Turn<P>, log: &mut Log<P>, index: usize, sequence: u64) {
         self.acknowledge(turn, log, index, sequence);
         let follower = &self.followers[index];
         if sequence < log.trimmed() && !follower.is_member {
@@ -256,13 +243,7 @@ impl Primary {
         }
     }
 
-    fn send<P: Payload>(
-        &self,
-        turn: &mut Turn<P>,
-        log: &Log<P>,
-        to: &Follower,
-        record: &Arc<Record<P>>,
-    ) {
+    fn send(&self, turn: &mut Turn<P>, log: &Log<P>, to: &Follower, record: &Arc<Record<P>>) {
         let others_have = self.acknowledged_by(log, |follower| follower.node != to.node);
         turn.send_on(
             to.lane(log),
@@ -272,18 +253,23 @@ impl Primary {
     }
 
     /// Answers what all members have, and trims what all followers have.
-    fn advance<P: Payload>(&mut self, turn: &mut Turn<P>, log: &mut Log<P>) {
+    fn advance(&mut self, turn: &mut Turn<P>, log: &mut Log<P>) {
         let committed = self.acknowledged_by(log, |follower| follower.delays_replies(turn));
-        for completion in log
-            .between(self.committed, committed)
-            .filter_map(|record| record.completion.as_ref())
-        {
-            turn.outputs.push(Output::Reply(
-                turn.slot,
-                completion.id,
-                completion.reply.clone(),
-            ));
+        for record in log.between(self.committed, committed) {
+            let applied = match record.change {
+                Change::None | Change::Prepare(_) => None,
+                Change::End(..) => self.endings.pop_front(),
+                _ => Some(record.clone()),
+            };
+            if let Some(applied) = applied {
+                turn.outputs.push(Output::Committed(turn.slot, applied));
+            }
+            if let Some(Completion { id, reply, .. }) = &record.completion {
+                turn.outputs
+                    .push(Output::Reply(turn.slot, *id, reply.clone()));
+            }
         }
+
         let passed = self
             .barriers
             .partition_point(|(sequence, _)| *sequence <= committed);
@@ -296,11 +282,7 @@ impl Primary {
         turn.shared.backlog_bytes -= log.trim(self.acknowledged_by(log, |_| true));
     }
 
-    fn acknowledged_by<P: Payload>(
-        &self,
-        log: &Log<P>,
-        counts: impl Fn(&&Follower) -> bool,
-    ) -> u64 {
+    fn acknowledged_by(&self, log: &Log<P>, counts: impl Fn(&&Follower) -> bool) -> u64 {
         self.followers
             .iter()
             .filter(counts)

@@ -25,7 +25,7 @@ pub(super) struct Replica<P: Payload> {
     /// The first node of the ISR. This copy saves each record a cache miss.
     primary: Instance,
     promised: Epoch,
-    role: Role,
+    role: Role<P>,
     log: Log<P>,
     /// The sequence number at which the members have started the epoch.
     started_at: u64,
@@ -36,12 +36,12 @@ pub(super) struct Replica<P: Payload> {
 }
 
 #[derive(Clone, Debug, Hash)]
-enum Role {
+enum Role<P: Payload> {
     /// Nothing waits for its acknowledgments, so a promise does not have to stop it.
     Learner(Learner),
     /// Any member that does not order writes.
     Member,
-    Primary(Primary),
+    Primary(Primary<P>),
 }
 
 impl<P: Payload> Replica<P> {
@@ -58,7 +58,7 @@ impl<P: Payload> Replica<P> {
         replica
     }
 
-    fn new(row: Row, role: Role) -> Self {
+    fn new(row: Row, role: Role<P>) -> Self {
         let log = Log::at(Position::default());
         Replica {
             primary: row.primary(),
@@ -130,9 +130,9 @@ impl<P: Payload> Replica<P> {
             return;
         }
         let record = self.next_record(change, completion);
-        self.apply(turn, record.clone());
+        let ending = self.apply(turn, record.clone());
         if let Role::Primary(primary) = &mut self.role {
-            primary.replicate(turn, &mut self.log, &record);
+            primary.replicate(turn, &mut self.log, &record, ending);
         }
     }
 
@@ -357,7 +357,8 @@ impl<P: Payload> Replica<P> {
         })
     }
 
-    fn apply(&mut self, turn: &mut Turn<P>, record: Arc<Record<P>>) {
+    /// For a record that ends an intent, returns what that does to the store.
+    fn apply(&mut self, turn: &mut Turn<P>, record: Arc<Record<P>>) -> Option<Arc<Record<P>>> {
         if let Some(completion) = &record.completion {
             turn.shared.results.insert(turn.slot, completion);
             if !matches!(record.change, Change::None)
@@ -374,18 +375,17 @@ impl<P: Payload> Replica<P> {
         match &record.change {
             Change::Prepare(intent) => turn.shared.locks.prepare(turn.slot, intent.clone()),
             Change::End(id, verdict) => {
-                let change = end_intent(turn, *id, *verdict);
-                self.change_store(
-                    turn,
-                    Arc::new(Record {
-                        position: record.position,
-                        change,
-                        completion: None,
-                    }),
-                );
+                let ending = Arc::new(Record {
+                    position: record.position,
+                    change: end_intent(turn, *id, *verdict),
+                    completion: None,
+                });
+                self.change_store(turn, ending.clone());
+                return Some(ending);
             }
             _ => self.change_store(turn, record),
         }
+        None
     }
 
     fn change_store(&mut self, turn: &mut Turn<P>, record: Arc<Record<P>>) {

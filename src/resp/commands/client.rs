@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use tracing::info;
 
-use super::{Call, Planned, reply};
+use super::{Call, Planned, reply, tracking};
 use crate::commands::{Error, Reply, excerpt};
 use crate::edge::{Client, ClientState};
 use crate::resp::session::Replies;
@@ -59,9 +59,13 @@ pub(super) fn client(call: &mut Call<'_, '_>) -> Planned {
                 "CLIENT NO-TOUCH is not supported; every read of a value counts as a use, but SCAN, TYPE and TTL do not",
             ));
         }
-        ("tracking", ..) => {
-            return Err(Error::new(
-                "CLIENT TRACKING is not supported; disable client-side caching",
+        ("tracking", _, 3..) => return tracking::tracking(call),
+        ("caching", _, 3..) => return tracking::caching(call),
+        ("getredir", _, 2) => return tracking::getredir(call),
+        ("trackinginfo", _, 2) => return tracking::info(call),
+        ("unblock", ..) => {
+            return Err(Error::unsupported(
+                "CLIENT UNBLOCK is not supported; use CLIENT KILL, or a timeout",
             ));
         }
         _ => return Err(call.unknown_subcommand()),

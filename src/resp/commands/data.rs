@@ -9,9 +9,10 @@
 //! more than a thousand keys is not atomic.
 
 use super::{Call, Plan, Planned, first, reply};
-use crate::commands::{self, BULK_DELETES, Error, Program, Reply, Spec};
+use crate::commands::{self, BULK_DELETES, BlockingPop, Error, Flags, Program, Reply, Spec};
 use crate::node::{Action, BATCH_OPERATIONS_MAX, Operation};
 use crate::resp::error::CommandResult;
+use crate::resp::requester::Requester;
 use crate::security::Right;
 use crate::telemetry::Limit;
 use crate::types::{Condition, NewValue};
@@ -26,6 +27,7 @@ pub(super) fn planner(spec: &Spec) -> fn(&mut Call<'_, '_>) -> Planned {
         "del" | "unlink" => del,
         "exists" | "touch" => exists,
         "object" => object,
+        _ if spec.flags.contains(Flags::BLOCKING) => block,
         _ => run,
     }
 }
@@ -48,16 +50,31 @@ pub(super) fn parse(call: &Call<'_, '_>) -> Result<commands::Call, Error> {
 
 /// The general form.
 fn run(call: &mut Call<'_, '_>) -> Planned {
-    let parsed = parse(call)?;
-    if !parsed.spans_slots() {
-        return Plan::single(Program::new(parsed, call.wall())?.into());
+    let action = action(call.session.requester()?, parse(call)?)?;
+    Ok(Plan::Run(action, Box::new(first)))
+}
+
+/// Returns how to run a command in its general form. The permissions for an [`Action::One`] have yet
+/// to be checked.
+pub(in crate::resp) fn action(
+    requester: &Requester,
+    call: commands::Call,
+) -> Result<Action, Error> {
+    if !call.spans_slots() {
+        let wall = requester.edge.node.clock.wall();
+        return Ok(Action::One(Program::new(call, wall)?.into()));
     }
 
-    let requester = call.session.requester()?;
-    requester.check_call(&parsed)?;
+    requester.check_call(&call)?;
     let mut exec = requester.exec();
-    exec.push_call(parsed);
-    Ok(Plan::Run(Action::Exec(exec), Box::new(first)))
+    exec.push_call(call);
+    Ok(Action::Exec(exec))
+}
+
+fn block(call: &mut Call<'_, '_>) -> Planned {
+    let pop = BlockingPop::new(&parse(call)?)?;
+    call.session.requester()?.check_call(pop.call())?;
+    Ok(Plan::Block(Box::new(pop)))
 }
 
 fn get(call: &mut Call<'_, '_>) -> Planned {

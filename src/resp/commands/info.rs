@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use super::server::REDIS_VERSION;
 use super::{Call, Plan, Planned, cluster, keyspace, reply, sentinel, statistics};
 use crate::commands::Reply;
+use crate::edge::Client;
 use crate::lua::sha1;
 use crate::membership::Readiness;
 use crate::pubsub::Namespace;
@@ -171,9 +172,14 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
         .max(used);
 
     let clients = format!(
-        "connected_clients:{} maxclients:{} blocked_clients:0 tracking_clients:0",
+        "connected_clients:{} maxclients:{} blocked_clients:{} tracking_clients:{}",
         shared.edge.redis_clients.open.lock().len(),
-        shared.edge.limits.connections
+        shared.edge.limits.connections,
+        shared
+            .edge
+            .redis_clients
+            .count(|client| client.caller.is_blocked()),
+        shared.edge.redis_clients.count(Client::is_tracking),
     );
 
     let sizes = [
@@ -219,7 +225,7 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
         "total_connections_received:{} total_commands_processed:{commands} instantaneous_ops_per_sec:{} \
          {traffic} rejected_connections:{} expired_keys:{} evicted_keys:{} keyspace_hits:{} keyspace_misses:{} \
          pubsub_channels:{} pubsub_patterns:{} pubsubshard_channels:{} total_error_replies:{}",
-        shared.edge.redis_clients.last_id.load(Ordering::Relaxed),
+        shared.edge.redis_clients.total.load(Ordering::Relaxed),
         shared.stats.commands.update(commands, now),
         metrics.refused(Limit::Connections) + metrics.refused(Limit::ConnectionsPerAddress),
         metrics.expirations.get(),

@@ -16,8 +16,9 @@ pub(crate) const OTHER: &str = "other";
 pub(crate) static GET: LazyLock<&CommandName> = LazyLock::new(|| find(b"get"));
 
 /// The subcommands that are counted separately, as in Redis. The others count as their command.
-const SUBCOMMANDS: &str = "client|getname client|id client|info client|kill client|list client|no-evict \
-    client|no-touch client|reply client|setinfo client|setname client|tracking cluster|countkeysinslot cluster|info \
+const SUBCOMMANDS: &str = "client|caching client|getname client|getredir client|id client|info client|kill client|list client|no-evict \
+    client|no-touch client|reply client|setinfo client|setname client|tracking client|trackinginfo \
+    cluster|countkeysinslot cluster|info \
     cluster|keyslot cluster|links cluster|myid cluster|nodes cluster|shards cluster|slots command|count command|docs \
     command|getkeys command|info command|list config|get config|resetstat config|set function|flush function|load \
     latency|histogram latency|latest memory|stats memory|usage object|encoding object|freq object|idletime \

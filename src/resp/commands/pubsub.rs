@@ -7,6 +7,7 @@ use crate::node::{Action, NodeError};
 use crate::pubsub::{Census, Message, NAME_BYTES_MAX, Namespace};
 use crate::resp::Port;
 use crate::resp::subscriptions::Change;
+use crate::resp::tracking::INVALIDATE_CHANNEL;
 use crate::security::Right;
 use crate::types::packed;
 
@@ -41,19 +42,22 @@ pub(super) fn change(call: &mut Call<'_, '_>) -> Planned {
 
     // Such a subscriber would wait forever, and keep what it has cached.
     let is_reserved = |name: &[u8]| {
-        ["__keyspace", "__keyevent", "__key*", "__redis__:"]
+        ["__keyspace", "__keyevent", "__key*"]
             .iter()
             .any(|prefix| name.starts_with(prefix.as_bytes()))
     };
     if !is_removal && names.iter().any(|name| is_reserved(name)) {
         return Err(Error::with_code(
             Error::UNSUPPORTED,
-            "shoal has no keyspace notifications and no client tracking",
+            "shoal has no keyspace notifications; use CLIENT TRACKING with BCAST",
         ));
     }
 
     // The Sentinel port has no data, and only its own channel.
     if !is_removal && call.session.port != Port::Sentinel {
+        // Every API key may listen for its own invalidations.
+        let mut names = names.clone();
+        names.retain(|name| namespace != Namespace::Channel || name != INVALIDATE_CHANNEL);
         requester
             .edge
             .check_subscriptions::<Error>(&requester.principal, namespace, &names)?;

@@ -11,6 +11,8 @@ use crate::types::{Database, glob};
 
 /// The Redis version that shoal reports. Clients check it to decide which commands they can use.
 pub(super) const REDIS_VERSION: &str = "7.2.4";
+/// The version in `HELLO`. redis-py refuses client-side caching with an earlier one.
+const HELLO_VERSION: &str = "7.4.0";
 /// Maximum number of `CONFIG GET` patterns. This bounds CPU time, because each pattern is matched
 /// against every setting.
 const PATTERNS_MAX: usize = 32;
@@ -62,7 +64,7 @@ pub(super) fn hello(call: &mut Call<'_, '_>) -> Planned {
 
     reply(Reply::map([
         ("server", Reply::bulk("redis")),
-        ("version", Reply::bulk(REDIS_VERSION)),
+        ("version", Reply::bulk(HELLO_VERSION)),
         ("proto", Reply::Integer(resp_version as i64)),
         ("id", Reply::Integer(call.session.client.id as i64)),
         ("mode", Reply::bulk(call.session.port.mode())),

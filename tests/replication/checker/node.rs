@@ -440,7 +440,7 @@ impl Node {
                 }
                 Output::Install(slot, chunk) => self.store.install(slot, &chunk),
                 // Stale entries stay, so that a transfer has to remove them.
-                Output::Release(_) => {}
+                Output::Release(_) | Output::Committed(..) => {}
             }
         }
 

@@ -231,7 +231,7 @@ impl Node {
                 }
                 Output::Install(slot, chunk) => self.store.install(slot, &chunk),
                 // The entries stay, so that a read of an obsolete replica returns a stale value.
-                Output::Release(_) => {}
+                Output::Release(_) | Output::Committed(..) => {}
                 Output::Passed(..)
                 | Output::Signal(..)
                 | Output::Poll(_)

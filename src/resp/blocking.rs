@@ -1,0 +1,273 @@
+//! Runs a blocking pop: probes its keys, pops the first that has an element for this client, or
+//! sleeps. [`Waiter`] decides whose turn it is.
+//!
+//! A sleeping client holds no request number, lock or place in `--max-requests`. A probe or a pop
+//! that has certainly failed is repeated, so the client sees nothing of a failover.
+//!
+//! Invariants:
+//! - The client is checked just before each pop. An element is never pushed back, because it could
+//!   outlive a flush.
+//! - Neither the timeout nor a shutdown cancels a pop in flight.
+
+use std::future::poll_fn;
+use std::io;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::OptionFuture;
+use tokio::task::unconstrained;
+use tokio::time::{Instant, sleep_until};
+
+use super::commands::{data, first};
+use super::error::{CommandResult, read_error};
+use super::requester::Requester;
+use super::session::Session;
+use super::wire::{InputEnd, Wire};
+use super::{pushes, results};
+use crate::commands::{BlockingPop, Error, Reply};
+use crate::edge::ConnectionState;
+use crate::feed::{Turn, Waiter};
+use crate::node::{Action, Finished, NodeError, Operation, Order, Outcome};
+use crate::types::{Key, is_injected};
+
+const NO_MEMORY: Error = Error::from_static(
+    Error::TOO_LARGE,
+    "cannot wait: the commands that follow do not fit in memory (--max-body-memory)",
+);
+
+/// A connection during a blocking command.
+pub(super) struct Blocked<'a, 's> {
+    session: &'a mut Session<'s>,
+    wire: &'a mut Wire,
+    state: &'a ConnectionState,
+    /// The time of the latest probes and pop.
+    elapsed: Duration,
+    has_slept: bool,
+}
+
+impl<'a, 's> Blocked<'a, 's> {
+    pub(super) fn new(
+        session: &'a mut Session<'s>,
+        wire: &'a mut Wire,
+        state: &'a ConnectionState,
+    ) -> Blocked<'a, 's> {
+        Blocked {
+            session,
+            wire,
+            state,
+            elapsed: Duration::ZERO,
+            has_slept: false,
+        }
+    }
+
+    /// Returns the reply, and the time that it has taken apart from waiting. If the session is
+    /// closing afterwards, nothing was popped, and the client must get no reply.
+    pub(super) async fn pop(mut self, pop: &BlockingPop) -> io::Result<(CommandResult, Duration)> {
+        // A client that does not read must not hold up the waiters behind it.
+        self.wire.flush().await?;
+        let result = match self.session.requester().cloned() {
+            Ok(requester) => self.wait(&requester, pop).await?,
+            Err(error) => Err(error),
+        };
+        Ok((result, self.elapsed))
+    }
+
+    async fn wait(
+        &mut self,
+        requester: &Requester,
+        pop: &BlockingPop,
+    ) -> io::Result<CommandResult> {
+        let Requester { edge, tenant, .. } = requester;
+        edge.node.metrics.blocking_pops.inc();
+        let mut waiter = match edge.node.waiter(pop, &tenant.subscribers.subscriptions) {
+            Ok(waiter) => waiter,
+            Err(error) => return Ok(Err(error.into())),
+        };
+
+        let deadline = pop
+            .timeout
+            .and_then(|time| Instant::now().checked_add(time));
+        let has_timed_out = || deadline.is_some_and(|at| at <= Instant::now());
+        let caller = self.session.caller;
+        let mut blocked = None;
+        loop {
+            let is_last = has_timed_out();
+            if let Some(result) = self.attempt(requester, pop, &mut waiter, is_last).await {
+                return Ok(result);
+            }
+            if is_last {
+                return Ok(Ok(Reply::NullArray));
+            }
+
+            blocked.get_or_insert_with(|| caller.block());
+            let until = waiter.next_probe().into_iter().chain(deadline).min();
+            self.sleep(&waiter, until).await?;
+            if let Some(result) = self.check_client(pop) {
+                return Ok(result);
+            }
+        }
+    }
+
+    /// Probes the keys that are due, and pops one if it can. Returns the reply if the command is
+    /// over. At its timeout, a waiter pops even out of turn.
+    async fn attempt(
+        &mut self,
+        requester: &Requester,
+        pop: &BlockingPop,
+        waiter: &mut Waiter,
+        is_last: bool,
+    ) -> Option<CommandResult> {
+        self.elapsed = Duration::ZERO;
+        let (indexes, probes): (Vec<_>, Vec<_>) = waiter
+            .probes(is_last)
+            .into_iter()
+            .map(|(index, key, ticket)| (index, Operation::Probe(key, Box::new(ticket))))
+            .unzip();
+        if probes.is_empty() {
+            return None;
+        }
+        let probed = self.run(requester, Action::Each(probes)).await;
+
+        let results = probed.operations.iter().zip(probed.results);
+        for (index, (probe, result)) in indexes.into_iter().zip(results) {
+            let turn = match result.map(|done| done.outcome) {
+                Ok(Outcome::Probed(probed)) => waiter.record(index, Some(probed)),
+                Ok(_) => waiter.record(index, None),
+                Err(error) if error.may_be_applied() || is_transient(&error) => {
+                    waiter.retry(index);
+                    continue;
+                }
+                Err(error) => return Some(self.fail(error)),
+            };
+
+            match turn {
+                Turn::WrongType if !self.has_slept => return Some(Err(Error::WRONG_TYPE)),
+                Turn::Pop => {}
+                Turn::Others if is_last => {}
+                Turn::Empty if is_injected("pop-without-probe") => {}
+                Turn::Others | Turn::Empty | Turn::WrongType => continue,
+            }
+            if let Some(result) = self.check_client(pop) {
+                return Some(result);
+            }
+            match self.take(requester, pop, probe.key()).await {
+                Some(Ok(Reply::Null | Reply::NullArray)) => {}
+                Some(result) => return Some(result),
+                None => waiter.retry(index),
+            }
+        }
+        None
+    }
+
+    /// Pops `source`. Returns `None` if that has certainly failed, and is worth repeating.
+    async fn take(
+        &mut self,
+        requester: &Requester,
+        pop: &BlockingPop,
+        source: &Key,
+    ) -> Option<CommandResult> {
+        let action = match data::action(requester, pop.pop(source)) {
+            Ok(action) => action,
+            Err(error) => return Some(Err(error)),
+        };
+        let mut finished = self.run(requester, action).await;
+        if let Some(tracking) = &mut self.session.tracking {
+            tracking.note_writes(finished.written_slots());
+        }
+
+        match &finished.results[0] {
+            Err(error) if is_transient(error) => return None,
+            Err(error) if error.may_be_applied() && is_injected("ambiguous-pop-is-repeated") => {
+                return None;
+            }
+            _ => {}
+        }
+        let Requester { edge, tenant, .. } = requester;
+        Some(results::reply(edge, tenant, &mut finished, Box::new(first)))
+    }
+
+    async fn run(&mut self, requester: &Requester, action: Action) -> Finished {
+        let Requester { edge, tenant, .. } = requester;
+        let keys = action.key_count();
+        let finished = edge.run(tenant, Order::ByKey, [action], keys).next().await;
+        self.elapsed += finished.elapsed;
+        finished
+    }
+
+    /// Sends pushes until there may be something to do.
+    async fn sleep(&mut self, waiter: &Waiter, until: Option<Instant>) -> io::Result<()> {
+        // The waiter has the memory of its keys.
+        self.wire.shrink(self.session.transaction.bytes());
+        self.has_slept = true;
+
+        loop {
+            let session = &*self.session;
+            // Whatever closes a connection or checks its timeouts also polls it.
+            let must_check = |_: &mut Context<'_>| {
+                let requester = session.requester.as_ref();
+                let authorizer = &session.shared.edge.authorizer;
+                let is_valid = requester.is_ok_and(|own| authorizer.is_still_valid(&own.principal));
+                if is_valid && !self.state.is_closing() {
+                    Poll::Pending
+                } else {
+                    Poll::Ready(())
+                }
+            };
+
+            tokio::select! {
+                biased;
+                () = poll_fn(must_check) => break,
+                _ = self.wire.read_ahead(), if !is_injected("pop-for-gone-client") => break,
+                () = poll_fn(|context| waiter.poll_woken(context)) => break,
+                Some(()) = OptionFuture::from(until.map(sleep_until)) => break,
+                () = pushes::ready(session) => {}
+            }
+            pushes::send(self.session, self.wire).await?;
+        }
+
+        self.wire.turn().await;
+        self.session.arrived = Some(self.session.shared.edge.node.clock.now());
+        Ok(())
+    }
+
+    /// Ends the command if the client has gone or has lost its rights, or if the node closes the
+    /// connection.
+    fn check_client(&mut self, pop: &BlockingPop) -> Option<CommandResult> {
+        let input = unconstrained(self.wire.read_ahead()).now_or_never();
+        let has_gone = input == Some(InputEnd::Closed) && !is_injected("pop-for-gone-client");
+        if has_gone || self.state.is_closing() || self.session.client.is_killed() {
+            self.session.is_closing = true;
+            return Some(Ok(Reply::NullArray));
+        }
+        // Behind unread input, the end of the connection would go unnoticed.
+        if input == Some(InputEnd::NoMemory) {
+            return Some(Err(NO_MEMORY));
+        }
+
+        if !self.session.refresh_auth() {
+            return None;
+        }
+        let requester = self.session.requester();
+        let allowed = requester.and_then(|requester| requester.check_call(pop.call()));
+        allowed.err().map(Err)
+    }
+
+    /// A node that loses its quorum disconnects its waiters, so that they find one that serves.
+    fn fail(&mut self, error: NodeError) -> CommandResult {
+        if self.has_slept && matches!(error, NodeError::NoQuorum(_)) {
+            self.session.is_closing = true;
+            return Ok(Reply::NullArray);
+        }
+        self.session.shared.edge.count_failure(&error);
+        Err(read_error(error))
+    }
+}
+
+/// Whether nothing has changed, and another attempt at this node may succeed.
+fn is_transient(error: &NodeError) -> bool {
+    matches!(
+        error,
+        NodeError::Overloaded(_) | NodeError::Undecided(_) | NodeError::NodeNotFound(_)
+    )
+}
