@@ -518,12 +518,7 @@ impl Replicas {
         }
 
         let changes = self.context.journal.read(poll).await;
-        let covered = if is_injected("cover-without-leases") {
-            let mut own = self.by_primary(&poll.slots);
-            own.remove(&self.me()).unwrap_or_default()
-        } else {
-            self.current(&poll.slots)
-        };
+        let covered = self.current(&poll.slots);
         Changes { covered, ..changes }
     }
 

@@ -22,7 +22,7 @@ const BUGS: [(&str, u64, u64); 9] = [
 ];
 
 /// The bugs that need a scripted scenario, with a part of its name.
-const SCRIPTED_BUGS: [(&str, &str); 12] = [
+const SCRIPTED_BUGS: [(&str, &str); 28] = [
     ("seeds-uncalled", "restarted_seed"),
     ("bulk-skips-locked", "no_old_or_untagged"),
     ("unlock-before-publish", "messages_follow"),
@@ -35,6 +35,22 @@ const SCRIPTED_BUGS: [(&str, &str); 12] = [
     ("torn-reads", "see_a_transaction_whole"),
     ("token-outlives-write", "notices_any_write"),
     ("silent-is-dead", "lost_datagrams"),
+    ("change-before-commit", "two_close_writes"),
+    ("read-before-watch", "two_close_writes"),
+    ("eviction-is-no-change", "flushes_and_evictions"),
+    ("flush-is-no-change", "flushes_and_evictions"),
+    ("election-without-gap", "a_merge_deletes"),
+    ("overflow-without-gap", "left_the_journal"),
+    ("cover-without-gap", "before_its_slot_is_polled"),
+    ("cover-never-expires", "in_any_failure"),
+    ("uncovered-without-gap", "in_any_failure"),
+    ("watch-is-forgotten", "no_memory_to_watch"),
+    ("own-write-is-late", "its_own_write"),
+    ("turn-is-not-passed-on", "timed_out_or_left"),
+    ("pop-for-gone-client", "timed_out_or_left"),
+    ("pop-without-probe", "costs_the_others_no_job"),
+    ("ambiguous-pop-is-repeated", "unknown_outcome_is_reported"),
+    ("lease-is-unconditional", "absent_key_once"),
 ];
 
 /// States of large or busy clusters, in which the guarantees must hold. The columns are those of

@@ -23,7 +23,7 @@ use crate::operation::{Action, Outcome};
 use crate::world::{Access, CLUSTER, clock_ms};
 
 /// How long a client waits for a response.
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The Redis reply for a missing key.
 pub(crate) const NIL: &str = "$-1";
@@ -249,14 +249,19 @@ pub(crate) async fn redis_pipeline(
 }
 
 /// A Redis connection.
-pub(crate) struct Connection(BufReader<TcpStream>);
+pub(crate) struct Connection {
+    stream: BufReader<TcpStream>,
+    /// The keys of the invalidations that have arrived. `None` stands for all keys.
+    pub(crate) invalidated: Vec<Option<String>>,
+}
 
 impl Connection {
     pub(crate) async fn open(node: SocketAddr) -> Result<Connection, Failure> {
         let stream = TcpStream::connect(node).await;
-        Ok(Connection(BufReader::new(
-            stream.map_err(|_| Failure::NotSent)?,
-        )))
+        Ok(Connection {
+            stream: BufReader::new(stream.map_err(|_| Failure::NotSent)?),
+            invalidated: Vec::new(),
+        })
     }
 
     /// Sends commands in one pipeline. Each is split into arguments at spaces. Returns the elements
@@ -274,31 +279,52 @@ impl Connection {
                 .collect();
             request += &format!("*{}\r\n{}", arguments.len(), arguments.concat());
         }
-        self.0
+        self.stream
             .write_all(request.as_bytes())
             .await
             .map_err(unknown)?;
 
-        let mut lines = (&mut self.0).lines();
+        let mut replies = Vec::new();
+        while replies.len() < commands.len() {
+            let is_push = self
+                .stream
+                .fill_buf()
+                .await
+                .map_err(unknown)?
+                .starts_with(b">");
+            let elements = self.read_elements().await?;
+            if is_push {
+                let keys = elements.into_iter().skip(1);
+                self.invalidated
+                    .extend(keys.map(|key| (key != NIL).then_some(key)));
+            } else {
+                replies.push(elements);
+            }
+        }
+        Ok(replies)
+    }
+
+    async fn read_elements(&mut self) -> Result<Vec<String>, Failure> {
+        let mut lines = (&mut self.stream).lines();
         let mut next_line = async || {
             let line = lines.next_line().await.map_err(unknown)?;
             line.ok_or_else(|| unknown("connection closed"))
         };
 
-        let mut replies = vec![Vec::new(); commands.len()];
-        for reply in &mut replies {
-            let mut pending = 1;
-            while pending > 0 {
-                pending -= 1;
-                let line = next_line().await?;
-                match line.strip_prefix('*').map(str::parse::<usize>) {
-                    Some(Ok(elements)) => pending += elements,
-                    _ if line.starts_with('$') && line != NIL => reply.push(next_line().await?),
-                    _ => reply.push(line),
-                }
+        let (mut elements, mut pending) = (Vec::new(), 1);
+        while pending > 0 {
+            pending -= 1;
+            let line = next_line().await?;
+            let count = line.get(1..).and_then(|count| count.parse::<usize>().ok());
+            match (line.chars().next(), count) {
+                (Some('*' | '>'), Some(count)) => pending += count,
+                (Some('%'), Some(count)) => pending += 2 * count,
+                (Some('$'), Some(_)) => elements.push(next_line().await?),
+                (Some('_'), _) => elements.push(NIL.into()),
+                _ => elements.push(line),
             }
         }
-        Ok(replies)
+        Ok(elements)
     }
 }
 

@@ -4,8 +4,10 @@
 mod convergence;
 mod counters;
 mod full_cache;
+mod jobs;
 mod ledger;
 mod load;
+pub(crate) mod local_caches;
 mod locks;
 mod messages;
 mod rmw;
@@ -350,6 +352,18 @@ impl Workload {
             )
         });
 
+        // In a full cache, the jobs could be evicted, and the reads would count as uses.
+        let mut waiting = Vec::new();
+        if !self.schedule.is_full_cache() && (seed % 3 != 1 || self.schedule.is_planned()) {
+            let random = |number: usize| StdRng::seed_from_u64(seed ^ ((number as u64 + 1) << 35));
+            waiting.push(tokio::task::spawn_local(
+                self.clone().work_on_jobs(random(0)),
+            ));
+            waiting.extend((0..self.schedule.total_nodes()).map(|node| {
+                tokio::task::spawn_local(self.clone().cache_locally(node, random(node + 1)))
+            }));
+        }
+
         let mut locks = Vec::new();
         if self.schedule.has_strict_partition() && !self.schedule.is_full_cache() {
             locks = self.contend_for_locks(StdRng::seed_from_u64(!seed)).await;
@@ -371,8 +385,8 @@ impl Workload {
         if let Err(reason) = self.check_agreement(self.schedule.total_nodes()).await {
             self.fail(format!("membership did not converge: {reason}"));
         }
-        if let Some(messages) = messages {
-            messages.await?;
+        for client in messages.into_iter().chain(waiting) {
+            client.await?;
         }
 
         let mut appends = Vec::new();

@@ -6,6 +6,7 @@ mod commits;
 mod full_cache;
 mod pipelines;
 mod transactions;
+mod waiting;
 mod workload;
 
 use std::collections::BTreeSet;

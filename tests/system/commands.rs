@@ -166,7 +166,7 @@ fn refusals_have_their_own_codes_and_are_counted_by_command() {
     assert!(poll(WAIT_TIMEOUT, || redis.query("SET k v") == "OK"));
 
     redis.expect(&[
-        ("BLPOP s 0", "-UNSUPPORTED…"),
+        ("PFADD s a", "-UNSUPPORTED…"),
         ("JSON.GET k", "-UNSUPPORTED…"),
         ("EVAL redis.call('xlen','s') 0", "-UNSUPPORTED…"),
     ]);
@@ -195,7 +195,7 @@ fn refusals_have_their_own_codes_and_are_counted_by_command() {
     };
     assert!(
         counted.len() == 6
-            && ["blpop", "other", "eval", "xlen", "set", "setrange"]
+            && ["pfadd", "other", "eval", "xlen", "set", "setrange"]
                 .into_iter()
                 .all(is_counted),
         "{counted:#?}"

@@ -59,6 +59,7 @@ mod tls;
 mod traces;
 mod transactions;
 mod upgrade;
+mod waiting;
 mod zones;
 
 use parking_lot::{Mutex, MutexGuard};

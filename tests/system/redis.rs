@@ -129,6 +129,7 @@ fn format_frame(frame: &Frame) -> String {
                 all.iter().map(format_frame).collect::<Vec<_>>().join(" ")
             )
         }
+        Frame::Push(all) => format!(">{}", format_frame(&Frame::Array(Some(all.clone())))),
         Frame::Map(all) => {
             let pairs = all
                 .iter()
@@ -183,7 +184,7 @@ fn redis_and_http_share_one_keyspace() {
         ("HELLO 3", "{server=redis…"),
         ("HGETALL user", "{name=Alice age=7}"),
     ]);
-    redis.expect(&[("GET none", "null"), ("BLPOP a b", "-UNSUPPORTED unknown command 'BLPOP', with args beginning with: 'a' 'b' (shoal has no blocking commands; poll with LPOP, LMOVE or ZPOPMIN)")]);
+    redis.expect(&[("GET none", "null"), ("XLEN a", "-UNSUPPORTED unknown command 'XLEN', with args beginning with: 'a' (shoal has no streams…")]);
     for (command, alternative) in [
         ("MONITOR", "access-log"),
         ("DUMP a", "shoal copy"),

@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use super::server::REDIS_VERSION;
 use super::{Call, Plan, Planned, cluster, keyspace, reply, sentinel, statistics};
 use crate::commands::Reply;
-use crate::edge::Client;
 use crate::lua::sha1;
 use crate::membership::Readiness;
 use crate::pubsub::Namespace;
@@ -171,15 +170,15 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
         .fetch_max(used, Ordering::Relaxed)
         .max(used);
 
+    let open = shared.edge.redis_clients.all();
     let clients = format!(
         "connected_clients:{} maxclients:{} blocked_clients:{} tracking_clients:{}",
-        shared.edge.redis_clients.open.lock().len(),
+        open.len(),
         shared.edge.limits.connections,
-        shared
-            .edge
-            .redis_clients
-            .count(|client| client.caller.is_blocked()),
-        shared.edge.redis_clients.count(Client::is_tracking),
+        open.iter()
+            .filter(|client| client.caller.is_blocked())
+            .count(),
+        open.iter().filter(|client| client.is_tracking()).count(),
     );
 
     let sizes = [

@@ -135,6 +135,66 @@ def channels():
         yield {"both members hear each message in order": lambda name: runner.run(chat(name))}
 
 
+def channels_core():
+    from channels_redis.core import RedisChannelLayer
+
+    sender, *servers = (RedisChannelLayer(hosts=[URL]) for _ in range(3))
+
+    async def chat(name):
+        members = [(server, await server.new_channel()) for server in servers]
+        for server, channel in members:
+            await server.group_add(name, channel)
+
+        async def listen(server, channel):
+            return "".join([(await server.receive(channel))["text"] for _ in range(5)])
+
+        heard = asyncio.gather(*(listen(*member) for member in members))
+        for number in range(5):
+            await sender.group_send(name, {"type": "chat", "text": str(number)})
+        return await asyncio.wait_for(heard, 20)
+
+    with asyncio.Runner() as runner:
+        yield {"both members receive each message in order": lambda name: runner.run(chat(name))}
+
+
+def celery():
+    from celery import chord
+    from tasks import app, double, total
+
+    def jobs(name):
+        result = chord(double.s(name, number) for number in range(10))(total.s())
+        return {"sum": result.get(timeout=30), "runs": int(app.backend.client.get(name))}
+
+    command = [sys.executable, "-m", "celery", "--app=tasks", "worker", "--pool=threads", "--concurrency=4", "--loglevel=warning"]
+    with subprocess.Popen(command, cwd=Path(__file__).parent, stdout=sys.stderr, env={"PYTHONDONTWRITEBYTECODE": "1"}) as worker:
+        yield {"chord of 10 tasks": jobs}
+        worker.kill()
+
+
+def client_cache():
+    import redis
+    from redis.cache import CacheConfig
+
+    cached, plain = redis.from_url(URL, protocol=3, cache_config=CacheConfig()), redis.from_url(URL)
+
+    def follows(name):
+        seen = []
+        for change, expected in ((partial(plain.set, value="a"), b"a"), (partial(plain.set, value="b"), b"b"), (plain.delete, None)):
+            cached.get(name)
+            change(name)
+            deadline = time.monotonic() + 10
+            while cached.get(name) != expected and time.monotonic() < deadline:
+                time.sleep(0.005)
+            seen.append(cached.get(name) == expected)
+        return seen
+
+    def is_cached(name):
+        cached.get(name)
+        return any(name in key.redis_keys for key in cached.get_cache().collection)
+
+    yield {"value is cached": is_cached, "cache follows two writes and a delete": follows}
+
+
 def traefik(binary):
     limit = {"average": 1, "period": "1h", "burst": 5, "sourceCriterion": {"requestHeaderName": "User"}}
     limit["redis"] = {"endpoints": ["127.0.0.1:6379"]}

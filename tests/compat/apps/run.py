@@ -24,7 +24,10 @@ from nodes import PORTS, ROOT, Nodes, in_namespace
 
 WORK = ROOT / "target/apps"
 PYTHON, TRAEFIK = WORK / "venv/bin/python", WORK / "traefik/bin/traefik"
+# redis-py caches only with Redis 7.4 or later, which Debian does not have.
+REDIS = WORK / "redis/bin/redis-server"
 PACKAGES = ["limits==5.8.0", "channels-redis==4.3.0", "redis==7.4.1", "django==5.2.7", "django-cacheops==7.2", "django-redisboard==9.0.0"]
+PACKAGES += ["celery==5.7.0"]
 QUICK = {
     "laravel": ["php", HERE / "laravel.php"],
     "symfony": ["php", HERE / "symfony.php"],
@@ -33,6 +36,10 @@ QUICK = {
     "cacheops": [PYTHON, HERE / "checks.py", "cacheops"],
     "redisboard": [PYTHON, HERE / "checks.py", "redisboard"],
     "channels": [PYTHON, HERE / "checks.py", "channels"],
+    "channels-core": [PYTHON, HERE / "checks.py", "channels_core"],
+    "celery": [PYTHON, "-B", HERE / "checks.py", "celery"],
+    "sidekiq": ["ruby", HERE / "sidekiq.rb"],
+    "client-cache": [PYTHON, HERE / "checks.py", "client_cache"],
     "traefik": [PYTHON, HERE / "checks.py", "traefik", TRAEFIK],
 }
 ALL = {**QUICK, "rails": ["ruby", HERE / "rails.rb"]}
@@ -48,6 +55,7 @@ def fetch():
         run(sys.executable, "-m", "venv", WORK / "venv")
         run(PYTHON, "-m", "pip", "--quiet", "--disable-pip-version-check", "install", *PACKAGES)
         run("micromamba", "create", "--quiet", "--yes", "--prefix", WORK / "traefik", "--channel", "conda-forge", "traefik=3.7")
+        run("micromamba", "create", "--quiet", "--yes", "--prefix", WORK / "redis", "--channel", "conda-forge", "redis-server>=7.4")
         done.write_text(str(PACKAGES))
 
 
@@ -70,7 +78,7 @@ def is_error(result):
 
 
 def with_redis(name, log):
-    command = ["redis-server", "--port", str(PORTS[0]), "--save", "", "--maxmemory-policy", POLICY]
+    command = [REDIS, "--port", str(PORTS[0]), "--save", "", "--maxmemory-policy", POLICY]
     with subprocess.Popen(command, stdout=log, cwd=WORK) as redis, contextlib.ExitStack() as stack:
         stack.callback(redis.kill)
         while subprocess.run(["redis-cli", "-p", str(PORTS[0]), "ping"], capture_output=True).returncode:

@@ -24,4 +24,7 @@ def map_case(context, case):
         for name in ("If-Match", "If-None-Match"):
             if case.headers and case.headers.get(name) == "0":
                 case.headers[name] = "*"
+    if case.query and "fill" in case.query:
+        # Nobody fills the key, so the next request for it would wait.
+        case.headers = {**(case.headers or {}), "Prefer": "wait=0"}
     return case

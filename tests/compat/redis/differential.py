@@ -155,6 +155,8 @@ class Generator:
             return choice([0, 1, 2, -1, -2, "many"])
         if name in ("count", "cursor", "offset", "destination-db"):
             return choice([0, 0, 0, 1, 1, 2, 15, -1, "many"] + {"count": [-3], "offset": [900, 2**40]}.get(name, []))
+        if name == "timeout":
+            return choice([0.002] * 8 + [-1, "soon", "1e300", ""])
         if name == "field":
             return choice(["f", "g", "", "long" * 200])
         return choice({"key": KEYS, "integer": INTEGERS, "double": FLOATS, "pattern": ["*", "f*", "[^f]", ""]}.get(kind, STRINGS))
@@ -344,6 +346,8 @@ def main():
     seed, steps = (int(word) for word in [*arguments, *[1, 10_000][len(arguments) :]])
     WORK.mkdir(parents=True, exist_ok=True)
     with open(WORK / "differential.servers.log", "w") as log, Nodes(log), oracle(PORTS[3], log):
+        # Redis checks the timeouts of blocked clients only this often.
+        Connection(PORTS[3], 2).send([["config", "set", "hz", 500]])
         run(seed, steps)
         run_concurrently(seed, steps // 50)
 

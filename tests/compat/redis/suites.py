@@ -37,9 +37,10 @@ COMMANDS = """get set setex psetex setnx getset getdel getex mget mset msetnx de
     eval evalsha eval_ro evalsha_ro script|load script|exists script|flush script|kill client|kill client|setinfo wait waitaof
     slowlog|get slowlog|len slowlog|reset latency|histogram latency|latest latency|history
     cluster|slots cluster|shards cluster|nodes cluster|info cluster|myid cluster|keyslot
+    client|tracking client|caching client|getredir client|trackinginfo
     @set @sortedset @list @pubsub""".split()
 # What the categories above include, but shoal does not have.
-EXCLUDED = ["@blocking", "sort", "sort_ro"]
+EXCLUDED = ["sort", "sort_ro"]
 
 
 def tcl(*units):
@@ -82,6 +83,7 @@ SUITES = {
     "redis-py-lock": redis_py(3, "lock"),
     "redis-py-cluster": redis_py_cluster("cluster_transaction"),
     "tcl-scripting": tcl("scripting"),
+    "tcl-tracking": tcl("tracking"),
     "tcl-multi": tcl("multi"),
     "tcl-pubsub": tcl("pubsub"),
 }
