@@ -2,7 +2,7 @@
 //! abusive clients.
 //!
 //! To select benchmarks, pass one or more of `commands`, `round-trips`, `sweep`, `collections`,
-//! `bytes`, `publish`, `transactions`, `moves`, `flush` and `abuse`. The run fails if a benchmark misses its
+//! `bytes`, `publish`, `waiting`, `transactions`, `moves`, `flush` and `abuse`. The run fails if a benchmark misses its
 //! performance target. Those of CPU time per command have none: compare with the previous binary.
 
 mod abuse;
@@ -13,6 +13,7 @@ mod moves;
 mod publish;
 mod round_trips;
 mod transactions;
+mod waiting;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -24,13 +25,14 @@ use shoal_kit::resp::{connect, encode};
 /// Runs one benchmark, and returns whether it met its performance targets.
 type Benchmark = fn() -> bool;
 
-const BENCHMARKS: [(&str, Benchmark); 10] = [
+const BENCHMARKS: [(&str, Benchmark); 11] = [
     ("commands", commands::run),
     ("round-trips", round_trips::run),
     ("sweep", commands::sweep),
     ("collections", collections::run),
     ("bytes", collections::bytes),
     ("publish", publish::run),
+    ("waiting", waiting::run),
     ("transactions", transactions::run),
     ("moves", moves::run),
     ("flush", flush::run),

@@ -189,7 +189,7 @@ impl Edge {
             blocked_clients: self.redis_clients.count(is_blocked)
                 + self.http_clients.count(is_blocked),
             tracking_clients: self.redis_clients.count(Client::is_tracking),
-            watched_keys: self.node.feed.watch_counts().0,
+            watched_keys: self.node.feed.watched_keys(),
             certificate_expiry: self
                 .certificate_expiry()
                 .map_or(0, |at| (at.0 / 1000) as usize),

@@ -144,9 +144,9 @@ impl Feed {
         let _ = timeout(TICK, join_all(replies)).await;
     }
 
-    /// The number of watches on keys, and on prefixes.
-    pub(crate) fn watch_counts(&self) -> (usize, usize) {
-        self.state.lock().watches.counts()
+    /// The number of watches on keys.
+    pub(crate) fn watched_keys(&self) -> usize {
+        self.state.lock().watches.key_count()
     }
 
     fn tick(&self) {

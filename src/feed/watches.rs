@@ -247,9 +247,9 @@ impl Watches {
         slots
     }
 
-    /// The number of watches on keys, and of distinct prefixes.
-    pub(super) fn counts(&self) -> (usize, usize) {
-        (self.keys.len(), self.prefixes.len())
+    /// The number of watches on keys.
+    pub(super) fn key_count(&self) -> usize {
+        self.keys.len()
     }
 
     fn inbox(&mut self, id: Id) -> &mut Inbox {
@@ -414,7 +414,7 @@ mod tests {
         }
         assert_eq!(watches.slots(), SlotSet::from_iter([key("b").slot()]));
         watches.close(id);
-        assert_eq!(watches.counts(), (0, 0));
+        assert_eq!(watches.key_count(), 0);
     }
 
     #[test]

@@ -88,6 +88,12 @@ impl<'a> Connection<'a> {
                 self.count_unauthenticated();
             }
             if self.session.is_closing {
+                // While it lingers, it must not be the target of invalidations.
+                self.session
+                    .shared
+                    .edge
+                    .redis_clients
+                    .remove(&self.session.client);
                 return self.wire.close().await;
             }
         }

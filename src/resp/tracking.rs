@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 use std::future::pending;
 use std::io;
 use std::mem;
-use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 
@@ -19,7 +18,7 @@ use super::requester::Requester;
 use super::session::Session;
 use super::wire::Wire;
 use crate::commands::{Error, Reply};
-use crate::edge::{Client, Edge, Invalidations, TrackingState};
+use crate::edge::{Edge, Invalidations, TrackingState};
 use crate::feed::Fired;
 use crate::node::{Action, NodeError, Redirect};
 use crate::security::Right;
@@ -68,7 +67,7 @@ pub(super) struct Tracking {
 /// The connection that gets the invalidations.
 enum Target {
     Own,
-    Local(u64, Weak<Client>),
+    Local(u64),
     /// Its node watches every key that this connection could cache.
     Remote(u64),
     /// It has closed, and this connection has been told so.
@@ -159,7 +158,7 @@ impl Tracking {
     pub(super) fn state(&self) -> TrackingState {
         let (redirect, is_broken) = match &self.target {
             Target::Own => (0, false),
-            Target::Local(id, _) | Target::Remote(id) => (*id, false),
+            Target::Local(id) | Target::Remote(id) => (*id, false),
             Target::Broken(id) => (*id, true),
         };
         TrackingState {
@@ -189,8 +188,8 @@ impl Tracking {
         for fired in self.own.watcher.drain() {
             match &self.target {
                 Target::Own => outlet.send(fired, self.mode, wire).await?,
-                Target::Local(id, target) => {
-                    let target = target.upgrade();
+                Target::Local(id) => {
+                    let target = self.edge.redis_clients.get(*id);
                     if let Some(other) = target.as_ref().and_then(|other| other.redirected.get()) {
                         other.watcher.tell(&fired);
                     } else {
@@ -220,7 +219,7 @@ impl Target {
         let (edge, tenant) = (&requester.edge, requester.tenant_name());
         let target = if let Some(client) = edge.redis_clients.get(id) {
             let is_allowed = edge.redirect_to(&client, tenant).is_some();
-            is_allowed.then(|| Target::Local(id, Arc::downgrade(&client)))
+            is_allowed.then_some(Target::Local(id))
         } else {
             let redirect = Redirect {
                 client: id,

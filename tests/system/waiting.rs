@@ -28,6 +28,7 @@ const FLAGS: &[&str] = &[
     "--max-memory=2MiB",
     "--max-value-size=64KiB",
     "--request-timeout=10s",
+    "--repair-delay=0s",
 ];
 const RAW: (&str, &str) = ("accept", "application/octet-stream");
 const BLOCKED: &str = "shoal_blocked_clients";

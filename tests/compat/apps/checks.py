@@ -189,6 +189,7 @@ def client_cache():
         return seen
 
     def is_cached(name):
+        plain.set(name, "a")
         cached.get(name)
         return any(name in key.redis_keys for key in cached.get_cache().collection)
 

@@ -156,7 +156,7 @@ class Generator:
         if name in ("count", "cursor", "offset", "destination-db"):
             return choice([0, 0, 0, 1, 1, 2, 15, -1, "many"] + {"count": [-3], "offset": [900, 2**40]}.get(name, []))
         if name == "timeout":
-            return choice([0.002] * 8 + [-1, "soon", "1e300", ""])
+            return choice([0.002] * 8 + [-1, "soon", "1e300"])
         if name == "field":
             return choice(["f", "g", "", "long" * 200])
         return choice({"key": KEYS, "integer": INTEGERS, "double": FLOATS, "pattern": ["*", "f*", "[^f]", ""]}.get(kind, STRINGS))

@@ -43,10 +43,12 @@ COMMANDS = """get set setex psetex setnx getset getdel getex mget mset msetnx de
 EXCLUDED = ["sort", "sort_ro"]
 
 
-def tcl(*units):
+def tcl(*units, skipped=()):
+    """`skipped` tests never end with the oracle either, which is newer than they are."""
     tags = "-needs:debug -needs:repl -needs:save -needs:reset -needs:config-maxmemory -slow"
     flags = ["--host", "127.0.0.1", "--port", str(PORTS[0]), "--singledb", "--ignore-encoding", "--ignore-digest", "--durable"]
     singles = [word for unit in units for word in ("--single", f"unit/{unit}")]
+    flags += [word for test in skipped for word in ("--skiptest", test)]
     return "redis-7", ["tclsh", "tests/test_helper.tcl", *flags, "--timeout", "300", "--tags", tags, *singles]
 
 
@@ -83,7 +85,7 @@ SUITES = {
     "redis-py-lock": redis_py(3, "lock"),
     "redis-py-cluster": redis_py_cluster("cluster_transaction"),
     "tcl-scripting": tcl("scripting"),
-    "tcl-tracking": tcl("tracking"),
+    "tcl-tracking": tcl("tracking", skipped=["Tracking only occurs for scripts when a command calls a read-only command"]),
     "tcl-multi": tcl("multi"),
     "tcl-pubsub": tcl("pubsub"),
 }
@@ -153,7 +155,9 @@ def run_suite(name, server):
     if server == "shoal":
         variables["LISTED"] = str(listing(name))
     if server != "redis" and name.startswith("tcl"):
-        command = [*command, "--skipfile", HERE / "never-end.txt"]
+        command = command + [word for test in (HERE / "never-end.txt").read_text().splitlines() for word in ("--skiptest", test)]
+    if server == "shoal":
+        command = command + [word for test, reason in differences(name).items() if reason.startswith("Not run") for word in ("--skiptest", test)]
 
     with open(WORK / f"{name}.servers.log", "w") as log, Nodes(log) if server == "shoal" else oracles(name, log, server == "restricted") as nodes:
         stop, client_port = threading.Event(), PORTS[name.startswith("cachelib")]
