@@ -129,6 +129,7 @@ impl<'a, 's> Blocked<'a, 's> {
         }
         let probed = self.run(requester, Action::Each(probes)).await;
 
+        let mut turns = Vec::new();
         let results = probed.operations.iter().zip(probed.results);
         for (index, (probe, result)) in indexes.into_iter().zip(results) {
             let turn = match result.map(|done| done.outcome) {
@@ -140,18 +141,23 @@ impl<'a, 's> Blocked<'a, 's> {
                 }
                 Err(error) => return Some(self.fail(error)),
             };
+            turns.push((index, probe.key(), turn));
+        }
 
+        // A client that pops anyway keeps the priority of its keys. The others' claim may be stale.
+        let is_popping = is_last || turns.iter().any(|(.., turn)| *turn == Turn::Pop);
+        for (index, key, turn) in turns {
             match turn {
                 Turn::WrongType if !self.has_slept => return Some(Err(Error::WRONG_TYPE)),
                 Turn::Pop => {}
-                Turn::Others if is_last => {}
+                Turn::Others if is_popping => {}
                 Turn::Empty if is_injected("pop-without-probe") => {}
                 Turn::Others | Turn::Empty | Turn::WrongType => continue,
             }
             if let Some(result) = self.check_client(pop) {
                 return Some(result);
             }
-            match self.take(requester, pop, probe.key()).await {
+            match self.take(requester, pop, key).await {
                 Some(Ok(Reply::Null | Reply::NullArray)) => {}
                 Some(result) => return Some(result),
                 None => waiter.retry(index),

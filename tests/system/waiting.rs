@@ -173,6 +173,17 @@ fn blocked_client_gets_earlier_replies_and_one_that_has_left_takes_nothing() {
 }
 
 #[test]
+fn client_that_has_timed_out_does_not_change_the_priority_of_keys() {
+    let cluster = Cluster::start(2);
+    Redis::connect(cluster[1].address).expect(&[("BLPOP high 0.01", "nil")]);
+    Redis::connect(cluster[2].address).expect(&[
+        ("RPUSH high a", ":1"),
+        ("RPUSH low b", ":1"),
+        ("BLPOP high low 0", "[high a]"),
+    ]);
+}
+
+#[test]
 fn pops_block_on_the_cluster_port() {
     let cluster = Cluster::start_with(2, &["--redis-cluster-listen", "127.0.0.1:0"]);
     let ports = [1, 2].map(|node| redis_port(&cluster[node], "cluster"));
