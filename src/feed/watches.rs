@@ -133,11 +133,11 @@ impl Watches {
         id: Id,
         prefixes: &[Box<[u8]>],
     ) -> Result<(), NoMemory> {
-        let is_new = |prefix: &&Box<[u8]>| {
-            let ids = self.prefixes.get(*prefix);
+        let is_new = |prefix: &[u8]| {
+            let ids = self.prefixes.get(prefix);
             !ids.is_some_and(|ids| ids.contains(&id))
         };
-        let new = BTreeSet::from_iter(prefixes.iter().filter(is_new));
+        let new = BTreeSet::from_iter(prefixes.iter().filter(|prefix| is_new(prefix)));
 
         let bytes = new.iter().map(|prefix| 2 * cost(prefix)).sum();
         let inbox = self.inbox(id);

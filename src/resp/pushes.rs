@@ -30,7 +30,7 @@ pub(super) async fn ready(session: &Session<'_>) {
     let messages = session.subscriptions.as_ref().map(|own| own.ready());
     let messages = async {
         if OptionFuture::from(messages).await.is_none() {
-            pending().await
+            pending::<()>().await;
         }
     };
     tokio::select! {

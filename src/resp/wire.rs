@@ -357,7 +357,7 @@ impl Wire {
             .await;
         }
         if self.read_ahead().await == InputEnd::NoMemory {
-            pending().await
+            pending::<()>().await;
         }
     }
 
