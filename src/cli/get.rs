@@ -20,11 +20,17 @@ pub(super) struct GetArgs {
 }
 
 pub(super) async fn run(args: &GetArgs) -> Result<(), Failure> {
-    let (client, not_found) = (args.target.client().await?, || {
-        Failure::Refused(format!("{:?} not found", args.key))
-    });
-    let hit = match args.wait {
-        Some(wait) => client.wait_for(&args.key, wait.duration()).await?,
+    let not_found = || Failure::Refused(format!("{:?} not found", args.key));
+    let mut awaited = None;
+    if let Some(wait) = args.wait {
+        // The wait can outlast a node.
+        let cluster = args.target.cluster()?;
+        awaited = Some(cluster.wait_for(&args.key, wait.duration()).await?);
+    }
+
+    let client = args.target.client().await?;
+    let hit = match awaited {
+        Some(hit) => hit,
         None => client.get(&args.key).await?,
     };
     let mut hit = hit.ok_or_else(not_found)?;

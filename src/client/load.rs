@@ -12,7 +12,6 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::call::Call;
-use super::response::RawResponse;
 use super::{Client, ClientError, Hit, Version};
 
 /// The values that `get_or_insert_with` is currently computing, by key.
@@ -131,7 +130,15 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn wait_for(&self, key: &str, timeout: Duration) -> Result<Option<Hit>, ClientError> {
-        wait_for(key, timeout, |call| async move { self.call(&call).await }).await
+        // A node holds each read only briefly.
+        let started = Instant::now();
+        loop {
+            let left = timeout.saturating_sub(started.elapsed());
+            let hit = self.call(&Call::get(key).waiting(left)?).await?.hit()?;
+            if hit.is_some() || started.elapsed() >= timeout {
+                return Ok(hit);
+            }
+        }
     }
 
     /// Reads a key, treating transient errors as a miss.
@@ -162,22 +169,6 @@ impl Client {
             }
         }
         Ok(Fill::Held)
-    }
-}
-
-/// Repeats a read that waits, because a node holds each one only briefly.
-pub(super) async fn wait_for<F: Future<Output = Result<RawResponse, ClientError>>>(
-    key: &str,
-    timeout: Duration,
-    send: impl Fn(Call) -> F,
-) -> Result<Option<Hit>, ClientError> {
-    let started = Instant::now();
-    loop {
-        let left = timeout.saturating_sub(started.elapsed());
-        let hit = send(Call::get(key).waiting(left)?).await?.hit()?;
-        if hit.is_some() || started.elapsed() >= timeout {
-            return Ok(hit);
-        }
     }
 }
 

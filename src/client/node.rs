@@ -64,14 +64,6 @@ impl NodeClient {
         self.call(&Call::get(key)).await?.hit()
     }
 
-    /// Reads a key as soon as it exists; see [`Client::wait_for`](super::Client::wait_for).
-    ///
-    /// # Errors
-    /// See [`ClientError`](super::ClientError).
-    pub async fn wait_for(&self, key: &str, timeout: Duration) -> Result<Option<Hit>> {
-        super::load::wait_for(key, timeout, |call| async move { self.call(&call).await }).await
-    }
-
     /// Reads the page of a collection that starts at `cursor`; see [`Hit::next_cursor`]. As with
     /// `SSCAN`, the pages have every member that is present from the first to the last.
     ///

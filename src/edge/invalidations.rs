@@ -5,12 +5,21 @@
 use super::{Client, Edge, Principal};
 use crate::feed::Watcher;
 use crate::node::Redirect;
+use crate::security::Right;
 
 /// Watches, and the client that may learn of their keys.
 pub(crate) struct Invalidations {
     pub(crate) watcher: Watcher,
     /// Any change to its API key must close the connection.
     pub(crate) principal: Principal,
+}
+
+impl Invalidations {
+    /// Whether they would be the same for `other`.
+    pub(crate) fn are_for(&self, other: &Principal) -> bool {
+        let own = &self.principal;
+        own.key_name() == other.key_name() && own.prefixes() == other.prefixes()
+    }
 }
 
 impl Edge {
@@ -24,13 +33,18 @@ impl Edge {
     }
 
     /// Returns where other connections send their invalidations to `target`, provided that its API
-    /// key has the name `tenant`.
+    /// key has the name `tenant`, and may read all keys with `prefixes`. Several keys can share a name.
     pub(crate) fn redirect_to<'a>(
         &self,
         target: &'a Client,
         tenant: &str,
+        prefixes: &[Box<[u8]>],
     ) -> Option<&'a Invalidations> {
-        let is_own = |principal: &Principal| principal.key_name().unwrap_or_default() == tenant;
+        let is_own = |principal: &Principal| {
+            let may_read = |prefix: &[u8]| principal.check_name(Right::Read, prefix).is_ok();
+            principal.key_name().unwrap_or_default() == tenant
+                && prefixes.iter().all(|prefix| may_read(prefix))
+        };
         let principal = target.state.lock().principal.clone().filter(is_own)?;
         // This fails if another connection has chosen the same target before.
         let _ = target.redirected.set(self.invalidations(&principal));
@@ -48,7 +62,10 @@ impl Edge {
 
     async fn broadcast_to(&self, redirect: &Redirect) -> Option<()> {
         let target = self.redis_clients.get(redirect.client)?;
-        let watcher = &self.redirect_to(&target, &redirect.tenant)?.watcher;
-        watcher.watch_prefixes(&redirect.prefixes).await.ok()
+        let Redirect {
+            tenant, prefixes, ..
+        } = redirect;
+        let watcher = &self.redirect_to(&target, tenant, prefixes)?.watcher;
+        watcher.watch_prefixes(prefixes).await.ok()
     }
 }

@@ -21,7 +21,7 @@ use crate::runtime::{Account, MemoryPermit};
 use crate::types::{Key, Kind, Version, is_injected};
 
 /// How long an element is left to the older waiters of other nodes, and the delay after a failure.
-const PATIENCE: Duration = Duration::from_millis(20);
+const TURN_TIMEOUT: Duration = Duration::from_millis(20);
 /// The memory of one key of a waiter besides its name: its watch, its queue and its place in that.
 const SOURCE_BYTES: usize = 4 * WATCH_BYTES;
 
@@ -126,7 +126,9 @@ impl Waiter {
                 self.feed.want(state, source.key.slot());
             }
 
-            let overdue = source.refused.filter(|(_, since)| *since + PATIENCE <= now);
+            let overdue = source
+                .refused
+                .filter(|(_, since)| *since + TURN_TIMEOUT <= now);
             let overdue = overdue.map(|(version, _)| version);
             probes.push((index, source.key.clone(), Ticket { since_us, overdue }));
         }
@@ -161,14 +163,14 @@ impl Waiter {
         let same = refused.filter(|(version, _)| *version == probed.version);
         source.refused = same.or(Some((probed.version, now)));
         if is_first {
-            source.probe_at = Some(now + PATIENCE);
+            source.probe_at = Some(now + TURN_TIMEOUT);
         }
         Turn::Others
     }
 
     /// Probes a key again soon, because its probe or its pop has failed.
     pub(crate) fn retry(&mut self, index: usize) {
-        self.sources[index].probe_at = Some(Instant::now() + PATIENCE);
+        self.sources[index].probe_at = Some(Instant::now() + TURN_TIMEOUT);
     }
 
     /// When the next probe is due, unless a watch fires first.

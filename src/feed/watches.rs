@@ -108,18 +108,37 @@ impl Watches {
             return;
         }
         inbox.bytes += cost(key.as_bytes());
-        let mut lacking_bytes = if inbox.reserve(0) {
-            0
-        } else {
-            cost(key.as_bytes())
-        };
+        let has_memory = inbox.reserve(0);
         self.keys.insert(entry(key, id));
 
-        while lacking_bytes > 0
+        if !has_memory {
+            self.fire_oldest(id, cost(key.as_bytes()));
+            self.make_room(id);
+        }
+    }
+
+    /// Shrinks the largest watcher of an account that is full, because one that is idle would keep its
+    /// memory forever. That is free once the watcher has taken what has fired.
+    fn make_room(&mut self, id: Id) {
+        let account = &self.watchers[&id].account;
+        let sharing = self
+            .watchers
+            .iter()
+            .filter(|(_, other)| other.account == *account);
+        if let Some((&largest, inbox)) = sharing.max_by_key(|(_, other)| other.watched.len())
+            && inbox.fired.len() <= 1
+        {
+            let bytes = inbox.bytes / 16;
+            self.fire_oldest(largest, bytes);
+        }
+    }
+
+    fn fire_oldest(&mut self, id: Id, mut bytes: usize) {
+        while bytes > 0
             && let Some((oldest, ())) = self.inbox(id).watched.peek_lru()
         {
             let oldest = oldest.clone();
-            lacking_bytes = lacking_bytes.saturating_sub(cost(oldest.as_bytes()));
+            bytes = bytes.saturating_sub(cost(oldest.as_bytes()));
             self.end(id, &oldest);
             if !is_injected("watch-is-forgotten") {
                 self.inbox(id).push(&oldest);
@@ -140,10 +159,11 @@ impl Watches {
         let new = BTreeSet::from_iter(prefixes.iter().filter(|prefix| is_new(prefix)));
 
         let bytes = new.iter().map(|prefix| 2 * cost(prefix)).sum();
-        let inbox = self.inbox(id);
-        if !inbox.reserve(bytes) {
+        if !self.inbox(id).reserve(bytes) {
+            self.make_room(id);
             return Err(NoMemory);
         }
+        let inbox = self.inbox(id);
         inbox.bytes += bytes;
         inbox.prefixes.extend(new.iter().copied().cloned());
 
@@ -456,9 +476,23 @@ mod tests {
         for name in ["1", "2", "3", "4", "5", "1", "6", "7"] {
             watches.watch(id, &key(name));
         }
-        assert_eq!(watches.take(id), keys(&["2", "3"]));
+        assert_eq!(watches.take(id), keys(&["2", "3", "4"]));
         watches.close(id);
         assert_eq!(account.reserved_bytes(), 0);
+    }
+
+    #[test]
+    fn idle_watcher_makes_room_for_another() {
+        let (mut watches, account) = (Watches::default(), small_account());
+        let [idle, other] = [(); 2].map(|()| watches.open(Some(account.clone()), false));
+        for name in ["1", "2", "3", "4", "5"] {
+            watches.watch(idle, &key(name));
+        }
+        watches.watch(other, &key("a"));
+        assert_eq!(watches.take(other), keys(&["a"]));
+        assert_eq!(watches.take(idle), keys(&["1"]));
+        watches.watch(other, &key("a"));
+        assert_eq!(watches.take(other), None);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::future::poll_fn;
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::Router;
@@ -76,11 +76,12 @@ impl Protocol for Http {
             // even with tracing disabled.
             let service =
                 service_fn(|request| or_cache_error(self.handle_traced(client, state, request)));
-            return Box::pin(self.serve_with(service, io, state)).await;
+            return Box::pin(self.serve_with(service, io, caller, state)).await;
         }
         self.serve_with(
             service_fn(|request| or_cache_error(self.handle(client, state, request))),
             io,
+            caller,
             state,
         )
         .await
@@ -126,6 +127,7 @@ impl Http {
         &self,
         service: S,
         (stream, write_buffer): (HttpStream, WriteBuffer),
+        caller: &Caller,
         state: &ConnectionState,
     ) -> io::Result<()>
     where
@@ -145,7 +147,16 @@ impl Http {
                 // Start a graceful shutdown. hyper adds `connection: close` to the final response.
                 connection.as_mut().graceful_shutdown();
             }
+            // A client that has left while it waited must not take a lease.
+            let has_left =
+                |cx: &mut Context<'_>| caller.is_blocked() && write_buffer.has_input_ended(cx);
+            if has_left(cx) {
+                return Poll::Ready(Ok(()));
+            }
             let served = connection.as_mut().poll(cx);
+            if has_left(cx) {
+                return Poll::Ready(Ok(()));
+            }
             // Flush the buffered responses. Ignore `Pending` (a slow client), so that hyper can
             // keep reading requests.
             if let Poll::Ready(Err(error)) = write_buffer.poll_send(cx) {

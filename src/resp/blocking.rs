@@ -11,13 +11,14 @@
 
 use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
 use tokio::task::unconstrained;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::commands::{data, first};
 use super::error::{CommandResult, read_error};
@@ -30,6 +31,9 @@ use crate::edge::ConnectionState;
 use crate::feed::{Turn, Waiter};
 use crate::node::{Action, Finished, NodeError, Operation, Order, Outcome};
 use crate::types::{Key, is_injected};
+
+/// How long the pushes to a client may hold up the waiters behind it.
+const PUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
 const NO_MEMORY: Error = Error::from_static(
     Error::TOO_LARGE,
@@ -80,18 +84,19 @@ impl<'a, 's> Blocked<'a, 's> {
     ) -> io::Result<CommandResult> {
         let Requester { edge, tenant, .. } = requester;
         edge.node.metrics.blocking_pops.inc();
-        let mut waiter = match edge.node.waiter(pop, &tenant.subscribers.subscriptions) {
-            Ok(waiter) => waiter,
-            Err(error) => return Ok(Err(error.into())),
-        };
 
         let deadline = pop
             .timeout
             .and_then(|time| Instant::now().checked_add(time));
         let has_timed_out = || deadline.is_some_and(|at| at <= Instant::now());
         let caller = self.session.caller;
-        let mut blocked = None;
+        let (mut blocked, mut queued) = (None, None);
         loop {
+            let enqueue = || edge.node.waiter(pop, &tenant.subscribers.subscriptions);
+            let mut waiter = match queued.map_or_else(enqueue, Ok) {
+                Ok(waiter) => waiter,
+                Err(error) => return Ok(Err(error.into())),
+            };
             let is_last = has_timed_out();
             if let Some(result) = self.attempt(requester, pop, &mut waiter, is_last).await {
                 return Ok(result);
@@ -102,7 +107,7 @@ impl<'a, 's> Blocked<'a, 's> {
 
             blocked.get_or_insert_with(|| caller.block());
             let until = waiter.next_probe().into_iter().chain(deadline).min();
-            self.sleep(&waiter, until).await?;
+            queued = self.sleep(waiter, until).await?;
             if let Some(result) = self.check_client(pop) {
                 return Ok(result);
             }
@@ -201,8 +206,13 @@ impl<'a, 's> Blocked<'a, 's> {
         finished
     }
 
-    /// Sends pushes until there may be something to do.
-    async fn sleep(&mut self, waiter: &Waiter, until: Option<Instant>) -> io::Result<()> {
+    /// Sends pushes until there may be something to do. Returns the waiter, unless the client has lost
+    /// its place because it does not read them.
+    async fn sleep(
+        &mut self,
+        waiter: Waiter,
+        until: Option<Instant>,
+    ) -> io::Result<Option<Waiter>> {
         // The waiter has the memory of its keys.
         self.wire.shrink(self.session.transaction.bytes());
         self.has_slept = true;
@@ -229,12 +239,18 @@ impl<'a, 's> Blocked<'a, 's> {
                 Some(()) = OptionFuture::from(until.map(sleep_until)) => break,
                 () = pushes::ready(session) => {}
             }
-            pushes::send(self.session, self.wire).await?;
+            let mut sending = pin!(pushes::send(self.session, self.wire));
+            if let Ok(sent) = timeout(PUSH_TIMEOUT, &mut sending).await {
+                sent?;
+            } else {
+                drop(waiter);
+                return sending.await.map(|()| None);
+            }
         }
 
         self.wire.turn().await;
         self.session.arrived = Some(self.session.shared.edge.node.clock.now());
-        Ok(())
+        Ok(Some(waiter))
     }
 
     /// Ends the command if the client has gone or has lost its rights, or if the node closes the

@@ -151,8 +151,7 @@ impl Tracking {
 
     /// Whether the tracking would be the same for `requester`.
     pub(super) fn is_for(&self, requester: &Requester) -> bool {
-        let [own, other] = [&self.own.principal, &requester.principal];
-        own.key_name() == other.key_name() && own.prefixes() == other.prefixes()
+        self.own.are_for(&requester.principal)
     }
 
     pub(super) fn state(&self) -> TrackingState {
@@ -218,7 +217,7 @@ impl Target {
 
         let (edge, tenant) = (&requester.edge, requester.tenant_name());
         let target = if let Some(client) = edge.redis_clients.get(id) {
-            let is_allowed = edge.redirect_to(&client, tenant).is_some();
+            let is_allowed = edge.redirect_to(&client, tenant, prefixes).is_some();
             is_allowed.then_some(Target::Local(id))
         } else {
             let redirect = Redirect {
@@ -347,15 +346,12 @@ pub(super) async fn send(session: &mut Session<'_>, wire: &mut Wire) -> io::Resu
     Ok(())
 }
 
-fn check_api_key(
-    session: &Session<'_>,
-    Invalidations { principal, .. }: &Invalidations,
-) -> io::Result<()> {
+fn check_api_key(session: &Session<'_>, invalidations: &Invalidations) -> io::Result<()> {
     const REASON: &str = "the API key of a client that gets invalidations has changed";
     let edge = &session.shared.edge;
     let requester = session.requester.as_ref();
-    let is_same = requester.is_ok_and(|own| own.principal.key_name() == principal.key_name());
-    if is_same && edge.authorizer.is_still_valid(principal) {
+    let is_same = requester.is_ok_and(|own| invalidations.are_for(&own.principal));
+    if is_same && edge.authorizer.is_still_valid(&invalidations.principal) {
         return Ok(());
     }
     edge.report_closed(

@@ -55,6 +55,12 @@ struct Totals {
 #[derive(Clone)]
 pub struct Account(Arc<Share>);
 
+impl PartialEq for Account {
+    fn eq(&self, other: &Account) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
 struct Share {
     budget: MemoryBudget,
     rules: AccountRules,

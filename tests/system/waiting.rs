@@ -2,6 +2,7 @@
 //! partitions, and `tests/compat/redis` the replies.
 
 use std::collections::BTreeSet;
+use std::io::Write;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{self, TryRecvError};
@@ -184,6 +185,21 @@ fn client_that_has_timed_out_does_not_change_the_priority_of_keys() {
 }
 
 #[test]
+fn blocked_client_that_does_not_read_holds_up_no_other() {
+    let cluster = Cluster::start(1);
+    let [mut slow, mut worker, mut redis] = [(); 3].map(|()| Redis::connect(cluster[1].address));
+    slow.send(b"HELLO 3\r\nSUBSCRIBE news\r\nBLPOP jobs 0\r\n");
+    wait_for_blocked(&cluster[1], 1);
+    worker.send(b"BLPOP jobs 0\r\n");
+    wait_for_blocked(&cluster[1], 2);
+    for _ in 0..70 {
+        redis.query(&format!("PUBLISH news {}", "v".repeat(100_000)));
+    }
+    redis.query("RPUSH jobs a b");
+    assert!(worker.reply().starts_with("[jobs"));
+}
+
+#[test]
 fn pops_block_on_the_cluster_port() {
     let cluster = Cluster::start_with(2, &["--redis-cluster-listen", "127.0.0.1:0"]);
     let ports = [1, 2].map(|node| redis_port(&cluster[node], "cluster"));
@@ -224,6 +240,7 @@ fn waiting_stays_within_an_api_key_and_ends_with_it() {
     let keys = ApiKeys::new();
     let narrow = keys.issue(&["narrow", "--prefix", "a/"]);
     let all = keys.issue(&["all", "--rights", "read,write,metrics"]);
+    let namesake = keys.issue(&["narrow", "--prefix", "c/"]);
     let node = Node::start("n1", &keys.flags());
     assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
     let login = |key: &str| {
@@ -233,16 +250,20 @@ fn waiting_stays_within_an_api_key_and_ends_with_it() {
     };
     let (mut other, mut cache, mut worker) = (login(&all), login(&narrow), login(&narrow));
 
-    let redirect = format!(
-        "CLIENT TRACKING ON REDIRECT {}",
-        &other.query("CLIENT ID")[1..]
-    );
+    let mut namesake = login(&namesake);
+    let redirect = |target: &mut Redis| {
+        format!(
+            "CLIENT TRACKING ON REDIRECT {}",
+            &target.query("CLIENT ID")[1..]
+        )
+    };
     cache.expect(&[
         ("BLPOP a/jobs secret 0", "-NOPERM…"),
         ("BLMOVE a/jobs secret LEFT LEFT 0", "-NOPERM…"),
         ("BLMPOP 0 1 secret LEFT", "-NOPERM…"),
         ("CLIENT TRACKING ON BCAST PREFIX secret", "-NOPERM…"),
-        (&redirect, "-ERR The client ID…"),
+        (&redirect(&mut other), "-ERR The client ID…"),
+        (&redirect(&mut namesake), "-ERR The client ID…"),
         ("CLIENT TRACKING ON BCAST", "OK"),
     ]);
     other.expect(&[("SET secret 1", "OK"), ("SET a/mine 1", "OK")]);
@@ -293,6 +314,20 @@ fn http_read_waits_until_the_key_exists_changes_or_expires() {
     let unchanged = send(node, "GET", &path, &[etag, ("prefer", "wait=1")]);
     assert_eq!(unchanged.status, 304);
     assert_eq!(wait(second.header("etag"), "DEL key").status, 404);
+
+    // A caller that has left while it waited takes no lease.
+    let lease = fill(node, "key");
+    let mut gone = http::connect(node).unwrap();
+    write!(
+        gone,
+        "GET {path}?fill=60 HTTP/1.1\r\nhost: localhost\r\n\r\n"
+    )
+    .unwrap();
+    wait_for_blocked(&cluster[2], 1);
+    drop(gone);
+    wait_for_blocked(&cluster[2], 0);
+    let condition = ("if-match", lease.header("etag").unwrap());
+    send(node, "DELETE", &path, &[condition]).expect(200);
 
     // The lease of a caller that has died expires, and passes to the next.
     let abandoned = send(node, "GET", &format!("{path}?fill=0.2"), &[]);

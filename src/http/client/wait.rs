@@ -65,7 +65,10 @@ impl Wait {
         query: Option<&str>,
     ) -> Result<Option<Wait>, ApiError> {
         let mut parameters = query.into_iter().flat_map(|query| query.split('&'));
-        let lease = parameters.find_map(|parameter| parameter.strip_prefix("fill="));
+        let lease = parameters.find_map(|parameter| {
+            let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
+            (name == "fill").then_some(value)
+        });
         let lease = lease.map(parse_lease).transpose()?;
 
         let timeout = match (preferred_wait(headers), lease) {
@@ -214,7 +217,7 @@ pub(super) fn preferred_wait(headers: &HeaderMap) -> Option<&str> {
             let (name, value) = preference.split(';').next()?.split_once('=')?;
             name.trim()
                 .eq_ignore_ascii_case("wait")
-                .then(|| value.trim())
+                .then(|| value.trim().trim_matches('"'))
         })
 }
 

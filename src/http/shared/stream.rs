@@ -44,6 +44,8 @@ struct Inner {
     buffer: Vec<u8>,
     /// Whether the next write continues a partially written response.
     is_mid_response: bool,
+    /// What [`WriteBuffer::has_input_ended`] has read in place of the end.
+    peeked: Option<u8>,
     metrics: Arc<Metrics>,
 }
 
@@ -53,6 +55,7 @@ impl HttpStream {
             stream: Some(stream),
             buffer: Vec::new(),
             is_mid_response: false,
+            peeked: None,
             metrics,
         };
         let inner = Arc::new(Mutex::new(inner));
@@ -74,6 +77,20 @@ impl WriteBuffer {
         } else {
             inner.poll_send(cx)
         }
+    }
+
+    /// Whether the client has closed the connection. hyper does not read during a request. An end
+    /// behind another request goes unnoticed.
+    pub(crate) fn has_input_ended(&self, cx: &mut Context<'_>) -> bool {
+        let mut inner = self.0.lock();
+        if inner.peeked.is_some() {
+            return false;
+        }
+        let mut byte = [0];
+        let mut read = ReadBuf::new(&mut byte);
+        let polled = inner.stream().map(|stream| stream.poll_read(cx, &mut read));
+        inner.peeked = read.filled().first().copied();
+        !matches!(polled, Ok(Poll::Pending)) && inner.peeked.is_none()
     }
 }
 
@@ -171,7 +188,12 @@ impl AsyncRead for HttpStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.0.lock().stream()?.poll_read(cx, buf)
+        let mut inner = self.0.lock();
+        if let Some(byte) = inner.peeked.take_if(|_| buf.remaining() > 0) {
+            buf.put_slice(&[byte]);
+            return Poll::Ready(Ok(()));
+        }
+        inner.stream()?.poll_read(cx, buf)
     }
 }
 

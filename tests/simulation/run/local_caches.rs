@@ -1,7 +1,7 @@
 //! The workload of client tracking. Each node has a client that caches the keys of the other clients.
 //!
 //! Invariant: once its node has returned another value than the cached one, the client gets an
-//! invalidation within [`STALE_MS_MAX`]. No fault excuses that, unless the node itself is down. What
+//! invalidation within [`STALE_MS_MAX`]. That holds in any fault, unless the node itself is down. What
 //! the node returns is checked by the other clients.
 
 use std::collections::BTreeMap;

@@ -390,13 +390,13 @@ impl Cluster {
         );
     }
 
-    /// Starts a client that sends a blocking command, and disconnects after `patience_ms`.
-    fn block(&mut self, node: usize, command: &'static str, patience_ms: u64) -> Seen {
+    /// Starts a client that sends a blocking command, and disconnects after `timeout_ms`.
+    fn block(&mut self, node: usize, command: &'static str, timeout_ms: u64) -> Seen {
         let (seen, address) = (Seen::default(), self.address(node));
         let shared = seen.clone();
         let wait = async move {
             let call = async { Connection::open(address).await?.pipeline(&[command]).await };
-            match timeout(Duration::from_millis(patience_ms), call).await {
+            match timeout(Duration::from_millis(timeout_ms), call).await {
                 Ok(Ok(replies)) => shared.replace(replies.concat().pop()),
                 other => shared.replace(Some(format!("{other:?}"))),
             };
