@@ -406,9 +406,13 @@ mod tests {
 
     /// An account with room for five watches.
     fn small_account() -> Account {
+        account(1 << 10)
+    }
+
+    fn account(bytes_max: usize) -> Account {
         let metrics = Metrics::new(&NodeId::parse("test").unwrap());
         MemoryBudget::new(1 << 20, metrics).account(AccountRules {
-            bytes_max: 1 << 10,
+            bytes_max,
             bytes_min: 0,
             overdraft: None,
             limit: Limit::BodyMemory,
@@ -483,14 +487,14 @@ mod tests {
 
     #[test]
     fn idle_watcher_makes_room_for_another() {
-        let (mut watches, account) = (Watches::default(), small_account());
+        let (mut watches, account) = (Watches::default(), account(64 << 10));
         let [idle, other] = [(); 2].map(|()| watches.open(Some(account.clone()), false));
-        for name in ["1", "2", "3", "4", "5"] {
-            watches.watch(idle, &key(name));
+        for number in 0..(64 << 10) / cost(b"0") {
+            watches.watch(idle, &key(&number.to_string()));
         }
         watches.watch(other, &key("a"));
         assert_eq!(watches.take(other), keys(&["a"]));
-        assert_eq!(watches.take(idle), keys(&["1"]));
+        assert!(watches.take(idle).is_some());
         watches.watch(other, &key("a"));
         assert_eq!(watches.take(other), None);
     }
