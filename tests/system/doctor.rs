@@ -222,7 +222,7 @@ fn doctor_and_the_log_name_refused_commands_and_a_full_memory() {
             "keep it on Redis",
         ),
         (
-            "CLIENT NO-TOUCH was refused with ERR 1 time",
+            "CLIENT NO-TOUCH was refused with UNSUPPORTED 1 time",
             "turn off the feature",
         ),
         ("XADD was refused with UNSUPPORTED", "called from a script"),
