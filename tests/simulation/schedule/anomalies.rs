@@ -517,13 +517,22 @@ impl Schedule {
                     && partition.overlaps(event.start_ms, event.start_ms)
             })
         };
+        // Two nodes have no relay, so their broken link is a partition.
+        let only_link = partition
+            .fault
+            .broken_link()
+            .filter(|_| self.total_nodes() == 2);
+        let side_of = |node| {
+            partition
+                .fault
+                .side(node)
+                .or(only_link.map(|(from, _)| node == from))
+        };
         let is_lost = |side| {
             let nodes = 0..self.total_nodes();
-            nodes
-                .filter(|node| partition.fault.side(*node) == Some(side))
-                .all(stops)
+            nodes.filter(|node| side_of(*node) == Some(side)).all(stops)
         };
-        !self.is_strict() && partition.fault.is_partition() && (is_lost(true) || is_lost(false))
+        !self.is_strict() && side_of(0).is_some() && (is_lost(true) || is_lost(false))
     }
 
     /// Returns the faults around each start of a node at which they affect all other nodes.
