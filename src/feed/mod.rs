@@ -25,6 +25,8 @@ mod watches;
 use std::collections::BTreeMap;
 use std::mem;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -64,6 +66,8 @@ pub(crate) struct Feed {
     state: Mutex<State>,
     /// Tells [`Feed::run`] that a poller has been added.
     has_new_poller: Notify,
+    /// Whether [`Feed::cover`] has ever been called. Until then, a write need not lock the state.
+    has_trackers: AtomicBool,
     replicas: Arc<Replicas>,
     clock: NodeClock,
     metrics: Arc<Metrics>,
@@ -75,6 +79,8 @@ struct State {
     watches: Watches,
     queues: Queues,
     pollers: BTreeMap<Instance, Poller>,
+    /// The slots of [`Feed::note_writes`] that have not been polled since.
+    written: SlotSet,
 }
 
 /// The polls to one primary, of which one is in flight.
@@ -83,6 +89,8 @@ struct Poller {
     is_running: bool,
     /// The slots of the latest poll.
     slots: SlotSet,
+    /// Those of [`State::written`] that wait for a reply.
+    written: SlotSet,
     /// Those who want a poll that is answered at once. Each is dropped after its reply.
     urgent: Vec<oneshot::Sender<()>>,
     has_urgent: Arc<Notify>,
@@ -93,6 +101,7 @@ impl Feed {
         Feed {
             state: Mutex::default(),
             has_new_poller: Notify::new(),
+            has_trackers: AtomicBool::new(false),
             replicas,
             clock,
             metrics,
@@ -120,15 +129,30 @@ impl Feed {
         }
     }
 
-    /// Waits briefly until `slots` are covered. A cover begins with a gap, which would fire a watch
-    /// that was added before it.
-    pub(crate) async fn cover(&self, mut slots: SlotSet) {
+    /// Waits briefly until a watch in `slots` would not fire for the past: for the gap with which a
+    /// cover begins, or for a write through this node whose change is still on its way.
+    pub(crate) async fn cover(&self, slots: SlotSet) {
+        self.has_trackers.store(true, Relaxed);
+        let mut behind = slots.clone();
         {
-            let covers = &mut self.state.lock().covers;
-            covers.want(&slots);
-            covers.subtract_covered(&mut slots);
+            let state = &mut *self.state.lock();
+            state.covers.want(&slots);
+            state.covers.subtract_covered(&mut behind);
+            let polled = state.pollers.values().map(|poller| &poller.written);
+            for written in polled.chain([&state.written]) {
+                behind.add(&written.intersection(&slots));
+            }
         }
-        self.catch_up(&slots).await;
+        self.catch_up(&behind).await;
+    }
+
+    /// Notes that a client's write has changed `slots`. Call this before its reply.
+    pub(crate) fn note_writes(&self, slots: impl Iterator<Item = Slot>) {
+        if self.has_trackers.load(Relaxed) {
+            for slot in slots {
+                self.state.lock().written.insert(slot);
+            }
+        }
     }
 
     /// Waits briefly until the writes to `slots` that are acknowledged by now have fired their
@@ -261,6 +285,8 @@ impl Feed {
 
         let poller = state.pollers.get_mut(&primary)?;
         poller.slots.clone_from(&slots);
+        poller.written.add(&state.written.intersection(&slots));
+        state.written.subtract(&slots);
         urgent.append(&mut poller.urgent);
         Some(slots)
     }
@@ -288,6 +314,9 @@ impl Feed {
         }
         for slot in gaps.iter() {
             state.watches.fire(&Change::Gap(slot));
+        }
+        if let Some(poller) = state.pollers.get_mut(&primary).filter(|_| !reply.has_more) {
+            poller.written = SlotSet::empty();
         }
         TICK.min(POLL_INTERVAL * state.pollers.len() as u32)
     }

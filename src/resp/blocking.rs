@@ -25,7 +25,7 @@ use super::error::{CommandResult, read_error};
 use super::requester::Requester;
 use super::session::Session;
 use super::wire::{InputEnd, Wire};
-use super::{pushes, results};
+use super::{pushes, results, tracking};
 use crate::commands::{BlockingPop, Error, Reply};
 use crate::edge::ConnectionState;
 use crate::feed::{Turn, Waiter};
@@ -183,9 +183,7 @@ impl<'a, 's> Blocked<'a, 's> {
             Err(error) => return Some(Err(error)),
         };
         let mut finished = self.run(requester, action).await;
-        if let Some(tracking) = &mut self.session.tracking {
-            tracking.note_writes(finished.written_slots());
-        }
+        tracking::note_writes(self.session, || finished.written_slots());
 
         match &finished.results[0] {
             Err(error) if is_transient(error) => return None,

@@ -88,12 +88,6 @@ impl<'a> Connection<'a> {
                 self.count_unauthenticated();
             }
             if self.session.is_closing {
-                // While it lingers, it must not be the target of invalidations.
-                self.session
-                    .shared
-                    .edge
-                    .redis_clients
-                    .remove(&self.session.client);
                 return self.wire.close().await;
             }
         }
@@ -213,6 +207,11 @@ impl<'a> Connection<'a> {
             self.update_client();
             if self.session.tracking.is_some() {
                 Box::pin(tracking::send(&mut self.session, &mut self.wire)).await?;
+            }
+            if self.session.is_closing {
+                // Once a client has quit, it must not be the target of invalidations.
+                let clients = &self.session.shared.edge.redis_clients;
+                clients.remove(&self.session.client);
             }
             self.wire.flush().await?;
             if self.wire.shrink(self.session.transaction.bytes()) {
@@ -677,9 +676,7 @@ impl<'a> Connection<'a> {
             Ok(Reply::OK)
         };
         self.run_job(Box::pin(flush), false, mode).await?;
-        if let Some(tracking) = &mut self.session.tracking {
-            tracking.note_writes(Slot::all());
-        }
+        tracking::note_writes(&mut self.session, Slot::all);
         Ok(())
     }
 

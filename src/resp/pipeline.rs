@@ -16,6 +16,7 @@ use super::record::Received;
 use super::reply::RespVersion;
 use super::results;
 use super::session::Session;
+use super::tracking;
 use super::wire::Wire;
 use crate::commands::Reply;
 use crate::edge::{Running, Tenant};
@@ -159,9 +160,7 @@ impl Pipeline {
                     has_run = finished.results.iter().all(Result::is_ok);
                     mode.add_time(finished.elapsed);
                     mode.note_slowest_key(&finished);
-                    if let Some(tracking) = &mut session.tracking {
-                        tracking.note_writes(finished.written_slots());
-                    }
+                    tracking::note_writes(session, || finished.written_slots());
                     results::reply(edge, &tenant, &mut finished, finish)
                 }
             };

@@ -142,13 +142,6 @@ impl Tracking {
         }
     }
 
-    /// Notes the slots that a command has changed.
-    pub(super) fn note_writes(&mut self, slots: impl Iterator<Item = Slot>) {
-        for slot in slots {
-            self.written.insert(slot);
-        }
-    }
-
     /// Whether the tracking would be the same for `requester`.
     pub(super) fn is_for(&self, requester: &Requester) -> bool {
         self.own.are_for(&requester.principal)
@@ -254,7 +247,7 @@ impl Outlet {
         }
     }
 
-    /// As in Redis, only a broadcast names several keys at once.
+    /// As in Redis, only a broadcast names several keys at once. One that is redirected does not.
     async fn send(self, fired: Fired, mode: Mode, wire: &mut Wire) -> io::Result<()> {
         let Fired::Keys(keys) = fired else {
             return self.invalidate(Reply::NullArray, wire).await;
@@ -295,6 +288,19 @@ impl Outlet {
             Reply::Integer(id as i64),
         ];
         wire.push(&push, RespVersion::Resp3).await
+    }
+}
+
+/// Notes the slots that a command of any connection has changed.
+pub(super) fn note_writes<S: Iterator<Item = Slot>>(
+    session: &mut Session<'_>,
+    slots: impl Fn() -> S,
+) {
+    session.shared.edge.node.feed.note_writes(slots());
+    if let Some(tracking) = &mut session.tracking {
+        for slot in slots() {
+            tracking.written.insert(slot);
+        }
     }
 }
 
@@ -340,7 +346,7 @@ pub(super) async fn send(session: &mut Session<'_>, wire: &mut Wire) -> io::Resu
     }
     if let Some(redirected) = session.client.redirected.get() {
         for fired in redirected.watcher.drain() {
-            outlet.send(fired, Mode::Broadcast, wire).await?;
+            outlet.send(fired, Mode::Default, wire).await?;
         }
     }
     Ok(())

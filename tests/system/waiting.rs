@@ -236,6 +236,24 @@ fn invalidations_are_redirected_to_a_client_of_any_node() {
 }
 
 #[test]
+fn client_is_told_that_the_target_of_its_invalidations_has_quit() {
+    let cluster = Cluster::start(1);
+    let (mut reader, mut target) = (
+        tracking(cluster[1].address),
+        Redis::connect(cluster[1].address),
+    );
+    let id = target.query("CLIENT ID");
+    reader.expect(&[(&format!("CLIENT TRACKING ON REDIRECT {}", &id[1..]), "OK")]);
+    target.expect(&[("QUIT", "OK")]);
+    assert_eq!(target.reply(), "closed");
+
+    reader.expect(&[("GET key", "null")]);
+    cluster[1].put("key", "new");
+    assert_eq!(reader.reply(), format!(">[tracking-redir-broken {id}]"));
+    assert!(reader.query("CLIENT INFO").contains("flags=tR"));
+}
+
+#[test]
 fn waiting_stays_within_an_api_key_and_ends_with_it() {
     let keys = ApiKeys::new();
     let narrow = keys.issue(&["narrow", "--prefix", "a/"]);

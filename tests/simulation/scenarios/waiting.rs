@@ -206,6 +206,31 @@ fn local_cache_is_invalidated_by_its_own_write_before_the_next_reply() {
 }
 
 #[test]
+fn write_through_a_node_does_not_invalidate_a_later_read_there() {
+    let [primary, _, other] = nodes_by_role();
+    let mut cluster = Cluster::new(1, 3);
+    cluster.start(0..3);
+    cluster.world.set_latency(other, 10);
+    let [primary, other] = [primary, other].map(|node| cluster.address(node));
+
+    let kept = cluster.run(async move |_| {
+        spawn_local(async move { while redis(primary, "INCR {k0}other").await.is_ok() {} });
+        let mut cache = LocalCache::open(other, "").await?;
+        let mut writer = Connection::open(other).await?;
+        for round in 0..20 {
+            let key = format!("{{k0}}{round}");
+            writer.pipeline(&[format!("SET {key} v")]).await?;
+            cache.load(&key).await?;
+            sleep(Duration::from_millis(round)).await;
+        }
+        sleep(Duration::from_millis(PROMPT_MS)).await;
+        cache.call(&["PING"]).await?;
+        Ok::<_, Failure>(cache.values.len())
+    });
+    assert_eq!(kept.expect("node should respond"), 20);
+}
+
+#[test]
 fn worker_gets_its_job_after_earlier_ones_have_timed_out_or_left() {
     for (seed, node) in seeds().flat_map(|seed| [0, 1, 2].map(|node| (seed, node))) {
         let mut cluster = Cluster::new(seed, 3);
