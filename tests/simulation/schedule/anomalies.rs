@@ -667,6 +667,10 @@ impl Schedule {
                 let start_ms = op.start_ms.saturating_sub(ADMISSION_MS);
                 node == leaving && event.overlaps(start_ms, op.end_ms)
             }
+            // It counts toward the quorum only once it has been admitted.
+            Fault::Join { node: joining } => {
+                node == joining && op.start_ms < event.start_ms + ADMISSION_MS
+            }
             ref fault => {
                 fault.down_node() == Some(node)
                     || fault.side(node) != fault.side(op.node)
