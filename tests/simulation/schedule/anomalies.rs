@@ -508,31 +508,34 @@ impl Schedule {
         })
     }
 
-    /// Returns `true` if a side of `partition` may serve, and all of its nodes stop before it heals.
-    /// To the other side, that looks like their crash.
-    fn loses_a_side(&self, partition: &Event) -> bool {
-        let stops = |node: usize| {
-            self.events.iter().any(|event| {
-                event.fault.loses_memory() == Some(node)
-                    && partition.overlaps(event.start_ms, event.start_ms)
+    /// Returns `true` if some nodes may serve without the others during `event`, and all of them
+    /// stop before it ends. To the others, that looks like their crash.
+    fn loses_a_side(&self, event: &Event) -> bool {
+        let stops = |node: &usize| {
+            self.events.iter().any(|stop| {
+                stop.fault.loses_memory() == Some(*node)
+                    && event.overlaps(stop.start_ms, stop.start_ms)
             })
         };
-        // Two nodes have no relay, so their broken link is a partition.
-        let only_link = partition
-            .fault
-            .broken_link()
-            .filter(|_| self.total_nodes() == 2);
-        let side_of = |node| {
-            partition
-                .fault
-                .side(node)
-                .or(only_link.map(|(from, _)| node == from))
-        };
-        let is_lost = |side| {
-            let nodes = 0..self.total_nodes();
-            nodes.filter(|node| side_of(*node) == Some(side)).all(stops)
-        };
-        !self.is_strict() && side_of(0).is_some() && (is_lost(true) || is_lost(false))
+        let sides = self.serving_sides(&event.fault);
+        !self.is_strict() && sides.iter().any(|side| side.iter().all(stops))
+    }
+
+    /// Returns the groups of nodes that `fault` lets serve without the others in default mode.
+    fn serving_sides(&self, fault: &Fault) -> Vec<Vec<usize>> {
+        let nodes = 0..self.total_nodes();
+        match (fault, fault.broken_link()) {
+            (Fault::Pause { node: paused }, _) => {
+                vec![nodes.filter(|node| node != paused).collect()]
+            }
+            // Two nodes have no relay.
+            (_, Some((from, to))) if nodes.len() == 2 => vec![vec![from], vec![to]],
+            _ if fault.is_partition() => {
+                let (left, right) = nodes.partition(|node| fault.side(*node) == Some(true));
+                vec![left, right]
+            }
+            _ => Vec::new(),
+        }
     }
 
     /// Returns the faults around each start of a node at which they affect all other nodes.

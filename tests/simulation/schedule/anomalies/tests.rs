@@ -552,6 +552,15 @@ fn loss_needs_a_report_and_a_strict_cluster_no_merge() {
     };
     assert!(passes(schedule(&cut_off(0)), &[]));
     assert!(!passes(schedule(&cut_off(1)), &[]) && !passes(strict(&cut_off(0)), &[]));
+
+    let beside_pause = |nodes| Schedule {
+        nodes,
+        ..schedule(&[
+            (Fault::Pause { node: 1 }, 500, 2_000),
+            (CRASH_0, 1_000, 9_000),
+        ])
+    };
+    assert!(passes(beside_pause(2), &[]) && !passes(beside_pause(3), &[]));
 }
 
 #[test]
