@@ -65,7 +65,7 @@ simulate: ## Simulate clusters under random faults. SEEDS=500 tries new seeds; S
 soak: ## Run the searches that take hours. PART=NAME runs one, see tests/README.md
 	tests/run soak $(or $(PART),all)
 
-FUZZ := gossip link batch request resp config
+FUZZ := gossip link batch request resp config file
 fuzz: ## Fuzz each parser for ten minutes; needs nightly Rust and cargo-fuzz. TARGETS="gossip link" selects some
 	$(CARGO) +nightly run --release --manifest-path tests/fuzz/Cargo.toml --bin corpus -- tests/fuzz/corpus
 	for target in $(or $(TARGETS),$(FUZZ)); do \

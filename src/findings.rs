@@ -18,6 +18,8 @@ const CLOCK_OFFSET_MS_MAX: i64 = 1000;
 const DENIALS_MIN: u64 = 5;
 /// A command that has not failed for this long has recovered.
 const FAILING_MS: u64 = 30_000;
+/// The result of a restore is shown for this long.
+const RESTORE_MS: u64 = 3_600_000;
 /// A node is full from this percentage of its memory on.
 const FULL_PERCENT: u64 = 95;
 /// A smaller difference between two nodes can be due to the placement of slots.
@@ -43,6 +45,7 @@ pub(crate) fn examine(
     }));
     findings.extend(find_problems(nodes, now_ms));
     findings.extend(queue_without_quorum(nodes));
+    findings.extend(nodes.iter().flat_map(restore));
 
     let note = |text| finding(Note, ("note", ""), text, "");
     findings.extend(notes(nodes).into_iter().map(note));
@@ -77,6 +80,62 @@ fn queue_without_quorum(nodes: &[Diagnosis]) -> Option<Finding> {
     );
     let remedy = "run at least three nodes, and set --quorum to a majority of them";
     is_at_risk.then(|| finding(Warning, ("queue_without_quorum", ""), problem, remedy))
+}
+
+/// Says what has become of the file with which a node has lately started.
+fn restore(node: &Diagnosis) -> Vec<Finding> {
+    let Some(report) = node
+        .restore
+        .as_ref()
+        .filter(|report| report.age_ms < RESTORE_MS)
+    else {
+        return Vec::new();
+    };
+    let name = &node.node_id;
+    let warning = |problem, remedy: &str| {
+        let remedy = format!("{remedy}; this finding lasts for an hour");
+        finding(Warning, ("not_restored", name), problem, &remedy)
+    };
+
+    let mut findings = Vec::new();
+    if report.restored_slots > 0 {
+        let slots = wording::count(report.restored_slots, "slot");
+        let text = format!("{name} has restored {slots} {} s ago", report.age_ms / 1000);
+        findings.push(finding(Note, ("note", ""), text, ""));
+    }
+    if let Some(error) = &report.error {
+        let unread = report.discarded_slots.get("unread");
+        let part = unread.map(|slots| format!(" in {}", wording::count(*slots, "slot")));
+        findings.push(warning(
+            format!(
+                "{name} could not read its saved file{}: {error}",
+                part.unwrap_or_default()
+            ),
+            "check the disk's free space, and that the grace period is long enough to save",
+        ));
+    }
+
+    for (reason, slots) in &report.discarded_slots {
+        let (cause, remedy) = match &**reason {
+            "missing_files" => (
+                "too few nodes have returned with their files",
+                "start all nodes within --repair-delay, and set --quorum to tolerate a missing one",
+            ),
+            "other_epoch" => (
+                "the files of other nodes show that they may have changed",
+                "stop all nodes within --stop-delay, and put back no old files",
+            ),
+            "no_memory" => ("their keys without a TTL do not fit", "raise --max-memory"),
+            // Each rolling restart has `running_cluster`, and the error explains `unread`.
+            _ => continue,
+        };
+        let slots = wording::count(*slots, "saved slot");
+        findings.push(warning(
+            format!("{name} has discarded {slots}, because {cause}"),
+            remedy,
+        ));
+    }
+    findings
 }
 
 /// Returns what is worth knowing, but is normal in development, passes by itself, or may have
@@ -543,6 +602,11 @@ const MUST_MATCH: [(Severity, &str, Setting, &str); 6] = [
 /// Suggests a fix by searching a node's error message for known keywords. The first match wins.
 fn remedy_for(reason: &str) -> &'static str {
     let remedies = [
+        (
+            "to return with",
+            "start the missing nodes; otherwise, the cluster starts without them after --repair-delay",
+        ),
+        ("saved", "wait until all nodes have loaded their files"),
         ("--copies", "use the same --copies on all nodes"),
         (
             "MTU",

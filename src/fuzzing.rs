@@ -16,7 +16,7 @@ pub struct Target {
 }
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 6] = [
+pub const TARGETS: [Target; 7] = [
     Target {
         name: "gossip",
         run: crate::gossip::fuzz::gossip,
@@ -46,6 +46,11 @@ pub const TARGETS: [Target; 6] = [
         name: "config",
         run: crate::config::fuzz::config,
         corpus: crate::config::fuzz::corpus,
+    },
+    Target {
+        name: "file",
+        run: crate::node::restart::fuzz::file,
+        corpus: crate::node::restart::fuzz::corpus,
     },
 ];
 

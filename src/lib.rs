@@ -16,7 +16,7 @@
 //! | 5 | [`resp`] | the Redis protocol: sessions, pipelines, transactions and server commands |
 //! | 4 | [`edge`] | connections, limits, authentication, statistics and logs, for all client protocols |
 //! | 4 | `findings`, `wording` | what is wrong with a cluster, for `shoal doctor`, `shoal top` and the console |
-//! | 3 | [`node`] | routing, retrying and executing requests; scans and flushes |
+//! | 3 | [`node`] | routing, retrying and executing requests; scans and flushes; the warm restart |
 //! | 3 | [`feed`] | polls primaries for changed keys, for blocking commands, tracking and HTTP waits |
 //! | 3 | [`pubsub`] | numbered messages to all members, and their delivery to subscribers |
 //! | 3 | [`scripts`] | the threads for Lua scripts, and the cache of their texts |
@@ -28,7 +28,7 @@
 //! | 2 | [`copy`] | `shoal copy`: copies keys between Redis servers, shoal and files |
 //! | 1 | [`lua`] | the sandbox for the scripts of `EVAL` |
 //! | 1 | [`security`] | cluster secrets, TLS and API keys |
-//! | 1 | [`runtime`] | sockets, clocks and tasks, real or simulated |
+//! | 1 | [`runtime`] | sockets, clocks, files and tasks, real or simulated |
 //! | 1 | [`telemetry`] | logs, metrics and traces |
 //! | 0 | [`replication`] | the primary-ordered replication protocol, as a state machine |
 //! | 0 | [`commands`] | the data commands, as functions over the keys of one slot |

@@ -37,7 +37,8 @@ fn systemd_template_unit_matches_the_single_node_unit() {
     };
     let expected = unit("shoal.service")
         .replace("cache\n", "cache (%i)\n")
-        .replace("shoal.toml", "%i.toml");
+        .replace("shoal.toml", "%i.toml")
+        .replace("=shoal/shoal", "=shoal/%i");
     assert_eq!(unit("shoal@.service"), expected);
 }
 

@@ -108,7 +108,7 @@ image() {
   install -D --mode=644 "$work/glibc-$1/DEBIAN/control" "$stage/image/var/lib/dpkg/status.d/libc6"
   install -D --mode=644 <(printf '%s\n' ID=debian "VERSION_ID=$debian") "$stage/image/etc/os-release"
   echo "$debian" >"$stage/image/etc/debian_version"
-  mkdir -p "$stage/volume/run/shoal"
+  mkdir -p "$stage/volume/run/shoal" "$stage/volume/data"
   sed -n '/^FROM scratch/,$ { s/--from=build //; p }' deploy/Containerfile >"$stage/Containerfile"
   images build --quiet --isolation chroot --platform "linux/${aliases[$1]}" --manifest shoal-cache --timestamp "$SOURCE_DATE_EPOCH" \
     --build-arg "VERSION=$version" --build-arg "REVISION=$commit" "$stage"

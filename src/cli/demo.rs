@@ -39,6 +39,10 @@ pub(super) struct DemoArgs {
     #[arg(long, value_name = "PORT", default_value_t = 8001)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=65000))]
     port: u16,
+    /// Directory in which the nodes save their entries when the demo exits, so that the next demo
+    /// starts with them [default: none]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
     /// Print the nodes' logs to the terminal instead of writing them to files
     #[arg(long)]
     logs: bool,
@@ -77,6 +81,13 @@ impl DemoArgs {
         let join = others.collect::<Vec<_>>().join(",");
         if !join.is_empty() {
             arguments.extend(["--join".to_string(), join]);
+        }
+
+        if let Some(directory) = &self.data_dir {
+            let own = directory.join(format!("node{}", index + 1));
+            arguments.extend(["--data-dir".into(), own.display().to_string()]);
+            // Every node starts at once, so one that is missing was in an earlier, larger demo.
+            arguments.extend(["--repair-delay", "5s"].map(String::from));
         }
 
         if std::env::var_os("SHOAL_MAX_MEMORY").is_none() {
@@ -217,8 +228,10 @@ fn start(args: &DemoArgs, index: u16, logs: &Logs) -> Result<Node, Failure> {
             .args(["--log-format", "text"]);
 
         // An inherited `SHOAL_ADVERTISE` would make all nodes advertise the same address. An
-        // inherited `SHOAL_JOIN` could make them join another cluster.
+        // inherited `SHOAL_JOIN` could make them join another cluster, and only one could use an
+        // inherited `SHOAL_DATA_DIR`.
         command
+            .env_remove("SHOAL_DATA_DIR")
             .env_remove("SHOAL_ADVERTISE")
             .env_remove("SHOAL_JOIN");
 
@@ -326,6 +339,13 @@ fn introduction(args: &DemoArgs, nodes: &[Node], logs: &Logs) -> String {
         ));
     }
 
+    if let Some(directory) = &args.data_dir {
+        text.push_str(&format!(
+            "\nCtrl-C saves the keys in {}. Run the same command again to get them back.\n",
+            directory.display()
+        ));
+    }
+
     let last = args.nodes - 1;
     let [first, second, third] = [0, 1, 2].map(|index: u16| args.address(index.min(last)));
     let port = args.port;
@@ -423,6 +443,7 @@ mod tests {
             nodes: 3,
             zones: Some(2),
             port: 8001,
+            data_dir: None,
             logs: false,
         };
         assert_eq!(
@@ -439,6 +460,7 @@ mod tests {
                 nodes: 2,
                 zones: Some(zones),
                 port: 8001,
+                data_dir: None,
                 logs: false,
             })
         };
@@ -456,6 +478,7 @@ mod tests {
             nodes: 1,
             zones: None,
             port,
+            data_dir: None,
             logs: false,
         }) else {
             panic!("port {port} should be reported as in use");

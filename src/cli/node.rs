@@ -87,7 +87,13 @@ async fn serve(
         return fail(&reason);
     }
     tokio::select! {
-        () = started.shutdown() => ExitCode::SUCCESS,
+        saved = started.shutdown() => match saved {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => {
+                telemetry::log_fatal(&format!("--data-dir: cannot save the replicas: {error}"));
+                ExitCode::FAILURE
+            }
+        },
         // A second signal aborts the graceful shutdown.
         () = stop_signal() => ExitCode::FAILURE,
     }

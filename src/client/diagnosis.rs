@@ -85,6 +85,8 @@ pub struct Diagnosis {
     /// The keys that the cluster has lost in the last hour, as far as the node knows.
     #[serde(default)]
     pub losses: Vec<Loss>,
+    /// What has become of the file in `--data-dir` at the node's start. `None` if it had none.
+    pub restore: Option<RestoreReport>,
     /// The number of members in the node's ring.
     pub ring_members: usize,
     /// The fingerprint (hash) of the node's ring. Nodes with the same ring report the same
@@ -148,6 +150,20 @@ pub struct Loss {
     /// The number of slots that have lost keys.
     pub slots: u64,
     /// The time since the latest loss, in milliseconds.
+    pub age_ms: u64,
+}
+
+/// The result of a node's start with a saved file.
+#[derive(Clone, Debug, Deserialize)]
+pub struct RestoreReport {
+    /// The number of slots that have returned.
+    pub restored_slots: u64,
+    /// The number of the other slots, by reason: `running_cluster`, `missing_files`, `other_epoch`,
+    /// `unread` or `no_memory`.
+    pub discarded_slots: BTreeMap<String, u64>,
+    /// Why the file was not read to its end.
+    pub error: Option<String>,
+    /// The time since, in milliseconds.
     pub age_ms: u64,
 }
 

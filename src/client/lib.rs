@@ -47,7 +47,9 @@ mod write;
 pub use self::access::{Access, ClientTls, TlsError};
 pub use self::cluster::Client;
 pub use self::config::{Attempt, ClientConfig, OnAttempt};
-pub use self::diagnosis::{Diagnosis, Fault, Finding, Loss, Problem, ResourceLimit, Severity};
+pub use self::diagnosis::{
+    Diagnosis, Fault, Finding, Loss, Problem, ResourceLimit, RestoreReport, Severity,
+};
 pub use self::error::ClientError;
 pub use self::events::{Event, EventStream};
 pub use self::keys::Keys;

@@ -130,7 +130,8 @@ pub struct NodeArgs {
     pub copies: Copies,
     /// Time to wait for a missing node before evicting entries to replace its replicas: 0s to 1h.
     /// Until then, repair uses only free memory, so a restart evicts nothing. The shoal leave
-    /// command skips the delay
+    /// command skips the delay. With --data-dir, a cluster that starts again also waits this long
+    /// for its former members
     #[arg(
         long,
         value_name = "DURATION",
@@ -138,6 +139,11 @@ pub struct NodeArgs {
         env = "SHOAL_REPAIR_DELAY"
     )]
     pub repair_delay: RepairDelay,
+    /// Directory in which the node saves its entries when it stops, so that a cluster that is stopped
+    /// as a whole starts with them again. Each node needs its own, with room for --max-memory. A
+    /// crash saves nothing [default: none]
+    #[arg(long, value_name = "DIR", env = "SHOAL_DATA_DIR")]
+    pub data_dir: Option<PathBuf>,
     /// Maximum memory for entries, for example 512MiB or 2GiB; at least 1MiB [default: 67% of the
     /// container's memory limit, or 256MiB if there is none]
     #[arg(long, value_name = "SIZE", env = "SHOAL_MAX_MEMORY")]
@@ -251,6 +257,8 @@ pub struct Config {
     pub stop_delay: Duration,
     /// Maximum time for a leaving node to hand off its entries.
     pub drain_timeout: Duration,
+    /// Where the node saves its replicas when it stops.
+    pub data_dir: Option<PathBuf>,
     /// The memory limit for entries, and how it was derived. The store capacity in `self.node` is
     /// computed from this limit.
     pub entry_memory: EntryMemory,
@@ -356,6 +364,7 @@ impl TryFrom<&NodeArgs> for Config {
             zone: args.zone.clone(),
             stop_delay: args.stop_delay.duration(),
             drain_timeout: args.drain_timeout.duration(),
+            data_dir: args.data_dir.clone(),
             entry_memory,
             memory_flags,
             memory_limits,

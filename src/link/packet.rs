@@ -64,6 +64,21 @@ impl Packet {
         }
     }
 
+    /// The inverse of [`Packet::to_bytes`], for a packet that was created at `created_at`.
+    #[must_use]
+    pub fn from_bytes(created_at: Moment, bytes: Bytes) -> Packet {
+        Packet {
+            created_at,
+            bytes: bytes.into(),
+        }
+    }
+
+    /// Returns the encoded messages, without the time to which they refer.
+    #[must_use]
+    pub fn to_bytes(&self) -> Bytes {
+        self.bytes.to_bytes()
+    }
+
     /// Encodes and appends a message. Large values are not copied.
     ///
     /// # Panics
@@ -293,10 +308,7 @@ mod tests {
 
     #[test]
     fn hostile_packets_are_rejected() {
-        let packet = |bytes: Vec<u8>| Packet {
-            created_at: Moment::EARLIEST,
-            bytes: Bytes::from(bytes).into(),
-        };
+        let packet = |bytes: Vec<u8>| Packet::from_bytes(Moment::EARLIEST, bytes.into());
         assert!(matches!(
             packet(vec![0; 7]).decode::<()>(),
             Err(PacketError::Truncated)

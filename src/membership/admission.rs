@@ -6,6 +6,9 @@
 //! - It *bootstraps*, that is, starts a new cluster. A node bootstraps only if it finds no existing
 //!   cluster and has enough peers to meet its quorum.
 //!
+//! A node with a [`SavedFile`] holds up the start of a cluster until it is ready, and does not join
+//! one that is stopping.
+//!
 //! [`super::join`] contacts the seeds; this module only evaluates the results.
 //!
 //! Invariants: a node serves no key requests until it is admitted. Once admitted, it stays
@@ -21,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::info;
 
 use super::lifecycle::Lifecycle;
-use super::message::{Admission, JoinResult};
+use super::message::{Admission, JoinResult, Readiness};
 use super::{Membership, MembershipError};
 use crate::link::Message;
 use crate::types::is_injected;
@@ -53,6 +56,19 @@ pub(crate) struct Progress {
 struct State {
     round: Option<Arc<JoinRound>>,
     verdict: Verdict,
+    file: SavedFile,
+}
+
+/// How far a starting node is with the file from its last run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum SavedFile {
+    /// It has none.
+    #[default]
+    Absent,
+    /// No cluster may start yet, for this reason.
+    Waiting(String),
+    /// It can restore its replicas.
+    Ready,
 }
 
 /// The results of one round of join attempts across all seeds.
@@ -137,11 +153,23 @@ struct Observation<'a> {
     /// The live peers, each with its last reported progress in joining the cluster.
     peers: &'a [(SocketAddr, Option<Admission>)],
     quorum: usize,
+    /// Whether this node is [`Admission::Restoring`].
+    is_restoring: bool,
 }
 
 impl Observation<'_> {
     fn is_peer(&self, address: &SocketAddr) -> bool {
         self.peers.iter().any(|(peer, _)| peer == address)
+    }
+
+    fn restoring_node(&self) -> Option<SocketAddr> {
+        let mut peers = self
+            .peers
+            .iter()
+            .filter(|_| !is_injected("peers-do-not-wait"));
+        let peer = peers.find(|(_, admission)| *admission == Some(Admission::Restoring));
+        let me = self.is_restoring.then_some(self.me);
+        me.or(peer.map(|(address, _)| *address))
     }
 }
 
@@ -149,6 +177,8 @@ impl Observation<'_> {
 enum Verdict {
     /// Keep trying to join. The string explains why the node has not joined yet.
     Join(String),
+    /// This node is ready to start a new cluster, but it or this peer is still restoring.
+    AwaitRestore(SocketAddr),
     /// This node is ready to start a new cluster, but is waiting for its peers to become ready too.
     AwaitPeers,
     /// Start a new cluster, either alone or with the other nodes that are starting.
@@ -240,6 +270,11 @@ impl Bootstrapper {
             ));
         }
 
+        if let Some(address) = observation.restoring_node() {
+            self.ready_at = None;
+            return Verdict::AwaitRestore(address);
+        }
+
         let ready_at = *self.ready_at.get_or_insert(now);
         // A node without seeds starts the cluster without waiting for its peers to be ready. The
         // peers join afterward.
@@ -293,7 +328,7 @@ fn possible_member(observation: &Observation<'_>) -> Option<String> {
             None => Some(format!(
                 "{address} is a member according to gossip, but has not responded over TCP"
             )),
-            Some(Admission::Joining | Admission::Bootstrapping) => None,
+            Some(Admission::Joining | Admission::Bootstrapping | Admission::Restoring) => None,
         });
 
     // Nodes that start at the same time with different ring settings must not form two clusters.
@@ -348,9 +383,17 @@ impl Lifecycle {
     /// Returns why this node has not joined or started a cluster yet, or `None` if it has.
     #[must_use]
     pub fn why_not_admitted(&self) -> Option<String> {
-        (!self.is_admitted()).then(|| match &self.admission.state.lock().verdict {
-            Verdict::Join(reason) => reason.clone(),
-            Verdict::AwaitPeers | Verdict::Bootstrap => {
+        if self.is_admitted() {
+            return None;
+        }
+        let State { verdict, file, .. } = &*self.admission.state.lock();
+        Some(match (file, verdict) {
+            (SavedFile::Waiting(restore), Verdict::Join(join)) => format!("{restore}; {join}"),
+            (SavedFile::Waiting(reason), _) | (_, Verdict::Join(reason)) => reason.clone(),
+            (_, Verdict::AwaitRestore(peer)) => {
+                format!("waiting for {peer}, which is restoring its saved replicas")
+            }
+            (_, Verdict::AwaitPeers | Verdict::Bootstrap) => {
                 "this node is about to start a new cluster with its peers".into()
             }
         })
@@ -381,9 +424,32 @@ impl Lifecycle {
         if self.is_admitted() {
             return Admission::Admitted;
         }
-        match self.admission.state.lock().verdict {
-            Verdict::Join(_) => Admission::Joining,
-            Verdict::AwaitPeers | Verdict::Bootstrap => Admission::Bootstrapping,
+        let is_stopping = self.is_stopping();
+        let State { verdict, file, .. } = &*self.admission.state.lock();
+        match (file, verdict) {
+            (SavedFile::Waiting(_), _) => Admission::Restoring,
+            (SavedFile::Ready, _) if is_stopping => Admission::Restoring,
+            (_, Verdict::Join(_)) => Admission::Joining,
+            _ => Admission::Bootstrapping,
+        }
+    }
+
+    /// Returns whether this node has found no cluster, and enough peers to start one.
+    pub(crate) fn could_bootstrap(&self) -> bool {
+        !self.is_admitted() && !matches!(self.admission.state.lock().verdict, Verdict::Join(_))
+    }
+
+    pub(crate) fn set_saved_file(&self, file: SavedFile) {
+        self.admission.state.lock().file = file;
+    }
+
+    /// Joins the cluster of an admitted member. That costs this node its file, which is only worth it
+    /// if both go on running.
+    pub(super) fn join_member(&self, readiness: Readiness) {
+        let has_file = || self.admission.state.lock().file != SavedFile::Absent;
+        let is_stopping = self.is_stopping() || readiness == Readiness::Stopping;
+        if !(is_stopping && has_file()) || is_injected("stopping-admits") {
+            self.admit();
         }
     }
 
@@ -455,6 +521,7 @@ impl<M: Message> Membership<M> {
             round: round.as_deref(),
             peers: &peers,
             quorum: self.lifecycle.quorum().configured,
+            is_restoring: self.lifecycle.admission() == Admission::Restoring,
         };
         bootstrapper.evaluate(&observation, Instant::now())
     }

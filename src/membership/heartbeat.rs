@@ -61,6 +61,8 @@ pub struct Heartbeat {
     pub wants_reply: bool,
     /// How far the sender wants the cluster to back off.
     pub vote: Multiplier,
+    /// Whether the sender leaves at an operator's request, and will not return.
+    pub is_decommissioned: bool,
 }
 
 /// The response to a heartbeat.
@@ -114,7 +116,7 @@ impl<M: Message> Membership<M> {
 
     /// Returns the time at which this process last resumed from a stall, or zero if it has never
     /// stalled.
-    pub(super) fn resumed_at(&self) -> UptimeMs {
+    pub(crate) fn resumed_at(&self) -> UptimeMs {
         let now = self.clock.uptime_ms();
         let mut exchange = self.exchange.lock();
         let timeout = TIMEOUT * exchange.overload.median.timeouts();
@@ -200,11 +202,25 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         if let Some(echo) = heartbeat.echo.filter(|echo| echo.boot_id == self.boot_id) {
             self.record_echo(heartbeat, address, echo);
             if has_same_ring && heartbeat.admission == Admission::Admitted {
-                self.lifecycle.admit();
+                self.lifecycle.join_member(heartbeat.readiness);
             }
+        }
+        self.report_member(heartbeat, dependents);
+        if self.lifecycle.is_stopping() {
+            // This may be the last member that was not stopping.
+            self.rebuild_ring();
         }
         if heartbeat.wants_reply {
             self.send_heartbeat(&view, (member, address), false, dependents);
+        }
+    }
+
+    fn report_member(&self, heartbeat: &Heartbeat, dependents: &impl Dependents) {
+        let may_admit = self.lifecycle.is_admitted() && !self.lifecycle.is_stopping();
+        if heartbeat.is_decommissioned {
+            dependents.remove_member(&heartbeat.node_id);
+        } else if heartbeat.admission == Admission::Admitted || may_admit {
+            dependents.add_member(&heartbeat.node_id);
         }
     }
 
@@ -334,6 +350,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             members
                 .get(member)
                 .is_none_or(|member| member.status != Status::Healthy)
+                || self.lifecycle.is_stopping()
                 || !self.links.is_linked(*address, SILENT_AFTER)
                 || self.links.late_streak(*address).is_some()
                 || self.health.contact(member).ring != Some(view.ring.fingerprint())
@@ -385,6 +402,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             }),
             wants_reply,
             vote,
+            is_decommissioned: self.lifecycle.is_decommissioned(),
         }));
 
         if self.links.has_relay(address)

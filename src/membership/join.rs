@@ -23,9 +23,9 @@ use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info, warn};
 
+use super::Membership;
 use super::admission::JoinRound;
 use super::message::{JoinResult, Reply, Request};
-use super::{Membership, Stop};
 use crate::gossip::live_identities;
 use crate::link::{Carries, LinkError};
 use crate::runtime::resolve;
@@ -279,7 +279,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             "node ID {id:?} is already in use by the member at {address}; restart this node ({here}) with a different --id",
             id = id.as_str()
         );
-        self.lifecycle.stop.send_replace(Some(Stop::Fatal(reason)));
+        self.lifecycle.fail(reason);
     }
 
     /// Tries to join through all seeds concurrently, skipping those that are already peers. `found`

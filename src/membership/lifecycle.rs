@@ -71,6 +71,11 @@ impl Lifecycle {
         self.stop.send_replace(Some(Stop::Leave));
     }
 
+    /// Stops the node at once, with an error message.
+    pub(crate) fn fail(&self, reason: String) {
+        self.stop.send_replace(Some(Stop::Fatal(reason)));
+    }
+
     /// Whether the node leaves at an operator's request, so that it is not expected back.
     pub(crate) fn is_decommissioned(&self) -> bool {
         *self.stop.borrow() == Some(Stop::Leave)

@@ -69,6 +69,8 @@ pub enum Admission {
     Bootstrapping,
     /// The node is a member and serves clients.
     Admitted,
+    /// The node loads its saved file, or waits for those of others. No cluster starts meanwhile.
+    Restoring,
 }
 
 /// A node's readiness, as reported to load balancers and clients.

@@ -38,6 +38,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use self::admin::{MemberView, PathFault};
+pub(crate) use self::admission::SavedFile;
 use self::events::EventLog;
 pub(crate) use self::events::EventPayload;
 pub use self::events::{Event, SyncReport, rfc3339};
@@ -121,6 +122,12 @@ pub(crate) trait Dependents {
 
     /// Returns [`Heartbeat::next_message`] for a member.
     fn next_message(&self, member: &NodeId) -> u64;
+
+    /// Called with each heartbeat of a node that is admitted, or that this one is about to admit.
+    fn add_member(&self, member: &NodeId);
+
+    /// Called when an operator removes a member for good.
+    fn remove_member(&self, member: &NodeId);
 }
 
 /// The reason a membership check or operation failed.
@@ -234,7 +241,11 @@ impl<M: Message> Membership<M> {
     pub(crate) async fn begin_leave(&self) {
         self.lifecycle.mark_leaving();
         self.lifecycle.gossip.withdraw().await;
-        // Trigger a ring rebuild. The rebuild task watches `excluded`, so a no-op update wakes it.
+        self.rebuild_ring();
+    }
+
+    /// The rebuild task watches `excluded`, so a no-op update wakes it.
+    fn rebuild_ring(&self) {
         self.health.excluded.send_modify(|_| ());
     }
 

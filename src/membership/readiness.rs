@@ -13,7 +13,7 @@ impl Lifecycle {
     /// Whether clients should be routed to this node.
     #[must_use]
     pub fn readiness(&self) -> Readiness {
-        if self.stopping.load(Ordering::Acquire) {
+        if self.is_stopping() {
             Readiness::Stopping
         } else if !self.is_admitted() {
             Readiness::Joining
@@ -22,6 +22,10 @@ impl Lifecycle {
         } else {
             Readiness::NoQuorum
         }
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
     }
 
     /// Checks that this node may run a client's request. It still does while it stops.

@@ -12,13 +12,13 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use super::events::EventPayload;
-use super::{Addresses, Dependents, Membership, Reply, Request, View};
+use super::{Addresses, Admission, Dependents, Membership, Readiness, Reply, Request, View};
 use crate::gossip::{Change, GossipEvent, Member, Members, Status};
 use crate::link::Carries;
 use crate::replication::{self, Instance};
 use crate::replication_driver::Peer;
 use crate::ring::Ring;
-use crate::types::{NodeId, Slot};
+use crate::types::{NodeId, Slot, is_injected};
 
 /// The minimum delay between a membership change and the ring rebuild. The delay lets one rebuild
 /// cover a burst of changes, for example when a network partition heals.
@@ -89,8 +89,9 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         let staying = members
             .live()
             .filter(|member| !self.lifecycle.is_leaving() || member.node_id != self.id);
+        let is_cluster_stopping = self.is_cluster_stopping(members, &previous.ring);
         let (excluded_members, owners): (Vec<_>, Vec<_>) =
-            staying.partition(|member| excluded.contains(&member.node_id));
+            staying.partition(|member| is_cluster_stopping || excluded.contains(&member.node_id));
         let zones = owners
             .iter()
             .map(|member| (member.node_id.clone(), member.zone.clone()))
@@ -123,7 +124,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             .peers()
             .any(|member| member.status == Status::Suspect);
         let current = Reported {
-            nodes: self.known_nodes(members, &ring),
+            nodes: self.known_nodes(members, &ring, &excluded),
             has_suspect,
         };
         if current != *reported || !Arc::ptr_eq(&ring, &previous.ring) {
@@ -148,17 +149,48 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         self.close_unused_links(&previous);
     }
 
+    /// Returns whether every member is stopping, and one has left the ring. The ring is then empty,
+    /// because a handoff would only evict entries at nodes that are about to stop too.
+    fn is_cluster_stopping(&self, members: &Members, previous: &Ring) -> bool {
+        let excluded = self.health.excluded();
+        let takes_no_slots = |peer: &Member| {
+            let contact = self.health.contact(&peer.node_id);
+            contact.readiness == Some(Readiness::Stopping)
+                || contact.admission == Some(Admission::Restoring)
+                || excluded.contains(&peer.node_id)
+        };
+        let has_exited = |member| members.get(member).is_none();
+        let one_has_left = self.lifecycle.is_leaving()
+            || !members.leaving().is_empty()
+            || previous.members().is_empty()
+            || previous.members().iter().any(has_exited);
+
+        self.lifecycle.is_stopping()
+            && one_has_left
+            && members.peers().all(takes_no_slots)
+            && !is_injected("stopping-hands-off")
+    }
+
     /// An excluded member counts as dead, so that elections stop waiting for it once it is silent.
-    fn known_nodes(&self, members: &Members, ring: &Ring) -> Vec<(Peer, replication::Status)> {
+    fn known_nodes(
+        &self,
+        members: &Members,
+        ring: &Ring,
+        excluded: &BTreeSet<NodeId>,
+    ) -> Vec<(Peer, replication::Status)> {
         let peer = |id: &NodeId, boot_id, address| Peer {
             id: id.clone(),
             instance: Instance::new(id, boot_id),
             address,
         };
+        let is_running = |id: &NodeId| {
+            let is_live = |member: &Member| member.status != Status::Unhealthy;
+            *id == self.id || members.get(id).is_some_and(is_live) && !excluded.contains(id)
+        };
         let status = |id: &NodeId| {
             if ring.has_member(id) {
                 replication::Status::Alive
-            } else if *id == self.id {
+            } else if is_running(id) {
                 replication::Status::Leaving
             } else {
                 replication::Status::Dead
@@ -235,16 +267,26 @@ impl<M: Carries<Request, Reply>> Membership<M> {
 
     /// Turns gossip events into cluster events and log lines. Subscribes before the future is first
     /// polled.
-    pub(crate) fn watch_events(self: Arc<Self>) -> impl Future<Output = ()> {
+    pub(crate) fn watch_events(
+        self: Arc<Self>,
+        dependents: impl Dependents,
+    ) -> impl Future<Output = ()> {
         let events = self.lifecycle.gossip.events();
-        self.event_loop(events)
+        self.event_loop(events, dependents)
     }
 
-    async fn event_loop(self: Arc<Self>, mut events: broadcast::Receiver<GossipEvent>) {
+    async fn event_loop(
+        self: Arc<Self>,
+        mut events: broadcast::Receiver<GossipEvent>,
+        dependents: impl Dependents,
+    ) {
         loop {
             match events.recv().await {
                 Ok(GossipEvent::Member(change, member)) => {
                     self.publish_member_change(change, &member);
+                    if change == Change::Left && member.status == Status::Unhealthy {
+                        dependents.remove_member(&member.node_id);
+                    }
                 }
                 Ok(GossipEvent::Renewed) => {
                     warn!("this node was declared dead by its peers and has rejoined");

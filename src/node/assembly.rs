@@ -27,6 +27,7 @@ use super::message::{Links, Reply, Request};
 use super::moves::Moves;
 use super::operation::{Done, Operation, first_page};
 use super::redirects::Redirects;
+use super::restart::{DataDir, Restart};
 use super::scan::Scanner;
 use super::share::Share;
 use super::throttle::{SHORT_TIME, Throttle};
@@ -127,6 +128,8 @@ pub struct Components {
     pub moves: Arc<Moves>,
     /// The keys that the cluster has lost.
     pub losses: Losses,
+    /// Saves and restores the replicas.
+    pub restart: Restart,
     /// This node's replicas.
     pub replicas: Arc<Replicas>,
     pub(crate) scripts: Arc<Scripts<Request>>,
@@ -150,7 +153,7 @@ impl Node {
     /// `tasks` is dropped. The caller must receive and respond to the requests on the
     /// `admin_requests` channel.
     pub fn start(
-        config: NodeConfig,
+        (config, data_dir): (NodeConfig, Option<DataDir>),
         gossip: Gossip,
         links: Arc<Links>,
         clock: NodeClock,
@@ -238,6 +241,14 @@ impl Node {
                 clock.clone(),
             )),
             losses: Losses::new(membership.clone()),
+            restart: Restart::new(
+                data_dir,
+                replicas.clone(),
+                membership.clone(),
+                links.clone(),
+                clock.clone(),
+                metrics.clone(),
+            ),
             local: Mutex::new(LocalTable::new(clock.clone())),
             config,
             clock,
@@ -262,7 +273,7 @@ impl Node {
         )));
         tasks.spawn(task(critical_forever(
             "membership",
-            membership().watch_events(),
+            membership().watch_events(self.clone()),
         )));
 
         let heartbeats = critical_forever("heartbeats", membership().send_heartbeats(self.clone()));
@@ -297,11 +308,10 @@ impl Node {
         })));
 
         let node = self.clone();
-        tasks.spawn(task(async move {
-            node.lifecycle().until_admitted().await;
-            node.replicas.join();
+        tasks.spawn(task(critical("start", async move {
+            node.restart.start().await;
             node.scripts.copy_after_join().await;
-        }));
+        })));
     }
 
     /// Runs one operation. A large reply has memory of `share` until its last value is dropped,
@@ -522,6 +532,14 @@ impl Dependents for Node {
 
     fn next_message(&self, member: &NodeId) -> u64 {
         self.pubsub.next_for(member)
+    }
+
+    fn add_member(&self, member: &NodeId) {
+        self.restart.add_member(member);
+    }
+
+    fn remove_member(&self, member: &NodeId) {
+        self.restart.remove_member(member);
     }
 }
 

@@ -19,6 +19,7 @@ pub use super::admin::KeyUsage;
 use super::losses::LossReport;
 use super::operation::Operation;
 pub use super::redirects::Redirect;
+use super::restart::Answer;
 pub use super::transaction::message::{CommitRequest, LockReply, LockRequest, Part};
 use crate::link::{Carries, Lane, LinkReply, Message, Pool};
 use crate::replication::logs::{self, RequestId};
@@ -82,6 +83,8 @@ pub enum Request {
     Changes(Box<Poll>),
     /// Asks the node that has a client to send it invalidations.
     Redirect(Box<Redirect>),
+    /// Asks a starting node which epochs its saved file has.
+    Offer,
 }
 
 /// The reply to a request. Large, rarely used variants are boxed to keep the enum cheap to move.
@@ -129,6 +132,8 @@ pub enum Reply {
     Changes(Box<Changes>),
     /// Reply to `Request::Redirect`: whether the receiver has the client, and has done so.
     Redirected(bool),
+    /// Reply to `Request::Offer`. A node that has no answer yet, or is admitted, sends `None`.
+    Offer(Option<Answer>),
 }
 
 /// One attempt of some operations, which are either all reads or all writes.

@@ -16,6 +16,7 @@
 //! | `local` | the values that `/internal/cache` keeps at a node that does not own them |
 //! | `moves` | reports and awaits the movement of slots: sync events, rebalancing, leaving |
 //! | `losses` | reports lost keys |
+//! | `restart` | saves the replicas in `--data-dir`, and restores them |
 //! | `redirects` | finds the client at another node that is to get another's invalidations |
 //! | `message`, `service` | the requests between nodes, and their dispatch |
 //! | `assembly`, `admin` | [`Node`] itself |
@@ -39,6 +40,7 @@ mod moves;
 mod operation;
 mod order;
 mod redirects;
+pub(crate) mod restart;
 mod router;
 mod scan;
 mod service;
@@ -62,6 +64,7 @@ pub(crate) use self::memory::ReplyMemory;
 pub use self::moves::Moves;
 pub use self::operation::{Done, Operation};
 pub use self::redirects::Redirect;
+pub use self::restart::{DataDir, Report, Restart};
 pub use self::share::Share;
 pub(crate) use self::transaction::{Client, Eval, Exec, Job, Keyless, Watched};
 pub use crate::replication_driver::{BATCH_OPERATIONS_MAX, Outcome};

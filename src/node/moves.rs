@@ -101,11 +101,12 @@ impl Moves {
 
     /// Leaves the cluster: announces the departure, and serves until the slots have moved, or for
     /// `timeout`. No service manager waits for a node that an operator removes, so there the timeout
-    /// restarts whenever the handoff makes progress.
-    pub async fn leave(&self, timeout: Duration) {
+    /// restarts whenever the handoff makes progress. A node that `will_save` does not lose the rest.
+    pub async fn leave(&self, timeout: Duration, will_save: bool) {
         let entries = self.replicas.store().len();
         self.membership.begin_leave().await;
         let is_in_time = self.drain(timeout).await;
+        self.replicas.exit();
         self.membership.finish_leave().await;
         if !is_in_time {
             let slots = self.replicas.placement().moving;
@@ -117,10 +118,19 @@ impl Moves {
             info!("handoff complete");
         } else if !self.is_last() {
             warn!(entries, "leaving without a quorum; nothing is handed off");
-        } else if entries == 0 {
+        } else if entries == 0 || will_save {
             info!("last member is leaving; nothing to hand off");
         } else {
             warn!(entries, "last member is leaving; its entries will be lost");
+        }
+    }
+
+    /// Waits until all members are stopping, and one has left the ring.
+    pub async fn until_cluster_stops(&self) {
+        let mut view = self.membership.watch_view();
+        while !self.is_last() {
+            // This cannot fail, because `self` keeps the sender alive.
+            let _ = view.changed().await;
         }
     }
 

@@ -44,6 +44,7 @@ impl Service for Node {
             Request::Redirect(redirect) => {
                 self.defer(async |node| Reply::Redirected(node.redirects.serve(*redirect).await))
             }
+            Request::Offer => ServiceReply::Ready(Reply::Offer(self.restart.answer())),
             Request::Loss(report) => {
                 self.losses.record(report);
                 ServiceReply::Ready(Reply::Ack)

@@ -53,6 +53,11 @@ impl ControlPlane {
         self.started.notify_one();
     }
 
+    /// Ends this node's part in the protocol, if it has begun.
+    pub(crate) fn stop(&self) -> Option<Control> {
+        self.control.lock().take()
+    }
+
     pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&Control) -> T) -> Option<T> {
         self.control.lock().as_ref().map(inspect)
     }

@@ -12,6 +12,7 @@
 //! | `control` | runs `Control` on the control thread |
 //! | `outbox` | one ordered stream of packets for each peer and lane |
 //! | `transfer`, `pieces` | digests and chunks |
+//! | `restart` | saves and loads the replicas |
 //! | `pacing` | leaves clients most of the time during transfers |
 //! | `maintenance` | ticks, expiration, and freeing what is flushed or has moved |
 //! | `numbers`, `open` | this node's unfinished requests and transactions |
@@ -33,6 +34,7 @@ mod outcome;
 mod pacing;
 mod payload;
 mod pieces;
+mod restart;
 mod shard;
 mod transfer;
 mod watches;
@@ -72,6 +74,7 @@ pub use self::outbox::{Envelope, Peer, Transport};
 pub use self::outcome::{Answer, Attempt, Outcome, Probed, Refusal, Retry, Sink};
 use self::pacing::Pacer;
 pub use self::payload::{ControlMessage, DataMessage};
+pub use self::restart::{Loaded, Restored, SavedRecord, Stopped};
 use self::shard::Shards;
 pub use self::shard::{Claim, Evaluated, LockedShard};
 

@@ -7,11 +7,13 @@
 //! time.
 
 use std::collections::BTreeMap;
+use std::iter;
 use std::mem::replace;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use shoal_store::cost_of;
-use shoal_types::{Delta, Entry, Key, Sequence, Slot, Version, packed};
+use shoal_types::{Delta, Entry, Key, Kind, Sequence, Slot, Version, packed};
 
 /// Clients can shorten a prefix while its digest is on its way, so a piece repeats
 /// `1 / OVERLAP_SHARE` of its size.
@@ -22,7 +24,7 @@ pub(crate) const PIECE_BYTES: [usize; 2] = [256 << 10, 16 << 20];
 
 /// Consecutive elements of a collection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Piece {
+pub struct Piece {
     pub(crate) key: Key,
     /// The entry, with only these elements.
     pub(crate) entry: Entry,
@@ -75,7 +77,24 @@ impl Piece {
         let known = known.min(all.len());
         let start = known - count_within(all.iter_back(0..known), bytes / OVERLAP_SHARE);
         let end = known + count_within(all.iter(known..all.len()), bytes).max(1);
-        let value = packed::from_iter(all.iter(start..end)).into();
+        Piece::of(key, entry, idle_ms, start..end)
+    }
+
+    /// Returns all pieces of a collection that does not change.
+    pub(crate) fn split(key: Key, entry: Entry, idle_ms: u64) -> impl Iterator<Item = Piece> {
+        let all = entry.value.to_sequence();
+        let mut end = 0;
+        iter::from_fn(move || {
+            let start = end;
+            end += count_within(all.iter(start..all.len()), PIECE_BYTES[0]).max(1);
+            (start < all.len()).then(|| Piece::of(key.clone(), &entry, idle_ms, start..end))
+        })
+    }
+
+    fn of(key: Key, entry: &Entry, idle_ms: u64, elements: Range<usize>) -> Piece {
+        let all = entry.value.to_sequence();
+        let start = elements.start;
+        let value = packed::from_iter(all.iter(elements)).into();
         Piece {
             cost: cost_of(&key, entry),
             key,
@@ -178,6 +197,11 @@ impl Prefixes {
             .map(|prefix| prefix.elements.memory_bytes())
             .sum()
     }
+}
+
+/// Returns whether an entry travels in pieces.
+pub(crate) fn is_split(entry: &Entry) -> bool {
+    entry.kind != Kind::String && entry.value.len() > PIECE_BYTES[0]
 }
 
 /// Counts the first `elements` that fit in `bytes`.

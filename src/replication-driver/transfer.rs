@@ -10,11 +10,11 @@ use shoal_replication::Instance;
 use shoal_replication::control::{Input, Memory};
 use shoal_replication::logs::{Chunk, Cursor};
 use shoal_store::{EvictionPolicy, Listed, ShardGuard, cost_of};
-use shoal_types::{Kind, Moment, Position, Slot, UptimeMs, is_injected};
+use shoal_types::{Moment, Position, Slot, UptimeMs, is_injected};
 
 use crate::context::Context;
 use crate::payload::{Cache, Digest, Entries, fingerprint};
-use crate::pieces::{PIECE_BYTES, Piece, Prefixes, Wanted};
+use crate::pieces::{PIECE_BYTES, Piece, Prefixes, Wanted, is_split};
 
 /// A chunk of this size takes no further entry. A larger collection is sent in pieces.
 pub(crate) const CHUNK_BYTES: usize = PIECE_BYTES[0];
@@ -94,7 +94,7 @@ pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> 
         } else if let Some(entry) = store.peek(&key, now) {
             bytes += cost_of(&key, &entry);
             last = Some(position);
-            if entry.kind == Kind::String || entry.value.len() <= CHUNK_BYTES {
+            if !is_split(&entry) {
                 entries.new.push((key, entry, idle_ms));
             } else {
                 let wanted = fetch

@@ -134,6 +134,30 @@ conditions! {
     EpochsFromClock,
     /// Progress: a strict node copies a row whose members do not run.
     OrphanRowsSpread,
+    /// Rule 12: a node that has left the cluster calls no election.
+    ExitEndsElections,
+    /// Rule 12: the roster keeps a member that has stopped.
+    RosterKeepsLeavers,
+    /// Rule 12: it also keeps the nodes of the last file's roster.
+    RosterIsInherited,
+    /// Rule 12: an offer counts only while its node is in contact.
+    LiveOffers,
+    /// Rule 12: a node deletes its file before it votes.
+    ConsumeFirst,
+    /// Rule 12: a node that joins a running cluster restores nothing.
+    NeverLate,
+    /// Rule 12: a file vouches only for a replica that descends from its row.
+    VouchByHistory,
+    /// Rule 12: without a quorum, the whole roster must vouch.
+    RosterVouches,
+    /// Rule 12: in a strict cluster, a quorum must.
+    QuorumVouches,
+    /// Rule 12: the copies of one file count once.
+    CountOnce,
+    /// Rule 12: a restored replica begins an epoch of its own.
+    OwnEpoch,
+    /// Rule 12: a strict node also restores its rows.
+    RowsReturn,
     /// Progress: no election is repeated that the same broken link would undo.
     ElectConnected,
     /// Trigger: another member is silent or lags.
@@ -183,6 +207,8 @@ conditions! {
     PresumedAbort,
     /// Transactions, rule 5: if the decision may be lost, the keys of an intent are deleted.
     LostDecisionDeletes,
+    /// Transactions, rule 5: so it may if the home does not descend from the commit's epoch.
+    ForeignCommitDeletes,
     /// Transactions, rule 5: one whose request to commit went unanswered does not restart.
     NoRestartInDoubt,
     /// Transactions, rule 6: a flush revokes the tokens of its slot.

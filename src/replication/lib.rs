@@ -9,6 +9,7 @@ mod lineage;
 pub mod local;
 pub mod logs;
 mod quorum;
+pub mod restart;
 mod routes;
 pub mod timing;
 pub mod transaction;

@@ -70,8 +70,10 @@ impl Lineage {
     }
 
     /// Returns whether the replica has lost no write after `epoch`.
-    pub(crate) fn is_whole_since(&self, epoch: Epoch) -> bool {
-        self.whole_since <= epoch
+    pub(crate) fn is_whole_since(&self, epoch: Epoch, config: &Config) -> bool {
+        // A slot that starts without a row counts its epochs from the beginning again.
+        let descends = self.history.contains(epoch) || !config.has(Condition::ForeignCommitDeletes);
+        self.whole_since <= epoch && descends
     }
 
     /// Returns the keys that this replica must delete to account for the writes of `others`.
@@ -208,7 +210,12 @@ impl History {
     pub const EPOCHS_MAX: usize = u32::BITS as usize;
 
     pub(crate) fn contains(&self, epoch: Epoch) -> bool {
-        epoch <= self.floor || self.epochs.contains(&epoch)
+        epoch <= self.floor || self.lists(epoch)
+    }
+
+    /// Like [`History::contains`], without the floor.
+    pub(crate) fn lists(&self, epoch: Epoch) -> bool {
+        self.epochs.contains(&epoch)
     }
 
     pub(crate) fn newest(&self, count: usize) -> History {

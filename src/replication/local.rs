@@ -45,6 +45,8 @@ pub enum Event {
     Fenced(Epoch, Instance, Option<Arc<Summary>>),
     /// The replica is now a member of the plan's ISR.
     Started(Arc<Plan>),
+    /// A saved replica is now the only member of the plan's ISR, which no other node knows yet.
+    Restored(Arc<Plan>),
     /// The replica cannot follow the plan.
     NotStarted(Arc<Plan>),
     /// This node has received the last chunk from the primary of this epoch.

@@ -73,6 +73,9 @@ pub const REPAIR_DELAY_MS: u64 = 60_000;
 /// or later.
 pub const FORGET_MS: u64 = 600_000;
 
+/// For how much running time a former member stays on the [`Roster`](crate::restart::Roster).
+pub const ROSTER_MS: u64 = 3_600_000;
+
 /// The power of two by which an overloaded cluster lengthens its timeouts, like Lifeguard's local
 /// health multiplier (Dadgar, Phillips and Currey 2018). The default is 1.
 #[derive(

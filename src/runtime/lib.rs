@@ -1,4 +1,4 @@
-//! The node's interface to the operating system: sockets, clocks and task spawning.
+//! The node's interface to the operating system: sockets, clocks, files and task spawning.
 //!
 //! Other modules get their sockets from here, read the time from an injected [`NodeClock`], and
 //! start tasks with [`spawn`] or [`task`]. This lets an unmodified node run on a simulated network
@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 mod clock;
+mod disk;
 mod memory;
 mod quota;
 mod resource_limits;
@@ -36,6 +37,7 @@ use tokio::net::lookup_host;
 pub use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
 pub use self::clock::{NodeClock, Now, WallClock, timestamp};
+pub use self::disk::{Directory, DirectoryError, Disk, DiskCall};
 pub use self::memory::{
     Account, AccountRules, BudgetExhausted, MemoryBudget, MemoryPermit, Overdraft,
     SMALL_VALUE_BYTES, with_reservation,
@@ -45,7 +47,9 @@ pub use self::resource_limits::{AvailableMemory, open_files_max};
 #[cfg(feature = "testing")]
 use self::simulated::lookup_host;
 #[cfg(feature = "testing")]
-pub use self::simulated::{DatagramFaults, Process, Task, TcpListener, TcpStream, UdpSocket};
+pub use self::simulated::{
+    DatagramFaults, DiskFaults, Process, SimulatedDisk, Task, TcpListener, TcpStream, UdpSocket,
+};
 pub use self::stall::{StallDetector, stalled_for};
 pub use self::standby::Standby;
 pub use self::threads::Threads;

@@ -6,6 +6,7 @@
 //! The test controls partitions, latency and time. Invariant: a task is polled only while its
 //! process is running.
 
+mod disk;
 mod tcp;
 
 use std::any::Any;
@@ -22,6 +23,7 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+pub use self::disk::{DiskFaults, SimulatedDisk};
 pub use self::tcp::{TcpListener, TcpStream};
 
 tokio::task_local! {

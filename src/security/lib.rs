@@ -8,6 +8,7 @@
 
 mod api_key;
 mod expiry;
+mod file_cipher;
 mod files;
 mod noise;
 mod replay;
@@ -27,6 +28,7 @@ use tokio::sync::watch;
 use tracing::info;
 
 pub use self::api_key::{ApiKeyError, ApiKeys, Grant, Right, looks_like_api_key};
+pub use self::file_cipher::FileCipher;
 use self::files::Access;
 pub use self::files::FileError;
 pub use self::noise::{Decryptor, Encryptor, Handshake, NoiseError};

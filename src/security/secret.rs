@@ -97,6 +97,8 @@ pub struct Keys {
     pub(super) requests: [u8; 32],
     /// The pre-shared key of link handshakes.
     pub(super) links: [u8; 32],
+    /// The key from which that of each saved file is derived.
+    pub(super) files: [u8; 32],
 }
 
 impl Keys {
@@ -109,6 +111,7 @@ impl Keys {
             gossip: XChaCha20Poly1305::new(&derive("gossip").into()),
             requests: derive("internal calls"),
             links: derive("links"),
+            files: derive("files"),
         }
     }
 }

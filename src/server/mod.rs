@@ -10,7 +10,7 @@ mod tests;
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,11 +28,12 @@ use crate::gossip::{self, GossipEncryption, Identity};
 use crate::http::Http;
 use crate::link::{FrameMemory, LinkConfig, PeerIdentity, Pool};
 use crate::membership::Stop;
-use crate::node::Node;
+use crate::node::{DataDir, Node};
 use crate::resp::{Port, Resp};
 use crate::ring::RingSettings;
 use crate::runtime::{
-    NodeClock, TcpListener, Threads, UdpSocket, critical_forever, set_backlog, spawn_critical,
+    Directory, DirectoryError, Disk, NodeClock, TcpListener, Threads, UdpSocket, critical_forever,
+    set_backlog, spawn_critical,
 };
 use crate::security::{FileError, RENEWAL_DAYS, Security};
 use crate::store::StoreConfig;
@@ -47,7 +48,7 @@ pub use self::example::example;
 const PORT_ATTEMPTS: usize = 32;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// A node's sockets, bound but not yet serving.
+/// A node's sockets, bound but not yet serving, and its locked data directory.
 pub struct BoundSockets {
     tcp: TcpListener,
     udp: UdpSocket,
@@ -55,6 +56,7 @@ pub struct BoundSockets {
     /// The additional listeners for Redis clients, with their addresses.
     redis: Vec<(Port, TcpListener, SocketAddr)>,
     threads: Threads,
+    disk: Option<Box<dyn Disk>>,
 }
 
 impl BoundSockets {
@@ -62,6 +64,11 @@ impl BoundSockets {
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Makes the node save on `disk`, instead of in `--data-dir`.
+    pub fn set_disk(&mut self, disk: Box<dyn Disk>) {
+        self.disk = Some(disk);
     }
 }
 
@@ -88,14 +95,23 @@ pub enum StartError {
         /// The OS error.
         source: io::Error,
     },
+    /// The data directory is in use, or cannot be written.
+    #[error("--data-dir {path:?}: {source}")]
+    DataDir {
+        /// The value of the flag.
+        path: PathBuf,
+        /// What is wrong with it.
+        source: DirectoryError,
+    },
 }
 
 /// Binds TCP and UDP sockets to the node's address, and a TCP listener to each additional Redis
 /// port. If a port is 0, a free port is chosen. The node will run on `threads`.
 ///
 /// # Errors
-/// Fails if a port is in use or an address is not local to this machine.
+/// Fails if a port is in use, an address is not local to this machine, or `--data-dir` is unusable.
 pub async fn bind(config: &Config, threads: Threads) -> Result<BoundSockets, StartError> {
+    let disk = config.data_dir.as_deref().map(lock_data_dir).transpose()?;
     let mut attempts = if config.listen.port() == 0 {
         PORT_ATTEMPTS
     } else {
@@ -112,6 +128,7 @@ pub async fn bind(config: &Config, threads: Threads) -> Result<BoundSockets, Sta
                     address,
                     redis: Vec::new(),
                     threads,
+                    disk,
                 };
             }
             Err(error) if attempts == 0 => {
@@ -140,6 +157,16 @@ pub async fn bind(config: &Config, threads: Threads) -> Result<BoundSockets, Sta
         }
     }
     Ok(bound)
+}
+
+fn lock_data_dir(path: &Path) -> Result<Box<dyn Disk>, StartError> {
+    match Directory::open(path) {
+        Ok(directory) => Ok(Box::new(directory)),
+        Err(source) => Err(StartError::DataDir {
+            path: path.into(),
+            source,
+        }),
+    }
 }
 
 async fn listen(
@@ -265,9 +292,15 @@ pub fn start(
     );
     config.node.endpoints = (!bound.redis.is_empty()).then(|| Arc::new(endpoints.clone()));
 
+    let data_dir = bound.disk.map(|disk| DataDir {
+        disk,
+        cluster: config.gossip.cluster.clone(),
+        keyring: security.keyring(),
+        salt: random.random(),
+    });
     let (admin_sender, admin_receiver) = mpsc::channel(1);
     let node = Node::start(
-        config.node,
+        (config.node, data_dir),
         gossip,
         links,
         clock,
@@ -427,23 +460,35 @@ impl Server {
     }
 
     /// Shuts down gracefully. The node keeps serving for `--stop-delay`. It then leaves the
-    /// cluster, transfers its entries to their new owners, and finishes in-flight requests.
-    pub async fn shutdown(mut self) {
-        self.edge.node.lifecycle().announce_stop();
+    /// cluster, transfers its entries to their new owners, and finishes in-flight requests. Last, it
+    /// saves what it still has in `--data-dir`.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written in full.
+    pub async fn shutdown(mut self) -> io::Result<()> {
+        let node = &self.edge.node;
+        node.lifecycle().announce_stop();
         if !self.stop_delay.is_zero() {
             info!(
                 seconds = self.stop_delay.as_secs(),
                 "delaying shutdown so that load balancers can remove this node"
             );
-            tokio::time::sleep(self.stop_delay).await;
+            // The delay serves no client once the whole cluster stops.
+            let _ = tokio::time::timeout(self.stop_delay, node.moves.until_cluster_stops()).await;
         }
+
+        node.restart.finish_start().await;
         info!("leaving the cluster");
-        self.edge.node.moves.leave(self.drain_timeout).await;
+        let will_save = node.restart.will_save();
+        node.moves.leave(self.drain_timeout, will_save).await;
         self.edge.stopping.cancel();
         // Ignore the join error: a panic in the serving task has already been reported.
         let _ = self.serving.await;
         self.tasks.shutdown().await;
+
+        node.restart.save().await?;
         info!("stopped");
+        Ok(())
     }
 
     /// Stops the node immediately, without leaving the cluster. Aborts all of the node's tasks, so

@@ -159,6 +159,7 @@ pub struct Metrics {
     members: IntGaugeVec,
     errors: IntCounterVec,
     lost_slots: IntCounterVec,
+    saved_slots: IntGaugeVec,
     gauges: Gauges,
     process: Process,
 }
@@ -203,6 +204,11 @@ impl Metrics {
             "shoal_lost_slots_total",
             "Slots in which this node has deleted keys whose latest values are lost, by cause.",
             &["cause"],
+        );
+
+        let saved_slots = Opts::new(
+            "shoal_saved_slots",
+            "Slots in the file that this node has started with, by result: restored, or why not.",
         );
 
         let build = Opts::new(
@@ -250,6 +256,7 @@ impl Metrics {
             members: register(&registry, IntGaugeVec::new(members, &["status"])),
             errors,
             lost_slots,
+            saved_slots: register(&registry, IntGaugeVec::new(saved_slots, &["result"])),
             gauges: Gauges::register(&registry),
             process: Process::register(&registry),
             registry,
@@ -312,6 +319,13 @@ impl Metrics {
         self.lost_slots
             .with_label_values(&[cause])
             .inc_by(slots as u64);
+    }
+
+    /// Sets how many slots of the saved file have had this result.
+    pub fn set_saved_slots(&self, result: &'static str, slots: usize) {
+        self.saved_slots
+            .with_label_values(&[result])
+            .set(slots as i64);
     }
 
     /// Renders all metrics in the Prometheus text format, taking gauge values from `snapshot`.

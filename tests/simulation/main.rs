@@ -13,6 +13,7 @@ mod coverage;
 mod history;
 mod logs;
 mod operation;
+mod restarts;
 mod run;
 mod scenarios;
 mod schedule;
@@ -50,15 +51,14 @@ fn env_u64(name: &str) -> Option<u64> {
     )
 }
 
-/// Runs one seed. Returns its operation counts, the allowed anomalies that occurred, and its
-/// failures, if any.
-fn run_seed(
-    seed: u64,
-) -> (
+/// A seed's operation counts, the allowed anomalies that occurred, and its failures, if any.
+type SeedResult = (
     Option<(ScheduleKind, OpCounts)>,
     AnomalyCounts,
     Option<FailedSeed>,
-) {
+);
+
+fn run_seed(seed: u64) -> SeedResult {
     PANICS.take();
     let caught = std::panic::catch_unwind(|| run::run(seed));
     let panics = PANICS.take();
@@ -88,6 +88,20 @@ fn run_seed(
             failures,
         }),
     )
+}
+
+fn run_restarts(seed: u64) -> SeedResult {
+    PANICS.take();
+    let caught = std::panic::catch_unwind(|| restarts::run(seed));
+    let (schedule, mut failures) = caught.unwrap_or_default();
+    failures.extend(PANICS.take());
+
+    let failed = (!failures.is_empty()).then_some(FailedSeed {
+        seed,
+        schedule,
+        failures,
+    });
+    (None, AnomalyCounts::default(), failed)
 }
 
 struct FailedSeed {
@@ -145,6 +159,15 @@ fn record_panics() {
 
 #[test]
 fn promises_hold_under_random_faults() {
+    check_seeds(run_seed);
+}
+
+#[test]
+fn keys_stay_current_across_random_restarts() {
+    check_seeds(run_restarts);
+}
+
+fn check_seeds(run_seed: fn(u64) -> SeedResult) {
     record_panics();
     if let Some(seed) = env_u64("SEED") {
         let (count, anomalies, failed) = run_seed(seed);

@@ -19,7 +19,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal::config::{Config, NodeArgs};
 use shoal::membership::Stop;
-use shoal::runtime::{DatagramFaults, NodeClock, Process, Threads, WallClock};
+use shoal::runtime::{DatagramFaults, NodeClock, Process, SimulatedDisk, Threads, WallClock};
 use shoal::security::{OpenTo, SecretSource, Security, SecurityConfig};
 use shoal::server;
 use shoal::types::{Slot, UnixMs, Zone};
@@ -66,6 +66,10 @@ pub(crate) struct World {
     /// `--max-memory` and `--max-value-size`. Their ratio gives a store two shards.
     memory: [&'static str; 2],
     drain: &'static str,
+    /// `--stop-delay` and `--repair-delay`, unless they have their defaults.
+    delays: Option<[Duration; 2]>,
+    /// The data directory of each node, if the nodes have any.
+    disks: Vec<SimulatedDisk>,
     has_slow_transfers: bool,
     network_faults: NetworkFaults,
     datagrams: DatagramFaults,
@@ -85,6 +89,7 @@ struct Host {
 struct Running {
     process: Process,
     leave: CancellationToken,
+    exited: CancellationToken,
 }
 
 /// Returns the wall-clock time on the clients' host, in Unix milliseconds.
@@ -99,7 +104,9 @@ struct Launch {
     security: Arc<Security>,
     wall: WallClock,
     seed: u64,
+    disk: Option<SimulatedDisk>,
     leave: CancellationToken,
+    exited: CancellationToken,
     fatal_errors: Rc<RefCell<Vec<String>>>,
     /// Whether the node is restarting in the same millisecond that it was killed.
     is_immediate_restart: bool,
@@ -142,6 +149,8 @@ impl World {
             clients,
             memory: ["16MiB", "1MiB"],
             drain: "4s",
+            delays: None,
+            disks: Vec::new(),
             has_slow_transfers: false,
             network_faults: NetworkFaults::default(),
             datagrams: DatagramFaults::default(),
@@ -176,6 +185,24 @@ impl World {
         self.quorum = quorum;
     }
 
+    /// Sets `--stop-delay` and `--repair-delay` for nodes started after this call.
+    pub(crate) fn set_delays(&mut self, stop_ms: u64, repair_ms: u64) {
+        self.delays = Some([stop_ms, repair_ms].map(Duration::from_millis));
+    }
+
+    /// Gives each node a data directory, from its next start on.
+    pub(crate) fn add_disks(&mut self) {
+        self.disks = self.hosts.iter().map(|_| Default::default()).collect();
+    }
+
+    pub(crate) fn disk(&self, node: usize) -> &SimulatedDisk {
+        &self.disks[node]
+    }
+
+    pub(crate) fn set_disk(&mut self, node: usize, disk: SimulatedDisk) {
+        self.disks[node] = disk;
+    }
+
     /// Sets the `--zone` of each node that is started after this call.
     pub(crate) fn set_zones(&mut self, zones: impl Iterator<Item = usize>) {
         self.zones = zones
@@ -208,7 +235,7 @@ impl World {
         self.hosts.iter().map(|host| host.address).collect()
     }
 
-    /// Starts a node with an empty store. The node uses the first `seeds` hosts as its seed nodes.
+    /// Starts a node. It uses the first `seeds` hosts as its seed nodes.
     pub(crate) fn start(&mut self, node: usize, seeds: usize) {
         let join: Vec<String> = self.addresses()[..seeds]
             .iter()
@@ -224,6 +251,7 @@ impl World {
         let running = Running {
             process: process.clone(),
             leave: CancellationToken::new(),
+            exited: CancellationToken::new(),
         };
 
         let mut config = config(
@@ -238,6 +266,10 @@ impl World {
             config.node.simulated_transfer_rate = Some(SLOW_TRANSFER_BYTES_PER_SECOND);
         }
         config.zone = self.zones.get(node).cloned();
+        if let Some([stop_delay, repair_delay]) = self.delays {
+            config.stop_delay = stop_delay;
+            config.node.repair_delay = repair_delay;
+        }
 
         let launch = Launch {
             process,
@@ -249,7 +281,9 @@ impl World {
                 UnixMs(clock_ms().saturating_add_signed(skew_ms.load(Ordering::Relaxed)))
             }),
             seed: random.random(),
+            disk: self.disks.get(node).cloned(),
             leave: running.leave.clone(),
+            exited: running.exited.clone(),
             fatal_errors: self.fatal_errors.clone(),
             is_immediate_restart: host.killed_at_ms == Some(now_ms),
         };
@@ -298,6 +332,12 @@ impl World {
         }
     }
 
+    /// Returns whether a node's process has ended by itself.
+    pub(crate) fn has_exited(&self, node: usize) -> bool {
+        let running = self.hosts[node].process.as_ref();
+        running.is_some_and(|running| running.exited.is_cancelled())
+    }
+
     /// Sets a node's clock skew, in milliseconds.
     pub(crate) fn set_skew(&mut self, node: usize, ms: i64) {
         self.hosts[node].skew_ms.store(ms, Ordering::Relaxed);
@@ -340,11 +380,13 @@ async fn supervise(launches: Option<mpsc::UnboundedReceiver<Launch>>) -> turmoil
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         let process = launch.process.clone();
+        let exited = launch.exited.clone();
         let main = process.run(run(launch));
         previous = Some(tokio::task::spawn_local(async move {
             main.await;
             // An exit ends the other tasks too, and so frees their sockets.
             process.kill();
+            exited.cancel();
         }));
     }
     Ok(())
@@ -356,16 +398,20 @@ async fn run(launch: Launch) {
         security,
         wall,
         seed,
+        disk,
         leave,
         fatal_errors,
         ..
     } = launch;
     let report_fatal = |reason: String| fatal_errors.borrow_mut().push(reason);
 
-    let bound = match server::bind(&config, Threads::default()).await {
+    let mut bound = match server::bind(&config, Threads::default()).await {
         Ok(bound) => bound,
         Err(error) => return report_fatal(error.to_string()),
     };
+    if let Some(disk) = disk {
+        bound.set_disk(Box::new(disk));
+    }
     let server = server::start(
         config,
         security,
@@ -383,7 +429,8 @@ async fn run(launch: Launch) {
             }
         }
     }
-    server.shutdown().await;
+    // Only a fault of the simulated disk makes it fail.
+    let _ = server.shutdown().await;
 }
 
 #[derive(Parser)]

@@ -47,6 +47,7 @@ mod readiness;
 mod redis;
 mod replication;
 mod request_cost;
+mod restart;
 mod rmw;
 mod scripts;
 mod sdk;

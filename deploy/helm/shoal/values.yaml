@@ -34,8 +34,17 @@ settings:
   # A stopping pod keeps serving for this long, while Services and load balancers remove it.
   stop-delay: 10s
 
-# At least stop-delay, plus drain-timeout (7 s by default), plus 3 s.
+# At least stop-delay, plus drain-timeout (7 s by default), plus 3 s. `persistence` adds 30 s, in which a node saves 1.5 GiB. For more, add 20 s per GiB.
 terminationGracePeriodSeconds: 30
+
+# A volume for each pod, so that the keys outlast the deletion of all pods. It ties each pod to its volume's zone.
+# To change these values in an installed release, see "Keeping the keys" in docs/deploy.md.
+persistence:
+  enabled: false
+  # Default: the memory limit.
+  size: ""
+  # Default: the cluster's default class.
+  storageClass: ""
 
 # A Secret with the files that `shoal init` generates. By default, the first install generates one, and a second one for applications.
 # Required if the chart is rendered without access to the cluster (`helm template`, Argo CD); see README.md.

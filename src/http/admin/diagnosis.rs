@@ -120,6 +120,7 @@ async fn diagnose(edge: &HttpEdge, probes: bool) -> Value {
         "quorum": node.lifecycle().quorum().configured,
         "no_quorum": node.lifecycle().check_quorum().err().map(|error| error.to_string()),
         "losses": node.losses.recent(),
+        "restore": node.restart.report(),
         "ring_members": node.ring().members().len(),
         "ring": node.ring().fingerprint(),
         "zones": node.ring().zone_count(),

@@ -79,6 +79,7 @@ const TEXTS = {
   wholeCluster: ['the cluster', '集群'],
   finding_dead: ['{0} is dead', '{0} 已失效'],
   finding_lost_keys: ['keys were lost', '有键丢失'],
+  finding_not_restored: ['{0} has not restored all saved keys', '{0} 未能恢复全部已保存的键'],
   finding_unreachable: ['{0} is unreachable', '无法到达 {0}'],
   finding_not_joined: ['{0} has not joined', '{0} 尚未加入集群'],
   finding_configuration: ['{0} is misconfigured', '{0} 的配置有误'],

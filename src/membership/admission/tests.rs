@@ -53,6 +53,7 @@ impl StartingNode {
             round: self.round.as_ref(),
             peers: &self.peers,
             quorum: self.quorum,
+            is_restoring: false,
         };
         self.bootstrapper
             .evaluate(&seen, self.started + Duration::from_millis(ms))

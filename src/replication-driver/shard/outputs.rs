@@ -18,6 +18,7 @@ use crate::outcome::{Outcome, Refusal};
 use crate::pacing::Step;
 use crate::payload::{Cache, DataMessage, Effect, Effects, Recorded, Victim, key_hash};
 use crate::pieces::{PIECE_BYTES, Piece};
+use crate::restart::SavedReplica;
 use crate::transfer::{self, Fetch};
 
 /// The capacity that a shard keeps for outputs after a burst.
@@ -80,11 +81,31 @@ impl LockedShard<'_> {
         self.state.dropped.shrink_to(SPARE_OUTPUTS);
     }
 
-    /// Frees the entries of a slot that has moved away, unless it has come back since.
+    /// Frees the entries of a slot, unless this node has a replica of it.
     pub(crate) fn free(&mut self, slot: Slot) {
         if !self.state.logs.has_replica(slot) {
             self.store.clear(slot);
         }
+    }
+
+    /// Gives up a replica. Its entries stay in the store.
+    pub(crate) fn save(&mut self, slot: Slot) -> Option<SavedReplica> {
+        let State { logs, outputs, .. } = &mut *self.state;
+        let state = logs.save(slot, outputs);
+        self.settle();
+        Some(SavedReplica {
+            slot,
+            state: state?,
+            version_time: self.state.version_time,
+        })
+    }
+
+    /// Makes the loaded entries of a slot a replica.
+    pub(crate) fn restore(&mut self, saved: SavedReplica) {
+        self.observe(saved.version_time);
+        let State { logs, outputs, .. } = &mut *self.state;
+        logs.restore(saved.slot, saved.state, outputs);
+        self.settle();
     }
 
     /// Sends the chunk that a learner has asked for, and returns the size of its entries.

@@ -29,6 +29,8 @@ pub(super) struct Cluster {
     pub(super) view: Arc<View>,
     pub(super) quorum: Quorum,
     pub(super) state: NodeState,
+    /// See [`Input::Exit`](super::Input::Exit).
+    pub(super) is_exiting: bool,
     pub(super) outputs: Vec<Output>,
     /// This node's messages to itself, which are handled before the step ends.
     pub(super) loopback: VecDeque<(Slot, Epoch, Step)>,
@@ -62,6 +64,7 @@ impl Cluster {
             view,
             quorum: Quorum::new(config.quorum),
             state: NodeState::default(),
+            is_exiting: false,
             outputs: Vec::new(),
             loopback: VecDeque::new(),
             multiplier: Multiplier::default(),
@@ -421,7 +424,7 @@ impl Cluster {
 
     /// Returns whether this node reaches enough others to win an election, or to serve after one.
     pub(super) fn may_elect(&self) -> bool {
-        self.has_quorum_lease() || !self.config.has(Condition::ElectConnected)
+        !self.is_exiting && (self.has_quorum_lease() || !self.config.has(Condition::ElectConnected))
     }
 
     /// Returns whether the quorum lease has run out since it was last renewed.

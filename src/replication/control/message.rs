@@ -37,6 +37,11 @@ pub enum Input {
     RepairNow,
     /// This node is about to exit. It leaves every ISR that has another member, replaced or not.
     Resign,
+    /// This node has left the cluster, and only finishes its requests.
+    Exit,
+    /// One of the [rows](crate::restart::Restore::rows) that this node has saved. It must come
+    /// before any tick or message.
+    Row(Slot, Row),
     /// Calls an election without a reason, which must be safe at any time.
     #[cfg(feature = "testing")]
     Elect(Slot),

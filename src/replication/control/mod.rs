@@ -154,6 +154,12 @@ impl Control {
         self.join.is_none() && self.agenda.is_empty()
     }
 
+    /// Ends this node's votes, and returns the row of each slot for its
+    /// [`Header`](crate::restart::Header).
+    pub fn into_rows(self) -> Vec<Option<Row>> {
+        self.acceptor.table().rows().collect()
+    }
+
     fn handle(&mut self, input: Input) {
         match input {
             Input::Tick => self.tick(false),
@@ -187,6 +193,12 @@ impl Control {
                 self.schedule_held_slots();
                 self.cluster.tick_soon();
             }
+            Input::Exit if self.cluster.config.has(Condition::ExitEndsElections) => {
+                self.cluster.is_exiting = true;
+                self.elections.clear();
+            }
+            Input::Exit => {}
+            Input::Row(slot, row) => self.adopt_row(slot, row),
             #[cfg(feature = "testing")]
             Input::Elect(slot) if self.join.is_none() => self.call_election(slot),
             #[cfg(feature = "testing")]
@@ -228,6 +240,11 @@ impl Control {
 
     /// Stops serving and proposing, and owes each of those slots an election that asks all nodes.
     fn fence_all(&mut self) {
+        // A starting node does not vote, and the replicas that it has restored do not serve yet.
+        if self.is_starting() {
+            return;
+        }
+
         let proposed = mem::take(&mut self.elections).into_keys();
         let proposed = proposed.filter(|slot| self.acceptor.member(*slot).is_none());
         for slot in self.acceptor.slots().chain(proposed).collect::<Vec<_>>() {
@@ -653,6 +670,11 @@ impl Control {
                 self.transfers.stop(&mut self.cluster, slot);
                 self.cluster
                     .send(plan.proposer, slot, plan.row.epoch, answer);
+            }
+            Event::Restored(plan) => {
+                self.schedule(slot);
+                self.acceptor.start(&mut self.cluster, slot, &plan);
+                self.adopt_row(slot, plan.row.clone());
             }
             Event::NotStarted(plan) => {
                 self.cluster.send(

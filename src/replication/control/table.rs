@@ -42,6 +42,10 @@ impl Table {
         self.row(slot).map(|row| row.epoch).unwrap_or_default()
     }
 
+    pub(super) fn rows(&self) -> impl Iterator<Item = Option<Row>> {
+        self.slots.iter().map(|(_, row)| row.clone())
+    }
+
     pub(super) fn promise(&mut self, slot: Slot, epoch: Epoch) {
         self.slots[slot.index()].0 = epoch.max(self.promised(slot));
     }

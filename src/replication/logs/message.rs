@@ -9,9 +9,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_types::{Slot, wire};
 
+use crate::lineage::Lineage;
 use crate::local::{Command, Event, Notice, Plan};
 use crate::transaction::{CommitId, Intent, Open, Signal, TransactionId, Verdict};
-use crate::{Epoch, Instance, Keys, Position, Purge};
+use crate::{Epoch, History, Instance, Keys, Position, Purge};
 
 /// The data that the protocol carries without looking into it.
 pub trait Payload: Clone + Debug + Hash {
@@ -268,6 +269,21 @@ pub struct Subscription<P: Payload> {
     pub(super) results: Vec<Completion<P>>,
     pub(super) intents: Vec<Arc<Intent<P>>>,
     pub(super) decisions: Vec<TransactionId>,
+}
+
+/// What a member keeps of a slot across a restart, except for the entries (rule 12).
+#[derive(Clone, Debug, Hash, Serialize, Deserialize)]
+#[serde(bound = "P: Wire")]
+pub struct Saved<P: Payload> {
+    pub(super) epoch: Epoch,
+    pub(super) lineage: Lineage,
+    pub(super) state: Subscription<P>,
+}
+
+impl<P: Payload> Saved<P> {
+    pub(crate) fn history(&self) -> &History {
+        self.lineage.history()
+    }
 }
 
 /// A message between the shards of one slot on two nodes.

@@ -26,7 +26,7 @@ use self::decisions::Decisions;
 use self::locks::Locks;
 pub use self::message::{
     Body, Change, Chunk, Completion, Cursor, Input, Lane, Message, Output, Payload, Record,
-    Refusal, Request, RequestId, Subscription, Wire, Write,
+    Refusal, Request, RequestId, Saved, Subscription, Wire, Write,
 };
 use self::replica::Replica;
 use self::results::Results;
@@ -261,6 +261,22 @@ impl<P: Payload> Logs<P> {
                 self.shared.decisions.close(&open, &self.shared.config);
             }
         }
+    }
+
+    /// Gives up a slot, and returns what a member must save beside its entries (rule 12). The
+    /// replica is gone, so it acknowledges no write that this lacks.
+    pub fn save(&mut self, slot: Slot, outputs: &mut Vec<Output<P>>) -> Option<Saved<P>> {
+        let saved = self.replica(slot)?.save(slot, &self.shared);
+        self.remove(slot, outputs);
+        saved
+    }
+
+    /// Makes the entries of a slot a replica again, once [`Restore`](crate::restart::Restore) has
+    /// checked it. `Control` must get the [`Event::Restored`] before any tick or message.
+    pub fn restore(&mut self, slot: Slot, saved: Saved<P>, outputs: &mut Vec<Output<P>>) {
+        self.create(slot, saved.epoch, outputs, |turn| {
+            Replica::restored(turn, saved)
+        });
     }
 
     /// Starts to load a slot's state into the CPU's cache.

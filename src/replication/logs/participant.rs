@@ -193,11 +193,12 @@ impl<P: Payload> Logs<P> {
     }
 
     fn may_have_lost_decision(&self, slot: Slot, commit: &CommitId) -> bool {
+        let config = &self.shared.config;
         slot == commit.home
             && self
                 .replica(slot)
-                .is_some_and(|replica| !replica.is_whole_since(commit.since))
-            && self.shared.config.has(Condition::LostDecisionDeletes)
+                .is_some_and(|replica| !replica.is_whole_since(commit.since, config))
+            && config.has(Condition::LostDecisionDeletes)
     }
 
     fn has_token(&self, slot: Slot, id: TransactionId, token: Option<Token>) -> bool {

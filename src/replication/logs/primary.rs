@@ -10,9 +10,7 @@ use shoal_types::Slot;
 use smallvec::SmallVec;
 
 use super::log::Log;
-use super::message::{
-    Body, Change, Chunk, Completion, Lane, Output, Payload, Record, RequestId, Subscription,
-};
+use super::message::{Body, Change, Chunk, Completion, Lane, Output, Payload, Record, RequestId};
 use super::shared::Turn;
 use crate::local::Event;
 use crate::timing::{BULK_LAG_FACTOR, HEARTBEAT_MS, LEARNER_TICKS, RESEND_TICKS};
@@ -118,12 +116,7 @@ impl<P: Payload> Primary<P> {
                 if index.is_none() {
                     self.followers.push(Follower::new(from, false, log.end()));
                 }
-                let subscription = Box::new(Subscription {
-                    position: log.position(),
-                    results: turn.shared.results.of_slot(turn.slot).cloned().collect(),
-                    intents: turn.shared.locks.intents(turn.slot).cloned().collect(),
-                    decisions: turn.shared.decisions.of_slot(turn.slot).collect(),
-                });
+                let subscription = Box::new(turn.shared.subscription(turn.slot, log.position()));
                 turn.send_on(Lane::Bulk, from, Body::Subscribed(transfer, subscription));
             }
             (Body::Unsubscribe, _) => {

@@ -7,17 +7,21 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use shoal_types::Slot;
+
 use super::learner::Learner;
 use super::log::Log;
 use super::message::{
-    Body, Change, Chunk, Completion, Lane, Output, Payload, Record, RequestId, Subscription,
+    Body, Change, Chunk, Completion, Lane, Output, Payload, Record, RequestId, Saved, Subscription,
 };
 use super::primary::Primary;
-use super::shared::Turn;
-use crate::lineage::Lineage;
+use super::shared::{SharedState, Turn};
+use crate::lineage::{Lineage, Succession};
 use crate::local::{Event, Plan, Summary};
 use crate::transaction::{TransactionId, Verdict};
-use crate::{Condition, Config, Epoch, Instance, Keys, Loss, Position, Purge, Row, WriteSet};
+use crate::{
+    Condition, Config, Epoch, Instance, Keys, Loss, Position, Purge, Quorum, Row, WriteSet,
+};
 
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Replica<P: Payload> {
@@ -54,7 +58,45 @@ impl<P: Payload> Replica<P> {
     /// Creates the first member of a slot that has no other.
     pub(super) fn founder(turn: &mut Turn<P>, plan: Arc<Plan>) -> Self {
         let mut replica = Replica::new(plan.row.clone(), Role::Member);
-        replica.adopt(turn, plan);
+        replica.adopt(turn, &plan);
+        turn.tell(Event::Started(plan));
+        replica
+    }
+
+    /// Creates the only member of a new epoch (rule 12). The other members of the saved one may
+    /// have evicted other keys while they loaded, so their logs must not match this one.
+    pub(super) fn restored(turn: &mut Turn<P>, saved: Saved<P>) -> Self {
+        let Saved {
+            mut epoch,
+            mut lineage,
+            mut state,
+        } = saved;
+        let config = turn.shared.config;
+        if config.has(Condition::OwnEpoch) {
+            epoch = epoch.next(config.me);
+            let succession = Succession {
+                epoch,
+                is_strict: Quorum::new(config.quorum).is_strict(),
+                ..Succession::default()
+            };
+            lineage = lineage.succeed(succession, &config);
+            state.position.epoch = epoch;
+        }
+
+        let plan = Arc::new(Plan {
+            proposer: config.me,
+            row: Row {
+                epoch,
+                isr: [config.me].into(),
+            },
+            lineage,
+            position: Some(state.position),
+            purge: None,
+        });
+        let mut replica = Replica::new(plan.row.clone(), Role::Member);
+        replica.subscribe(turn, state);
+        replica.adopt(turn, &plan);
+        turn.tell(Event::Restored(plan));
         replica
     }
 
@@ -107,8 +149,8 @@ impl<P: Payload> Replica<P> {
         self.row.isr.len() > 2
     }
 
-    pub(super) fn is_whole_since(&self, epoch: Epoch) -> bool {
-        self.lineage.is_whole_since(epoch)
+    pub(super) fn is_whole_since(&self, epoch: Epoch, config: &Config) -> bool {
+        self.lineage.is_whole_since(epoch, config)
     }
 
     pub(super) fn has_backlog(&self) -> bool {
@@ -243,6 +285,15 @@ impl<P: Payload> Replica<P> {
         })
     }
 
+    /// Returns `None` for a learner, which can lack acknowledged writes.
+    pub(super) fn save(&self, slot: Slot, shared: &SharedState<P>) -> Option<Saved<P>> {
+        (!self.is_learner()).then(|| Saved {
+            epoch: self.row.epoch,
+            lineage: self.lineage.clone(),
+            state: shared.subscription(slot, self.log.position()),
+        })
+    }
+
     /// Sends a plan that continues this replica to a node that has the log up to `after`.
     pub(super) fn send_start(
         &mut self,
@@ -285,7 +336,8 @@ impl<P: Payload> Replica<P> {
                 for record in &records[applied..] {
                     self.apply(turn, record.clone());
                 }
-                self.adopt(turn, plan);
+                self.adopt(turn, &plan);
+                turn.tell(Event::Started(plan));
             }
             _ => turn.tell(Event::NotStarted(plan)),
         }
@@ -311,7 +363,7 @@ impl<P: Payload> Replica<P> {
         turn.shared.decisions.remove_slot(turn.slot);
     }
 
-    /// Replaces all but the entries of a learner with what its primary has.
+    /// Replaces all but the entries with what the primary has, or what was saved.
     fn subscribe(&mut self, turn: &mut Turn<P>, subscription: Subscription<P>) {
         self.clear(turn);
         self.log = Log::at(subscription.position);
@@ -332,7 +384,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    fn adopt(&mut self, turn: &mut Turn<P>, plan: Arc<Plan>) {
+    fn adopt(&mut self, turn: &mut Turn<P>, plan: &Plan) {
         self.row = plan.row.clone();
         self.primary = plan.row.primary();
         self.role = Role::Member;
@@ -342,7 +394,6 @@ impl<P: Payload> Replica<P> {
             self.apply(turn, self.next_record(Change::Purge(purge), None));
         }
         self.started_at = self.log.end();
-        turn.tell(Event::Started(plan));
     }
 
     fn next_record(&self, change: Change<P>, completion: Option<Completion<P>>) -> Arc<Record<P>> {

@@ -6,12 +6,12 @@ use smallvec::SmallVec;
 
 use super::decisions::Decisions;
 use super::locks::Locks;
-use super::message::{Body, Lane, Message, Output, Payload};
+use super::message::{Body, Lane, Message, Output, Payload, Subscription};
 use super::results::Results;
 use crate::local::Event;
 use crate::timing::HEARTBEAT_MS;
 use crate::write_set::SharedScopes;
-use crate::{Config, Epoch, Instance};
+use crate::{Config, Epoch, Instance, Position};
 
 #[derive(Clone, Debug, Hash)]
 pub(super) struct SharedState<P: Payload> {
@@ -63,6 +63,16 @@ impl<P: Payload> SharedState<P> {
     /// Returns whether half of the bound is in use. The other half is for the slots that keep up.
     pub(super) fn is_crowded(&self) -> bool {
         self.backlog_bytes >= self.config.backlog_bytes_max / 2
+    }
+
+    /// Copies what belongs to a slot whose log ends at `position`.
+    pub(super) fn subscription(&self, slot: Slot, position: Position) -> Subscription<P> {
+        Subscription {
+            position,
+            results: self.results.of_slot(slot).cloned().collect(),
+            intents: self.locks.intents(slot).cloned().collect(),
+            decisions: self.decisions.of_slot(slot).collect(),
+        }
     }
 }
 

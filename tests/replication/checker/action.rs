@@ -87,6 +87,22 @@ pub(crate) enum Action {
     Resign(u8),
     Exit(u8),
     Crash(u8),
+    /// These nodes stop together, and save their files.
+    Shutdown(Set),
+    /// All running nodes crash.
+    Blackout,
+    /// A node starts, reads its file if it has one, and waits.
+    Launch(u8),
+    /// It asks its peers for their offers.
+    Collect(u8),
+    /// It is admitted.
+    Enter(u8),
+    /// These nodes take all three steps.
+    Restart(Set),
+    LoseFile(u8),
+    /// A file loses its last replica.
+    Truncate(u8),
+    CopyFile(u8, u8),
     Pause(u8),
     Resume(u8),
     /// Holds up the messages between two nodes, which gossip does not notice.
@@ -141,6 +157,7 @@ impl Action {
 
         let ops = scenario.ops.len() as u8;
         let is_random = !scenario.is_exhaustive;
+        let restarts = scenario.has_restarts();
         let groups = [
             (is_random, 12, subsets(scenario.nodes, Action::Settle)),
             (is_random, 4, vec![Action::Wait(1)]),
@@ -265,6 +282,19 @@ impl Action {
                 if has(Fault::Suspicion) { 5 } else { 2 },
                 vec![Action::Heal],
             ),
+            (restarts, 6, subsets(scenario.nodes, Action::Shutdown)),
+            (restarts && has(Fault::Crash), 1, vec![Action::Blackout]),
+            (restarts, 12, each(Action::Launch)),
+            (restarts, 12, each(Action::Collect)),
+            (restarts, 12, each(Action::Enter)),
+            (restarts, 40, subsets(scenario.nodes, Action::Restart)),
+            (has(Fault::Disk), 6, each(Action::LoseFile)),
+            (has(Fault::Disk), 12, each(Action::Truncate)),
+            (
+                has(Fault::Disk),
+                6,
+                each_with(scenario.nodes, Action::CopyFile),
+            ),
         ];
 
         groups
@@ -321,6 +351,15 @@ impl Action {
             Action::Resign(node) => format!("{} resigns", name(node)),
             Action::Exit(node) => format!("{} exits", name(node)),
             Action::Crash(node) => format!("{} crashes", name(node)),
+            Action::Shutdown(nodes) => format!("shut down {nodes}"),
+            Action::Blackout => "all nodes crash".into(),
+            Action::Launch(node) => format!("{} starts and waits", name(node)),
+            Action::Collect(node) => format!("{} collects offers", name(node)),
+            Action::Enter(node) => format!("{} is admitted", name(node)),
+            Action::Restart(nodes) => format!("start {nodes} together"),
+            Action::LoseFile(node) => format!("{} loses its file", name(node)),
+            Action::Truncate(node) => format!("the file of {} is truncated", name(node)),
+            Action::CopyFile(from, to) => format!("{} gets the file of {}", name(to), name(from)),
             Action::Pause(node) => format!("{} pauses", name(node)),
             Action::Resume(node) => format!("{} resumes", name(node)),
             Action::Break(from, to) => format!("link {}-{} breaks", name(from), name(to)),

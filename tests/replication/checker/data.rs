@@ -296,6 +296,27 @@ impl Store {
         self.0[usize::from(key)].value = Value::Absent;
     }
 
+    /// Takes the entries of a slot from a file. An eviction that was pending is now final.
+    pub(crate) fn load(&mut self, slot: Slot, saved: &Store) {
+        for key in keys_of(slot).iter() {
+            let entry = saved.entry(key);
+            self.0[usize::from(key)] = Entry {
+                expected: entry.value,
+                ..entry
+            };
+        }
+    }
+
+    /// Counts a slot that has begun in `epoch` without any row as one that has lost its replicas.
+    pub(crate) fn mark_if_new(&mut self, slot: Slot, epoch: Epoch) {
+        let keys = keys_of(slot);
+        if keys.iter().all(|key| self.entry(key) == Entry::default()) {
+            for key in keys.iter() {
+                self.0[usize::from(key)].restarted_in = epoch;
+            }
+        }
+    }
+
     /// Returns the whole entry if a client has written it, which stands for recent use.
     pub(crate) fn restore(&self, key: u8) -> Option<Effects> {
         let value = self.entry(key).value;

@@ -94,9 +94,18 @@ fn each_condition_has_a_counterexample() {
         let is_strict = rule_11.contains(&(*condition as usize))
             || matches!(
                 condition,
-                Condition::SilenceRestarts | Condition::SweepNeedsQuorum
+                Condition::SilenceRestarts
+                    | Condition::SweepNeedsQuorum
+                    | Condition::QuorumVouches
+                    | Condition::CountOnce
+                    | Condition::RowsReturn
             );
-        let weakened = weakened.filter(|scenario| scenario.is_strict() == is_strict);
+        let rule_12 = Condition::ExitEndsElections as usize..=Condition::RowsReturn as usize;
+        let has_restarts = rule_12.contains(&(*condition as usize))
+            || *condition == Condition::ForeignCommitDeletes;
+        let weakened = weakened.filter(|scenario| {
+            scenario.is_strict() == is_strict && scenario.has_restarts() == has_restarts
+        });
 
         // With one slot and the real length of a history, a counterexample is easier to read and to
         // believe.

@@ -5,13 +5,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use shoal_replication::logs::{self, Permit, Request, RequestId, Write};
+use shoal_replication::restart::{Header, Restore, Roster};
 use shoal_replication::transaction::{Commit, CommitId, Evidence, Step, Verdict};
 use shoal_replication::{Config, Control, Instance, Logs, Routes, View, control};
-use shoal_types::{Slot, UptimeMs};
+use shoal_types::{NodeId, Slot, UptimeMs};
 
 use crate::data::{self, INITIAL, Reply, Store, slot_of};
 use crate::packet::{Content, Packet};
 use crate::transaction::{Ask, Sender, StepRequest, Tell};
+use crate::world::File;
 
 #[derive(Clone, Hash)]
 pub(crate) struct Node {
@@ -27,7 +29,8 @@ pub(crate) struct Node {
     unanswered: usize,
     /// The steps of transactions among those, each with its sender.
     steps: BTreeMap<(RequestId, Slot), VecDeque<(Instance, StepRequest)>>,
-    config: Config,
+    pub(crate) roster: Roster,
+    pub(crate) config: Config,
 }
 
 /// The clock of a step, and what the step sends. The other buffers only save allocations.
@@ -42,7 +45,13 @@ pub(crate) struct Io {
 }
 
 impl Node {
-    pub(crate) fn start(io: &mut Io, config: Config, shards: usize, view: Arc<View>) -> Node {
+    pub(crate) fn start(
+        io: &mut Io,
+        config: Config,
+        shards: usize,
+        view: Arc<View>,
+        saved: Option<(&Restore, &File)>,
+    ) -> Node {
         let width = config.slots / shards;
         let mut node = Node {
             me: config.me,
@@ -56,10 +65,55 @@ impl Node {
             scans: Vec::new(),
             unanswered: 0,
             steps: BTreeMap::new(),
+            roster: Roster::default(),
             config,
         };
+        if let Some((restore, file)) = saved {
+            node.restore(io, restore, file);
+        }
         node.step_control(io, control::Input::Tick);
         node
+    }
+
+    pub(crate) fn save(mut self, node: NodeId, now: UptimeMs) -> File {
+        let mut replicas = Vec::new();
+        for slot in Slot::all().take(self.config.slots) {
+            let shard = self.shard_of(slot);
+            let saved = self.shards[shard].save(slot, &mut Vec::new());
+            replicas.extend(saved.map(|saved| (slot, saved)));
+        }
+        File {
+            header: Header {
+                roster: self.roster.save(&node, now),
+                node,
+                quorum: self.config.quorum,
+                rows: self.control.into_rows(),
+            },
+            replicas,
+            store: self.store,
+        }
+    }
+
+    fn restore(&mut self, io: &mut Io, restore: &Restore, file: &File) {
+        self.roster.inherit(restore, io.now);
+        for (slot, row) in restore.rows() {
+            let input = control::Input::Row(slot, row);
+            self.control.step(io.now, input, &mut io.control);
+        }
+
+        for (slot, saved) in &file.replicas {
+            if restore.check(*slot, saved).is_ok() {
+                self.store.load(*slot, &file.store);
+                let shard = self.shard_of(*slot);
+                self.shards[shard].restore(*slot, saved.clone(), &mut io.logs);
+            }
+        }
+        for output in io.logs.drain(..) {
+            if let logs::Output::Event(slot, event) = output {
+                let input = control::Input::Event(slot, event);
+                self.control.step(io.now, input, &mut io.control);
+            }
+        }
     }
 
     pub(crate) fn can_read(&self, now: UptimeMs, key: u8) -> bool {

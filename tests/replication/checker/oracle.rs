@@ -81,6 +81,8 @@ pub(crate) struct Oracle {
     /// For each key of a strict cluster, the last epoch that has served it after the loss of its
     /// slot.
     restarted_in: [Epoch; KEYS],
+    /// Whether a slot was lost before the whole cluster stopped.
+    had_lost_slot: bool,
     /// The operations that had begun by the last such loss, which may have taken their writes.
     before_loss: Set,
     /// The slots in which stale reads are allowed: from when a node takes another for dead that is
@@ -204,6 +206,12 @@ impl Oracle {
         is_new
     }
 
+    /// No node runs, so the epochs in which slots have restarted no longer order anything.
+    pub(crate) fn forget_epochs(&mut self) {
+        self.had_lost_slot = self.has_lost_slot();
+        self.restarted_in = Default::default();
+    }
+
     /// Checks the answer of a node for every key that it would read.
     pub(crate) fn check(&self, scenario: &Scenario, now: UptimeMs, node: &Node) -> Verdict {
         for key in 0..scenario.keys() {
@@ -282,7 +290,7 @@ impl Oracle {
     }
 
     fn has_lost_slot(&self) -> bool {
-        self.restarted_in != [Epoch::default(); KEYS]
+        self.had_lost_slot || self.restarted_in != [Epoch::default(); KEYS]
     }
 
     /// Returns whether one side of a fork is gone, or the other's floor can hide it. See "A fork"

@@ -9,8 +9,8 @@ use shoal_replication::{Condition, Config, History, Instance};
 use shoal_types::Slot;
 
 use self::Fault::{
-    Crash, Fork, Link, Memory, Outage, Overload, Partition, Pause, Resignation, Rumor, Stranding,
-    Suspicion,
+    Absence, Amnesia, Crash, Disk, Fork, Link, Memory, Outage, Overload, Partition, Pause,
+    Resignation, Rumor, Straggler, Stranding, Suspicion,
 };
 use crate::action::Action;
 use crate::data::Op::{self, Audit, Clear, Del, Flush, Incr, Lock, Scan, Set, Transfer};
@@ -74,6 +74,14 @@ pub(crate) enum Fault {
     Fork,
     /// Any number of long times without a quorum.
     Outage,
+    /// A cluster starts again without some nodes of the roster.
+    Absence,
+    /// Some nodes run on while the others stop together.
+    Straggler,
+    /// A file is lost, truncated or copied to another node.
+    Disk,
+    /// A node without a file runs while others are down, and no stale value is allowed for that.
+    Amnesia,
 }
 
 /// How often a schedule may do each thing. The elections that the nodes call for a reason are not
@@ -89,6 +97,7 @@ pub(crate) struct Budget {
     pub(crate) starts: u8,
     pub(crate) leaves: u8,
     pub(crate) evictions: u8,
+    pub(crate) shutdowns: u8,
 }
 
 impl Budget {
@@ -101,7 +110,14 @@ impl Budget {
             {
                 Some(&mut self.faults)
             }
-            Action::Crash(_) | Action::Pause(_) | Action::Resign(_) => Some(&mut self.faults),
+            Action::Crash(_)
+            | Action::Pause(_)
+            | Action::Resign(_)
+            | Action::Blackout
+            | Action::LoseFile(_)
+            | Action::Truncate(_)
+            | Action::CopyFile(..) => Some(&mut self.faults),
+            Action::Shutdown(_) => Some(&mut self.shutdowns),
             Action::Wait(_) | Action::Run(_) | Action::Stabilize | Action::Outage => {
                 Some(&mut self.waits)
             }
@@ -259,6 +275,19 @@ pub(crate) fn random() -> Vec<Scenario> {
         new("transactions-outage",     3, 2, AUDITS,    &[Outage], 0).across_slots(2).quorum(2),
         new("transactions-short-wait", 3, 1, TRANSFERS, CUTS, 2).across_slots(2).quorum(2).short_wait(),
         new("transactions-lasting",    3, 2, TRANSFERS, &[Partition], 1).across_slots(2).enduring().quorum(2),
+        new("restart",                 3, 2, MIXED,     &[], 0).restarting().evicting(),
+        new("restart-three-copies",    4, 3, GUARDED,   &[], 0).restarting(),
+        new("restart-absence",         3, 2, DELETES,   &[Absence, Crash], 1).restarting().lossy(),
+        new("restart-absence-2",       2, 2, DELETES,   &[Absence, Disk], 1).restarting().lossy(),
+        new("restart-outsider",        3, 2, DELETES,   &[Crash], 1).joining().restarting().lossy(),
+        new("restart-partition",       3, 2, DELETES,   &[Absence, Partition], 2).restarting().lossy(),
+        new("restart-transactions",    3, 2, TRANSFERS, &[], 0).across_slots(2).restarting(),
+        new("restart-lost-home",       3, 1, AUDITS,    &[Disk], 2).across_slots(2).restarting().lossy(),
+        new("restart-quorum",          3, 2, GUARDED,   &[], 0).restarting().quorum(2),
+        new("restart-quorum-disks",    3, 2, MIXED,     &[Absence, Disk, Crash], 2).restarting().quorum(2).short_wait(),
+        new("restart-quorum-cuts",     3, 2, MIXED,     &[Absence, Straggler, Partition], 2).restarting().quorum(2).short_wait(),
+        new("restart-quorum-5",        5, 2, GUARDED,   &[Absence, Straggler, Partition], 2).restarting().quorum(3).short_wait(),
+        new("restart-quorum-home",     3, 1, TRANSFERS, &[Absence, Disk], 2).across_slots(2).restarting().quorum(2).short_wait(),
     ]
 }
 
@@ -274,6 +303,7 @@ pub(crate) fn limits() -> Vec<Scenario> {
         new("scan-in-partition",       3, 2, SCANS,     &[Partition], 1).lossy(),
         Scenario { may_lose: false, ..new("outlasts-the-wait", 3, 1, GUARDED, &[Partition], 1).quorum(2).short_wait() },
         new("start-without-quorum",    3, 2, MIXED,     &[Partition, Crash], 3).quorum(2).lossy(),
+        new("outside-the-roster",      2, 2, DELETES,   &[Absence, Disk, Amnesia], 1).restarting().lossy(),
         new("partition-and-crash",     3, 2, MIXED,     &[Partition, Crash], 2).lossy(),
     ]
 }
@@ -338,6 +368,10 @@ impl Scenario {
 
     pub(crate) fn is_strict(&self) -> bool {
         self.quorum > 1
+    }
+
+    pub(crate) fn has_restarts(&self) -> bool {
+        self.budget.shutdowns > 0
     }
 
     pub(crate) fn all(&self) -> set::Set {
@@ -406,6 +440,7 @@ impl Scenario {
                 starts: 2,
                 leaves: 0,
                 evictions: 0,
+                shutdowns: 0,
             },
             prelude: Vec::new(),
             may_lose: false,
@@ -439,6 +474,20 @@ impl Scenario {
         Scenario {
             budget: Budget {
                 leaves: 1,
+                ..self.budget
+            },
+            ..self
+        }
+    }
+
+    /// The nodes save a file when they stop, one after the other or together.
+    fn restarting(self) -> Scenario {
+        Scenario {
+            budget: Budget {
+                shutdowns: 3,
+                leaves: 2,
+                starts: 0,
+                waits: 30,
                 ..self.budget
             },
             ..self

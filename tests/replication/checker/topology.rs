@@ -19,6 +19,8 @@ pub(crate) struct Topology {
     /// The running nodes that are not paused.
     pub(crate) awake: Set,
     pub(crate) leaving: Set,
+    /// The known nodes that have not been admitted yet. They do not count as running.
+    pub(crate) waiting: Set,
     boots: [u8; NODES_MAX],
     stopped_at: [UptimeMs; NODES_MAX],
     /// For each node, the nodes that its messages do not reach.
@@ -41,8 +43,18 @@ impl Topology {
     }
 
     pub(crate) fn start(&mut self, node: u8) {
+        self.launch(node);
+        self.admit(node);
+    }
+
+    pub(crate) fn launch(&mut self, node: u8) {
         self.boots[usize::from(node)] += 1;
         self.known.insert(node);
+        self.waiting.insert(node);
+    }
+
+    pub(crate) fn admit(&mut self, node: u8) {
+        self.waiting.remove(node);
         self.running.insert(node);
         self.awake.insert(node);
     }
@@ -128,9 +140,10 @@ impl Topology {
     }
 
     fn seems_dead(&self, scenario: &Scenario, now: UptimeMs, viewer: u8, node: u8) -> bool {
-        if self.running.has(node) && self.is_cut(viewer, node) {
+        if self.running.union(self.waiting).has(node) && self.is_cut(viewer, node) {
             return scenario.faults.contains(&Fault::Partition) && now >= self.cut_at + LEASE_MS;
         }
-        !self.awake.has(node) && now >= self.stopped_at[usize::from(node)] + LEASE_MS
+        !self.awake.union(self.waiting).has(node)
+            && now >= self.stopped_at[usize::from(node)] + LEASE_MS
     }
 }

@@ -137,12 +137,13 @@ impl Attempt {
             commit.record_silence();
         }
 
+        let locked_in = self.locking.token(slot_of(self.keys[0])).map(Token::epoch);
         Ask::Step(StepRequest {
             commit: CommitId {
                 id: self.id,
                 number: self.id.number,
                 home: slot_of(self.keys[0]),
-                since: self.since,
+                since: locked_in.unwrap_or_default().max(self.since),
             },
             step: commit.step(),
             slot: slot_of(key),

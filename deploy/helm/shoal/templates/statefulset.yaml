@@ -27,7 +27,7 @@ spec:
         {{- end }}
     spec:
       {{- include "shoal.podSpec" . | nindent 6 }}
-      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      terminationGracePeriodSeconds: {{ add .Values.terminationGracePeriodSeconds (ternary 30 0 .Values.persistence.enabled) }}
       affinity:
         {{- with .Values.affinity }}
         {{- toYaml . | nindent 8 }}
@@ -67,6 +67,9 @@ spec:
             - --join={{ include "shoal.fullname" . }}-nodes:8001
             - --cluster-secret-file=/run/secrets/shoal/cluster-secret
             - --api-keys-file=/run/secrets/shoal/api-keys
+            {{- if .Values.persistence.enabled }}
+            - --data-dir=/data
+            {{- end }}
             {{- range $name, $port := $redisPorts }}
             - --{{ $name }}-listen=:{{ $port }}
             {{- end }}
@@ -103,6 +106,9 @@ spec:
             # Mount whole directories, because the kubelet does not update subPath mounts.
             - {name: settings, mountPath: /etc/shoal, readOnly: true}
             - {name: secrets, mountPath: /run/secrets/shoal, readOnly: true}
+            {{- if .Values.persistence.enabled }}
+            - {name: data, mountPath: /data}
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -117,3 +123,16 @@ spec:
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+  {{- if .Values.persistence.enabled }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.persistence.size | default ((.Values.resources).limits).memory | required "persistence.size is required if the pods have no memory limit" | quote }}
+  {{- end }}

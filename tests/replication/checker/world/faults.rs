@@ -24,6 +24,7 @@ impl World<'_> {
             config,
             self.scenario.shards,
             view,
+            None,
         )));
     }
 
@@ -67,6 +68,7 @@ impl World<'_> {
             return Ok(());
         }
         let view = Arc::new(view);
+        self.note_members(node);
         self.with_node(node, |node, _| node.view = view.clone())?;
         self.begin_split();
         self.input(node, control::Input::View(view))
@@ -121,7 +123,7 @@ impl World<'_> {
         self.topology.dead(self.scenario, self.now(), viewer)
     }
 
-    fn begin_split(&mut self) {
+    pub(super) fn begin_split(&mut self) {
         if !self.scenario.is_strict()
             && self.has_false_death(|viewer, node| self.topology.is_cut(viewer, node))
         {

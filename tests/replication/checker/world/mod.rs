@@ -6,17 +6,20 @@
 mod clients;
 mod faults;
 mod phases;
+mod restarts;
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::rc::Rc;
 
 use shoal_replication::control::{self};
+use shoal_replication::restart::Restore;
 use shoal_replication::timing::{FORGET_MS, HEARTBEAT_MS, MEMBER_WAIT_MS, Multiplier};
 use shoal_replication::transaction::Step;
 use shoal_replication::{Epoch, Instance};
 use shoal_types::UptimeMs;
 
+pub(crate) use self::restarts::File;
 use crate::action::{Action, Label};
 use crate::data::{Op, slot_of};
 use crate::node::{Io, Node};
@@ -49,6 +52,16 @@ pub(crate) struct World<'a> {
     crashed: Set,
     topology: Topology,
     nodes: [Option<Rc<Node>>; NODES_MAX],
+    files: [Option<Rc<File>>; NODES_MAX],
+    /// The state of each waiting node that has a file.
+    restores: [Option<Restore>; NODES_MAX],
+    /// How many waiting nodes have been admitted.
+    admissions: u32,
+    /// Those that have had no slot table to restore.
+    rowless: Set,
+    /// Whether one has had no file while others were down, so that it may be on no roster of theirs,
+    /// and they on none of its own.
+    has_outsider: bool,
     /// For each slot, the highest row that any node has committed, if the scenario has forks.
     last_rows: [Option<Epoch>; 2],
     /// The nodes whose threads do not get each other's messages at once.
@@ -73,6 +86,11 @@ impl<'a> World<'a> {
             crashed: Set::default(),
             topology: Topology::new(),
             nodes: Default::default(),
+            files: Default::default(),
+            restores: Default::default(),
+            admissions: 0,
+            rowless: Set::default(),
+            has_outsider: false,
             last_rows: [None; 2],
             slow: Set::default(),
             budget: scenario.budget,
@@ -131,8 +149,11 @@ impl<'a> World<'a> {
             running,
             awake,
             leaving,
+            waiting,
             ..
         } = self.topology;
+        let is_down = |node| !running.union(waiting).has(node);
+        let has_file = |node: u8| is_down(node) && self.files[usize::from(node)].is_some();
         let mut budget = self.budget;
         if budget
             .account(self.scenario, action)
@@ -156,6 +177,14 @@ impl<'a> World<'a> {
             | Action::Outage
             | Action::Endure
             | Action::Recover => true,
+            Action::Shutdown(nodes) => self.may_shut_down(nodes),
+            Action::Blackout => running.len() > 0,
+            Action::Launch(node) => is_down(node),
+            Action::Collect(node) => self.restores[usize::from(node)].is_some(),
+            Action::Enter(node) => self.may_enter(node),
+            Action::Restart(nodes) => nodes.iter().all(|node| !running.has(node)),
+            Action::LoseFile(node) | Action::Truncate(node) => has_file(node),
+            Action::CopyFile(from, to) => from != to && has_file(from) && is_down(to),
             Action::Submit { op, node }
             | Action::Call { op, node }
             | Action::Admit { op, node }
@@ -181,9 +210,12 @@ impl<'a> World<'a> {
             }
             Action::Start(node) => !running.has(node) && awake.len() > 0,
             Action::Leave(node) => {
-                awake.has(node)
-                    && !leaving.has(node)
-                    && running.len() - leaving.len() > self.scenario.copies
+                let nodes_min = if self.scenario.has_restarts() {
+                    1
+                } else {
+                    self.scenario.copies
+                };
+                awake.has(node) && !leaving.has(node) && running.len() - leaving.len() > nodes_min
             }
             Action::Resign(node) => awake.has(node) && leaving.has(node),
             Action::Exit(node) => awake.has(node) && leaving.has(node) && self.may_exit(node),
@@ -207,6 +239,8 @@ impl<'a> World<'a> {
             *left -= 1;
         }
         self.perform(action)?;
+        self.drop_offers();
+        self.check_for_fork();
         if self.scenario.is_exhaustive {
             self.take_shortcuts(0)?;
             crate::search::normalize(&mut self.network);
@@ -296,7 +330,22 @@ impl<'a> World<'a> {
             Action::Resign(node) => self.input(node, control::Input::Resign)?,
             Action::Exit(node) => {
                 self.topology.known.remove(node);
-                self.stop(node);
+                self.note_members(node);
+                self.save(node);
+            }
+            Action::Shutdown(nodes) => self.shut_down(nodes)?,
+            Action::Blackout => self.cut_power(),
+            Action::Launch(node) => self.launch(node),
+            Action::Collect(node) => self.collect_offers(node),
+            Action::Enter(node) => self.enter(node)?,
+            Action::Restart(nodes) => self.restart(nodes)?,
+            Action::LoseFile(node) => self.files[usize::from(node)] = None,
+            Action::Truncate(node) => {
+                let file = self.files[usize::from(node)].as_mut();
+                Rc::make_mut(file.expect("it is allowed")).replicas.pop();
+            }
+            Action::CopyFile(from, to) => {
+                self.files[usize::from(to)] = self.files[usize::from(from)].clone();
             }
             Action::Crash(node) => self.stop(node),
             Action::Pause(node) => self.topology.pause(now, node),
@@ -417,6 +466,16 @@ impl<'a> World<'a> {
             }
         }
 
+        if self.admissions > 0 && self.scenario.is_strict() {
+            for slot in self.scenario.all_slots() {
+                if let Some(row) = state.routes.row(slot)
+                    && state.routes.is_serving(slot)
+                {
+                    state.store.mark_if_new(slot, row.epoch);
+                }
+            }
+        }
+
         if self.scenario.faults.contains(&Fault::Fork) {
             for slot in self.scenario.all_slots() {
                 let last = &mut self.last_rows[slot.index()];
@@ -510,6 +569,8 @@ impl Hash for World<'_> {
             &self.network,
             &self.topology,
             &self.nodes,
+            &self.files,
+            &self.restores,
             self.slow,
             self.budget,
             self.now(),

@@ -30,6 +30,7 @@ impl World<'_> {
         }
         for node in 0..scenario.running {
             self.create(node);
+            self.note_members(node);
         }
         if scenario.has_second_cluster {
             self.perform(Action::CutOff(Set::of(scenario.nodes - 1)))?;
@@ -149,8 +150,10 @@ impl World<'_> {
         self.settle(0, |_| true)?;
         self.slow = Set::default();
 
-        // The others may be too few, and would wait for a dead member.
-        if self.scenario.is_strict() {
+        if self.scenario.has_restarts() {
+            self.restart(self.scenario.all())?;
+        } else if self.scenario.is_strict() {
+            // The others may be too few, and would wait for a dead member.
             for node in self.topology.known.iter() {
                 if !self.topology.running.has(node) {
                     self.boot(node)?;
