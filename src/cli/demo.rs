@@ -21,6 +21,8 @@ use crate::client::{Access, Cluster, NodeClient};
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Grace period for a node to stop before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for a node that saves its entries.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to wait for the shutdown message to be written to stdout.
 const FINAL_MESSAGE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -120,7 +122,7 @@ pub(super) async fn run(args: &DemoArgs) -> Result<(), Failure> {
     // Print with a timeout and ignore errors, so that a closed or blocked terminal cannot keep the
     // demo from stopping the nodes.
     let _ = timeout(FINAL_MESSAGE_TIMEOUT, output::line("\nstopping the nodes")).await;
-    stop(&mut nodes).await;
+    stop(args, &mut nodes).await;
     if let (Ok(()), Logs::Files(dir)) = (&result, &logs) {
         // Best effort: a leftover directory is harmless.
         let _ = std::fs::remove_dir_all(dir);
@@ -417,8 +419,9 @@ async fn shutdown_signal() {
 
 /// Stops all nodes concurrently. Stopping them one by one would waste time: each node would hand
 /// off its entries to another node that is about to stop.
-async fn stop(nodes: &mut [Node]) {
-    let deadline = Instant::now() + STOP_TIMEOUT;
+async fn stop(args: &DemoArgs, nodes: &mut [Node]) {
+    let saves = args.data_dir.is_some();
+    let deadline = Instant::now() + if saves { SAVE_TIMEOUT } else { STOP_TIMEOUT };
     for node in nodes.iter() {
         // A process that has exited and been reaped has no PID.
         if let Some(pid) = node.process.id().and_then(|pid| Pid::from_raw(pid as i32)) {

@@ -6,6 +6,7 @@
 use std::process::{Command, Output};
 
 const RANDOM_TEST: &str = "promises_hold_under_random_faults";
+const RESTARTS_TEST: &str = "keys_stay_current_across_random_restarts";
 
 /// The bugs that random faults must find, with the first seed and the step that select a kind of
 /// schedule.
@@ -19,6 +20,17 @@ const BUGS: [(&str, u64, u64); 9] = [
     ("message-twice", 1, 3),
     ("zones-are-ignored", 14, 32),
     ("write-ignores-locks", 0, 5),
+];
+
+/// The bugs that random restarts must find.
+const RESTART_BUGS: [&str; 7] = [
+    "stopping-hands-off",
+    "only-holders-save",
+    "roster-is-not-awaited",
+    "peers-do-not-wait",
+    "stopping-admits",
+    "waiting-drops-file",
+    "file-is-reused",
 ];
 
 /// The bugs that need a scripted scenario, with a part of its name.
@@ -65,22 +77,15 @@ const RARE_STATES: [(&str, u64, u64); 3] = [
 #[ignore = "takes minutes; `make soak PART=bugs` runs it"]
 fn random_faults_find_each_bug() {
     for (bug, first, step) in BUGS {
-        let (_, text) = run(
-            RANDOM_TEST,
-            bug,
-            &[("FIRST", first), ("STEP", step), ("SEEDS", 500)],
-        );
-        let seed = text.lines().find_map(|line| {
-            line.strip_prefix("seed ")?
-                .split_once(" fails")?
-                .0
-                .parse()
-                .ok()
-        });
-        let seed = seed.unwrap_or_else(|| panic!("no seed finds {bug}:\n{text}"));
-        let (passes, _) = run(RANDOM_TEST, "", &[("SEED", seed)]);
-        assert!(passes, "seed {seed} also fails without {bug}");
-        println!("seed {seed} finds {bug}");
+        find(RANDOM_TEST, bug, first, step);
+    }
+}
+
+#[test]
+#[ignore = "takes minutes; `make soak PART=bugs` runs it"]
+fn restarts_find_each_bug() {
+    for bug in RESTART_BUGS {
+        find(RESTARTS_TEST, bug, 0, 1);
     }
 }
 
@@ -113,6 +118,24 @@ fn guarantees_hold_in_rare_states() {
         );
         assert!(passes, "with {state}:\n{text}");
     }
+}
+
+/// Requires a seed of `test` that fails with `bug`, and passes without it.
+fn find(test: &str, bug: &str, first: u64, step: u64) {
+    let seeds = [("FIRST", first), ("STEP", step), ("SEEDS", 500)];
+    let (_, text) = run(test, bug, &seeds);
+    let seed = text.lines().find_map(|line| {
+        line.strip_prefix("seed ")?
+            .split_once(" fails")?
+            .0
+            .parse()
+            .ok()
+    });
+    let seed = seed.unwrap_or_else(|| panic!("no seed finds {bug}:\n{text}"));
+
+    let (passes, _) = run(test, "", &[("SEED", seed)]);
+    assert!(passes, "seed {seed} also fails without {bug}");
+    println!("seed {seed} finds {bug}");
 }
 
 /// Returns whether the tests that match `filter` pass, and their standard error.

@@ -98,6 +98,9 @@ impl Run<'_> {
     }
 
     fn restart(&mut self, round: &Round) -> Result<(), String> {
+        for node in 0..self.plan.nodes {
+            self.world.disk(node).set_faults(DiskFaults::default());
+        }
         let victim = round.order[0];
         let offset = self.random.random_range(0..FILE_BYTES_MIN);
         self.world.disk(victim).set_faults(DiskFaults {

@@ -113,6 +113,18 @@ impl Terminal {
 /// A running `shoal demo`. Dropping it sends SIGINT, because SIGKILL would orphan its nodes.
 struct Demo(Process);
 
+impl Demo {
+    fn start(terminal: &Terminal, flags: &[&str]) -> Demo {
+        let port = terminal.first_port.to_string();
+        let demo = Process::spawn([&["demo", "--port", &port], flags].concat());
+        let is_up = poll(WAIT_TIMEOUT, || {
+            demo.output().text().contains("Ctrl-C stops the nodes")
+        });
+        assert!(is_up, "{}{}", demo.output().text(), demo.log().text());
+        Demo(demo)
+    }
+}
+
 impl Drop for Demo {
     fn drop(&mut self) {
         if self.0.exit_status().is_none() {
@@ -195,6 +207,21 @@ fn assert_output_matches(page: &Path, command: &str, printed: &str, expected: &s
 }
 
 #[test]
+fn demo_with_a_data_directory_starts_with_its_keys() {
+    let _heavy = crate::run_with_all_slots();
+    let terminal = Terminal::open();
+    let directory = terminal.dir.path("demo-data");
+    let flags = ["--data-dir", directory.to_str().unwrap()];
+
+    let demo = Demo::start(&terminal, &flags);
+    terminal.run("shoal", &["put", "greeting", "hello"]);
+    drop(demo);
+
+    let _demo = Demo::start(&terminal, &flags);
+    assert_eq!(terminal.run("shoal", &["get", "greeting"]).trim(), "hello");
+}
+
+#[test]
 fn documented_commands_print_the_documented_output() {
     let _heavy = crate::run_with_all_slots();
     if skip_if_missing(&[Tool("curl"), Tool("redis-cli")]) {
@@ -202,12 +229,7 @@ fn documented_commands_print_the_documented_output() {
     }
 
     let terminal = Terminal::open();
-    let port = terminal.first_port.to_string();
-    let mut demo = Demo(Process::spawn(["demo", "--port", &port]));
-    let is_up = poll(WAIT_TIMEOUT, || {
-        demo.0.output().text().contains("Ctrl-C stops the nodes")
-    });
-    assert!(is_up, "{}{}", demo.0.output().text(), demo.0.log().text());
+    let mut demo = Demo::start(&terminal, &[]);
 
     let mut pages = vec![
         Path::new(ROOT).join("README.md"),
@@ -280,7 +302,7 @@ fn documented_commands_print_the_documented_output() {
         "--timeout",
         "15s",
         "--node",
-        &format!("127.0.0.1:{port}"),
+        &format!("127.0.0.1:{}", terminal.first_port),
     ]);
     assert_eq!(waited.code, 0, "{}", waited.stderr);
 }

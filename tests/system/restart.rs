@@ -24,7 +24,7 @@ use crate::needs::Need::Tool;
 use crate::needs::skip_if_missing;
 use crate::node::{Node, key_path};
 use crate::ports::unused_address;
-use crate::process::{WAIT_TIMEOUT, binary, poll, poll_every, run};
+use crate::process::{WAIT_TIMEOUT, binary, faketime_variables, poll, poll_every, run};
 
 const DEFAULT: &[&str] = &[];
 const STRICT: &[&str] = &["--quorum=2"];
@@ -514,6 +514,8 @@ fn node_with_less_memory_evicts_or_skips_slots() {
     let value = "v".repeat(FILLER_BYTES);
     let mut saving = Saving::start(1, &[]);
     saving.client(1).set_all(&cold, &value);
+    // The store tells entries apart by age only if they differ by some hundred milliseconds.
+    sleep(Duration::from_secs(1));
     saving.client(1).set_all(&hot, &value);
     saving.stop(&[1]);
     let saved = fs::read(saving.file(1)).unwrap();
@@ -529,6 +531,26 @@ fn node_with_less_memory_evicts_or_skips_slots() {
     saving.resume(&[1]);
     assert_eq!(saving.results(1), ["no_memory", "restored"]);
     assert!((2000..5000).contains(&saving.client(1).query("DBSIZE").integer()));
+}
+
+#[test]
+fn clock_that_has_gone_back_ends_all_ttls() {
+    if skip_if_missing(&[Tool("faketime")]) {
+        return;
+    }
+    let mut saving = Saving::start(1, &[]);
+    saving
+        .client(1)
+        .set_up(&["SET lasting v", "SET expiring v EX 1000"]);
+    saving.stop(&[1]);
+
+    let mut command = vec!["env".into(), "FAKETIME=-1h".into()];
+    command.extend(faketime_variables());
+    command.push(binary());
+    let node = saving.launch(&Vec::from_iter(command.iter().map(String::as_str)), 1);
+    saving.cluster.replace(1, node);
+    wait_until_replicated(&saving.cluster);
+    assert_eq!(saving.client(1).scan("COUNT 1000"), ["lasting"]);
 }
 
 #[test]

@@ -319,6 +319,29 @@ fn documented_commands_start_a_cluster() {
 }
 
 #[test]
+fn persistent_cluster_keeps_its_keys_through_down() {
+    let compose = |script: &str| {
+        let script = format!(
+            "compose() {{ docker-compose -p {PROJECT} -f deploy/compose.persistent.yaml \"$@\"; }}
+             shoal() {{ compose exec -T node1 /shoal \"$@\"; }}
+             {script}"
+        );
+        output("env", &[OPEN_FILES, "sh", "-euc", &script])
+    };
+    let value = compose(
+        "trap 'compose down --volumes -t 1 >&2' EXIT
+         {
+             compose up --detach && shoal wait --healthy 3
+             shoal put greeting hello
+             compose down
+             compose up --detach && shoal wait --healthy 3
+         } >&2
+         shoal get greeting",
+    );
+    assert_eq!(value.trim(), "hello");
+}
+
+#[test]
 fn container_faults_cause_no_failed_requests_or_data_loss() {
     let started = Instant::now();
     let compose = Compose::start(IMAGE, NODES);

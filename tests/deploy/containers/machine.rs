@@ -81,6 +81,14 @@ fn documented_commands_start_a_service() {
     machine.shell(&crate::commands("systemd"));
     let nodes = machine.shell("shoal nodes");
     assert_eq!(nodes.matches("  healthy  ").count(), 1, "{nodes}");
+
+    // With the setting that the file suggests, a key outlasts the process, but not a purge.
+    machine.shell(
+        "sed --in-place 's/^#data-dir/data-dir/' /etc/shoal/shoal.toml; systemctl restart shoal
+         shoal put greeting hello; systemctl restart shoal",
+    );
+    assert_eq!(machine.shell("shoal get greeting").trim(), "hello");
+    machine.shell("dpkg --purge shoal; test -z \"$(find /var/lib -name replicas)\"");
 }
 
 #[test]

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use shoal_kit::process::poll;
 
-use crate::clients::{Clients, Error};
-use crate::namespace::Namespace;
+use crate::clients::{Clients, Error, Redis};
+use crate::namespace::{Namespace, SMALL};
 
 const INSTALL: &str = "helm install shoal deploy/helm/shoal --wait";
 const UPGRADE: &str = "helm upgrade shoal deploy/helm/shoal --reuse-values --wait";
@@ -64,6 +64,55 @@ fn release_lifecycle_loses_no_key_and_duplicates_no_increment() {
     // the cache is empty: they report any leftover key or counter as an error.
     Release::new(&namespace, &password).planned("uninstall and install", 3, "true");
 }
+
+#[test]
+fn deleting_all_pods_keeps_the_keys_with_persistence() {
+    const KEYS: usize = 500;
+    let namespace = Namespace::new("persistence");
+    namespace.run(VOLUMES);
+    namespace.run(&format!("{INSTALL} {SMALL} --set persistence.enabled=true"));
+    let connect = || {
+        namespace.wait_for(3);
+        namespace.wait_for_service();
+        let redis = Redis::connect(namespace.service(6379), &namespace.password());
+        redis.unwrap_or_else(|error| panic!("{error}"))
+    };
+    let call = |redis: &mut Redis, command: String| {
+        let reply = redis.call(&command);
+        reply.unwrap_or_else(|error| panic!("{command}: {error}"))
+    };
+
+    let mut redis = connect();
+    for number in 0..KEYS {
+        call(&mut redis, format!("SET key{number} {number}"));
+    }
+    let before = namespace.pods();
+    namespace.run("kubectl delete pod shoal-{0,1,2}");
+
+    let mut redis = connect();
+    assert!(namespace.pods().iter().all(|pod| !before.contains(pod)));
+    for number in 0..KEYS {
+        let value = call(&mut redis, format!("GET key{number}"));
+        assert_eq!(value, [Some(number.to_string())]);
+    }
+}
+
+/// Creates three volumes, because the cluster has no provisioner. They belong to root, like new ones
+/// in a cloud.
+const VOLUMES: &str = r#"
+for number in 0 1 2; do
+    mkdir volume-$number
+    kubectl create --filename - <<END
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: volume-$number}
+spec:
+  capacity: {storage: 10Gi}
+  accessModes: [ReadWriteOnce]
+  local: {path: "$PWD/volume-$number"}
+  nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: Exists}]}]}}
+END
+done"#;
 
 /// Sends SIGKILL to a node's process, like the OOM killer. The kubelet restarts the container in
 /// the same pod.

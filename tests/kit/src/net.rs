@@ -6,7 +6,7 @@
 //! test exits or crashes.
 
 use std::net::SocketAddr;
-use std::process::{Command, Output};
+use std::process::Command;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::namespace::is_inside_of;
 use crate::needs::Need::{Root, Tool};
 use crate::needs::skip_if_missing;
 use crate::node::Node;
-use crate::process::{WAIT_TIMEOUT, binary};
+use crate::process::{WAIT_TIMEOUT, binary, faketime_variables};
 
 /// The TCP and UDP port on which every node listens.
 pub const PORT: &str = "8001";
@@ -198,30 +198,12 @@ impl Net {
     /// Returns the environment variables that run a process under `faketime`. The process rereads
     /// its wall clock offset from the `clock` file once per second.
     fn clock_variables(&self) -> Vec<String> {
-        let library = Command::new("faketime")
-            .args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"])
-            .output();
-        let Output {
-            status,
-            stdout: library,
-            stderr,
-        } = library.expect("faketime should be installed (Debian package faketime)");
-        assert!(
-            status.success(),
-            "faketime: {}",
-            String::from_utf8_lossy(&stderr)
-        );
-
         self.set_clock(0);
-        vec![
-            format!("LD_PRELOAD={}", String::from_utf8_lossy(&library).trim()),
-            format!(
-                "FAKETIME_TIMESTAMP_FILE={}",
-                self.dir.path("clock").display()
-            ),
-            "FAKETIME_CACHE_DURATION=1".into(),
-            "FAKETIME_DONT_FAKE_MONOTONIC=1".into(),
-        ]
+        let file = self.dir.path("clock");
+        let mut variables = faketime_variables();
+        variables.push(format!("FAKETIME_TIMESTAMP_FILE={}", file.display()));
+        variables.push("FAKETIME_CACHE_DURATION=1".into());
+        variables
     }
 
     /// Sets the wall clock of the node in `NetOptions::clock` to the real time plus `ahead`

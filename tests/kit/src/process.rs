@@ -295,3 +295,19 @@ pub fn status_bytes(pid: u32, name: &str) -> u64 {
         .expect("status field should be an integer")
         << 10
 }
+
+/// Returns the environment variables that let `faketime` set a process's wall clock.
+pub fn faketime_variables() -> Vec<String> {
+    let output = Command::new("faketime")
+        .args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"])
+        .output()
+        .expect("faketime should be installed (Debian package faketime)");
+    let [library, error] =
+        [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+    assert!(output.status.success(), "faketime: {error}");
+
+    vec![
+        format!("LD_PRELOAD={}", library.trim()),
+        "FAKETIME_DONT_FAKE_MONOTONIC=1".into(),
+    ]
+}
