@@ -95,7 +95,10 @@ async fn serve(
             }
         },
         // A second signal aborts the graceful shutdown.
-        () = stop_signal() => ExitCode::FAILURE,
+        () = stop_signal() => {
+            telemetry::log_fatal("second signal received; exiting before the handoff or the save has ended");
+            ExitCode::FAILURE
+        }
     }
 }
 

@@ -206,7 +206,9 @@ impl<M: Carries<Request, Reply>> Membership<M> {
 
     fn log_join_failure(&self, reason: &str) {
         let seeds = self.config.join.join(",");
-        let message = if self.lifecycle.is_admitted() {
+        let message = if self.lifecycle.is_admitted() && !self.lifecycle.has_quorum() {
+            "no peers found; rejecting requests and still trying to join"
+        } else if self.lifecycle.is_admitted() {
             "no peers found; serving as a single node and still trying to join"
         } else {
             "not joined yet; rejecting requests and retrying"

@@ -85,6 +85,8 @@ pub enum Request {
     Redirect(Box<Redirect>),
     /// Asks a starting node which epochs its saved file has.
     Offer,
+    /// Takes a node that is no member any more off the receiver's roster.
+    Forget(NodeId),
 }
 
 /// The reply to a request. Large, rarely used variants are boxed to keep the enum cheap to move.

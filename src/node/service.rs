@@ -45,6 +45,10 @@ impl Service for Node {
                 self.defer(async |node| Reply::Redirected(node.redirects.serve(*redirect).await))
             }
             Request::Offer => ServiceReply::Ready(Reply::Offer(self.restart.answer())),
+            Request::Forget(node) => {
+                self.restart.remove_member(&node);
+                ServiceReply::Ready(Reply::Ack)
+            }
             Request::Loss(report) => {
                 self.losses.record(report);
                 ServiceReply::Ready(Reply::Ack)

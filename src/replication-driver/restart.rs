@@ -152,7 +152,11 @@ impl Loaded {
                 SavedRecord::Entry(key, entry, idle_ms) => {
                     self.put(store, &key, &entry, saved_at - idle_ms, now);
                 }
-                SavedRecord::Piece(piece) if piece.cost > store.bytes_max() => {}
+                SavedRecord::Piece(piece) if piece.cost > store.bytes_max() => {
+                    if is_protected(store, &piece.entry) {
+                        self.skip(store, piece.key.slot());
+                    }
+                }
                 SavedRecord::Piece(piece) => {
                     if let Some(entry) = self.add_piece(store, &piece, now) {
                         self.put(store, &piece.key, &entry, saved_at - piece.idle_ms, now);
@@ -205,16 +209,24 @@ impl Loaded {
         }
 
         let mut shard = lock(store, key.slot());
-        let is_protected = store.policy() == EvictionPolicy::VolatileLru && entry.expiry.is_none();
-        if is_protected && shard.protected_room() < Some(cost_of(key, entry)) {
-            self.skipped.insert(key.slot());
-            shard.clear(key.slot());
-        } else {
-            shard.put(key, entry, false, used_at, now);
+        if is_protected(store, entry) && shard.protected_room() < cost_of(key, entry) {
+            drop(shard);
+            return self.skip(store, key.slot());
         }
+        shard.put(key, entry, false, used_at, now);
         drop(shard);
         store.finish_writes(now, drop);
     }
+
+    /// Gives up a slot, because an entry that may not be evicted does not fit.
+    fn skip(&mut self, store: &Store, slot: Slot) {
+        self.skipped.insert(slot);
+        lock(store, slot).clear(slot);
+    }
+}
+
+fn is_protected(store: &Store, entry: &Entry) -> bool {
+    store.policy() == EvictionPolicy::VolatileLru && entry.expiry.is_none()
 }
 
 /// Returns the records for the live entries of a slot. It reads one LRU list at a time.

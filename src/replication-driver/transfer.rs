@@ -223,22 +223,21 @@ impl MemoryState {
         let is_full = store.is_overfull();
         let is_short = store.bytes() > store.bytes_max() - store.bytes_max() / RESERVED_SHARE;
         let mut state = self.state.lock();
-        let memory = if is_full {
-            Memory::Full
-        } else if clock.uptime_ms() < state.shortage.1 {
+        let memory = if clock.uptime_ms() < state.shortage.1 {
             state.shortage.0
         } else if is_short {
             Memory::Evicting
         } else {
             Memory::Free
         };
-        self.report(&mut state, memory);
+        self.report(&mut state, with_writes(memory, is_full));
     }
 
     /// Reports a full store at once, because it has to take every record until the primaries know.
     pub(crate) fn check_full(&self, store: &ShardGuard<'_>) {
         if store.is_overfull() {
-            self.report(&mut self.state.lock(), Memory::Full);
+            let state = &mut *self.state.lock();
+            self.report(state, with_writes(state.memory, true));
         }
     }
 
@@ -270,7 +269,7 @@ impl MemoryState {
         let protected = costs
             .clone()
             .filter(|(entry, _)| is_volatile && entry.expiry.is_none());
-        let needed = if Some(protected.map(|(_, cost)| cost).sum()) > shard.protected_room() {
+        let needed = if protected.map(|(_, cost)| cost).sum::<usize>() > shard.protected_room() {
             Memory::Exhausted
         } else if costs
             .map(|(_, cost)| cost)
@@ -283,12 +282,12 @@ impl MemoryState {
             return true;
         };
 
-        let mut state = self.state.lock();
-        if let Memory::Free | Memory::Evicting = state.memory {
+        let state = &mut *self.state.lock();
+        if let Memory::Free | Memory::Evicting | Memory::Tight = state.memory {
             state.shortage = (needed, now + SHORTAGE_MS);
-            self.report(&mut state, needed);
+            self.report(state, with_writes(needed, state.memory.refuses_writes()));
         }
-        state.memory == Memory::Evicting && state.is_considered
+        matches!(state.memory, Memory::Evicting | Memory::Tight) && state.is_considered
     }
 
     pub(crate) fn is_exhausted(&self) -> bool {
@@ -306,5 +305,14 @@ impl MemoryState {
             state.is_considered = false;
             self.context.tell(Input::Memory(memory));
         }
+    }
+}
+
+/// Returns the state of a node that has this `room` for slots, and may be too full for writes.
+fn with_writes(room: Memory, is_full: bool) -> Memory {
+    match room {
+        _ if !is_full => room,
+        Memory::Exhausted | Memory::Full => Memory::Full,
+        Memory::Free | Memory::Evicting | Memory::Tight => Memory::Tight,
     }
 }

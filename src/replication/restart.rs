@@ -69,6 +69,12 @@ impl Roster {
         self.keep(node, now + if keeps_leavers { ROSTER_MS } else { 0 }, now);
     }
 
+    /// Returns whether `node` is on the roster, or has been.
+    #[must_use]
+    pub fn contains(&self, node: &NodeId) -> bool {
+        self.0.contains_key(node)
+    }
+
     /// Takes off a node that has left for good.
     pub fn remove(&mut self, node: &NodeId) {
         self.0.remove(node);

@@ -343,14 +343,14 @@ impl Shard {
     /// Returns whether non-evictable entries exceed the clients' limit by more than a quarter of
     /// the headroom.
     pub fn is_overfull(&self) -> bool {
-        self.protected_room().is_none()
+        self.total(Usage::Protected) > self.client_bytes_max() + self.headroom_bytes() / 4
     }
 
-    /// Returns how many bytes of non-evictable entries fit before the store is overfull, or `None`
-    /// if it is.
-    pub fn protected_room(&self) -> Option<usize> {
-        (self.client_bytes_max() + self.headroom_bytes() / 4)
-            .checked_sub(self.total(Usage::Protected))
+    /// Returns how many more bytes of non-evictable entries a transfer or a file may bring. They may
+    /// use most of the headroom, so that a node that was overfull can get its entries back.
+    pub fn protected_room(&self) -> usize {
+        (self.client_bytes_max() + self.headroom_bytes() / 4 * 3)
+            .saturating_sub(self.total(Usage::Protected))
     }
 
     /// Runs when the lock is released. Any earlier, a small request on another thread would

@@ -228,6 +228,10 @@ impl Table {
         self.len += 1;
         let list = self.list_at(position);
         let weight = self.lists[list].weight();
+        // The batch would take younger items in place of this one.
+        if list == self.evicting.0 && item.used_at() < self.evicting_until {
+            self.evicting.1 = 0;
+        }
         self.change(list, |list| list.push(item));
         if self.lists[list].weight() / SPLIT_AT > weight / SPLIT_AT {
             let hash_seed = self.hash_seed;
@@ -590,12 +594,15 @@ impl List {
     /// Splits the list in two. Returns the upper part and its first position, or `None` if too many
     /// items have the same position.
     ///
-    /// The split is uneven (30/70), so that the lists' hash tables grow at different times. A table
+    /// The split is uneven (75/25), so that the lists' hash tables grow at different times. A table
     /// is half empty just after it grows, so memory use would spike if all tables grew at once.
     /// Staggering the growth lowers peak table memory from 41 to 30 bytes per item.
+    ///
+    /// A file or a transfer brings items in ascending order, so the lower part then stays as it is. It
+    /// is the larger one, so that those items take no more memory than they did before.
     fn split(&mut self, hash_seed: u64) -> Option<(Position, List)> {
         let mut positions: Vec<Position> = self.iter().map(Item::position).collect();
-        let (lower, middle, _) = positions.select_nth_unstable(self.lru.len() * 3 / 10);
+        let (lower, middle, _) = positions.select_nth_unstable(self.lru.len() * 3 / 4);
         let middle = *middle;
         if lower.iter().all(|position| *position == middle) {
             return None;
@@ -650,6 +657,36 @@ mod tests {
             table.take(&key(&number.to_string()));
         }
         assert_eq!(table.take_oldest(now).unwrap().to_key(), key("copied"));
+    }
+
+    #[test]
+    fn batch_of_evictions_ends_when_an_older_item_arrives() {
+        let (mut table, now) = (Table::new(7), UptimeMs(9000));
+        insert(&mut table, "hot", 8000);
+        table.oldest(now);
+        insert(&mut table, "cold", 1000);
+        assert_eq!(table.take_oldest(now).unwrap().to_key(), key("cold"));
+    }
+
+    #[test]
+    fn tables_take_little_memory_in_any_order_of_insertion() {
+        let table_bytes = |names: &[String]| {
+            let mut table = Table::new(7);
+            let mut peak = 0;
+            for name in names {
+                insert(&mut table, name, 0);
+                let bytes = table.lists.iter().map(|list| cost::table(list.buckets));
+                if table.len() > 20_000 {
+                    peak = peak.max(bytes.sum::<usize>() / table.len());
+                }
+            }
+            peak
+        };
+        let mut names = Vec::from_iter((0..200_000).map(|number| number.to_string()));
+        let random = table_bytes(&names);
+        names.sort_by_cached_key(|name| key(name).position());
+        let ascending = table_bytes(&names);
+        assert!(random <= 30 && ascending <= 28, "{random} {ascending}");
     }
 
     #[test]

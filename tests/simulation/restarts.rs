@@ -209,7 +209,7 @@ impl Run<'_> {
         let downtime_ms = self.random.random_range(1..2_000);
         self.wait(downtime_ms)?;
 
-        if round.start == Start::AfterFalseStart {
+        if round.start == Start::OneAloneFirst {
             self.start(order[0]);
             self.wait(500)?;
             self.world.leave(order[0]);

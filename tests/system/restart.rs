@@ -58,8 +58,12 @@ impl Saving {
 
     fn launch(&self, command: &[&str], number: usize) -> Node {
         let seeds = Vec::from_iter(self.addresses.iter().map(ToString::to_string)).join(",");
-        let directory = self.directory.path(&format!("n{number}"));
-        let mut flags = vec!["--join", &seeds, "--data-dir", directory.to_str().unwrap()];
+        let directory = self
+            .directory
+            .path(&format!("n{number}"))
+            .display()
+            .to_string();
+        let mut flags = vec!["--join", &seeds, "--data-dir", &directory];
         flags.extend(self.flags.iter().map(String::as_str));
         let address = self.addresses[number - 1];
         Node::start_with_command(command, &format!("n{number}"), address, &flags)
@@ -403,7 +407,7 @@ fn file_is_used_once() {
 #[test]
 fn removed_nodes_save_nothing_and_are_not_awaited() {
     let sessions = keys("session", 0..300);
-    let mut saving = Saving::start(4, &[&["--join-timeout=1s", "--repair-delay=1h"]]);
+    let mut saving = Saving::start(5, &[&["--join-timeout=1s", "--repair-delay=1h"]]);
     saving.client(1).set_all(&sessions, "v");
 
     let address = saving.addresses[3].to_string();
@@ -411,12 +415,16 @@ fn removed_nodes_save_nothing_and_are_not_awaited() {
     saving.cluster.wait_for_exit(4);
     assert!(!saving.file(4).exists());
 
+    saving.stop(&[5]);
+    wait_until_replicated(&saving.cluster);
     saving.cluster.kill(3);
     wait_until_replicated(&saving.cluster);
-    let removal = "/admin/cluster/leave?node=n3";
-    saving.cluster[1]
-        .request("POST", removal, &[], b"")
-        .expect(200);
+    for node in ["n3", "n5"] {
+        let removal = format!("/admin/cluster/leave?node={node}");
+        saving.cluster[1]
+            .request("POST", &removal, &[], b"")
+            .expect(200);
+    }
     let cluster = &saving.cluster;
     cluster.wait_until("n3 is removed", WAIT_TIMEOUT, || cluster.is_converged());
 
@@ -506,6 +514,33 @@ fn save_on_a_full_disk_fails_and_keeps_the_whole_slots() {
     saving.resume(&[1]);
     assert_eq!(saving.results(1), ["restored", "unread"]);
     assert!((1000..3000).contains(&saving.client(1).existing(&sessions).len()));
+}
+
+#[test]
+fn cluster_that_is_full_of_small_keys_without_a_ttl_gets_them_all_back() {
+    let _heavy = crate::run_as_heavy();
+    let memory = [
+        "--max-memory=2MiB",
+        "--max-value-size=64KiB",
+        "--eviction-policy=volatile-lru",
+    ];
+    let mut saving = Saving::start(3, &[STRICT, &memory, &[STOP_DELAY]]);
+    let mut client = saving.client(1);
+    for first in (0..40_000).step_by(100) {
+        client.pipeline(&Vec::from_iter(
+            (first..first + 100).map(|key| format!("SET {key} v")),
+        ));
+    }
+    let count = client.query("DBSIZE").integer();
+    assert!(count < 40_000);
+
+    saving.stop(&[1, 2, 3]);
+    saving.resume(&[1, 2, 3]);
+    assert_eq!(saving.client(1).query("DBSIZE").integer(), count);
+    assert_eq!(
+        [1, 2, 3].map(|node| saving.results(node)),
+        [["restored"]; 3]
+    );
 }
 
 #[test]

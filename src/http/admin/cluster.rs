@@ -79,11 +79,14 @@ pub(crate) async fn metrics(State(edge): State<HttpEdge>) -> Json<Value> {
 /// node, and defaults to this node.
 pub(crate) async fn leave(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
     let target = proxy::node_param(&uri)?.unwrap_or_else(|| edge.node.id().clone());
-    edge.node
-        .membership
-        .remove(&target)
-        .await
-        .map_err(|error| ApiError::internal("remove_node_error", error.to_string()))?;
+    let removed = if edge.node.restart.expects(&target) {
+        let forgotten = edge.node.restart.forget(&target).await;
+        forgotten.map_err(|error| error.to_string())
+    } else {
+        let removed = edge.node.membership.remove(&target).await;
+        removed.map_err(|error| error.to_string())
+    };
+    removed.map_err(|reason| ApiError::internal("remove_node_error", reason))?;
     edge.node.replicas.repair_now();
     Ok(Json(
         json!({"message": "leaving", "node_id": target, "timestamp": now(&edge.node)}),

@@ -16,7 +16,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::SetOnce;
@@ -26,7 +26,8 @@ use tracing::{info, warn};
 use self::file::{ReadError, Reader, Salt, Summary, Writer};
 pub use self::report::Report;
 use super::message::{Links, Reply, Request};
-use crate::gossip::Member;
+use crate::gossip::{Member, Status};
+use crate::link::LinkError;
 use crate::membership::{Membership, SavedFile};
 use crate::replication::Instance;
 use crate::replication::restart::{Header, Offer, Restore, Roster};
@@ -239,6 +240,32 @@ impl Restart {
     /// Returns whether the replicas that this node does not hand off go into a file.
     pub fn will_save(&self) -> bool {
         self.data_dir.is_some() && !self.membership.lifecycle().is_decommissioned()
+    }
+
+    /// Returns whether `node` is no member, but a restart would wait for it.
+    pub(crate) fn expects(&self, node: &NodeId) -> bool {
+        self.data_dir.is_some()
+            && self.membership.members().get(node).is_none()
+            && self.roster.lock().contains(node)
+    }
+
+    /// Takes such a node off the rosters of all members.
+    ///
+    /// # Errors
+    /// If a member does not answer. This node then still [expects](Restart::expects) it.
+    pub(crate) async fn forget(&self, node: &NodeId) -> Result<(), LinkError> {
+        let (members, deadline) = (self.membership.members(), self.membership.deadline());
+        let request = &Request::Forget(node.clone());
+        let live = members
+            .peers()
+            .filter(|peer| peer.status != Status::Unhealthy);
+        let calls = live.map(|peer| {
+            self.links
+                .call((&peer.node_id, peer.address), request, deadline)
+        });
+        try_join_all(calls).await?;
+        self.remove_member(node);
+        Ok(())
     }
 
     /// Answers a peer, unless this node does not know its file yet, or may have voted.

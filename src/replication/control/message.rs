@@ -70,8 +70,18 @@ pub enum Memory {
     Evicting,
     /// It can take records, but cannot evict enough for another slot.
     Exhausted,
-    /// It is over its limit, and cannot evict.
+    /// It takes no writes that add data, but still has room for a slot.
+    Tight,
+    /// It takes neither.
     Full,
+}
+
+impl Memory {
+    /// Whether primaries must refuse the writes that add data at such a node.
+    #[must_use]
+    pub fn refuses_writes(self) -> bool {
+        matches!(self, Memory::Tight | Memory::Full)
+    }
 }
 
 /// A message between the `Control`s of two nodes.

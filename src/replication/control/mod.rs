@@ -170,7 +170,7 @@ impl Control {
             Input::Memory(memory) => {
                 self.transfers.memory = memory;
                 self.cluster.set_state(NodeState {
-                    is_full: memory == Memory::Full,
+                    is_full: memory.refuses_writes(),
                     ..self.cluster.state
                 });
                 self.cluster.tick_soon();

@@ -86,7 +86,7 @@ impl Transfers {
         };
         match self.memory {
             Memory::Free => true,
-            Memory::Evicting => cluster.now >= self.repair_at || is_last_chance(),
+            Memory::Evicting | Memory::Tight => cluster.now >= self.repair_at || is_last_chance(),
             Memory::Exhausted | Memory::Full => false,
         }
     }

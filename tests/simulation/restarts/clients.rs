@@ -196,7 +196,7 @@ impl Clients {
                 in_doubt,
                 ..
             } = pair;
-            self.fail(format!(
+            self.fail(&format!(
                 "{kind}: {keys:?} are {found:?}, not {value} or one of {in_doubt:?}"
             ));
         }
@@ -210,7 +210,7 @@ impl Clients {
             Ok(reply) if !reply[0].starts_with('-') => Ok(reply),
             failure => {
                 if self.phase.get() == Phase::Checking && began_in == self.phases.get() {
-                    self.fail(format!("error in a ready cluster: {command}: {failure:?}"));
+                    self.fail(&format!("error in a ready cluster: {command}: {failure:?}"));
                 }
                 Err(match failure {
                     Ok(reply) => {
@@ -228,7 +228,7 @@ impl Clients {
         (!is_losing).then_some(self.losses.get())
     }
 
-    fn fail(&self, message: String) {
+    fn fail(&self, message: &str) {
         let at_ms = turmoil::sim_elapsed().unwrap_or_default().as_millis();
         let failure = format!("{message}, at {at_ms} ms");
         self.failures.borrow_mut().push(failure);

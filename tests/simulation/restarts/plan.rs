@@ -53,7 +53,7 @@ pub(super) enum Start {
     /// In any order, within the repair delay.
     Staggered,
     /// One node starts and stops alone, before all do.
-    AfterFalseStart,
+    OneAloneFirst,
     /// Each starts as soon as it has exited, while others are still stopping.
     AtExit,
     /// One starts after the repair delay.
@@ -127,7 +127,7 @@ impl Plan {
         let stop = pick(random, &stops);
         let mut starts = vec![Start::Together, Start::Staggered];
         if self.nodes > 1 && stop != Stop::Blackout {
-            starts.extend([Start::AfterFalseStart, Start::OneLate]);
+            starts.extend([Start::OneAloneFirst, Start::OneLate]);
         }
         // Otherwise, this is a rolling restart that does not wait for readiness.
         if stop == Stop::Together {
