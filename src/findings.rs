@@ -44,7 +44,7 @@ pub(crate) fn examine(
         finding(Critical, ("unreachable", name), problem, remedy)
     }));
     findings.extend(find_problems(nodes, now_ms));
-    findings.extend(queue_without_quorum(nodes));
+    findings.extend(queue_settings(nodes));
     findings.extend(nodes.iter().flat_map(restore));
 
     let note = |text| finding(Note, ("note", ""), text, "");
@@ -68,18 +68,41 @@ fn finding(
     }
 }
 
-/// A single node has no partitions, and no quorum would help it.
-fn queue_without_quorum(nodes: &[Diagnosis]) -> Option<Finding> {
-    let is_at_risk = nodes
-        .iter()
-        .any(|node| node.quorum <= 1 && node.ring_members > 1);
-    let worker = nodes.iter().find(|node| node.blocking_pops > 0)?;
-    let problem = format!(
-        "clients of {} use blocking pops, but there is no quorum: a network partition can lose or repeat their jobs",
-        worker.node_id
-    );
-    let remedy = "run at least three nodes, and set --quorum to a majority of them";
-    is_at_risk.then(|| finding(Warning, ("queue_without_quorum", ""), problem, remedy))
+/// Returns one finding for each setting that a queue needs. A single node has no partitions.
+fn queue_settings(nodes: &[Diagnosis]) -> Vec<Finding> {
+    let Some(worker) = nodes.iter().find(|node| node.blocking_pops > 0) else {
+        return Vec::new();
+    };
+    let check = |is_missing: fn(&Diagnosis) -> bool, setting, risk, remedy| {
+        let node = nodes.iter().find(|node| is_missing(node))?;
+        let problem = format!(
+            "clients of {} use blocking pops, but {} runs without {setting}: {risk}",
+            worker.node_id, node.node_id
+        );
+        Some(finding(Warning, ("queue", setting), problem, remedy))
+    };
+
+    let findings = [
+        check(
+            |node| node.quorum <= 1 && node.ring_members > 1,
+            "--quorum",
+            "a network partition can lose or repeat their jobs",
+            "run at least three nodes, and set --quorum to a majority of them; see docs/queues.md",
+        ),
+        check(
+            |node| node.eviction_policy != "noeviction",
+            "--eviction-policy noeviction",
+            "a full cache evicts their jobs",
+            "set --eviction-policy noeviction on all nodes; see docs/queues.md",
+        ),
+        check(
+            |node| !node.has_data_dir,
+            "--data-dir",
+            "a restart of all nodes loses their jobs",
+            "give each node a --data-dir; see docs/queues.md",
+        ),
+    ];
+    findings.into_iter().flatten().collect()
 }
 
 /// Says what has become of the file with which a node has lately started.
@@ -125,7 +148,10 @@ fn restore(node: &Diagnosis) -> Vec<Finding> {
                 "the files of other nodes show that they may have changed",
                 "stop all nodes within --stop-delay, and put back no old files",
             ),
-            "no_memory" => ("their keys without a TTL do not fit", "raise --max-memory"),
+            "no_memory" => (
+                "the keys that it may not evict do not fit",
+                "raise --max-memory",
+            ),
             // Each rolling restart has `running_cluster`, and the error explains `unread`.
             _ => continue,
         };
@@ -242,7 +268,7 @@ fn client_errors(nodes: &[Diagnosis]) -> Vec<Finding> {
 fn remedy_for_error(problem: &Problem) -> &'static str {
     match (&*problem.cause, &*problem.code) {
         (_, "OOM" | "out_of_memory") => {
-            "keys without a TTL fill the memory (`shoal memory`); give them a TTL, add memory, or use --eviction-policy allkeys-lru"
+            "keys that may not be evicted fill the memory (`shoal memory`); delete some, give them a TTL, add memory, or use --eviction-policy allkeys-lru"
         }
         (_, "TOOLARGE" | "too_large") => {
             "send less at once, or raise the limit that the error names"
@@ -314,8 +340,12 @@ fn waiting_repair(node: &Diagnosis) -> Option<Finding> {
             Warning,
             ("memory", &node.node_id),
             format!("{} has no free memory to repair {slots}", node.node_id),
-            "restart the missing node or add one; otherwise, repair evicts entries after --repair-delay, or at \
-             once after POST /admin/cluster/rebalance",
+            if node.eviction_policy == "noeviction" {
+                "restart the missing node, add one, or delete keys; under --eviction-policy noeviction, the slots wait for that"
+            } else {
+                "restart the missing node or add one; otherwise, repair evicts entries after --repair-delay, or at \
+                 once after POST /admin/cluster/rebalance"
+            },
         )
     })
 }

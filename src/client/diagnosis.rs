@@ -138,6 +138,12 @@ pub struct Diagnosis {
     /// The number of blocking commands that the node has received since its start.
     #[serde(default)]
     pub blocking_pops: u64,
+    /// The node's `--eviction-policy`.
+    #[serde(default)]
+    pub eviction_policy: String,
+    /// Whether the node has a `--data-dir`.
+    #[serde(default)]
+    pub has_data_dir: bool,
 }
 
 /// The keys that one node has deleted for one cause, because their latest values are lost.

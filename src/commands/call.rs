@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 
 use crate::key::CopyOptions;
 use crate::table::UNKNOWN;
-use crate::{Error, Flags, Invocation, KeyPositions, Spec, accepts_arity, excerpt, string};
+use crate::{Error, Flags, Invocation, KeyPositions, Spec, accepts_arity, excerpt, stream, string};
 
 /// A command with its keys and other arguments.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -173,6 +173,7 @@ impl Call {
             return Err(self.invalid_key_count(index));
         }
         match self.keys.len() {
+            0 if is_complete && self.is_stream_read() => Err(stream::without_keys(&self)),
             0 if is_complete => Err(self.unknown_subcommand()),
             1.. if is_complete || *self.spec == UNKNOWN => Ok(self),
             _ => Err(self.wrong_arity()),
@@ -213,6 +214,7 @@ impl Call {
             (_, flags) if !flags.contains(Flags::READ) => &[],
             ("exists" | "touch" | "type" | "ttl" | "pttl", _) => &[],
             ("rename" | "renamenx" | "copy", _) => &self.keys[..1],
+            ("pfmerge", _) => &self.keys,
             (_, flags) if flags.contains(Flags::WRITE.with(Flags::COMBINES)) => &self.keys[1..],
             _ => &self.keys,
         }
@@ -222,6 +224,12 @@ impl Call {
     #[must_use]
     pub fn is_delete(&self) -> bool {
         matches!(self.spec.name, "del" | "unlink")
+    }
+
+    /// Whether the command is `XREAD`.
+    #[must_use]
+    pub fn is_stream_read(&self) -> bool {
+        self.spec.keys == KeyPositions::STREAMS
     }
 
     /// Returns a command with a list of keys for just one of them, unless that leaves too few
@@ -241,6 +249,22 @@ impl Call {
         }
         .checked()
         .ok()
+    }
+
+    /// Returns the same command for one key, with other `arguments`, of which the key's is empty.
+    pub(crate) fn with_arguments(&self, key: &Key, arguments: impl Iterator<Item = Bytes>) -> Call {
+        let call = Call {
+            keys: [key.clone()].into(),
+            arguments: arguments.map(Argument).collect(),
+            script: None,
+            ..*self
+        };
+        call.checked().expect("arguments should match the command")
+    }
+
+    /// Replaces an argument on which no key's position depends.
+    pub(crate) fn set(&mut self, index: usize, argument: Bytes) {
+        self.arguments[index - 1] = Argument(argument);
     }
 
     /// Copies the arguments, so that they do not keep a request's buffer alive.

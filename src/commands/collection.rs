@@ -1,9 +1,10 @@
-//! What hashes, lists, sets and sorted sets have in common. Each is one [`Sequence`], so the store
-//! and the replicas need not know their types.
+//! What hashes, lists, sets, sorted sets and streams have in common. Each is one [`Sequence`], so the
+//! store and the replicas need not know their types.
 //!
 //! | type | elements of a small one | elements of a large one |
 //! | --- | --- | --- |
 //! | list | the items | the same |
+//! | stream | see [`crate::stream`] | the same |
 //! | set | the names, in the order of insertion | the *index*: for each member, a hash code and its packed name |
 //! | hash | likewise, each packed and followed by its value | the index, with the values |
 //! | sorted set | for each member, its score and its name, in order | the index, with scores as values; then the same |
@@ -55,7 +56,7 @@ impl Collection {
         let marker = sequence
             .len()
             .checked_sub(1)
-            .filter(|last| kind != Kind::List && is_marker(last));
+            .filter(|last| !matches!(kind, Kind::List | Kind::Stream) && is_marker(last));
         let indexed = marker.map(|marker| {
             if kind == Kind::SortedSet {
                 marker / 2

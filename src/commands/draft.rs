@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use shoal_types::{
-    ContentType, Delta, Elapsed, Entry, Expiry, Key, Kind, NewValue, Sequence, Splice, UnixMs,
-    UptimeMs, Value, Version, splitmix,
+    ContentType, Delta, Elapsed, Entry, Event, Events, Expiry, Key, Kind, NewValue, Sequence,
+    Splice, UnixMs, UptimeMs, Value, Version, splitmix,
 };
 use smallvec::SmallVec;
 
 use crate::memory::{Hold, WorkingMemory};
-use crate::{Abort, Call, Edit, Error, Flags, Reply, ReplySize, Tally, tally};
+use crate::{Abort, Call, Edit, Error, Flags, Reply, ReplySize, Tally, event, tally};
 
 /// A value of at most this size is replicated whole, because a delta would save little.
 const WHOLE_BYTES_MAX: usize = 512;
@@ -141,6 +141,9 @@ pub(crate) struct Row {
     pub(crate) delta: Option<Delta>,
     /// The bytes that this `Draft` has added to the delta.
     pub(crate) spliced_bytes: usize,
+    pub(crate) events: Events,
+    /// Whether the running command has changed the key.
+    pub(crate) is_touched: bool,
 }
 
 /// The new state of a key.
@@ -152,6 +155,8 @@ pub struct KeyUpdate {
     pub entry: Option<Entry>,
     /// A shorter way to send the value. If it is set, the value's buffer holds nothing else.
     pub delta: Option<Delta>,
+    /// What subscribers to keyspace notifications are told.
+    pub events: Events,
 }
 
 impl Draft {
@@ -288,6 +293,7 @@ impl Draft {
             entry,
             version,
             delta,
+            events,
             ..
         } in self.rows.drain(..)
         {
@@ -299,6 +305,7 @@ impl Draft {
                 key,
                 delta: delta.filter(|delta| is_shorter(delta, entry.as_ref())),
                 entry,
+                events,
             });
         }
         (writes, unchanged)
@@ -326,7 +333,21 @@ impl Draft {
                 self.delete(key);
             }
         }
+
+        for key in call.written_keys() {
+            let index = self.index(key);
+            let row = &mut self.rows[index];
+            if std::mem::take(&mut row.is_touched) {
+                event::record(call, key, row.entry.as_ref(), &mut row.events);
+            }
+        }
         result
+    }
+
+    /// Adds an event that does not follow from the arguments of the running command.
+    pub(crate) fn note(&mut self, key: &Key, event: Event) {
+        let index = self.index(key);
+        self.rows[index].events.push(event);
     }
 
     /// Replaces the loaded keys, and returns the old ones.
@@ -345,9 +366,11 @@ impl Draft {
             self.get(key).cloned(),
             self.context.value_bytes_max,
         );
-        let KeyUpdate { entry, delta, .. } =
-            write.ok_or_else(|| Abort::ConditionFailed("the key has changed".into()))?;
-        self.change(key, |row| (row.entry, row.delta) = (entry, delta));
+        let write = write.ok_or_else(|| Abort::ConditionFailed("the key has changed".into()))?;
+        self.change(key, |row| {
+            (row.entry, row.delta, row.events) = (write.entry, write.delta, write.events);
+            row.is_touched = false;
+        });
         Ok(())
     }
 
@@ -357,12 +380,13 @@ impl Draft {
             entry,
             version,
             delta,
+            events,
             ..
         } = &self.rows[self.index(key)];
         let delta = delta
             .as_ref()
             .filter(|delta| is_shorter(delta, entry.as_ref()));
-        version.map(|_| Edit::new(entry.as_ref(), delta, expiry))
+        version.map(|_| Edit::new(entry.as_ref(), delta, events, expiry))
     }
 
     /// Like `allow`, and forgets the work so far.
@@ -630,6 +654,7 @@ impl Draft {
         let index = self.index(key);
         let row = &mut self.rows[index];
         let before = row.size();
+        row.is_touched = true;
         change(row);
         if row.version.is_none() {
             row.version = Some(Version::new(
@@ -692,6 +717,8 @@ impl Row {
             version: None,
             delta,
             spliced_bytes: 0,
+            events: Events::default(),
+            is_touched: false,
         }
     }
 

@@ -5,7 +5,7 @@
 //! travels is rounded, and on a busy key those errors would add up.
 
 use serde::{Deserialize, Serialize};
-use shoal_types::{Delta, Entry, Expiry, Key, Value};
+use shoal_types::{Delta, Entry, Events, Expiry, Key, Value};
 
 use crate::KeyUpdate;
 use crate::collection::LOOKUP_WORK_BYTES;
@@ -18,6 +18,7 @@ pub struct Edit {
     pub(crate) entry: Option<Entry>,
     pub(crate) delta: Option<Box<Delta>>,
     pub(crate) keeps_expiry: bool,
+    pub(crate) events: Events,
 }
 
 impl Edit {
@@ -25,6 +26,7 @@ impl Edit {
     pub(crate) fn new(
         entry: Option<&Entry>,
         delta: Option<&Delta>,
+        events: &Events,
         expiry: Option<Expiry>,
     ) -> Edit {
         Edit {
@@ -35,6 +37,7 @@ impl Edit {
                 entry.cloned()
             },
             delta: delta.cloned().map(Box::new),
+            events: events.clone(),
         }
     }
 
@@ -58,6 +61,7 @@ impl Edit {
                 key,
                 entry: None,
                 delta: None,
+                events: self.events,
             });
         };
 
@@ -76,6 +80,7 @@ impl Edit {
             key,
             entry: Some(entry),
             delta: self.delta.map(|delta| *delta),
+            events: self.events,
         })
     }
 

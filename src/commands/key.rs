@@ -149,6 +149,7 @@ fn object(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
 fn encoding(entry: &Entry) -> &'static str {
     match (entry.kind, &entry.value) {
         (Kind::String, _) => "raw",
+        (Kind::Stream, _) => "stream",
         (_, Value::Flat(_)) => "listpack",
         (Kind::List, _) => "quicklist",
         (Kind::SortedSet, _) => "skiplist",

@@ -18,13 +18,16 @@
 
 #![forbid(unsafe_code)]
 
+mod bitmap;
 mod blocking;
 mod call;
 mod collection;
 mod draft;
 mod edit;
+mod event;
 mod expiry;
 mod hash;
+mod hyperloglog;
 mod key;
 mod list;
 mod memory;
@@ -33,6 +36,7 @@ mod program;
 mod reply;
 mod script;
 mod set;
+mod stream;
 mod string;
 mod table;
 mod tally;
@@ -50,6 +54,7 @@ pub use self::page::Page;
 pub use self::program::{Abort, Program, Replies, RunScript};
 pub use self::reply::{Error, Layout, Reply, ReplySize, excerpt, format_double};
 pub use self::script::{Invocation, Rights};
+pub use self::stream::{NO_GROUPS, StreamRead};
 pub use self::table::{Flags, KeyPositions, Spec, accepts_arity};
 pub use self::tally::{Lookups, Tally, TallyRow};
 pub use self::workspace::{Access, BULK_DELETES, Move, Snapshot, Uncommitted, Workspace};

@@ -2,7 +2,7 @@
 //!
 //! The cursor of a hash, a set or a sorted set is a hash code, as in `SSCAN`. The items of a list
 //! have no identity, so its cursor is an index, with a checksum of the items before it. The
-//! checksum detects that the items have moved.
+//! checksum detects that the items have moved. The cursor of a stream is the number of an entry.
 //!
 //! Invariant: the pages from cursor 0 to the end have every member that was present all the time,
 //! or one of them fails.
@@ -11,6 +11,7 @@ use bytes::{Buf, BufMut, Bytes};
 use shoal_types::{Entry, Kind, packed, splitmix};
 
 use crate::collection::{Collection, Member};
+use crate::stream::Stream;
 
 /// A page ends once it has this many members or bytes.
 const MEMBERS_MAX: usize = 1024;
@@ -24,7 +25,7 @@ pub struct Page<'a> {
     /// The cursor of the next page, if there is one.
     pub next_cursor: Option<u64>,
     /// A [`packed`] list of the members. In a hash and in a sorted set, each is followed by its
-    /// value or score.
+    /// value or score. In a stream, each ID is followed by a packed list of fields and values.
     pub strings: &'a [u8],
 }
 
@@ -37,6 +38,9 @@ impl Page<'_> {
     #[must_use]
     pub fn first(entry: &Entry) -> Bytes {
         let collection = Collection::new(entry.kind, entry.value.to_sequence());
+        if entry.kind == Kind::Stream {
+            return stream_page(&Stream::new(collection), 0);
+        }
         let count = page_len(collection.all());
         if count == collection.len() {
             encode(&collection, collection.all(), 0)
@@ -53,6 +57,7 @@ impl Page<'_> {
         let collection = || Collection::new(entry.kind, entry.value.to_sequence());
         match entry.kind {
             Kind::String => None,
+            Kind::Stream => Some(stream_page(&Stream::new(collection()), cursor)),
             Kind::List => {
                 let list = collection();
                 let start = cursor as u32 as usize;
@@ -105,6 +110,24 @@ fn list_page(list: &Collection, start: usize) -> Bytes {
     encode(list, list.members(start..end, false), next)
 }
 
+fn stream_page(stream: &Stream, cursor: u64) -> Bytes {
+    let start = stream.position(|item| item.number < cursor);
+    let rest = || stream.items(start..stream.len(), false);
+    let count = page_len(rest().map(|item| (item.fields, &[][..])));
+
+    let mut items = rest();
+    let mut out = Vec::new();
+    for item in items.by_ref().take(count) {
+        packed::push(&mut out, &[&item.id.text()]);
+        packed::push(&mut out, &[item.fields]);
+    }
+    finish(
+        out,
+        stream.len(),
+        items.next().map_or(0, |item| item.number),
+    )
+}
+
 /// The checksum covers one page, so that reading a whole list takes linear time.
 fn list_cursor(list: &Collection, index: usize) -> u64 {
     let before = || list.members(0..index, true);
@@ -135,8 +158,12 @@ fn encode<'a>(
     for string in members.flat_map(|member| collection.strings(member, has_values)) {
         packed::push(&mut out, &[&string]);
     }
+    finish(out, collection.len(), next_cursor)
+}
+
+fn finish(mut out: Vec<u8>, length: usize, next_cursor: u64) -> Bytes {
     out.reserve_exact(size_of::<[u64; 2]>());
-    out.put_u64(collection.len() as u64);
+    out.put_u64(length as u64);
     out.put_u64(next_cursor);
     out.into_boxed_slice().into()
 }

@@ -43,10 +43,12 @@ pub enum Reply {
     /// A reply that is already encoded in its client's protocol, such as a script's. It counts as a
     /// bulk string.
     Encoded(#[serde(with = "wire::value")] Bytes),
+    /// Like [`Reply::Map`], but an array of pairs in RESP2.
+    Pairs(#[serde(deserialize_with = "nested")] Vec<Reply>),
 }
 
-/// How the strings of [`Reply::Packed`] are grouped in RESP3. In RESP2, all but the last are a flat
-/// array.
+/// How the strings of [`Reply::Packed`] are grouped in RESP3. In RESP2, all but the last two are a
+/// flat array.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Layout {
     /// An array.
@@ -61,13 +63,16 @@ pub enum Layout {
     Scores,
     /// Like `Scores`, with pairs in RESP2 too.
     NestedScores,
+    /// The entries of a stream: pairs of an ID and a packed list, which is an array.
+    Entries,
 }
 
 impl Layout {
     /// Whether every two strings form an array of their own.
     #[must_use]
     pub fn is_nested(self, is_resp3: bool) -> bool {
-        self == Layout::NestedScores || is_resp3 && matches!(self, Layout::Pairs | Layout::Scores)
+        matches!(self, Layout::NestedScores | Layout::Entries)
+            || is_resp3 && matches!(self, Layout::Pairs | Layout::Scores)
     }
 
     /// Whether every second string is a double.
@@ -141,7 +146,7 @@ impl Reply {
     pub fn for_each_value(&mut self, visit: &mut impl FnMut(&mut Bytes)) {
         match self {
             Reply::Bulk(value) | Reply::Encoded(value) | Reply::Packed(_, value) => visit(value),
-            Reply::Array(all) | Reply::Map(all) => {
+            Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) => {
                 for element in all {
                     element.for_each_value(visit);
                 }
@@ -194,7 +199,9 @@ impl ReplySize {
             Reply::Bulk(value) | Reply::Encoded(value) | Reply::Packed(_, value) => {
                 self.value_bytes += value.len();
             }
-            Reply::Array(all) | Reply::Map(all) => *self = self.with_elements(all),
+            Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) => {
+                *self = self.with_elements(all);
+            }
             Reply::Integer(_) | Reply::Double(_) | Reply::Null | Reply::NullArray => {}
         }
     }

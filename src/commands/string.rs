@@ -140,6 +140,14 @@ pub(crate) fn option_flags(call: &Call) -> Flags {
     flags
 }
 
+/// Whether the call is a `SET` or one of its relatives, and gives its key a new TTL.
+pub(crate) fn sets_ttl(call: &Call) -> bool {
+    match call.spec.name {
+        "set" => SetOptions::parse(call, 3).is_ok_and(|set| matches!(set.ttl, Some(Ttl::Set(..)))),
+        name => matches!(name, "setex" | "psetex"),
+    }
+}
+
 fn set(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let (
         key,

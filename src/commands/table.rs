@@ -7,7 +7,10 @@ use std::ops::Range;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use shoal_types::integer;
 
-use crate::{Call, Draft, Error, Reply, expiry, hash, key, list, script, set, string, zset};
+use crate::{
+    Call, Draft, Error, Reply, bitmap, expiry, hash, hyperloglog, key, list, script, set, stream,
+    string, zset,
+};
 
 /// A row of the command table.
 pub struct Spec {
@@ -47,6 +50,9 @@ impl Spec {
             set::COMMANDS,
             zset::COMMANDS,
             list::COMMANDS,
+            stream::COMMANDS,
+            bitmap::COMMANDS,
+            hyperloglog::COMMANDS,
             script::COMMANDS,
         ]
         .into_iter()
@@ -99,7 +105,7 @@ impl Flags {
     pub const COMBINES: Flags = Flags(32);
     /// The command writes only what does not exist yet, which is how a lock is taken.
     pub const LOCK: Flags = Flags(64);
-    /// The command changes a list, a set or a sorted set, which often names other keys.
+    /// The command changes a list, a set, a sorted set or a stream, which often names other keys.
     pub const LIST: Flags = Flags(128);
     /// The command changes at most a TTL.
     pub const TTL: Flags = Flags(256);
@@ -128,6 +134,8 @@ pub struct KeyPositions {
     pub fixed: [i64; 3],
     /// The argument that says how many further keys follow it.
     pub count: Option<usize>,
+    /// Whether the keys are the first half of what follows the keyword `STREAMS`.
+    follow_keyword: bool,
 }
 
 impl KeyPositions {
@@ -135,36 +143,37 @@ impl KeyPositions {
     pub const NONE: KeyPositions = KeyPositions {
         fixed: [0, 0, 0],
         count: None,
+        follow_keyword: false,
     };
     /// The first argument.
     pub const FIRST: KeyPositions = KeyPositions {
         fixed: [1, 1, 1],
-        count: None,
+        ..KeyPositions::NONE
     };
     /// The argument after a subcommand.
     pub const SECOND: KeyPositions = KeyPositions {
         fixed: [2, 2, 1],
-        count: None,
+        ..KeyPositions::NONE
     };
     /// A source and a destination.
     pub const TWO: KeyPositions = KeyPositions {
         fixed: [1, 2, 1],
-        count: None,
+        ..KeyPositions::NONE
     };
     /// Every argument.
     pub const ALL: KeyPositions = KeyPositions {
         fixed: [1, -1, 1],
-        count: None,
+        ..KeyPositions::NONE
     };
     /// Every argument but the last.
     pub const INITIAL: KeyPositions = KeyPositions {
         fixed: [1, -2, 1],
-        count: None,
+        ..KeyPositions::NONE
     };
     /// The first of each pair of arguments.
     pub const PAIRS: KeyPositions = KeyPositions {
         fixed: [1, -1, 2],
-        count: None,
+        ..KeyPositions::NONE
     };
     /// The number of keys, and the keys.
     pub const COUNTED: KeyPositions = KeyPositions {
@@ -181,13 +190,26 @@ impl KeyPositions {
         count: Some(2),
         ..KeyPositions::FIRST
     };
+    /// The number of keys after a script.
+    pub const SCRIPT: KeyPositions = KeyPositions::TIMED;
+    /// Options with one argument each, `STREAMS`, the keys, and as many IDs.
+    pub const STREAMS: KeyPositions = KeyPositions {
+        follow_keyword: true,
+        ..KeyPositions::NONE
+    };
+
+    /// Whether the positions depend on the arguments.
+    #[must_use]
+    pub fn are_movable(self) -> bool {
+        self.count.is_some() || self.follow_keyword
+    }
 
     /// Returns the indexes of the keys in a command that has `length` arguments, including its
     /// name. An invalid number of keys counts as zero.
     pub fn indexes<'a>(
         self,
         length: usize,
-        argument: impl FnOnce(usize) -> &'a [u8],
+        argument: impl Fn(usize) -> &'a [u8],
     ) -> Chain<StepBy<Range<usize>>, Range<usize>> {
         let [first, last, step] = self.fixed;
         let end = match usize::try_from(last) {
@@ -198,9 +220,20 @@ impl KeyPositions {
             let count = usize::try_from(integer(argument(index))?).ok()?;
             (index + count < length).then_some(index + 1..index + 1 + count)
         });
+        let is_keyword = |index: &usize| argument(*index).eq_ignore_ascii_case(b"streams");
+        let halved = || {
+            let start = (1..length).step_by(2).find(is_keyword)? + 1;
+            let rest = length - start;
+            rest.is_multiple_of(2).then_some(start..start + rest / 2)
+        };
+        let movable = if self.follow_keyword {
+            halved()
+        } else {
+            counted
+        };
         (first.max(1) as usize..end)
             .step_by(step.max(1) as usize)
-            .chain(counted.unwrap_or_default())
+            .chain(movable.unwrap_or_default())
     }
 }
 

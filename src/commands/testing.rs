@@ -8,7 +8,8 @@ use bytes::Bytes;
 use shoal_types::{Database, Elapsed, Entry, Key, UnixMs, UptimeMs, Version, packed};
 
 use crate::{
-    Abort, Allowance, Call, CommandContext, Draft, Error, KeyUpdate, Program, Replies, Reply, Spec,
+    Abort, Allowance, Call, CommandContext, Draft, Error, KeyUpdate, Layout, Program, Replies,
+    Reply, Spec,
 };
 
 pub(crate) const WALL: UnixMs = UnixMs(1_000_000_000);
@@ -116,7 +117,10 @@ impl Keyspace {
 
         self.last_writes = draft.finish().0.into_vec();
         assert!(self.last_writes.is_empty() || !matches!(replies[..], [Reply::Error(_)]));
-        for KeyUpdate { key, entry, delta } in &self.last_writes {
+        for KeyUpdate {
+            key, entry, delta, ..
+        } in &self.last_writes
+        {
             let before = self
                 .entries
                 .remove(key)
@@ -153,10 +157,18 @@ fn format(reply: &Reply) -> String {
         Reply::Bulk(value) => format!("\"{}\"", value.escape_ascii()),
         Reply::Null => "nil".into(),
         Reply::Double(number) => crate::format_double(*number),
+        Reply::Packed(Layout::Entries, strings) => {
+            let ids = packed::iter(strings);
+            let entries = ids.clone().zip(ids.skip(1)).step_by(2).map(|(id, fields)| {
+                let fields = Reply::Packed(Layout::Array, strings.slice_ref(fields));
+                Reply::Array(vec![Reply::bulk(id), fields])
+            });
+            format(&Reply::Array(entries.collect()))
+        }
         Reply::Packed(_, strings) => format(&Reply::Array(
             packed::iter(strings).map(Reply::bulk).collect(),
         )),
-        Reply::Array(all) | Reply::Map(all) => {
+        Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) => {
             format!("[{}]", all.iter().map(format).collect::<Vec<_>>().join(" "))
         }
         other => format!("{other:?}"),

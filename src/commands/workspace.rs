@@ -15,7 +15,9 @@ use std::mem;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use shoal_types::{Condition, Delta, Entry, Key, Kind, Scope, UnixMs, Value, Version, packed};
+use shoal_types::{
+    Condition, Delta, Entry, Event, Events, Key, Kind, Scope, UnixMs, Value, Version, packed,
+};
 use smallvec::SmallVec;
 
 use crate::blocking;
@@ -99,6 +101,7 @@ struct Row {
 struct Changed {
     entry: Option<Entry>,
     delta: Option<Delta>,
+    events: Events,
 }
 
 /// The state of a key when it was locked.
@@ -605,6 +608,7 @@ impl Workspace {
                 mut entry,
                 delta,
                 keeps_expiry,
+                events,
             } = *edit;
             if let Some(entry) = &mut entry
                 && keeps_expiry
@@ -614,6 +618,7 @@ impl Workspace {
             row.changed = Some(Box::new(Changed {
                 entry,
                 delta: delta.map(|delta| *delta),
+                events,
             }));
         });
     }
@@ -654,6 +659,7 @@ impl Workspace {
             if let Some(Changed {
                 entry: Some(entry),
                 delta: Some(delta),
+                ..
             }) = row.changed.as_deref_mut()
             {
                 entry.value = delta
@@ -927,6 +933,8 @@ impl Row {
                 version: None,
                 delta: changed.delta.take(),
                 spliced_bytes: 0,
+                events: mem::take(&mut changed.events),
+                is_touched: false,
             },
             None => draft::Row::new((key, self.entry(draft).cloned())),
         }
@@ -938,20 +946,34 @@ impl Row {
             entry,
             version,
             delta,
+            events,
             ..
         }: draft::Row,
     ) {
         if version.is_some() || self.changed.is_some() {
-            **self.changed.get_or_insert_with(Changed::deleted) = Changed { entry, delta };
+            **self.changed.get_or_insert_with(Changed::deleted) = Changed {
+                entry,
+                delta,
+                events,
+            };
         }
     }
 
     fn edit(&self) -> Option<Edit> {
-        let Changed { entry, delta } = self.changed.as_deref()?;
+        let Changed {
+            entry,
+            delta,
+            events,
+        } = self.changed.as_deref()?;
         let delta = delta
             .as_ref()
             .filter(|delta| self.is_omitted() || is_shorter(delta, entry.as_ref()));
-        Some(Edit::new(entry.as_ref(), delta, self.stored.expiry()))
+        Some(Edit::new(
+            entry.as_ref(),
+            delta,
+            events,
+            self.stored.expiry(),
+        ))
     }
 
     fn bytes(&self) -> usize {
@@ -971,6 +993,7 @@ impl Changed {
         Box::new(Changed {
             entry: None,
             delta: None,
+            events: [Event::Del][..].into(),
         })
     }
 

@@ -148,9 +148,8 @@ pub struct NodeArgs {
     /// container's memory limit, or 256MiB if there is none]
     #[arg(long, value_name = "SIZE", env = "SHOAL_MAX_MEMORY")]
     pub max_memory: Option<MaxMemory>,
-    /// Eviction policy when memory is full: allkeys-lru or volatile-lru. With volatile-lru, the
-    /// node evicts only entries with a TTL, and rejects writes once entries without a TTL fill its
-    /// memory
+    /// Eviction policy when memory is full: allkeys-lru, volatile-lru (only entries with a TTL) or
+    /// noeviction. A node that may evict no further entry rejects writes that need memory
     #[arg(
         long,
         value_name = "POLICY",

@@ -188,10 +188,7 @@ impl<'a> Restorer<'a> {
 
     async fn add_items(&mut self, upload: &mut Upload, page: &Entry) -> Result<(), Error> {
         let mut commands = multi();
-        commands
-            .cmd(page.kind.add_command())
-            .arg(&upload.key)
-            .arg(&page.items);
+        let entries = page.add_to(&mut commands, &upload.key, upload.length == 0);
         commands
             .cmd("PEXPIRE")
             .arg(&upload.key)
@@ -202,13 +199,19 @@ impl<'a> Restorer<'a> {
             .arg(TEMPORARY_TTL_MS);
         commands.cmd(page.kind.length_command()).arg(&upload.key);
         let reply = self.connection.exec(&mut commands).await?;
-        let (added, (), (), length): (usize, (), (), usize) = self.connection.parse(reply)?;
+        let replies: Vec<Value> = self.connection.parse(reply)?;
+        let number = |reply: Option<&Value>| {
+            self.connection
+                .parse::<usize>(reply.cloned().unwrap_or(Value::Nil))
+        };
+        let length = number(replies.last())?;
 
         upload.length += match page.kind {
             Kind::String => page.items.iter().map(Vec::len).sum(),
             Kind::List => page.items.len(),
+            Kind::Stream => entries,
             // A scan can repeat members.
-            Kind::Set | Kind::Hash | Kind::SortedSet => added,
+            Kind::Set | Kind::Hash | Kind::SortedSet => number(replies.first())?,
         };
         if length != upload.length {
             return Err(self.connection.refused(CHANGED));
@@ -321,10 +324,7 @@ impl<'a> Restorer<'a> {
             (ttl_ms, None) => {
                 let temporary =
                     temporary_key(self.database(&entry.key), name, self.prefix_bytes, 0);
-                commands
-                    .cmd(entry.kind.add_command())
-                    .arg(&temporary)
-                    .arg(&entry.items);
+                entry.add_to(commands, &temporary, true);
                 self.queue_rename(commands, &temporary, name, ttl_ms);
             }
         }

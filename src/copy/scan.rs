@@ -8,11 +8,13 @@
 //! Invariant: a value is one that its key had at some moment. It is read by one command, or twice
 //! with the same result (double collect; Afek et al. 1993, "Atomic Snapshots of Shared Memory").
 
+use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::mem::take;
 use std::slice;
 
 use redis::{Cmd, Pipeline, Value, cmd};
+use shoal_types::packed;
 
 use crate::connection::Connection;
 use crate::record::{Entry, Key, Kind, Record, now_ms};
@@ -163,7 +165,9 @@ impl<'a> Scanner<'a> {
                 .connection
                 .parse::<String>(kind)
                 .ok()
-                .and_then(|name| Kind::from_name(&name));
+                .and_then(|name| Kind::from_name(&name))
+                // It takes a further command.
+                .filter(|kind| *kind != Kind::Stream);
             let (Some(kind), Ok(bytes @ ..=RECORD_BYTES)) = (kind, self.connection.parse(bytes))
             else {
                 self.read_alone(&key).await?;
@@ -279,10 +283,12 @@ impl<'a> Scanner<'a> {
 
         if bytes <= WHOLE_BYTES_MAX && (kind == Kind::String || length <= WHOLE_MEMBERS_MAX) {
             let reply = self.connection.send(&read_whole(key, kind)).await?;
-            let Some(entry) = self.entry(key, kind, reply)? else {
-                return Ok(Reading::Gone);
+            let items = match self.entry(key, kind, reply)? {
+                Some(entry) => entry.items,
+                None if kind == Kind::Stream => Vec::new(),
+                None => return Ok(Reading::Gone),
             };
-            for items in entry.items.chunks(page_length as usize * kind.width()) {
+            for items in items.chunks(page_length as usize * kind.width()) {
                 self.send_page(Entry::new(key, kind, items.into())).await?;
             }
         } else {
@@ -290,6 +296,14 @@ impl<'a> Scanner<'a> {
             if self.read_pages(key, kind, page_length, false).await? != sent {
                 return Ok(Reading::Changed);
             }
+        }
+
+        if kind == Kind::Stream {
+            let Some(id) = self.last_id(key).await? else {
+                return Ok(Reading::Gone);
+            };
+            self.send_page(Entry::new(key, kind, vec![id, Vec::new()]))
+                .await?;
         }
 
         let sent_ms = now_ms();
@@ -312,6 +326,9 @@ impl<'a> Scanner<'a> {
         count: u64,
         sends: bool,
     ) -> Result<u64, Error> {
+        if kind == Kind::Stream {
+            return self.read_stream(key, count, sends).await;
+        }
         let is_ordered = matches!(kind, Kind::String | Kind::List);
         let length = self.length(key, kind).await?;
         let mut hash = 0_u64;
@@ -346,7 +363,48 @@ impl<'a> Scanner<'a> {
         Ok(hash)
     }
 
+    /// Like [`Scanner::read_pages`]. It reads no more entries than the stream had at first, which
+    /// may be added to all the time.
+    async fn read_stream(&mut self, key: &Key, count: u64, sends: bool) -> Result<u64, Error> {
+        let mut hash = 0;
+        let mut start = b"-".to_vec();
+        for _ in 0..self.length(key, Kind::Stream).await?.div_ceil(count) {
+            let mut command = cmd(Kind::Stream.page_command());
+            command.arg((&key.name, &start, "+", "COUNT", count));
+            let reply = self.connection.send(&command).await?;
+            let Some(page) = self.entry(key, Kind::Stream, reply)? else {
+                break;
+            };
+
+            start = [b"(", &page.items[page.items.len() - 2][..]].concat();
+            hash = self.hasher.hash_one((hash, &page.items));
+            if sends {
+                self.send_page(page).await?;
+            }
+        }
+        Ok(hash)
+    }
+
+    /// Returns the last ID that a stream has had, or `None` if it is gone.
+    async fn last_id(&mut self, key: &Key) -> Result<Option<Vec<u8>>, Error> {
+        let command = cmd("XINFO").arg(("STREAM", &key.name)).clone();
+        let mut info: HashMap<String, Value> = match self.connection.query(&command).await {
+            Err(Error::Refused(reason)) if reason.contains("no such key") => return Ok(None),
+            info => info?,
+        };
+        match (info.remove("groups"), info.remove("last-generated-id")) {
+            (Some(Value::Int(0)), Some(Value::BulkString(id))) => Ok(Some(id)),
+            (Some(Value::Int(1..)), _) => Err(Error::Refused(
+                "the stream has consumer groups, which cannot be copied".into(),
+            )),
+            _ => Err(self.connection.refused("unexpected reply")),
+        }
+    }
+
     async fn send_page(&mut self, page: Entry) -> Result<(), Error> {
+        if !page.has_valid_items() {
+            return Err(self.connection.refused("unexpected reply"));
+        }
         self.check_fields(slice::from_ref(&page)).await?.remove(0)?;
         self.queue.send(Record::Page(page)).await;
         Ok(())
@@ -371,6 +429,15 @@ impl<'a> Scanner<'a> {
     /// Converts a value, or a part of one. Returns `None` if it has no items.
     fn entry(&self, key: &Key, kind: Kind, reply: Value) -> Result<Option<Entry>, Error> {
         let mut items = match reply {
+            entries if kind == Kind::Stream => {
+                let entries: Vec<Value> = self.connection.parse(entries)?;
+                let mut items = Vec::with_capacity(2 * entries.len());
+                for entry in entries {
+                    let (id, fields): (Vec<u8>, Vec<Vec<u8>>) = self.connection.parse(entry)?;
+                    items.extend([id, packed::from_iter(fields)]);
+                }
+                items
+            }
             Value::BulkString(string) => vec![string],
             members => self.connection.parse(members)?,
         };
@@ -397,6 +464,7 @@ fn read_whole(key: &Key, kind: Kind) -> Cmd {
         Kind::Set => command.arg(("SMEMBERS", &key.name)),
         Kind::Hash => command.arg(("HGETALL", &key.name)),
         Kind::SortedSet => command.arg(("ZRANGE", &key.name, 0, -1, "WITHSCORES")),
+        Kind::Stream => command.arg(("XRANGE", &key.name, "-", "+")),
     };
     command
 }

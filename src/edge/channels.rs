@@ -1,12 +1,15 @@
 //! The rights and limits of publishing and subscribing, which are the same in every protocol.
 //!
-//! Invariant: a client receives messages only from channels whose names it could read as keys.
+//! Invariant: a client receives messages only from channels whose names it could read as keys, and
+//! keyspace notifications only of keys that it may read.
 
 use bytes::Bytes;
 
 use super::{Denial, Edge, Principal};
 use crate::node::NodeError;
-use crate::pubsub::{Broker, Message, NAME_BYTES_MAX, Namespace, Subscriber, payload_bytes_max};
+use crate::pubsub::{
+    Broker, Message, NAME_BYTES_MAX, Namespace, Subscriber, is_keyspace, payload_bytes_max,
+};
 use crate::security::Right;
 use crate::types::glob;
 
@@ -27,6 +30,9 @@ impl Edge {
     ) -> Result<Message, E> {
         principal.check_name(Right::Write, &message.channel)?;
         check_length(&message.channel)?;
+        if !message.is_sharded && is_keyspace(&message.channel) {
+            return Err(Denial::ReservedChannel.into());
+        }
         match self.payload_bytes_max() {
             bytes_max if message.payload.len() <= bytes_max => Ok(message),
             bytes_max => Err(NodeError::TooLarge(format!(
@@ -37,7 +43,7 @@ impl Edge {
     }
 
     /// Checks that `principal` may subscribe to `names` now. A pattern must start with one of its
-    /// prefixes.
+    /// prefixes, unless it is for keyspace notifications.
     ///
     /// # Errors
     /// A [`Denial`], [`NodeError::TooLarge`] or [`NodeError::Joining`].
@@ -48,14 +54,13 @@ impl Edge {
         names: &[Bytes],
     ) -> Result<(), E> {
         for name in names {
-            principal.check_name(
-                Right::Read,
-                if namespace == Namespace::Pattern {
-                    glob::prefix(name)
-                } else {
-                    name
-                },
-            )?;
+            match namespace {
+                _ if namespace.has_notifications(name) => principal.check_any(Right::Read)?,
+                Namespace::Pattern => principal.check_name(Right::Read, glob::prefix(name))?,
+                Namespace::Channel | Namespace::Sharded => {
+                    principal.check_name(Right::Read, name)?;
+                }
+            }
             check_length(name)?;
         }
         Ok(self
@@ -69,6 +74,7 @@ impl Edge {
     pub(crate) fn subscriber(&self, broker: &Broker, principal: &Principal) -> Subscriber {
         broker.connect(
             principal.key_name().unwrap_or_default(),
+            principal.prefixes(),
             &self.tenants.of(principal).subscribers,
         )
     }

@@ -55,6 +55,11 @@ pub(crate) enum Denial {
     /// key.
     #[error("API key {:?} has no {right} access to the requested cache key; allowed prefixes: {}", .grant.name, .grant.describe_prefixes())]
     Prefix { grant: Arc<Grant>, right: Right },
+    /// No client may publish to this channel.
+    #[error(
+        "channels that start with __keyspace or __keyevent are reserved for keyspace notifications"
+    )]
+    ReservedChannel,
 }
 
 impl Authorizer {

@@ -15,8 +15,11 @@
 //! | `watches` | which watches a change fires |
 //! | `watcher` | one client's watches |
 //! | `waiter`, `tickets` | whose turn it is to pop, at this node and among all nodes |
+//! | `notifications`, `sources` | keyspace notifications, which follow the journals of all members |
 
 mod covers;
+mod notifications;
+mod sources;
 mod tickets;
 mod waiter;
 mod watcher;
@@ -37,6 +40,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
 use self::covers::Covers;
+pub(crate) use self::notifications::Notifications;
 pub use self::tickets::Ticket;
 pub(crate) use self::tickets::Tickets;
 use self::waiter::Queues;

@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use super::Feed;
-use super::watches::{Fired, Id, NoMemory};
-use crate::runtime::Account;
+use super::watches::{Fired, Id, NoMemory, WATCH_BYTES};
+use crate::runtime::{Account, MemoryPermit};
 use crate::types::Key;
 
 /// One client's watches, which end when it is dropped. One task waits for them.
 pub(crate) struct Watcher {
     feed: Arc<Feed>,
     id: Id,
+    _memory: MemoryPermit,
 }
 
 impl Feed {
@@ -23,7 +24,28 @@ impl Feed {
         Watcher {
             feed: self.clone(),
             id: self.state.lock().watches.open(account, false),
+            _memory: MemoryPermit::default(),
         }
+    }
+
+    /// Adds a watcher that watches no other keys than these, again and again. Their memory is
+    /// reserved, because a watch that fires for lack of it would keep its client busy.
+    ///
+    /// # Errors
+    /// [`NoMemory`].
+    pub(crate) fn watcher_of(
+        self: &Arc<Self>,
+        keys: &[Key],
+        account: &Account,
+    ) -> Result<Watcher, NoMemory> {
+        let bytes = keys
+            .iter()
+            .map(|key| 2 * (WATCH_BYTES + key.as_bytes().len()));
+        Ok(Watcher {
+            _memory: account.try_reserve(bytes.sum()).ok_or(NoMemory)?,
+            feed: self.clone(),
+            id: self.state.lock().watches.open(None, true),
+        })
     }
 }
 

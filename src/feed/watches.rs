@@ -177,9 +177,9 @@ impl Watches {
     /// Fires the watches that a change concerns.
     pub(super) fn fire(&mut self, change: &Change) {
         match change {
-            Change::Written(key) | Change::Removed(key) => {
+            Change::Written(key, _) | Change::Removed(key, _) => {
                 let watches = self.keys.range(entry(key, 0)..=entry(key, Id::MAX));
-                let is_removal = matches!(change, Change::Removed(_));
+                let is_removal = matches!(change, Change::Removed(..));
                 self.fire_keys(self.select(watches, is_removal));
 
                 for id in self.watchers_of_prefixes(Database::strip(key.as_bytes())) {
@@ -194,7 +194,7 @@ impl Watches {
                 self.fire_keys(self.select(self.in_slot(*slot).filter(is_flushed), true));
                 self.fire_prefixes(|prefix| scopes.iter().any(|scope| overlaps(scope, prefix)));
             }
-            Change::Gap(slot) => {
+            Change::Gap(slot) | Change::Lost(slot) => {
                 self.fire_keys(self.select(self.in_slot(*slot), false));
                 self.fire_prefixes(|_| true);
             }
@@ -396,6 +396,14 @@ mod tests {
         Key::parse(name).unwrap()
     }
 
+    fn written(key: Key) -> Change {
+        Change::Written(key, <_>::default())
+    }
+
+    fn removed(key: Key) -> Change {
+        Change::Removed(key, <_>::default())
+    }
+
     fn keys(names: &[&str]) -> Option<Fired> {
         Some(Fired::Keys(names.iter().copied().map(key).collect()))
     }
@@ -428,8 +436,8 @@ mod tests {
         }
 
         for (change, fired) in [
-            (Change::Written(key("{a}1")), keys(&["{a}1"])),
-            (Change::Removed(key("{a}1")), None),
+            (written(key("{a}1")), keys(&["{a}1"])),
+            (removed(key("{a}1")), None),
             (flushed("a", "{a}x"), keys(&["{a}x"])),
             (Change::Gap(key("a").slot()), keys(&["{a}2"])),
         ] {
@@ -446,10 +454,10 @@ mod tests {
         let mut watches = Watches::default();
         let id = watches.open(None, true);
         watches.watch(id, &key("a"));
-        watches.fire(&Change::Removed(key("a")));
+        watches.fire(&removed(key("a")));
         watches.fire(&flushed("a", ""));
         assert_eq!(watches.take(id), None);
-        watches.fire(&Change::Written(key("a")));
+        watches.fire(&written(key("a")));
         assert_eq!(watches.take(id), keys(&["a"]));
     }
 
@@ -460,9 +468,9 @@ mod tests {
         watches.watch_prefixes(id, &[b"a:"[..].into()]).unwrap();
 
         for (change, fired) in [
-            (Change::Written(key("a:1")), keys(&["a:1"])),
-            (Change::Removed(key("\x001\0a:1")), keys(&["\x001\0a:1"])),
-            (Change::Written(key("b:1")), None),
+            (written(key("a:1")), keys(&["a:1"])),
+            (removed(key("\x001\0a:1")), keys(&["\x001\0a:1"])),
+            (written(key("b:1")), None),
             (flushed("x", "b:"), None),
             (flushed("x", "a:1"), Some(Fired::All)),
             (flushed("x", "\x001\0"), Some(Fired::All)),
@@ -505,7 +513,7 @@ mod tests {
         let id = watches.open(Some(small_account()), false);
         watches.watch_prefixes(id, &[Box::default()]).unwrap();
         for number in 0..100 {
-            watches.fire(&Change::Written(key(&number.to_string())));
+            watches.fire(&written(key(&number.to_string())));
         }
         assert_eq!(
             (watches.take(id), watches.take(id)),

@@ -37,6 +37,23 @@ pub(crate) fn to_lua(vm: &Vm, reply: &Reply, is_resp3: bool) -> mlua::Result<Val
             }
             Ok(Value::Table(list))
         }
+        Reply::Pairs(all) => {
+            let table = lua.create_table()?;
+            for [key, value] in all.as_chunks().0 {
+                let (key, value) = (convert(key)?, convert(value)?);
+                if is_resp3 {
+                    table.raw_set(key, value)?;
+                } else {
+                    table.raw_push(lua.create_sequence_from([key, value])?)?;
+                }
+            }
+            let table = Value::Table(table);
+            if is_resp3 {
+                tagged("map", table)
+            } else {
+                Ok(table)
+            }
+        }
         _ => Ok(if is_resp3 {
             Value::Nil
         } else {
@@ -55,6 +72,9 @@ fn unpack(vm: &Vm, layout: Layout, strings: &[u8], is_resp3: bool) -> mlua::Resu
                 &Reply::Double(line(digits).parse().unwrap_or_default()),
                 true,
             ),
+            fields if layout == Layout::Entries => {
+                unpack(vm, Layout::Array, fields, is_resp3).map(Value::Table)
+            }
             string => lua.create_string(string).map(Value::String),
         };
 

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::{Membership, MembershipError, View};
 use crate::link::{Carries, Message};
+use crate::replication::timing::Multiplier;
 use crate::types::NodeId;
 
 /// Lists the members and sends requests to them.
@@ -38,6 +39,11 @@ impl<M: Message> Peers<M> {
     /// The deadline of a request that starts now.
     pub(crate) fn deadline(&self) -> Instant {
         self.0.deadline()
+    }
+
+    /// By how much an overloaded cluster stretches its timeouts.
+    pub(crate) fn multiplier(&self) -> Multiplier {
+        self.0.multiplier()
     }
 
     /// Whether this node has shut down.

@@ -34,7 +34,7 @@ use super::throttle::{SHORT_TIME, Throttle};
 use super::transaction::{Exec, recover_orphans};
 use super::wave::Wave;
 use crate::commands::{BlockingPop, WorkingMemory};
-use crate::feed::{Feed, Waiter};
+use crate::feed::{Feed, Notifications, Waiter};
 use crate::gossip::{Gossip, Members};
 use crate::link::LinkError;
 use crate::membership::{Dependents, Endpoints, Lifecycle, Membership, MembershipConfig, Peers};
@@ -135,6 +135,7 @@ pub struct Components {
     pub(crate) scripts: Arc<Scripts<Request>>,
     pub(crate) pubsub: Arc<PubSub<Request>>,
     pub(crate) feed: Arc<Feed>,
+    pub(crate) notifications: Arc<Notifications>,
     pub(crate) redirects: Redirects,
     pub(super) coordinator: Arc<Coordinator>,
     /// Delivers admin requests received from other members to the local HTTP API.
@@ -229,9 +230,11 @@ impl Node {
             metrics: metrics.clone(),
         });
 
+        let feed = Arc::new(Feed::new(replicas.clone(), clock.clone(), metrics.clone()));
         let node = Node(Arc::new(Components {
+            notifications: Arc::new(Notifications::new(feed.clone(), pubsub.broker().clone())),
             pubsub,
-            feed: Arc::new(Feed::new(replicas.clone(), clock.clone(), metrics.clone())),
+            feed,
             redirects: Redirects::new(peers()),
             keyspace: Keyspace::new(coordinator.clone()),
             moves: Arc::new(Moves::new(
@@ -293,6 +296,8 @@ impl Node {
 
         let polls = self.feed.clone().run(Peers::new(membership()));
         tasks.spawn(task(critical_forever("change feed", polls)));
+        let polls = self.notifications.clone().run(Peers::new(membership()));
+        tasks.spawn(task(critical_forever("keyspace notifications", polls)));
 
         let node = self.clone();
         tasks.spawn(task(critical_forever("losses", async move {

@@ -29,7 +29,7 @@ use crate::replication_driver::{
 };
 use crate::runtime::{NodeClock, block_in_place, spawn};
 use crate::scripts::Scripts;
-use crate::types::{Condition, Entry, Key, Slot, UptimeMs, Version, is_injected, splitmix};
+use crate::types::{Condition, Entry, Event, Key, Slot, UptimeMs, Version, is_injected, splitmix};
 
 /// An operation that has waited does not start this close to its deadline, so that its client
 /// learns that it has not run.
@@ -565,13 +565,22 @@ fn replace(
         });
 
     if result.is_ok() && (entry.is_some() || current.is_some()) {
+        let events: &[Event] = match &entry {
+            Some(Entry {
+                expiry: Some(_), ..
+            }) => &[Event::Set, Event::Expire],
+            Some(_) => &[Event::Set],
+            None => &[Event::Del],
+        };
+        let write = KeyUpdate {
+            key,
+            entry,
+            delta: None,
+            events: events.into(),
+        };
         Evaluated {
             result,
-            writes: smallvec![KeyUpdate {
-                key,
-                entry,
-                delta: None
-            }],
+            writes: smallvec![write],
             unchanged: SmallVec::new(),
         }
     } else {

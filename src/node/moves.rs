@@ -102,10 +102,16 @@ impl Moves {
     /// Leaves the cluster: announces the departure, and serves until the slots have moved, or for
     /// `timeout`. No service manager waits for a node that an operator removes, so there the timeout
     /// restarts whenever the handoff makes progress. A node that `will_save` does not lose the rest.
+    ///
+    /// Under `noeviction`, there is no timeout, and a node that an operator removes also waits until
+    /// its slots have all their replicas again.
     pub async fn leave(&self, timeout: Duration, will_save: bool) {
         let entries = self.replicas.store().len();
         self.membership.begin_leave().await;
         let is_in_time = self.drain(timeout).await;
+        if self.replicas.is_drained() {
+            self.replicas.end_changes().await;
+        }
         self.replicas.exit();
         self.membership.finish_leave().await;
         if !is_in_time {
@@ -140,11 +146,16 @@ impl Moves {
         let mut has_resigned = false;
         let mut view = self.membership.watch_view();
 
+        let is_decommissioned = self.membership.lifecycle().is_decommissioned();
+        let keeps_keys = !self.replicas.store().policy().evicts(true);
+        let may_resign = !(keeps_keys && is_decommissioned);
+        let mut warn_at = progress.started + timeout;
+
         // Slots move by elections, which need the quorum.
         let can_hand_off = || !self.is_last() && self.membership.lifecycle().has_quorum();
         while can_hand_off() && !(self.has_left_ring() && self.replicas.is_drained()) {
             let stalled_for = progress.stalled_for();
-            let waited = if self.membership.lifecycle().is_decommissioned() {
+            let waited = if is_decommissioned {
                 // Repeated, because a member starts its delay only when it sees the new ring.
                 self.replicas.repair_now();
                 stalled_for
@@ -152,7 +163,8 @@ impl Moves {
                 progress.started.elapsed()
             };
 
-            if !has_resigned && (stalled_for >= RESIGN_AFTER || waited + RESIGN_TIME >= timeout) {
+            let is_due = stalled_for >= RESIGN_AFTER || waited + RESIGN_TIME >= timeout;
+            if is_due && may_resign && !has_resigned {
                 info!(
                     slots = self.replicas.placement().moving,
                     "leaving the remaining slots to their other replicas"
@@ -160,8 +172,15 @@ impl Moves {
                 self.replicas.resign();
                 has_resigned = true;
             }
-            if waited >= timeout {
+            if waited >= timeout && !keeps_keys {
                 return false;
+            }
+            if waited >= timeout && warn_at <= Instant::now() {
+                warn!(
+                    slots = self.replicas.placement().moving,
+                    "handoff waits for free memory at other nodes (--eviction-policy noeviction); add a node or delete keys"
+                );
+                warn_at = Instant::now() + STALLED_AFTER;
             }
 
             // A new ring can end the wait at once.

@@ -22,11 +22,11 @@ use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
 use super::patterns::{Patterns, Unmatched};
-use super::{Batch, Census, Message, Namespace, Refusal, Reply};
+use super::{Batch, Census, KEYSPACE_PREFIX, Message, Namespace, Refusal, Reply, is_keyspace};
 use crate::runtime::{Account, MemoryPermit, NodeClock, spawn};
 use crate::store::allocated;
 use crate::telemetry::Metrics;
-use crate::types::{NodeId, glob, is_injected, packed};
+use crate::types::{Events, Key, NodeId, glob, is_injected, packed};
 
 /// The maximum number of distinct patterns of one tenant.
 const PATTERNS_MAX: usize = 4096;
@@ -66,6 +66,8 @@ struct Audience {
     ledger: Ledger,
     subscription_ledger: Ledger,
     all: BTreeMap<u64, Arc<Mutex<Inbox>>>,
+    /// The prefixes of the names that the tenant may read. Empty for all names.
+    prefixes: Vec<String>,
     /// The subscribers of each name, indexed by [`Namespace`].
     topics: [BTreeMap<Name, Ids>; 3],
     /// The names in [`Namespace::Pattern`].
@@ -172,8 +174,14 @@ impl Broker {
         })))
     }
 
-    /// Adds a subscriber without subscriptions. `accounts` are those of its `tenant`.
-    pub(crate) fn connect(&self, tenant: &str, accounts: &Accounts) -> Subscriber {
+    /// Adds a subscriber without subscriptions. `accounts` and `prefixes` are those of its `tenant`.
+    /// If those change, the tenant's earlier subscribers must be closed.
+    pub(crate) fn connect(
+        &self,
+        tenant: &str,
+        prefixes: &[String],
+        accounts: &Accounts,
+    ) -> Subscriber {
         let (mut state, inbox) = (self.0.lock(), Arc::<Mutex<Inbox>>::default());
         state.last_id += 1;
         let id = state.last_id;
@@ -182,12 +190,14 @@ impl Broker {
             ledger: Ledger::new(&accounts.messages),
             subscription_ledger: Ledger::new(&accounts.subscriptions),
             all: BTreeMap::new(),
+            prefixes: Vec::new(),
             topics: Default::default(),
             patterns: Patterns::default(),
             backlog: VecDeque::new(),
         };
         let audience = state.audiences.entry(tenant.into()).or_insert(empty);
         audience.all.insert(id, inbox.clone());
+        audience.prefixes = prefixes.to_vec();
         let ledger = audience.subscription_ledger.clone();
 
         Subscriber {
@@ -204,6 +214,34 @@ impl Broker {
     /// tenant that have yet to be matched count as one.
     pub(crate) fn deliver(&self, message: &Message) -> usize {
         self.deliver_locked(&mut self.0.lock(), message)
+    }
+
+    /// Delivers the keyspace notifications of a key.
+    pub(crate) fn notify(&self, key: &Key, events: &Events) {
+        for message in events
+            .iter()
+            .flat_map(|event| Message::of_event(key, event))
+        {
+            self.deliver(&message);
+        }
+    }
+
+    pub(crate) fn has_keyspace_subscribers(&self) -> bool {
+        let state = self.0.lock();
+        let mut audiences = state.audiences.values();
+        audiences.any(|audience| audience.keyspace_subscribers().next().is_some())
+    }
+
+    /// Closes the subscribers to keyspace notifications, which may have missed one.
+    pub(crate) fn close_keyspace_subscribers(&self) {
+        let state = self.0.lock();
+        for inbox in state
+            .audiences
+            .values()
+            .flat_map(Audience::keyspace_subscribers)
+        {
+            inbox.lock().close(Closed::Gap, &state.metrics);
+        }
     }
 
     fn deliver_locked(&self, state: &mut State, message: &Message) -> usize {
@@ -393,6 +431,9 @@ impl Audience {
         clock: &NodeClock,
         metrics: &Metrics,
     ) -> usize {
+        if message.key().is_some_and(|key| !self.may_read(key)) {
+            return 0;
+        }
         let count = match self.matching(message, self.backlog.is_empty(), clock, metrics) {
             Some(patterns) if self.backlog.is_empty() => {
                 return self.deliver(message, &patterns, last_id, metrics);
@@ -463,6 +504,23 @@ impl Audience {
         }
     }
 
+    fn may_read(&self, name: &[u8]) -> bool {
+        let has_prefix = |prefix: &String| name.starts_with(prefix.as_bytes());
+        self.prefixes.is_empty() || self.prefixes.iter().any(has_prefix)
+    }
+
+    fn keyspace_subscribers(&self) -> impl Iterator<Item = &Mutex<Inbox>> {
+        let [channels, patterns, _] = &self.topics;
+        let topics = [channels, patterns].into_iter().flat_map(|topics| {
+            let later = topics.range(Name::from(KEYSPACE_PREFIX)..);
+            later.take_while(|(name, _)| name.starts_with(KEYSPACE_PREFIX))
+        });
+        let ids = topics
+            .filter(|(name, _)| is_keyspace(name))
+            .flat_map(|(_, ids)| ids);
+        ids.map(|id| &*self.all[id])
+    }
+
     fn close_patterns(&mut self, metrics: &Metrics) {
         for (pattern, ids) in std::mem::take(&mut self.topics[Namespace::Pattern as usize]) {
             self.patterns.remove(&Bytes::from_owner(pattern));
@@ -487,8 +545,18 @@ impl Audience {
             channels
         }
         .get(&message.channel[..]);
+        // A pattern for notifications need not start with a prefix, but can match other channels.
+        let is_notification = message.key().is_some();
+        let is_readable = is_notification || self.may_read(&message.channel);
         let matched = patterns
             .iter()
+            .filter(move |pattern| {
+                if is_keyspace(pattern) {
+                    is_readable
+                } else {
+                    !is_notification
+                }
+            })
             .map(|pattern| (Some(pattern), &by_pattern[&pattern[..]]));
         let all = named.map(|ids| (None, ids)).into_iter().chain(matched);
         all.flat_map(move |(pattern, ids)| {
@@ -869,7 +937,7 @@ mod tests {
         tenant: &str,
         pattern: String,
     ) -> Subscriber {
-        let mut subscriber = broker.connect(tenant, account);
+        let mut subscriber = broker.connect(tenant, &[], account);
         subscriber
             .subscribe(Namespace::Pattern, &[pattern.into()])
             .unwrap();
@@ -955,7 +1023,7 @@ mod tests {
 
     /// Subscribes to patterns that are all matched against each channel that starts with `a/`.
     fn subscribe_slowly((broker, account): &(Broker, Accounts)) -> Subscriber {
-        let mut subscriber = broker.connect("a", account);
+        let mut subscriber = broker.connect("a", &[], account);
         let patterns = Vec::from_iter((0..200).map(|number| Bytes::from(format!("a/*:{number}"))));
         subscriber.subscribe(Namespace::Pattern, &patterns).unwrap();
         subscriber
@@ -989,7 +1057,7 @@ mod tests {
         let node = broker();
         let slow = subscribe_slowly(&node);
         let channel = format!("a/{:040}", 0);
-        let mut named = node.0.connect("a", &node.1);
+        let mut named = node.0.connect("a", &[], &node.1);
         named
             .subscribe(Namespace::Channel, &["news".into()])
             .unwrap();
@@ -1008,7 +1076,7 @@ mod tests {
     #[test]
     fn census_does_not_depend_on_names_that_the_client_may_not_see() {
         let (broker, account) = broker();
-        let mut subscriber = broker.connect("", &account);
+        let mut subscriber = broker.connect("", &[], &account);
         let hidden = (0..100).map(|number| Bytes::from(format!("b/{number:01000}")));
         subscriber
             .subscribe(

@@ -25,12 +25,22 @@ use self::outbox::Outboxes;
 pub(crate) use self::outbox::Window;
 use crate::link::{self, Carries};
 use crate::membership::{MembershipError, Peers};
-use crate::types::{packed, wire};
+use crate::types::{Database, Event, Key, packed, wire};
 
 /// The maximum length of a channel's name or of a pattern.
 pub(crate) const NAME_BYTES_MAX: usize = 1024;
+/// What the channels of keyspace notifications have in common.
+const KEYSPACE_PREFIX: &[u8] = b"__key";
 /// The maximum length of a payload, however much memory a node has.
 const PAYLOAD_BYTES_MAX: usize = 4 << 20;
+
+/// Whether a channel or a pattern is one of keyspace notifications. No other pattern matches those.
+pub(crate) fn is_keyspace(name: &[u8]) -> bool {
+    name.strip_prefix(KEYSPACE_PREFIX).is_some_and(|rest| {
+        let starts: [&[u8]; 5] = [b"space", b"event", b"*", b"?", b"["];
+        starts.iter().any(|start| rest.starts_with(start))
+    })
+}
 
 /// Returns the maximum length of a payload. Several such messages fit in the `unread_bytes` that a
 /// tenant's subscribers may hold.
@@ -154,6 +164,13 @@ pub(crate) enum Namespace {
     Sharded,
 }
 
+impl Namespace {
+    /// Whether a subscription to `name` gets keyspace notifications.
+    pub(crate) fn has_notifications(self, name: &[u8]) -> bool {
+        self != Namespace::Sharded && is_keyspace(name)
+    }
+}
+
 /// A published message.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Message {
@@ -177,6 +194,32 @@ pub struct Census {
 }
 
 impl Message {
+    /// Returns the two messages of an event. Redis sends them in this order.
+    fn of_event(key: &Key, event: Event) -> [Message; 2] {
+        let database = Database::of(key.as_bytes()).index();
+        let (name, event) = (Database::strip(key.as_bytes()), event.name().as_bytes());
+        let message = |kind, suffix, payload| Message {
+            is_sharded: false,
+            channel: [format!("__key{kind}@{database}__:").as_bytes(), suffix]
+                .concat()
+                .into(),
+            payload: Bytes::copy_from_slice(payload),
+        };
+        [message("space", name, event), message("event", event, name)]
+    }
+
+    /// Returns the key that a keyspace notification is about.
+    fn key(&self) -> Option<&[u8]> {
+        if self.is_sharded || !is_keyspace(&self.channel) {
+            return None;
+        }
+        let colon = self.channel.iter().position(|byte| *byte == b':')?;
+        Some(match self.channel.starts_with(b"__keyspace") {
+            true => &self.channel[colon + 1..],
+            false => &self.payload,
+        })
+    }
+
     /// The memory that the message takes in an outbox or a backlog.
     fn memory_bytes(&self) -> usize {
         self.channel.len() + self.payload.len() + 256

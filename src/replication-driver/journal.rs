@@ -10,13 +10,16 @@
 use std::collections::VecDeque;
 use std::mem;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use shoal_replication::timing::HEARTBEAT_MS;
 use shoal_replication::{Instance, logs};
-use shoal_types::{Key, Scope, Slot, SlotSet, UptimeMs, is_injected};
+use shoal_store::DropReason;
+use shoal_types::{Event, Events, Key, Scope, Slot, SlotSet, UptimeMs, is_injected};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -61,23 +64,36 @@ pub struct Changes {
     /// The slots whose further changes the next reply will have. Their primary has its leases, so no
     /// other has taken a write.
     pub covered: SlotSet,
+    /// Whether the sender has ever committed a change, be it in the journal or not.
+    pub has_committed: bool,
+    /// Whether the sender has handed off all slots, and these are its last changes.
+    pub is_last: bool,
+    /// Whether the poll was for an earlier process at the sender's address.
+    pub is_foreign: bool,
 }
 
 /// What has happened in a slot.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Change {
     /// The key has a new value or TTL.
-    Written(Key),
+    Written(Key, Events),
     /// The key was deleted or evicted, or has expired.
-    Removed(Key),
+    Removed(Key, Events),
     /// The slot's keys in these scopes were deleted.
     Flushed(Slot, Arc<[Scope]>),
     /// Any key of the slot may have changed.
     Gap(Slot),
+    /// Like [`Change::Gap`], and the journal will never have the events of those changes.
+    Lost(Slot),
 }
 
 /// A [`Journal`] that all shards write to, and the polls that wait for it.
-pub(crate) struct SharedJournal(RwLock<(Journal, Vec<Parked>)>);
+pub(crate) struct SharedJournal {
+    state: RwLock<(Journal, Vec<Parked>)>,
+    has_committed: AtomicBool,
+    /// Whether the node is about to exit. Polls then do not wait.
+    is_ending: AtomicBool,
+}
 
 struct Parked {
     slots: SlotSet,
@@ -108,17 +124,19 @@ impl Change {
     #[must_use]
     pub fn slot(&self) -> Slot {
         match self {
-            Change::Written(key) | Change::Removed(key) => key.slot(),
-            Change::Flushed(slot, _) | Change::Gap(slot) => *slot,
+            Change::Written(key, _) | Change::Removed(key, _) => key.slot(),
+            Change::Flushed(slot, _) | Change::Gap(slot) | Change::Lost(slot) => *slot,
         }
     }
 
     fn memory_bytes(&self) -> usize {
         let scope_bytes = |scope: &Scope| size_of::<Scope>() + scope.prefix().len();
         let name_bytes = match self {
-            Change::Written(key) | Change::Removed(key) => Key::heap_bytes(key.as_bytes().len()),
+            Change::Written(key, _) | Change::Removed(key, _) => {
+                Key::heap_bytes(key.as_bytes().len())
+            }
             Change::Flushed(_, scopes) => scopes.iter().map(scope_bytes).sum(),
-            Change::Gap(_) => 0,
+            Change::Gap(_) | Change::Lost(_) => 0,
         };
         size_of::<Change>() + name_bytes
     }
@@ -127,16 +145,25 @@ impl Change {
 impl SharedJournal {
     pub(crate) fn new(store_bytes: usize) -> SharedJournal {
         let journal = Journal::new(BYTES_MAX.min(store_bytes / MEMORY_SHARE));
-        SharedJournal(RwLock::new((journal, Vec::new())))
+        SharedJournal {
+            state: RwLock::new((journal, Vec::new())),
+            has_committed: false.into(),
+            is_ending: false.into(),
+        }
     }
 
     /// Notes what a committed record has done to the store.
     pub(crate) fn record(&self, slot: Slot, change: &logs::Change<Cache>) {
+        // A store in each write would make the cores take turns at its cache line.
+        if !self.has_committed.load(SeqCst) {
+            self.has_committed.store(true, SeqCst);
+        }
+
         match change {
             logs::Change::Effects(Effects::Writes(effects)) => {
                 let changes = effects.iter().map(|effect| match effect.entry {
-                    Some(_) => Change::Written(effect.key.clone()),
-                    None => Change::Removed(effect.key.clone()),
+                    Some(_) => Change::Written(effect.key.clone(), effect.events.clone()),
+                    None => Change::Removed(effect.key.clone(), effect.events.clone()),
                 });
                 self.append(slot, changes);
             }
@@ -146,7 +173,12 @@ impl SharedJournal {
             }
             logs::Change::Remove(_) if is_injected("eviction-is-no-change") => {}
             logs::Change::Remove(victim) => {
-                self.append(slot, [Change::Removed(victim.key.clone())]);
+                let event = match victim.reason {
+                    DropReason::Expired => Event::Expired,
+                    DropReason::Evicted(_) | DropReason::TooLarge => Event::Evicted,
+                };
+                let change = Change::Removed(victim.key.clone(), [event][..].into());
+                self.append(slot, [change]);
             }
             logs::Change::Purge(_) => self.append(slot, [Change::Gap(slot)]),
             logs::Change::None | logs::Change::Prepare(_) | logs::Change::End(..) => {}
@@ -161,13 +193,37 @@ impl SharedJournal {
         }
     }
 
-    /// Returns the reply to a poll, but for its cover.
+    /// Notes that keys of the slot have changed without events.
+    pub(crate) fn record_loss(&self, slot: Slot) {
+        self.append(slot, [Change::Lost(slot)]);
+    }
+
+    /// Answers all polls at once from now on. Returns whether there have lately been any.
+    pub(crate) fn end(&self) -> bool {
+        let (journal, parked) = &mut *self.state.write();
+        self.is_ending.store(true, SeqCst);
+        parked.clear();
+        !journal.polled.is_empty()
+    }
+
+    pub(crate) fn is_ending(&self) -> bool {
+        self.is_ending.load(SeqCst)
+    }
+
+    /// Whether a record has ever been committed. After a [`SharedJournal::read`], the journal has
+    /// those that this does not count.
+    pub(crate) fn has_committed(&self) -> bool {
+        self.has_committed.load(SeqCst)
+    }
+
+    /// Returns the changes for a poll.
     pub(crate) async fn read(&self, poll: &Poll) -> Changes {
         let (wake, woken) = oneshot::channel();
         let empty = {
-            let (journal, parked) = &mut *self.0.write();
+            let (journal, parked) = &mut *self.state.write();
             let reply = journal.poll(&poll.slots, poll.cursor);
-            if !poll.may_wait || !reply.is_continuous || !reply.changes.is_empty() {
+            let may_wait = poll.may_wait && !self.is_ending();
+            if !may_wait || !reply.is_continuous || !reply.changes.is_empty() {
                 return reply;
             }
             let slots = poll.slots.clone();
@@ -177,23 +233,23 @@ impl SharedJournal {
 
         // Without a change, the reply still renews the cover.
         let _ = timeout(WAIT, woken).await;
-        self.0.write().0.poll(&poll.slots, Some(empty.cursor))
+        self.state.write().0.poll(&poll.slots, Some(empty.cursor))
     }
 
     /// Forgets what is old, and returns the journal's memory in bytes.
     pub(crate) fn tick(&self, now: UptimeMs) -> usize {
-        let (journal, parked) = &mut *self.0.write();
+        let (journal, parked) = &mut *self.state.write();
         parked.retain(|poll| !poll.wake.is_closed());
         journal.tick(now);
         journal.bytes
     }
 
     fn append(&self, slot: Slot, changes: impl IntoIterator<Item = Change>) {
-        if !self.0.read().0.polled.contains(slot) {
+        if !self.state.read().0.polled.contains(slot) {
             return;
         }
 
-        let (journal, parked) = &mut *self.0.write();
+        let (journal, parked) = &mut *self.state.write();
         for change in changes {
             journal.push(change);
         }
@@ -286,7 +342,7 @@ mod tests {
     use super::*;
 
     fn written(name: &str) -> Change {
-        Change::Written(Key::parse(name).unwrap())
+        Change::Written(Key::parse(name).unwrap(), Events::default())
     }
 
     fn slots_of(name: &str) -> SlotSet {

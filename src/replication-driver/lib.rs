@@ -50,7 +50,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use shoal_link::Lane;
 use shoal_replication::control::Input;
-use shoal_replication::timing::Multiplier;
+use shoal_replication::timing::{HEARTBEAT_MS, Multiplier};
 use shoal_replication::transaction::{CommitId, TransactionId};
 use shoal_replication::{Config, Instance, Loss, Routes, Row, Status, View};
 use shoal_ring::Ring;
@@ -515,14 +515,37 @@ impl Replicas {
 
     /// Answers a poll for the changes of this primary's slots.
     pub async fn changes(&self, poll: &Poll) -> Changes {
-        // It is for an earlier process at this address.
         if poll.primary != self.me() {
-            return Changes::default();
+            return Changes {
+                is_foreign: true,
+                ..Changes::default()
+            };
         }
 
-        let changes = self.context.journal.read(poll).await;
-        let covered = self.current(&poll.slots);
-        Changes { covered, ..changes }
+        // The shards give up their replicas, and report those last records, after `Control` has.
+        let journal = &self.context.journal;
+        let has_ended =
+            journal.is_ending() && !self.shards.iter().any(|shard| shard.has_replicas());
+        let changes = journal.read(poll).await;
+        Changes {
+            covered: self.current(&poll.slots),
+            has_committed: journal.has_committed(),
+            is_last: has_ended && !changes.has_more,
+            ..changes
+        }
+    }
+
+    /// Gives the nodes that poll this one time to fetch its last changes. Call this after the handoff.
+    pub async fn end_changes(&self) {
+        if self.context.journal.end() && !is_injected("exit-before-drain") {
+            let ms = self.context.multiplier.lock().timeout_ms(HEARTBEAT_MS);
+            tokio::time::sleep(Duration::from_millis(ms)).await;
+        }
+    }
+
+    /// Returns the nodes that are alive or leaving.
+    pub fn running(&self) -> Vec<Instance> {
+        self.context.view.load().running().collect()
     }
 
     /// Returns how often this node has begun to serve a slot; see [`LockedShard::validate`].

@@ -143,7 +143,7 @@ pub enum Refusal {
     Overloaded,
     /// A replica is out of memory, and its eviction policy does not let it evict enough entries.
     #[error(
-        "out of memory: --eviction-policy volatile-lru found no key with a TTL to evict; delete keys, set TTLs or raise --max-memory"
+        "out of memory: --eviction-policy allows no further key to be evicted; delete keys, set TTLs or raise --max-memory"
     )]
     OutOfMemory,
     /// The replies of a write would take this many bytes, which is more than its coordinator has

@@ -14,7 +14,9 @@ use shoal_replication::logs::{Change, Wire};
 use shoal_replication::transaction::{Open, Signal, TransactionId, Verdict};
 use shoal_replication::{Payload, control, logs};
 use shoal_store::DropReason;
-use shoal_types::{Delta, Entry, Key, Kind, Position, Scope, Slot, Splice, Version, splitmix};
+use shoal_types::{
+    Delta, Entry, Events, Key, Kind, Position, Scope, Slot, Splice, Version, splitmix,
+};
 use smallvec::SmallVec;
 
 use crate::outcome::{Outcome, Refusal};
@@ -110,6 +112,7 @@ pub struct Effect {
     /// `None` deletes the key. With a delta, the value is empty.
     pub(crate) entry: Option<Entry>,
     pub(crate) delta: Option<Box<Delta>>,
+    pub(crate) events: Events,
 }
 
 /// The key of an entry that a node has dropped. Only the key takes part in comparisons.
@@ -253,7 +256,14 @@ impl Effect {
 }
 
 impl From<KeyUpdate> for Effect {
-    fn from(KeyUpdate { key, entry, delta }: KeyUpdate) -> Effect {
+    fn from(
+        KeyUpdate {
+            key,
+            entry,
+            delta,
+            events,
+        }: KeyUpdate,
+    ) -> Effect {
         let entry = if delta.is_some() {
             entry.as_ref().map(Entry::without_value)
         } else {
@@ -263,6 +273,7 @@ impl From<KeyUpdate> for Effect {
             key,
             entry,
             delta: delta.map(Box::new),
+            events,
         }
     }
 }

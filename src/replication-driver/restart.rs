@@ -12,7 +12,7 @@ use shoal_replication::Row;
 use shoal_replication::control::Input;
 use shoal_replication::logs::Saved;
 use shoal_replication::restart::{Rejection, Restore};
-use shoal_store::{EvictionPolicy, Listed, ShardGuard, Store, cost_of};
+use shoal_store::{Listed, ShardGuard, Store, cost_of};
 use shoal_types::{Entry, Key, Moment, Slot, SlotSet, UptimeMs};
 
 use crate::Replicas;
@@ -226,7 +226,7 @@ impl Loaded {
 }
 
 fn is_protected(store: &Store, entry: &Entry) -> bool {
-    store.policy() == EvictionPolicy::VolatileLru && entry.expiry.is_none()
+    !store.policy().evicts(entry.expiry.is_some())
 }
 
 /// Returns the records for the live entries of a slot. It reads one LRU list at a time.

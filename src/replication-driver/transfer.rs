@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use shoal_replication::Instance;
 use shoal_replication::control::{Input, Memory};
 use shoal_replication::logs::{Chunk, Cursor};
-use shoal_store::{EvictionPolicy, Listed, ShardGuard, cost_of};
+use shoal_store::{Listed, ShardGuard, cost_of};
 use shoal_types::{Moment, Position, Slot, UptimeMs, is_injected};
 
 use crate::context::Context;
@@ -21,7 +21,7 @@ pub(crate) const CHUNK_BYTES: usize = PIECE_BYTES[0];
 /// If two replicas differ by less about an entry's last use, that is only the delay of messages.
 const MISSED_USE_MS: u64 = 250;
 /// The last `1 / RESERVED_SHARE` of the budget does not count as free. If repair took it, the next
-/// writes would evict, or fail under `volatile-lru`.
+/// writes would evict, or fail if they cannot.
 const RESERVED_SHARE: usize = 8;
 /// A store has no free memory for this long after a chunk has not fit.
 const SHORTAGE_MS: u64 = 5000;
@@ -250,7 +250,7 @@ impl MemoryState {
         now: UptimeMs,
     ) -> bool {
         let reserved = self.context.store.bytes_max() / RESERVED_SHARE;
-        let is_volatile = self.context.store.policy() == EvictionPolicy::VolatileLru;
+        let policy = self.context.store.policy();
 
         let whole = chunk
             .entries
@@ -268,7 +268,7 @@ impl MemoryState {
 
         let protected = costs
             .clone()
-            .filter(|(entry, _)| is_volatile && entry.expiry.is_none());
+            .filter(|(entry, _)| !policy.evicts(entry.expiry.is_some()));
         let needed = if protected.map(|(_, cost)| cost).sum::<usize>() > shard.protected_room() {
             Memory::Exhausted
         } else if costs

@@ -114,7 +114,8 @@ impl View {
     }
 
     /// Returns the known nodes that are not dead, sorted.
-    pub(crate) fn running(&self) -> impl Iterator<Item = Instance> + Clone {
+    /// Returns the nodes that are alive or leaving.
+    pub fn running(&self) -> impl Iterator<Item = Instance> + Clone {
         self.nodes
             .iter()
             .filter(|(_, status)| *status != Status::Dead)

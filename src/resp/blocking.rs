@@ -1,5 +1,6 @@
-//! Runs a blocking pop: probes its keys, pops the first that has an element for this client, or
-//! sleeps. [`Waiter`] decides whose turn it is.
+//! Runs a blocking command. A pop probes its keys, pops the first that has an element for this
+//! client, or sleeps. [`Waiter`] decides whose turn it is. `XREAD` takes nothing, so it needs no turn:
+//! it watches its keys, reads them, and sleeps.
 //!
 //! A sleeping client holds no request number, lock or place in `--max-requests`. A probe or a pop
 //! that has certainly failed is repeated, so the client sees nothing of a failover.
@@ -26,10 +27,10 @@ use super::requester::Requester;
 use super::session::Session;
 use super::wire::{InputEnd, Wire};
 use super::{pushes, results, tracking};
-use crate::commands::{BlockingPop, Error, Reply};
+use crate::commands::{BlockingPop, Call, Error, Program, Reply, StreamRead};
 use crate::edge::ConnectionState;
-use crate::feed::{Turn, Waiter};
-use crate::node::{Action, Finished, NodeError, Operation, Order, Outcome};
+use crate::feed::{Turn, Waiter, Watcher};
+use crate::node::{Action, Done, Finished, NodeError, Operation, Order, Outcome};
 use crate::types::{Key, is_injected};
 
 /// How long the pushes to a client may hold up the waiters behind it.
@@ -39,6 +40,15 @@ const NO_MEMORY: Error = Error::from_static(
     Error::TOO_LARGE,
     "cannot wait: the commands that follow do not fit in memory (--max-body-memory)",
 );
+
+/// The delay after a read that has failed.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// A command that waits.
+pub(super) enum Blocking {
+    Pop(BlockingPop),
+    Read(StreamRead),
+}
 
 /// A connection during a blocking command.
 pub(super) struct Blocked<'a, 's> {
@@ -67,27 +77,22 @@ impl<'a, 's> Blocked<'a, 's> {
 
     /// Returns the reply, and the time that it has taken apart from waiting. If the session is
     /// closing afterwards, nothing was popped, and the client must get no reply.
-    pub(super) async fn pop(mut self, pop: &BlockingPop) -> io::Result<(CommandResult, Duration)> {
+    pub(super) async fn run(mut self, command: Blocking) -> io::Result<(CommandResult, Duration)> {
         // A client that does not read must not hold up the waiters behind it.
         self.wire.flush().await?;
-        let result = match self.session.requester().cloned() {
-            Ok(requester) => self.wait(&requester, pop).await?,
-            Err(error) => Err(error),
+        let result = match (self.session.requester().cloned(), command) {
+            (Ok(requester), Blocking::Pop(pop)) => self.pop(&requester, &pop).await?,
+            (Ok(requester), Blocking::Read(read)) => self.read(&requester, read).await?,
+            (Err(error), _) => Err(error),
         };
         Ok((result, self.elapsed))
     }
 
-    async fn wait(
-        &mut self,
-        requester: &Requester,
-        pop: &BlockingPop,
-    ) -> io::Result<CommandResult> {
+    async fn pop(&mut self, requester: &Requester, pop: &BlockingPop) -> io::Result<CommandResult> {
         let Requester { edge, tenant, .. } = requester;
         edge.node.metrics.blocking_pops.inc();
 
-        let deadline = pop
-            .timeout
-            .and_then(|time| Instant::now().checked_add(time));
+        let deadline = deadline_after(pop.timeout);
         let has_timed_out = || deadline.is_some_and(|at| at <= Instant::now());
         let caller = self.session.caller;
         let (mut blocked, mut queued) = (None, None);
@@ -107,10 +112,87 @@ impl<'a, 's> Blocked<'a, 's> {
 
             blocked.get_or_insert_with(|| caller.block());
             let until = waiter.next_probe().into_iter().chain(deadline).min();
-            queued = self.sleep(waiter, until).await?;
-            if let Some(result) = self.check_client(pop) {
+            queued = self.sleep(waiter, Waiter::poll_woken, until).await?;
+            if let Some(result) = self.check_client(pop.call()) {
                 return Ok(result);
             }
+        }
+    }
+
+    async fn read(
+        &mut self,
+        requester: &Requester,
+        mut read: StreamRead,
+    ) -> io::Result<CommandResult> {
+        let Requester { edge, tenant, .. } = requester;
+        let account = &tenant.subscribers.subscriptions;
+        let watcher = match edge.node.feed.watcher_of(read.call().keys(), account) {
+            Ok(watcher) => watcher,
+            Err(error) => return Ok(Err(NodeError::from(error).into())),
+        };
+
+        let deadline = deadline_after(read.timeout);
+        let caller = self.session.caller;
+        let mut blocked = None;
+        loop {
+            let is_last = deadline.is_some_and(|at| at <= Instant::now());
+            watcher.drain().for_each(drop);
+            watcher.watch(read.call().keys());
+            let retry_at = match self.read_once(requester, &mut read).await {
+                Some(Ok(Reply::NullArray)) => None,
+                Some(result) => return Ok(result),
+                None => Some(Instant::now() + RETRY_DELAY),
+            };
+            if is_last || self.session.is_closing {
+                return Ok(Ok(Reply::NullArray));
+            }
+
+            blocked.get_or_insert_with(|| caller.block());
+            let until = retry_at.into_iter().chain(deadline).min();
+            let has_fired = |watcher: &&Watcher, context: &Context<'_>| watcher.poll_fired(context);
+            self.sleep(&watcher, has_fired, until).await?;
+            if let Some(result) = self.check_client(read.call()) {
+                return Ok(result);
+            }
+        }
+    }
+
+    /// Reads the streams, after replacing each `$` with an ID. Returns `None` if that has failed, and
+    /// is worth repeating.
+    async fn read_once(
+        &mut self,
+        requester: &Requester,
+        read: &mut StreamRead,
+    ) -> Option<CommandResult> {
+        self.elapsed = Duration::ZERO;
+        let Requester { edge, tenant, .. } = requester;
+        let program = |call| Ok(Program::new(call, edge.node.clock.wall())?.into());
+        let lookups: Result<Vec<Operation>, Error> = read.lookups().map(program).collect();
+        let action = match lookups {
+            Ok(lookups) if !lookups.is_empty() => Ok(Action::Each(lookups)),
+            _ => data::action(requester, read.call().clone()),
+        };
+        let is_lookup = matches!(action, Ok(Action::Each(_)));
+        let mut finished = match action {
+            Ok(action) => self.execute(requester, action).await,
+            Err(error) => return Some(Err(error)),
+        };
+
+        match finished
+            .results
+            .iter()
+            .find_map(|result| result.as_ref().err())
+        {
+            Some(error) if error.may_be_applied() || is_transient(error) => None,
+            Some(error) => Some(self.fail(error.clone())),
+            None if is_lookup => {
+                let reply = |done: Done| results::replies(done.outcome).remove(0);
+                match read.resolve(finished.results.into_iter().flatten().map(reply)) {
+                    Ok(()) => Box::pin(self.read_once(requester, read)).await,
+                    Err(error) => Some(Err(error)),
+                }
+            }
+            None => Some(results::reply(edge, tenant, &mut finished, Box::new(first))),
         }
     }
 
@@ -132,7 +214,7 @@ impl<'a, 's> Blocked<'a, 's> {
         if probes.is_empty() {
             return None;
         }
-        let probed = self.run(requester, Action::Each(probes)).await;
+        let probed = self.execute(requester, Action::Each(probes)).await;
 
         let mut turns = Vec::new();
         let results = probed.operations.iter().zip(probed.results);
@@ -159,7 +241,7 @@ impl<'a, 's> Blocked<'a, 's> {
                 Turn::Empty if is_injected("pop-without-probe") => {}
                 Turn::Others | Turn::Empty | Turn::WrongType => continue,
             }
-            if let Some(result) = self.check_client(pop) {
+            if let Some(result) = self.check_client(pop.call()) {
                 return Some(result);
             }
             match self.take(requester, pop, key).await {
@@ -182,7 +264,7 @@ impl<'a, 's> Blocked<'a, 's> {
             Ok(action) => action,
             Err(error) => return Some(Err(error)),
         };
-        let mut finished = self.run(requester, action).await;
+        let mut finished = self.execute(requester, action).await;
         tracking::note_writes(self.session, || finished.written_slots());
 
         match &finished.results[0] {
@@ -196,7 +278,7 @@ impl<'a, 's> Blocked<'a, 's> {
         Some(results::reply(edge, tenant, &mut finished, Box::new(first)))
     }
 
-    async fn run(&mut self, requester: &Requester, action: Action) -> Finished {
+    async fn execute(&mut self, requester: &Requester, action: Action) -> Finished {
         let Requester { edge, tenant, .. } = requester;
         let keys = action.key_count();
         let finished = edge.run(tenant, Order::ByKey, [action], keys).next().await;
@@ -206,11 +288,12 @@ impl<'a, 's> Blocked<'a, 's> {
 
     /// Sends pushes until there may be something to do. Returns the waiter, unless the client has lost
     /// its place because it does not read them.
-    async fn sleep(
+    async fn sleep<W>(
         &mut self,
-        waiter: Waiter,
+        waiter: W,
+        poll_woken: fn(&W, &Context<'_>) -> Poll<()>,
         until: Option<Instant>,
-    ) -> io::Result<Option<Waiter>> {
+    ) -> io::Result<Option<W>> {
         // The waiter has the memory of its keys.
         self.wire.shrink(self.session.transaction.bytes());
         self.has_slept = true;
@@ -233,7 +316,7 @@ impl<'a, 's> Blocked<'a, 's> {
                 biased;
                 () = poll_fn(must_check) => break,
                 _ = self.wire.read_ahead(), if !is_injected("pop-for-gone-client") => break,
-                () = poll_fn(|context| waiter.poll_woken(context)) => break,
+                () = poll_fn(|context| poll_woken(&waiter, context)) => break,
                 Some(()) = OptionFuture::from(until.map(sleep_until)) => break,
                 () = pushes::ready(session) => {}
             }
@@ -253,7 +336,7 @@ impl<'a, 's> Blocked<'a, 's> {
 
     /// Ends the command if the client has gone or has lost its rights, or if the node closes the
     /// connection.
-    fn check_client(&mut self, pop: &BlockingPop) -> Option<CommandResult> {
+    fn check_client(&mut self, call: &Call) -> Option<CommandResult> {
         let input = unconstrained(self.wire.read_ahead()).now_or_never();
         let has_gone = input == Some(InputEnd::Closed) && !is_injected("pop-for-gone-client");
         if has_gone || self.state.is_closing() || self.session.client.is_killed() {
@@ -269,7 +352,7 @@ impl<'a, 's> Blocked<'a, 's> {
             return None;
         }
         let requester = self.session.requester();
-        let allowed = requester.and_then(|requester| requester.check_call(pop.call()));
+        let allowed = requester.and_then(|requester| requester.check_call(call));
         allowed.err().map(Err)
     }
 
@@ -282,6 +365,10 @@ impl<'a, 's> Blocked<'a, 's> {
         self.session.shared.edge.count_failure(&error);
         Err(read_error(error))
     }
+}
+
+fn deadline_after(timeout: Option<Duration>) -> Option<Instant> {
+    timeout.and_then(|time| Instant::now().checked_add(time))
 }
 
 /// Whether nothing has changed, and another attempt at this node may succeed.

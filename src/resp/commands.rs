@@ -24,15 +24,14 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 
 use super::Port;
+use super::blocking::Blocking;
 use super::error::CommandResult;
 use super::parser::Command;
 use super::requester::Requester;
 use super::session::Session;
 use super::subscriptions::Change;
 use super::tracking::TrackingOptions;
-use crate::commands::{
-    self, BlockingPop, Error, Flags, KeyPositions, Reply, accepts_arity, excerpt,
-};
+use crate::commands::{self, Error, Flags, KeyPositions, Reply, accepts_arity, excerpt};
 use crate::membership::Readiness;
 use crate::node::{Action, Eval, Job, Operation};
 use crate::security::Right;
@@ -57,8 +56,8 @@ pub(super) enum Plan {
     Eval(Box<Eval>),
     /// Change the connection's subscriptions.
     Subscribe(Box<Change>),
-    /// Wait for an element, and pop it.
-    Block(Box<BlockingPop>),
+    /// Wait for an element or an entry.
+    Block(Box<Blocking>),
     /// Turn client tracking on, or add to it.
     Track(Box<TrackingOptions>),
 }
@@ -295,13 +294,10 @@ const OTHER_COMMANDS: &[Spec] = table! {
 /// The common commands of Redis that shoal lacks, each group with what to use instead.
 const UNSUPPORTED: [(&str, &str); 15] = [
     (
-        "xadd xread xreadgroup xrange xrevrange xlen xdel xtrim xack xgroup xinfo xpending xclaim xautoclaim xsetid xdelex xackdel",
-        "shoal has no streams; use a list, or PUBLISH",
+        "xreadgroup xack xgroup xpending xclaim xautoclaim xdelex xackdel",
+        commands::NO_GROUPS,
     ),
-    (
-        "setbit getbit bitcount bitpos bitop bitfield bitfield_ro pfadd pfcount pfmerge pfdebug pfselftest",
-        "shoal has no bitmaps or HyperLogLogs; use a set",
-    ),
+    ("bitop", "use sets, and SINTERSTORE or SUNIONSTORE"),
     (
         "geoadd geodist geohash geopos geosearch geosearchstore georadius georadius_ro georadiusbymember georadiusbymember_ro",
         "shoal has no geospatial indexes; keep them on Redis",
@@ -331,7 +327,10 @@ const UNSUPPORTED: [(&str, &str); 15] = [
         "nodes replicate and fail over by themselves; use --join",
     ),
     ("shutdown", "use `shoal leave`, or SIGTERM"),
-    ("debug lolwut", "use INFO, or `shoal doctor`"),
+    (
+        "debug lolwut pfdebug pfselftest",
+        "use INFO, or `shoal doctor`",
+    ),
     ("module", "shoal has no modules; use EVAL"),
 ];
 
@@ -518,10 +517,7 @@ impl Spec {
     /// The arguments that a cluster client treats as keys. They include the `KEYS` of a script.
     fn declared_keys(&self) -> KeyPositions {
         if self.name.starts_with("eval") {
-            KeyPositions {
-                count: Some(2),
-                ..KeyPositions::NONE
-            }
+            KeyPositions::SCRIPT
         } else {
             self.keys
         }

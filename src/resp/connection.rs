@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
 use super::Resp;
-use super::blocking::Blocked;
+use super::blocking::{Blocked, Blocking};
 use super::commands::transaction::MultiState;
 use super::commands::{self, Finish, OPERATION_OVERHEAD_BYTES, Plan, Spec, cluster, names};
 use super::error::{CANCELED, CommandResult};
@@ -25,7 +25,7 @@ use super::shed::Shed;
 use super::subscriptions::Change;
 use super::tracking::{self, Tracking, TrackingOptions};
 use super::wire::Wire;
-use crate::commands::{BlockingPop, Error, Reply};
+use crate::commands::{Error, Reply};
 use crate::edge::{Activity, Caller, ConnectionState, Rejection, TimeoutStream};
 use crate::node::{Action, Eval, Job, NodeError, Operation, Order, Outcome};
 use crate::runtime::{Now, SMALL_VALUE_BYTES};
@@ -487,7 +487,7 @@ impl<'a> Connection<'a> {
             Ok(Plan::Watch(operations)) => Box::pin(self.watch(operations, mode)).await,
             Ok(Plan::Flush(scopes)) => Box::pin(self.flush_keys(scopes, mode)).await,
             Ok(Plan::Subscribe(change)) => Box::pin(self.subscribe(*change, mode)).await,
-            Ok(Plan::Block(pop)) => Box::pin(self.block(*pop, mode)).await,
+            Ok(Plan::Block(command)) => Box::pin(self.block(*command, mode)).await,
             Ok(Plan::Track(options)) => Box::pin(self.track(*options, mode)).await,
             Ok(Plan::Sequential(job)) => {
                 Box::pin(self.run_job(job, spec.is_some_and(Spec::is_read), mode)).await
@@ -567,7 +567,7 @@ impl<'a> Connection<'a> {
         self.reply(result.map(|()| Reply::OK), mode).await
     }
 
-    async fn block(&mut self, pop: BlockingPop, mut mode: ReplyMode) -> io::Result<()> {
+    async fn block(&mut self, command: Blocking, mut mode: ReplyMode) -> io::Result<()> {
         self.flush_pipeline().await?;
         self.update_client();
         if let Some(received) = &mut mode.received {
@@ -575,7 +575,7 @@ impl<'a> Connection<'a> {
         }
 
         let blocked = Blocked::new(&mut self.session, &mut self.wire, self.state);
-        let (result, elapsed) = blocked.pop(&pop).await?;
+        let (result, elapsed) = blocked.run(command).await?;
         mode.add_time(elapsed);
         mode.is_muted |= self.session.is_closing;
         // The session has noticed if its API key has changed.

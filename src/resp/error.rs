@@ -44,7 +44,7 @@ impl From<&Denial> for Error {
                 Error::from_static("NOAUTH", "Authentication required.")
             }
             Denial::NoKeys => Error::with_code("NOAUTH", denial.to_string()),
-            Denial::Right { .. } | Denial::Prefix { .. } => {
+            Denial::Right { .. } | Denial::Prefix { .. } | Denial::ReservedChannel => {
                 Error::with_code("NOPERM", denial.to_string())
             }
         }

@@ -36,6 +36,8 @@ pub(super) type Remainder<'a> = SmallVec<[Elements<'a>; 2]>;
 
 pub(super) enum Elements<'a> {
     Replies(&'a [Reply]),
+    /// Every two replies form an array.
+    Pairs(&'a [Reply]),
     /// The layout, the whole packed list, and the rest of it.
     Packed(Layout, &'a Bytes, &'a [u8]),
 }
@@ -61,6 +63,21 @@ impl Output {
                     .split_off_first()
                     .and_then(|next| self.begin(next, resp_version));
                 remainder.extend(nested);
+            }
+            Some(Elements::Pairs(rest @ [_, _, ..])) => {
+                self.number(b'*', 2);
+                let pair = rest.split_off(..2).map(Elements::Replies);
+                remainder.extend(pair);
+            }
+            Some(Elements::Packed(Layout::Entries, whole, rest @ [_, ..])) => {
+                let (id, after) = packed::split_first(rest).unwrap_or_default();
+                let (fields, after) = packed::split_first(after).unwrap_or_default();
+                *rest = after;
+                self.number(b'*', 2);
+                self.string(b'$', id);
+                self.number(b'*', packed::iter(fields).count());
+                let fields = Elements::Packed(Layout::Array, whole, fields);
+                remainder.push(fields);
             }
             Some(Elements::Packed(layout, whole, rest @ [_, ..])) => {
                 let is_pair = layout.is_nested(is_resp3);
@@ -117,7 +134,13 @@ impl Output {
             (Reply::Null | Reply::NullArray, RespVersion::Resp3) => self.line(b'_', b""),
             (Reply::Null, RespVersion::Resp2) => self.number(b'$', -1),
             (Reply::NullArray, RespVersion::Resp2) => self.number(b'*', -1),
-            (Reply::Map(elements), RespVersion::Resp3) => self.number(b'%', elements.len() / 2),
+            (Reply::Map(all) | Reply::Pairs(all), RespVersion::Resp3) => {
+                self.number(b'%', all.len() / 2);
+            }
+            (Reply::Pairs(all), RespVersion::Resp2) => {
+                self.number(b'*', all.len() / 2);
+                return Some(Elements::Pairs(all));
+            }
             (Reply::Array(all) | Reply::Map(all), _) => self.number(b'*', all.len()),
             (Reply::Packed(layout, strings), _) => {
                 let (count, is_resp3) = (
@@ -143,7 +166,7 @@ impl Output {
             }
         }
 
-        if let Reply::Array(all) | Reply::Map(all) = reply {
+        if let Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) = reply {
             Some(Elements::Replies(all))
         } else {
             None

@@ -70,7 +70,7 @@ fn may_have_written<T>(result: &Result<T, NodeError>) -> bool {
 }
 
 /// Returns the replies of a program, or that of `GET`, `SET` or `DEL`.
-fn replies(outcome: Outcome) -> Replies {
+pub(super) fn replies(outcome: Outcome) -> Replies {
     let reply = match outcome {
         Outcome::Ran { replies, .. } => return replies,
         Outcome::Hit(Entry {

@@ -212,6 +212,10 @@ impl Subscriptions {
             self.send_messages(resp_version, wire).await?;
         } else if let Err(error) = subscriber.subscribe(namespace, &names) {
             return Ok(Err(NodeError::from(error).into()));
+        } else if names.iter().any(|name| namespace.has_notifications(name)) {
+            // Client libraries subscribe again after a closed connection, but not after an error.
+            let notifications = &self.requester.edge.node.notifications;
+            notifications.confirm().await.map_err(io::Error::other)?;
         }
 
         for name in names

@@ -26,6 +26,7 @@ use shoal_types::{
     Value, Version, prefetch,
 };
 
+use super::EvictionPolicy;
 use super::cost;
 
 /// The maximum size of a value that is copied on read, in bytes. Larger values are
@@ -176,11 +177,11 @@ impl Item {
     /// Returns whether `entry`, which has that `cost`, may replace this one even in a full shard,
     /// as a counter update does.
     ///
-    /// Removing a TTL adds to the memory that eviction cannot free. Adding one takes a few bytes,
-    /// but makes the entry evictable.
-    pub(super) fn has_room_for(&self, entry: &Entry, cost: usize) -> bool {
+    /// Removing a TTL can add to the memory that eviction cannot free. Adding one takes a few bytes,
+    /// but frees the entry in the end.
+    pub(super) fn has_room_for(&self, entry: &Entry, cost: usize, policy: EvictionPolicy) -> bool {
         match (self.has_ttl(), entry.expiry.is_some()) {
-            (true, false) => false,
+            (true, false) if policy.evicts(true) => false,
             (false, true) if entry.value.len() <= self.value_bytes() => true,
             _ => cost <= self.cost(),
         }

@@ -68,6 +68,26 @@ pub enum EvictionPolicy {
     AllKeysLru,
     /// Evicts the least recently used entries that have a TTL.
     VolatileLru,
+    /// Evicts nothing.
+    NoEviction,
+}
+
+impl EvictionPolicy {
+    const ALL: [EvictionPolicy; 3] = [
+        EvictionPolicy::AllKeysLru,
+        EvictionPolicy::VolatileLru,
+        EvictionPolicy::NoEviction,
+    ];
+
+    /// Whether an entry may be evicted, given whether it has a TTL.
+    #[must_use]
+    pub fn evicts(self, has_ttl: bool) -> bool {
+        match self {
+            EvictionPolicy::AllKeysLru => true,
+            EvictionPolicy::VolatileLru => has_ttl,
+            EvictionPolicy::NoEviction => false,
+        }
+    }
 }
 
 impl fmt::Display for EvictionPolicy {
@@ -75,6 +95,7 @@ impl fmt::Display for EvictionPolicy {
         out.write_str(match self {
             EvictionPolicy::AllKeysLru => "allkeys-lru",
             EvictionPolicy::VolatileLru => "volatile-lru",
+            EvictionPolicy::NoEviction => "noeviction",
         })
     }
 }
@@ -83,10 +104,10 @@ impl FromStr for EvictionPolicy {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<EvictionPolicy, &'static str> {
-        let mut policies = [EvictionPolicy::AllKeysLru, EvictionPolicy::VolatileLru].into_iter();
-        policies
+        EvictionPolicy::ALL
+            .into_iter()
             .find(|policy| policy.to_string() == text)
-            .ok_or("expected allkeys-lru or volatile-lru")
+            .ok_or("expected allkeys-lru, volatile-lru or noeviction")
     }
 }
 

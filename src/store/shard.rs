@@ -37,7 +37,8 @@ const EXPIRY_GRACE_MS: u64 = 2000;
 
 // The indexes of a shard's tables.
 const EVICTABLE: usize = 0;
-/// The table of non-evictable entries: under `volatile-lru`, the entries without a TTL.
+/// The table of non-evictable entries: under `volatile-lru`, the entries without a TTL, and under
+/// `noeviction`, all.
 const PROTECTED: usize = 1;
 pub(super) const TABLES: usize = 2;
 
@@ -201,7 +202,9 @@ impl Shard {
             total_bytes += cost;
             if self.policy == EvictionPolicy::AllKeysLru {
                 adds_data = true;
-            } else if self.read(key, |older| older.has_room_for(entry, cost)) != Some(true) {
+            } else if self.read(key, |older| older.has_room_for(entry, cost, self.policy))
+                != Some(true)
+            {
                 let replaced = self.tables[PROTECTED]
                     .peek(key, Item::cost)
                     .unwrap_or_default();
@@ -325,7 +328,8 @@ impl Shard {
                 item.expires_at()
             }
         };
-        let (expired, visited) = self.tables[EVICTABLE].take_expired(sweep, now, due_at)?;
+        let mut tables = self.tables.iter_mut();
+        let (expired, visited) = tables.find_map(|table| table.take_expired(sweep, now, due_at))?;
         for item in expired {
             self.release(&item);
             self.report(&item, now);
@@ -471,7 +475,7 @@ impl Shard {
 
     /// Inserts the item for a key that has no entry, and evicts other entries if necessary.
     fn insert(&mut self, key: &Key, item: Item, now: UptimeMs) {
-        let is_evictable = self.policy == EvictionPolicy::AllKeysLru || item.has_ttl();
+        let is_evictable = self.policy.evicts(item.has_ttl());
         let table = if is_evictable { EVICTABLE } else { PROTECTED };
         let cost = item.cost();
         let used_at = item.used_at();

@@ -44,6 +44,8 @@ pub enum Kind {
     Set,
     /// Distinct strings, ordered by a score.
     SortedSet,
+    /// Entries with growing IDs, each with fields and values.
+    Stream,
 }
 
 /// A value to write, before it is assigned a version.
@@ -73,12 +75,13 @@ pub struct Expiry {
 
 impl Kind {
     /// All data types.
-    pub const ALL: [Kind; 5] = [
+    pub const ALL: [Kind; 6] = [
         Kind::String,
         Kind::Hash,
         Kind::List,
         Kind::Set,
         Kind::SortedSet,
+        Kind::Stream,
     ];
 
     /// The name that the `TYPE` command reports.
@@ -89,6 +92,7 @@ impl Kind {
             Kind::List => "list",
             Kind::Set => "set",
             Kind::SortedSet => "zset",
+            Kind::Stream => "stream",
         }
     }
 }

@@ -34,7 +34,7 @@ const RESTART_BUGS: [&str; 7] = [
 ];
 
 /// The bugs that need a scripted scenario, with a part of its name.
-const SCRIPTED_BUGS: [(&str, &str); 28] = [
+const SCRIPTED_BUGS: [(&str, &str); 32] = [
     ("seeds-uncalled", "restarted_seed"),
     ("bulk-skips-locked", "no_old_or_untagged"),
     ("unlock-before-publish", "messages_follow"),
@@ -63,6 +63,10 @@ const SCRIPTED_BUGS: [(&str, &str); 28] = [
     ("pop-without-probe", "costs_the_others_no_job"),
     ("ambiguous-pop-is-repeated", "unknown_outcome_is_reported"),
     ("lease-is-unconditional", "absent_key_once"),
+    ("handover-is-silent", "no_event_in_a_planned"),
+    ("exit-before-drain", "no_event_in_a_planned"),
+    ("silence-is-no-loss", "may_miss_an_event"),
+    ("newcomer-is-trusted", "side_of_a_partition_returns"),
 ];
 
 /// States of large or busy clusters, in which the guarantees must hold. The columns are those of

@@ -304,7 +304,8 @@ impl Connection {
         Ok(replies)
     }
 
-    async fn read_elements(&mut self) -> Result<Vec<String>, Failure> {
+    /// Reads the next reply or message.
+    pub(crate) async fn read_elements(&mut self) -> Result<Vec<String>, Failure> {
         let mut lines = (&mut self.stream).lines();
         let mut next_line = async || {
             let line = lines.next_line().await.map_err(unknown)?;

@@ -4,6 +4,7 @@
 
 mod commits;
 mod full_cache;
+mod notifications;
 mod pipelines;
 mod transactions;
 mod waiting;

@@ -166,9 +166,9 @@ fn refusals_have_their_own_codes_and_are_counted_by_command() {
     assert!(poll(WAIT_TIMEOUT, || redis.query("SET k v") == "OK"));
 
     redis.expect(&[
-        ("PFADD s a", "-UNSUPPORTED…"),
+        ("GEOPOS s a", "-UNSUPPORTED…"),
         ("JSON.GET k", "-UNSUPPORTED…"),
-        ("EVAL redis.call('xlen','s') 0", "-UNSUPPORTED…"),
+        ("EVAL redis.call('xack','s') 0", "-UNSUPPORTED…"),
     ]);
     redis.expect(&[
         (&format!("SET k {}", "v".repeat(1025)), "-TOOLARGE…"),
@@ -195,7 +195,7 @@ fn refusals_have_their_own_codes_and_are_counted_by_command() {
     };
     assert!(
         counted.len() == 6
-            && ["pfadd", "other", "eval", "xlen", "set", "setrange"]
+            && ["geopos", "other", "eval", "xack", "set", "setrange"]
                 .into_iter()
                 .all(is_counted),
         "{counted:#?}"

@@ -36,7 +36,10 @@ const LARGE_KEYS: &str = r"
         redis.call('SADD', 'set', member)
         redis.call('HSET', 'hash', n, member)
         redis.call('ZADD', 'zset', n / 7, member)
+        redis.call('XADD', 'stream', n, 'member', member, '', '')
     end
+    redis.call('XADD', 'emptied', 'MAXLEN', 0, 5, 'f', 'v')
+    redis.call('XDEL', 'stream', 10000)
     redis.call('EXPIRE', 'hash', 3600)";
 const ODD_KEYS: &str = r"
     for _, key in ipairs({'\255\0\r\n', '{', '}', 'a{}b', '{}{a}', '{a}b', string.rep('k', 16384)}) do
@@ -89,6 +92,60 @@ fn keys_survive_a_round_trip_through_shoal_and_a_file() {
         println!("database {database}: TTLs are within {drift_ms} ms");
         assert!(drift_ms < 2000);
     }
+}
+
+#[test]
+fn hyperloglogs_and_streams_keep_working_in_both_directions() {
+    let Some([first, last]) = redis_servers() else {
+        return;
+    };
+    let add = |client: &mut Client, first: usize| {
+        client.add_all(
+            "PFADD sparse",
+            (first..first + 100).map(|number| number.to_string()),
+        );
+        client.add_all(
+            "PFADD dense",
+            (first..first + 20_000).map(|number| number.to_string()),
+        );
+        client.set_up(&[
+            "XADD log 7-* f v",
+            "XADD log 7-* g w",
+            "XADD empty MAXLEN 0 7-* f v",
+        ]);
+    };
+    let reads = [
+        "PFCOUNT sparse",
+        "PFCOUNT dense",
+        "PFCOUNT sparse dense",
+        "XRANGE log - +",
+        "XLEN empty",
+    ];
+    let read = |client: &mut Client| client.pipeline(&reads);
+    let mut control = first.client();
+    add(&mut control, 0);
+    control.set_up(&["XDEL log 7-1"]);
+    assert!(control.query("STRLEN sparse").integer() < 1000);
+
+    let cluster = Cluster::start(3);
+    let mut shoal = Client::connect(cluster[1].address);
+    assert_eq!(
+        run(&["copy", &url(first.address), &url(cluster[2].address)]).code,
+        0
+    );
+    assert_eq!(read(&mut shoal), read(&mut control));
+
+    add(&mut control, 50_000);
+    add(&mut shoal, 50_000);
+    assert_eq!(
+        run(&["copy", &url(cluster[3].address), &url(last.address)]).code,
+        0
+    );
+    for client in [&mut control, &mut shoal, &mut last.client()] {
+        add(client, 90_000);
+    }
+    assert_eq!(read(&mut shoal), read(&mut control));
+    assert_eq!(read(&mut last.client()), read(&mut control));
 }
 
 #[test]
@@ -174,7 +231,7 @@ fn keys_that_cannot_be_copied_are_named_and_counted() {
     eval(&mut redis.client(), &[SMALL_KEYS, LARGE_KEYS].concat(), 50);
     let long = "k".repeat(16_385);
     redis.client().pipeline(&[
-        "XADD a\nstream * f v",
+        "XGROUP CREATE a\nstream workers $ MKSTREAM",
         &format!("SET {long} v"),
         "SELECT 16",
         "SET high v",
@@ -188,7 +245,7 @@ fn keys_that_cannot_be_copied_are_named_and_counted() {
     let summary = "50 copied, 0 already in the target, 0 expired or deleted, 8 failed";
     let output = copy(&[&url(redis.address), &url(node.address)], 1, summary);
     for text in [
-        r#""a\nstream" in database 0: unsupported type"#,
+        r#""a\nstream" in database 0: the stream has consumer groups"#,
         r#""zset""#,
         "TOOLARGE",
         &long,

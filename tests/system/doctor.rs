@@ -195,10 +195,10 @@ fn doctor_and_the_log_name_refused_commands_and_a_full_memory() {
     let mut client = Client::connect(cluster[2].address);
     client.pipeline(&[
         "PING",
-        "PFADD seen 1",
-        "PFADD seen 1",
+        "GEOPOS seen 1",
+        "GEOPOS seen 1",
         "CLIENT NO-TOUCH on",
-        "EVAL redis.pcall('xadd','s') 0",
+        "EVAL redis.pcall('xack','s') 0",
     ]);
     client.pipeline(&[
         "SET a 1",
@@ -218,14 +218,14 @@ fn doctor_and_the_log_name_refused_commands_and_a_full_memory() {
 
     let expected = [
         (
-            "PFADD was refused with UNSUPPORTED 2 times on n2",
+            "GEOPOS was refused with UNSUPPORTED 2 times on n2",
             "keep it on Redis",
         ),
         (
             "CLIENT NO-TOUCH was refused with UNSUPPORTED 1 time",
             "turn off the feature",
         ),
-        ("XADD was refused with UNSUPPORTED", "called from a script"),
+        ("XACK was refused with UNSUPPORTED", "called from a script"),
         ("SET failed with OOM", "give them a TTL"),
     ];
     assert!(
@@ -250,7 +250,7 @@ fn refused_command_is_a_warning_and_a_dead_node_is_critical() {
         return;
     }
     let mut cluster = Cluster::start(3);
-    Client::connect(cluster[2].address).query("PFADD seen 1");
+    Client::connect(cluster[2].address).query("GEOPOS seen 1");
     let examine = |node: &Node| {
         let response = node.get("/admin/findings").expect(200);
         let findings = response["findings"].as_array().unwrap().iter();
@@ -261,10 +261,10 @@ fn refused_command_is_a_warning_and_a_dead_node_is_critical() {
         let doctor = run(&["doctor", "--node", &node.address.to_string()]);
         (Vec::from_iter(words).join(" "), doctor.code)
     };
-    assert_eq!(examine(&cluster[1]), ("warning refused PFADD".into(), 0));
+    assert_eq!(examine(&cluster[1]), ("warning refused GEOPOS".into(), 0));
 
     cluster.kill(3);
-    let expected = ("critical dead n3 warning refused PFADD".into(), 1);
+    let expected = ("critical dead n3 warning refused GEOPOS".into(), 1);
     assert!(
         poll(WAIT_TIMEOUT, || examine(&cluster[1]) == expected),
         "{:?}",

@@ -41,6 +41,7 @@ mod overload;
 mod partition;
 mod pipelines;
 mod poison;
+mod products;
 mod pubsub;
 mod quorum;
 mod readiness;

@@ -184,7 +184,7 @@ fn redis_and_http_share_one_keyspace() {
         ("HELLO 3", "{server=redis…"),
         ("HGETALL user", "{name=Alice age=7}"),
     ]);
-    redis.expect(&[("GET none", "null"), ("XLEN a", "-UNSUPPORTED unknown command 'XLEN', with args beginning with: 'a' (shoal has no streams…")]);
+    redis.expect(&[("GET none", "null"), ("XACK a", "-UNSUPPORTED unknown command 'XACK', with args beginning with: 'a' (consumer groups are not supported…")]);
     for (command, alternative) in [
         ("MONITOR", "access-log"),
         ("DUMP a", "shoal copy"),

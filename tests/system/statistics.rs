@@ -431,7 +431,7 @@ fn logs_name_the_client_and_hide_values_and_other_api_keys() {
         start_with_api_keys(&api_keys, &["--slow-log-threshold=0s", "--access-log"]);
 
     app.pipeline(&[
-        "SETBIT k hunter2",
+        "GEOPOS k hunter2",
         "HGETALL none",
         "KEYS *",
         "HSET private f hunter2",
@@ -477,7 +477,7 @@ fn logs_name_the_client_and_hide_values_and_other_api_keys() {
         ("HGETALL", "miss"),
         ("KEYS", "miss"),
         ("HSET", "ok"),
-        ("SETBIT", "error"),
+        ("GEOPOS", "error"),
     ] {
         let line = lines
             .iter()

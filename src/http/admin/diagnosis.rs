@@ -145,6 +145,8 @@ async fn diagnose(edge: &HttpEdge, probes: bool) -> Value {
         "slowest_command": slowest.map(|slow| (slow.command, slow.elapsed.as_micros() as u64)),
         "repair_waiting_slots": node.readings().repair_waiting_slots,
         "blocking_pops": node.metrics.blocking_pops.get(),
+        "eviction_policy": node.eviction_policy().to_string(),
+        "has_data_dir": node.restart.will_save(),
         "timestamp": rfc3339(node.clock.wall()),
     })
 }

@@ -134,15 +134,18 @@ pub(crate) fn write_body(
 }
 
 /// Appends a page of a collection to `out`: an object for a hash, an array of `[member, score]` for
-/// a sorted set, and otherwise an array. Returns `true` if all strings but the scores were
+/// a sorted set, one of `[ID, [field, value, …]]` for a stream, and otherwise an array.
+/// Returns `true` if all strings but the scores and IDs were
 /// base64-encoded.
 ///
 /// Base64 is used if any string is not UTF-8, or if JSON escaping would more than double the page's
 /// size.
 pub(crate) fn write_page(out: &mut Vec<u8>, kind: Kind, page: Page<'_>) -> bool {
     let strings = || packed::iter(page.strings);
-    let is_text = strings().all(|string| str::from_utf8(string).is_ok())
-        && strings().map(json_bytes).sum::<usize>() <= 2 * page.strings.len();
+    let is_text = match kind {
+        Kind::Stream => is_text(strings().skip(1).step_by(2).flat_map(packed::iter), page),
+        _ => is_text(strings(), page),
+    };
     let text = |string| {
         if is_text {
             String::from_utf8_lossy(string)
@@ -161,9 +164,21 @@ pub(crate) fn write_page(out: &mut Vec<u8>, kind: Kind, page: Page<'_>) -> bool 
         Kind::SortedSet => {
             json.collect_seq(pairs.map(|(member, score)| (member, String::from_utf8_lossy(score))))
         }
+        Kind::Stream => {
+            let entry = |(id, fields)| {
+                let fields = Vec::from_iter(packed::iter(fields).map(text));
+                (String::from_utf8_lossy(id), fields)
+            };
+            json.collect_seq(strings().zip(strings().skip(1)).step_by(2).map(entry))
+        }
         _ => json.collect_seq(strings().map(text)),
     };
     !is_text
+}
+
+fn is_text<'a>(strings: impl Iterator<Item = &'a [u8]> + Clone, page: Page<'_>) -> bool {
+    strings.clone().all(|string| str::from_utf8(string).is_ok())
+        && strings.map(json_bytes).sum::<usize>() <= 2 * page.strings.len()
 }
 
 /// An upper bound on what [`write_page`] appends for the page in `entry`. Punctuation matters only

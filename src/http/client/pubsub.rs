@@ -80,9 +80,14 @@ pub(crate) async fn subscribe(
     let mut subscriber = edge.subscriber(edge.node.pubsub.broker(), &principal);
     for (namespace, name) in topics(&uri)? {
         edge.check_subscriptions::<ApiError>(&principal, namespace, std::slice::from_ref(&name))?;
+        let needs_confirmation = namespace.has_notifications(&name);
         subscriber
             .subscribe(namespace, &[name])
             .map_err(NodeError::from)?;
+        if needs_confirmation {
+            let confirmed = edge.node.notifications.confirm().await;
+            confirmed.map_err(|error| NodeError::Overloaded(error.to_string()))?;
+        }
     }
 
     let first = event("subscribed", &json!({"node_id": edge.node.id()}));

@@ -37,6 +37,7 @@ export function collection({ type, value, encoding }, offset) {
     hash: [['field', 'wrapped', ([field]) => cell(field)], ['value', 'wrapped', ([, item]) => cell(item)]],
     zset: [['member', 'wrapped', ([member]) => cell(member)], ['score', 'number', ([, score]) => score]],
     list: [['index', null, (_, index) => `${offset + index}`], ['value', 'wrapped', cell]],
+    stream: [['entryId', null, ([id]) => id], ['value', 'wrapped', ([, fields]) => fields.map((string, index) => `${cell(string)}${index % 2 ? '\n' : ': '}`).join('').trimEnd()]],
     set: [['member', 'wrapped', cell]],
   };
   return h('div', { id: 'collection', class: 'scroll', tabindex: 0, role: 'group', 'aria-label': t('value') },

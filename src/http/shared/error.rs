@@ -297,7 +297,9 @@ impl From<Denial> for ApiError {
             )),
             Denial::UnknownKey => ApiError::unauthorized(denial.to_string()),
             Denial::NoKeys => ApiError::new(StatusCode::FORBIDDEN, "no_keys", denial.to_string()),
-            Denial::Right { .. } | Denial::Prefix { .. } => ApiError::forbidden(denial.to_string()),
+            Denial::Right { .. } | Denial::Prefix { .. } | Denial::ReservedChannel => {
+                ApiError::forbidden(denial.to_string())
+            }
         }
     }
 }

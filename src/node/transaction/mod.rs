@@ -41,7 +41,9 @@ use super::memory::ReplyMemory;
 use super::operation::Operation;
 use super::share::Share;
 use super::wave::Wave;
-use crate::commands::{Abort, Access, Call, Program, Replies, Reply, ReplySize, Workspace};
+use crate::commands::{
+    Abort, Access, Call, Program, Replies, Reply, ReplySize, StreamRead, Workspace,
+};
 use crate::link::BATCH_BYTES_MAX;
 use crate::pubsub::Message;
 use crate::replication::transaction::Verdict;
@@ -313,6 +315,11 @@ impl Transaction {
         if call.keys().len() == 1 || omitted.is_empty() {
             self.is_expensive |= call.keys().len() > CHEAP_KEYS_MAX;
             return self.run_alone(call).await;
+        }
+
+        if let Some(Ok(read)) = call.is_stream_read().then(|| StreamRead::new(call)) {
+            let replies = self.run_by_key(&Vec::from_iter(read.parts())).await?;
+            return Ok(StreamRead::join(replies.into_iter()).unwrap_or_else(Reply::Error));
         }
 
         if let Some(lookups) = self

@@ -9,7 +9,7 @@ use shoal_replication::local::Command;
 use shoal_replication::logs::{self, Body, Change, Input, Output, RequestId};
 use shoal_replication::{Instance, Purge, control};
 use shoal_store::{DropReason, Dropped, Sweep};
-use shoal_types::{Entry, Key, Slot, Value, is_injected};
+use shoal_types::{Entry, Events, Key, Slot, Value, is_injected};
 use smallvec::smallvec;
 
 use super::{LockedShard, State};
@@ -79,6 +79,10 @@ impl LockedShard<'_> {
 
         self.state.outputs.shrink_to(SPARE_OUTPUTS);
         self.state.dropped.shrink_to(SPARE_OUTPUTS);
+    }
+
+    pub(crate) fn has_replicas(&self) -> bool {
+        self.state.logs.has_replicas()
     }
 
     /// Frees the entries of a slot, unless this node has a replica of it.
@@ -303,6 +307,13 @@ impl LockedShard<'_> {
             }
             Output::Committed(..) if is_injected("change-before-commit") => {}
             Output::Committed(slot, record) => context.journal.record(slot, &record.change),
+            Output::HandedOver(..) if is_injected("handover-is-silent") => {}
+            Output::HandedOver(slot, records) => {
+                for record in records {
+                    context.journal.record(slot, &record.change);
+                }
+            }
+            Output::Abandoned(slot) => context.journal.record_loss(slot),
             Output::Reply(slot, id, Recorded(result)) => self.answer(slot, id, result),
             Output::Passed(slot, id) => self.answer(slot, id, Ok(Outcome::Acknowledged)),
             Output::Retry(slot, id) => _ = self.state.answers.remove(&(id, slot)),
@@ -395,6 +406,7 @@ impl LockedShard<'_> {
             entry,
             key: victim.key,
             delta: None,
+            events: Events::default(),
         };
         self.feed(Input::Restore(slot, Effects::Writes(smallvec![effect])));
     }
@@ -435,6 +447,7 @@ impl LockedShard<'_> {
         }
 
         let context = &self.shards.context;
+        context.journal.record_loss(slot);
         if !is_injected("silent-loss") {
             context
                 .losses
@@ -446,7 +459,12 @@ impl LockedShard<'_> {
         }
     }
 
-    fn apply_effect(&mut self, Effect { key, entry, delta }: &Effect) {
+    fn apply_effect(
+        &mut self,
+        Effect {
+            key, entry, delta, ..
+        }: &Effect,
+    ) {
         let Some(entry) = entry else {
             return self.store.remove(key, self.now);
         };

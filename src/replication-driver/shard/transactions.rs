@@ -249,7 +249,9 @@ impl LockedShard<'_> {
 
         let adds_data = self.check(slot, &writes)?;
         let effects: SmallVec<_> = writes.into_iter().map(Effect::from).collect();
-        let cost = |Effect { key, entry, delta }: &Effect| {
+        let cost = |Effect {
+                        key, entry, delta, ..
+                    }: &Effect| {
             Some(
                 cost_of(key, entry.as_ref()?)
                     + delta.as_ref().map_or(0, |delta| delta.value_bytes()),

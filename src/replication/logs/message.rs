@@ -99,8 +99,13 @@ pub enum Output<P: Payload> {
     /// the entry.
     Apply(Slot, Arc<Record<P>>),
     /// Every member has a record of [`Output::Apply`], so no read can miss it any more. Only the
-    /// primary reports this, before the reply, and not for the records that an election carries on.
+    /// primary reports this, before the reply.
     Committed(Slot, Arc<Record<P>>),
+    /// Like [`Output::Committed`], for the records that this node had in flight as the primary. An
+    /// election has continued its log, and has ended.
+    HandedOver(Slot, Vec<Arc<Record<P>>>),
+    /// This node does not know what has become of those records, and never reports them.
+    Abandoned(Slot),
     /// Answer a write.
     Reply(Slot, RequestId, P::Reply),
     /// Answer the request that waits for a [barrier](super::Logs::barrier).

@@ -297,6 +297,11 @@ impl<P: Payload> Logs<P> {
         self.replica(slot).is_some()
     }
 
+    /// Returns whether this node is a member or a learner of any slot of the shard.
+    pub fn has_replicas(&self) -> bool {
+        self.replicas.iter().any(Option::is_some)
+    }
+
     /// Returns whether a tick has nothing to do.
     pub fn is_idle(&self) -> bool {
         self.watched.is_empty() && self.shared.locks.is_empty() && self.shared.decisions.is_empty()
@@ -451,7 +456,7 @@ impl<P: Payload> Logs<P> {
             Command::Retire(epoch)
                 if replica.is_some_and(|replica| replica.row().epoch < epoch) =>
             {
-                self.with_replica(slot, outputs, |replica, turn| replica.fence(turn, epoch));
+                self.with_replica(slot, outputs, |replica, turn| replica.retire(turn, epoch));
                 self.remove(slot, outputs);
             }
             Command::Learn(row) if replica.is_none() => {

@@ -88,8 +88,14 @@ impl<P: Payload> Primary<P> {
         log.has_write_after(self.committed)
     }
 
-    /// Returns the waiting requests to their coordinators.
-    pub(super) fn step_down(&self, slot: Slot, log: &Log<P>, outputs: &mut Vec<Output<P>>) {
+    /// Returns the waiting requests to their coordinators. Its result is what the uncommitted records
+    /// have done to the store.
+    pub(super) fn step_down(
+        &mut self,
+        slot: Slot,
+        log: &Log<P>,
+        outputs: &mut Vec<Output<P>>,
+    ) -> Vec<Arc<Record<P>>> {
         let writes = log
             .between(self.committed, log.end())
             .filter_map(|record| Some(record.completion.as_ref()?.id));
@@ -98,6 +104,11 @@ impl<P: Payload> Primary<P> {
                 .chain(self.barriers.iter().map(|(_, id)| *id))
                 .map(|id| Output::Retry(slot, id)),
         );
+
+        let uncommitted = log.between(self.committed, log.end());
+        uncommitted
+            .filter_map(|record| self.take_applied(record))
+            .collect()
     }
 
     pub(super) fn receive(
@@ -249,12 +260,7 @@ impl<P: Payload> Primary<P> {
     fn advance(&mut self, turn: &mut Turn<P>, log: &mut Log<P>) {
         let committed = self.acknowledged_by(log, |follower| follower.delays_replies(turn));
         for record in log.between(self.committed, committed) {
-            let applied = match record.change {
-                Change::None | Change::Prepare(_) => None,
-                Change::End(..) => self.endings.pop_front(),
-                _ => Some(record.clone()),
-            };
-            if let Some(applied) = applied {
+            if let Some(applied) = self.take_applied(record) {
                 turn.outputs.push(Output::Committed(turn.slot, applied));
             }
             if let Some(Completion { id, reply, .. }) = &record.completion {
@@ -273,6 +279,15 @@ impl<P: Payload> Primary<P> {
         );
         self.committed = committed;
         turn.shared.backlog_bytes -= log.trim(self.acknowledged_by(log, |_| true));
+    }
+
+    /// Returns what the first record that has not been reported has done to the store.
+    fn take_applied(&mut self, record: &Arc<Record<P>>) -> Option<Arc<Record<P>>> {
+        match record.change {
+            Change::None | Change::Prepare(_) => None,
+            Change::End(..) => self.endings.pop_front(),
+            _ => Some(record.clone()),
+        }
     }
 
     fn acknowledged_by(&self, log: &Log<P>, counts: impl Fn(&&Follower) -> bool) -> u64 {

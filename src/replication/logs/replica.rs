@@ -37,6 +37,16 @@ pub(super) struct Replica<P: Payload> {
     lineage: Lineage,
     /// The keys that this node has evicted, but that the primary may still have.
     pending: BTreeSet<P::Key>,
+    /// Boxed, because it is rare.
+    handover: Option<Box<Handover<P>>>,
+}
+
+/// The records that a primary had in flight when it was fenced.
+#[derive(Clone, Debug, Hash)]
+struct Handover<P: Payload> {
+    records: Vec<Arc<Record<P>>>,
+    /// The last epoch that this node has proposed with its own log.
+    proposed: Option<Epoch>,
 }
 
 #[derive(Clone, Debug, Hash)]
@@ -111,6 +121,7 @@ impl<P: Payload> Replica<P> {
             started_at: 0,
             lineage: Lineage::default(),
             pending: BTreeSet::new(),
+            handover: None,
         }
     }
 
@@ -258,16 +269,28 @@ impl<P: Payload> Replica<P> {
 
     pub(super) fn fence(&mut self, turn: &mut Turn<P>, epoch: Epoch) {
         self.promised = self.promised.max(epoch);
-        if let Role::Primary(primary) = &self.role
+        if let Role::Primary(primary) = &mut self.role
             && epoch > self.row.epoch
         {
-            primary.step_down(turn.slot, &self.log, turn.outputs);
+            let records = primary.step_down(turn.slot, &self.log, turn.outputs);
+            if !records.is_empty() {
+                let proposed = None;
+                self.handover = Some(Box::new(Handover { records, proposed }));
+            }
             turn.shared.locks.clear(
                 turn.slot,
                 turn.shared.config.has(Condition::IntentsSurvive),
                 turn.outputs,
             );
             self.role = Role::Member;
+        }
+    }
+
+    /// Notes that `epoch` was committed without this node.
+    pub(super) fn retire(&mut self, turn: &mut Turn<P>, epoch: Epoch) {
+        self.fence(turn, epoch);
+        if self.handover.as_ref().and_then(|own| own.proposed) == Some(epoch) {
+            self.finish_handover(turn);
         }
     }
 
@@ -302,6 +325,9 @@ impl<P: Payload> Replica<P> {
         to: Instance,
         after: Position,
     ) {
+        if let Some(handover) = &mut self.handover {
+            handover.proposed = Some(plan.row.epoch);
+        }
         if to == turn.shared.config.me {
             return self.start(turn, plan, after, &[]);
         }
@@ -344,6 +370,7 @@ impl<P: Payload> Replica<P> {
     }
 
     pub(super) fn activate(&mut self, turn: &mut Turn<P>) {
+        self.finish_handover(turn);
         self.trim(turn, self.started_at);
         if self.primary == turn.shared.config.me {
             self.role = Role::Primary(Primary::new(&self.row, self.started_at));
@@ -355,12 +382,22 @@ impl<P: Payload> Replica<P> {
 
     /// Frees everything that counts against the shard's bound.
     pub(super) fn clear(&mut self, turn: &mut Turn<P>) {
+        if self.handover.take().is_some() {
+            turn.outputs.push(Output::Abandoned(turn.slot));
+        }
         self.trim(turn, u64::MAX);
         turn.shared.backlog_bytes -= self.pending.iter().map(P::key_bytes).sum::<usize>();
         self.pending.clear();
         turn.shared.results.remove_slot(turn.slot);
         turn.shared.locks.clear(turn.slot, false, turn.outputs);
         turn.shared.decisions.remove_slot(turn.slot);
+    }
+
+    fn finish_handover(&mut self, turn: &mut Turn<P>) {
+        if let Some(handover) = self.handover.take() {
+            turn.outputs
+                .push(Output::HandedOver(turn.slot, handover.records));
+        }
     }
 
     /// Replaces all but the entries with what the primary has, or what was saved.

@@ -9,8 +9,11 @@
 //! more than a thousand keys is not atomic.
 
 use super::{Call, Plan, Planned, first, reply};
-use crate::commands::{self, BULK_DELETES, BlockingPop, Error, Flags, Program, Reply, Spec};
+use crate::commands::{
+    self, BULK_DELETES, BlockingPop, Error, Flags, Program, Reply, Spec, StreamRead,
+};
 use crate::node::{Action, BATCH_OPERATIONS_MAX, Operation};
+use crate::resp::blocking::Blocking;
 use crate::resp::error::CommandResult;
 use crate::resp::requester::Requester;
 use crate::security::Right;
@@ -27,6 +30,7 @@ pub(super) fn planner(spec: &Spec) -> fn(&mut Call<'_, '_>) -> Planned {
         "del" | "unlink" => del,
         "exists" | "touch" => exists,
         "object" => object,
+        "xread" => xread,
         _ if spec.flags.contains(Flags::BLOCKING) => block,
         _ => run,
     }
@@ -74,7 +78,19 @@ pub(in crate::resp) fn action(
 fn block(call: &mut Call<'_, '_>) -> Planned {
     let pop = BlockingPop::new(&parse(call)?)?;
     call.session.requester()?.check_call(pop.call())?;
-    Ok(Plan::Block(Box::new(pop)))
+    Ok(Plan::Block(Box::new(Blocking::Pop(pop))))
+}
+
+fn xread(call: &mut Call<'_, '_>) -> Planned {
+    let (requester, read) = (call.session.requester()?, StreamRead::new(&parse(call)?)?);
+    if !read.is_blocking {
+        return Ok(Plan::Run(
+            action(requester, read.call().clone())?,
+            Box::new(first),
+        ));
+    }
+    requester.check_call(read.call())?;
+    Ok(Plan::Block(Box::new(Blocking::Read(read))))
 }
 
 fn get(call: &mut Call<'_, '_>) -> Planned {

@@ -23,7 +23,7 @@ const SUBCOMMANDS: &str = "client|caching client|getname client|getredir client|
     command|getkeys command|info command|list config|get config|resetstat config|set function|flush function|load \
     latency|histogram latency|latest memory|stats memory|usage object|encoding object|freq object|idletime \
     object|refcount pubsub|channels pubsub|numpat pubsub|numsub pubsub|shardchannels pubsub|shardnumsub \
-    script|exists script|flush script|kill script|load slowlog|get slowlog|len slowlog|reset";
+    script|exists script|flush script|kill script|load slowlog|get slowlog|len slowlog|reset xinfo|stream";
 /// More than the length of any name.
 const NAME_BYTES_MAX: usize = 32;
 

@@ -40,19 +40,6 @@ pub(super) fn change(call: &mut Call<'_, '_>) -> Planned {
         command.ends_with("unsubscribe"),
     );
 
-    // Such a subscriber would wait forever, and keep what it has cached.
-    let is_reserved = |name: &[u8]| {
-        ["__keyspace", "__keyevent", "__key*"]
-            .iter()
-            .any(|prefix| name.starts_with(prefix.as_bytes()))
-    };
-    if !is_removal && names.iter().any(|name| is_reserved(name)) {
-        return Err(Error::with_code(
-            Error::UNSUPPORTED,
-            "shoal has no keyspace notifications; use CLIENT TRACKING with BCAST",
-        ));
-    }
-
     // The Sentinel port has no data, and only its own channel.
     if !is_removal && call.session.port != Port::Sentinel {
         // Every API key may listen for its own invalidations.

@@ -16,6 +16,7 @@ const HELLO_VERSION: &str = "7.4.0";
 /// Maximum number of `CONFIG GET` patterns. This bounds CPU time, because each pattern is matched
 /// against every setting.
 const PATTERNS_MAX: usize = 32;
+const NOTIFICATIONS_SETTING: &str = "notify-keyspace-events";
 
 /// `HELLO [version [AUTH username api-key] [SETNAME name]]`
 pub(super) fn hello(call: &mut Call<'_, '_>) -> Planned {
@@ -223,7 +224,7 @@ fn describe(spec: &Spec) -> Reply {
 
     let flags = [flag]
         .into_iter()
-        .chain(spec.keys.count.map(|_| "movablekeys"));
+        .chain(spec.keys.are_movable().then_some("movablekeys"));
     let (flags, categories) = (
         Reply::Array(flags.map(Reply::status).collect()),
         Reply::Array(vec![Reply::status(category)]),
@@ -260,6 +261,10 @@ fn keys(call: &Call<'_, '_>) -> Result<impl Iterator<Item = usize> + use<>, Erro
 }
 
 pub(super) fn config(call: &mut Call<'_, '_>) -> Planned {
+    // Spring Session fails to start if it cannot turn notifications on. They always are.
+    if call.len() == 4 && call.keyword(1) == "set" && call.keyword(2) == NOTIFICATIONS_SETTING {
+        return reply(Reply::OK);
+    }
     if call.keyword(1) != "get" || call.len() < 3 {
         return Err(Error::unsupported(
             "only CONFIG GET is supported; change the configuration file, and run `shoal reload`, whose log says if a restart is needed",
@@ -281,7 +286,7 @@ pub(super) fn config(call: &mut Call<'_, '_>) -> Planned {
             "maxmemory-policy",
             shared.edge.node.eviction_policy().to_string(),
         ),
-        ("notify-keyspace-events", String::new()),
+        (NOTIFICATIONS_SETTING, "AKE".into()),
         ("proto-max-bulk-len", shared.value_bytes_max.to_string()),
         ("save", String::new()),
         (

@@ -7,12 +7,14 @@ import json
 import subprocess
 import sys
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
 URL = "redis://127.0.0.1:6379"
 THREADS = ThreadPoolExecutor(4)
+JOBS = 2000
 
 
 def limits():
@@ -157,9 +159,64 @@ def channels_core():
         yield {"both members receive each message in order": lambda name: runner.run(chat(name))}
 
 
+def runs(name):
+    """Waits for the jobs that count their runs in the hash `name`. Returns how many have run how often."""
+    import redis
+
+    client, deadline = redis.from_url(URL), time.monotonic() + 180
+    while client.hlen(name) < JOBS and time.monotonic() < deadline:
+        time.sleep(0.2)
+    return Counter(map(int, client.hvals(name)))
+
+
+def rq():
+    import redis
+    from rq import Queue
+    from rq_jobs import count
+
+    def jobs(name):
+        last = [Queue(connection=client).enqueue(count, name, number) for number in range(JOBS)][-1]
+        return {"last result": last.latest_result(timeout=180).return_value, "runs": runs(name)}
+
+    client = redis.from_url(URL)
+    command = [Path(sys.executable).with_name("rq"), "worker", "--quiet"]
+    start = lambda: subprocess.Popen(command, cwd=Path(__file__).parent, stdout=sys.stderr, env={"PYTHONDONTWRITEBYTECODE": "1"})
+    with start() as first, start() as second:
+        yield {f"each of {JOBS} jobs runs once": jobs}
+        first.kill()
+        second.kill()
+
+
+def bullmq():
+    import redis.asyncio
+    from bullmq import Queue, Worker
+
+    async def count(job, _):
+        await client.hincrby(job.name, job.data, 1)
+
+    async def start():
+        options = {"connection": URL, "prefix": "{bull}"}
+        return redis.asyncio.from_url(URL), Queue("jobs", options), Worker("jobs", count, {**options, "concurrency": 4})
+
+    async def jobs(name):
+        for number in range(JOBS):
+            await queue.add(name, number + 1)
+        return await asyncio.to_thread(runs, name)
+
+    with asyncio.Runner() as runner:
+        client, queue, worker = runner.run(start())
+        yield {f"each of {JOBS} jobs runs once": lambda name: runner.run(jobs(name))}
+        runner.run(worker.close(force=True))
+
+
 def celery():
     from celery import chord
-    from tasks import app, double, total
+    from tasks import app, count, double, total
+
+    def many(name):
+        for number in range(JOBS):
+            count.delay(name, number)
+        return runs(name)
 
     def jobs(name):
         result = chord(double.s(name, number) for number in range(10))(total.s())
@@ -167,7 +224,7 @@ def celery():
 
     command = [sys.executable, "-m", "celery", "--app=tasks", "worker", "--pool=threads", "--concurrency=4", "--loglevel=warning"]
     with subprocess.Popen(command, cwd=Path(__file__).parent, stdout=sys.stderr, env={"PYTHONDONTWRITEBYTECODE": "1"}) as worker:
-        yield {"chord of 10 tasks": jobs}
+        yield {"chord of 10 tasks": jobs, f"each of {JOBS} jobs runs once": many}
         worker.kill()
 
 
@@ -215,6 +272,30 @@ def traefik(binary):
         while process.poll() is None and attempt(status, "probe") != 200:
             time.sleep(0.05)
         yield {"rate limit admits 5 of 12": lambda name: list(THREADS.map(status, [name] * 12)).count(200)}
+        process.kill()
+
+
+def traefik_provider(binary):
+    import redis
+
+    def status(path):
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", 8000)) as connection:
+            connection.request("GET", f"/{path}")
+            return connection.getresponse().status
+
+    def follows(name):
+        client.set("traefik/http/routers/only/rule", f"Path(`/{name}`)")
+        deadline = time.monotonic() + 20
+        while attempt(status, name) != 200 and time.monotonic() < deadline:
+            time.sleep(0.02)
+        return [status(name), status("other")]
+
+    client = redis.from_url(URL)
+    client.set("traefik/http/routers/only/service", "ping@internal")
+    flags = ["--entrypoints.web.address=127.0.0.1:8000", "--ping.manualrouting", "--providers.redis.endpoints=127.0.0.1:6379"]
+    flags += ["--providers.providersThrottleDuration=10ms", "--global.checknewversion=false"]
+    with subprocess.Popen([binary, *flags], stdout=sys.stderr) as process:
+        yield {"only the changed route is served": follows}
         process.kill()
 
 

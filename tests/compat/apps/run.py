@@ -27,7 +27,7 @@ PYTHON, TRAEFIK = WORK / "venv/bin/python", WORK / "traefik/bin/traefik"
 # redis-py caches only with Redis 7.4 or later, which Debian does not have.
 REDIS = WORK / "redis/bin/redis-server"
 PACKAGES = ["limits==5.8.0", "channels-redis==4.3.0", "redis==7.4.1", "django==5.2.7", "django-cacheops==7.2", "django-redisboard==9.0.0"]
-PACKAGES += ["celery==5.7.0"]
+PACKAGES += ["celery==5.7.0", "rq==3.1.0", "bullmq==3.4.4"]
 QUICK = {
     "laravel": ["php", HERE / "laravel.php"],
     "symfony": ["php", HERE / "symfony.php"],
@@ -39,12 +39,15 @@ QUICK = {
     "channels-core": [PYTHON, HERE / "checks.py", "channels_core"],
     "celery": [PYTHON, "-B", HERE / "checks.py", "celery"],
     "sidekiq": ["ruby", HERE / "sidekiq.rb"],
+    "rq": [PYTHON, "-B", HERE / "checks.py", "rq"],
+    "bullmq": [PYTHON, HERE / "checks.py", "bullmq"],
     "client-cache": [PYTHON, HERE / "checks.py", "client_cache"],
     "traefik": [PYTHON, HERE / "checks.py", "traefik", TRAEFIK],
+    "traefik-provider": [PYTHON, HERE / "checks.py", "traefik_provider", TRAEFIK],
 }
 ALL = {**QUICK, "rails": ["ruby", HERE / "rails.rb"]}
-# Symfony's tag-aware cache refuses a server that may evict its tags.
-POLICY = "volatile-lru"
+# These run with the settings of docs/queues.md. Each round has 2000 jobs, and a killed node is replaced by a new one.
+QUEUES = ["celery", "sidekiq", "rq", "bullmq"]
 # Long enough for a killed node to be declared dead.
 DOWN_S = 3
 
@@ -73,12 +76,17 @@ def application(name, log):
         yield run_round
 
 
+def policy(name):
+    # Symfony's tag-aware cache refuses a server that may evict its tags.
+    return "noeviction" if name in QUEUES else "volatile-lru"
+
+
 def is_error(result):
     return isinstance(result, dict) and "error" in result
 
 
 def with_redis(name, log):
-    command = [REDIS, "--port", str(PORTS[0]), "--save", "", "--maxmemory-policy", POLICY]
+    command = [REDIS, "--port", str(PORTS[0]), "--save", "", "--maxmemory-policy", policy(name)]
     with subprocess.Popen(command, stdout=log, cwd=WORK) as redis, contextlib.ExitStack() as stack:
         stack.callback(redis.kill)
         while subprocess.run(["redis-cli", "-p", str(PORTS[0]), "ping"], capture_output=True).returncode:
@@ -95,22 +103,33 @@ def kill_in_turn(nodes):
         nodes.wait(3)
 
 
+def replace_one(nodes):
+    time.sleep(1)
+    nodes.kill(PORTS[1])
+    time.sleep(DOWN_S)
+    nodes.start(PORTS[3])
+    nodes.wait(3)
+
+
 def check(name):
     with open(WORK / f"{name}.log", "w") as log:
         expected = with_redis(name, log)
         assert expected and not any(map(is_error, expected.values())), f"{name} fails with Redis: {expected}"
-        with Nodes(log, f"--eviction-policy={POLICY}") as nodes, application(name, log) as run_round, ThreadPoolExecutor() as threads:
-            rounds, kills = [run_round()], threads.submit(kill_in_turn, nodes)
+        is_queue = name in QUEUES
+        flags = [f"--eviction-policy={policy(name)}", *["--quorum=2"] * is_queue]
+        with Nodes(log, *flags) as nodes, application(name, log) as run_round, ThreadPoolExecutor() as threads:
+            rounds, kills = [run_round()], threads.submit(replace_one if is_queue else kill_in_turn, nodes)
             while not kills.done():
                 rounds.append(run_round())
-            rounds.append(run_round())
+            if not is_queue:
+                rounds.append(run_round())
     kills.result()
     for results in rounds:
         for title, wanted in expected.items():
             seen = results[title]
             assert seen == wanted, f"{name}: {title}\n  shoal: {seen}\n  Redis: {wanted}"
     lines = "".join(f"  {title}: {json.dumps(result)}\n" for title, result in expected.items())
-    print(f"{name}: {len(rounds)} rounds as with Redis, through 2 kills\n{lines}", end="")
+    print(f"{name}: {len(rounds)} rounds as with Redis, through {'a kill and a join' if is_queue else '2 kills'}\n{lines}", end="")
 
 
 def main():
@@ -119,7 +138,7 @@ def main():
         return check(names[0])
     fetch()
     if "--fetch" not in sys.argv:
-        run = lambda name: subprocess.run(in_namespace("--inside", name), timeout=300).returncode
+        run = lambda name: subprocess.run(in_namespace("--inside", name), timeout=600).returncode
         sys.exit(any([run(name) for name in (ALL if names == ["all"] else names or QUICK)]))
 
 

@@ -3,10 +3,12 @@
 require "json"
 require "sidekiq"
 
-class Double
+JOBS = 2000
+
+class Count
   include Sidekiq::Worker
 
-  def perform(name, number) = Sidekiq.redis { |redis| redis.rpush(name, number * 2) }
+  def perform(name, number) = Sidekiq.redis { |redis| redis.hincrby(name, number, 1) }
 end
 
 unless Sidekiq.server?
@@ -16,10 +18,12 @@ unless Sidekiq.server?
   at_exit { Process.kill("KILL", worker) }
 
   results = lambda do |name|
-    10.times { |number| Double.perform_async(name, number) }
-    Sidekiq.redis { |redis| Array.new(10) { Integer(redis.blpop(name, timeout: 20)&.last) }.sort + redis.lrange(name, 0, -1) }
+    JOBS.times { |number| Count.perform_async(name, number) }
+    deadline = Time.now + 180
+    sleep(0.2) while Sidekiq.redis { |redis| redis.hlen(name) } < JOBS && Time.now < deadline
+    Sidekiq.redis { |redis| redis.hvals(name) }.tally
   end
   $stdin.each_line(chomp: true) do |name|
-    puts JSON.generate("each of 10 jobs runs once" => (results.call(name) rescue { error: $!.inspect }))
+    puts JSON.generate("each of #{JOBS} jobs runs once" => (results.call(name) rescue { error: $!.inspect }))
   end
 end

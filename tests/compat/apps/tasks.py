@@ -15,3 +15,8 @@ def double(name, number):
 @app.task
 def total(numbers):
     return sum(numbers)
+
+
+@app.task
+def count(name, number):
+    app.backend.client.hincrby(name, number, 1)

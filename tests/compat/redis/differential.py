@@ -28,8 +28,11 @@ FLOATS = [0, 1, -1, 0.5, -2.25, "1e3", "inf", "nan", "", "a"]
 SCORE_BOUNDS = [0, 0, 1, 2, 50, -1, -1, -3, "(0", "(1", 0.5, "-inf", "+inf", "(inf", "nan"]
 NAME_BOUNDS = ["-", "+", "[b", "-", "+", "(b", "[", "[m2", "(m150", "a"]
 LEX_KEY = "{t}lex"
+# shoal always writes the dense encoding, so only HyperLogLog commands use these.
+HLL_KEYS = ["{t}h1", "{t}h2", "h3"]
+IDS = [0, 1, 2, "2-1", "2-2", 5, "7-0", 300, "-", "+", "(2", "(0", "(2-1", "$", f"{2**64 - 1}-{2**64 - 1}", "1-x", ""]
 # The command that adds members, for each group of COMMAND DOCS.
-FILLS = {"hash": "hset", "list": "rpush", "set": "sadd", "sorted-set": "zadd"}
+FILLS = {"hash": "hset", "list": "rpush", "set": "sadd", "sorted-set": "zadd", "hyperloglog": "pfadd"}
 # Commands without keys that are worth comparing.
 OTHERS = [["dbsize"], ["dbsize"], ["keys", "*"], ["keys", "{t}?"], ["select", 0], ["select", 0], ["select", 1], ["flushdb"], ["ping"]]
 # Runs its arguments as a command. The variants first read another key, or leave the slot.
@@ -60,7 +63,7 @@ class Connection:
         if kind in "*%~" and rest != "-1":
             return kind, [self.read() for _ in range(int(rest) * (2 if kind == "%" else 1))]
         if kind in "$=" and rest != "-1":
-            return kind, self.file.read(int(rest) + 2)[:-2].decode()
+            return kind, self.file.read(int(rest) + 2)[:-2].decode("latin-1")
         return kind, int(rest) if kind in ":*$" else Error(rest) if kind == "-" else rest
 
 
@@ -80,7 +83,7 @@ class Generator:
         names = [name for name, _, flags, first_key, *_ in rows if first_key or "movablekeys" in flags]
         docs = plain(redis.send([["command", "docs", *names]])[0])
         print("not in this Redis:", *sorted(set(names) - set(docs)))
-        self.grammars, self.group = [], "string"
+        self.grammars, self.group, self.last_ms = [], "string", 0
         for name, doc in sorted(docs.items()):
             for full_name, variant in sorted(doc.get("subcommands", {name: doc}).items()):
                 if any(argument["type"] in ("key", "block") for argument in variant.get("arguments", [])):
@@ -95,7 +98,7 @@ class Generator:
         if self.random.random() < 0.03:
             return self.random.choice(OTHERS)
         if self.random.random() < 0.005:
-            self.group = self.random.choice([*FILLS, "string"])
+            self.group = self.random.choice([*FILLS, "string", "bitmap", "stream"])
             return ["flushall"]
         if self.group in FILLS and self.random.random() < 0.1:
             return self.fill()
@@ -114,15 +117,26 @@ class Generator:
         if self.name == "lset" and command[2] in (2**63 - 1, -(2**63)):
             # Redis 7.2.4 cuts the index to 32 bits, and overwrites an item.
             command[2] = 700
+        if self.name.startswith("x"):
+            command = self.for_streams(command)
         if len(words) == 1 and self.random.random() < 0.1:
             # Only words, because a small number could become a TTL that races with the test.
             return self.random.choice([command[:-1], command + [self.random.choice(self.tokens)], command + ["junk"]])
         return command
 
+    def for_streams(self, command):
+        """Leaves out what docs/compatibility.md lists under "Streams"."""
+        if self.name == "xsetid":
+            return [*command[:2], self.random.choice([f"{2**64 - 1}-{2**64 - 1}", "junk"])]
+        if self.name == "xread" and self.random.random() < 0.9:
+            keys = self.random.sample(KEYS, self.random.choice([1, 1, 2]))
+            command[command.index("STREAMS") + 1 :] = keys + [self.value("string", "id") for _ in keys]
+        return [{"*": self.value("string", "new-id"), "~": "="}.get(word, word) for word in command]
+
     def fill(self):
         """Adds members, at times enough to make the collection a tree, or too large for a transaction to copy."""
         choice, key = self.random.choice, self.random.choice(KEYS + [LEX_KEY] * (self.group == "sorted-set"))
-        command = [FILLS[self.group], key]
+        command = [FILLS[self.group], choice(HLL_KEYS) if self.group == "hyperloglog" else key]
         padding = choice(["", "." * 40])
         for _ in range(choice([2, 5, 5, 400, 400])):
             member, score = choice([choice(STRINGS), f"m{self.random.randrange(300)}{padding}"]), 0 if key == LEX_KEY else choice(FLOATS[:7])
@@ -144,6 +158,18 @@ class Generator:
 
     def value(self, kind, name):
         choice = self.random.choice
+        if self.name.startswith("pf") and kind == "key":
+            return choice(HLL_KEYS + KEYS[:1] * (self.name == "pfcount"))
+        if name == "new-id":
+            self.last_ms += choice([0, 0, 1])
+            return f"{self.last_ms % 9}-*"
+        if self.name.startswith("x") and name.lower() in ("id", "start", "end", "threshold"):
+            # Redis 7.4 has added the + of XREAD.
+            return choice([id for id in IDS if (id, self.name) != ("+", "xread")])
+        if self.name == "xread" and name == "milliseconds":
+            return choice([1] * 8 + [-1, "soon"])
+        if self.name.startswith("bitfield") and name in ("encoding", "offset"):
+            return choice(["u1", "u8", "i5", "i16", "u63", "i64", "u64"] if name == "encoding" else [0, 0, 3, 13, "#1", "#70", -1])
         if kind == "unix-time" or "seconds" in name:
             seconds = 100 * self.random.randrange(10, 10**6) + (2 * 10**9 if kind == "unix-time" else 0)
             return choice([seconds * (1000 if "milli" in name else 1)] * 8 + [0, -1, "soon", 2**63])
@@ -189,6 +215,11 @@ def differ_in_order(name, ours, theirs):
     return width and unordered(ours, width) == unordered(theirs, width)
 
 
+def has_fewer_fields(ours, theirs):
+    fields = lambda reply: {repr(pair) for pair in zip(reply[1][::2], reply[1][1::2])}
+    return ours[0] == theirs[0] and isinstance(ours[1], list) and fields(ours) <= fields(theirs)
+
+
 def is_close(ours, theirs, **tolerance):
     return ours[0] == theirs[0] and ours[0] in ":$" and math.isclose(float(ours[1]), float(theirs[1]), **tolerance)
 
@@ -208,8 +239,9 @@ DIFFERENCES = {
         False,
     ),
     "Internals": (
-        lambda name, ours, theirs: name in ("object", "memory")
-        and (shape(ours) == shape(theirs) or re.search("UNSUPPORTED OBJECT FREQ", str(ours))),
+        lambda name, ours, theirs: (name in ("object", "memory") and shape(ours) == shape(theirs))
+        or (name == "xinfo" and has_fewer_fields(ours, theirs))
+        or re.search("UNSUPPORTED (OBJECT FREQ|XINFO|XSETID|consumer groups)", str(ours)),
         False,
     ),
     "Floats": (lambda name, ours, theirs: name.endswith("incrbyfloat") and is_close(ours, theirs, rel_tol=1e-15), True),
@@ -336,6 +368,35 @@ def run(seed, steps):
     print(f"differential: seed {seed}, {len(generator.grammars)} commands:", dict(counts))
 
 
+def compare_events(seed, steps):
+    """Sends single commands, and compares the keyspace notifications of each key."""
+    servers = [Connection(port, 3) for port in (PORTS[0], PORTS[3])]
+    ours, theirs = (Connection(port, 2) for port in (PORTS[1], PORTS[3]))
+    for server, subscriber in zip(servers, (ours, theirs)):
+        server.send([["flushall"], ["config", "set", "notify-keyspace-events", "AKE"]])
+        subscriber.send([["psubscribe", "__keyspace@*"]])
+
+    generator, names = Generator(seed, *servers), set()
+    for _ in range(steps):
+        command = generator.direct()
+        is_diverged = compare([command], *(server.send([command]) for server in servers), Counter())
+        messages = [plain(theirs.send([["ping"]])[0])]
+        while messages[-1][0] != "pong":
+            messages.append(plain(theirs.read()))
+        # shoal reports an event of a key once for each command.
+        expected = sorted(dict.fromkeys(tuple(message[2:]) for message in messages[:-1]), key=lambda event: event[0])
+        try:
+            found = sorted((tuple(plain(ours.read())[2:]) for _ in expected), key=lambda event: event[0])
+        except TimeoutError:
+            found = "fewer"
+        if found != expected:
+            sys.exit(f"the events differ with seed {seed}, at or just before {command!r:.300}\n  shoal: {found}\n  Redis: {expected}")
+        names.update(name for _, name in expected)
+        for server in servers * is_diverged:
+            server.send([["flushall"]])
+    print(f"differential: {len(names)} kinds of keyspace notifications are those of Redis")
+
+
 def main():
     arguments = [word for word in sys.argv[1:] if word != "--inside"]
     if "--inside" not in sys.argv:
@@ -350,6 +411,7 @@ def main():
         Connection(PORTS[3], 2).send([["config", "set", "hz", 500]])
         run(seed, steps)
         run_concurrently(seed, steps // 50)
+        compare_events(seed, steps)
 
 
 main()

@@ -38,9 +38,10 @@ COMMANDS = """get set setex psetex setnx getset getdel getex mget mset msetnx de
     slowlog|get slowlog|len slowlog|reset latency|histogram latency|latest latency|history
     cluster|slots cluster|shards cluster|nodes cluster|info cluster|myid cluster|keyslot
     client|tracking client|caching client|getredir client|trackinginfo
-    @set @sortedset @list @pubsub""".split()
+    xadd xtrim xdel xsetid xlen xrange xrevrange xread xinfo|stream pfadd pfcount pfmerge
+    @set @sortedset @list @pubsub @bitmap""".split()
 # What the categories above include, but shoal does not have.
-EXCLUDED = ["sort", "sort_ro"]
+EXCLUDED = ["sort", "sort_ro", "bitop"]
 
 
 def tcl(*units, skipped=()):
@@ -74,7 +75,9 @@ CACHELIB = pytest("cachelib", "-p", "no:asyncio", "tests/test_redis_cache.py")
 # Slowest first. A suite named "base+variant" uses the test list of "base".
 SUITES = {
     "tcl": tcl("type/string", "expire", "type/incr", "protocol", "quit", "keyspace", "scan"),
-    **{f"tcl-{kind}": tcl(f"type/{kind}") for kind in ("zset", "set", "list", "hash")},
+    **{f"tcl-{kind}": tcl(f"type/{kind}") for kind in ("zset", "set", "list", "hash", "stream")},
+    "tcl-hyperloglog": tcl("hyperloglog"),
+    "tcl-bits": tcl("bitops", "bitfield"),
     "django-redis": pytest("django_redis", "tests", "-k", "[sqlite] or not sqlite"),
     "django+kills": DJANGO,
     "django": DJANGO,

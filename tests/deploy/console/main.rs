@@ -162,11 +162,11 @@ fn last_node_is_described_in_the_singular_and_its_loss_not_as_repaired() {
 fn console_names_a_refused_command_and_its_client() {
     let cluster = Cluster::start(3);
     let mut client = Client::connect(cluster[2].address);
-    client.pipeline(&["CLIENT SETNAME worker", "SET a 1", "XADD jobs * a 1"]);
+    client.pipeline(&["CLIENT SETNAME worker", "SET a 1", "XACK jobs workers 1"]);
 
     for (name, window) in [("wide", WINDOW), ("narrow", (400, 4200))] {
         let page = Browser::open(&format!("http://{}/", cluster[1].address), window);
-        page.wait_for("#findings", "Warning: XADD is refused");
+        page.wait_for("#findings", "Warning: XACK is refused");
         page.wait_for("#health", "All 3 nodes are healthy; 1 warning");
         assert_eq!(
             page.run("return document.querySelector('#health').dataset.status"),
@@ -177,7 +177,7 @@ fn console_names_a_refused_command_and_its_client() {
         page.screenshot(&format!("12-refused-{name}"));
 
         page.click("#language");
-        page.wait_for("#findings", "警告：XADD 被拒绝");
+        page.wait_for("#findings", "警告：XACK 被拒绝");
         page.screenshot(&format!("12-refused-{name}-zh"));
         assert_eq!(page.run(FITS_WINDOW), true);
         assert_eq!(page.accessibility_violations(), [""; 0]);

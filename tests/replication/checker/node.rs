@@ -494,7 +494,10 @@ impl Node {
                 }
                 Output::Install(slot, chunk) => self.store.install(slot, &chunk),
                 // Stale entries stay, so that a transfer has to remove them.
-                Output::Release(_) | Output::Committed(..) => {}
+                Output::Release(_)
+                | Output::Committed(..)
+                | Output::HandedOver(..)
+                | Output::Abandoned(_) => {}
             }
         }
 

@@ -231,7 +231,10 @@ impl Node {
                 }
                 Output::Install(slot, chunk) => self.store.install(slot, &chunk),
                 // The entries stay, so that a read of an obsolete replica returns a stale value.
-                Output::Release(_) | Output::Committed(..) => {}
+                Output::Release(_)
+                | Output::Committed(..)
+                | Output::HandedOver(..)
+                | Output::Abandoned(_) => {}
                 Output::Passed(..)
                 | Output::Signal(..)
                 | Output::Poll(_)

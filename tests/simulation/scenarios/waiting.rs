@@ -352,7 +352,7 @@ fn concurrent_callers_compute_an_absent_key_once() {
 }
 
 impl Cluster {
-    fn address(&self, node: usize) -> SocketAddr {
+    pub(super) fn address(&self, node: usize) -> SocketAddr {
         self.world.addresses()[node]
     }
 
@@ -362,7 +362,7 @@ impl Cluster {
     }
 
     /// Separates `nodes` from all others, and heals any earlier partition.
-    fn cut_off(&mut self, nodes: &[usize]) {
+    pub(super) fn cut_off(&mut self, nodes: &[usize]) {
         let others = (0..self.world.addresses().len()).filter(|node| !nodes.contains(node));
         let links = |other| {
             nodes

@@ -1,0 +1,74 @@
+//! What has happened to a key, under the names of Redis' keyspace notifications.
+//!
+//! Invariant: the order of the variants defines the wire format.
+
+use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
+
+macro_rules! events {
+    ($($variant:ident $name:literal)*) => {
+        /// One kind of change to a key.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+        pub enum Event {
+            $(#[doc = concat!("`", $name, "`.")] $variant,)*
+        }
+
+        impl Event {
+            /// The name that subscribers get.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Event::$variant => $name,)*
+                }
+            }
+        }
+    };
+}
+
+events! {
+    Del "del" Expire "expire" Persist "persist" Expired "expired" Evicted "evicted"
+    RenameFrom "rename_from" RenameTo "rename_to" CopyTo "copy_to"
+    Set "set" SetRange "setrange" IncrBy "incrby" IncrByFloat "incrbyfloat" Append "append"
+    SetBit "setbit" PfAdd "pfadd"
+    LPush "lpush" RPush "rpush" LPop "lpop" RPop "rpop" LInsert "linsert" LSet "lset" LRem "lrem"
+    LTrim "ltrim"
+    HSet "hset" HIncrBy "hincrby" HIncrByFloat "hincrbyfloat" HDel "hdel"
+    SAdd "sadd" SRem "srem" SPop "spop" SInterStore "sinterstore" SUnionStore "sunionstore"
+    SDiffStore "sdiffstore"
+    ZAdd "zadd" ZIncr "zincr" ZRem "zrem" ZRemRangeByRank "zremrangebyrank"
+    ZRemRangeByScore "zremrangebyscore" ZRemRangeByLex "zremrangebylex" ZPopMin "zpopmin"
+    ZPopMax "zpopmax" ZInterStore "zinterstore" ZUnionStore "zunionstore" ZDiffStore "zdiffstore"
+    ZRangeStore "zrangestore"
+    XAdd "xadd" XTrim "xtrim" XDel "xdel" XSetId "xsetid"
+}
+
+/// The events of one key in one request. Each kind counts once, in the place of its last occurrence.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Events(SmallVec<[Event; 8]>);
+
+impl Events {
+    /// Adds a later event.
+    pub fn push(&mut self, event: Event) {
+        self.0.retain(|earlier| *earlier != event);
+        self.0.push(event);
+    }
+
+    /// Iterates over the events, oldest first.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = Event> {
+        self.0.iter().copied()
+    }
+}
+
+impl Extend<Event> for Events {
+    fn extend<I: IntoIterator<Item = Event>>(&mut self, events: I) {
+        for event in events {
+            self.push(event);
+        }
+    }
+}
+
+impl From<&[Event]> for Events {
+    /// Takes distinct events.
+    fn from(events: &[Event]) -> Events {
+        Events(SmallVec::from_slice(events))
+    }
+}
