@@ -204,11 +204,13 @@ fn is_set(string: &[u8], bit: usize) -> bool {
 
 /// `BITCOUNT key [first last [BYTE | BIT]]`
 fn bitcount(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
+    let Some(string) = draft.string(call.key())?.cloned() else {
+        return Ok(Reply::Integer(0));
+    };
     if call.len() == 3 {
         return Err(Error::SYNTAX);
     }
     let span = Span::parse(call, 2)?;
-    let string = draft.string(call.key())?.cloned().unwrap_or_default();
     if span.last < span.first && span.first < 0 {
         return Ok(Reply::Integer(0));
     }
@@ -226,12 +228,11 @@ fn bitpos(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
         bit @ 0..=1 => bit == 1,
         _ => return Err(Error::new("The bit argument must be 1 or 0.")),
     };
-    let span = Span::parse(call, 3)?;
     let Some(string) = draft.string(call.key())?.cloned() else {
         return Ok(Reply::Integer(if wanted { -1 } else { 0 }));
     };
 
-    let bits = span.bits(string.len());
+    let bits = Span::parse(call, 3)?.bits(string.len());
     let [before, mut bytes, after] = split(bits.clone());
     draft.spend(bytes.len())?;
     let without = if wanted { 0 } else { u8::MAX };

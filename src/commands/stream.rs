@@ -495,19 +495,18 @@ impl StreamRead {
         open.map(|(key, _)| Call::new("lastid", key.clone(), []))
     }
 
-    /// Replaces each `$` with the reply to its [lookup](StreamRead::lookups).
-    ///
-    /// # Errors
-    /// The first error among the replies.
-    pub fn resolve(&mut self, mut replies: impl Iterator<Item = Reply>) -> Result<(), Error> {
+    /// Replaces each `$` with the reply to its [lookup](StreamRead::lookups). A key of another type has
+    /// no entries so far, and the read will report it.
+    pub fn resolve(&mut self, mut replies: impl Iterator<Item = Reply>) {
         for index in self.call.len() - self.call.keys().len()..self.call.len() {
-            if self.call.get(index) == "$"
-                && let Some(Reply::Bulk(id)) = replies.next().map(Reply::into_result).transpose()?
-            {
-                self.call.set(index, Bytes::copy_from_slice(&id));
+            if self.call.get(index) == "$" {
+                let id = match replies.next() {
+                    Some(Reply::Bulk(id)) => Bytes::copy_from_slice(&id),
+                    _ => Id::default().text(),
+                };
+                self.call.set(index, id);
             }
         }
-        Ok(())
     }
 
     /// Returns the command for each stream alone.

@@ -149,7 +149,8 @@ impl Moves {
         let is_decommissioned = self.membership.lifecycle().is_decommissioned();
         let keeps_keys = !self.replicas.store().policy().evicts(true);
         let may_resign = !(keeps_keys && is_decommissioned);
-        let mut warn_at = progress.started + timeout;
+        // Chunks that do not fit are sent again, so only the number of slots shows progress.
+        let mut checked = (progress.started, 0);
 
         // Slots move by elections, which need the quorum.
         let can_hand_off = || !self.is_last() && self.membership.lifecycle().has_quorum();
@@ -175,12 +176,14 @@ impl Moves {
             if waited >= timeout && !keeps_keys {
                 return false;
             }
-            if waited >= timeout && warn_at <= Instant::now() {
-                warn!(
-                    slots = self.replicas.placement().moving,
-                    "handoff waits for free memory at other nodes (--eviction-policy noeviction); add a node or delete keys"
-                );
-                warn_at = Instant::now() + STALLED_AFTER;
+            if keeps_keys && checked.0.elapsed() >= STALLED_AFTER / 2 {
+                let slots = self.replicas.placement().moving;
+                if std::mem::replace(&mut checked, (Instant::now(), slots)).1 == slots {
+                    warn!(
+                        slots,
+                        "handoff waits for free memory at other nodes (--eviction-policy noeviction); add a node or delete keys"
+                    );
+                }
             }
 
             // A new ring can end the wait at once.

@@ -140,6 +140,14 @@ impl<'a, 's> Blocked<'a, 's> {
             watcher.watch(read.call().keys());
             let retry_at = match self.read_once(requester, &mut read).await {
                 Some(Ok(Reply::NullArray)) => None,
+                // As for a pop. With further keys, the error would hide their entries.
+                Some(Err(error))
+                    if error == Error::WRONG_TYPE
+                        && self.has_slept
+                        && read.call().keys().len() == 1 =>
+                {
+                    None
+                }
                 Some(result) => return Ok(result),
                 None => Some(Instant::now() + RETRY_DELAY),
             };
@@ -187,10 +195,8 @@ impl<'a, 's> Blocked<'a, 's> {
             Some(error) => Some(self.fail(error.clone())),
             None if is_lookup => {
                 let reply = |done: Done| results::replies(done.outcome).remove(0);
-                match read.resolve(finished.results.into_iter().flatten().map(reply)) {
-                    Ok(()) => Box::pin(self.read_once(requester, read)).await,
-                    Err(error) => Some(Err(error)),
-                }
+                read.resolve(finished.results.into_iter().flatten().map(reply));
+                Box::pin(self.read_once(requester, read)).await
             }
             None => Some(results::reply(edge, tenant, &mut finished, Box::new(first))),
         }

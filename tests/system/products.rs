@@ -11,7 +11,7 @@ use shoal_kit::resp::{Client, Reply, encode};
 
 use crate::cluster::Cluster;
 use crate::doctor::finds;
-use crate::node::key_path;
+use crate::node::{Node, key_path};
 use crate::process::{Process, WAIT_TIMEOUT, poll};
 use crate::redis::Redis;
 use crate::run_as_heavy;
@@ -118,8 +118,9 @@ fn notifications_follow_the_rights_of_an_api_key() {
     let app = keys.issue(&["app", "--prefix", "app:"]);
     let other = keys.issue(&["other", "--prefix", "other:"]);
     let blind = keys.issue(&["blind", "--rights", "write"]);
-    let cluster = Cluster::start_with(1, &keys.flags());
-    let login = |key: &str| Client::login(cluster[1].address, key);
+    let node = Node::start("n1", &keys.flags());
+    assert!(poll(WAIT_TIMEOUT, || node.is_ready()));
+    let login = |key: &str| Client::login(node.address, key);
     let is_denied = |reply| matches!(reply, Reply::Error(error) if error.starts_with("NOPERM"));
     assert!(is_denied(
         login(&blind).query("SUBSCRIBE __keyevent@0__:set")
@@ -220,7 +221,7 @@ fn full_cluster_without_eviction_loses_no_key_to_a_kill_a_join_or_a_restart() {
 fn capped_append_and_pfadd_cost_the_same_on_a_large_value() {
     let cluster = Cluster::start_with(3, &["--max-memory=1GiB"]);
     let mut client = Client::connect(cluster[1].address);
-    let pids = Vec::from_iter(cluster.running().map(crate::node::Node::pid));
+    let pids = Vec::from_iter(cluster.running().map(Node::pid));
     let mut number = 0;
     let mut cpu = |command: &str, count: usize| {
         let before = crate::process::cpu_seconds(&pids);

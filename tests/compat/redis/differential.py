@@ -92,7 +92,9 @@ class Generator:
 
     def command(self):
         command = self.direct()
-        return ["eval", self.random.choice(WRAPPERS), 0, *command] if self.random.random() < 0.1 else command
+        # Like later versions of Redis, shoal lets a script pass BLOCK.
+        is_wrapped = self.random.random() < 0.1 and "BLOCK" not in command
+        return ["eval", self.random.choice(WRAPPERS), 0, *command] if is_wrapped else command
 
     def direct(self):
         if self.random.random() < 0.03:

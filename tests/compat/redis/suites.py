@@ -134,6 +134,8 @@ def oracles(name, log, is_restricted):
                 time.sleep(0.05)
 
         rules = [f"+{command}" for command in COMMANDS] + [f"-{command}" for command in EXCLUDED]
+        # The only setting that this suite changes is that of keyspace notifications.
+        rules += ["+config|set"] * (name == "tcl-pubsub")
         for port in ports if is_restricted else []:
             assert redis_cli("-p", port, "acl", "setuser", "default", "-@all", *rules) == "OK\n"
         yield
