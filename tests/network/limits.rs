@@ -21,18 +21,19 @@ const MIB: usize = 1 << 20;
 /// The Helm chart's default.
 const CHART_MIB: usize = 512;
 
-const KINDS: [Kind; 4] = [
+const KINDS: [Kind; 5] = [
     Kind::new("list", "RPUSH", "a"),
     Kind::new("set", "SADD", "#"),
     Kind::new("hash", "HSET", "# 1"),
     Kind::new("zset", "ZADD", "0 #"),
+    Kind::new("stream", "XADD", ""),
 ];
 /// The arguments that the sweep tries with each command. `K` is the collection, `D` another key, and
 /// `N` about as many members as a command may hold.
 const ARGUMENTS: &str = "K|K K|K D|D K|1 K|2 K K|2 K D|2 K D WITHSCORES|D 2 K D|D K 0 N|K N|K -50000|\
     K N WITHVALUES|K N WITHSCORES|K 0 N|K 0 -1|K 0 -1 WITHSCORES|K -inf +inf|K +inf -inf|K - +|K + -|\
     K 0 COUNT 100000000|K a|K 0 a|K N a|K a COUNT N|K AFTER z a|K D a|K D LEFT LEFT|\
-    2 K D LEFT COUNT N|2 K D MIN COUNT N|USAGE K";
+    2 K D LEFT COUNT N|2 K D MIN COUNT N|USAGE K|STREAMS K 0|STREAMS K D 0 0|K MAXLEN 1";
 
 /// A type of collection.
 #[derive(Clone, Copy)]
@@ -273,6 +274,13 @@ impl Kind {
     }
 
     fn command(self, key: &str, numbers: impl Iterator<Item = usize>) -> String {
+        // A command adds only one entry. The script has tabs, because spaces separate arguments.
+        if self.name == "stream" {
+            let count = numbers.count();
+            return format!(
+                "EVAL for\ti=1,{count}\tdo\tredis.call('XADD',KEYS[1],'*','','')end 1 {{t}}{key}"
+            );
+        }
         let members = numbers.map(|number| self.member.replace('#', &format!("{number:x}")));
         format!(
             "{} {{t}}{key} {}",

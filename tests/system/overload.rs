@@ -565,6 +565,8 @@ fn memory_stays_within_the_estimate_for_every_command() {
             format!("RPUSH {tag}list {large}"),
             format!("SADD {tag}set {large}"),
             format!("ZADD {tag}zset 1 {}", &large[MIB / 2..]),
+            format!("XADD {tag}stream MAXLEN 1 * 1 {large}"),
+            format!("PFADD {tag}hll 1"),
         ]);
 
         let [restore, command] = accepted_commands(cluster[1].address, &tag, name);
@@ -624,16 +626,18 @@ fn accepted_commands(address: SocketAddr, tag: &str, name: &str) -> [Vec<u8>; 2]
         " - +",
     ];
 
-    let candidates = ["string", "hash", "tiny", "list", "set", "zset"]
-        .into_iter()
-        .flat_map(|kind| {
-            arguments.map(|arguments| {
-                [
-                    format!("COPY {tag}{kind} {tag}key REPLACE"),
-                    format!("{name} {tag}key{arguments}"),
-                ]
-            })
-        });
+    let candidates = [
+        "string", "hash", "tiny", "list", "set", "zset", "stream", "hll",
+    ]
+    .into_iter()
+    .flat_map(|kind| {
+        arguments.map(|arguments| {
+            [
+                format!("COPY {tag}{kind} {tag}key REPLACE"),
+                format!("{name} {tag}key{arguments}"),
+            ]
+        })
+    });
 
     let reply_bytes = |commands: &[String; 2]| match &Client::connect(address).pipeline(commands)[1]
     {
