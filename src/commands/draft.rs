@@ -42,6 +42,8 @@ const MOVE_DISCOUNT: usize = 8;
 /// value.
 pub(crate) const WRITE_BYTES: usize = 128;
 pub(crate) const SPLICE_BYTES: usize = 16;
+/// No command has more events for one key.
+const EVENTS_BYTES: usize = 2;
 /// How errors name the settings of [`CommandContext::collection_bytes_max`] and
 /// [`CommandContext::total_bytes_max`].
 const COLLECTION_SETTING: &str = "an eighth of --max-memory, or --max-value-size if larger";
@@ -339,6 +341,7 @@ impl Draft {
             let row = &mut self.rows[index];
             if std::mem::take(&mut row.is_touched) {
                 event::record(call, key, row.entry.as_ref(), &mut row.events);
+                self.written.overhead_bytes += EVENTS_BYTES;
             }
         }
         result

@@ -101,6 +101,7 @@ impl Edit {
         WRITE_BYTES
             + content_type.map_or(0, |text| text.as_str().len())
             + SPLICE_BYTES * self.splices()
+            + self.events.bytes()
     }
 
     /// The work of [`Edit::apply`]; see [`Draft::work_bytes`](crate::Draft::work_bytes).

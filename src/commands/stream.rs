@@ -581,12 +581,11 @@ fn streams(call: &Call) -> impl Iterator<Item = (&Key, &Bytes)> {
 
 fn xread(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let (count, _) = read_options(call)?;
-    let mut replies = Vec::new();
+    let (mut replies, mut bytes) = (Vec::new(), 0);
     for (index, (key, id)) in streams(call).enumerate() {
         let stream = Stream::open(draft, call, index)?;
         let start = match &id[..] {
             b"$" => stream.len(),
-            b"+" => stream.len().saturating_sub(1),
             b">" => return Err(Error::unsupported(NO_GROUPS)),
             text => {
                 let id = Id::parse(text, 0)?;
@@ -597,7 +596,10 @@ fn xread(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
         if start < stream.len() {
             let items = stream.items(start..stream.len(), false).take(count);
             let name = Reply::bulk(Database::strip(key.as_bytes()));
-            replies.push(Reply::Pairs(vec![name, entries(draft, items)?]));
+            let reply = Reply::Pairs(vec![name, entries(draft, items)?]);
+            bytes += reply.size().value_bytes;
+            draft.check_reply(bytes)?;
+            replies.push(reply);
         }
     }
     StreamRead::join(replies.into_iter())
@@ -677,6 +679,15 @@ mod tests {
             XRANGE s - + => [["2-0" ["a" "4"]]]
             LLEN s => WRONGTYPE…"#,
         );
+    }
+
+    #[test]
+    fn limit_on_a_reply_holds_for_all_of_its_streams() {
+        expect(&format!(
+            "XADD s 1 f {} => \"1-0\"
+            XREAD STREAMS s s s 0 0 0 => TOOLARGE reply exceeds…",
+            "v".repeat(15_000)
+        ));
     }
 
     #[test]

@@ -984,7 +984,11 @@ impl Row {
                 Some(delta) if self.is_omitted() => delta.value_bytes(),
                 _ => changed.bytes(),
             });
-        ROW_BYTES + self.key.as_bytes().len() + self.stored.bytes() + changed
+        let events = self
+            .changed
+            .as_ref()
+            .map_or(0, |changed| changed.events.bytes());
+        ROW_BYTES + self.key.as_bytes().len() + self.stored.bytes() + changed + events
     }
 }
 

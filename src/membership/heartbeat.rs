@@ -13,6 +13,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -372,6 +373,22 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         self.health.record_seen(member, now);
     }
 
+    /// If this node exits without a handoff, makes sure that every member knows that it is stopping.
+    /// Gossip can miss one, which would take it for dead, and start its slots empty.
+    pub(crate) async fn report_stop(&self, dependents: &impl Dependents) {
+        let view = Arc::clone(&self.view());
+        if !view.ring.members().is_empty() {
+            return;
+        }
+        let deadline = Instant::now() + TIMEOUT * self.links.timeout_multiplier();
+        let calls = view.others().map(|(member, address)| {
+            let request = self.heartbeat_for(&view, member, false, dependents);
+            async move { self.links.call((member, address), &request, deadline).await }
+        });
+        // A member that does not answer has exited already.
+        join_all(calls).await;
+    }
+
     fn send_heartbeat(
         &self,
         view: &View,
@@ -379,13 +396,35 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         wants_reply: bool,
         dependents: &impl Dependents,
     ) {
+        let request = self.heartbeat_for(view, member, wants_reply, dependents);
+        if self.links.has_relay(address)
+            || self
+                .links
+                .send_one_way((member, address), &request)
+                .is_err()
+        {
+            let deadline = Instant::now() + TIMEOUT * self.links.timeout_multiplier();
+            let links = self.links.clone();
+            let member = member.clone();
+            // The response comes in a heartbeat of its own.
+            spawn(async move { links.call((&member, address), &request, deadline).await });
+        }
+    }
+
+    fn heartbeat_for(
+        &self,
+        view: &View,
+        member: &NodeId,
+        wants_reply: bool,
+        dependents: &impl Dependents,
+    ) -> M {
         self.health.track(member);
         let owed = self.exchange.lock().owed.remove(member);
         let vote = self.exchange.lock().overload.vote;
         let unreachable = self.reachability.lock().report().to_vec();
         let sent_us = self.clock.uptime_us();
 
-        let request = M::embed(Request::Heartbeat(Heartbeat {
+        M::embed(Request::Heartbeat(Heartbeat {
             node_id: self.id.clone(),
             boot_id: self.boot_id,
             sent_us,
@@ -403,19 +442,6 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             wants_reply,
             vote,
             is_decommissioned: self.lifecycle.is_decommissioned(),
-        }));
-
-        if self.links.has_relay(address)
-            || self
-                .links
-                .send_one_way((member, address), &request)
-                .is_err()
-        {
-            let deadline = Instant::now() + TIMEOUT * self.links.timeout_multiplier();
-            let links = self.links.clone();
-            let member = member.clone();
-            // The response comes in a heartbeat of its own.
-            spawn(async move { links.call((&member, address), &request, deadline).await });
-        }
+        }))
     }
 }

@@ -132,8 +132,8 @@ impl Change {
     fn memory_bytes(&self) -> usize {
         let scope_bytes = |scope: &Scope| size_of::<Scope>() + scope.prefix().len();
         let name_bytes = match self {
-            Change::Written(key, _) | Change::Removed(key, _) => {
-                Key::heap_bytes(key.as_bytes().len())
+            Change::Written(key, events) | Change::Removed(key, events) => {
+                Key::heap_bytes(key.as_bytes().len()) + events.bytes()
             }
             Change::Flushed(_, scopes) => scopes.iter().map(scope_bytes).sum(),
             Change::Gap(_) | Change::Lost(_) => 0,

@@ -232,7 +232,8 @@ impl Effect {
         let delta = self.delta.as_ref().map_or(0, |delta| {
             delta.value_bytes() + size_of::<Splice>() * delta.splices.len()
         });
-        size_of::<Effect>() + self.key.as_bytes().len() + value + delta + self.copied_bytes()
+        let names = self.key.as_bytes().len() + self.events.bytes();
+        size_of::<Effect>() + names + value + delta + self.copied_bytes()
     }
 
     /// A short delta to a long string makes a follower copy the string, so it counts as a large

@@ -55,6 +55,9 @@ pub struct Loaded {
     prefixes: Prefixes,
     /// The slots whose entries cannot be evicted, and do not fit.
     skipped: SlotSet,
+    /// Whether the entries come from a store with this policy, and no more memory. They then count as
+    /// fitting, although their hash tables may now take a little more.
+    pub has_fit_before: bool,
 }
 
 /// What has become of the saved slots.
@@ -125,6 +128,7 @@ impl Default for Loaded {
             replicas: BTreeMap::new(),
             prefixes: Prefixes::default(),
             skipped: SlotSet::empty(),
+            has_fit_before: false,
         }
     }
 }
@@ -209,7 +213,8 @@ impl Loaded {
         }
 
         let mut shard = lock(store, key.slot());
-        if is_protected(store, entry) && shard.protected_room() < cost_of(key, entry) {
+        let fits = self.has_fit_before || cost_of(key, entry) <= shard.protected_room();
+        if is_protected(store, entry) && !fits {
             drop(shard);
             return self.skip(store, key.slot());
         }

@@ -481,6 +481,7 @@ impl Server {
         info!("leaving the cluster");
         let will_save = node.restart.will_save();
         node.moves.leave(self.drain_timeout, will_save).await;
+        node.membership.report_stop(node).await;
         self.edge.stopping.cancel();
         // Ignore the join error: a panic in the serving task has already been reported.
         let _ = self.serving.await;

@@ -41,15 +41,25 @@ events! {
     XAdd "xadd" XTrim "xtrim" XDel "xdel" XSetId "xsetid"
 }
 
-/// The events of one key in one request. Each kind counts once, in the place of its last occurrence.
+/// The events of one key in one request, which can be a whole pipeline.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Events(SmallVec<[Event; 8]>);
 
 impl Events {
-    /// Adds a later event.
+    /// More than the longest pipeline that runs as one request can have.
+    const LEN_MAX: usize = 2048;
+
+    /// Adds a later event. Beyond a limit, it replaces the earlier ones of its kind.
     pub fn push(&mut self, event: Event) {
-        self.0.retain(|earlier| *earlier != event);
+        if self.0.len() >= Events::LEN_MAX {
+            self.0.retain(|earlier| *earlier != event);
+        }
         self.0.push(event);
+    }
+
+    /// The size in memory or encoded, apart from a fixed part.
+    pub fn bytes(&self) -> usize {
+        self.0.len()
     }
 
     /// Iterates over the events, oldest first.
@@ -67,7 +77,6 @@ impl Extend<Event> for Events {
 }
 
 impl From<&[Event]> for Events {
-    /// Takes distinct events.
     fn from(events: &[Event]) -> Events {
         Events(SmallVec::from_slice(events))
     }

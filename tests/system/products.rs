@@ -107,6 +107,12 @@ fn subscriber_hears_of_expirations_and_evictions_at_any_node() {
     let (mine, mut writer) = (keys("mine", 0..30), Client::connect(cluster[2].address));
     writer.set_all(&mine, "v PX 50");
     expect(&mine, "expired");
+    // A pipeline on one key runs as one request.
+    writer.set_up(&["RPUSH mine-list job"; 100]);
+    for _ in 0..100 {
+        expect(&["mine-list".into()], "rpush");
+    }
+    writer.set_up(&["DEL mine-list"]);
     writer.set_all(&mine, "v");
     full::fill(&cluster);
     expect(&mine, "evicted");

@@ -538,13 +538,12 @@ fn cluster_that_is_full_of_small_keys_without_a_ttl_gets_them_all_back() {
     let count = client.query("DBSIZE").integer();
     assert!(count < 40_000);
 
-    saving.stop(&[1, 2, 3]);
+    // The handoff fills the others up to their last limit.
+    saving.stop(&[1]);
+    saving.stop(&[2, 3]);
     saving.resume(&[1, 2, 3]);
     assert_eq!(saving.client(1).query("DBSIZE").integer(), count);
-    assert_eq!(
-        [1, 2, 3].map(|node| saving.results(node)),
-        [["restored"]; 3]
-    );
+    assert_eq!([2, 3].map(|node| saving.results(node)), [["restored"]; 2]);
 }
 
 #[test]

@@ -33,6 +33,9 @@ pub(super) struct Summary {
     pub(super) saved_at: UnixMs,
     /// The number of replicas in a complete file.
     pub(super) slots: usize,
+    /// The budget and the eviction policy of the store.
+    pub(super) store_bytes: usize,
+    pub(super) policy: String,
     pub(super) header: Header,
 }
 

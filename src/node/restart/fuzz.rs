@@ -51,6 +51,8 @@ pub(super) fn summary() -> Summary {
         cluster: CLUSTER.into(),
         saved_at: UnixMs(1),
         slots: 1,
+        store_bytes: 1,
+        policy: String::new(),
         header: Header {
             roster: [(node.clone(), 1)].into(),
             node,

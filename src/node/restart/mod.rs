@@ -209,6 +209,8 @@ impl Restart {
             cluster: data_dir.cluster.clone(),
             saved_at: self.clock.wall(),
             slots: stopped.slots(),
+            store_bytes: self.replicas.store().bytes_max(),
+            policy: self.replicas.store().policy().to_string(),
             header: Header {
                 roster: self.roster.lock().save(&node, started),
                 node,
@@ -326,6 +328,10 @@ impl Restart {
         let downtime_ms = self.clock.wall().0.checked_sub(summary.saved_at.0);
         info!(slots = total, downtime_ms, "loading saved replicas");
 
+        let store = self.replicas.store();
+        loaded.has_fit_before = summary.store_bytes <= store.bytes_max()
+            && summary.policy == store.policy().to_string();
+
         let me = self.membership.view().me.clone();
         *self.stage.lock() = Stage::Waiting(Box::new(Waiting {
             restore: Restore::new(self.replicas.config(), me, summary.header),
@@ -355,7 +361,7 @@ impl Restart {
         while loaded.slots() < total {
             let packet = within_timeout(reader.next(ttls_from)).await?;
             let now = self.clock.uptime_ms();
-            let added = loaded.add(self.replicas.store(), packet, saved_at, now);
+            let added = loaded.add(store, packet, saved_at, now);
             added.map_err(|_| ReadError::Damaged)?;
 
             let slots = loaded.slots();

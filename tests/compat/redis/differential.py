@@ -166,8 +166,7 @@ class Generator:
             self.last_ms += choice([0, 0, 1])
             return f"{self.last_ms % 9}-*"
         if self.name.startswith("x") and name.lower() in ("id", "start", "end", "threshold"):
-            # Redis 7.4 has added the + of XREAD.
-            return choice([id for id in IDS if (id, self.name) != ("+", "xread")])
+            return choice(IDS)
         if self.name == "xread" and name == "milliseconds":
             return choice([1] * 8 + [-1, "soon"])
         if self.name.startswith("bitfield") and name in ("encoding", "offset"):
