@@ -163,10 +163,7 @@ impl Observation<'_> {
     }
 
     fn restoring_node(&self) -> Option<SocketAddr> {
-        let mut peers = self
-            .peers
-            .iter()
-            .filter(|_| !is_injected("peers-do-not-wait"));
+        let mut peers = self.peers.iter();
         let peer = peers.find(|(_, admission)| *admission == Some(Admission::Restoring));
         let me = self.is_restoring.then_some(self.me);
         me.or(peer.map(|(address, _)| *address))
@@ -448,7 +445,7 @@ impl Lifecycle {
     pub(super) fn join_member(&self, readiness: Readiness) {
         let has_file = || self.admission.state.lock().file != SavedFile::Absent;
         let is_stopping = self.is_stopping() || readiness == Readiness::Stopping;
-        if !(is_stopping && has_file()) || is_injected("stopping-admits") {
+        if !(is_stopping && has_file()) {
             self.admit();
         }
     }

@@ -17,8 +17,8 @@ use crate::gossip::{Change, GossipEvent, Member, Members, Status};
 use crate::link::Carries;
 use crate::replication::{self, Instance};
 use crate::replication_driver::Peer;
-use crate::ring::Ring;
-use crate::types::{NodeId, Slot, is_injected};
+use crate::ring::{Fingerprint, Ring};
+use crate::types::{NodeId, Slot};
 
 /// The minimum delay between a membership change and the ring rebuild. The delay lets one rebuild
 /// cover a burst of changes, for example when a network partition heals.
@@ -160,15 +160,19 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                 || excluded.contains(&peer.node_id)
         };
         let has_exited = |member| members.get(member).is_none();
+        // Its heartbeat says so even if the gossip about its leave is lost.
+        let has_stopped_with_cluster = |peer: &Member| {
+            let contact = self.health.contact(&peer.node_id);
+            contact.readiness == Some(Readiness::Stopping)
+                && contact.ring == Some(Fingerprint::empty(self.config.copies))
+        };
         let one_has_left = self.lifecycle.is_leaving()
             || !members.leaving().is_empty()
             || previous.members().is_empty()
-            || previous.members().iter().any(has_exited);
+            || previous.members().iter().any(has_exited)
+            || members.peers().any(has_stopped_with_cluster);
 
-        self.lifecycle.is_stopping()
-            && one_has_left
-            && members.peers().all(takes_no_slots)
-            && !is_injected("stopping-hands-off")
+        self.lifecycle.is_stopping() && one_has_left && members.peers().all(takes_no_slots)
     }
 
     /// An excluded member counts as dead, so that elections stop waiting for it once it is silent.

@@ -537,7 +537,7 @@ impl Replicas {
 
     /// Gives the nodes that poll this one time to fetch its last changes. Call this after the handoff.
     pub async fn end_changes(&self) {
-        if self.context.journal.end() && !is_injected("exit-before-drain") {
+        if self.context.journal.end() {
             let ms = self.context.multiplier.lock().timeout_ms(HEARTBEAT_MS);
             tokio::time::sleep(Duration::from_millis(ms)).await;
         }

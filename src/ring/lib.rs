@@ -260,6 +260,11 @@ impl Fingerprint {
         )
     }
 
+    /// Returns the fingerprint of a ring without members.
+    pub fn empty(copies: NonZeroU8) -> Fingerprint {
+        Fingerprint::of(&[], &[], copies)
+    }
+
     /// Returns the raw bits, for seeding other hashes.
     pub fn to_bits(self) -> u64 {
         self.0

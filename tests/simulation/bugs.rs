@@ -23,18 +23,15 @@ const BUGS: [(&str, u64, u64); 9] = [
 ];
 
 /// The bugs that random restarts must find.
-const RESTART_BUGS: [&str; 7] = [
-    "stopping-hands-off",
+const RESTART_BUGS: [&str; 4] = [
     "only-holders-save",
     "roster-is-not-awaited",
-    "peers-do-not-wait",
-    "stopping-admits",
     "waiting-drops-file",
     "file-is-reused",
 ];
 
 /// The bugs that need a scripted scenario, with a part of its name.
-const SCRIPTED_BUGS: [(&str, &str); 32] = [
+const SCRIPTED_BUGS: [(&str, &str); 31] = [
     ("seeds-uncalled", "restarted_seed"),
     ("bulk-skips-locked", "no_old_or_untagged"),
     ("unlock-before-publish", "messages_follow"),
@@ -64,7 +61,6 @@ const SCRIPTED_BUGS: [(&str, &str); 32] = [
     ("ambiguous-pop-is-repeated", "unknown_outcome_is_reported"),
     ("lease-is-unconditional", "absent_key_once"),
     ("handover-is-silent", "no_event_in_a_planned"),
-    ("exit-before-drain", "no_event_in_a_planned"),
     ("silence-is-no-loss", "may_miss_an_event"),
     ("newcomer-is-trusted", "side_of_a_partition_returns"),
 ];

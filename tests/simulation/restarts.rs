@@ -218,7 +218,12 @@ impl Run<'_> {
             })?;
         }
 
-        let absent = (round.start == Start::OneLate).then_some(round.order[0]);
+        let late_ms = match round.start {
+            Start::OneJustInTime => Some(REPAIR_DELAY_MS - 2_000),
+            Start::OneLate => Some(READY_MS - 10_000),
+            _ => None,
+        };
+        let absent = late_ms.map(|_| round.order[0]);
         for node in order.into_iter().filter(|node| Some(*node) != absent) {
             self.start(node);
             let gap_ms = self
@@ -226,9 +231,9 @@ impl Run<'_> {
                 .random_range(0..=round.start.gap_ms(self.plan.nodes));
             self.wait(gap_ms)?;
         }
-        if let Some(node) = absent {
-            self.wait(READY_MS - 10_000)?;
-            self.start(node);
+        if let Some(ms) = late_ms {
+            self.wait(ms)?;
+            self.start(round.order[0]);
         }
         Ok(())
     }

@@ -56,6 +56,8 @@ pub(super) enum Start {
     OneAloneFirst,
     /// Each starts as soon as it has exited, while others are still stopping.
     AtExit,
+    /// One starts after the join timeout, but within the repair delay.
+    OneJustInTime,
     /// One starts after the repair delay.
     OneLate,
 }
@@ -127,7 +129,7 @@ impl Plan {
         let stop = pick(random, &stops);
         let mut starts = vec![Start::Together, Start::Staggered];
         if self.nodes > 1 && stop != Stop::Blackout {
-            starts.extend([Start::OneAloneFirst, Start::OneLate]);
+            starts.extend([Start::OneAloneFirst, Start::OneJustInTime, Start::OneLate]);
         }
         // Otherwise, this is a rolling restart that does not wait for readiness.
         if stop == Stop::Together {
