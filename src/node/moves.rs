@@ -149,8 +149,7 @@ impl Moves {
         let is_decommissioned = self.membership.lifecycle().is_decommissioned();
         let keeps_keys = !self.replicas.store().policy().evicts(true);
         let may_resign = !(keeps_keys && is_decommissioned);
-        // Chunks that do not fit are sent again, so only the number of slots shows progress.
-        let mut checked = (progress.started, 0);
+        let mut warn_at = progress.started + timeout;
 
         // Slots move by elections, which need the quorum.
         let can_hand_off = || !self.is_last() && self.membership.lifecycle().has_quorum();
@@ -176,14 +175,13 @@ impl Moves {
             if waited >= timeout && !keeps_keys {
                 return false;
             }
-            if keeps_keys && checked.0.elapsed() >= STALLED_AFTER / 2 {
-                let slots = self.replicas.placement().moving;
-                if std::mem::replace(&mut checked, (Instant::now(), slots)).1 == slots {
-                    warn!(
-                        slots,
-                        "handoff waits for free memory at other nodes (--eviction-policy noeviction); add a node or delete keys"
-                    );
-                }
+            // Not only after a stall, because small slots trickle into nodes that are nearly full.
+            if keeps_keys && Instant::now() >= warn_at {
+                warn!(
+                    slots = self.replicas.placement().moving,
+                    "handoff outlasts --drain-timeout (--eviction-policy noeviction); if the other nodes are full, add a node or delete keys"
+                );
+                warn_at = Instant::now() + STALLED_AFTER;
             }
 
             // A new ring can end the wait at once.

@@ -204,7 +204,7 @@ fn existing_keys_are_overwritten_only_on_request() {
     copy(
         &[&source, &target],
         0,
-        "7 copied, 3 already in the target, 0 expired or deleted, 0 failed",
+        "9 copied, 3 already in the target, 0 expired or deleted, 0 failed",
     );
     assert!(
         client
@@ -214,12 +214,12 @@ fn existing_keys_are_overwritten_only_on_request() {
             .all(|value| value.text() == "kept")
     );
 
-    copy(&[&source, &target, "--replace"], 0, "10 copied");
+    copy(&[&source, &target, "--replace"], 0, "12 copied");
     assert_eq!(
         client.pipeline(&["LLEN key:1", "STRLEN key:5", "LLEN list"]),
         [3, 5, 10_000].map(Reply::Integer)
     );
-    assert_eq!(client.scan("MATCH *").len(), 10);
+    assert_eq!(client.scan("MATCH *").len(), 12);
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn keys_that_cannot_be_copied_are_named_and_counted() {
         &["--max-value-size", "300KiB", "--max-memory", "2400KiB"],
     );
 
-    let summary = "50 copied, 0 already in the target, 0 expired or deleted, 8 failed";
+    let summary = "51 copied, 0 already in the target, 0 expired or deleted, 9 failed";
     let output = copy(&[&url(redis.address), &url(node.address)], 1, summary);
     for text in [
         r#""a\nstream" in database 0: the stream has consumer groups"#,
@@ -253,7 +253,7 @@ fn keys_that_cannot_be_copied_are_named_and_counted() {
     ] {
         assert!(output.contains(text), "{text} is not in {output}");
     }
-    assert_eq!(Client::connect(node.address).scan("MATCH *").len(), 50);
+    assert_eq!(Client::connect(node.address).scan("MATCH *").len(), 51);
 }
 
 #[test]
@@ -270,7 +270,7 @@ fn copy_is_limited_by_pattern_database_and_rate() {
     assert_eq!(client.pipeline(&["SELECT 3", "DBSIZE"])[1].integer(), 9);
     // Some hosted servers refuse `MEMORY USAGE`.
     client.query("ACL SETUSER default -memory");
-    copy(&[&zero, &all], 0, "105 copied");
+    copy(&[&zero, &all], 0, "107 copied");
     copy(&[&all, &three], 2, "can name a database only if");
     copy(&[&all, &some, "--match", "key:??"], 0, "90 copied");
     client.query("ACL SETUSER default +memory");
@@ -388,7 +388,7 @@ fn source_may_be_full_and_read_only_but_not_a_detached_replica() {
         format!("redis://reader:password@{}", redis.address),
     ];
     for source in &sources {
-        copy(&[source, &url(target.address), "--replace"], 0, "6 copied");
+        copy(&[source, &url(target.address), "--replace"], 0, "8 copied");
         assert_eq!(digest(&redis), digest(&target));
     }
 

@@ -213,7 +213,7 @@ fn full_cluster_without_eviction_loses_no_key_to_a_kill_a_join_or_a_restart() {
 
     let address = cluster[2].address.to_string();
     let mut leave = Process::spawn(["leave", "--node", &address]);
-    assert!(cluster[2].log().wait_for("handoff waits for free memory"));
+    assert!(cluster[2].log().wait_for("if the other nodes are full"));
     cluster.add(NO_EVICTION);
     cluster.add(NO_EVICTION);
     assert!(leave.wait(WAIT_TIMEOUT).success());

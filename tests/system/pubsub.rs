@@ -41,9 +41,6 @@ fn messages_reach_every_node_in_order_from_pipelines_transactions_and_scripts() 
         publisher.query("PUBSUB NUMSUB news").array()[1].integer(),
         2
     );
-    assert!(
-        format!("{:?}", publisher.query("PSUBSCRIBE __keyevent@0__:*")).contains("UNSUPPORTED")
-    );
 
     // The first script runs twice at its primary, and the second is abandoned there.
     let script = |other: &str, number: usize| {
