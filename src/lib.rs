@@ -4,6 +4,11 @@
 //! others with SWIM over UDP. Keys are distributed over 16384 hash slots, and every node serves
 //! both HTTP and the Redis protocol.
 //!
+//! **This library is internal.** It exists for the `shoal` binary and its tests, and any release may
+//! change any item. The supported Rust interface is the crate `shoal-client`, which talks to running
+//! nodes. Do not embed a node in another program: it exits the process if a critical task fails, takes
+//! two thirds of the container's memory by default, and relies on the binary's allocator for that bound.
+//!
 //! # Layers
 //!
 //! A module never imports from a higher layer, even in tests. Each module in layers 0 to 2 is a
@@ -39,24 +44,35 @@
 //! `node` assembles the other modules of layer 3, which never import it.
 //! Layer 0 is pure: it has no sockets, no clock and no global randomness.
 //!
-//! # A read
+//! # A request
 //!
-//! `edge` accepts the connection, and `http/client/keys.rs` parses the path into a [`types::Key`].
-//! [`node::Node::perform`] looks up the *in-sync replica set* (ISR) of the key's slot. A node in
-//! the ISR reads from its own [`store::Store`] while it has a lease from each of the others
-//! (`replication-driver/shard.rs`). Any other node forwards the request over a `link`, and retries
-//! it until its deadline (`node/coordinator.rs`).
+//! [`edge`] accepts the connection, and [`resp`] or [`http`] parses it into operations. A node in the
+//! slot's *in-sync replica set* (ISR) answers a cheap read from its own [`store::Store`], while it has
+//! a lease from each of the others (`replication-driver/shard.rs`). All else takes one path:
 //!
-//! # A write
+//! 1. `node/order.rs` puts the commands of a pipeline into *waves*. An HTTP request is a wave of one
+//!    ([`node::Node::perform`]).
+//! 2. `node/wave.rs` runs a wave, and obtains what its refusals ask for: locks, memory or a turn.
+//! 3. `node/coordinator.rs` and `node/router.rs` send each operation to a node that has its slot, and
+//!    repeat it until its deadline.
+//! 4. There, `node/executor.rs` runs it. A command, a transaction or a script is a
+//!    [`commands::Program`].
+//! 5. A write's effects and its result become a record in the slot's log. The primary sends it to the
+//!    other replicas (`replication-driver/outbox.rs`), and replies once all have it. If the store is
+//!    full, it evicts its least recently used entries (`store/shard.rs`), which is replicated too.
 //!
-//! The slot's primary runs the write (`node/executor.rs`), and appends its effects and its result
-//! to the slot's log. The record goes to the other replicas in an ordered stream
-//! (`replication-driver/outbox.rs`), and the primary replies once all have it. If the store is
-//! full, it evicts its least recently used entries (`store/shard.rs`), and those deletes are
-//! replicated too.
+//! Across slots, `node/transaction` locks the keys, runs the program, and commits in two phases.
 //!
-//! A command such as `INCR`, or a transaction, is a [`commands::Program`], and takes the same path.
-//! A Lua script is a call in such a program (`resp/eval.rs`, `scripts/atomic.rs`).
+//! # A waiter
+//!
+//! 1. A blocking pop (`resp/blocking.rs`) joins its node's queue for the key (`feed/waiter.rs`). The
+//!    first of a queue watches the key, finds it empty, and sleeps.
+//! 2. The watch makes [`feed`] poll the slot's primary, which notes each committed change in a journal
+//!    (`replication-driver/journal.rs`).
+//! 3. A change fires the watch, and so does a *gap*, where changes may be missing (`feed/covers.rs`).
+//! 4. The waiter reads the key again. If an element is due to it, it pops, which is a request as above.
+//!
+//! Client tracking and HTTP waits use the same watches.
 //!
 //! # A node failure
 //!

@@ -1,0 +1,6 @@
+# Sessions, locks and counters. The chart sets the quorum. See docs/settings.md.
+settings:
+  # A full cluster refuses writes, instead of evicting a lock.
+  eviction-policy: noeviction
+persistence:
+  enabled: true
