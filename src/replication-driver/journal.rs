@@ -195,7 +195,10 @@ impl SharedJournal {
 
     /// Notes that keys of the slot have changed without events.
     pub(crate) fn record_loss(&self, slot: Slot) {
-        self.append(slot, [Change::Lost(slot)]);
+        // This is a gap too, and would hide the injected bug in a merge.
+        if !is_injected("election-without-gap") {
+            self.append(slot, [Change::Lost(slot)]);
+        }
     }
 
     /// Answers all polls at once from now on. Returns whether there have lately been any.

@@ -164,7 +164,7 @@ fn unknown_and_mistyped_values_are_rejected() {
 #[test]
 fn the_schema_has_every_setting_that_the_chart_does_not_own() {
     let owned =
-        "listen advertise id zone join cluster-secret-file api-keys-file redis-sentinel-listen redis-cluster-listen".split(' ');
+        "listen advertise id zone join data-dir cluster-secret-file api-keys-file redis-sentinel-listen redis-cluster-listen".split(' ');
     let schema = std::fs::read_to_string(format!("{ROOT}/deploy/helm/shoal/values.schema.json"))
         .expect("schema should be readable");
     let schema: Value = serde_json::from_str(&schema).expect("schema should be valid JSON");

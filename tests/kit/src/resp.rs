@@ -224,7 +224,8 @@ impl Client {
                     .read_exact(&mut bytes)
                     .expect("server should send the whole string");
                 bytes.truncate(length());
-                Reply::Text(String::from_utf8(bytes).expect("string should be valid UTF-8"))
+                // A HyperLogLog is a string that is not UTF-8.
+                Reply::Text(String::from_utf8_lossy(&bytes).into())
             }
             "*" => Reply::Array((0..length()).map(|_| self.reply()).collect()),
             _ => panic!("unexpected reply {line:?}"),
