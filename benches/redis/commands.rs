@@ -7,6 +7,7 @@
 //!   minutes.
 //! - `--not-full`: gives the servers more memory than the rows use. `--cluster` always does.
 //! - `--base BINARY`: compares with another build of shoal instead of with Redis.
+//! - `--nodes N`: compares a cluster of `N` nodes with one of three, instead of with Redis.
 //! - `--cluster SERVER`: compares the cluster port with a cluster of six `redis-server` or
 //!   `valkey-server` processes. Select rows on one key, other than `EVAL`.
 //! - `--rows TEXT`: measures only the rows whose name contains `TEXT`, or is in the list
@@ -30,6 +31,7 @@ use shoal_kit::process::binary;
 use shoal_kit::resp::{Client, Reply, encode, redis_port, slot_table};
 use shoal_types::{Slot, splitmix};
 
+const NODES: usize = 3;
 const ROUND: Duration = Duration::from_millis(700);
 /// The speed of a shared machine changes within a second. Resolving a few percent takes many short
 /// rounds.
@@ -37,7 +39,7 @@ const SHORT_ROUND: Duration = Duration::from_millis(80);
 /// The ratio to Redis from which the sweep lists a command.
 const CLIFF: f64 = 8.0;
 
-/// The memory of each of the three nodes.
+/// The memory of each node.
 #[derive(Clone, Copy, PartialEq)]
 struct Memory {
     mib: usize,
@@ -60,9 +62,13 @@ const AMPLE: Memory = Memory {
 };
 
 impl Memory {
-    fn start(self, binary: &str) -> Cluster {
+    fn start(self, binary: &str, nodes: usize) -> Cluster {
         let memory = format!("--max-memory={}MiB", self.mib);
-        Cluster::start_with_binary(binary, 3, &[&memory, "--redis-cluster-listen=127.0.0.1:0"])
+        Cluster::start_with_binary(
+            binary,
+            nodes,
+            &[&memory, "--redis-cluster-listen=127.0.0.1:0"],
+        )
     }
 
     /// Writes new keys until they cause about as many evictions, so that every shard is full.
@@ -355,10 +361,11 @@ struct Results {
 /// Prints a Markdown table.
 pub(super) fn run() -> bool {
     let [base, server] = ["--base", "--cluster"].map(|name| flag(name, String::new()));
+    let nodes = flag("--nodes", NODES);
     let rows = selected_rows();
     let groups = rows.chunk_by(|left, right| left.memory == right.memory);
 
-    if base.is_empty() && server.is_empty() {
+    if base.is_empty() && server.is_empty() && nodes == NODES {
         println!(
             "| Command | Redis, µs | With `WAIT 1` | With HAProxy | shoal | Range | Cluster port | Rate \
              | Redis p50 / p99, ms | shoal p50 / p99, ms |\n|{}",
@@ -370,8 +377,8 @@ pub(super) fn run() -> bool {
 
     println!("| Command | shoal ÷ base | 95% interval |\n| --- | --- | --- |");
     for rows in groups {
-        let cluster = rows[0].memory.start(&binary());
-        if base.is_empty() {
+        let cluster = rows[0].memory.start(&binary(), nodes);
+        if !server.is_empty() {
             let servers = Server::start_cluster(&server);
             let routes = slot_table(servers[0].address, 3);
             let pids = servers.iter().map(Server::pid).collect();
@@ -385,7 +392,8 @@ pub(super) fn run() -> bool {
             ];
             compare(rows, &targets.map(|target| (target, "hot".into())));
         } else {
-            let clusters = [&cluster, &rows[0].memory.start(&base)];
+            let base = if base.is_empty() { &binary() } else { &base };
+            let clusters = [&cluster, &rows[0].memory.start(base, NODES)];
             compare(
                 rows,
                 &clusters.map(|cluster| (Target::plain_port(cluster), cluster.key_owned_by(2))),
@@ -426,7 +434,7 @@ pub(super) fn sweep() -> bool {
     }
 
     let redis = Pair::with_memory((3 * SMALL.mib) << 20);
-    let cluster = SMALL.start(&binary());
+    let cluster = SMALL.start(&binary(), NODES);
     let targets = [
         Target::at(redis.primary.address, redis.pids()),
         Target::plain_port(&cluster),
@@ -477,7 +485,7 @@ pub(super) fn sweep() -> bool {
 fn compare_with_redis(rows: &[Row]) {
     let memory = rows[0].memory;
     let redis = Pair::with_memory((3 * memory.mib) << 20);
-    let cluster = memory.start(&binary());
+    let cluster = memory.start(&binary(), NODES);
     let hot = cluster.key_owned_by(2);
     let proxy = redis.start_proxy();
     let has_all_columns = !has_flag("--core");

@@ -26,18 +26,23 @@ class Call(NamedTuple):
 
 
 def shoal(kills_master):
-    """Returns the calls of a client while its own node, or another one, is killed."""
+    """Returns the calls of a client while its own node, or another one, is killed, and its replicas are replaced."""
     binary = os.environ["TEST_BINARY"]
     with servers() as (start, _):
         nodes = [
             start(binary, "node", f"--listen=127.0.0.1:{port}", f"--redis-sentinel-listen=127.0.0.1:{sentinel}",
-                  f"--join=127.0.0.1:{PORTS[0]}", f"--max-memory={TOTAL_MIB // 3}MiB")
+                  f"--join=127.0.0.1:{PORTS[0]}", f"--max-memory={TOTAL_MIB // 3}MiB", "--repair-delay=0s")
             for port, sentinel in zip(PORTS, SENTINELS)
         ]
         for port in PORTS:
             subprocess.run([binary, "wait", f"--node=127.0.0.1:{port}", "--healthy=3"], check=True)
         master = PORTS.index(int(redis.Redis(port=SENTINELS[0]).sentinel_master("mymaster")["port"]))
-        return record(nodes[master if kills_master else master - 1])
+        victim = master if kills_master else master - 1
+        calls = record(nodes[victim])
+        for port in set(PORTS) - {PORTS[victim]}:
+            # Readiness means that the repair has ended, so the calls cover all of it.
+            subprocess.run([binary, "health", "--ready", f"--node=127.0.0.1:{port}"], check=True)
+        return calls
 
 
 def redis_with_sentinel():

@@ -2,6 +2,7 @@
 
 import os
 import re
+import statistics
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 from matplotlib import pyplot
 
 import failover
+import restart
 
 HERE = Path(__file__).parent
 DOCS = HERE.parent.parent / "docs"
@@ -39,6 +41,8 @@ def main():
     }
     cpu = table(bench("commands", "--rows", ";".join(ROWS), "--rounds", "7"))
     cluster = table(bench("commands", "--cluster", "valkey-server", "--rows", "GET;SET"))
+    ten_nodes = table(bench("commands", "--nodes", "10", "--rows", "GET;SET EX, new key"))
+    restarts = restart.measure()
     round_trips = table(bench("round-trips"))
     sizes = re.findall(r"(\d+) and (\d+) B per key", bench("bytes", "--server", "valkey-server"))
     ratios = {row: [ratio(cpu[row][column]) for column in COLUMNS] for row in ROWS}
@@ -55,9 +59,11 @@ def main():
         cpu_rows=markdown([label, *ratios[row]] for row, label in ROWS.items()),
         cluster={row: ratio(cells["shoal ÷ base"]) for row, cells in cluster.items()},
         round_trip_rows=markdown([row, round(float(cells["Round trips"]))] for row, cells in round_trips.items()),
+        ten_nodes={row: ratio(cells["shoal ÷ base"]) for row, cells in ten_nodes.items()},
+        restart_rows=markdown([name, *(f"{seconds:.1f} s" for seconds in times)] for name, times in restarts.items()),
         sizes=sizes,
         outages=outages,
-        outage_rows=markdown([name, *outage] for name, outage in zip(runs, outages)),
+        outage_rows=markdown([name, *outage, *tail_latencies(calls)] for (name, calls), outage in zip(runs.items(), outages)),
     )
     (DOCS / "benchmarks.md").write_text(page)
     pyplot.rcParams.update({"axes.spines.top": False, "axes.spines.right": False, "savefig.dpi": 120})
@@ -97,6 +103,12 @@ def ratio(cell):
 def longest_gap_s(calls):
     ends = [call.since_kill_s + call.latency_ms / 1000 for call in calls if not call.has_failed]
     return max(later - earlier for earlier, later in zip(ends, ends[1:]))
+
+
+def tail_latencies(calls):
+    """Returns the 99th percentile of the successful calls before the kill, and of those after it."""
+    sides = [[call.latency_ms for call in calls if not call.has_failed and (call.since_kill_s >= 0) == is_after] for is_after in (False, True)]
+    return [f"{statistics.quantiles(side, n=100, method='inclusive')[-1]:.1f} ms" for side in sides]
 
 
 def draw_cpu(cpu):
