@@ -643,6 +643,7 @@ fn accepted_commands(address: SocketAddr, tag: &str, name: &str) -> [Vec<u8>; 2]
     {
         Reply::Error(_) => 0,
         Reply::Text(text) => 1 + text.len(),
+        Reply::Binary(bytes) => 1 + bytes.len(),
         Reply::Array(all) => 64 * all.len() + format!("{all:?}").len(),
         other => format!("{other:?}").len(),
     };

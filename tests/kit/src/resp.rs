@@ -18,6 +18,8 @@ pub const PIPELINE_DEPTH: usize = 200;
 pub enum Reply {
     /// A simple string or a bulk string.
     Text(String),
+    /// A bulk string that is not UTF-8, such as a HyperLogLog.
+    Binary(Vec<u8>),
     /// An error, without the leading `-`.
     Error(String),
     Integer(i64),
@@ -224,8 +226,8 @@ impl Client {
                     .read_exact(&mut bytes)
                     .expect("server should send the whole string");
                 bytes.truncate(length());
-                // A HyperLogLog is a string that is not UTF-8.
-                Reply::Text(String::from_utf8_lossy(&bytes).into())
+                String::from_utf8(bytes)
+                    .map_or_else(|error| Reply::Binary(error.into_bytes()), Reply::Text)
             }
             "*" => Reply::Array((0..length()).map(|_| self.reply()).collect()),
             _ => panic!("unexpected reply {line:?}"),
