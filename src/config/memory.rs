@@ -7,6 +7,7 @@ use std::fmt;
 
 use super::units::Size;
 use super::{ConfigError, invalid_flag};
+use crate::edge::CONNECTION_BYTES;
 use crate::runtime::AvailableMemory;
 use crate::scripts::{heap_bytes_max, script_memory_bytes};
 use crate::store::BufferLimits;
@@ -41,20 +42,22 @@ const TRANSFER_BYTES_MAX: usize = 64 * MIB;
 /// How often `--max-body-memory` can be taken outside the budget: by a request that is being
 /// received, by a transaction, and by the working memory of commands.
 const LARGE_REQUESTS: usize = 3;
-/// Fixed memory overhead of the process. It covers the memory that the process uses at startup, the
-/// allocator's caches, and an allowance for connections.
-const PROCESS_OVERHEAD_BYTES: usize = 16 * MIB;
+/// What the budgets of a container set aside for the process itself. If it needs more, the kernel
+/// reclaims pages of the executable, and the store evicts entries.
+const CONTAINER_OVERHEAD_BYTES: usize = 16 * MIB;
+/// The resident memory of an empty node, of which the executable is almost half.
+const HOST_OVERHEAD_BYTES: usize = 36 * MIB;
 
 /// The memory limits for entries and for the process, and how they were derived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryMemory {
     /// The memory limit for entries, in bytes.
     pub bytes: usize,
-    /// The maximum memory use of the whole process, in bytes, apart from large requests.
+    /// The maximum memory use of the whole process, in bytes, apart from connections and large requests.
     pub process_bytes: usize,
     /// The part of it that scripts may take.
     script_bytes: usize,
-    /// What large requests can add. In a container, they evict entries instead.
+    /// What large requests can add. In a container, they and connections evict entries instead.
     large_request_bytes: Option<usize>,
     /// The available memory from which `bytes` was derived, or `None` if `bytes` comes from
     /// `--max-memory`.
@@ -89,7 +92,7 @@ impl MemoryFlags {
             .body_bytes
             .unwrap_or_else(|| bodies(available, self.entries));
 
-        let others = without_buffers(entry_bytes, body_bytes, self.value_bytes_max);
+        let others = without_buffers(available, entry_bytes, body_bytes, self.value_bytes_max);
         let spare = if available.is_limited {
             available.bytes.saturating_sub(others)
         } else {
@@ -121,13 +124,23 @@ fn buffers(bodies: usize, value_bytes_max: usize) -> usize {
 }
 
 /// Returns the maximum memory use of the process, apart from [`buffers`].
-fn without_buffers(entries: usize, bodies: usize, value_bytes_max: usize) -> usize {
+fn without_buffers(
+    available: AvailableMemory,
+    entries: usize,
+    bodies: usize,
+    value_bytes_max: usize,
+) -> usize {
+    let overhead = if available.is_limited {
+        CONTAINER_OVERHEAD_BYTES
+    } else {
+        HOST_OVERHEAD_BYTES
+    };
     // One request and one response can be in flight outside `--max-body-memory`.
     let overdrafts = value_bytes_max.saturating_mul(2);
     let scripts = script_memory_bytes(heap_bytes_max(entries, bodies));
     [entries, bodies, overdrafts, scripts]
         .into_iter()
-        .fold(PROCESS_OVERHEAD_BYTES, usize::saturating_add)
+        .fold(overhead, usize::saturating_add)
 }
 
 /// Returns the memory limit for entries: `--max-memory` if it is set, otherwise a default derived
@@ -152,7 +165,7 @@ pub(super) fn process(
     bodies: usize,
     max_value_bytes: usize,
 ) -> Result<EntryMemory, ConfigError> {
-    let process_bytes = without_buffers(entries, bodies, max_value_bytes)
+    let process_bytes = without_buffers(available, entries, bodies, max_value_bytes)
         .saturating_add(buffers(bodies, max_value_bytes));
 
     if available.is_limited
@@ -213,7 +226,7 @@ pub(super) fn process(
 }
 
 fn default_entry_bytes(available: AvailableMemory) -> usize {
-    let overhead = PROCESS_OVERHEAD_BYTES + available.bytes / (2 * BODY_MEMORY_DIVISOR);
+    let overhead = CONTAINER_OVERHEAD_BYTES + available.bytes / (2 * BODY_MEMORY_DIVISOR);
     let part =
         (available.bytes / 100 * ENTRIES_PERCENT).min(available.bytes.saturating_sub(overhead));
     if available.is_limited {
@@ -268,7 +281,11 @@ impl fmt::Display for EntryMemory {
             write!(out, " (default, because {available})")?;
         }
         if let Some(bytes) = self.large_request_bytes {
-            write!(out, "; large requests can briefly add {}MiB", bytes / MIB)?;
+            let (connection, requests) = (CONNECTION_BYTES >> 10, bytes / MIB);
+            write!(
+                out,
+                "; each connection can add {connection}KiB, and large requests briefly {requests}MiB"
+            )?;
         }
         Ok(())
     }
@@ -320,8 +337,8 @@ mod tests {
         );
         assert_eq!(memory(container(8), None), Ok([1, 8]));
 
-        assert_eq!(memory(machine(24 << 10), None), Ok([256, 1014]));
-        assert_eq!(memory(machine(256), None), Ok([171, 300]));
+        assert_eq!(memory(machine(24 << 10), None), Ok([256, 1034]));
+        assert_eq!(memory(machine(256), None), Ok([171, 320]));
 
         assert_eq!(
             [8, 128, 4096].map(|mib| bodies(container(mib), None) / MIB),
@@ -385,7 +402,7 @@ mod tests {
                 },
                 Some("1GiB")
             ),
-            Ok([1024, 1426])
+            Ok([1024, 1446])
         );
 
         assert_eq!(

@@ -45,6 +45,6 @@ pub(crate) use self::record::{Answered, Failure, Sender, Subject};
 pub(crate) use self::slow_log::{SlowCommand, SlowLog};
 pub(crate) use self::state::Edge;
 pub use self::state::ReloadResult;
-pub(crate) use self::stream::TimeoutStream;
+pub(crate) use self::stream::{CONNECTION_BYTES, TimeoutStream};
 pub(crate) use self::tenant::Tenant;
 pub(crate) use self::timeouts::ConnectionState;

@@ -19,7 +19,7 @@ use crate::runtime::{Account, MemoryPermit, SMALL_VALUE_BYTES};
 use crate::security::Stream;
 
 /// The most memory that a connection takes for itself, nearly all of it with its first request.
-const CONNECTION_BYTES: usize = 40 << 10;
+pub(crate) const CONNECTION_BYTES: usize = 40 << 10;
 
 /// A stream with timeouts.
 pub(crate) struct TimeoutStream {
