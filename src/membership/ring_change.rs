@@ -38,6 +38,17 @@ struct Reported {
     has_suspect: bool,
 }
 
+/// How far the shutdown of a member has come.
+#[derive(Clone, Copy, PartialEq)]
+enum Stage {
+    /// It can take the slots of others.
+    Running,
+    /// It takes no slots: it is in its `--stop-delay`, loads its file, or is excluded.
+    Stopping,
+    /// It has left the ring.
+    Left,
+}
+
 impl<M: Carries<Request, Reply>> Membership<M> {
     /// Builds the first ring at once, and rebuilds it whenever the member list changes.
     pub(crate) fn watch_members(
@@ -149,30 +160,41 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         self.close_unused_links(&previous);
     }
 
-    /// Returns whether every member is stopping, and one has left the ring. The ring is then empty,
-    /// because a handoff would only evict entries at nodes that are about to stop too.
+    /// Returns whether this node stops together with the whole cluster; see [`stop_together`].
     fn is_cluster_stopping(&self, members: &Members, previous: &Ring) -> bool {
-        let excluded = self.health.excluded();
-        let takes_no_slots = |peer: &Member| {
-            let contact = self.health.contact(&peer.node_id);
-            contact.readiness == Some(Readiness::Stopping)
-                || contact.admission == Some(Admission::Restoring)
-                || excluded.contains(&peer.node_id)
-        };
-        let has_exited = |member| members.get(member).is_none();
-        // Its heartbeat says so even if the gossip about its leave is lost.
-        let has_stopped_with_cluster = |peer: &Member| {
-            let contact = self.health.contact(&peer.node_id);
-            contact.readiness == Some(Readiness::Stopping)
-                && contact.ring == Some(Fingerprint::empty(self.config.copies))
-        };
-        let one_has_left = self.lifecycle.is_leaving()
-            || !members.leaving().is_empty()
-            || previous.members().is_empty()
-            || previous.members().iter().any(has_exited)
-            || members.peers().any(has_stopped_with_cluster);
+        if !self.lifecycle.is_stopping() {
+            return false;
+        }
 
-        self.lifecycle.is_stopping() && one_has_left && members.peers().all(takes_no_slots)
+        let own = if self.lifecycle.is_leaving() || previous.members().is_empty() {
+            Stage::Left
+        } else {
+            Stage::Stopping
+        };
+        let peers = members.peers().map(|peer| self.stage_of(&peer.node_id));
+        let exited = previous
+            .members()
+            .iter()
+            .filter(|member| members.get(member).is_none());
+        let departed = members.leaving().keys().chain(exited).map(|_| Stage::Left);
+        stop_together(peers.chain(departed).chain([own]))
+    }
+
+    /// Returns the stage of a peer according to its heartbeats, which also arrive if the gossip about
+    /// its leave is lost.
+    fn stage_of(&self, peer: &NodeId) -> Stage {
+        let contact = self.health.contact(peer);
+        let is_stopping = contact.readiness == Some(Readiness::Stopping);
+        if is_stopping && contact.ring == Some(Fingerprint::empty(self.config.copies)) {
+            Stage::Left
+        } else if is_stopping
+            || contact.admission == Some(Admission::Restoring)
+            || self.health.excluded().contains(peer)
+        {
+            Stage::Stopping
+        } else {
+            Stage::Running
+        }
     }
 
     /// An excluded member counts as dead, so that elections stop waiting for it once it is silent.
@@ -370,6 +392,13 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             },
         );
     }
+}
+
+/// Returns whether one member has left the ring, and none can take its slots. The ring is then
+/// empty, because a handoff would only evict entries at nodes that are about to stop too.
+fn stop_together(members: impl IntoIterator<Item = Stage>) -> bool {
+    let stages = Vec::from_iter(members);
+    stages.contains(&Stage::Left) && !stages.contains(&Stage::Running)
 }
 
 /// Logs a ring change and returns the event to publish. Returns `None` if both rings have the same

@@ -175,7 +175,7 @@ impl Moves {
             if waited >= timeout && !keeps_keys {
                 return false;
             }
-            // Not only after a stall, because small slots trickle into nodes that are nearly full.
+            // Also if some slots still move, because the service manager is about to kill the node.
             if keeps_keys && Instant::now() >= warn_at {
                 warn!(
                     slots = self.replicas.placement().moving,
