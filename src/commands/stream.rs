@@ -180,24 +180,31 @@ impl Stream {
         start..self.position(|item| item.id <= last).max(start)
     }
 
-    fn push(&mut self, id: Id, fields: &[u8]) {
-        let number = self.added;
-        self.added += 1;
-        self.set_last_id(id);
-        let end = self.elements.len();
+    /// Appends an entry, and trims the stream. Returns the number of removed entries.
+    fn push(&mut self, id: Id, fields: &[u8], options: &Options) -> usize {
+        if !self.exists() {
+            self.write_header(0);
+        }
+        let (end, number) = (self.elements.len(), self.added);
         let item = Item { id, number, fields };
         self.elements.splice(end..end, item.encode());
+        self.last_id = id;
+        self.added += 1;
+
+        let excess = options.excess(self);
+        self.write_header(excess);
+        excess
     }
 
-    fn set_last_id(&mut self, id: Id) {
-        self.last_id = id;
+    /// Writes the first element, in place of the old one and of the first `trimmed` entries.
+    fn write_header(&mut self, trimmed: usize) {
         let header = Item {
-            id,
+            id: self.last_id,
             number: self.added,
             fields: &[],
         };
         self.elements
-            .splice(0..usize::from(self.exists()), header.encode());
+            .splice(0..usize::from(self.exists()) + trimmed, header.encode());
     }
 
     /// Returns the number of removed entries.
@@ -297,15 +304,15 @@ impl Options {
         }
     }
 
-    /// Returns the number of removed entries.
-    fn trim(&self, stream: &mut Stream) -> usize {
+    /// Returns how many of the first entries are to be removed.
+    fn excess(&self, stream: &Stream) -> usize {
         let excess = match self.threshold {
             Some(Threshold::Length(length)) => stream.len().saturating_sub(length),
             Some(Threshold::FirstId(id)) => stream.position(|item| item.id < id),
             None => 0,
         };
         let limit = self.limit.filter(|limit| *limit > 0);
-        stream.remove(0..limit.map_or(excess, |limit| limit.min(excess)))
+        limit.map_or(excess, |limit| limit.min(excess))
     }
 }
 
@@ -370,8 +377,7 @@ fn xadd(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
         return Ok(Reply::Null);
     }
     let id = wanted.after(stream.last_id, draft.wall().0)?;
-    stream.push(id, &packed::from_iter(fields));
-    let trimmed = options.trim(&mut stream);
+    let trimmed = stream.push(id, &packed::from_iter(fields), &options);
     stream.save(draft, call)?;
 
     draft.note(call.key(), Event::XAdd);
@@ -394,7 +400,7 @@ fn xtrim(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     options.check()?;
 
     let mut stream = Stream::open(draft, call, 0)?;
-    let trimmed = options.trim(&mut stream);
+    let trimmed = stream.remove(0..options.excess(&stream));
     stream.save(draft, call).map(|()| Reply::count(trimmed))
 }
 
@@ -432,7 +438,8 @@ fn xsetid(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
             "The ID specified in XSETID is smaller than the target stream top item",
         ));
     }
-    stream.set_last_id(id);
+    stream.last_id = id;
+    stream.write_header(0);
     stream.save(draft, call).map(|()| Reply::OK)
 }
 

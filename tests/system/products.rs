@@ -247,7 +247,12 @@ fn capped_append_and_pfadd_cost_the_same_on_a_large_value() {
     cpu(&appends[1], 500_000);
     cpu(&counts[1], 500_000);
     for [small, large] in [appends, counts] {
-        let [small_cpu, large_cpu] = [&small, &large].map(|command| cpu(command, 50_000));
+        // Interleaved, because the speed of a machine drifts.
+        let (mut small_cpu, mut large_cpu) = (Duration::ZERO, Duration::ZERO);
+        for _ in 0..10 {
+            small_cpu += cpu(&small, 20_000);
+            large_cpu += cpu(&large, 20_000);
+        }
         println!("{small}: {small_cpu:.2?}; {large}: {large_cpu:.2?}");
         assert!(large_cpu <= 2 * small_cpu);
     }
