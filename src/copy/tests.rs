@@ -209,6 +209,27 @@ async fn server_cannot_add_keys_or_fields_with_ttls() {
 }
 
 #[tokio::test]
+async fn key_of_a_module_fails_with_its_type() {
+    let source = fake_server(|command| match command {
+        "SCAN" => "*2 $1 0 *1 $6 page:1",
+        "TYPE" => "+ReJSON-RL",
+        "DBSIZE" | "MEMORY" | "PTTL" => ":100",
+        _ => "+OK",
+    });
+    let (dir, outcomes) = (TempDir::new(), Outcomes::default());
+    let target = Endpoint::File(dir.path("keys"));
+    copy(
+        &Endpoint::Server(source),
+        &target,
+        &Options::default(),
+        &outcomes,
+    )
+    .await
+    .unwrap();
+    outcomes.expect_failure("unsupported type ReJSON-RL");
+}
+
+#[tokio::test]
 async fn value_that_a_killed_copy_has_left_incomplete_is_replaced() {
     let Some((server, mut client, _redis)) = redis() else {
         return;
