@@ -188,7 +188,7 @@ impl SharedJournal {
     /// Notes that this node has begun or ceased to be the slot's primary. An election can commit
     /// records, and a merge deletes keys.
     pub(crate) fn record_election(&self, slot: Slot) {
-        if !is_injected("election-without-gap") {
+        if !is_injected("merge-without-gap") {
             self.append(slot, [Change::Gap(slot)]);
         }
     }
@@ -196,7 +196,7 @@ impl SharedJournal {
     /// Notes that keys of the slot have changed without events.
     pub(crate) fn record_loss(&self, slot: Slot) {
         // This is a gap too, and would hide the injected bug in a merge.
-        if !is_injected("election-without-gap") {
+        if !is_injected("merge-without-gap") {
             self.append(slot, [Change::Lost(slot)]);
         }
     }

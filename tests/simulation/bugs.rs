@@ -48,7 +48,7 @@ const SCRIPTED_BUGS: [(&str, &str); 31] = [
     ("read-before-watch", "two_close_writes"),
     ("eviction-is-no-change", "flushes_and_evictions"),
     ("flush-is-no-change", "flushes_and_evictions"),
-    ("election-without-gap", "a_merge_deletes"),
+    ("merge-without-gap", "a_merge_deletes"),
     ("overflow-without-gap", "left_the_journal"),
     ("cover-without-gap", "before_its_slot_is_polled"),
     ("cover-never-expires", "in_any_failure"),
