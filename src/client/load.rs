@@ -59,7 +59,8 @@ impl Client {
     /// Reads a key, or computes and stores its value on a miss.
     ///
     /// Of all callers that miss the key, in any process, one runs `compute` and the others wait for
-    /// its value. If it fails or is canceled, the next caller runs its own `compute`.
+    /// its value. If it fails or is canceled, the next caller runs its own `compute`. So does each
+    /// caller that has waited for two leases.
     ///
     /// The value is returned but not stored if the key is written, deleted or flushed meanwhile, if
     /// it takes longer than [`ClientConfig::fill_lease`](crate::ClientConfig::fill_lease), or if the
@@ -152,9 +153,13 @@ impl Client {
 
     /// Takes the lease on a key, or waits for the caller that has it. The first attempt does not wait,
     /// so that it can use a pooled connection.
+    ///
+    /// It waits for two leases: if the first holder dies, the second needs its time too.
     async fn fill(&self, key: &str) -> Result<Fill, ClientError> {
         let lease = self.config().fill_lease;
-        for wait in [Duration::ZERO, lease + Duration::from_secs(1)] {
+        let started = Instant::now();
+        let mut wait = Duration::ZERO;
+        loop {
             let response = self.call(&Call::fill(key, lease).waiting(wait)?).await?;
             match (response.version(), response.hit()?) {
                 (_, Some(hit)) => return Ok(Fill::Found(hit.value)),
@@ -167,8 +172,12 @@ impl Client {
                 }
                 (Err(_), None) => {}
             }
+
+            wait = (2 * lease + Duration::from_secs(1)).saturating_sub(started.elapsed());
+            if wait.is_zero() {
+                return Ok(Fill::Held);
+            }
         }
-        Ok(Fill::Held)
     }
 }
 

@@ -413,6 +413,33 @@ async fn sdk_clients_share_one_computation_and_store_none_over_a_delete() {
     assert_eq!(cluster[1].value("key"), None);
 }
 
+#[tokio::test]
+#[ignore = "bounds real time; run make test SUITE=timing"]
+async fn sdk_clients_share_one_computation_after_the_first_holder_has_died() {
+    let cluster = Cluster::start(1);
+    let [one, other] = [(); 2].map(|()| {
+        client::Client::with_config(client::ClientConfig {
+            addresses: vec![cluster[1].address.to_string()],
+            fill_lease: Duration::from_secs(3),
+            ..client::ClientConfig::default()
+        })
+    });
+    assert_eq!(cluster[1].get("/api/v1/cache/page?fill=3").status, 404);
+
+    let computations = AtomicUsize::new(0);
+    let compute = async || {
+        computations.fetch_add(1, Ordering::Relaxed);
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        Ok::<_, ClientError>("value")
+    };
+    let both = tokio::try_join!(
+        one.get_or_insert_with("page", None, compute),
+        other.get_or_insert_with("page", None, compute)
+    );
+    assert_eq!(both.unwrap(), (Bytes::from("value"), Bytes::from("value")));
+    assert_eq!(computations.into_inner(), 1);
+}
+
 /// Five nodes, each of which evicts.
 fn full_cluster() -> Cluster {
     let cluster = Cluster::start_with(5, FLAGS);
