@@ -146,8 +146,9 @@ impl Received {
         let cause = match (code, self.command.name) {
             // Client libraries expect `ERR` for these.
             ("ERR", names::OTHER) => Some(Cause::Refused),
-            // Health checks, and the handshakes of some libraries, come without a password.
-            ("NOAUTH", _) if self.key.is_empty() => None,
+            // Health checks, and the handshakes of some libraries, come without a password. A
+            // Sentinel client needs one, and reports only that it has found no master.
+            ("NOAUTH", name) if self.key.is_empty() && !name.starts_with("sentinel") => None,
             // A script can raise any code. Its tally has the commands that really failed.
             _ if is_script && is_from_lua => None,
             _ => cause,

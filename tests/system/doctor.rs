@@ -2,7 +2,8 @@
 
 use std::net::SocketAddr;
 
-use shoal_kit::resp::Client;
+use shoal_kit::files::ApiKeys;
+use shoal_kit::resp::{Client, redis_port};
 
 use crate::cluster::Cluster;
 use crate::files::{TempDir, secret};
@@ -305,4 +306,22 @@ fn hash_tag_can_fill_its_owners_and_doctor_names_it() {
         "the hash tag or key {app} takes",
         "remove the tag"
     ));
+}
+
+#[test]
+fn doctor_names_a_sentinel_client_without_a_password() {
+    let keys = ApiKeys::new();
+    let admin = keys.issue(&["admin", "--rights", "operate"]);
+    let sentinel = ["--redis-sentinel-listen", "127.0.0.1:0"];
+    let node = Node::start("node", &[&keys.flags()[..], &sentinel].concat());
+    let mut client = Client::connect(redis_port(&node, "sentinel"));
+    client.pipeline(&["SENTINEL MASTERS", "PING"].repeat(5));
+
+    let (dir, address) = (TempDir::new(), node.address.to_string());
+    let key_file = dir.write("key", &admin);
+    let report = run(&["doctor", "--node", &address, "--key-file", &key_file]).stdout;
+    assert!(
+        report.contains("SENTINEL") && report.matches("denied with NOAUTH").count() == 1,
+        "{report}"
+    );
 }
