@@ -213,6 +213,9 @@ impl From<ClientError> for Failure {
             ClientError::Unreachable { .. }
             | ClientError::Interrupted { .. }
             | ClientError::Timeout { .. } => Failure::Unreachable(error.to_string()),
+            ClientError::Refused { status: 401, .. } => Failure::Refused(format!(
+                "{error}. This command reads the API key from --key-file"
+            )),
             _ => Failure::Refused(error.to_string()),
         }
     }

@@ -494,10 +494,7 @@ impl<M: Message> Membership<M> {
             if verdict == Verdict::Bootstrap {
                 if bootstrapper.has_seeds {
                     let peers = self.members().peers().count();
-                    info!(
-                        peers,
-                        "no existing member responded; starting a new cluster"
-                    );
+                    info!(peers, "no running cluster found; forming the cluster");
                 }
                 self.lifecycle.admit();
             }

@@ -315,7 +315,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
                     }
                 }
                 Ok(GossipEvent::Renewed) => {
-                    warn!("this node was declared dead by its peers and has rejoined");
+                    warn!("this node was declared dead by a peer and has rejoined");
                 }
                 Ok(GossipEvent::Stalled(stalled_for)) => {
                     warn!(

@@ -62,7 +62,7 @@ fn node_starts_alone_and_merges_when_its_seed_comes_up(timing: Timing) {
     assert!(started.elapsed() >= JOIN_TIMEOUT, "{:?}", started.elapsed());
     cluster[1]
         .log()
-        .only("no existing member responded; starting a new cluster");
+        .only("no running cluster found; forming the cluster");
 
     cluster[1].put("key", "kept");
     assert_eq!(cluster[1].value("key").as_deref(), Some("kept"));
