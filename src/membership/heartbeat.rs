@@ -381,7 +381,12 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             return;
         }
         let deadline = Instant::now() + TIMEOUT * self.links.timeout_multiplier();
-        let calls = view.others().map(|(member, address)| {
+        // An excluded member counts as dead, and a call to it would only delay the exit.
+        let excluded = self.health.excluded();
+        let reachable = view
+            .others()
+            .filter(|(member, _)| !excluded.contains(*member));
+        let calls = reachable.map(|(member, address)| {
             let request = self.heartbeat_for(&view, member, false, dependents);
             async move { self.links.call((member, address), &request, deadline).await }
         });
