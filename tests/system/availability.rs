@@ -59,10 +59,17 @@ fn leave_outlasts_the_drain_timeout_while_it_makes_progress() {
     let mut workload = Workload::new("", &[GET, SET]);
     let took = workload.during(&cluster.addresses_except(2), || {
         let started = Instant::now();
-        leave(&mut cluster, 2);
+        cluster[2]
+            .request("POST", "/admin/cluster/leave", &[], b"")
+            .expect(200);
+        // The pace follows the CPU, and this leave is meant to be long.
+        cluster.node(2).process().wait(READY_TIMEOUT);
+        assert!(cluster.wait_for_exit(2).success());
         started.elapsed()
     });
 
+    println!("the leave took {took:.1?}");
+    wait_until_ready(&mut cluster);
     assert!(took > Duration::from_secs(2), "{took:?}");
     assert!(client.query("DBSIZE").integer() >= 1_200_000);
     workload.assert_exact("long leave");
