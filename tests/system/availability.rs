@@ -69,7 +69,7 @@ fn leave_outlasts_the_drain_timeout_while_it_makes_progress() {
     });
 
     println!("the leave took {took:.1?}");
-    wait_until_ready(&mut cluster);
+    wait_until_ready(&cluster);
     assert!(took > Duration::from_secs(2), "{took:?}");
     assert!(client.query("DBSIZE").integer() >= 1_200_000);
     workload.assert_exact("long leave");
