@@ -20,6 +20,7 @@ use shoal_kit::workload::{
 
 use crate::cluster::Cluster;
 use crate::node::Node;
+use crate::process::WAIT_TIMEOUT;
 
 /// Shorter than the repair delay, for which none of these changes may wait.
 const READY_TIMEOUT: Duration = Duration::from_secs(45);
@@ -59,17 +60,12 @@ fn leave_outlasts_the_drain_timeout_while_it_makes_progress() {
     let mut workload = Workload::new("", &[GET, SET]);
     let took = workload.during(&cluster.addresses_except(2), || {
         let started = Instant::now();
-        cluster[2]
-            .request("POST", "/admin/cluster/leave", &[], b"")
-            .expect(200);
         // The pace follows the CPU, and this leave is meant to be long.
-        cluster.node(2).process().wait(READY_TIMEOUT);
-        assert!(cluster.wait_for_exit(2).success());
+        leave_within(&mut cluster, 2, READY_TIMEOUT);
         started.elapsed()
     });
 
     println!("the leave took {took:.1?}");
-    wait_until_ready(&cluster);
     assert!(took > Duration::from_secs(2), "{took:?}");
     assert!(client.query("DBSIZE").integer() >= 1_200_000);
     workload.assert_exact("long leave");
@@ -386,9 +382,14 @@ fn rejoin(cluster: &mut Cluster, number: usize, node_mib: usize) {
 
 /// Removes a node for good, so that the others evict for its slots at once.
 fn leave(cluster: &mut Cluster, number: usize) {
+    leave_within(cluster, number, WAIT_TIMEOUT);
+}
+
+fn leave_within(cluster: &mut Cluster, number: usize, timeout: Duration) {
     cluster[number]
         .request("POST", "/admin/cluster/leave", &[], b"")
         .expect(200);
+    cluster.node(number).process().wait(timeout);
     assert!(cluster.wait_for_exit(number).success());
     wait_until_ready(cluster);
 }
