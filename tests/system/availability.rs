@@ -67,6 +67,7 @@ fn leave_outlasts_the_drain_timeout_while_it_makes_progress() {
 
     println!("the leave took {took:.1?}");
     assert!(took > Duration::from_secs(2), "{took:?}");
+    cluster[2].log().only("handoff complete");
     assert!(client.query("DBSIZE").integer() >= 1_200_000);
     workload.assert_exact("long leave");
 }

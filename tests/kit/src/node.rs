@@ -308,15 +308,10 @@ impl Node {
 }
 
 impl Drop for Node {
-    /// Prints the node's stalls if the test fails, so that a slow machine can be told from a bug.
+    /// Prints the end of the node's log if the test fails, because a rare failure may not recur.
     fn drop(&mut self) {
         if thread::panicking() {
-            for stall in self.log().with_message("process stalled") {
-                eprintln!(
-                    "{} stalled for {} ms at {}",
-                    self.id, stall["stalled_ms"], stall["timestamp"]
-                );
-            }
+            eprintln!("log of {}:\n{}", self.id, self.log().tail(200));
         }
     }
 }
