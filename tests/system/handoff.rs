@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, DRAIN_FULLY};
 use crate::http;
 use crate::node::{Node, batch, key_path};
 use crate::process::WAIT_TIMEOUT;
@@ -154,7 +154,7 @@ fn keys_stay_readable_while_a_node_joins() {
 #[test]
 fn no_key_is_lost_when_three_of_five_nodes_leave_concurrently() {
     let pairs = pairs(2000);
-    let mut cluster = Cluster::start(5);
+    let mut cluster = Cluster::start_with(5, &[DRAIN_FULLY]);
     let _heavy = crate::run_as_heavy();
     write_all(&cluster[1], &pairs);
 
@@ -243,7 +243,7 @@ fn rebalance_waits_for_handoff_and_reports_moved_keys(timing: Timing) {
 
 #[test]
 fn node_joining_during_a_handoff_misses_no_key() {
-    let flags = ["--copies", "1", "--drain-timeout", "30s"];
+    let flags = ["--copies", "1", DRAIN_FULLY];
     let mut cluster = Cluster::start_with(2, &flags);
     let value = vec![b'x'; 1 << 20];
     let paths: Vec<_> = (0..120)

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use shoal::client::{Client, ClientConfig, ClientError};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, DRAIN_FULLY};
 use crate::node::Node;
 use crate::process::WAIT_TIMEOUT;
 use crate::run_as_heavy;
@@ -188,7 +188,8 @@ async fn requests_go_to_the_owner_of_their_key_once_the_ring_is_known() {
 
 with_timing!(client_hides_crashes_pauses_restarts_and_joins);
 fn client_hides_crashes_pauses_restarts_and_joins(timing: Timing) {
-    let mut cluster = Cluster::start(3);
+    // No change waits for the repair after the one before it.
+    let mut cluster = Cluster::start_with(3, &[DRAIN_FULLY]);
     let runtime = tokio::runtime::Runtime::new().expect("runtime should start");
     let client = client_for(&cluster);
     let _heavy = run_as_heavy();

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, DRAIN_FULLY};
 use crate::namespace;
 use crate::node::key_path;
 use crate::timing::{Timing, with_timing};
@@ -100,7 +100,7 @@ fn stopping_node_hands_off_to_a_peer_it_cannot_dial(timing: Timing) {
     if !namespace::is_inside() {
         return;
     }
-    let mut cluster = Cluster::start_with(3, &["--copies", "1"]);
+    let mut cluster = Cluster::start_with(3, &["--copies", "1", DRAIN_FULLY]);
     let keys = fill(&cluster, 600);
     let owned_by_n1: Vec<_> = keys
         .into_iter()

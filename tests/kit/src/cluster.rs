@@ -12,6 +12,10 @@ use crate::node::{Node, View};
 use crate::ports::unused_address;
 use crate::process::{Signal, WAIT_TIMEOUT, binary, poll, poll_every};
 
+/// For a node that stops with the last replica of a slot. Under the default timeout, the speed of
+/// the machine would decide whether that slot is lost.
+pub const DRAIN_FULLY: &str = "--drain-timeout=1h";
+
 /// A group of nodes that form one cluster.
 #[derive(Default)]
 pub struct Cluster {
