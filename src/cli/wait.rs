@@ -6,12 +6,14 @@ use std::time::Duration;
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
-use super::{Failure, Target};
+use super::{Failure, Target, output};
 use crate::client::{ClientError, Member, NodeClient};
 use crate::config::Span;
 
 /// Interval between polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between two lines that say what is still missing. An ordinary start prints none.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Args, Debug)]
 pub(super) struct WaitArgs {
@@ -27,6 +29,7 @@ pub(super) struct WaitArgs {
 
 pub(super) async fn run(args: &WaitArgs) -> Result<(), Failure> {
     let deadline = Instant::now() + args.timeout.duration();
+    let mut report_at = Instant::now() + REPORT_INTERVAL;
     loop {
         let failure = match unmet_condition(&args.target.client().await?, args.healthy).await {
             Ok(None) => return Ok(()),
@@ -40,6 +43,12 @@ pub(super) async fn run(args: &WaitArgs) -> Result<(), Failure> {
         };
         if Instant::now() >= deadline {
             return Err(failure);
+        }
+        if let Failure::Refused(reason) | Failure::Unreachable(reason) = &failure
+            && Instant::now() >= report_at
+        {
+            output::stderr_line(&format!("waiting: {}", output::escaped(reason))).await?;
+            report_at = Instant::now() + REPORT_INTERVAL;
         }
         sleep(POLL_INTERVAL).await;
     }

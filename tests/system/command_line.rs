@@ -255,6 +255,7 @@ fn wait_returns_once_enough_members_are_healthy() {
         "--node",
         &cluster[1].address.to_string(),
     ]);
+    assert!(waiting.log().wait_for("waiting: 1 of 2 members"));
     cluster.add(&[]);
     assert!(
         waiting.wait(WAIT_TIMEOUT).success(),
