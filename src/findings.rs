@@ -233,7 +233,7 @@ fn client_errors(nodes: &[Diagnosis]) -> Vec<Finding> {
         let command = name.as_deref().unwrap_or("a command");
         let what = match &**cause {
             "closed" => "a client was disconnected".into(),
-            "failed" => format!("{command} failed with {code}"),
+            "failed" | "unready" => format!("{command} failed with {code}"),
             _ => format!("{command} was {cause} with {code}"),
         };
 
@@ -278,6 +278,9 @@ fn remedy_for_error(problem: &Problem) -> &'static str {
         }
         ("denied", _) => {
             "give the client a current API key with the rights and prefixes that it needs"
+        }
+        ("unready", _) => {
+            "the node was starting or lacked the quorum; send clients only to nodes that pass the health check"
         }
         ("closed", _) => {
             "if this recurs, raise the limit that the reason names, or find the client with CLIENT LIST"

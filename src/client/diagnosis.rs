@@ -176,7 +176,8 @@ pub struct RestoreReport {
 /// The errors of one command that have the same code. The details are those of the latest.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Problem {
-    /// `refused`, `denied`, `failed` or `closed`.
+    /// `refused`, `denied`, `failed`, `closed`, or `unready` for a failure at a node that had not
+    /// joined or lacked the quorum.
     pub cause: String,
     /// The command's name in lowercase, or `other` if it is unknown.
     pub command: String,

@@ -29,6 +29,9 @@ pub(crate) enum Cause {
     Denied,
     /// The cluster could not execute a valid command.
     Failed,
+    /// The same, at a node that has not joined or lacks the quorum. That state is the problem, and
+    /// only for as long as it lasts.
+    Unready,
     /// The node has closed the connection.
     Closed,
 }
@@ -103,7 +106,7 @@ impl Cause {
         match self {
             Cause::Refused => "command refused",
             Cause::Denied => "command denied",
-            Cause::Failed => "command failed",
+            Cause::Failed | Cause::Unready => "command failed",
             Cause::Closed => "client disconnected",
         }
     }

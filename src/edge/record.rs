@@ -153,7 +153,11 @@ impl Edge {
             ..
         }: Failure<'_>,
     ) {
-        let Some(cause) = cause else { return };
+        let cause = match cause {
+            None => return,
+            Some(Cause::Failed) if self.node.lifecycle().check_serving().is_err() => Cause::Unready,
+            Some(cause) => cause,
+        };
         if cause == Cause::Refused {
             // A port scanner is not an application.
             if std::ptr::eq(tenant, &*self.tenants.unauthenticated) {

@@ -40,6 +40,10 @@ fn node_is_not_ready_until_it_sees_a_quorum() {
     cluster.wait_until("all nodes are ready", WAIT_TIMEOUT, || {
         cluster.is_converged()
     });
+    for failure in ["joining", "undecided"] {
+        let problem = format!("warning: GET failed with {failure}");
+        assert!(finds(cluster[1].address, &problem, "was starting"));
+    }
 }
 
 #[test]
