@@ -407,6 +407,8 @@ fn pause(cluster: &mut Cluster, number: usize, duration: Duration) {
 /// Asserts that every node finds the keys that were written under `tag` just before `event`.
 #[track_caller]
 fn assert_keeps_keys(cluster: &mut Cluster, tag: &str, event: impl FnOnce(&mut Cluster)) {
+    // Eviction treats two entries as equally old if their ages differ by less than a sixteenth.
+    sleep(READY_TIMEOUT / 16);
     let written = keys(tag, 0..5000);
     Client::connect(cluster[1].address).set_all(&written, "v");
     event(cluster);
