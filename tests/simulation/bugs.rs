@@ -31,7 +31,7 @@ const RESTART_BUGS: [&str; 4] = [
 ];
 
 /// The bugs that need a scripted scenario, with a part of its name.
-const SCRIPTED_BUGS: [(&str, &str); 31] = [
+const SCRIPTED_BUGS: [(&str, &str); 32] = [
     ("seeds-uncalled", "restarted_seed"),
     ("bulk-skips-locked", "no_old_or_untagged"),
     ("unlock-before-publish", "messages_follow"),
@@ -41,6 +41,7 @@ const SCRIPTED_BUGS: [(&str, &str); 31] = [
     ("tie-without-suspect", "two_nodes_that_receives"),
     ("late-write-runs", "ran_on_its_own_side"),
     ("group-shares-errors", "not_their_errors"),
+    ("group-shares-timeout", "of_an_older_one"),
     ("torn-reads", "see_a_transaction_whole"),
     ("token-outlives-write", "notices_any_write"),
     ("silent-is-dead", "lost_datagrams"),

@@ -8,10 +8,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 use super::exec::{Exec, Report};
 use crate::node::batch::Finished;
@@ -20,9 +21,11 @@ use crate::node::error::NodeError;
 use crate::replication::transaction::Mode;
 use crate::replication_driver::Claim;
 use crate::runtime::spawn;
-use crate::types::Key;
+use crate::types::{Key, is_injected};
 
 const MEMBERS_MAX: usize = 64;
+/// How far the deadlines of a group's members may be apart. All of them time out with the first.
+const DEADLINE_SPREAD_MAX: Duration = Duration::from_millis(100);
 /// A transaction with more keys runs alone, because round trips are a small part of its cost.
 pub(super) const KEYS_MAX: usize = 32;
 
@@ -67,16 +70,14 @@ impl Groups {
     /// Runs `exec` in a group of the key. Returns it if it must run alone, which it also does if no
     /// group has started by its deadline.
     pub(super) async fn join(&self, key: &Key, exec: Box<Exec>) -> Result<Finished, Box<Exec>> {
-        let deadline = exec
-            .deadline
-            .expect("a waiting transaction should have a deadline");
+        let deadline = deadline_of(&exec);
         let (sender, mut result) = oneshot::channel();
         match self.0.lock().get_mut(key) {
             Some(queue) => queue.push_back((exec, sender)),
             None => return Err(exec),
         }
 
-        let result = match timeout_at(deadline.at(), &mut result).await {
+        let result = match timeout_at(deadline, &mut result).await {
             Ok(result) => result,
             Err(_) => {
                 self.dismiss_late(key);
@@ -115,7 +116,7 @@ impl Drop for Busy {
                 queues.remove(&key);
                 continue;
             };
-            let members = queue.drain(..queue.len().min(MEMBERS_MAX)).collect();
+            let members = queue.drain(..next_group_len(queue)).collect();
             drop(queues);
 
             let groups = self.groups.clone();
@@ -126,6 +127,24 @@ impl Drop for Busy {
             }
         }
     }
+}
+
+/// Returns how many members at the front of `queue`, which is not empty, run together.
+fn next_group_len(queue: &VecDeque<Member>) -> usize {
+    let mut earliest = deadline_of(&queue[0].0);
+    let mut latest = earliest;
+    let fits = |(exec, _): &&Member| {
+        earliest = earliest.min(deadline_of(exec));
+        latest = latest.max(deadline_of(exec));
+        latest - earliest <= DEADLINE_SPREAD_MAX || is_injected("group-shares-timeout")
+    };
+    queue.iter().take(MEMBERS_MAX).take_while(fits).count()
+}
+
+fn deadline_of(exec: &Exec) -> Instant {
+    exec.deadline
+        .expect("a waiting transaction should have a deadline")
+        .at()
 }
 
 async fn run(members: Vec<Member>, _busy: Busy) {

@@ -405,6 +405,36 @@ fn transactions_on_a_busy_key_share_their_round_trips_but_not_their_errors() {
     }
 }
 
+/// The second node runs for only a moment at a time, so the first transaction keeps the key busy
+/// until it times out. The second has little time left by then, but the third has enough.
+#[test]
+fn transaction_on_a_busy_key_does_not_share_the_timeout_of_an_older_one() {
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, 2);
+        cluster.start(0..2);
+        let address = cluster.world.addresses()[0];
+        let write = move |delay_ms| async move {
+            sleep(Duration::from_millis(delay_ms)).await;
+            let pairs = String::from_iter((0..10).map(|key| format!(" k{key} {delay_ms}")));
+            let reply = redis(address, &format!("MSET{pairs}")).await;
+            reply.expect("node should respond")
+        };
+        let writes = join_all([0, 100, 1_500].map(write));
+        let writes = cluster.run(async move |_| Box::new(spawn_local(writes)));
+
+        for _ in 0..5 {
+            cluster.world.pause(1, true);
+            cluster.wait(450);
+            cluster.world.pause(1, false);
+            cluster.wait(1);
+        }
+
+        let replies = cluster.run(async move |_| writes.await.expect("client should not panic"));
+        let kinds = String::from_iter(replies.iter().map(|reply| &reply[..1]));
+        assert!(kinds == "--+", "seed {seed}: wrong replies: {replies:?}");
+    }
+}
+
 fn start(seed: u64) -> (Cluster, [SocketAddr; 3]) {
     let mut cluster = Cluster::new(seed, 3);
     cluster.start(0..3);
