@@ -28,6 +28,8 @@ pub(super) struct Election {
     may_skip: bool,
     /// The nodes that may hold a complete replica, sorted.
     involved: Vec<Instance>,
+    /// The members that had failed when the proposer promised.
+    failed: Vec<Instance>,
     promises: Promises,
     phase: Phase,
     round: Round,
@@ -79,6 +81,7 @@ impl Election {
             epoch,
             may_skip,
             involved: vec![cluster.me()],
+            failed: Vec::new(),
             promises: Promises::default(),
             phase: Phase::Fence,
             round: Round::default(),
@@ -106,6 +109,10 @@ impl Election {
         match (&self.phase, step) {
             (_, Step::Refuse(promised)) => return Some(Outcome::Failed(promised)),
             (Phase::Fence | Phase::Prepare, Step::Promise(promise)) => {
+                if from == cluster.me() {
+                    let avoided = promise.avoided.iter().copied();
+                    self.failed = avoided.filter(|node| *node != from).collect();
+                }
                 members = promise
                     .replica
                     .as_ref()
@@ -197,12 +204,13 @@ impl Election {
     }
 
     /// Promises from before a node's silence do not show whether that node is cut off, or this one.
+    /// Those from before its return would keep it out of one ISR with the nodes that have missed it.
     fn is_outdated(&self, cluster: &Cluster) -> bool {
-        cluster.config.has(Condition::SilenceRestarts)
-            && self
-                .involved
-                .iter()
-                .any(|node| cluster.became_silent_after(*node, self.round.began))
+        let became_silent = |node: &Instance| cluster.became_silent_after(*node, self.round.began);
+        let has_returned = |node: &Instance| !cluster.has_failed(*node);
+        self.failed.iter().any(has_returned)
+            || (cluster.config.has(Condition::SilenceRestarts)
+                && self.involved.iter().any(became_silent))
     }
 
     /// Rules 5 and 11.

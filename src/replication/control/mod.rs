@@ -445,9 +445,14 @@ impl Control {
     fn receive(&mut self, sender: Instance, message: Message) {
         let now = self.cluster.now;
         let multiplier = self.cluster.timeout_multiplier();
+        let was_silent = self.cluster.is_silent(sender);
         match message {
             Message::Probe => self.cluster.peer(sender).receive_probe(now, multiplier),
             _ => self.cluster.peer(sender).hear(now),
+        }
+        // Elections may be waiting for it.
+        if was_silent && !self.cluster.is_silent(sender) {
+            self.cluster.tick_soon();
         }
 
         match message {
