@@ -275,3 +275,47 @@ pub(super) fn insert<T: Ord>(list: &mut Vec<T>, element: T) -> bool {
     list.insert(place, element);
     true
 }
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroU8;
+
+    use shoal_types::UptimeMs;
+
+    use super::*;
+    use crate::{Status, View};
+
+    /// The first owner has lagged, and is now the proposer.
+    #[test]
+    fn isr_leaves_out_the_owner_that_the_others_avoid() {
+        let nodes = [1, 2, 3].map(Instance);
+        let [first, others @ ..] = nodes;
+        let statuses = nodes.map(|node| (node, Status::Alive));
+        let view = View::new(statuses.into(), nodes.into(), nodes.len());
+        let config = Config::new(first, NonZeroU8::new(3).expect("3 is not 0"));
+        let cluster = Cluster::new(config, UptimeMs::default(), view.into());
+
+        let replica = Arc::new(Summary {
+            row: Row {
+                epoch: Epoch::default(),
+                isr: nodes.into(),
+            },
+            lineage: Some(Lineage::default()),
+            position: Position::default(),
+            trimmed: 0,
+            epoch_ends: [Position::default()][..].into(),
+        });
+        let mut promises = Promises::default();
+        for node in nodes {
+            let promise = Promise {
+                row: None,
+                replica: Some(replica.clone()),
+                avoided: Vec::from_iter((node != first).then_some(first)),
+            };
+            promises.add(node, promise);
+        }
+
+        let slot = Slot::new(0).expect("slot 0 exists");
+        assert_eq!(*promises.choose_isr(&cluster, slot, Some(&replica)), others);
+    }
+}
