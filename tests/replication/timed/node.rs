@@ -30,6 +30,8 @@ pub(crate) struct Node {
     shard_outputs: Vec<logs::Output<Store>>,
     /// The chunks that wait for the rate limit, and until when.
     chunks: VecDeque<(Ms, Slot, Instance, Cursor)>,
+    /// The counts that wait for a barrier, oldest first.
+    held_reads: Vec<(RequestId, u64)>,
     started: Ms,
     next_shard_tick: Ms,
 }
@@ -51,6 +53,7 @@ impl Node {
             control_outputs,
             shard_outputs: Vec::new(),
             chunks: VecDeque::new(),
+            held_reads: Vec::new(),
             started,
             next_shard_tick: started,
         }
@@ -105,8 +108,13 @@ impl Node {
                 self.step_shard(world, message.slot, logs::Input::Message(from, message));
             }
             Frame::Execute(request, Operation::Read(key)) => {
-                let outcome = self.read(world.now, key).ok_or(Refusal::NotPrimary);
-                self.answer(world, request.slot, request.id, outcome);
+                if let Some(count) = self.read(world.now, key) {
+                    return self.answer(world, request.slot, request.id, Ok(count));
+                }
+                match self.read_behind_barrier(self.uptime(world.now), request.id, key) {
+                    Ok(()) => self.flush_shard(world),
+                    Err(refusal) => self.answer(world, request.slot, request.id, Err(refusal)),
+                }
             }
             Frame::Execute(request, Operation::Write(increment)) => {
                 match self.write(self.uptime(world.now), request, increment) {
@@ -116,6 +124,22 @@ impl Node {
             }
             Frame::Answer(number, answer) => self.coordinator.on_answer(world, number, answer),
         }
+    }
+
+    fn read_behind_barrier(
+        &mut self,
+        now: UptimeMs,
+        id: RequestId,
+        key: Key,
+    ) -> Result<(), Refusal> {
+        let index = self.shard_of(key.slot);
+        let shard = &mut self.shards[index];
+        if !shard.can_read_behind_barrier(key.slot, &key) {
+            return Err(Refusal::NotPrimary);
+        }
+        shard.barrier(now, &self.routes, key.slot, id, &mut self.shard_outputs)?;
+        self.held_reads.push((id, self.store.get(key)));
+        Ok(())
     }
 
     fn write(
@@ -214,7 +238,15 @@ impl Node {
                 }
                 Output::Apply(slot, record) => self.store.apply(slot, &record.change),
                 Output::Reply(slot, id, count) => self.answer(world, slot, id, Ok(count)),
-                Output::Retry(slot, id) => self.answer(world, slot, id, Err(Refusal::NotPrimary)),
+                Output::Passed(slot, id) => {
+                    let oldest = self.held_reads.iter().position(|(held, _)| *held == id);
+                    let (_, count) = self.held_reads.remove(oldest.expect("a read waits"));
+                    self.answer(world, slot, id, Ok(count));
+                }
+                Output::Retry(slot, id) => {
+                    self.held_reads.retain(|(held, _)| *held != id);
+                    self.answer(world, slot, id, Err(Refusal::NotPrimary));
+                }
                 Output::Digest(slot, cursor) => {
                     self.step_shard(world, slot, Input::Digest(slot, cursor, ()));
                 }
@@ -235,8 +267,7 @@ impl Node {
                 | Output::Committed(..)
                 | Output::HandedOver(..)
                 | Output::Abandoned(_) => {}
-                Output::Passed(..)
-                | Output::Signal(..)
+                Output::Signal(..)
                 | Output::Poll(_)
                 | Output::Recover(..)
                 | Output::EvictionRequested(..) => unreachable!("no scans or evictions"),
