@@ -19,6 +19,9 @@ pub(crate) struct Lineage {
     /// The *tail*: the epochs since the last client write, including the one that made it. Bit `i`
     /// stands for the `i`th epoch of the history.
     tail: u32,
+    /// The oldest epoch of the tail, once the history no longer lists it. The later ones may all
+    /// have failed to commit, so that no other replica knows them.
+    tail_start: Option<Epoch>,
     /// The keys of all writes that this replica accounts for, except those that the `bases` account
     /// for.
     written: WriteSet,
@@ -56,7 +59,7 @@ impl Lineage {
     /// Notes a client write in the current epoch.
     #[inline]
     pub(crate) fn record(&mut self, keys: &Keys, config: &Config) {
-        self.tail = 1;
+        (self.tail, self.tail_start) = (1, None);
         match keys {
             Keys::Scopes(_) if !config.has(Condition::FlushMergesScope) => {
                 self.written = WriteSet::all();
@@ -127,7 +130,7 @@ impl Lineage {
 
         let cost = self.cost(others, config);
         if config.has(Condition::WinnerInherits) && !(cost.is_empty() && gaps.is_empty()) {
-            self.tail = 0;
+            (self.tail, self.tail_start) = (0, None);
             for other in others
                 .iter()
                 .filter(|other| !other.is_covered_by(&self.history))
@@ -168,6 +171,7 @@ impl Lineage {
             .tail()
             .filter_map(|epoch| history.epochs.iter().position(|other| *other == epoch));
         let tail = places.fold(1, |tail, place| tail | 1 << place);
+        let tail_start = self.tail().min().filter(|epoch| !history.lists(*epoch));
         let emptied_for = gaps
             .last()
             .copied()
@@ -177,6 +181,7 @@ impl Lineage {
         Lineage {
             history,
             tail,
+            tail_start,
             emptied_for,
             ..self
         }
@@ -192,6 +197,7 @@ impl Lineage {
         epochs
             .filter(|(place, _)| self.tail >> place & 1 == 1)
             .map(|(_, epoch)| *epoch)
+            .chain(self.tail_start)
     }
 }
 

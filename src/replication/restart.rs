@@ -80,15 +80,15 @@ impl Roster {
         self.0.remove(node);
     }
 
-    /// Adds the roster of this node's file. A node that has returned under another ID stays on it
+    /// Adds the roster of this node's file. A node that has returned under a new ID stays on it
     /// with that one.
     pub fn inherit(&mut self, restore: &Restore, now: UptimeMs) {
         if !restore.config.has(Condition::RosterIsInherited) {
             return;
         }
-        let returned = restore.vouchers(|_| true);
+        let renamed = restore.renamed();
         for (node, left_ms) in &restore.header.roster {
-            if !returned.contains(&node) {
+            if !renamed.contains(&node) {
                 self.keep(node, now + *left_ms, now);
             }
         }
@@ -227,6 +227,18 @@ impl Restore {
         let others = self.answers.values().flat_map(|(_, offer)| offer);
         let offers = others.chain([&self.offer]).filter(|offer| vouches(offer));
         offers.map(|offer| &offer.node).collect()
+    }
+
+    /// Returns the saved node IDs of the files whose nodes have new IDs. If another node of the roster
+    /// has a file, it may be a copy, and the node that saved it may still return.
+    fn renamed(&self) -> Vec<&NodeId> {
+        let answers = self.answers.values();
+        let others = answers.filter_map(|(node, offer)| Some((node, offer.as_ref()?)));
+        others
+            .chain([(&self.me, &self.offer)])
+            .filter(|(node, _)| !self.header.roster.contains_key(node))
+            .map(|(_, offer)| &offer.node)
+            .collect()
     }
 
     /// Returns whether no later epoch can have served without one of these nodes.

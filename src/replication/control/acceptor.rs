@@ -61,6 +61,15 @@ impl Acceptor {
         self.member(slot).filter(|member| member.is_serving)
     }
 
+    /// Returns the nodes that a member knows to have a complete replica: the ready learners, and the
+    /// ISR of its row. Those keep their replicas until a later epoch is committed.
+    pub(super) fn holders(&self, slot: Slot) -> impl Iterator<Item = Instance> {
+        self.member(slot).into_iter().flat_map(move |member| {
+            let isr = self.table.row(slot).map_or(&[][..], |row| &row.isr);
+            member.ready.iter().chain(isr).copied()
+        })
+    }
+
     pub(super) fn resign(&mut self) {
         self.is_resigning = true;
     }
@@ -120,11 +129,12 @@ impl Acceptor {
             )
         });
 
-        let members = replica
-            .iter()
-            .flat_map(|replica| replica.row.others(cluster.me()));
-        let failed = members.filter(|node| {
-            cluster.has_failed(*node) && cluster.config.has(Condition::ElectConnected)
+        // In a merge, the candidates for the ISR include the members of rows that this node lacks.
+        let failed = cluster.failed().filter(|node| {
+            let may_join = replica.as_ref().is_some_and(|replica| {
+                replica.row.isr.contains(node) || cluster.view.status(*node).is_some()
+            });
+            may_join && cluster.config.has(Condition::ElectConnected)
         });
         let cannot_serve = self.is_resigning || !cluster.may_elect();
         let avoided = failed.chain(cannot_serve.then_some(cluster.me())).collect();

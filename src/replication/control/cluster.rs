@@ -304,7 +304,13 @@ impl Cluster {
     pub(super) fn has_failed(&self, node: Instance) -> bool {
         self.peers
             .get(&node)
-            .is_some_and(|peer| peer.is_silent() || peer.is_excluded(self.now))
+            .is_some_and(|peer| peer.has_failed(self.now))
+    }
+
+    /// Returns all nodes that [have failed](Cluster::has_failed).
+    pub(super) fn failed(&self) -> impl Iterator<Item = Instance> {
+        let peers = self.peers.iter();
+        peers.filter_map(|(node, peer)| peer.has_failed(self.now).then_some(*node))
     }
 
     /// Returns whether a node that runs according to gossip is silent or still starting. It is

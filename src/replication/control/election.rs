@@ -28,7 +28,7 @@ pub(super) struct Election {
     may_skip: bool,
     /// The nodes that may hold a complete replica, sorted.
     involved: Vec<Instance>,
-    /// The members that had failed when the proposer promised.
+    /// The nodes that had failed when the proposer promised.
     failed: Vec<Instance>,
     promises: Promises,
     phase: Phase,
@@ -68,13 +68,13 @@ pub(super) enum Outcome {
 }
 
 impl Election {
-    /// Calls an election. It waits for the promises of `learners` even if it may skip other nodes.
+    /// Calls an election. It waits for the promises of `holders` even if it may skip other nodes.
     pub(super) fn call(
         cluster: &mut Cluster,
         slot: Slot,
         epoch: Epoch,
         may_skip: bool,
-        learners: &[Instance],
+        holders: impl Iterator<Item = Instance>,
     ) -> Election {
         let mut election = Election {
             slot,
@@ -86,8 +86,8 @@ impl Election {
             phase: Phase::Fence,
             round: Round::default(),
         };
-        for node in learners {
-            insert(&mut election.involved, *node);
+        for node in holders {
+            insert(&mut election.involved, node);
         }
         election.ask(cluster, cluster.me());
         election

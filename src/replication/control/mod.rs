@@ -394,13 +394,10 @@ impl Control {
             epoch = promised;
             item.defer(&self.cluster, config.me);
         }
-        let learners = self
-            .acceptor
-            .member(slot)
-            .map_or(&[][..], |member| &member.ready);
+        let holders = self.acceptor.holders(slot);
         self.elections.insert(
             slot,
-            Election::call(&mut self.cluster, slot, epoch, may_skip, learners),
+            Election::call(&mut self.cluster, slot, epoch, may_skip, holders),
         );
     }
 

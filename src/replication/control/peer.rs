@@ -137,6 +137,10 @@ impl Peer {
         now < self.excluded_until
     }
 
+    pub(super) fn has_failed(&self, now: UptimeMs) -> bool {
+        self.is_silent() || self.is_excluded(now)
+    }
+
     pub(super) fn revoke(&mut self, now: UptimeMs, slot: Slot, promised: Epoch) {
         self.revoked.insert(slot, (promised, now));
     }

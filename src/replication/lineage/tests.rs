@@ -32,6 +32,14 @@ fn replica_is_replaced_for_free_until_its_epoch_leaves_the_history() {
 }
 
 #[test]
+fn replica_is_replaced_for_free_after_any_number_of_its_own_elections() {
+    let mut common = elect(&Lineage::default(), 1);
+    common.record(&Keys::one(0), &config());
+    let away = (0..2 * History::EPOCHS_MAX).fold(common.clone(), |lineage, _| elect(&lineage, 1));
+    assert!(elect(&common, 2).cost(&[&away], &config()).is_empty());
+}
+
+#[test]
 fn merge_of_full_histories_keeps_the_newest_epochs_of_both() {
     let branch = |proposer, length| {
         (0..length).fold(Lineage::default(), |lineage, _| elect(&lineage, proposer))

@@ -234,6 +234,7 @@ pub(crate) fn random() -> Vec<Scenario> {
         new("two-clusters-flush",      3, 2, CLEARS,    &[Partition], 0).two_clusters(),
         new("partition-scoped-flush",  3, 1, CLEARS,    &[Partition], 1),
         new("minority-fails",          3, 2, &[],       &[Partition, Crash], 1).evicting().split().mortal(0),
+        new("firewalled-node-fails",   3, 2, &[],       &[Partition, Crash], 1).firewalled().mortal(0),
         new("quorum",                  3, 2, GUARDED,   &[Partition], 1).quorum(2),
         new("quorum-cuts",             3, 2, MIXED,     CUTS, 4).quorum(2),
         new("quorum-cuts-5",           5, 2, GUARDED,   CUTS, 3).quorum(3),
@@ -621,6 +622,14 @@ impl Scenario {
                 Action::Stabilize,
                 Action::Stabilize,
             ],
+            ..self
+        }
+    }
+
+    /// The first node can send, but not receive, and both sides serve.
+    fn firewalled(self) -> Scenario {
+        Scenario {
+            prelude: vec![Action::Firewall(0), Action::Stabilize, Action::Stabilize],
             ..self
         }
     }
