@@ -92,7 +92,7 @@ pub(crate) struct Oracle {
     pub(crate) was_split: bool,
     /// Whether the new side of a fork has continued from an old row, instead of from none.
     pub(crate) has_old_branch: bool,
-    /// Whether the nodes that had the other side's row may all have crashed.
+    /// Whether the members of the other side's row may all have crashed.
     pub(crate) has_dead_branch: bool,
 }
 

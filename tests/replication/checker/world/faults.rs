@@ -3,8 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use shoal_replication::Status;
-use shoal_replication::control::{self};
+use shoal_replication::{Row, Status, control};
 use shoal_types::Slot;
 
 use super::{World, all_equal};
@@ -148,12 +147,21 @@ impl World<'_> {
             let own = row_of(self.node(node));
             let last = self.last_rows[slot.index()];
             if own < last {
-                let has_survivor = self.running().any(|other| row_of(other) == last);
+                // A witness's row alone looks like one that has never served (`HighestRow`).
+                let has_survivor = self.running().any(|other| {
+                    let row = other.routes.row(slot);
+                    row_of(other) == last && row.is_some_and(|row| self.has_running_member(row))
+                });
                 self.oracle.has_dead_branch |= !has_survivor;
                 self.oracle.has_old_branch |= own.is_some();
                 self.split();
             }
         }
+    }
+
+    fn has_running_member(&self, row: &Row) -> bool {
+        let mut running = self.topology.running.iter();
+        running.any(|node| row.isr.contains(&self.topology.instance(node)))
     }
 
     fn split(&mut self) {

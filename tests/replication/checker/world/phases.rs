@@ -1,10 +1,10 @@
 //! The fixed parts of a schedule: how a cluster forms, and what it must achieve at the end.
 
-use shoal_replication::Instance;
 use shoal_replication::control::Memory;
 use shoal_replication::local::Notice;
 use shoal_replication::logs::{Request, RequestId};
 use shoal_replication::timing::HEARTBEAT_MS;
+use shoal_replication::{Epoch, Instance};
 use shoal_types::Slot;
 
 use super::{CLIENT, LOADER, RECOVERY_MS, STRICT_RECOVERY_MS, World, all_equal};
@@ -307,11 +307,20 @@ impl World<'_> {
     }
 
     fn check_replicas(&self) -> Verdict {
+        let entry = |node: &Node, key| {
+            let mut entry = node.store.entry(key);
+            // Each side of a fork may have begun the slot. Two empty replicas join without a transfer,
+            // which leaves each with its own mark.
+            if self.oracle.was_split && self.admissions > 0 && self.scenario.is_strict() {
+                entry.restarted_in = Epoch::default();
+            }
+            entry
+        };
         let is_agreed = |key| {
             all_equal(
                 self.awake()
                     .filter(|node| node.can_read(self.now(), key))
-                    .map(|node| node.store.entry(key)),
+                    .map(|node| entry(node, key)),
             )
         };
         if (0..self.scenario.keys()).all(is_agreed) {
