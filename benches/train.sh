@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 # Standard output is for the path alone.
 exec 3>&1 >&2
 work=$(mktemp -d)
-trap 'kill -9 $(jobs -p) 2>/dev/null || true; rm -rf "$work"' EXIT
+trap 'kill -9 $(jobs -p) 2>/dev/null || true; flock "$work/running" true; rm -rf "$work"' EXIT
 
 # Debian has haproxy in /usr/sbin. llvm-profdata must have the version of the compiler's LLVM, so the compiler's own comes first.
 tools=$(rustc --print target-libdir)/../bin

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use shoal_commands::{Flags, Spec};
+
 const GUARANTEE_TESTS: &str = include_str!("guarantees.md");
 
 /// Appends the contents of every Rust file under `dir` to `text`.
@@ -25,6 +27,23 @@ fn is_test_name(word: &str) -> bool {
         && word
             .bytes()
             .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
+}
+
+/// The sweep trains the release's profile, and code that it does not run is optimized for size.
+#[test]
+fn benchmark_sweep_has_every_command() {
+    let words: Vec<_> = include_str!("../benches/redis/sweep.txt")
+        .lines()
+        .filter(|line| !line.starts_with("//") && !line.starts_with("given "))
+        .flat_map(|row| row.split([' ', ',']))
+        .collect();
+    let missing: Vec<_> = Spec::all()
+        .filter(|spec| !spec.flags.contains(Flags::INTERNAL))
+        .map(|spec| spec.name)
+        // The sweep compares with Redis 7.0, which has no `DELIFEQ`.
+        .filter(|name| *name != "delifeq" && !words.contains(&name.to_uppercase().as_str()))
+        .collect();
+    assert!(missing.is_empty(), "sweep.txt lacks {missing:?}");
 }
 
 #[test]

@@ -21,7 +21,6 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use shoal_commands::{Flags, Spec};
 use shoal_kit::baseline::{Pair, Server};
 use shoal_kit::cluster::Cluster;
 use shoal_kit::full::keys;
@@ -419,18 +418,6 @@ pub(super) fn sweep() -> bool {
                 ..row(line, setup, line)
             }),
         }
-    }
-
-    // Redis 7.0 has no `DELIFEQ`.
-    for spec in
-        Spec::all().filter(|spec| !spec.flags.contains(Flags::INTERNAL) && spec.name != "delifeq")
-    {
-        let mut words = rows.iter().flat_map(|row| row.commands.split([' ', ',']));
-        assert!(
-            words.any(|word| word.eq_ignore_ascii_case(spec.name)),
-            "sweep.txt lacks {}",
-            spec.name
-        );
     }
 
     let redis = Pair::with_memory((3 * SMALL.mib) << 20);
