@@ -18,11 +18,9 @@ static ALLOCATOR: block_cache::BlockCache<tikv_jemallocator::Jemalloc> =
 ///   instead of filling old ones.
 /// - `cache_oblivious:false`: save one page for every value of 16 KiB or more. Without this option,
 ///   80 MiB of 20 kB values used 96 MiB of memory.
-/// - `tcache_nslots_small_min:64`: let each thread cache 64 freed blocks of each small size,
-///   instead of as few as 20. Concurrent batches overflow smaller caches, and then every emptied
-///   slab costs a system call.
-/// - `lg_tcache_nslots_mul:3,tcache_nslots_small_max:512`: likewise, let it cache eight slabs
-///   instead of two. A pipeline has hundreds of records in flight.
+/// - `tcache_ncached_max`: let each thread cache 64 to 512 freed blocks of each size up to 14 KiB,
+///   instead of 20 to 200. A pipeline has hundreds of small records in flight. They overflow
+///   smaller caches, and then every emptied slab costs a system call.
 /// - `tcache_gc_incr_bytes:8388608`: trim those caches after 8 MiB of allocations instead of 64
 ///   KiB, which is less than one round of pipelines.
 #[expect(
@@ -30,6 +28,5 @@ static ALLOCATOR: block_cache::BlockCache<tikv_jemallocator::Jemalloc> =
     reason = "jemalloc reads its options from this symbol, which nothing else defines"
 )]
 #[unsafe(export_name = "_rjem_malloc_conf")]
-static SETTINGS: &[u8; 173] =
-    b"dirty_decay_ms:0,muzzy_decay_ms:0,narenas:1,cache_oblivious:false,tcache_nslots_small_min:64,\
-      lg_tcache_nslots_mul:3,tcache_nslots_small_max:512,tcache_gc_incr_bytes:8388608\0";
+static SETTINGS: &[u8; 149] = b"dirty_decay_ms:0,muzzy_decay_ms:0,narenas:1,cache_oblivious:false,\
+      tcache_ncached_max:1-448:512|449-896:256|897-14336:64,tcache_gc_incr_bytes:8388608\0";

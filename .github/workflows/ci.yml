@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 90
     container:
       # Debian, with the version of Rust whose lints the code passes.
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The tests create namespaces and firewall rules.
       options: --privileged --init
     steps:

@@ -16,7 +16,7 @@ defaults:
 
 env:
   # The version whose lints the code passes.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   build:

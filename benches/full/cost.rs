@@ -31,7 +31,7 @@ pub(super) fn misses(report: &mut Report) {
 
     let absent = keys("none", 0..KEYS);
     let mget = |keys: &[String]| encode(&[&["MGET".to_owned()], keys].concat());
-    let mgets: Vec<_> = absent.chunks_exact(100).map(mget).collect();
+    let mgets: Vec<_> = absent.chunks(100).map(mget).collect();
     let nils = |count| "$-1\r\n".repeat(count);
     let rows = [
         (

@@ -129,7 +129,7 @@ fn connection_flood(node: SocketAddr) -> String {
             .expect("write should succeed");
         let line = first_line(&stream);
         // Close rejected connections, as a real client would.
-        (Some(stream).filter(|_| line == "+PONG"), line)
+        ((line == "+PONG").then_some(stream), line)
     };
     let all: Vec<_> = (0..10_000).map(open).collect();
     tally(all.iter().map(|(_, line)| line.clone()))

@@ -223,7 +223,6 @@ impl From<ClientError> for Failure {
 
 /// Parses the command line, runs the command, and returns its exit code. A node defragments `heap`,
 /// if given.
-#[must_use]
 pub fn main(heap: Option<&'static dyn Heap>) -> ExitCode {
     let command = environment::without_empty(Cli::command());
     let read = Settings::read(&command);
@@ -259,7 +258,7 @@ pub fn main(heap: Option<&'static dyn Heap>) -> ExitCode {
 fn print_clap_message(message: &clap::Error) -> ExitCode {
     match message.print() {
         Err(error) if !message.use_stderr() && error.kind() != ErrorKind::BrokenPipe => {
-            fail(&format!("cannot write to stdout: {error}"));
+            let _ = writeln!(io::stderr(), "shoal: cannot write to stdout: {error}");
             ExitCode::FAILURE
         }
         _ => ExitCode::from(message.exit_code() as u8),

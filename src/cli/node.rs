@@ -1,6 +1,5 @@
 //! `shoal node`: runs a node until a signal stops it.
 
-use std::convert::Infallible;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -124,7 +123,7 @@ async fn start(
         .transpose();
     let traces = traces.map_err(|error| format!("--otlp-endpoint: {error}"))?;
 
-    let open_to = Some(config.security.open_to).filter(|_| !config.listen.ip().is_loopback());
+    let open_to = (!config.listen.ip().is_loopback()).then_some(config.security.open_to);
     let (files, entry_memory) = (config.limits.open_files(), config.entry_memory);
     let memory = MemoryWatch {
         flags: config.memory_flags,
@@ -171,7 +170,7 @@ struct MemoryWatch {
 impl MemoryWatch {
     const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-    async fn follow(mut self, server: &server::Server) -> Infallible {
+    async fn follow(mut self, server: &server::Server) -> ! {
         loop {
             sleep(MemoryWatch::POLL_INTERVAL).await;
             let Some(available) = AvailableMemory::try_read() else {

@@ -4,7 +4,6 @@
 //! A node also reloads on SIGHUP and when a watched file changes. Invariant: if a reload fails, the
 //! node keeps its previous configuration.
 
-use std::convert::Infallible;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -40,7 +39,7 @@ pub(super) async fn reload_loop(
     logs: &Logs,
     mut settings: Settings,
     mut hangup: Signal,
-) -> Infallible {
+) -> ! {
     let mut files = WatchedFiles::new(server.files().into_iter().chain(settings.path()));
     loop {
         let responder = tokio::select! {

@@ -190,7 +190,7 @@ fn check(flag: &Arg, args: &[OsString]) -> Result<(), String> {
     parsed.map(drop).map_err(|error| {
         let text = error.to_string();
         let reason = text.split("\n\n").next().unwrap_or_default();
-        reason.strip_prefix("error: ").unwrap_or(reason).into()
+        reason.trim_prefix("error: ").into()
     })
 }
 

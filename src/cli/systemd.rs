@@ -3,8 +3,6 @@
 //! Nothing is sent if `NOTIFY_SOCKET` is not set, for example when the node is not running under
 //! systemd.
 
-use std::convert::Infallible;
-
 use sd_notify::NotifyState;
 use tokio::time::sleep;
 
@@ -13,11 +11,11 @@ use crate::node::Node;
 /// Waits for the node to join a cluster, then notifies systemd that the node is ready. If the
 /// systemd watchdog is enabled, also sends periodic pings; systemd restarts the process if they
 /// stop.
-pub(super) async fn notify_loop(node: &Node) -> Infallible {
+pub(super) async fn notify_loop(node: &Node) -> ! {
     node.lifecycle().joined().await;
     notify(&[NotifyState::Ready]);
     let Some(watchdog_timeout) = sd_notify::watchdog_enabled() else {
-        return std::future::pending().await;
+        std::future::pending::<!>().await
     };
     loop {
         node.ping_components().await;

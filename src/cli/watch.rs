@@ -220,7 +220,7 @@ fn count(amount: Option<u64>, noun: &str) -> String {
 fn local_time(rfc3339: &str, zone: &TimeZone) -> String {
     match rfc3339.parse::<Timestamp>() {
         Ok(time) => time
-            .to_zoned(zone.clone())
+            .to_zoned_datetime(zone.clone())
             .strftime("%H:%M:%S.%3f")
             .to_string(),
         Err(_) => rfc3339.to_string(),

@@ -140,6 +140,7 @@ impl ClientTls {
         }
 
         let invalid = |error: rustls::Error| TlsError::Certificate(error.to_string());
+        #[expect(deprecated, reason = "deny.toml says why shoal uses ring")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider);
         let config = config

@@ -145,7 +145,7 @@ impl Parser {
     }
 
     fn end_line(&mut self, out: &mut VecDeque<Event>) -> Result<(), EventError> {
-        let line = String::from_utf8_lossy(&std::mem::take(&mut self.line)).into_owned();
+        let line = String::from_utf8_lossy_owned(std::mem::take(&mut self.line));
         let first = !std::mem::replace(&mut self.started, true);
         let line = if first {
             line.trim_start_matches(BYTE_ORDER_MARK)
@@ -157,7 +157,7 @@ impl Parser {
         }
 
         let (field, value) = line.split_once(':').unwrap_or((line, ""));
-        let value = value.strip_prefix(' ').unwrap_or(value);
+        let value = value.trim_prefix(' ');
         match field {
             "event" => self.kind = value.to_string(),
             "data" if self.data.len() + value.len() > EVENT_BYTES_MAX => {

@@ -1,5 +1,6 @@
 //! Client tests against servers that send canned responses.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -68,10 +69,10 @@ async fn missing_key_is_a_miss_but_unknown_path_is_an_error() {
         "HTTP/1.1 404 Not Found\r\ncontent-length: 36\r\n\r\n{\"error\":\"not_found\",\"message\":\"no\"}  ",
     )
     .await;
-    assert!(matches!(
+    assert_matches!(
         client.get("a").await,
         Err(ClientError::Refused { status: 404, .. })
-    ));
+    );
 }
 
 /// Starts a server with canned responses. Each element of `connections` lists the responses to send
@@ -226,10 +227,7 @@ async fn events_arrive_until_the_node_closes_the_stream() {
     .await;
     let mut events = client.events().await.unwrap();
     assert_eq!(events.next().await.unwrap().kind, "member_up");
-    assert!(matches!(
-        events.next().await,
-        Err(ClientError::Interrupted { .. })
-    ));
+    assert_matches!(events.next().await, Err(ClientError::Interrupted { .. }));
 }
 
 #[tokio::test]
@@ -237,15 +235,12 @@ async fn error_response_is_not_parsed_as_an_event_stream() {
     let (client, _) =
         canned("HTTP/1.1 503 X\r\ncontent-length: 39\r\n\r\n{\"error\":\"overloaded\",\"message\":\"full\"}")
             .await;
-    assert!(matches!(
-        client.events().await,
-        Err(ClientError::Refused { status: 503, .. })
-    ));
+    assert_matches!(
+        client.events().await.err(),
+        Some(ClientError::Refused { status: 503, .. })
+    );
     let (client, _) = canned("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi").await;
-    assert!(matches!(
-        client.events().await,
-        Err(ClientError::Protocol(_))
-    ));
+    assert_matches!(client.events().await.err(), Some(ClientError::Protocol(_)));
 }
 
 #[tokio::test]
@@ -254,14 +249,11 @@ async fn call_to_an_unresponsive_node_times_out() {
     // gets a response.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = client(&listener).with_timeout(Duration::from_millis(100));
-    assert!(matches!(
-        client.get("a").await,
-        Err(ClientError::Timeout { .. })
-    ));
-    assert!(matches!(
-        client.events().await,
-        Err(ClientError::Timeout { .. })
-    ));
+    assert_matches!(client.get("a").await, Err(ClientError::Timeout { .. }));
+    assert_matches!(
+        client.events().await.err(),
+        Some(ClientError::Timeout { .. })
+    );
 }
 
 #[tokio::test]

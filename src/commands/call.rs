@@ -19,9 +19,9 @@ use crate::{Error, Flags, Invocation, KeyPositions, Spec, accepts_arity, excerpt
 #[serde(try_from = "Unchecked")]
 pub struct Call {
     pub(crate) spec: &'static Spec,
-    keys: SmallVec<[Key; 1]>,
+    keys: SmallVec<Key, 1>,
     /// The arguments after the name. Those that are keys are empty here.
-    arguments: SmallVec<[Argument; 1]>,
+    arguments: SmallVec<Argument, 1>,
     /// Whether the call is skipped if the previous one failed.
     pub(crate) is_dependent: bool,
     /// Whether a value exceeded the limit, and was left out.
@@ -38,8 +38,8 @@ pub struct Argument(#[serde(with = "wire::value")] pub Bytes);
 #[derive(Deserialize)]
 struct Unchecked {
     spec: &'static Spec,
-    keys: SmallVec<[Key; 1]>,
-    arguments: SmallVec<[Argument; 1]>,
+    keys: SmallVec<Key, 1>,
+    arguments: SmallVec<Argument, 1>,
     is_dependent: bool,
     is_truncated: bool,
     script: Option<Arc<Invocation>>,

@@ -107,7 +107,7 @@ struct Timer {
 #[derive(Debug)]
 pub struct Draft {
     /// Sorted by key.
-    rows: SmallVec<[Row; 1]>,
+    rows: SmallVec<Row, 1>,
     context: CommandContext,
     /// The request's ID and wall clock.
     id: Version,
@@ -287,7 +287,7 @@ impl Draft {
 
     /// Unloads all keys. Returns the writes, and the keys that were not changed.
     #[must_use]
-    pub fn finish(&mut self) -> (SmallVec<[KeyUpdate; 1]>, SmallVec<[Key; 1]>) {
+    pub fn finish(&mut self) -> (SmallVec<KeyUpdate, 1>, SmallVec<Key, 1>) {
         let mut writes = SmallVec::new();
         let mut unchanged = SmallVec::new();
         for Row {
@@ -354,7 +354,7 @@ impl Draft {
     }
 
     /// Replaces the loaded keys, and returns the old ones.
-    pub(crate) fn swap_rows(&mut self, mut rows: SmallVec<[Row; 1]>) -> SmallVec<[Row; 1]> {
+    pub(crate) fn swap_rows(&mut self, mut rows: SmallVec<Row, 1>) -> SmallVec<Row, 1> {
         self.written = ReplySize::default();
         sort(&mut rows);
         std::mem::replace(&mut self.rows, rows)
@@ -792,13 +792,15 @@ pub(crate) fn is_shorter(delta: &Delta, entry: Option<&Entry>) -> bool {
 
 /// Sorts rows by key, and removes duplicates.
 #[inline]
-fn sort(rows: &mut SmallVec<[Row; 1]>) {
+fn sort(rows: &mut SmallVec<Row, 1>) {
     rows.sort_unstable_by(|left, right| left.key.cmp(&right.key));
     rows.dedup_by(|left, right| left.key == right.key);
 }
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use crate::testing::Keyspace;
 
     #[test]
@@ -835,6 +837,6 @@ mod tests {
             .into_iter()
             .map(|write| write.entry.unwrap().version)
             .collect();
-        assert!(matches!(versions[..], [one, other] if one != other && one.time() == other.time()));
+        assert_matches!(versions[..], [one, other] if one != other && one.time() == other.time());
     }
 }

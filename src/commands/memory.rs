@@ -74,7 +74,7 @@ impl Hold {
             let is_alone = held == self.bytes;
             (is_alone || held + more <= self.bytes_max()).then_some(held + more)
         };
-        let Ok(held) = self.memory.held_bytes.fetch_update(Relaxed, Relaxed, add) else {
+        let Ok(held) = self.memory.held_bytes.try_update(Relaxed, Relaxed, add) else {
             return false;
         };
         self.bytes += more;

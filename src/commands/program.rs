@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 use crate::{Allowance, Call, Draft, Edit, Error, Flags, Invocation, Reply};
 
 /// The replies to a program's calls, in order.
-pub type Replies = SmallVec<[Reply; 1]>;
+pub type Replies = SmallVec<Reply, 1>;
 
 /// Runs a script. It can add keys with [`Draft::load`], and run commands with [`Draft::run`].
 pub type RunScript<'a> = &'a mut dyn FnMut(&mut Draft, &Arc<Invocation>) -> Result<Reply, Abort>;
@@ -23,7 +23,7 @@ pub type RunScript<'a> = &'a mut dyn FnMut(&mut Draft, &Arc<Invocation>) -> Resu
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "Unchecked")]
 pub struct Program {
-    calls: SmallVec<[Call; 1]>,
+    calls: SmallVec<Call, 1>,
     /// The program runs only if each of these keys meets its condition.
     watched: Vec<(Key, Condition)>,
     /// The wall clock of the node that received the request. Unix times in arguments are relative
@@ -47,7 +47,7 @@ pub(crate) struct DryRun {
 /// A program from another node, before its invariant is checked.
 #[derive(Deserialize)]
 struct Unchecked {
-    calls: SmallVec<[Call; 1]>,
+    calls: SmallVec<Call, 1>,
     watched: Vec<(Key, Condition)>,
     wall: UnixMs,
     reserved_bytes: usize,
@@ -313,6 +313,8 @@ impl TryFrom<Unchecked> for Program {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use shoal_types::Elapsed;
 
     use super::*;
@@ -345,10 +347,7 @@ mod tests {
         create.watch(key("b"), Condition::Absent);
         assert!(keyspace.run(&create).is_ok());
         keyspace.expect("SET b v => OK");
-        assert!(matches!(
-            keyspace.run(&create),
-            Err(Abort::ConditionFailed(_))
-        ));
+        assert_matches!(keyspace.run(&create), Err(Abort::ConditionFailed(_)));
         keyspace.expect("GET a => \"1\"");
     }
 
@@ -365,7 +364,7 @@ mod tests {
     fn small_reply_does_not_keep_its_value_in_memory() {
         let program = program(&["SETRANGE a 9000 x", "GETRANGE a 9000 -1"]);
         let replies = Keyspace::default().run(&program).unwrap();
-        assert!(matches!(&replies[1], Reply::Bulk(value) if value == "x" && value.is_unique()));
+        assert_matches!(&replies[1], Reply::Bulk(value) if value == "x" && value.is_unique());
     }
 
     #[test]

@@ -360,7 +360,7 @@ pub(crate) fn integer_sum(old: i64, step: i64) -> Result<(i64, Bytes), Error> {
         .checked_add(step)
         .ok_or(Error::new("increment or decrement would overflow"))?;
     // Unlike a copied slice, this needs no second allocation when replication shares it.
-    let digits = SmallVec::<[u8; 24]>::from_slice(itoa::Buffer::new().format(sum).as_bytes());
+    let digits = SmallVec::<u8, 24>::from(itoa::Buffer::new().format(sum).as_bytes());
     Ok((sum, Bytes::from_owner(digits)))
 }
 

@@ -275,7 +275,7 @@ impl Workspace {
     /// [`Abort::TooLarge`], [`Abort::OverAllowance`] or [`Abort::Busy`]. The run cannot go on then.
     pub fn run(&mut self, call: &Call) -> Result<Option<Reply>, Abort> {
         let indexes = call.keys().iter().map(|key| self.indexes.get(key).copied());
-        let Some(mut indexes) = indexes.collect::<Option<SmallVec<[usize; 2]>>>() else {
+        let Some(mut indexes) = indexes.collect::<Option<SmallVec<usize, 2>>>() else {
             return Ok(None);
         };
         if indexes

@@ -261,10 +261,7 @@ impl FromStr for HostName {
 
     fn from_str(text: &str) -> Result<HostName, ValueError> {
         let is_valid = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-        if !text.is_empty()
-            && text.strip_suffix('.').unwrap_or(text).len() <= 253
-            && text.chars().all(is_valid)
-        {
+        if !text.is_empty() && text.trim_suffix('.').len() <= 253 && text.chars().all(is_valid) {
             return Ok(HostName(text.into()));
         }
         Err(ValueError(

@@ -114,6 +114,8 @@ fn malformed() -> io::Error {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[tokio::test]
@@ -130,10 +132,10 @@ mod tests {
         for large in [string, array] {
             let input = format!(":1\r\n{large}:2\r\n");
             let replies = Replies::read(input.as_bytes(), 3, 1000).await.unwrap();
-            assert!(matches!(
+            assert_matches!(
                 &replies[..],
                 [Value::Int(1), Value::ServerError(error), Value::Int(2)] if error.code() == "TOOLARGE"
-            ));
+            );
         }
     }
 

@@ -443,7 +443,7 @@ impl<'a> Scanner<'a> {
         };
         if kind == Kind::SortedSet {
             // `ZADD` takes the score first. It stays text, so it loses no precision.
-            for pair in items.chunks_exact_mut(2) {
+            for pair in items.as_chunks_mut::<2>().0 {
                 pair.reverse();
             }
         }

@@ -308,6 +308,7 @@ fn denied(grant: &Arc<Grant>, right: Right) -> Denial {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::time::Duration;
 
     use rand::SeedableRng;
@@ -377,12 +378,12 @@ mod tests {
             .token_for(&authorizer.client(Some(&key), || true).unwrap())
             .unwrap();
 
-        tokio::time::advance(Duration::from_secs(7 * 3600)).await;
+        tokio::time::advance(Duration::from_hours(7)).await;
         let holder = authorizer.token_holder(&token).unwrap();
         let renewed = authorizer.token_for(&holder).unwrap();
         assert!(authorizer.is_still_valid(&holder));
 
-        tokio::time::advance(Duration::from_secs(3600)).await;
+        tokio::time::advance(Duration::from_hours(1)).await;
         assert!(authorizer.token_holder(&token).is_none());
         assert!(authorizer.token_holder(&renewed).is_none());
         assert!(!authorizer.is_still_valid(&holder));
@@ -409,10 +410,7 @@ mod tests {
         let call = |key: &str, right| authorizer.operator(Some(key), || true, right);
 
         assert!(call(&metrics, Right::Metrics).is_ok() && call(&admin, Right::Metrics).is_ok());
-        assert!(matches!(
-            call(&metrics, Right::Operate),
-            Err(Denial::Right { .. })
-        ));
+        assert_matches!(call(&metrics, Right::Operate), Err(Denial::Right { .. }));
 
         let admitted = call(&admin, Right::Operate).unwrap();
         assert!(admitted.check_any(Right::Read).is_err() && authorizer.is_still_valid(&admitted));

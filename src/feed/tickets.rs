@@ -27,7 +27,7 @@ pub struct Ticket {
 }
 
 /// The tickets at one primary, by a hash of their keys.
-pub(crate) struct Tickets(LruCache<Position, SmallVec<[Held; 2]>>);
+pub(crate) struct Tickets(LruCache<Position, SmallVec<Held, 2>>);
 
 struct Held {
     node: Instance,

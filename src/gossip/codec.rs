@@ -155,6 +155,7 @@ pub(super) fn decode_list(bytes: &[u8]) -> Result<Vec<Member<Identity>>, CodecEr
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::net::SocketAddr;
 
     use foca::{Codec, Message, State};
@@ -198,7 +199,7 @@ mod tests {
         let mut buf = Vec::new().limit(10);
         let full =
             BincodeCodec::default().encode_member(&Member::alive(identity("a", 1)), &mut buf);
-        assert!(matches!(full, Err(CodecError::BufferFull { .. })));
+        assert_matches!(full, Err(CodecError::BufferFull { .. }));
         assert!(buf.into_inner().is_empty());
     }
 

@@ -95,7 +95,7 @@ impl Detection {
             num_indirect_probes: NonZeroUsize::MIN.saturating_add(2),
             max_transmissions: NonZeroU8::MIN.saturating_add(11),
             suspect_to_down_after: suspect_to_down,
-            remove_down_after: Some(Duration::from_secs(3600)),
+            remove_down_after: Some(Duration::from_hours(1)),
             max_packet_size: NonZeroUsize::MIN.saturating_add(PAYLOAD_BYTES_MAX - 1),
             notify_down_members: true,
             periodic_announce: every(Duration::from_secs(30), 1),

@@ -79,6 +79,7 @@ impl Timers {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::net::SocketAddr;
 
     use super::*;
@@ -114,7 +115,7 @@ mod tests {
             fired.push(timer);
         }
 
-        assert!(matches!(
+        assert_matches!(
             fired[..],
             [
                 Timer::SendIndirectProbe { .. },
@@ -122,7 +123,7 @@ mod tests {
                 Timer::ProbeRandomMember(2),
                 Timer::RemoveDown(_)
             ]
-        ));
+        );
         assert_eq!(timers.next_deadline(), Some(later));
         assert!(timers.pop_due(start + Duration::from_millis(4)).is_none());
     }

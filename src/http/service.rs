@@ -3,7 +3,6 @@
 //! Connection limits and timeouts come from the `edge` module. Invariant: every response passes
 //! through [`Http::handle`] or `or_cache_error`, which add the browser security headers.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -131,7 +130,7 @@ impl Http {
         state: &ConnectionState,
     ) -> io::Result<()>
     where
-        S: HttpService<Incoming, ResBody = Either<Full<Bytes>, Body>, Error = Infallible>,
+        S: HttpService<Incoming, ResBody = Either<Full<Bytes>, Body>, Error = !>,
     {
         let mut connection = pin!(
             http1::Builder::new()
@@ -174,7 +173,7 @@ impl Http {
         client: &Listed<'_>,
         state: &ConnectionState,
         request: Request<Incoming>,
-    ) -> Result<HttpResponse, Infallible> {
+    ) -> Result<HttpResponse, !> {
         let route = routes::traced(request.uri().path());
         let span = route.and_then(|route| {
             traces::client_request_span(request.method(), route, request.headers())
@@ -197,7 +196,7 @@ impl Http {
         client: &Listed<'_>,
         state: &ConnectionState,
         request: Request<Incoming>,
-    ) -> Result<HttpResponse, Infallible> {
+    ) -> Result<HttpResponse, !> {
         let _serving = state.begin();
         let caller = &client.client.caller;
         let fields = headers::check(&request);
@@ -377,7 +376,7 @@ impl Http {
         caller: &Caller,
         request: Request<Incoming>,
         expected: security::Hash,
-    ) -> Result<HttpResponse, Infallible> {
+    ) -> Result<HttpResponse, !> {
         let (head, body) = request.into_parts();
         let bytes_max =
             request::json_bytes_max(self.edge.value_bytes_max).max(batch::BODY_BYTES_MAX);
@@ -409,7 +408,7 @@ impl Http {
         caller: &Caller,
         principal: Principal,
         mut request: Request<B>,
-    ) -> Result<HttpResponse, Infallible>
+    ) -> Result<HttpResponse, !>
     where
         B: hyper::body::Body<Data = Bytes, Error: std::error::Error + Send + Sync + 'static>
             + Send
@@ -465,8 +464,8 @@ impl Http {
 /// Answers a request whose handler has panicked. A closed connection would look like a dead node,
 /// and the client would try all others.
 fn or_cache_error(
-    handling: impl Future<Output = Result<HttpResponse, Infallible>>,
-) -> impl Future<Output = Result<HttpResponse, Infallible>> {
+    handling: impl Future<Output = Result<HttpResponse, !>>,
+) -> impl Future<Output = Result<HttpResponse, !>> {
     AssertUnwindSafe(handling).catch_unwind().map(|result| {
         result.unwrap_or_else(|_| {
             let error = ApiError::cache_error("internal error; see the node's log");

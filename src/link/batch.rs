@@ -157,7 +157,7 @@ pub fn into_batches<T>(
     items: impl IntoIterator<Item = T>,
     limits: BatchLimits,
     measure: impl Fn(&T) -> ItemSize,
-) -> SmallVec<[Vec<T>; 1]> {
+) -> SmallVec<Vec<T>, 1> {
     let (items, mut batch) = (items.into_iter(), FrameBatch::new(limits));
     batch.items.reserve(items.size_hint().0.min(limits.items));
     let mut batches = SmallVec::new();

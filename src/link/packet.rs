@@ -256,6 +256,8 @@ impl From<Bytes> for Rope {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use shoal_types::Expiry;
 
     use super::*;
@@ -319,16 +321,16 @@ mod tests {
         ));
 
         let many = packet(vec![0; PREFIX_BYTES * (MESSAGES_MAX + 1)]);
-        assert!(matches!(
+        assert_matches!(
             many.decode_in_parts::<()>(32, Vec::clear),
             Err(PacketError::TooLarge)
-        ));
+        );
 
         let mut forged_length = Packet::new(UptimeMs(0));
         forged_length.push(&(1_u64 << 40));
-        assert!(matches!(
+        assert_matches!(
             forged_length.decode::<String>(),
             Err(PacketError::Message(_))
-        ));
+        );
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of the sandbox. `tests/compat/redis` compares conversions and libraries with a real Redis.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -364,10 +365,7 @@ fn garbage_of_many_commands_does_not_count_against_the_memory_limit() {
     for _ in 0..50_000 {
         limit(AMPLE).start();
         execution.renew(1);
-        assert!(matches!(
-            execution.resume(Reply::Null).unwrap(),
-            Step::Request(_)
-        ));
+        assert_matches!(execution.resume(Reply::Null).unwrap(), Step::Request(_));
     }
 }
 

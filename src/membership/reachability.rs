@@ -57,7 +57,7 @@ const HOLD_DOWN_MIN: Duration = Duration::from_secs(5);
 const HOLD_DOWN_MAX: Duration = Duration::from_secs(300);
 /// Once a member has stayed reachable for this long, its hold-down time goes back to
 /// `HOLD_DOWN_MIN`.
-const HOLD_DOWN_RESET_AFTER: Duration = Duration::from_secs(3600);
+const HOLD_DOWN_RESET_AFTER: Duration = Duration::from_hours(1);
 /// How long another member's reachability report stays valid.
 const REPORT_TTL: Duration = Duration::from_secs(1);
 /// The minimum interval between two probes of one member.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{mem, slice};
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::coordinator::Coordinator;
 use super::deadline::Deadline;
@@ -60,9 +60,9 @@ pub(crate) enum Order {
 #[derive(Default)]
 pub(crate) struct Finished {
     /// Empty for a message or a transaction across slots.
-    pub(crate) operations: SmallVec<[Operation; 1]>,
+    pub(crate) operations: SmallVec<Operation, 1>,
     /// One for each operation, or just one if there is none.
-    pub(crate) results: SmallVec<[Result<Done, NodeError>; 1]>,
+    pub(crate) results: SmallVec<Result<Done, NodeError>, 1>,
     /// Must be kept until the reply is sent.
     pub(crate) report: Option<Box<Report>>,
     /// How long it has taken, without its wait for other commands of the batch. If it shares an
@@ -92,7 +92,7 @@ enum State {
 
 /// The results that the waves have brought for one command.
 struct Partial {
-    results: SmallVec<[Option<Result<Done, NodeError>>; 1]>,
+    results: SmallVec<Option<Result<Done, NodeError>>, 1>,
     report: Option<Box<Report>>,
     elapsed: Duration,
 }
@@ -103,7 +103,7 @@ struct Waves<'a, 'm> {
     coordinator: &'a Arc<Coordinator>,
     share: &'a Arc<Share>,
     commands: &'a [State],
-    partials: SmallVec<[Partial; 1]>,
+    partials: SmallVec<Partial, 1>,
     /// The keys on which an operation has timed out. Each later one would wait as long again.
     unavailable: BTreeMap<Key, NodeError>,
 }
@@ -179,7 +179,8 @@ impl<'a> Batch<'a> {
     pub(crate) fn fail_next(&mut self, error: NodeError) {
         let action = self.commands[0].take_action();
         let partial = Partial {
-            results: smallvec![Some(Err(error)); action.operations().len().max(1)],
+            results: std::iter::repeat_n(Some(Err(error)), action.operations().len().max(1))
+                .collect(),
             report: None,
             elapsed: Duration::ZERO,
         };
@@ -295,7 +296,7 @@ impl<'a> Waves<'a, '_> {
 
     async fn run_wave(&mut self, places: &[Place]) -> bool {
         let programs = || places.chunk_by(|_, next| next.joins_previous);
-        let mut tasks = SmallVec::<[_; 1]>::with_capacity(places.len());
+        let mut tasks = SmallVec::<_, 1>::with_capacity(places.len());
         let mut started = None;
         for members in programs() {
             let is_part = |place| matches!(self.action(place), Action::Read(_));
@@ -489,7 +490,7 @@ impl<'a> Waves<'a, '_> {
         let results = self.share.publish(self.coordinator, &messages).await;
         let elapsed = clock.now().since(started);
 
-        let done = |count| Done::of(&self.coordinator.id, smallvec![Reply::count(count)]);
+        let done = |count| Done::of(&self.coordinator.id, SmallVec::from([Reply::count(count)]));
         for (partial, result) in partials.into_iter().zip(results) {
             partial.results[0] = Some(result.map(done));
             partial.elapsed = elapsed;
@@ -666,7 +667,7 @@ impl Partial {
             _ => 1,
         };
         Partial {
-            results: smallvec![None; count],
+            results: std::iter::repeat_n(None, count).collect(),
             report: None,
             elapsed: Duration::ZERO,
         }

@@ -11,7 +11,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::message::{self, Attempts, Execute, Executed, Item, Request};
@@ -226,7 +226,7 @@ impl Executor {
                 shard.get(key)
             })
         };
-        let entries: SmallVec<[_; 1]> = match distinct_keys(program)
+        let entries: SmallVec<_, 1> = match distinct_keys(program)
             .map(|key| Ok((key.clone(), read(key)?)))
             .collect()
         {
@@ -246,7 +246,7 @@ impl Executor {
                 Err(Refusal::TooLarge(reason))
                     if program.calls().len() == 1 && !program.is_dry_run() =>
                 {
-                    let replies = smallvec![Reply::Error(Error::too_large(reason))];
+                    let replies = SmallVec::from([Reply::Error(Error::too_large(reason))]);
                     Ok(Outcome::Ran {
                         replies,
                         is_written: false,
@@ -525,7 +525,7 @@ pub(super) fn collector(
     reply: impl FnOnce(Attempts) + Send + 'static,
 ) -> Arc<dyn Sink> {
     Arc::new(Collector(Mutex::new(Some((
-        smallvec![Err(Retry::Interrupted); count],
+        std::iter::repeat_n(Err(Retry::Interrupted), count).collect(),
         reply,
     )))))
 }
@@ -580,20 +580,20 @@ fn replace(
         };
         Evaluated {
             result,
-            writes: smallvec![write],
+            writes: SmallVec::from([write]),
             unchanged: SmallVec::new(),
         }
     } else {
         Evaluated {
             result,
             writes: SmallVec::new(),
-            unchanged: smallvec![key],
+            unchanged: SmallVec::from([key]),
         }
     }
 }
 
 fn distinct_keys(program: &Program) -> impl Iterator<Item = &Key> {
-    let mut keys: SmallVec<[&Key; 4]> = smallvec![program.key()];
+    let mut keys: SmallVec<&Key, 4> = SmallVec::from([program.key()]);
     if program.has_several_keys() {
         keys.extend(program.keys().skip(1));
         keys.sort_unstable();

@@ -23,7 +23,7 @@ use crate::types::NodeId;
 /// The interval between two reports of one node. A failure loses thousands of slots, one by one.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node remembers a loss.
-const RETENTION: Duration = Duration::from_secs(3600);
+const RETENTION: Duration = Duration::from_hours(1);
 
 /// The recent losses of the cluster, as one node knows them.
 pub struct Losses {

@@ -144,7 +144,7 @@ pub struct Execute {
     /// The sender.
     pub origin: Origin,
     /// The operations.
-    pub items: SmallVec<[Item; 1]>,
+    pub items: SmallVec<Item, 1>,
     /// Whether the reply must have an [`Executed::commit_age`].
     pub wants_commit_age: bool,
 }
@@ -159,7 +159,7 @@ pub struct Executed {
 }
 
 /// The result of each part of a request, in request order.
-pub type Attempts = SmallVec<[Attempt; 1]>;
+pub type Attempts = SmallVec<Attempt, 1>;
 
 /// The node that a client has called.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

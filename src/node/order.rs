@@ -57,7 +57,7 @@ pub(super) enum Stage {
 }
 
 /// The places of all operations, sorted by wave and slot.
-pub(super) type Places = SmallVec<[Place; 1]>;
+pub(super) type Places = SmallVec<Place, 1>;
 
 /// When one operation runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,7 +156,7 @@ fn place_all<'a>(mut commands: Peekable<impl Iterator<Item = Footprint<'a>>>, ru
         Rule::ByClass | Rule::ByKey => commands.size_hint().0,
     };
     let mut waves = Waves::with_capacity(expected);
-    let mut placed = SmallVec::<[Placed<'a>; 1]>::with_capacity(expected);
+    let mut placed = SmallVec::<Placed<'a>, 1>::with_capacity(expected);
     let mut count = 0;
 
     while let Some(footprint) = commands.next() {

@@ -62,7 +62,7 @@ pub(super) struct Frame<S> {
     pub(super) sent: S,
 }
 
-pub(super) type Frames<S> = SmallVec<[Frame<S>; 1]>;
+pub(super) type Frames<S> = SmallVec<Frame<S>, 1>;
 
 pub(super) struct Router<'a> {
     pub(super) coordinator: &'a Coordinator,
@@ -181,7 +181,7 @@ impl<'a> Router<'a> {
 }
 
 /// Collects parts of requests by their destination.
-pub(super) struct ByNode<D, P>(SmallVec<[(D, Vec<P>); 2]>);
+pub(super) struct ByNode<D, P>(SmallVec<(D, Vec<P>), 2>);
 
 impl<D: Copy + PartialEq, P> ByNode<D, P> {
     pub(super) fn new() -> ByNode<D, P> {

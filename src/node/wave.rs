@@ -49,7 +49,7 @@ pub(super) struct Task<'o> {
 }
 
 /// Some tasks of a wave, by their indexes.
-type Round = SmallVec<[usize; 1]>;
+type Round = SmallVec<usize, 1>;
 
 impl<'a, 'm> Wave<'a, 'm> {
     /// Creates a wave that waits for memory, and whose replies are all sent.
@@ -296,7 +296,7 @@ impl<'a, 'm> Wave<'a, 'm> {
             }
         };
 
-        let mut batch = SmallVec::<[_; 1]>::with_capacity(round.len());
+        let mut batch = SmallVec::<_, 1>::with_capacity(round.len());
         let mut indexes = round.iter().peekable();
         for (index, Task { pending, .. }) in tasks.iter_mut().enumerate() {
             match (indexes.next_if_eq(&&index), &admitted) {

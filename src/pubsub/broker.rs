@@ -85,7 +85,7 @@ struct Deferred {
 
 type Name = Arc<[u8]>;
 /// The IDs of some subscribers, sorted. Most channels have one.
-type Ids = SmallVec<[u64; 1]>;
+type Ids = SmallVec<u64, 1>;
 
 /// The memory of one tenant's subscribers.
 pub(crate) struct Accounts {

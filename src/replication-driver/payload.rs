@@ -100,7 +100,7 @@ pub enum Cache {}
 /// What a request changes in one slot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Effects {
-    Writes(SmallVec<[Effect; 1]>),
+    Writes(SmallVec<Effect, 1>),
     /// Deletes the entries in these scopes. All entries of the slot have a lower version.
     Flush(Arc<[Scope]>, Version),
 }

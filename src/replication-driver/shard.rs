@@ -108,9 +108,9 @@ pub struct Evaluated {
     /// The result for the client.
     pub result: Result<Outcome, Refusal>,
     /// The keys that it changes.
-    pub writes: SmallVec<[KeyUpdate; 1]>,
+    pub writes: SmallVec<KeyUpdate, 1>,
     /// The other keys that it could have changed.
-    pub unchanged: SmallVec<[Key; 1]>,
+    pub unchanged: SmallVec<Key, 1>,
 }
 
 /// A request for the lock on one key.

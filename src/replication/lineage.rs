@@ -25,7 +25,7 @@ pub(crate) struct Lineage {
     /// The keys of all writes that this replica accounts for, except those that the `bases` account
     /// for.
     written: WriteSet,
-    bases: SmallVec<[Epoch; 2]>,
+    bases: SmallVec<Epoch, 2>,
     /// The last gap for which the slot was emptied.
     emptied_for: Option<Epoch>,
     /// The last epoch that has started without some earlier writes, and therefore without their
@@ -146,7 +146,7 @@ impl Lineage {
             }
 
             // Unless a quorum has waited for it, a gap may still accept writes.
-            self.bases.extend_from_slice(gaps);
+            self.bases.extend(gaps);
             self.bases.sort_unstable();
             self.bases.dedup();
         }
@@ -237,7 +237,7 @@ impl History {
         let others = succession.others.iter().map(|other| &other.history);
         let histories = [self].into_iter().chain(others);
 
-        let mut epochs = SmallVec::<[Epoch; History::EPOCHS_MAX]>::from_slice(&[succession.epoch]);
+        let mut epochs = SmallVec::<Epoch, { History::EPOCHS_MAX }>::from([succession.epoch]);
         let mut floor = Epoch::default();
         for age in 0..History::EPOCHS_MAX {
             for epoch in histories.clone().filter_map(|other| other.epochs.get(age)) {

@@ -68,7 +68,7 @@ pub struct Summary {
     /// The sequence number just before the backlog.
     pub(crate) trimmed: u64,
     /// The last position of each epoch from there on.
-    pub(crate) epoch_ends: SmallVec<[Position; 2]>,
+    pub(crate) epoch_ends: SmallVec<Position, 2>,
 }
 
 impl Summary {

@@ -12,11 +12,11 @@ use shoal_types::Scope;
 use smallvec::SmallVec;
 
 /// The keys that a client write could have changed, whether or not it did.
-#[derive(Debug, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Hash, Serialize, Deserialize)]
 pub enum Keys {
     /// The keys with these hashes. All nodes use one hash function, which is independent of the
     /// slot.
-    Hashes(SmallVec<[u16; 8]>),
+    Hashes(SmallVec<u16, 8>),
     /// The keys in the scopes of a flush.
     Scopes(Arc<[Scope]>),
 }
@@ -29,22 +29,11 @@ impl Keys {
 
     /// Returns the key with the given hash.
     pub fn one(hash: u16) -> Keys {
-        Keys::Hashes(SmallVec::from_slice(&[hash]))
+        Keys::Hashes(SmallVec::from([hash]))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         matches!(self, Keys::Hashes(hashes) if hashes.is_empty())
-    }
-}
-
-/// `SmallVec` would clone the hashes one by one.
-impl Clone for Keys {
-    #[inline]
-    fn clone(&self) -> Keys {
-        match self {
-            Keys::Hashes(hashes) => Keys::Hashes(SmallVec::from_slice(hashes)),
-            Keys::Scopes(scopes) => Keys::Scopes(scopes.clone()),
-        }
     }
 }
 

@@ -108,7 +108,7 @@ pub(super) struct Command {
     pub(super) is_truncated: bool,
 }
 
-type Ranges = SmallVec<[Range<u32>; 6]>;
+type Ranges = SmallVec<Range<u32>, 6>;
 
 impl Command {
     /// Creates a command from its name and arguments.

@@ -32,7 +32,7 @@ pub(super) struct Output {
 }
 
 /// The parts of a reply that have yet to be encoded, innermost last.
-pub(super) type Remainder<'a> = SmallVec<[Elements<'a>; 2]>;
+pub(super) type Remainder<'a> = SmallVec<Elements<'a>, 2>;
 
 pub(super) enum Elements<'a> {
     Replies(&'a [Reply]),

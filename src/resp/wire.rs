@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
 use futures_util::FutureExt;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -201,7 +201,7 @@ impl Wire {
     ) -> io::Result<()> {
         if let Some(elements) = self.output.begin(reply, resp_version) {
             // Boxed to keep the fast path's future small.
-            Box::pin(self.send_elements(smallvec![elements], resp_version)).await?;
+            Box::pin(self.send_elements(SmallVec::from([elements]), resp_version)).await?;
         }
         if self.is_output_full() {
             self.flush().await
@@ -217,7 +217,7 @@ impl Wire {
         resp_version: RespVersion,
     ) -> io::Result<()> {
         self.output.begin_push(elements.len(), resp_version);
-        self.send_elements(smallvec![Elements::Replies(elements)], resp_version)
+        self.send_elements(SmallVec::from([Elements::Replies(elements)]), resp_version)
             .await
     }
 
@@ -287,7 +287,7 @@ impl Wire {
     }
 
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let slices: SmallVec<[IoSlice<'_>; 16]> = self.output.slices().take(16).collect();
+        let slices: SmallVec<IoSlice<'_>, 16> = self.output.slices().take(16).collect();
         let stream = Pin::new(&mut self.stream);
         let written = match &slices[..] {
             [only] => ready!(stream.poll_write(cx, only))?,

@@ -2,14 +2,14 @@
 //!
 //! Invariant: no call blocks a worker, so a disk that hangs stops only the task that waits for it.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use rustix::fs::{Access, FlockOperation, Mode, OFlags};
+use rustix::fs::{Access, Mode, OFlags};
 use tokio::task::spawn_blocking;
 
 /// The result of a call to a [`Disk`]. Dropping it does not cancel the call.
@@ -59,13 +59,13 @@ impl Directory {
         let handle = File::open(path)?;
         rustix::fs::access(path, Access::WRITE_OK | Access::EXEC_OK).map_err(io::Error::from)?;
 
-        match rustix::fs::flock(&handle, FlockOperation::NonBlockingLockExclusive) {
+        match handle.try_lock() {
             Ok(()) => Ok(Directory {
                 path: path.into(),
                 handle: Arc::new(handle),
             }),
-            Err(rustix::io::Errno::WOULDBLOCK) => Err(DirectoryError::InUse),
-            Err(error) => Err(io::Error::from(error).into()),
+            Err(TryLockError::WouldBlock) => Err(DirectoryError::InUse),
+            Err(TryLockError::Error(error)) => Err(error.into()),
         }
     }
 

@@ -283,7 +283,7 @@ impl Account {
                 held <= share.rules.bytes_max && (has_room || held <= share.rules.bytes_min);
             is_admitted.then_some(total + more)
         };
-        if totals.reserved.fetch_update(SeqCst, SeqCst, admit).is_err() {
+        if totals.reserved.try_update(SeqCst, SeqCst, admit).is_err() {
             return false;
         }
 

@@ -286,6 +286,7 @@ fn client_config(
     })
 }
 
+#[expect(deprecated, reason = "deny.toml says why shoal uses ring")]
 fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -46,7 +46,7 @@ pub use self::example::example;
 /// Number of ephemeral ports to try when the configured port is 0. Several attempts may be needed,
 /// because the port must be free for both TCP and UDP.
 const PORT_ATTEMPTS: usize = 32;
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
 
 /// A node's sockets, bound but not yet serving, and its locked data directory.
 pub struct BoundSockets {

@@ -4,7 +4,7 @@
 //! the estimates with measured resident memory. Invariant: an estimate is never lower than the
 //! actual cost.
 
-/// Returns the memory that jemalloc 5.3, the global allocator, uses for an allocation of `len`
+/// Returns the memory that jemalloc 5, the global allocator, uses for an allocation of `len`
 /// bytes.
 ///
 /// Size classes are 16 bytes apart up to 128 bytes. Above that, there are four classes for each

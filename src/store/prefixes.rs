@@ -180,8 +180,7 @@ fn strip<'a>(mut key: &'a [u8], parent: &[u8]) -> Option<&'a [u8]> {
 
 /// Whether a part is a number, a UUID or a hash, also as a hash tag.
 fn is_id(part: &[u8]) -> bool {
-    let part = part.strip_prefix(b"{").unwrap_or(part);
-    let part = part.strip_suffix(b"}").unwrap_or(part);
+    let part = part.trim_prefix(b"{").trim_suffix(b"}");
     let is_hexadecimal = part
         .iter()
         .all(|byte| byte.is_ascii_hexdigit() || *byte == b'-');

@@ -180,7 +180,7 @@ impl Table {
             return;
         }
         let hasher = Seeded::new(self.hash_seed);
-        let mut lookups = SmallVec::<[_; 16]>::new();
+        let mut lookups = SmallVec::<_, 16>::new();
         for key in keys {
             let list = &self.lists[self.list_at(key.position())];
             prefetch(list);

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use shoal_types::{Database, Expiry, Filter, Listing, Position, Scope, SlotSet, Version};
 
 use super::*;
@@ -281,13 +283,13 @@ fn oversized_entry_is_rejected_without_changes() {
             bytes_max: 16384
         })
     );
-    assert!(matches!(
+    assert_matches!(
         refused(8 << 10),
         Err(StoreError::TooLarge {
             bytes_max: 8032,
             ..
         })
-    ));
+    );
     assert_eq!(peek(&store, 1, NOW), Some(entry(1, 100)));
     assert!(refused(7 << 10).is_ok());
     assert_eq!(store.len(), 1);

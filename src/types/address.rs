@@ -17,7 +17,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 /// ```
 pub fn host_port(text: &str) -> Option<String> {
     let text = text.trim();
-    let text = text.strip_prefix("tcp://").unwrap_or(text);
+    let text = text.trim_prefix("tcp://");
     let (host, port) = text.rsplit_once(':')?;
     port.parse::<u16>().ok()?;
     match host

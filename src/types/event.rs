@@ -43,7 +43,7 @@ events! {
 
 /// The events of one key in one request, which can be a whole pipeline.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Events(SmallVec<[Event; 8]>);
+pub struct Events(SmallVec<Event, 8>);
 
 impl Events {
     /// More than the longest pipeline that runs as one request can have.
@@ -78,6 +78,6 @@ impl Extend<Event> for Events {
 
 impl From<&[Event]> for Events {
     fn from(events: &[Event]) -> Events {
-        Events(SmallVec::from_slice(events))
+        Events(SmallVec::from(events))
     }
 }

@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::packed;
 
@@ -38,7 +38,7 @@ enum Node {
 }
 
 /// Neighboring nodes of the same height.
-type Siblings = SmallVec<[Sequence; 2]>;
+type Siblings = SmallVec<Sequence, 2>;
 
 impl Sequence {
     /// The size up to which a sequence is a single buffer.
@@ -137,7 +137,7 @@ impl Sequence {
             |index, element| index < range.start || index < range.end && is_before(element);
         let (mut tree, mut start) = (self, 0);
         while let Node::Branch(children) = &tree.node {
-            let placed: SmallVec<[_; CHILDREN_MAX]> = with_starts(children, start).collect();
+            let placed: SmallVec<_, CHILDREN_MAX> = with_starts(children, start).collect();
             let after = placed.partition_point(|(start, child)| {
                 is_before(*start, child.get(0).unwrap_or_default())
             });
@@ -201,7 +201,7 @@ impl Sequence {
                 let joined = parts.concat();
                 match joined.len() {
                     1..=Sequence::LEAF_BYTES_MAX => {
-                        smallvec![leaf(joined.into(), self.len - range.len() + added)]
+                        SmallVec::from([leaf(joined.into(), self.len - range.len() + added)])
                     }
                     _ => leaves(&joined),
                 }
@@ -262,7 +262,7 @@ impl Sequence {
 
     /// Returns the leaf that has the element at `index`, with the indexes of all its elements.
     fn leaf_at(&self, index: usize) -> Option<(Range<usize>, &Bytes)> {
-        let (mut tree, mut start) = (Some(self).filter(|_| index < self.len)?, 0);
+        let (mut tree, mut start) = ((index < self.len).then_some(self)?, 0);
         loop {
             match &tree.node {
                 Node::Leaf(packed) => return Some((start..start + tree.len, packed)),
@@ -359,7 +359,7 @@ fn branch(mut children: Vec<Sequence>) -> Sequence {
 fn branches(children: Vec<Sequence>) -> Siblings {
     match children.len().div_ceil(CHILDREN_MAX) {
         0 => Siblings::new(),
-        1 => smallvec![branch(children)],
+        1 => SmallVec::from([branch(children)]),
         count => children
             .chunks(children.len().div_ceil(count))
             .map(|own| branch(own.into()))

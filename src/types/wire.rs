@@ -20,7 +20,7 @@ use smallvec::SmallVec;
 use crate::Moment;
 
 /// The byte strings that are sent after one message (out of band). Most messages have at most one.
-pub type Values = SmallVec<[Bytes; 1]>;
+pub type Values = SmallVec<Bytes, 1>;
 
 struct Message {
     /// The uptime at which the message is encoded. Negative if that was before this process
@@ -34,7 +34,7 @@ struct Message {
 
 thread_local! {
     static MESSAGE: Message = const {
-        Message { now_ms: Cell::new(0), bytes: Cell::new(0), values: RefCell::new(SmallVec::new_const()) }
+        Message { now_ms: Cell::new(0), bytes: Cell::new(0), values: RefCell::new(SmallVec::new()) }
     };
 }
 

@@ -1,6 +1,7 @@
 //! The largest requests and collections, in full containers with default settings: what a cluster
 //! has accepted, it can read and delete, and no command gets a node killed.
 
+use std::assert_matches;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -514,7 +515,7 @@ fn delete_in_transaction(client: &mut Client) {
     let replies = timed("MULTI of deletes", || {
         client.send(&commands);
         for _ in 0..=keys.len() {
-            assert!(matches!(client.reply().text(), "OK" | "QUEUED"));
+            assert_matches!(client.reply().text(), "OK" | "QUEUED");
         }
         client.reply()
     });

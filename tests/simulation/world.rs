@@ -120,7 +120,7 @@ impl World {
         builder
             .rng_seed(seed)
             .tick_duration(TICK)
-            .simulation_duration(Duration::from_secs(3600))
+            .simulation_duration(Duration::from_hours(1))
             .min_message_latency(LATENCY[0])
             .max_message_latency(LATENCY[1])
             .tcp_capacity(SOCKET_CAPACITY)

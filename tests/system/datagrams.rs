@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use shoal_kit::full::SetOnDrop;
+
 use crate::cluster::Cluster;
 use crate::files::{TempDir, secret};
 use crate::node::Node;
@@ -181,14 +183,6 @@ fn datagram_flood_does_not_block_join_or_leave() {
     let file = dir.write("secret", &secret());
     let mut cluster = Cluster::start_with(2, &["--cluster-secret-file", &file]);
     let _heavy = crate::run_as_heavy();
-
-    /// Stops the flood on drop, even if the test panics.
-    struct SetOnDrop<'a>(&'a AtomicBool);
-    impl Drop for SetOnDrop<'_> {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::Relaxed);
-        }
-    }
 
     let stop = AtomicBool::new(false);
     let to = cluster[1].address;

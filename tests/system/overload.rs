@@ -3,6 +3,7 @@
 //!
 //! `tests/network/overload.rs` runs sustained loads against full nodes in containers.
 
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
@@ -86,7 +87,7 @@ fn bulk_jobs_succeed_with_the_default_limits() {
     );
 
     for _ in 0..=100_000 {
-        assert!(matches!(client.reply().text(), "OK" | "QUEUED"));
+        assert_matches!(client.reply().text(), "OK" | "QUEUED");
     }
     let replies = client.reply();
     assert!(

@@ -1,6 +1,7 @@
 //! Pub/sub on real nodes. The simulation checks order and gaps under faults, and
 //! `tests/compat/redis` the replies.
 
+use std::assert_matches;
 use std::io::{Read, Write};
 
 use shoal::client::{self, ClientError};
@@ -192,10 +193,10 @@ fn sentinels_name_one_successor_when_a_master_dies() {
             .len()
             == 2));
         assert!(sentinel.info("master0").ends_with("sentinels=3"));
-        assert!(matches!(
+        assert_matches!(
             sentinel.query("PUBLISH +switch-master forged"),
             Reply::Error(_)
-        ));
+        );
         sentinel.query("SUBSCRIBE +switch-master");
     }
     Client::connect(cluster[1].address).query("PUBLISH +switch-master forged");

@@ -116,9 +116,8 @@ fn encode(arguments: &[&[u8]]) -> Vec<u8> {
 fn format_frame(frame: &Frame) -> String {
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
     match frame {
-        Frame::SimpleString(bytes)
-        | Frame::BulkString(Some(bytes))
-        | Frame::VerbatimString(_, bytes) => text(bytes),
+        Frame::SimpleString(bytes) | Frame::BulkString(Some(bytes)) => text(bytes),
+        Frame::VerbatimString { payload } => text(&payload.slice("txt:".len()..)),
         Frame::Error(bytes) => format!("-{}", text(bytes)),
         Frame::Integer(number) => format!(":{number}"),
         Frame::BulkString(None) | Frame::Array(None) => "nil".into(),

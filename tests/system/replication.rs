@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use shoal_kit::full::SetOnDrop;
 
 use crate::cluster::Cluster;
 use crate::node::{Node, key_path};
@@ -69,15 +70,6 @@ fn wait_until_replicated(cluster: &Cluster) {
     });
 }
 
-/// Sets the clients' stop flag when dropped.
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 with_timing!(owner_crash_fails_no_request_and_loses_no_value);
 fn owner_crash_fails_no_request_and_loses_no_value(timing: Timing) {
     let mut cluster = Cluster::start(4);
@@ -136,7 +128,7 @@ fn owner_crash_fails_no_request_and_loses_no_value(timing: Timing) {
             .collect();
 
         // The guard stops the clients even if an assertion fails.
-        let stop_guard = StopOnDrop(&stop);
+        let stop_guard = SetOnDrop(&stop);
         std::thread::sleep(Duration::from_millis(500));
         cluster.kill(3);
         cluster.wait_until("the survivors declare n3 dead", WAIT_TIMEOUT, || {

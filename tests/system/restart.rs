@@ -1,5 +1,6 @@
 //! A cluster that stops as a whole starts warm. The simulation has more orders and disk faults.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -610,7 +611,7 @@ fn file_is_private_and_useless_without_its_secret() {
     let mut client = saving.client(1);
     assert_eq!(client.query("DBSIZE").integer(), 1);
     let script = client.query(&format!("EVALSHA {} 0", sha.text()));
-    assert!(matches!(script, Reply::Error(error) if error.starts_with("NOSCRIPT")));
+    assert_matches!(script, Reply::Error(error) if error.starts_with("NOSCRIPT"));
 
     saving.stop(&[1]);
     directory.write("secret", &secret());

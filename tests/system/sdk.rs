@@ -1,6 +1,7 @@
 //! Tests the Rust SDK against real clusters. The SDK must send requests directly to owners and hide
 //! node failures from callers.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -61,14 +62,14 @@ async fn batch_results_keep_key_order_across_owners() {
     let removed = client
         .batch_delete(["key-0", "missing", &"k".repeat(20_000)])
         .await;
-    assert!(matches!(
+    assert_matches!(
         removed[..],
         [
             Ok(true),
             Ok(false),
             Err(ClientError::Refused { status: 400, .. })
         ]
-    ));
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

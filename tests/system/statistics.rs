@@ -1,6 +1,7 @@
 //! An operator can see which commands run, which are slow, who sends them, and what takes the
 //! memory.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::net::{SocketAddr, TcpStream};
@@ -454,11 +455,11 @@ fn logs_name_the_client_and_hide_values_and_other_api_keys() {
             .flat_map(|entry| entry.array()[3].array())
             .any(|word| word.text() == "private")
     };
-    assert!(matches!(app.query("SLOWLOG RESET"), Reply::Error(_)));
+    assert_matches!(app.query("SLOWLOG RESET"), Reply::Error(_));
     let mut both = Client::login(node.address, &password);
     for login in ["AUTH", "HELLO 2 AUTH default"] {
         let replies = both.pipeline(&["MULTI", &format!("{login} {password}"), "EXEC"]);
-        assert!(matches!(&replies[2], Reply::Error(error) if error.starts_with("EXECABORT")));
+        assert_matches!(&replies[2], Reply::Error(error) if error.starts_with("EXECABORT"));
     }
     assert!(has_key(&mut admin) && !has_key(&mut other));
     assert_eq!(other.query("INFO commandstats").text(), "");
@@ -687,5 +688,5 @@ fn slow_logs_in_a_transaction_count_toward_its_memory() {
         client.query(&format!("GET {number:01000}"));
     }
     let replies = client.pipeline(&[&["MULTI"][..], &["SLOWLOG GET -1"; 250], &["EXEC"]].concat());
-    assert!(matches!(replies.last(), Some(Reply::Error(_))));
+    assert_matches!(replies.last(), Some(Reply::Error(_)));
 }

@@ -18,7 +18,7 @@ use crate::http::{self, Response};
 use crate::node::Node;
 use crate::process::{Process, Signal, WAIT_TIMEOUT, poll, run};
 
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
 
 /// A certificate authority for tests.
 pub(crate) struct TestCa {
@@ -83,9 +83,8 @@ impl TestCa {
 
     /// Builds a server config that presents this certificate.
     pub(crate) fn server((cert, key): (String, String)) -> Arc<ServerConfig> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config =
-            ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+            ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
         let chain = vec![
             CertificateDer::from_pem_slice(cert.as_bytes()).expect("certificate should be valid"),
         ];
@@ -103,6 +102,11 @@ impl TestCa {
     }
 }
 
+#[expect(deprecated, reason = "deny.toml says why shoal uses ring")]
+fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
 /// Builds a client config that trusts these CAs and optionally presents a client certificate.
 pub(crate) fn client(trusted: &[&TestCa], identity: Option<(String, String)>) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
@@ -114,9 +118,8 @@ pub(crate) fn client(trusted: &[&TestCa], identity: Option<(String, String)>) ->
             .expect("CA certificate should be valid");
     }
 
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config =
-        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let config = config
         .expect("provider should support the default TLS versions")
         .with_root_certificates(roots);

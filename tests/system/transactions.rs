@@ -1,6 +1,7 @@
 //! Transactions and pipelines on real nodes, with concurrent clients. The simulation covers
 //! failures, and `tests/compat/redis/differential.py` compares single replies with Redis.
 
+use std::assert_matches;
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -394,7 +395,7 @@ fn transaction_that_reads_more_than_its_limit_changes_nothing() {
         &mut client,
         &gets.iter().map(String::as_str).collect::<Vec<_>>(),
     );
-    assert!(matches!(&replies, Reply::Error(error) if error.starts_with("TOOLARGE")));
+    assert_matches!(&replies, Reply::Error(error) if error.starts_with("TOOLARGE"));
 
     let replies = exec(
         &mut client,

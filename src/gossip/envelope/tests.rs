@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use shoal_security::Secret;
 use tokio::sync::watch;
 
@@ -62,10 +64,7 @@ fn datagram_requires_matching_cluster_and_version() {
     datagram[2] = 200;
     assert!(decode(&mut ours, &datagram).is_ok(), "the ranges overlap");
     datagram[1] = 200;
-    assert!(matches!(
-        decode(&mut ours, &datagram),
-        Err(Rejected::Version(_))
-    ));
+    assert_matches!(decode(&mut ours, &datagram), Err(Rejected::Version(_)));
 
     assert_eq!(decode(&mut ours, b"GET / HTTP/1.1"), Err(Rejected::Foreign));
     assert_eq!(decode(&mut ours, b""), Err(Rejected::Foreign));
@@ -109,10 +108,10 @@ fn decryption_requires_matching_cluster_and_secret() {
     let (mut other_secret, _c) = encrypted("shoal", &[2], 3);
     let datagram = encode(&mut sender, b"hello");
     assert_eq!(decode(&mut other_cluster, &datagram), Err(Rejected::Forged));
-    assert!(matches!(
+    assert_matches!(
         decode(&mut other_secret, &datagram),
         Err(Rejected::UnknownKey(_))
-    ));
+    );
     assert_eq!(
         decode(&mut plain("shoal"), &datagram),
         Err(Rejected::Encrypted)

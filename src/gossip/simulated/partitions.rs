@@ -32,7 +32,7 @@ fn partitioned_halves_merge_within_five_seconds() {
 fn halves_merge_after_two_hour_partition() {
     let mut world = World::formed(4, 1);
     world.partition(&[1, 2], &[3, 4]);
-    world.run(Duration::from_secs(2 * 3600));
+    world.run(Duration::from_hours(2));
     assert_eq!((world.healthy_at(1), world.healthy_at(4)), (2, 2));
     world.heal();
     world.run(Duration::from_secs(35));

@@ -1,6 +1,5 @@
 //! `GET /admin/events`: streams cluster events as Server-Sent Events.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::Extension;
@@ -46,7 +45,7 @@ pub(crate) async fn serve(
         .map(move |event| {
             // Hold the permit for as long as the stream is open.
             let _ = &permit;
-            Ok::<_, Infallible>(render(&event))
+            Ok::<_, !>(render(&event))
         })
         .take_until(async move { stopping.cancelled().await });
 

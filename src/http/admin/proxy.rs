@@ -55,7 +55,7 @@ pub(crate) fn target_member<B>(
         )));
     }
     // Proxy only GET requests. Any other method goes to the local router, which returns 405.
-    Ok(Some(node_id).filter(|_| *request.method() == Method::GET))
+    Ok((*request.method() == Method::GET).then_some(node_id))
 }
 
 /// Parses the `node=` query parameter.

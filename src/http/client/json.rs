@@ -4,7 +4,6 @@
 //! Invariant: a response uses about as much memory as the raw value, even if escaping makes the
 //! JSON much larger.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -394,12 +393,12 @@ impl StreamingJson {
 
 impl Body for StreamingJson {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         let chunk = match (self.before.is_empty(), self.value.is_empty()) {
             (false, _) => std::mem::take(&mut self.before),
             (true, false) => self.next_chunk(),

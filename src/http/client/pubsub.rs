@@ -3,7 +3,6 @@
 //!
 //! Invariant: a stream that could miss a message ends instead.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
@@ -106,7 +105,7 @@ pub(crate) async fn subscribe(
         },
     );
 
-    let body = Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>));
+    let body = Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, !>));
     Ok((
         [
             (CONTENT_TYPE, "text/event-stream"),

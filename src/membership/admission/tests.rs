@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 /// Simulates a starting node by feeding it snapshots of its seeds and peers at chosen times.
@@ -122,7 +124,7 @@ fn rejected_node_does_not_bootstrap_while_the_member_responds() {
     duplicate.joins_until(3_600_000);
     // Now neither seed responds, so the node starts a new cluster five seconds later.
     let mut duplicate = duplicate.attempts(&[(1, absent()), (2, absent())]);
-    assert!(matches!(duplicate.at(3_604_998), Verdict::Join(_)));
+    assert_matches!(duplicate.at(3_604_998), Verdict::Join(_));
     assert_eq!(duplicate.at(3_604_999), Verdict::Bootstrap);
 }
 

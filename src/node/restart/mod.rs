@@ -11,7 +11,6 @@ mod report;
 #[cfg(test)]
 mod tests;
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -388,7 +387,7 @@ impl Restart {
     }
 
     /// Keeps membership up to date, and logs for which nodes this one waits.
-    async fn wait(&self) -> Infallible {
+    async fn wait(&self) -> ! {
         let mut progress = Progress::new();
         loop {
             self.review();
@@ -453,7 +452,7 @@ impl Restart {
     }
 
     /// Asks each peer until it has answered.
-    async fn collect_offers(&self) -> Infallible {
+    async fn collect_offers(&self) -> ! {
         loop {
             let members = self.membership.members();
             join_all(members.peers().map(|peer| self.ask(peer))).await;

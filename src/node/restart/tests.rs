@@ -1,5 +1,7 @@
 //! The format of the file. The simulation and the system tests cover the rest.
 
+use std::assert_matches;
+
 use futures_util::FutureExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -69,23 +71,11 @@ fn file_needs_its_cluster_its_secret_and_a_supported_protocol() {
     let mut file = write(Some(&own));
     assert_eq!(read(&file, Some(&rotating), CLUSTER).unwrap(), MESSAGES);
 
-    assert!(matches!(
-        error(&file, Some(&other), CLUSTER),
-        ReadError::Secret
-    ));
-    assert!(matches!(error(&file, None, CLUSTER), ReadError::Secret));
-    assert!(matches!(
-        error(&write(None), Some(&own), CLUSTER),
-        ReadError::Secret
-    ));
-    assert!(matches!(
-        error(&file, Some(&own), "other"),
-        ReadError::Cluster(_)
-    ));
+    assert_matches!(error(&file, Some(&other), CLUSTER), ReadError::Secret);
+    assert_matches!(error(&file, None, CLUSTER), ReadError::Secret);
+    assert_matches!(error(&write(None), Some(&own), CLUSTER), ReadError::Secret);
+    assert_matches!(error(&file, Some(&own), "other"), ReadError::Cluster(_));
 
     file[b"shoal\0".len()] = 99;
-    assert!(matches!(
-        error(&file, Some(&own), CLUSTER),
-        ReadError::Protocol(99)
-    ));
+    assert_matches!(error(&file, Some(&own), CLUSTER), ReadError::Protocol(99));
 }

@@ -362,7 +362,7 @@ impl Exec {
             return None;
         }
 
-        let mut calls = SmallVec::<[Call; 1]>::new();
+        let mut calls = SmallVec::<Call, 1>::new();
         for item in &self.items {
             match item {
                 Item::Calls(range) => calls.extend(self.calls[range.clone()].iter().cloned()),

@@ -10,7 +10,7 @@ use shoal_replication::logs::{self, Body, Change, Input, Output, RequestId};
 use shoal_replication::{Instance, Purge, control};
 use shoal_store::{DropReason, Dropped, Sweep};
 use shoal_types::{Entry, Events, Key, Slot, Value, is_injected};
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::{LockedShard, State};
 use crate::context::Context;
@@ -408,7 +408,10 @@ impl LockedShard<'_> {
             delta: None,
             events: Events::default(),
         };
-        self.feed(Input::Restore(slot, Effects::Writes(smallvec![effect])));
+        self.feed(Input::Restore(
+            slot,
+            Effects::Writes(SmallVec::from([effect])),
+        ));
     }
 
     fn apply(&mut self, slot: Slot, record: &logs::Record<Cache>) {

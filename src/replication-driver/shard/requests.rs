@@ -66,7 +66,7 @@ impl LockedShard<'_> {
             self.state.logs.prefetch(slot);
         }
         self.store
-            .prefetch(&SmallVec::<[_; MESSAGES_PER_LOCK]>::from_iter(keys));
+            .prefetch(&SmallVec::<_, MESSAGES_PER_LOCK>::from_iter(keys));
     }
 
     /// Returns whether the writes so far are too small to need the evictions that follow the

@@ -197,7 +197,7 @@ impl LockedShard<'_> {
     ) -> Result<Option<Intent<Cache>>, Refusal> {
         let mut locks = SmallVec::with_capacity(accesses.len());
         let mut hashes = SmallVec::new();
-        let mut writes = SmallVec::<[KeyUpdate; 1]>::new();
+        let mut writes = SmallVec::<KeyUpdate, 1>::new();
 
         for (
             index,
@@ -248,7 +248,7 @@ impl LockedShard<'_> {
         }
 
         let adds_data = self.check(slot, &writes)?;
-        let effects: SmallVec<_> = writes.into_iter().map(Effect::from).collect();
+        let effects: SmallVec<_, _> = writes.into_iter().map(Effect::from).collect();
         let cost = |Effect {
                         key, entry, delta, ..
                     }: &Effect| {

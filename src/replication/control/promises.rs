@@ -211,7 +211,7 @@ impl Promises {
             .filter(|(node, replica)| follows(replica.position) && !cluster.has_failed(*node));
 
         let owners = cluster.view.owners(slot);
-        let mut candidates: SmallVec<[Instance; 4]> = eligible.map(|(node, _)| *node).collect();
+        let mut candidates: SmallVec<Instance, 4> = eligible.map(|(node, _)| *node).collect();
         candidates.sort_by_key(|node| {
             owners
                 .iter()
@@ -238,7 +238,7 @@ impl Promises {
         cluster: &Cluster,
         owners: &[Instance],
         candidates: &[Instance],
-    ) -> SmallVec<[Instance; 4]> {
+    ) -> SmallVec<Instance, 4> {
         let mut isr = SmallVec::new();
         for &node in candidates {
             let is_replaced =
@@ -262,7 +262,7 @@ impl Promises {
         replicas.filter_map(|(node, replica)| Some((node, replica, replica.lineage.as_ref()?)))
     }
 
-    fn lineages(&self) -> SmallVec<[&Lineage; 4]> {
+    fn lineages(&self) -> SmallVec<&Lineage, 4> {
         self.members().map(|(.., lineage)| lineage).collect()
     }
 }

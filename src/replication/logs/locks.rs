@@ -28,7 +28,7 @@ pub(super) struct Locks<P: Payload> {
     added_bytes: usize,
 }
 
-type Queue = SmallVec<[Claim; 1]>;
+type Queue = SmallVec<Claim, 1>;
 
 #[derive(Clone, Copy, Debug, Hash)]
 struct Claim {
@@ -47,7 +47,7 @@ enum State {
 /// One transaction in one slot.
 #[derive(Clone, Debug, Hash)]
 struct Holder<P: Payload> {
-    granted: SmallVec<[P::Name; 1]>,
+    granted: SmallVec<P::Name, 1>,
     /// They are granted all at once.
     queued: Vec<(P::Name, Mode)>,
     serial: u64,

@@ -22,7 +22,7 @@ pub(super) struct Log<P: Payload> {
     /// The position just before the backlog.
     trimmed: Position,
     position: Position,
-    backlog: SmallVec<[Arc<Record<P>>; 2]>,
+    backlog: SmallVec<Arc<Record<P>>, 2>,
     /// The sequence number of the last large record.
     last_large: u64,
 }
@@ -107,8 +107,8 @@ impl<P: Payload> Log<P> {
         }
     }
 
-    pub(super) fn epoch_ends(&self) -> SmallVec<[Position; 2]> {
-        let mut ends = SmallVec::<[Position; 2]>::from_slice(&[self.trimmed]);
+    pub(super) fn epoch_ends(&self) -> SmallVec<Position, 2> {
+        let mut ends = SmallVec::<Position, 2>::from([self.trimmed]);
         for record in &self.backlog {
             ends.retain(|end| end.epoch != record.position.epoch);
             ends.push(record.position);

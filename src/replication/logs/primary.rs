@@ -18,7 +18,7 @@ use crate::{Condition, Instance, Row};
 
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Primary<P: Payload> {
-    followers: SmallVec<[Follower; 1]>,
+    followers: SmallVec<Follower, 1>,
     /// The sequence number up to which every member has the log: Kafka's high watermark.
     committed: u64,
     /// The requests that wait for a sequence number without a record of their own.

@@ -30,7 +30,7 @@ pub(super) struct SharedState<P: Payload> {
 /// The followers that have recently acknowledged a record of any slot, each with the record's lane
 /// and the ticks since.
 #[derive(Clone, Debug, Default, Hash)]
-pub(super) struct Progress(SmallVec<[(Instance, Lane, u32); 4]>);
+pub(super) struct Progress(SmallVec<(Instance, Lane, u32), 4>);
 
 impl Progress {
     pub(super) fn record(&mut self, node: Instance, lane: Lane) {

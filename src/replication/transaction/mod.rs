@@ -106,7 +106,7 @@ pub struct Intent<P: Payload> {
     /// The transaction.
     pub commit: CommitId,
     /// Its locks. They are exclusive for the keys that it could have changed.
-    pub locks: SmallVec<[(P::Name, Mode); 1]>,
+    pub locks: SmallVec<(P::Name, Mode), 1>,
     /// Those keys.
     pub written: Keys,
     /// What it changes, if anything.

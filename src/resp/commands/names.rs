@@ -79,7 +79,7 @@ pub(super) fn has_subcommands(command: &str) -> bool {
 }
 
 fn lookup(parts: &[&[u8]]) -> Option<&'static CommandName> {
-    let name: SmallVec<[u8; NAME_BYTES_MAX]> = parts
+    let name: SmallVec<u8, NAME_BYTES_MAX> = parts
         .iter()
         .copied()
         .flatten()

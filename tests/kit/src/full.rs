@@ -176,7 +176,7 @@ pub fn delete_during_ring_change(
     let (deleted, is_done) = (AtomicUsize::new(0), AtomicBool::new(false));
     let delete_some = |client: &mut Client| {
         let claim = |next: usize| (next + STEP <= count / 2).then_some(next + STEP);
-        if let Ok(first) = deleted.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim) {
+        if let Ok(first) = deleted.try_update(Ordering::Relaxed, Ordering::Relaxed, claim) {
             client.retrying(
                 all[first..first + STEP]
                     .iter()

@@ -55,11 +55,10 @@ pub fn poll_every(pause: Duration, timeout: Duration, mut condition: impl FnMut(
 /// variable if it is set, or else the `shoal` binary that cargo built. The variable is not prefixed
 /// with `SHOAL_`, because nodes reject unknown `SHOAL_*` variables.
 pub fn binary() -> String {
-    // Use `argv[0]` because `current_exe` requires /proc, and one test runs without /proc.
-    let test = PathBuf::from(std::env::args_os().next().expect("argv[0] should be set"));
-    // The test executable is in target/PROFILE/deps.
-    let built = || test.with_file_name("../shoal");
-    let path = std::env::var_os("TEST_BINARY").map_or_else(built, PathBuf::from);
+    let path = std::env::var_os("TEST_BINARY")
+        .or_else(|| std::env::var_os("CARGO_BIN_EXE_shoal"))
+        .map(PathBuf::from)
+        .expect("TEST_BINARY should be set outside the integration tests of shoal-cache");
     let found = path.canonicalize().unwrap_or_else(|error| {
         panic!(
             "{}: {error}; build the shoal package or set TEST_BINARY",
@@ -67,7 +66,6 @@ pub fn binary() -> String {
         )
     });
     found
-        .into_os_string()
         .into_string()
         .expect("binary path should be valid UTF-8")
 }

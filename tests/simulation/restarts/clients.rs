@@ -138,7 +138,7 @@ impl Clients {
         let mut pairs = Vec::from_iter((0..PAIRS_PER_WRITER).map(pair));
         let mut checked_in = 0;
 
-        for number in 0.. {
+        for number in 0..=u32::MAX {
             let node = self.nodes[random.random_range(0..self.nodes.len())];
             if self.phase.get() == Phase::Checking && checked_in != self.phases.get() {
                 checked_in = self.phases.get();

@@ -71,10 +71,11 @@ impl Log {
             .await
             .unwrap_or_default()
             .concat();
-        let repeated =
-            |pair: &[String]| format!("{},", pair[0]).repeat(pair[1].parse().unwrap_or_default());
+        let repeated = |[field, count]: &[String; 2]| {
+            format!("{field},").repeat(count.parse().unwrap_or_default())
+        };
         if let Log::Hash = self {
-            reply.chunks_exact(2).map(repeated).collect()
+            reply.as_chunks().0.iter().map(repeated).collect()
         } else {
             reply.join(",")
         }
