@@ -1,7 +1,6 @@
 //! Checks that the documented Kubernetes commands work as written. The commands come from
 //! `docs/deploy.md` and from the Helm chart's README and install notes.
 
-use std::assert_matches;
 use std::time::Duration;
 
 use shoal_kit::process::{binary, poll};
@@ -284,7 +283,7 @@ fn rotating_the_key_of_the_applications_fails_no_request() {
     namespace.run(&format!("source ./variables{revoke}"));
     wait_for_reloads(6);
     let refused = Redis::connect(service, &old_key);
-    assert_matches!(refused, Err(Error::Refused(reason)) if reason.starts_with("WRONGPASS"));
+    assert!(matches!(refused, Err(Error::Refused(reason)) if reason.starts_with("WRONGPASS")));
     stop(clients);
 }
 
