@@ -12,8 +12,8 @@ use shoal::client::{Client, ClientConfig, ClientError};
 use crate::cluster::{Cluster, DRAIN_FULLY};
 use crate::node::Node;
 use crate::process::WAIT_TIMEOUT;
-use crate::run_as_heavy;
 use crate::timing::{Timing, with_timing};
+use crate::{run_as_heavy, run_with_all_slots};
 
 const KEYS: usize = 500;
 
@@ -155,10 +155,11 @@ async fn callers_share_a_single_connection_to_each_node(timing: Timing) {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn requests_go_to_the_owner_of_their_key_once_the_ring_is_known() {
-    crate::process::use_all_slots();
+#[test]
+fn requests_go_to_the_owner_of_their_key_once_the_ring_is_known() {
+    let _heavy = run_with_all_slots();
     let cluster = Cluster::start(3);
+    let runtime = tokio::runtime::Runtime::new().expect("runtime should start");
     let client = Client::new([cluster[1].address.to_string()]);
 
     let forwarded = || -> Vec<String> {
@@ -173,12 +174,14 @@ async fn requests_go_to_the_owner_of_their_key_once_the_ring_is_known() {
         cluster.running().map(counts).collect()
     };
 
-    client.put("key", "value").await.unwrap();
+    let put = client.put("key", "value").into_future();
+    runtime.block_on(put).unwrap();
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let before = forwarded();
         for number in 0..100 {
-            client.get(&format!("key-{number}")).await.unwrap();
+            let key = format!("key-{number}");
+            runtime.block_on(client.get(&key)).unwrap();
         }
         if forwarded() == before {
             return;

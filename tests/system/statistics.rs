@@ -326,7 +326,13 @@ fn slow_command_is_found_from_any_node() {
 
 #[test]
 fn slow_log_names_the_cause() {
-    let cluster = Cluster::start_with(2, &["--slow-log-threshold=0s", "--max-memory=256MiB"]);
+    // A command may run for only a part of the timeout, and the large unions are slow on purpose.
+    let flags = [
+        "--slow-log-threshold=0s",
+        "--max-memory=256MiB",
+        "--request-timeout=20s",
+    ];
+    let cluster = Cluster::start_with(2, &flags);
     let mut client = Client::connect(cluster[1].address);
     for tag in ["", "{one}"] {
         client.add_all(
