@@ -237,13 +237,18 @@ impl<'a, 's> Blocked<'a, 's> {
             turns.push((index, probe.key(), turn));
         }
 
-        // A client that pops anyway keeps the priority of its keys. The others' claim may be stale.
-        let is_popping = is_last || turns.iter().any(|(.., turn)| *turn == Turn::Pop);
+        // A command that ends anyway keeps the priority of its keys. The others' claim may be stale.
+        let is_ending = is_last
+            || turns.iter().any(|(.., turn)| match turn {
+                Turn::Pop => true,
+                Turn::WrongType => !self.has_slept,
+                Turn::Others | Turn::Empty => false,
+            });
         for (index, key, turn) in turns {
             match turn {
                 Turn::WrongType if !self.has_slept => return Some(Err(Error::WRONG_TYPE)),
                 Turn::Pop => {}
-                Turn::Others if is_popping => {}
+                Turn::Others if is_ending => {}
                 Turn::Empty if is_injected("pop-without-probe") => {}
                 Turn::Others | Turn::Empty | Turn::WrongType => continue,
             }

@@ -182,6 +182,14 @@ fn client_that_has_timed_out_does_not_change_the_priority_of_keys() {
         ("RPUSH low b", ":1"),
         ("BLPOP high low 0", "[high a]"),
     ]);
+
+    // A key of the wrong type matters only if those before it are empty.
+    Redis::connect(cluster[1].address).expect(&[("BLPOP first 0.01", "nil")]);
+    Redis::connect(cluster[2].address).expect(&[
+        ("RPUSH first a", ":1"),
+        ("SET string b", "OK"),
+        ("BLPOP first string 0", "[first a]"),
+    ]);
 }
 
 #[test]
