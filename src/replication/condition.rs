@@ -104,6 +104,8 @@ conditions! {
     WinnerInherits,
     /// Rule 10: a replica that was emptied for a gap loses to one that has the gap's data.
     EmptiedLoses,
+    /// Rule 10: it has a second write set, for a merge with that one.
+    SecondWriteSet,
     /// Rule 10: a flush is in the write set as its scopes.
     FlushMergesScope,
     /// Rule 11: an election needs the quorum.

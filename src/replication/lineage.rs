@@ -4,6 +4,7 @@
 //! A replica *accounts for* a write if it has that write, a later one, or no entry for the key.
 //! Invariant: a replica accounts for every acknowledged write of every epoch in its history.
 
+use std::iter::once;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -22,17 +23,30 @@ pub(crate) struct Lineage {
     /// The oldest epoch of the tail, once the history no longer lists it. The later ones may all
     /// have failed to commit, so that no other replica knows them.
     tail_start: Option<Epoch>,
-    /// The keys of all writes that this replica accounts for, except those that the `bases` account
-    /// for.
-    written: WriteSet,
-    bases: SmallVec<Epoch, 2>,
-    /// The last gap for which the slot was emptied.
-    emptied_for: Option<Epoch>,
+    /// All writes that this replica accounts for.
+    writes: Writes,
+    emptied: Option<Box<Emptied>>,
     /// The last epoch that has started without some earlier writes, and therefore without their
     /// results.
     whole_since: Epoch,
     /// The last epoch of the history that a majority has elected.
     majority_epoch: Epoch,
+}
+
+/// Some client writes: those that the base epochs account for, and the keys of all others.
+#[derive(Clone, Debug, Default, Hash, Serialize, Deserialize)]
+struct Writes {
+    keys: WriteSet,
+    /// Sorted.
+    bases: SmallVec<Epoch, 2>,
+}
+
+/// The last gap for which a slot was emptied, until a member of that gap returns.
+#[derive(Clone, Debug, Hash, Serialize, Deserialize)]
+struct Emptied {
+    gap: Epoch,
+    /// The same writes as [`Lineage::writes`], on base epochs that such a member probably has.
+    writes: Writes,
 }
 
 /// What an election has found, beside the replica that continues.
@@ -41,8 +55,13 @@ pub(crate) struct Succession<'a> {
     pub(crate) epoch: Epoch,
     /// The members that have promised.
     pub(crate) others: &'a [&'a Lineage],
-    /// The reported epochs that none of them has, sorted.
+    /// The epochs of the reported rows.
+    pub(crate) committed: &'a [Epoch],
+    /// Those of them that no member has, sorted.
     pub(crate) gaps: &'a [Epoch],
+    /// Whether a member or a complete learner has not promised. It may be on the other side of a
+    /// partition.
+    pub(crate) lacks_holder: bool,
     pub(crate) has_majority: bool,
     pub(crate) is_strict: bool,
 }
@@ -60,16 +79,20 @@ impl Lineage {
     #[inline]
     pub(crate) fn record(&mut self, keys: &Keys, config: &Config) {
         (self.tail, self.tail_start) = (1, None);
-        match keys {
-            Keys::Scopes(_) if !config.has(Condition::FlushMergesScope) => {
-                self.written = WriteSet::all();
+        for set in self.write_sets() {
+            match keys {
+                Keys::Scopes(_) if !config.has(Condition::FlushMergesScope) => {
+                    *set = WriteSet::all();
+                }
+                _ => set.add_keys(keys),
             }
-            _ => self.written.add_keys(keys),
         }
     }
 
     pub(crate) fn share_scopes(&mut self, shared: &mut SharedScopes) {
-        shared.share(&mut self.written);
+        for set in self.write_sets() {
+            shared.share(set);
+        }
     }
 
     /// Returns whether the replica has lost no write after `epoch`.
@@ -81,16 +104,23 @@ impl Lineage {
 
     /// Returns the keys that this replica must delete to account for the writes of `others`.
     pub(crate) fn cost(&self, others: &[&Lineage], config: &Config) -> WriteSet {
+        let has_bases = |writes: &&Writes| {
+            let mut bases = writes.bases.iter();
+            bases.all(|base| self.history.contains(*base)) || !config.has(Condition::Bases)
+        };
+
         let mut cost = WriteSet::default();
-        for other in others
-            .iter()
-            .filter(|other| !other.is_covered_by(&self.history))
-        {
-            let has_bases = other.bases.iter().all(|base| self.history.contains(*base));
-            if !has_bases && config.has(Condition::Bases) {
+        for other in self.uncovered(others) {
+            let emptied = other.emptied.as_ref();
+            let second = emptied.filter(|_| config.has(Condition::SecondWriteSet));
+            let cheapest = once(&other.writes)
+                .chain(second.map(|emptied| &emptied.writes))
+                .filter(has_bases)
+                .min_by_key(|writes| writes.keys.bits_set());
+            let Some(writes) = cheapest else {
                 return WriteSet::all();
-            }
-            cost.add(&other.written);
+            };
+            cost.add(&writes.keys);
         }
         cost
     }
@@ -98,24 +128,10 @@ impl Lineage {
     /// Returns a measure of the keys that are lost if this replica replaces `others`.
     pub(crate) fn loss(&self, others: &[&Lineage], config: &Config) -> u32 {
         let has_returned = |gap| others.iter().any(|other| other.history.contains(gap));
-        if config.has(Condition::EmptiedLoses) && self.emptied_for.is_some_and(has_returned) {
+        if config.has(Condition::EmptiedLoses) && self.gap().is_some_and(has_returned) {
             return WriteSet::all().bits_set();
         }
         self.cost(others, config).bits_set()
-    }
-
-    /// Starts an empty write set, so that a merge with a replica that leaves now costs only the
-    /// later writes. Any epoch of the tail is a valid base, but that replica may never hear of one
-    /// that is not `committed`.
-    pub(crate) fn rebase(&mut self, committed: &[Epoch]) {
-        if !self.written.is_empty() {
-            self.written = WriteSet::default();
-            self.bases = self
-                .tail()
-                .min_by_key(|epoch| !committed.contains(epoch))
-                .into_iter()
-                .collect();
-        }
     }
 
     /// Returns the lineage of the new epoch, in which this replica has replaced the others and has
@@ -127,35 +143,17 @@ impl Lineage {
             gaps,
             ..
         } = succession;
-
         let cost = self.cost(others, config);
+        let history = self.history.succeed(succession, config);
+        let emptied = self.emptied_after(succession, &history, config);
+
+        if succession.lacks_holder {
+            self.writes = self.rebased(succession.committed);
+        }
         if config.has(Condition::WinnerInherits) && !(cost.is_empty() && gaps.is_empty()) {
-            (self.tail, self.tail_start) = (0, None);
-            for other in others
-                .iter()
-                .filter(|other| !other.is_covered_by(&self.history))
-            {
-                self.written.add(&other.written);
-                self.bases.extend(
-                    other
-                        .bases
-                        .iter()
-                        .copied()
-                        .filter(|base| !self.history.contains(*base)),
-                );
-            }
-
-            // Unless a quorum has waited for it, a gap may still accept writes.
-            self.bases.extend(gaps);
-            self.bases.sort_unstable();
-            self.bases.dedup();
+            self.inherit(succession, config);
         }
 
-        if self.bases.len() > config.history_epochs {
-            // No history can have them all.
-            self.bases.clear();
-            self.written = WriteSet::all();
-        }
         if self.history.epochs.is_empty() || !gaps.is_empty() || cost.bits_set() > 0 {
             self.whole_since = epoch;
         }
@@ -166,25 +164,93 @@ impl Lineage {
             self.majority_epoch = self.majority_epoch.max(other.majority_epoch);
         }
 
-        let history = self.history.succeed(succession, config);
         let places = self
             .tail()
             .filter_map(|epoch| history.epochs.iter().position(|other| *other == epoch));
         let tail = places.fold(1, |tail, place| tail | 1 << place);
         let tail_start = self.tail().min().filter(|epoch| !history.lists(*epoch));
-        let emptied_for = gaps
-            .last()
-            .copied()
-            .or(self.emptied_for)
-            .filter(|gap| !history.contains(*gap));
 
         Lineage {
             history,
             tail,
             tail_start,
-            emptied_for,
+            emptied,
             ..self
         }
+    }
+
+    /// Returns this replica's writes with an empty write set, so that a merge with a replica that
+    /// leaves now costs only the later writes. Any epoch of the tail is a valid base, but that replica
+    /// may never hear of one that is not `committed`.
+    fn rebased(&self, committed: &[Epoch]) -> Writes {
+        if self.writes.keys.is_empty() {
+            return self.writes.clone();
+        }
+        let base = self.tail().min_by_key(|epoch| !committed.contains(epoch));
+        Writes {
+            keys: WriteSet::default(),
+            bases: base.into_iter().collect(),
+        }
+    }
+
+    /// Takes over the writes of the losers, so that the winner of a later merge pays for them too.
+    fn inherit(&mut self, succession: Succession<'_>, config: &Config) {
+        let mut writes = self.writes.clone();
+        for other in self.uncovered(succession.others) {
+            let bases = other.writes.bases.iter().copied();
+            writes.keys.add(&other.writes.keys);
+            writes.add_bases(bases.filter(|base| !self.history.contains(*base)), config);
+        }
+
+        // Unless a quorum has waited for it, a gap may still accept writes.
+        writes.add_bases(succession.gaps.iter().copied(), config);
+        self.writes = writes;
+        (self.tail, self.tail_start) = (0, None);
+    }
+
+    /// Returns the gap for which the new epoch, with this `history`, counts as emptied. That can be
+    /// the gap of a loser, because replacing it without that gap costs every key.
+    fn emptied_after(
+        &self,
+        succession: Succession<'_>,
+        history: &History,
+        config: &Config,
+    ) -> Option<Box<Emptied>> {
+        let merged = || once(self).chain(self.uncovered(succession.others));
+        let found = succession.gaps.last().copied();
+        let mut gaps = found.into_iter().chain(merged().filter_map(Lineage::gap));
+        let gap = gaps.find(|gap| !history.contains(*gap))?;
+
+        // The gap probably descends from each replica that was not emptied for it.
+        let mut writes = Writes::default();
+        for lineage in merged() {
+            let part = match &lineage.emptied {
+                Some(emptied) if emptied.gap == gap => emptied.writes.clone(),
+                _ => lineage.rebased(succession.committed),
+            };
+            writes.keys.add(&part.keys);
+            writes.add_bases(part.bases, config);
+        }
+        writes.add_bases(succession.gaps.iter().copied(), config);
+        Some(Box::new(Emptied { gap, writes }))
+    }
+
+    fn gap(&self) -> Option<Epoch> {
+        self.emptied.as_ref().map(|emptied| emptied.gap)
+    }
+
+    fn write_sets(&mut self) -> impl Iterator<Item = &mut WriteSet> {
+        let second = self
+            .emptied
+            .as_mut()
+            .map(|emptied| &mut emptied.writes.keys);
+        once(&mut self.writes.keys).chain(second)
+    }
+
+    /// Returns those of `others` that may have a write which this replica does not account for.
+    fn uncovered<'a>(&'a self, others: &'a [&Lineage]) -> impl Iterator<Item = &'a Lineage> {
+        let others = others.iter().copied();
+        others.filter(|other| !other.is_covered_by(&self.history))
     }
 
     /// Returns whether `history` accounts for all writes that this replica does.
@@ -198,6 +264,20 @@ impl Lineage {
             .filter(|(place, _)| self.tail >> place & 1 == 1)
             .map(|(_, epoch)| *epoch)
             .chain(self.tail_start)
+    }
+}
+
+impl Writes {
+    fn add_bases(&mut self, bases: impl IntoIterator<Item = Epoch>, config: &Config) {
+        self.bases.extend(bases);
+        self.bases.sort_unstable();
+        self.bases.dedup();
+
+        if self.bases.len() > config.history_epochs {
+            // No history can have them all.
+            self.bases.clear();
+            self.keys = WriteSet::all();
+        }
     }
 }
 

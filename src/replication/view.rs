@@ -113,8 +113,7 @@ impl View {
         self.nodes.iter().map(|(_, status)| *status)
     }
 
-    /// Returns the known nodes that are not dead, sorted.
-    /// Returns the nodes that are alive or leaving.
+    /// Returns the nodes that are alive or leaving, sorted.
     pub fn running(&self) -> impl Iterator<Item = Instance> + Clone {
         self.nodes
             .iter()

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use crate::client::{Client, NIL, redis};
 use crate::operation::{Action, Operation, Outcome};
 use crate::run::{FORM_MS, RunResult, WORKLOAD_MS, run_schedule};
-use crate::schedule::{Direction, Event, Fault, LEAVE_MS, Schedule, Traffic};
+use crate::schedule::{Direction, Event, Fault, LEAVE_MS, RECOVERY_MS, Schedule, Traffic};
 use crate::world::{Access, NetworkFaults, World};
 
 const HOUR_MS: i64 = 3_600_000;
@@ -126,6 +126,41 @@ fn serve_during_partition(drops: Traffic) {
             during_fault.count() > 500 && failed.is_empty(),
             "seed {seed}, {nodes} nodes: {failed:#?}"
         );
+    }
+}
+
+/// The side of the paused node has restarted some of its former slots empty. The other side has all
+/// of their keys, so the merge need not delete what the node had written.
+#[test]
+fn merge_keeps_the_keys_of_a_node_that_resumes_in_a_partition() {
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, 5);
+        cluster.start(0..5);
+        cluster.put(1, KEYS, "kept");
+        cluster.world.pause(0, true);
+        cluster.wait(4_000);
+        cluster.partition([0, 1, 2]);
+        cluster.world.pause(0, false);
+        cluster.wait(4_000);
+        cluster.heal();
+        cluster.assert_value(0..5, Some("kept"));
+    }
+}
+
+/// The side that has restarted some slots empty writes other keys there, and then loses a member.
+#[test]
+fn merge_keeps_unwritten_keys_after_a_pause_in_a_partition() {
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, 5);
+        cluster.start(0..5);
+        cluster.put(1, KEYS, "kept");
+        cluster.partition([0, 1, 2]);
+        cluster.put(1, FILLERS, "other");
+        cluster.world.pause(0, true);
+        cluster.wait(4_000);
+        cluster.world.pause(0, false);
+        cluster.heal();
+        cluster.assert_value(0..5, Some("kept"));
     }
 }
 
@@ -771,6 +806,26 @@ impl Cluster {
             tcp,
             ..NetworkFaults::default()
         });
+    }
+
+    /// Separates `left` from the other nodes, and waits until each side has formed its own ring.
+    fn partition(&mut self, left: impl Into<BTreeSet<usize>>) {
+        let partition = Fault::Partition {
+            left: left.into(),
+            drops: Traffic::All,
+        };
+        let links = partition.blocked_links(self.world.addresses().len());
+        self.world.set_network_faults(NetworkFaults {
+            pairs: links.into_iter().collect(),
+            ..NetworkFaults::default()
+        });
+        self.wait(4_000);
+    }
+
+    /// Ends all network faults, and waits for the merge.
+    fn heal(&mut self) {
+        self.world.set_network_faults(NetworkFaults::default());
+        self.wait(RECOVERY_MS);
     }
 
     fn set_clocks(&mut self, ahead_ms: i64) {

@@ -140,7 +140,7 @@ impl Promises {
             .members()
             .find(|(node, ..)| *node == config.me)
             .map(|(_, replica, _)| replica);
-        let mut lineage = own
+        let lineage = own
             .and_then(|replica| replica.lineage.clone())
             .unwrap_or_default();
 
@@ -158,15 +158,12 @@ impl Promises {
             (WriteSet::default(), Loss::Merge)
         };
 
-        // A holder that has not promised may be on the other side of a partition.
-        if involved.iter().any(|node| !self.has(*node)) {
-            lineage.rebase(&self.epochs());
-        }
-
         let succession = Succession {
             epoch,
             others: &lineages,
+            committed: &self.epochs(),
             gaps: &gaps,
+            lacks_holder: involved.iter().any(|node| !self.has(*node)),
             has_majority,
             is_strict: cluster.quorum.is_strict(),
         };

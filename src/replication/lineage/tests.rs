@@ -27,7 +27,7 @@ fn replica_is_replaced_for_free_until_its_epoch_leaves_the_history() {
     assert!(current.cost(&[&paused], &config()).is_empty());
     assert_eq!(
         elect(&current, 1).cost(&[&paused], &config()),
-        paused.written
+        paused.writes.keys
     );
 }
 
@@ -60,6 +60,62 @@ fn merge_of_full_histories_keeps_the_newest_epochs_of_both() {
                 .all(|epoch| merged.contains(*epoch))
         );
     }
+}
+
+/// Holds an election among `members`, which the first one wins.
+fn merge_into(members: [&Lineage; 2], epoch: Epoch) -> Lineage {
+    let succession = Succession {
+        epoch,
+        others: &members,
+        ..Succession::default()
+    };
+    members[0].clone().succeed(succession, &config())
+}
+
+/// Returns the lineage of a side that has restarted the slot without `intact`.
+fn restart_without(intact: &Lineage) -> Lineage {
+    let gap = intact.history.epochs[0];
+    let succession = Succession {
+        epoch: gap.next(Instance(3)),
+        gaps: &[gap],
+        ..Succession::default()
+    };
+    Lineage::default().succeed(succession, &config())
+}
+
+/// An old member whose write set is full ties with the emptied side, so either can win.
+#[test]
+fn old_member_that_meets_an_emptied_side_costs_the_intact_side_nothing() {
+    let mut old = elect(&Lineage::default(), 1);
+    for hash in 0..1024 {
+        old.record(&Keys::one(hash), &config());
+    }
+    let intact = elect(&old, 2);
+    let emptied = restart_without(&intact);
+
+    let epoch = emptied.history.epochs[0].next(Instance(3));
+    for members in [[&old, &emptied], [&emptied, &old]] {
+        let merged = merge_into(members, epoch);
+        assert_eq!(intact.loss(&[&merged], &config()), 0);
+        assert_eq!(merged.loss(&[&intact], &config()), 1024);
+    }
+}
+
+#[test]
+fn emptied_side_costs_only_its_writes_after_any_number_of_failures() {
+    let intact = elect(&Lineage::default(), 1);
+    let mut emptied = restart_without(&intact);
+    for hash in 0..50 {
+        emptied.record(&Keys::one(hash), &config());
+        let succession = Succession {
+            epoch: emptied.history.epochs[0].next(Instance(3)),
+            lacks_holder: true,
+            ..Succession::default()
+        };
+        emptied = emptied.succeed(succession, &config());
+    }
+
+    assert_eq!(intact.loss(&[&emptied], &config()), 50);
 }
 
 /// The last state of one epoch. Values are the times of their writes.
@@ -150,15 +206,12 @@ fn merge(random: &mut SmallRng, branches: &mut [Branch], config: &Config) -> Bra
             .max();
     }
 
-    if random.random_ratio(1, 3) {
-        winner
-            .lineage
-            .rebase(&[epoch_of(&random.random_range(0..branches.len()))]);
-    }
     let succession = Succession {
         epoch: epoch_of(&(branches.len() - 1)).next(Instance(1)),
         others: &others,
+        committed: &[epoch_of(&random.random_range(0..branches.len()))],
         gaps: &gaps,
+        lacks_holder: random.random_ratio(1, 3),
         ..Succession::default()
     };
     Branch {

@@ -10,7 +10,7 @@ use shoal_types::Slot;
 
 use self::Fault::{
     Absence, Amnesia, Crash, Disk, Fork, Link, Memory, Outage, Overload, Partition, Pause,
-    Resignation, Rumor, Straggler, Stranding, Suspicion,
+    Resignation, Rumor, Split, Straggler, Stranding, Suspicion,
 };
 use crate::action::Action;
 use crate::data::Op::{self, Audit, Clear, Del, Flush, Incr, Lock, Scan, Set, Transfer};
@@ -58,6 +58,8 @@ pub(crate) enum Fault {
     Pause,
     Link,
     Partition,
+    /// Only the partition with which the scenario begins.
+    Split,
     Resignation,
     /// While a node is taken for dead, all nodes that it knows leave. To that node, it is a
     /// partition.
@@ -218,6 +220,8 @@ pub(crate) fn random() -> Vec<Scenario> {
         new("partition-3",             3, 2, ONE_KEY,   &[Partition], 1),
         new("partition-4",             4, 2, ONE_KEY,   &[Partition], 1),
         new("partition-5",             5, 2, ONE_KEY,   &[Partition], 1),
+        new("partition-old-member",    5, 2, ONE_KEY,   &[Partition, Pause], 1).after_removal(),
+        new("partition-and-pause",     5, 2, ONE_KEY,   &[Split, Pause], 1).without_members(),
         new("partition-one-copy",      3, 1, ONE_KEY,   &[Partition], 1),
         new("partitions-2",            2, 2, DELETES,   &[Partition], 3).lossy(),
         new("partitions-3",            3, 3, DELETES,   &[Partition], 4).lossy(),
@@ -622,6 +626,26 @@ impl Scenario {
                 Action::Stabilize,
                 Action::Stabilize,
             ],
+            ..self
+        }
+    }
+
+    /// Both members are cut off, and the other side has restarted the slot.
+    fn without_members(self) -> Scenario {
+        Scenario {
+            prelude: vec![
+                Action::CutOff((0..self.copies).collect()),
+                Action::Stabilize,
+                Action::Stabilize,
+            ],
+            ..self
+        }
+    }
+
+    /// The first node is paused, and the others have replaced it.
+    fn after_removal(self) -> Scenario {
+        Scenario {
+            prelude: vec![Action::Pause(0), Action::Stabilize, Action::Stabilize],
             ..self
         }
     }

@@ -141,7 +141,8 @@ impl Topology {
 
     fn seems_dead(&self, scenario: &Scenario, now: UptimeMs, viewer: u8, node: u8) -> bool {
         if self.running.union(self.waiting).has(node) && self.is_cut(viewer, node) {
-            return scenario.faults.contains(&Fault::Partition) && now >= self.cut_at + LEASE_MS;
+            let is_noticed = |fault| matches!(fault, &Fault::Partition | &Fault::Split);
+            return scenario.faults.iter().any(is_noticed) && now >= self.cut_at + LEASE_MS;
         }
         !self.awake.union(self.waiting).has(node)
             && now >= self.stopped_at[usize::from(node)] + LEASE_MS

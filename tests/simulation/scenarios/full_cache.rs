@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use super::{Cluster, seeds};
 use crate::client::{NIL, redis_pipeline};
-use crate::schedule::{ADMISSION_MS, Direction, Fault, LEAVE_MS, RECOVERY_MS, Schedule};
+use crate::schedule::{ADMISSION_MS, Direction, LEAVE_MS, RECOVERY_MS, Schedule};
 use crate::world::{NetworkFaults, SMALL_NODE_BYTES};
 
 /// The keys whose values a scenario checks. Together, they take about 3% of a node's memory.
@@ -158,7 +158,7 @@ fn deleted_key_stays_deleted_when_a_delayed_write_arrives() {
         cluster.set(KEYS, "old");
         cluster.delete(KEYS);
         cluster.delete_absent_keys(OVERFLOW);
-        cluster.heal();
+        cluster.inner.heal();
         cluster.assert_values(0..3, KEYS, &[NIL]);
     }
 }
@@ -253,10 +253,10 @@ fn delete_during_isolation(nodes: usize) {
         let mut cluster = FullCluster::start(seed, nodes);
         cluster.set(KEYS, "old");
         cluster.set(UNTOUCHED, "kept");
-        cluster.isolate(nodes - 1, nodes);
+        cluster.inner.partition([nodes - 1]);
         cluster.delete(KEYS);
         cluster.delete_absent_keys(OVERFLOW);
-        cluster.heal();
+        cluster.inner.heal();
         cluster.assert_values(0..nodes, KEYS, &[NIL]);
         cluster.assert_values(0..nodes, UNTOUCHED, &["kept"]);
     }
@@ -272,9 +272,9 @@ fn merge_keeps_the_writes_of_the_only_side_that_has_written() {
             KEYS.map(|key| format!("SET {{k{key}}}other x PX 3000"))
                 .collect(),
         );
-        cluster.isolate(1, 2);
+        cluster.inner.partition([1]);
         cluster.each(writer, KEYS, "SET", "new");
-        cluster.heal();
+        cluster.inner.heal();
         cluster.assert_values(0..2, KEYS, &["new"]);
     }
 }
@@ -285,10 +285,10 @@ fn merge_deletes_the_keys_that_both_sides_have_written() {
         let mut cluster = FullCluster::start(seed, 2);
         cluster.set(KEYS, "old");
         cluster.set(UNTOUCHED, "kept");
-        cluster.isolate(1, 2);
+        cluster.inner.partition([1]);
         cluster.each(0, KEYS, "SET", "left");
         cluster.each(1, KEYS, "SET", "right");
-        cluster.heal();
+        cluster.inner.heal();
         cluster.assert_values(0..2, KEYS, &[NIL]);
         // A write set is a Bloom filter, and one of these keys is a false positive.
         let kept = cluster
@@ -438,27 +438,6 @@ impl FullCluster {
     fn resume(&mut self, node: usize) {
         self.inner.world.pause(node, false);
         self.inner.wait(3_000);
-    }
-
-    /// Isolates `node` in a cluster of `nodes` nodes, and waits until each side has formed a
-    /// separate ring.
-    fn isolate(&mut self, node: usize, nodes: usize) {
-        let pairs = Fault::Isolate { node }
-            .blocked_links(nodes)
-            .into_iter()
-            .collect();
-        self.inner.world.set_network_faults(NetworkFaults {
-            pairs,
-            ..NetworkFaults::default()
-        });
-        self.inner.wait(4_000);
-    }
-
-    fn heal(&mut self) {
-        self.inner
-            .world
-            .set_network_faults(NetworkFaults::default());
-        self.inner.wait(RECOVERY_MS);
     }
 
     fn set(&mut self, keys: Range<usize>, value: &str) {

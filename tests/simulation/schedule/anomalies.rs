@@ -97,8 +97,7 @@ anomalies! {
     OverlappingFaults = "Two sides",
     /// A key is missing after a fault that can give its slot two primaries; see `may_divide`. This
     /// is allowed only if a client has tried to write or flush the key between the fault's
-    /// start and the merge, or if it was written before the pause of an owner that resumes in a
-    /// partition; see `resumes_in_partition`.
+    /// start and the merge.
     MergeDelete = "Merges",
     /// Like [`Anomaly::ReplicaLoss`] or [`Anomaly::OwnersPaused`], but the read is stale. This is
     /// allowed only if no reachable node may know the slot's last epoch; see `may_hide_epoch`.
@@ -139,8 +138,6 @@ pub(crate) struct AllowedAnomalies<'a> {
     exceeds_tolerance: Vec<&'a Event>,
     /// The faults after which a merge may delete the key.
     merges: Vec<&'a Event>,
-    /// Each pause of an owner with the partition in which it ends.
-    resumed: Vec<[&'a Event; 2]>,
     /// Whether the cluster is strict and cannot fork, so that no slot has two primaries.
     has_one_side: bool,
 }
@@ -203,10 +200,9 @@ impl AllowedAnomalies<'_> {
     pub(crate) fn merge_delete(&self, from_ms: u64, to_ms: u64) -> Option<Anomaly> {
         let is_between =
             |event: &&Event| event.end_ms <= to_ms && from_ms <= event.end_ms + MERGE_MS;
-        let is_inherited = |[pause, partition]: &[&Event; 2]| {
-            from_ms <= pause.start_ms && partition.end_ms <= to_ms && !self.has_one_side
-        };
-        (self.merges.iter().any(is_between) || self.resumed.iter().any(is_inherited))
+        self.merges
+            .iter()
+            .any(is_between)
             .then_some(Anomaly::MergeDelete)
     }
 
@@ -424,51 +420,12 @@ impl Schedule {
             .iter()
             .filter(|event| self.exceeds_tolerance(event, key))
             .collect();
-        let mut resumed = Vec::new();
-        for pause in &self.events {
-            let partitions = self.events.iter();
-            let partitions =
-                partitions.filter(|other| self.resumes_in_partition(pause, other, key));
-            resumed.extend(partitions.map(|partition| [pause, partition]));
-        }
         AllowedAnomalies {
             schedule: self,
             exceeds_tolerance,
             merges: Vec::new(),
-            resumed,
             has_one_side: self.is_strict() && !self.may_fork(),
         }
-    }
-
-    /// Returns `true` if an owner of `key` is paused from before `partition`, and resumes on a side
-    /// that may have restarted the slot empty. That side cannot tell that the other has the owner's
-    /// writes, so it counts them as its own.
-    fn resumes_in_partition(&self, pause: &Event, partition: &Event, key: usize) -> bool {
-        let Fault::Pause { node } = pause.fault else {
-            return false;
-        };
-        let resumed = OpContext {
-            node,
-            start_ms: pause.end_ms,
-            end_ms: pause.end_ms,
-            is_write: false,
-        };
-        let may_own = || {
-            let earlier = self
-                .events
-                .iter()
-                .filter(|event| event.start_ms < pause.start_ms);
-            let absent = earlier
-                .filter_map(|event| event.fault.down_node())
-                .collect();
-            let rings = self.possible_owners(key, &absent);
-            rings.iter().any(|owners| owners.contains(&node))
-        };
-        partition.fault.is_partition()
-            && (pause.start_ms..pause.end_ms).contains(&partition.start_ms)
-            && pause.end_ms < partition.end_ms
-            && self.replicas_may_be_cut_off(partition, resumed)
-            && may_own()
     }
 
     /// Compares the anomalies of a run with the causes of the losses that its nodes have reported.

@@ -210,29 +210,6 @@ fn node_that_was_paused_throughout_a_partition_is_on_either_side_until_the_merge
 }
 
 #[test]
-fn merge_may_delete_the_earlier_writes_of_an_owner_that_resumes_in_a_partition() {
-    let survives = |node, paused_ms, resumed_ms, write_ms| {
-        let partition = Fault::Partition {
-            left: [0, 3].into(),
-            drops: Traffic::All,
-        };
-        let events = [
-            (Fault::Pause { node }, paused_ms, resumed_ms),
-            (partition, 4_000, 9_000),
-        ];
-        sees(
-            &schedule(&events),
-            (write_ms, write_ms + 1),
-            (30_000, 30_001),
-        )
-    };
-    assert!(!survives(0, 1_000, 6_000, 500));
-    assert!(survives(0, 1_000, 6_000, 2_000) && survives(3, 1_000, 6_000, 500));
-    assert!(survives(0, 1_000, 3_000, 500) && survives(0, 5_000, 6_000, 500));
-    assert!(survives(0, 1_000, 10_000, 500));
-}
-
-#[test]
 fn lost_write_may_leave_a_stale_value_only_without_a_witness() {
     let may_be_stale = |nodes, write| {
         let schedule = Schedule {
