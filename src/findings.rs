@@ -319,9 +319,9 @@ fn losses(nodes: &[Diagnosis]) -> Vec<Finding> {
             .values()
             .map(|loss| format!("{} on {}", wording::count(loss.slots, "slot"), loss.node_id));
         let remedy = if cause == "merge" {
-            "sessions and locks may be gone; keep --quorum at a majority, start new nodes with --join, and start none during a partition"
+            "keep --quorum at a majority, start new nodes with --join, and start none during a partition"
         } else {
-            "sessions and locks may be gone; stop one node at a time, or raise --copies"
+            "stop one node at a time, or raise --copies; if the cause was a partition, the other side's keys return when it heals, and --quorum prevents the loss"
         };
 
         let problem = format!(
@@ -330,7 +330,8 @@ fn losses(nodes: &[Diagnosis]) -> Vec<Finding> {
             wording::loss(cause),
             Vec::from_iter(places).join(", ")
         );
-        let remedy = format!("{remedy}; this finding lasts for an hour");
+        let remedy =
+            format!("sessions and locks may be gone; {remedy}; this finding lasts for an hour");
         findings.push(finding(Critical, ("lost_keys", ""), problem, &remedy));
     }
     findings

@@ -72,7 +72,7 @@ pub(crate) fn status(status: &str, is_excluded: bool) -> &str {
 /// Explains the `cause` of lost keys in the API.
 pub(crate) fn loss(cause: &str) -> &str {
     match cause {
-        "replicas" => "all replicas had failed",
+        "replicas" => "no replica was reachable",
         "merge" => "two sides of a partition had accepted writes",
         "transaction" => "the outcome of a transaction was lost",
         other => other,

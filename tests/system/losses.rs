@@ -41,7 +41,7 @@ fn loss_of_all_replicas_is_reported_by_the_log_an_event_a_metric_and_doctor() {
     });
     assert!(finds(
         cluster[1].address,
-        "because all replicas had failed",
+        "because no replica was reachable",
         "sessions and locks may be gone"
     ));
 }

@@ -127,7 +127,7 @@ const TEXTS = {
   member_reachable: ['{0} is reachable over {1} again', '可再次通过 {1} 到达 {0}'],
   ring_changed: ['New ring of {0} {0:node|nodes}', '新的环，共 {0} 个节点'],
   sync_done: ['{0} synced {1} {1:key|keys} to other nodes', '{0} 向其他节点同步了 {1} 个键'],
-  lost_replicas: ['{0} lost the keys of {1} {1:slot|slots}, because all replicas had failed', '所有副本均已失效，{0} 丢失了 {1} 个槽的键'],
+  lost_replicas: ['{0} lost the keys of {1} {1:slot|slots}, because no replica was reachable', '所有副本均不可达，{0} 丢失了 {1} 个槽的键'],
   lost_merge: ['{0} lost keys in {1} {1:slot|slots}, because two sides of a partition had accepted writes', '网络分区的两侧都接受了写入，{0} 在 {1} 个槽中丢失了键'],
   lost_transaction: ['{0} lost keys in {1} {1:slot|slots}, because the outcome of a transaction was lost', '事务的结果丢失，{0} 在 {1} 个槽中丢失了键'],
   repaired: ['Repaired, {0} s after the first suspicion', '首次怀疑 {0} 秒后已修复'],
