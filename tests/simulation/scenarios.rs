@@ -133,13 +133,14 @@ fn serve_during_partition(drops: Traffic) {
 /// of their keys, so the merge need not delete what the node had written.
 #[test]
 fn merge_keeps_the_keys_of_a_node_that_resumes_in_a_partition() {
-    for seed in seeds() {
+    let sides = [[0, 1, 2], [0, 1, 3], [0, 2, 4], [0, 3, 4]];
+    for (seed, side) in seeds().flat_map(|seed| sides.map(|side| (seed, side))) {
         let mut cluster = Cluster::new(seed, 5);
         cluster.start(0..5);
         cluster.put(1, KEYS, "kept");
         cluster.world.pause(0, true);
         cluster.wait(4_000);
-        cluster.partition([0, 1, 2]);
+        cluster.partition(side);
         cluster.world.pause(0, false);
         cluster.wait(4_000);
         cluster.heal();
