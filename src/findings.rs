@@ -321,7 +321,7 @@ fn losses(nodes: &[Diagnosis]) -> Vec<Finding> {
         let remedy = if cause == "merge" {
             "keep --quorum at a majority, start new nodes with --join, and start none during a partition"
         } else {
-            "stop one node at a time, or raise --copies; if the cause was a partition, the other side's keys return when it heals, and --quorum prevents the loss"
+            "stop one node at a time, or raise --copies; if the cause was a partition, keys that were not written during it return when it heals, and --quorum prevents the loss"
         };
 
         let problem = format!(
