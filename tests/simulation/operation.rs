@@ -164,11 +164,15 @@ impl Operation {
     /// Returns `true` if the written value has definitely expired by time `ms`, assuming no clock
     /// skew.
     pub(crate) fn must_be_expired_at(&self, ms: u64) -> bool {
-        let expired = |ttl| {
-            self.acknowledged()
-                .is_some_and(|at| ms > at.ms + ttl * 1000)
+        self.latest_expiration_ms().is_some_and(|at| ms > at)
+    }
+
+    /// Returns when the TTL ends if it starts with the acknowledgment, or `None` without either.
+    pub(crate) fn latest_expiration_ms(&self) -> Option<u64> {
+        let Action::PutWithTtl(_, ttl) = self.action else {
+            return None;
         };
-        matches!(self.action, Action::PutWithTtl(_, ttl) if expired(ttl))
+        Some(self.acknowledged()?.ms + ttl * 1000)
     }
 
     pub(crate) fn is_write_of(&self, key: usize) -> bool {

@@ -13,6 +13,7 @@
 //! and times can explain the result.
 
 use std::collections::BTreeMap;
+use std::iter;
 
 use super::recency::Recency;
 use crate::operation::{Action, Operation, Outcome};
@@ -179,9 +180,11 @@ fn check_value(
     {
         return Err(format!("read from the future: {read}\n  {origin}"));
     }
-    if origin.must_be_expired_at(read.start.ms) {
-        return Err(format!("read of an expired value: {read}\n  {origin}"));
-    }
+    let expired = iter::once(origin).filter(|origin| origin.must_be_expired_at(read.start.ms));
+    let late = allow_all(expired, |origin| {
+        anomalies.late_expiration(origin, read.start.ms)
+    })
+    .map_err(|origin| format!("read of an expired value: {read}\n  {origin}"))?;
 
     // Versions order only concurrent writes here. `check_own_version` compares them with real time.
     let is_newer = |write: &Operation| {
@@ -193,7 +196,7 @@ fn check_value(
     match allow_all(newer, |write| {
         anomalies.stale_value(write.context(), read.context())
     }) {
-        Ok(stale) => Ok(stale.or(other_attempt)),
+        Ok(stale) => Ok(stale.or(other_attempt).or(late)),
         Err(newer) if newer.action == Action::Delete => Err(format!(
             "deleted value reappeared: {read}\n  {origin}\n  {newer}"
         )),
@@ -266,7 +269,9 @@ fn check_rejection(
             }
             puts.find_map(|put| {
                 let rule = |removal: &Operation| {
-                    anomalies.stale_value(removal.context(), rejected.context())
+                    anomalies
+                        .stale_value(removal.context(), rejected.context())
+                        .or_else(|| anomalies.late_expiration(removal, rejected.start.ms))
                 };
                 allow_all(removals_before(put, rejected, writes), rule)
                     .ok()

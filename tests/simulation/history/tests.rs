@@ -321,6 +321,34 @@ fn value_lives_for_its_ttl_and_hides_older_values() {
 }
 
 #[test]
+fn only_a_move_over_a_slow_link_lengthens_a_ttl_and_only_by_its_latency() {
+    let version = "a".into();
+    let put_with_ttl = (
+        3,
+        4,
+        Action::PutWithTtl("a".into(), 1),
+        Outcome::Stored { version },
+    );
+    let then = |line: Line, faults: &[_]| check(&[put_with_ttl.clone(), line], faults);
+    let read = |ms| get(ms, ms + 1, "a");
+    let create = |ms| {
+        let action = Action::Create("b".into());
+        (ms, ms + 1, action, Outcome::ConditionFailed)
+    };
+    let slow = |start_ms| (Fault::Slow { node: 1, ms: 24 }, start_ms, 2_000);
+    let leave = |start_ms| (Fault::Leave { node: 1 }, start_ms, 2_000);
+    let (expired, spurious) = (["read of an expired value"], ["spurious condition failure"]);
+
+    let slow_move = [slow(500), leave(500)];
+    assert!(then(read(1028), &slow_move).is_empty());
+    assert_eq!(then(read(1029), &slow_move), expired);
+    assert!(then(create(1028), &slow_move).is_empty());
+    assert_eq!(then(create(1029), &slow_move), spurious);
+    assert_eq!(then(read(1006), &[slow(500), leave(1005)]), expired);
+    assert_eq!(then(read(1006), &[slow(1005), leave(500)]), expired);
+}
+
+#[test]
 fn ambiguous_write_may_apply_at_any_time() {
     let late = [
         unknown(1, 2, Action::Put("c".into())),

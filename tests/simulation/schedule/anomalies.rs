@@ -61,6 +61,9 @@ anomalies! {
     /// A key is missing from a full cache. This is allowed only if the key was not recently used;
     /// `history/recency.rs` has the rule.
     Eviction = "Eviction",
+    /// A value outlives its TTL. This is allowed only if its slot may move during a
+    /// [`Fault::Slow`], and only for that latency per move.
+    LateExpiration = "Expiration",
     /// An acknowledged write is missing for good. This is allowed if a node loses its data, and
     /// that node may have held the last in-sync replica. The loss must occur between the start of
     /// the write and the end of the read that misses the write.
@@ -194,6 +197,16 @@ impl AllowedAnomalies<'_> {
         self.losses()
             .any(|loss| loss.loses_data_between(from_ms, to_ms))
             .then_some(Anomaly::ReplicaLoss)
+    }
+
+    /// Returns the anomaly, if any, that allows the value of `write` to exist at `ms`, although
+    /// its TTL has ended.
+    pub(crate) fn late_expiration(&self, write: &Operation, ms: u64) -> Option<Anomaly> {
+        let expiration_ms = write.latest_expiration_ms()?;
+        let added_ms = self
+            .schedule
+            .latency_of_moves(write.start.ms, expiration_ms);
+        (ms <= expiration_ms + added_ms).then_some(Anomaly::LateExpiration)
     }
 
     /// Returns the anomaly, if any, that allows a merge to delete the key in the interval.
@@ -797,6 +810,30 @@ impl Schedule {
             Fault::Join { node } => Some((node, event.start_ms, ADMISSION_MS)),
             _ => None,
         })
+    }
+
+    /// Returns the sum of the slow links' latencies over all moves of a slot in the interval. A
+    /// slot may move once after a node goes down, and once after a node starts.
+    fn latency_of_moves(&self, start_ms: u64, end_ms: u64) -> u64 {
+        let stops = self
+            .events
+            .iter()
+            .filter_map(|event| event.fault.down_node().map(|_| event.start_ms));
+        stops
+            .chain(self.starts().map(|(_, at_ms, _)| at_ms))
+            .map(|at_ms| (start_ms.max(at_ms), end_ms.min(at_ms + RECOVERY_MS)))
+            .filter(|(from_ms, to_ms)| from_ms <= to_ms)
+            .filter_map(|(from_ms, to_ms)| self.slowest_link_ms(from_ms, to_ms))
+            .sum()
+    }
+
+    /// Returns the highest latency of a [`Fault::Slow`] in the interval.
+    fn slowest_link_ms(&self, start_ms: u64, end_ms: u64) -> Option<u64> {
+        let latencies = self.events.iter().filter_map(|event| match event.fault {
+            Fault::Slow { ms, .. } if event.overlaps(start_ms, end_ms) => Some(ms),
+            _ => None,
+        });
+        latencies.max()
     }
 
     /// Returns `true` if `node` may still be joining the cluster at time `ms`.
