@@ -113,14 +113,11 @@ impl Lineage {
         for other in self.uncovered(others) {
             let emptied = other.emptied.as_ref();
             let second = emptied.filter(|_| config.has(Condition::SecondWriteSet));
-            let cheapest = once(&other.writes)
+            let unknown = once(&other.writes)
                 .chain(second.map(|emptied| &emptied.writes))
                 .filter(has_bases)
-                .min_by_key(|writes| writes.keys.bits_set());
-            let Some(writes) = cheapest else {
-                return WriteSet::all();
-            };
-            cost.add(&writes.keys);
+                .fold(WriteSet::all(), |keys, writes| keys.common(&writes.keys));
+            cost.add(&unknown);
         }
         cost
     }
@@ -208,8 +205,8 @@ impl Lineage {
         (self.tail, self.tail_start) = (0, None);
     }
 
-    /// Returns the gap for which the new epoch, with this `history`, counts as emptied. That can be
-    /// the gap of a loser, because replacing it without that gap costs every key.
+    /// Returns the newest gap for which the new epoch, with this `history`, counts as emptied. That
+    /// can be the gap of a loser, because replacing it without that gap costs every key.
     fn emptied_after(
         &self,
         succession: Succession<'_>,
@@ -217,9 +214,9 @@ impl Lineage {
         config: &Config,
     ) -> Option<Box<Emptied>> {
         let merged = || once(self).chain(self.uncovered(succession.others));
-        let found = succession.gaps.last().copied();
-        let mut gaps = found.into_iter().chain(merged().filter_map(Lineage::gap));
-        let gap = gaps.find(|gap| !history.contains(*gap))?;
+        let found = succession.gaps.iter().copied();
+        let gaps = found.chain(merged().filter_map(Lineage::gap));
+        let gap = gaps.filter(|gap| !history.contains(*gap)).max()?;
 
         // The gap probably descends from each replica that was not emptied for it.
         let mut writes = Writes::default();

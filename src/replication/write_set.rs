@@ -3,9 +3,9 @@
 //! Invariant: a [`WriteSet`] has every key that was added to it, and may have others.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
+use std::{array, fmt};
 
 use serde::{Deserialize, Serialize};
 use shoal_types::Scope;
@@ -98,6 +98,29 @@ impl WriteSet {
             *word |= other;
         }
         self.add_scopes(&other.scopes);
+    }
+
+    /// Returns a set with the hashes and flushes that were added to both sets. A key that one has
+    /// by its hash and the other by a flush is left out, because those are different writes.
+    pub(crate) fn common(&self, other: &WriteSet) -> WriteSet {
+        // Such a set stands for every flush too.
+        if self.is_all() {
+            return other.clone();
+        }
+        if other.is_all() {
+            return self.clone();
+        }
+
+        let mut common = WriteSet {
+            words: array::from_fn(|word| self.words[word] & other.words[word]),
+            scopes: Arc::default(),
+        };
+        // Either set may have widened the scope of a flush, so equal scopes are not enough.
+        for scope in self.scopes.iter() {
+            let met = other.scopes.iter().filter_map(|other| scope.meet(other));
+            common.add_scopes(&Vec::from_iter(met));
+        }
+        common
     }
 
     fn add_scopes(&mut self, added: &[Scope]) {
@@ -232,6 +255,20 @@ mod tests {
                 .all(|key| set.contains(key.as_bytes(), 0))
         );
         assert!(set.contains(b"tenant-b:x", 0) && !set.contains(b"tenant-b:y", 0));
+    }
+
+    #[test]
+    fn common_part_has_the_narrower_scope_of_each_shared_flush() {
+        let set = |prefixes: &[&str]| flushed(prefixes.iter().map(ToString::to_string));
+        let (mut one, mut other) = (set(&["a", "b:1", "c"]), set(&["a:1", "b", "d"]));
+        let mut common = set(&["a:1", "b:1"]);
+        one.add_keys(&Keys::Hashes([1, 2].into()));
+        other.add_keys(&Keys::Hashes([2, 3].into()));
+        common.add_keys(&Keys::one(2));
+
+        assert_eq!(one.common(&other), common);
+        assert_eq!(one.common(&WriteSet::all()), one);
+        assert_eq!(WriteSet::all().common(&one), one);
     }
 
     #[test]

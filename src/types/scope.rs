@@ -168,6 +168,20 @@ impl Scope {
         }
     }
 
+    /// Returns the keys that are in both this scope and `other`, or `None` if there are none.
+    pub fn meet(&self, other: &Scope) -> Option<Scope> {
+        if self.prefix.len() > other.prefix.len() {
+            return other.meet(self);
+        }
+        self.covers(&other.prefix).then(|| {
+            if self.is_database_0_only {
+                Database(0).scope(&other.prefix)
+            } else {
+                other.clone()
+            }
+        })
+    }
+
     /// Returns a scope that contains this one, and whose prefix has at most `bytes_max` bytes.
     #[must_use]
     pub fn truncate(&self, bytes_max: usize) -> Scope {
@@ -211,6 +225,31 @@ mod tests {
 
         assert_eq!(scopes[0][2].join(&scopes[0][1]), scopes[0][1]);
         assert_eq!(scopes[0][1].join(&scopes[0][3]), scopes[0][0]);
+    }
+
+    #[test]
+    fn meet_has_exactly_the_keys_of_both_scopes() {
+        let keys = [
+            &b""[..],
+            b"a",
+            b"ab",
+            b"b",
+            b"\0",
+            b"\0x",
+            b"\x001\0",
+            b"\x001\0a",
+        ];
+        let in_database_0 = keys[..6].iter().map(|key| Database(0).scope(key));
+        let scopes = Vec::from_iter(in_database_0.chain(keys.map(Scope::new)));
+        for one in &scopes {
+            for other in &scopes {
+                let met = one.meet(other);
+                for key in keys {
+                    let is_met = met.as_ref().is_some_and(|met| met.covers(key));
+                    assert_eq!(is_met, one.covers(key) && other.covers(key), "{met:?}");
+                }
+            }
+        }
     }
 
     #[test]

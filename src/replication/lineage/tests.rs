@@ -2,6 +2,7 @@ use std::num::NonZeroU8;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use shoal_types::Scope;
 
 use super::*;
 use crate::Instance;
@@ -83,22 +84,51 @@ fn restart_without(intact: &Lineage) -> Lineage {
     Lineage::default().succeed(succession, &config())
 }
 
-/// An old member whose write set is full ties with the emptied side, so either can win.
+fn flush(prefix: &[u8]) -> Keys {
+    Keys::Scopes([Scope::new(prefix)].into())
+}
+
+/// Either can win when they meet. The slot may have been emptied once before, for good.
 #[test]
 fn old_member_that_meets_an_emptied_side_costs_the_intact_side_nothing() {
-    let mut old = elect(&Lineage::default(), 1);
-    for hash in 0..1024 {
-        old.record(&Keys::one(hash), &config());
-    }
-    let intact = elect(&old, 2);
-    let emptied = restart_without(&intact);
+    let first = elect(&Lineage::default(), 1);
+    for start in [restart_without(&first), first] {
+        for keys in [Keys::Hashes((0..1024).collect()), flush(b"a")] {
+            let mut old = start.clone();
+            old.record(&keys, &config());
+            let intact = elect(&old, 2);
+            let emptied = restart_without(&intact);
 
-    let epoch = emptied.history.epochs[0].next(Instance(3));
-    for members in [[&old, &emptied], [&emptied, &old]] {
-        let merged = merge_into(members, epoch);
-        assert_eq!(intact.loss(&[&merged], &config()), 0);
-        assert_eq!(merged.loss(&[&intact], &config()), 1024);
+            let epoch = emptied.history.epochs[0].next(Instance(3));
+            for members in [[&old, &emptied], [&emptied, &old]] {
+                let merged = merge_into(members, epoch);
+                assert_eq!(intact.cost(&[&merged], &config()), WriteSet::default());
+                assert_eq!(merged.loss(&[&intact], &config()), 1024);
+            }
+        }
     }
+}
+
+/// The first set has the keys of an old member, and the second one a flush that is already merged.
+#[test]
+fn winner_pays_for_no_write_that_is_in_only_one_set() {
+    let mut old = elect(&Lineage::default(), 1);
+    old.record(&Keys::one(7), &config());
+    let intact = elect(&old, 2);
+    let mut flushed = restart_without(&intact);
+    flushed.record(&flush(b"a"), &config());
+
+    let epoch = flushed.history.epochs[0].next(Instance(4));
+    let succession = Succession {
+        epoch,
+        lacks_holder: true,
+        ..Succession::default()
+    };
+    let cut_off = flushed.clone().succeed(succession, &config());
+    let cut_off = merge_into([&cut_off, &old], epoch.next(Instance(4)));
+    let winner = merge_into([&intact, &flushed], epoch.next(Instance(2)));
+
+    assert_eq!(winner.cost(&[&cut_off], &config()), WriteSet::default());
 }
 
 #[test]
@@ -154,9 +184,12 @@ fn no_order_of_merges_keeps_an_overwritten_value() {
                 branches.push(winner);
             } else if !branches[recent].is_fenced {
                 let key = random.random_range(0..3);
-                branches[recent]
-                    .lineage
-                    .record(&Keys::one(key as u16), &config);
+                let keys = if random.random_ratio(1, 4) {
+                    flush(&[key as u8])
+                } else {
+                    Keys::one(key as u16)
+                };
+                branches[recent].lineage.record(&keys, &config);
                 branches[recent].values[key] = Some(time);
                 branches[recent].latest[key] = Some(time);
             }
@@ -198,7 +231,7 @@ fn merge(random: &mut SmallRng, branches: &mut [Branch], config: &Config) -> Bra
     };
 
     for key in 0..3 {
-        winner.values[key].take_if(|_| purge.contains(b"", key as u16));
+        winner.values[key].take_if(|_| purge.contains(&[key as u8], key as u16));
         winner.latest[key] = members
             .iter()
             .chain(&rows)
