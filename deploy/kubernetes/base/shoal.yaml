@@ -7,7 +7,7 @@ metadata:
   labels:
     app.kubernetes.io/name: "shoal"
     app.kubernetes.io/instance: "shoal"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   podSelector:
     matchLabels:
@@ -39,7 +39,7 @@ metadata:
   labels:
     app.kubernetes.io/name: "shoal"
     app.kubernetes.io/instance: "shoal"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   selector:
     matchLabels:
@@ -55,7 +55,7 @@ metadata:
   labels:
     app.kubernetes.io/name: "shoal"
     app.kubernetes.io/instance: "shoal"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
   annotations:
     shoal/fixed-settings: "copies=2 cluster=shoal"
 data:
@@ -72,7 +72,7 @@ metadata:
   labels:
     app.kubernetes.io/name: "shoal"
     app.kubernetes.io/instance: "shoal"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   type: ClusterIP
   selector:
@@ -91,7 +91,7 @@ metadata:
   labels:
     app.kubernetes.io/name: "shoal"
     app.kubernetes.io/instance: "shoal"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/component: discovery
 spec:
   clusterIP: None
@@ -111,7 +111,7 @@ metadata:
   labels:
     app.kubernetes.io/name: "shoal"
     app.kubernetes.io/instance: "shoal"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   replicas: 3
   serviceName: shoal-nodes
@@ -167,7 +167,7 @@ spec:
       # would find no address, and the cluster DNS would cache that for up to 30 s.
       initContainers:
         - name: publish-address
-          image: "shoal-cache:0.1.0"
+          image: "shoal-cache:0.2.0"
           imagePullPolicy: IfNotPresent
           resources:
             limits:
@@ -184,7 +184,7 @@ spec:
           args: [--version]
       containers:
         - name: shoal
-          image: "shoal-cache:0.1.0"
+          image: "shoal-cache:0.2.0"
           imagePullPolicy: IfNotPresent
           resources:
             limits:

@@ -2,7 +2,7 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base]
-images: [{name: shoal-cache, newName: registry.example/shoal-cache, newTag: 0.1.0}]
+images: [{name: shoal-cache, newName: registry.example/shoal-cache, newTag: 0.2.0}]
 replicas: [{name: shoal, count: 5}]
 patches:
   # The quorum must stay a majority of the replicas.

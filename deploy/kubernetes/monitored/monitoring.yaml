@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/name: "shoal"
     app.kubernetes.io/instance: "shoal"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   podSelector:
     matchLabels:
@@ -30,7 +30,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: shoal
     app.kubernetes.io/name: shoal
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
 spec:
   selector:
     matchLabels:
