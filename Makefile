@@ -11,9 +11,9 @@ help: ## List the targets
 
 # Building
 
-# A debug build without jemalloc and traces, to keep the first build short.
+# A debug build without jemalloc, traces, debug information and incremental state, to keep the first build short.
 demo: ## Run three local nodes
-	$(CARGO) build --locked --no-default-features
+	CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false $(CARGO) build --locked --no-default-features
 	./target/debug/shoal demo
 
 build: ## Build an optimized binary quickly, target/release/shoal

@@ -11,6 +11,7 @@ use crate::http::is_time;
 use crate::node::Node;
 use crate::ports::unused_address;
 use crate::process::{WAIT_TIMEOUT, run};
+use crate::shared;
 use crate::timing::{Timing, with_timing};
 
 /// Asserts that the JSON object `value` has every field in `fields`, a list of `(name, type)`
@@ -303,7 +304,7 @@ fn private_values_of_the_internal_cache_expire_and_are_evicted_in_lru_order() {
 
 #[test]
 fn locate_reports_slot_owners_and_holders() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     let key = cluster.key_owned_by(2);
     let locate = |node: &Node| node.get(&format!("/admin/locate/{key}")).expect(200);
     assert_eq!(

@@ -11,6 +11,7 @@ use crate::cluster::Cluster;
 use crate::http::Response;
 use crate::node::Node;
 use crate::process::{Process, WAIT_TIMEOUT};
+use crate::shared;
 
 const SENT: &str = "shoal_link_sent_bytes_total";
 
@@ -76,7 +77,7 @@ fn collections_count_against_the_memory_limit() {
 
 #[test]
 fn members_move_between_slots_without_loss_or_duplicates() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     let mut client = Client::connect(cluster[1].address);
     client.add_all("RPUSH from", (0..150).map(|number| number.to_string()));
     thread::scope(|scope| {
@@ -102,7 +103,7 @@ fn script_invalidates_a_tag_that_other_clients_are_adding_to() {
     const INVALIDATE: &str =
         "for _, key in ipairs(redis.call('sscan', 'tag', 0, 'match', 'old*', 'count', 1e6)[2]) do
         redis.call('del', key) redis.call('srem', 'tag', key) end return 1";
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     let [mut flusher, mut writer] = [1, 2].map(|node| Client::connect(cluster[node].address));
     let keys = Vec::from_iter((0..100).map(|number| format!("old{number}")));
     flusher.set_all(&keys, "v");
@@ -131,7 +132,7 @@ fn page_after(node: &Node, key: &str, page: &Value) -> Response {
 
 #[test]
 fn http_shows_a_collection_in_pages() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     let mut client = Client::connect(cluster[1].address);
     fill(&mut client, "RPUSH list", "", 2000);
     client.query("ZADD ranks inf b 1.5 a");
@@ -154,7 +155,7 @@ fn http_shows_a_collection_in_pages() {
 
 #[test]
 fn http_pages_skip_no_member_while_others_are_removed() {
-    let cluster = Cluster::start(2);
+    let cluster = shared::cluster(2);
     let mut client = Client::connect(cluster[1].address);
     for (add, before, remove) in [("SADD", "", "SREM"), ("ZADD", "1 ", "ZREM")] {
         fill(&mut client, &format!("{add} key"), before, 6000);

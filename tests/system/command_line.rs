@@ -7,6 +7,7 @@ use crate::cluster::Cluster;
 use crate::node::Node;
 use crate::ports::{bind_unused, unused_address};
 use crate::process::{CommandOutput, Process, WAIT_TIMEOUT, binary, poll, run};
+use crate::shared;
 use crate::timing::{Timing, with_timing};
 
 fn shoal(command: &str, arguments: &[&str], cluster: &Cluster) -> CommandOutput {
@@ -113,7 +114,7 @@ fn unknown_flag_or_command_is_a_usage_error() {
 
 #[test]
 fn put_get_and_delete_report_outcome_in_exit_code() {
-    let cluster = Cluster::start(2);
+    let cluster = shared::cluster(2);
     let miss = shoal("get", &["key"], &cluster);
     assert_eq!((miss.code, &*miss.stdout), (1, ""));
     assert!(miss.stderr.contains("not found"), "{}", miss.stderr);
@@ -190,7 +191,7 @@ fn every_command_reports_an_unreachable_node_in_its_exit_code() {
 
 #[test]
 fn nodes_shows_each_member_and_the_ring() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     let result = shoal("nodes", &[], &cluster);
     assert_eq!(result.code, 0, "{}", result.stderr);
     for node in cluster.running() {

@@ -13,6 +13,7 @@ use crate::cluster::Cluster;
 use crate::node::Node;
 use crate::process::{WAIT_TIMEOUT, poll};
 use crate::redis::Redis;
+use crate::shared;
 
 #[test]
 fn bytes_between_nodes_follow_the_request_and_not_the_value() {
@@ -145,7 +146,7 @@ fn rename_across_slots_loses_no_concurrent_update() {
 
 #[test]
 fn key_limit_does_not_count_the_database() {
-    let cluster = Cluster::start(2);
+    let cluster = shared::cluster(2);
     let (mut redis, key) = (Redis::connect(cluster[1].address), "k".repeat(16_384));
     redis.expect(&[
         ("SELECT 15", "OK"),

@@ -9,6 +9,7 @@ use shoal_kit::full::wait_until_replicated;
 use crate::cluster::Cluster;
 use crate::http::Response;
 use crate::node::{Node, key_path};
+use crate::shared;
 
 const JSON: (&str, &str) = ("content-type", "application/json");
 
@@ -97,7 +98,7 @@ fn lock_evicted_at_its_primary_is_gone_everywhere_and_granted_once() {
 
 #[test]
 fn conditional_get_omits_an_unchanged_value() {
-    let cluster = Cluster::start(2);
+    let cluster = shared::cluster(2);
     cluster[1].put("cached", "value");
     let version = etag(&cluster[2].get(&key_path("cached")));
     for node in cluster.running() {
@@ -117,7 +118,7 @@ fn conditional_get_omits_an_unchanged_value() {
 fn concurrent_compare_and_swap_loses_no_update() {
     const CLIENTS: usize = 5;
     const STEPS: usize = 50;
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     cluster[1].put("counter", "0");
 
     thread::scope(|scope| {
@@ -153,7 +154,7 @@ fn concurrent_compare_and_swap_loses_no_update() {
 
 #[test]
 fn batch_conditions_are_evaluated_independently() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     let batch = |operations: Value| -> Vec<Value> {
         let response = cluster[1]
             .post("/api/v1/batch", &json!({"operations": operations}))

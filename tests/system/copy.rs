@@ -15,6 +15,7 @@ use crate::needs::skip_if_missing;
 use crate::node::Node;
 use crate::ports::unused_address;
 use crate::process::{Process, Signal, WAIT_TIMEOUT, poll, run};
+use crate::shared;
 use crate::tls::TestCa;
 
 /// Creates `ARGV[1]` small keys of all types. Half of them have a TTL.
@@ -127,7 +128,7 @@ fn hyperloglogs_and_streams_keep_working_in_both_directions() {
     control.set_up(&["XDEL log 7-1"]);
     assert!(control.query("STRLEN sparse").integer() < 1000);
 
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     let mut shoal = Client::connect(cluster[1].address);
     assert_eq!(
         run(&["copy", &url(first.address), &url(cluster[2].address)]).code,

@@ -13,6 +13,7 @@ use crate::files::TempDir;
 use crate::needs::{Need, skip_if_missing};
 use crate::node::{Node, batch, key_path};
 use crate::process::{WAIT_TIMEOUT, poll, run};
+use crate::shared;
 use crate::timing::{Timing, with_timing};
 
 const MIB: usize = 1 << 20;
@@ -42,7 +43,7 @@ fn put_raw(node: &Node, key: &str, query: &str, headers: &[(&str, &str)], value:
 
 #[test]
 fn any_node_can_read_and_delete_any_key() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     for writer in 1..=3 {
         for reader in 1..=3 {
             let (key, value) = (
@@ -102,7 +103,7 @@ fn any_node_can_read_and_delete_any_key() {
 
 #[test]
 fn batch_results_keep_request_order_across_owners() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     let keys: Vec<String> = (0..30).map(|index| format!("batched {index}")).collect();
     let mut operations: Vec<Value> = keys
         .iter()
@@ -164,7 +165,7 @@ fn batch_results_keep_request_order_across_owners() {
 
 #[test]
 fn batch_accepts_at_most_a_thousand_operations() {
-    let cluster = Cluster::start(2);
+    let cluster = shared::cluster(2);
     let gets = |count: usize| -> Value {
         let gets: Vec<_> = (0..count)
             .map(|index| json!({"op": "get", "key": index.to_string()}))

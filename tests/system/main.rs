@@ -54,6 +54,7 @@ mod scripts;
 mod sdk;
 mod secret;
 mod settings;
+mod shared;
 mod shutdown;
 mod statistics;
 mod timing;
@@ -69,7 +70,8 @@ use parking_lot::{Mutex, MutexGuard};
 use shoal_kit::{cluster, http, namespace, needs, node, ports, process, proxy};
 
 /// Waits until no other test that keeps the CPUs busy runs. Several of them together would starve
-/// each other's nodes until leases expire. Light tests still run beside it.
+/// each other's nodes until leases expire. Light tests still run beside it. `tests/run` finds the
+/// tests that bind this to `_heavy`, and gives them a process of their own.
 fn run_as_heavy() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     LOCK.lock()

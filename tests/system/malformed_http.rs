@@ -11,6 +11,7 @@ use crate::node::{Node, key_path};
 use crate::ports::unused_address;
 use crate::process::WAIT_TIMEOUT;
 use crate::proxy::Proxy;
+use crate::shared;
 
 /// Returns the node's `shoal_http_refused_total` counter for `reason`.
 pub(crate) fn refused(node: &Node, reason: &str) -> u64 {
@@ -92,7 +93,7 @@ fn ambiguous_body_length_cannot_smuggle_a_request() {
 
 #[test]
 fn crlf_and_nul_in_a_key_are_treated_as_data() {
-    let cluster = Cluster::start(2);
+    let cluster = shared::cluster(2);
     for key in [
         "a\r\nx-evil: 1\r\n\r\nHTTP/1.1 200 OK",
         "a\0b",

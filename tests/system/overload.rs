@@ -19,6 +19,7 @@ use crate::needs::Need::{OpenFiles, Tool};
 use crate::needs::skip_if_missing;
 use crate::node::{Node, memory_limit_mib};
 use crate::process::{Signal, WAIT_TIMEOUT, cpu_seconds, poll, status_bytes};
+use crate::shared;
 
 const MIB: usize = 1 << 20;
 
@@ -264,7 +265,7 @@ fn transaction_does_not_wait_for_its_own_memory() {
 
 #[test]
 fn expensive_commands_are_applied_once_and_in_order() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     for node in cluster.running() {
         let replies = Client::connect(node.address).pipeline(&[
             "DEL a b",

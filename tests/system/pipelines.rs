@@ -11,6 +11,7 @@ use shoal_kit::{full, proxy};
 
 use crate::cluster::Cluster;
 use crate::process::{WAIT_TIMEOUT, poll};
+use crate::shared;
 
 /// The commands of each class. Each changes whether the key `@` exists.
 const LOCK: &[&str] = &["SET @ v NX", "SETNX @ v", "HSETNX @ f v"];
@@ -72,7 +73,7 @@ fn commands_run_in_turn_up_to_the_flag() {
 #[test]
 fn lock_that_is_pipelined_with_its_read_loses_no_update() {
     const UPDATES: usize = 100;
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     // The longer pipelines are ordered by class.
     let update = |address, others| {
         let mut client = Client::connect(address);

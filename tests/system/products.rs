@@ -15,6 +15,7 @@ use crate::node::{Node, key_path};
 use crate::process::{Process, WAIT_TIMEOUT, poll};
 use crate::redis::Redis;
 use crate::run_as_heavy;
+use crate::shared;
 
 const SMALL: &[&str] = &["--max-memory=2MiB", "--max-value-size=64KiB"];
 const NO_EVICTION: &[&str] = &[
@@ -57,7 +58,7 @@ fn blocked_readers_of_streams_get_each_entry_through_a_crash() {
 
 #[test]
 fn large_stream_is_read_in_pages_and_beside_another_slot() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     let mut client = Client::connect(cluster[1].address);
     let add = |number| format!("XADD log {number}-0 number {number}");
     client.set_up(&Vec::from_iter((1..=2000).map(add)));

@@ -18,6 +18,7 @@ use shoal_kit::resp::redis_port;
 use crate::cluster::Cluster;
 use crate::node::{Node, batch};
 use crate::process::{self, WAIT_TIMEOUT, poll};
+use crate::shared;
 
 const MIB: usize = 1 << 20;
 
@@ -141,7 +142,7 @@ fn format_frame(frame: &Frame) -> String {
 
 #[test]
 fn redis_and_http_share_one_keyspace() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     let mut redis = Redis::connect(cluster[1].address);
     let started = Instant::now();
     cluster[2]
@@ -201,7 +202,7 @@ fn redis_and_http_share_one_keyspace() {
 
 #[test]
 fn pipeline_keeps_order_and_reads_its_writes_across_owners() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     let mut redis = Redis::connect(cluster[1].address);
     let lines: String = (0..300)
         .map(|n| {
@@ -341,7 +342,7 @@ fn small_commands_with_large_results_use_bounded_memory() {
 
 #[test]
 fn databases_are_isolated_including_scans_and_flushes() {
-    let cluster = Cluster::start(2);
+    let cluster = shared::cluster(2);
     let mut redis = Redis::connect(cluster[1].address);
     redis.expect(&[
         ("SET k zero", "OK"),
@@ -372,7 +373,7 @@ fn databases_are_isolated_including_scans_and_flushes() {
 
 #[test]
 fn absolute_expiry_round_trips_on_every_node() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     let mut nodes: Vec<_> = cluster
         .running()
         .map(|node| Redis::connect(node.address))
@@ -408,7 +409,7 @@ fn absolute_expiry_round_trips_on_every_node() {
 
 #[test]
 fn concurrent_incr_and_watch_lose_no_update() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     let step = |redis: &mut Redis| {
         redis.query("WATCH watched");
         let next = redis.query("GET watched").parse().unwrap_or(0) + 1;

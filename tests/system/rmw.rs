@@ -9,6 +9,7 @@ use crate::cluster::Cluster;
 use crate::http::Response;
 use crate::node::{Node, batch, key_path};
 use crate::process::{self, WAIT_TIMEOUT};
+use crate::shared;
 
 fn patch(node: &Node, key: &str, body: &Value) -> Response {
     node.request(
@@ -25,7 +26,7 @@ fn flush(node: &Node, query: &str) -> Response {
 
 #[test]
 fn read_modify_write_returns_the_entry_or_changes_nothing() {
-    let cluster = Cluster::start(2);
+    let cluster = shared::cluster(2);
     for (node, key) in [
         (&cluster[1], cluster.key_owned_by(1)),
         (&cluster[1], cluster.key_owned_by(2)),

@@ -13,6 +13,7 @@ use crate::cluster::Cluster;
 use crate::node::Node;
 use crate::process::{WAIT_TIMEOUT, poll};
 use crate::redis::Redis;
+use crate::shared;
 
 const CROSS_SLOT_METRIC: &str = "shoal_transactions_total";
 
@@ -287,7 +288,7 @@ fn ring_change_while_a_script_runs_fails_no_script() {
 fn script_works_through_a_backlog_of_20_000_members() {
     let script = "for _, job in ipairs(redis.call('zrange', '{q}due', 0, -1)) do \
         redis.call('lpush', '{q}ready', job) redis.call('zrem', '{q}due', job) end return redis.call('llen', '{q}ready')";
-    let cluster = Cluster::start(2);
+    let cluster = shared::cluster(2);
     let mut client = Client::connect(cluster[1].address);
     client.add_all(
         "ZADD {q}due",
@@ -306,7 +307,7 @@ fn script_works_through_a_backlog_of_20_000_members() {
 /// A script that is compiled starts on a worker, where its limits are lower.
 #[test]
 fn script_that_outgrows_a_worker_runs_exactly_once() {
-    let cluster = Cluster::start(2);
+    let cluster = shared::cluster(2);
     let mut client = Client::connect(cluster[1].address);
     for (key, rare) in [
         "local large = ('x'):rep(3e6)",

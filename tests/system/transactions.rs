@@ -11,6 +11,7 @@ use shoal_kit::resp::{Client, Reply};
 use crate::cluster::Cluster;
 use crate::process::{WAIT_TIMEOUT, poll};
 use crate::redis::Redis;
+use crate::shared;
 
 #[test]
 fn one_time_token_is_redeemed_once() {
@@ -30,7 +31,7 @@ fn one_time_token_is_redeemed_once() {
 
 #[test]
 fn watched_transfers_in_one_slot_keep_their_sum() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     Client::connect(cluster[1].address).query("MSET {a}1 4000 {a}2 0");
     let moved = at_each_node(&cluster, |client| {
         let mut transfer = || {
@@ -52,7 +53,7 @@ fn watched_transfers_in_one_slot_keep_their_sum() {
 
 #[test]
 fn watched_key_loses_no_update_whatever_else_the_transaction_does() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     for (key, first) in [
         ("a", "HDEL a error"),
         ("b", "HSET b by me"),
@@ -87,7 +88,7 @@ fn watched_key_loses_no_update_whatever_else_the_transaction_does() {
 
 #[test]
 fn watch_across_slots_aborts_before_any_write() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     let (mut redis, mut other) = (
         Redis::connect(cluster[1].address),
         Redis::connect(cluster[2].address),
@@ -199,7 +200,7 @@ fn concurrent_scripts_across_slots_run_as_on_one_server() {
 
 #[test]
 fn concurrent_writers_of_two_slots_leave_no_mixture() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     let mixtures = at_each_node(&cluster, |client| {
         let is_mixed = |round: &usize| {
             let own = client.query("INCR writers").integer();
@@ -238,7 +239,7 @@ fn slow_log_names_the_key_that_a_transaction_has_waited_for() {
 
 #[test]
 fn transaction_completes_after_its_client_has_gone() {
-    let cluster = Cluster::start(3);
+    let cluster = shared::cluster(3);
     let mut client = Client::connect(cluster[2].address);
     client.query(&format!("SET page {}", "v".repeat(100_000)));
     for round in 1..=10 {
@@ -329,7 +330,7 @@ fn pop_from_a_large_collection_without_its_end_is_a_syntax_error() {
 
 #[test]
 fn scripts_that_each_delete_one_key_are_no_bulk_delete() {
-    let cluster = Cluster::start(2);
+    let cluster = shared::cluster(2);
     let mut client = Client::connect(cluster[1].address);
     let delete = |number| format!("EVAL return(redis.call('del',KEYS[1])) 1 absent:{number}");
     let deletes = Vec::from_iter((0..1100).map(delete));

@@ -22,6 +22,7 @@ use crate::node::{Node, key_path};
 use crate::process::{self, Process, Signal, WAIT_TIMEOUT, poll};
 use crate::redis::Redis;
 use crate::run_as_heavy;
+use crate::shared;
 use crate::timing::{Timing, with_timing};
 
 /// A small store, and a timeout that a slow machine does not reach.
@@ -221,7 +222,7 @@ fn pops_block_on_the_cluster_port() {
 
 #[test]
 fn invalidations_are_redirected_to_a_client_of_any_node() {
-    let cluster = Cluster::start(2);
+    let cluster = shared::cluster(2);
     for node in [1, 2] {
         let mut target = Redis::connect(cluster[node].address);
         let id = target.query("CLIENT ID").replace(':', "");
@@ -318,7 +319,7 @@ fn waiting_stays_within_an_api_key_and_ends_with_it() {
 
 #[test]
 fn http_read_waits_until_the_key_exists_changes_or_expires() {
-    let cluster = Cluster::start(2);
+    let cluster = shared::cluster(2);
     let (node, path) = (cluster[2].address, key_path("key"));
     let wait = |etag: Option<&str>, change: &str| {
         let mut headers = vec![RAW, ("prefer", "wait=15")];
