@@ -43,7 +43,7 @@ check: ## Run rustfmt, Clippy and the quickest tests, after each change
 	$(CLIPPY) --all-targets -- -D warnings
 	tests/run suite quick
 
-lint: doc ## Run rustdoc, rustfmt, Clippy and the license check
+lint: doc ## Run rustdoc, rustfmt, Clippy, the license check and the linters of scripts
 	$(CARGO) fmt --all --check
 	$(CLIPPY) --all-targets -- -D warnings
 # `--all-targets` omits the tests that `make test` does not run.
@@ -52,6 +52,8 @@ lint: doc ## Run rustdoc, rustfmt, Clippy and the license check
 	$(CARGO) check --locked --package shoal-client
 	@if $(CARGO) deny --version >/dev/null 2>&1; then $(CARGO) deny --workspace check bans licenses sources; \
 	else echo "cargo-deny is not installed: licenses are NOT checked (cargo install --locked cargo-deny)"; [ "$$CI" != true ]; fi
+	@if command -v micromamba >/dev/null; then .ci/lint-scripts; \
+	else echo "micromamba is not installed: Python and JavaScript are NOT checked"; [ "$$CI" != true ]; fi
 
 doc: ## Build the API documentation
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --document-private-items $(FEATURES)
@@ -118,7 +120,7 @@ test-artifacts: ## Install each package on a clean system; needs root, Docker, d
 
 lint-release: ## Check the workflows and the scripts; needs micromamba
 	$(RELEASE_TOOLS) actionlint
-	$(RELEASE_TOOLS) shellcheck .ci/run tests/run benches/train.sh deploy/release/*.sh deploy/debian/build.sh tests/deploy/artifacts/run.sh
+	$(RELEASE_TOOLS) shellcheck .ci/run .ci/lint-scripts tests/run benches/train.sh deploy/release/*.sh deploy/debian/build.sh tests/deploy/artifacts/run.sh
 
 check-macos: ## Check that the binary compiles for macOS; needs rustup and micromamba
 	rustup target add aarch64-apple-darwin
